@@ -5,186 +5,66 @@
 //! thread.
 
 use std::cell::{Cell, RefCell};
+use std::io::{self, BufRead};
 use std::ops::Range;
-use std::rc::Rc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
-use simulator::{Fleet, FleetOptions, LatencyHistogram};
+use simulator::LatencyHistogram;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// CONNECT with a clean session, no keep-alive and no client id.
-pub(crate) const MQTT_CONNECT: &[u8] = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00";
-pub(crate) const MQTT_CONNACK: [u8; 4] = [0x20, 2, 0, 0];
+const MQTT_CONNECT: &[u8] = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00";
+const MQTT_CONNACK: [u8; 4] = [0x20, 2, 0, 0];
 /// The topic and the packet id of each PUBLISH.
 const MQTT_PUBLISH_HEADER: &[u8] = b"\x00\x0ealluvium/bench\x00\x01";
 const MQTT_PUBACK: [u8; 4] = [0x40, 2, 0, 1];
 
-/// Pre-serialized requests, each with its headers and body in one contiguous range.
-pub(crate) struct Bodies {
-    /// Whether the requests are MQTT packets instead of HTTP requests.
-    is_mqtt: bool,
+/// The protocol that carries the bodies.
+pub(crate) enum Protocol {
+    /// POST requests to `target`, which is a path with a query string.
+    Http { target: String },
+    /// QoS 1 messages.
+    Mqtt,
+}
+
+impl Protocol {
+    /// Appends the bytes that precede a body of `body_len` bytes.
+    fn write_header(&self, body_len: usize, out: &mut Vec<u8>) {
+        match self {
+            Protocol::Http { target } => {
+                let header = format!(
+                    "POST {target} HTTP/1.1\r\n\
+                     Host: 127.0.0.1\r\n\
+                     Content-Length: {body_len}\r\n\
+                     \r\n"
+                );
+                out.extend_from_slice(header.as_bytes());
+            }
+            Protocol::Mqtt => {
+                out.push(0x32);
+                let mut length = MQTT_PUBLISH_HEADER.len() + body_len;
+                while length >= 0x80 {
+                    out.push(length as u8 | 0x80);
+                    length >>= 7;
+                }
+                out.push(length as u8);
+                out.extend_from_slice(MQTT_PUBLISH_HEADER);
+            }
+        }
+    }
+}
+
+/// Pre-serialized requests, each with its header and body in one contiguous range.
+pub(crate) struct Requests {
+    protocol: Protocol,
     bytes: Vec<u8>,
-    requests: Vec<Range<usize>>,
-    lines: u64,
-    text_bytes: u64,
+    ranges: Vec<Range<usize>>,
+    lines: usize,
 }
 
-impl Bodies {
-    /// Generates requests until the simulated fleet is exhausted.
-    pub(crate) fn generate(fleet: FleetOptions, lines_per_request: usize) -> Bodies {
-        Bodies::generate_as(
-            fleet,
-            lines_per_request,
-            "/api/v2/write?bucket=bench&precision=ns",
-            |_| {},
-        )
-    }
-
-    /// Like [`generate`](Bodies::generate), for the route `target`. `convert` rewrites the line
-    /// protocol of each body.
-    pub(crate) fn generate_as(
-        fleet: FleetOptions,
-        lines_per_request: usize,
-        target: &str,
-        convert: impl Fn(&mut Vec<u8>),
-    ) -> Bodies {
-        let mut fleet = Fleet::new(fleet);
-        let next_line = |text: &mut Vec<u8>| fleet.next_line(text).is_some();
-        Bodies::from_lines(next_line, lines_per_request, target, convert)
-    }
-
-    /// Like [`generate_as`](Bodies::generate_as), for any source of lines. `next_line` appends one
-    /// line to its argument, or returns `false` if none is left.
-    pub(crate) fn from_lines(
-        mut next_line: impl FnMut(&mut Vec<u8>) -> bool,
-        lines_per_request: usize,
-        target: &str,
-        convert: impl Fn(&mut Vec<u8>),
-    ) -> Bodies {
-        let mut bodies = Bodies {
-            is_mqtt: false,
-            bytes: Vec::new(),
-            requests: Vec::new(),
-            lines: 0,
-            text_bytes: 0,
-        };
-        let mut text = Vec::new();
-        loop {
-            text.clear();
-            let mut lines = 0;
-            while lines < lines_per_request && next_line(&mut text) {
-                lines += 1;
-            }
-            if lines == 0 {
-                return bodies;
-            }
-            convert(&mut text);
-            let start = bodies.bytes.len();
-            let headers = format!(
-                "POST {target} HTTP/1.1\r\n\
-                 Host: 127.0.0.1\r\n\
-                 Content-Length: {}\r\n\
-                 \r\n",
-                text.len()
-            );
-            bodies.bytes.extend_from_slice(headers.as_bytes());
-            bodies.bytes.extend_from_slice(&text);
-            bodies.requests.push(start..bodies.bytes.len());
-            bodies.lines += lines as u64;
-            bodies.text_bytes += text.len() as u64;
-        }
-    }
-
-    /// Returns the bodies of these HTTP requests as QoS 1 messages.
-    pub(crate) fn to_mqtt(&self) -> Bodies {
-        let mut bytes = Vec::new();
-        let mut requests = Vec::new();
-        for range in &self.requests {
-            let request = &self.bytes[range.clone()];
-            let headers_end = request.windows(4).position(|w| w == b"\r\n\r\n");
-            let body = &request[headers_end.expect("a request has headers") + 4..];
-            let start = bytes.len();
-            bytes.push(0x32);
-            let mut length = MQTT_PUBLISH_HEADER.len() + body.len();
-            while length >= 0x80 {
-                bytes.push(length as u8 | 0x80);
-                length >>= 7;
-            }
-            bytes.push(length as u8);
-            bytes.extend_from_slice(MQTT_PUBLISH_HEADER);
-            bytes.extend_from_slice(body);
-            requests.push(start..bytes.len());
-        }
-        Bodies {
-            is_mqtt: true,
-            bytes,
-            requests,
-            ..*self
-        }
-    }
-
-    /// Returns the first `n` requests.
-    pub(crate) fn first(&self, n: usize) -> RequestSlice<'_> {
-        self.slice(0..n.min(self.requests.len()))
-    }
-
-    /// Returns the requests in the given index range.
-    pub(crate) fn slice(&self, range: Range<usize>) -> RequestSlice<'_> {
-        RequestSlice {
-            bodies: self,
-            requests: &self.requests[range],
-        }
-    }
-
-    pub(crate) fn lines(&self) -> u64 {
-        self.lines
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.requests.len()
-    }
-
-    pub(crate) fn bytes(&self) -> u64 {
-        self.text_bytes
-    }
-}
-
-/// A contiguous subset of the requests.
-pub(crate) struct RequestSlice<'a> {
-    bodies: &'a Bodies,
-    requests: &'a [Range<usize>],
-}
-
-/// A set of requests that a [`Load`] can send.
-pub(crate) trait Requests {
-    fn as_slice(&self) -> RequestSlice<'_>;
-}
-
-impl Requests for &Bodies {
-    fn as_slice(&self) -> RequestSlice<'_> {
-        self.first(self.requests.len())
-    }
-}
-
-impl Requests for RequestSlice<'_> {
-    fn as_slice(&self) -> RequestSlice<'_> {
-        RequestSlice {
-            bodies: self.bodies,
-            requests: self.requests,
-        }
-    }
-}
-
-/// Closed-loop load: each connection sends its next request once it has received the previous
-/// response.
-pub(crate) struct Load<R> {
-    pub(crate) connections: usize,
-    pub(crate) bodies: R,
-}
-
-/// Measurements from one run of a [`Load`].
+/// Measurements from one call of [`Requests::send`].
 pub(crate) struct LoadResult {
     pub(crate) seconds: f64,
     pub(crate) latencies: LatencyHistogram,
@@ -192,41 +72,72 @@ pub(crate) struct LoadResult {
     pub(crate) failed: u64,
 }
 
-impl<R: Requests> Load<R> {
-    pub(crate) fn run(&self, address: &str) -> Result<LoadResult> {
-        let slice = self.bodies.as_slice();
+impl Requests {
+    /// Builds requests from all lines of `input`. The last request may have fewer lines.
+    pub(crate) fn read(
+        mut input: impl BufRead,
+        lines_per_request: usize,
+        protocol: Protocol,
+    ) -> io::Result<Requests> {
+        let mut requests = Requests {
+            protocol,
+            bytes: Vec::new(),
+            ranges: Vec::new(),
+            lines: 0,
+        };
+        let mut body = Vec::new();
+        loop {
+            body.clear();
+            let mut lines = 0;
+            while lines < lines_per_request && input.read_until(b'\n', &mut body)? > 0 {
+                lines += 1;
+            }
+            if lines == 0 {
+                return Ok(requests);
+            }
+
+            let start = requests.bytes.len();
+            requests
+                .protocol
+                .write_header(body.len(), &mut requests.bytes);
+            requests.bytes.extend_from_slice(&body);
+            requests.ranges.push(start..requests.bytes.len());
+            requests.lines += lines;
+        }
+    }
+
+    /// Returns the number of lines in all requests.
+    pub(crate) fn lines(&self) -> usize {
+        self.lines
+    }
+
+    /// Returns the number of requests.
+    pub(crate) fn count(&self) -> usize {
+        self.ranges.len()
+    }
+
+    /// Sends every request once, in a closed loop: each connection sends its next request when it
+    /// has received the previous response.
+    pub(crate) fn send(&self, address: &str, connections: usize) -> Result<LoadResult> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let cpu_before = thread_cpu_s();
+        let is_mqtt = matches!(self.protocol, Protocol::Mqtt);
         let next = Cell::new(0usize);
         let failed = Cell::new(0u64);
-        let latencies = Rc::new(RefCell::new(LatencyHistogram::default()));
+        let latencies = RefCell::new(LatencyHistogram::default());
+
+        let cpu_before = thread_cpu_s();
         let started = Instant::now();
         runtime.block_on(async {
-            let connections = (0..self.connections).map(|_| async {
-                let mut stream = TcpStream::connect(address)
-                    .await
-                    .with_context(|| format!("could not connect to {address}"))?;
-                stream.set_nodelay(true)?;
-                if slice.bodies.is_mqtt {
-                    stream.write_all(MQTT_CONNECT).await?;
-                    if read_mqtt_response(&mut stream).await? != MQTT_CONNACK {
-                        bail!("the server refused the MQTT connection");
-                    }
-                }
+            let connections = (0..connections).map(|_| async {
+                let mut stream = connect(address, is_mqtt).await?;
                 let mut response = Vec::with_capacity(4096);
-                loop {
-                    let index = next.get();
-                    let Some(request) = slice.requests.get(index) else {
-                        return anyhow::Ok(());
-                    };
-                    next.set(index + 1);
+                while let Some(range) = self.ranges.get(next.get()) {
+                    next.set(next.get() + 1);
                     let sent_at = Instant::now();
-                    stream
-                        .write_all(&slice.bodies.bytes[request.clone()])
-                        .await?;
-                    let is_acknowledged = if slice.bodies.is_mqtt {
+                    stream.write_all(&self.bytes[range.clone()]).await?;
+                    let is_acknowledged = if is_mqtt {
                         read_mqtt_response(&mut stream).await? == MQTT_PUBACK
                     } else {
                         read_response(&mut stream, &mut response).await? == 204
@@ -238,18 +149,34 @@ impl<R: Requests> Load<R> {
                         .borrow_mut()
                         .record(sent_at.elapsed().as_micros() as u64);
                 }
+                anyhow::Ok(())
             });
             futures::future::try_join_all(connections).await
         })?;
-        let seconds = started.elapsed().as_secs_f64();
-        let latencies = latencies.borrow().clone();
+
         Ok(LoadResult {
-            seconds,
-            latencies,
+            seconds: started.elapsed().as_secs_f64(),
+            latencies: latencies.into_inner(),
             client_cpu_s: thread_cpu_s() - cpu_before,
             failed: failed.get(),
         })
     }
+}
+
+/// Opens a connection and, for MQTT, a session.
+async fn connect(address: &str, is_mqtt: bool) -> Result<TcpStream> {
+    let mut stream = TcpStream::connect(address)
+        .await
+        .with_context(|| format!("could not connect to {address}"))?;
+    stream.set_nodelay(true)?;
+
+    if is_mqtt {
+        stream.write_all(MQTT_CONNECT).await?;
+        if read_mqtt_response(&mut stream).await? != MQTT_CONNACK {
+            bail!("the server refused the MQTT connection");
+        }
+    }
+    Ok(stream)
 }
 
 /// Reads a CONNACK or a PUBACK.

@@ -1,76 +1,120 @@
-"""The parts of the command line that `bench compare` and `bench scale` share."""
+"""Runs a benchmark of alluvium. `bench CASE --help` describes a case and its flags.
+
+The results are only meaningful on an otherwise idle machine. A missed goal does not change the exit
+code, but a failed request or a wrong result does.
+"""
 
 import argparse
 import json
-import os
 import pathlib
 import signal
 import sys
+import tempfile
 
-import install
-from install import BenchmarkError
-from progress import step
+from suite import install
+from suite.cases import CASES
+from suite.contestants import ALLUVIUM, BASELINE
+from suite.context import Build, Context
+from suite.options import Option, existing
+from suite.process import BenchmarkError
+from suite.report import write_json
 
-
-def list_of(choices):
-    def parse(text):
-        names = list(dict.fromkeys(filter(None, text.split(","))))
-        if unknown := [name for name in names if name not in choices]:
-            raise argparse.ArgumentTypeError(f"unknown '{unknown[0]}': use {', '.join(choices)}")
-        return names
-
-    return parse
-
-
-def at_least(minimum):
-    def number(text):
-        if int(text) < minimum:
-            raise argparse.ArgumentTypeError(f"must be at least {minimum}")
-        return int(text)
-
-    return number
-
-
-def existing(text):
-    if not os.path.exists(text):
-        raise argparse.ArgumentTypeError(f"{text} does not exist")
-    return pathlib.Path(text).resolve()
-
-
-def create_parser(subcommand, description, examples):
-    """Returns a parser, and a function that adds a flag whose help shows its default."""
-    parser = argparse.ArgumentParser(
-        prog=f"bench {subcommand}",
-        description=description,
-        epilog=examples,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-
-    def add(flag, metavar, help, **options):
-        default = " [default: %(default)s]" if options.get("default") else ""
-        parser.add_argument(flag, metavar=metavar, help=help + default, **options)
-
-    # `bench` passes its own path and its description of the machine.
-    parser.add_argument("--bench", type=existing, required=True, help=argparse.SUPPRESS)
-    parser.add_argument("--machine", type=json.loads, required=True, help=argparse.SUPPRESS)
-    return parser, add
+EXAMPLES = """examples:
+  bench                              the four write workloads
+  bench one --rows 500000            the same as `bench --case one --rows 500000`
+  bench ten --against OLD_BINARY     before and after a change"""
+COMMON_OPTIONS = [
+    Option("--server", "binary to test [default: a release build]", metavar="PATH", type=existing),
+    Option(
+        "--against",
+        "another alluvium binary, reported as `baseline`",
+        metavar="PATH",
+        type=existing,
+        action="append",
+        default=[],
+    ),
+    Option(
+        "--serve-flag",
+        "extra flag for `alluvium serve`, as in --serve-flag=--shards=1",
+        metavar="FLAG",
+        action="append",
+        default=[],
+    ),
+    Option(
+        "--dir", "parent of the data", metavar="DIR", type=existing, default=tempfile.gettempdir()
+    ),
+    Option("--out", "directory for report files", metavar="DIR", type=pathlib.Path),
+]
 
 
-def provide_alluvium(target):
-    """Returns the release binary. It is built under `cargo run`, or if it is missing."""
-    binary = target / "release/alluvium"
-    if "CARGO" in os.environ or not binary.exists():
-        # Build scripts watch the variables that `cargo run` sets, and would all run again.
-        inherited = ("CARGO_PKG_", "CARGO_MANIFEST_")
-        environment = {k: v for k, v in os.environ.items() if not k.startswith(inherited)}
-        build = [os.environ.get("CARGO", "cargo"), "build", "--release", "--package", "alluvium"]
-        with step("building alluvium in release mode; the first build takes long"):
-            install.run(*build, "--target-dir", target, cwd=install.ROOT, env=environment)
-    return binary
+def parse_arguments(words):
+    layout = {"formatter_class": argparse.RawDescriptionHelpFormatter}
+    parser = argparse.ArgumentParser("bench", description=__doc__, epilog=EXAMPLES, **layout)
+    subparsers = parser.add_subparsers(dest="case", metavar="CASE", required=True)
+    for name, case in CASES.items():
+        summary = case.description.partition("\n")[0]
+        subparser = subparsers.add_parser(
+            name, help=summary, description=case.description, **layout
+        )
+        for option in [*case.options, *COMMON_OPTIONS]:
+            option.add_to(subparser)
+
+    # The case may also be named by `--case`, or be omitted.
+    selector = argparse.ArgumentParser("bench", add_help=False, allow_abbrev=False)
+    selector.add_argument("--case")
+    selection, words = selector.parse_known_args(words)
+    if selection.case:
+        words.insert(0, selection.case)
+    elif not words or (words[0].startswith("-") and words[0] not in ("-h", "--help")):
+        words.insert(0, "all")
+    return parser.parse_args(words)
 
 
-def run_main(main):
-    """Calls `main`, and turns a BenchmarkError or an interrupt into an exit code."""
+def list_builds(arguments):
+    builds = [Build(ALLUVIUM, arguments.server or install.provide_alluvium())]
+    for number, binary in enumerate(arguments.against, 1):
+        builds.append(Build(BASELINE if number == 1 else f"{BASELINE} {number}", binary))
+    return builds
+
+
+def measure_each_build(case, context):
+    """Runs a case on one build after another, and returns the results by label."""
+    results = {}
+    for build in context.builds:
+        label = context.arguments.case + ("" if build.name == ALLUVIUM else f" ({build.name})")
+        with context.scratch(builds=[build]) as scratch:
+            results[label] = case.measure(scratch)
+    return results
+
+
+def print_results(results, context):
+    """Prints results as JSON, and raises BenchmarkError if they list errors."""
+    if context.arguments.out:
+        write_json(context.create_report_directory() / f"{context.arguments.case}.json", results)
+
+    errors = []
+    for result in results.values():
+        if isinstance(result, dict):
+            result.pop("samples", None)
+            errors += result.get("errors", [])
+    print(json.dumps(results, indent=2))
+    if errors:
+        raise BenchmarkError("the results have errors:\n" + "\n".join(errors[:20]))
+
+
+def main():
+    arguments = parse_arguments(sys.argv[1:])
+    case = CASES[arguments.case]
+    if case.needs_packages:
+        install.provide_packages()
+
+    context = Context(arguments, list_builds(arguments), arguments.dir)
+    results = case.measure(context) if case.compares_builds else measure_each_build(case, context)
+    if results:
+        print_results(results, context)
+
+
+if __name__ == "__main__":
     # SIGTERM unwinds like Ctrl-C, which stops the servers and removes their data.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:

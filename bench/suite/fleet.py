@@ -1,11 +1,15 @@
-"""Files of lines from the simulator's phones and watches, with a check that they were stored."""
+"""Files of lines, mostly from the simulator's phones and watches."""
 
 import itertools
-import os
 import re
 
-from install import run
+from suite.process import run
 
+# 2026-01-01T00:00:00Z, the default of the simulator.
+START_NS = 1_767_225_600_000_000_000
+SECOND_NS = 1_000_000_000
+DAY_NS = 86_400 * SECOND_NS
+TABLES = ("phone", "watch")
 # An integer field of each table.
 CHECKED_FIELDS = {"phone": "mem_free_mb", "watch": "heart_rate"}
 FIELD_PATTERNS = [re.compile(rf"{field}=(\d+)i".encode()) for field in CHECKED_FIELDS.values()]
@@ -14,30 +18,60 @@ CHUNK_LINES = 50_000
 SAMPLED_ROWS = 5
 
 
+def simulate(binary, path, devices, rows, *flags):
+    """Writes simulated lines to `path` and returns it. By default, devices report every 10 s."""
+    run(binary, "simulate", "--devices", devices, "--points", rows, *flags, "--out", path)
+    return path
+
+
+def write_lines(path, lines):
+    """Writes lines that have no line feeds to `path`, and returns it."""
+    with path.open("w") as file:
+        file.writelines(f"{line}\n" for line in lines)
+    return path
+
+
+def split_lines(path, counts, name="part"):
+    """Copies consecutive lines to one file for each count, and returns the paths of these files.
+
+    A count of None takes all remaining lines.
+    """
+    paths = [path.with_suffix(f".{name}-{number}") for number in range(len(counts))]
+    with path.open("rb") as lines:
+        for part, count in zip(paths, counts, strict=True):
+            with part.open("wb") as file:
+                file.writelines(itertools.islice(lines, count))
+    return paths
+
+
+def first_lines(path, count):
+    """Returns the path of a copy of the first lines. They create the tables before a timed load."""
+    return split_lines(path, [count], "first")[0]
+
+
 class FleetLines:
     """Consecutive files of lines. `paths[i]` has `counts[i]` lines, and each line is a new row."""
 
     def __init__(self, binary, directory, devices, counts):
-        self.counts, self.total, self.samples = counts, 0, []
-        self.paths = [directory / f"lines-{number}.lp" for number in range(len(counts))]
-        source = directory / "lines.lp"
-        run(binary, "simulate", "--devices", devices, "--points", sum(counts), "--out", source)
-        with source.open("rb") as lines:
-            for path, count in zip(self.paths, counts):
-                with path.open("wb") as part:
-                    for start in range(0, count, CHUNK_LINES):
-                        chunk = list(itertools.islice(lines, min(CHUNK_LINES, count - start)))
-                        part.write(self.summarize(chunk))
-        os.remove(source)
+        source = simulate(binary, directory / "lines.lp", devices, sum(counts))
+        self.counts = counts
+        self.paths = split_lines(source, counts)
+        source.unlink()
+
+        self.total = 0
+        self.samples = []
+        for path in self.paths:
+            with path.open("rb") as lines:
+                while chunk := list(itertools.islice(lines, CHUNK_LINES)):
+                    self.summarize(chunk)
 
     def summarize(self, lines):
-        """Adds `lines` to the expected results, and returns their text."""
+        """Adds `lines` to the expected results."""
         text = b"".join(lines)
         self.total += sum(sum(map(int, pattern.findall(text))) for pattern in FIELD_PATTERNS)
         self.samples.append(
             (DEVICE_PATTERN.search(lines[-1])[1].decode(), int(lines[-1].split()[2]))
         )
-        return text
 
     def check(self, node):
         """Checks the number of rows, the sum of a field, and the device and time of some rows."""

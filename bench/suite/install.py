@@ -1,43 +1,19 @@
-"""Installs the peers below the target directory, with the ordinary client of each registry.
+"""Provides what the cases need: a release build of alluvium, and Python packages."""
 
-Debian packages are unpacked, not installed, so no service starts. An installation is reused by
-later runs; delete its directory to get a newer Debian version.
-"""
-
+import hashlib
+import importlib.metadata
 import os
-import pathlib
 import re
 import shutil
-import subprocess
 import sys
 
-from progress import step
+from harness import ROOT
+from suite.context import TARGET
+from suite.process import BenchmarkError, run
+from suite.progress import step
 
-ROOT = pathlib.Path(__file__).resolve().parents[3]
-QUESTDB_VERSION = "9.3.4"
-MAVEN_COPY = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy"
-
-
-class BenchmarkError(Exception):
-    """A failure whose message is enough for the user, without a backtrace."""
-
-
-def run(*command, **options):
-    """Runs a program and returns its standard output.
-
-    Raises BenchmarkError, with the end of the output, if the program is missing or fails.
-    """
-    command = list(map(str, command))
-    try:
-        result = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, **options
-        )
-    except OSError as error:
-        raise BenchmarkError(f"could not run {command[0]}: {error.strerror}") from None
-    if result.returncode != 0:
-        output = (result.stdout + result.stderr)[-2000:]
-        raise BenchmarkError(f"`{' '.join(command)}` exited with {result.returncode}:\n{output}")
-    return result.stdout
+TOOLS = TARGET / "compare/tools"
+PACKAGES = ["duckdb", "psycopg", "psycopg-binary", "pyarrow", "typing-extensions"]
 
 
 def install_once(directory, remedy, install):
@@ -54,91 +30,49 @@ def install_once(directory, remedy, install):
     (directory / "complete").touch()
 
 
-def install_duckdb(tools):
-    """Returns a virtual environment with the versions of DuckDB and PyArrow that the tests use."""
+def provide_alluvium():
+    """Returns the release binary. It is built under `cargo run`, or if it is missing."""
+    binary = TARGET / "release/alluvium"
+    if "CARGO" in os.environ or not binary.exists():
+        # Build scripts watch the variables that `cargo run` sets, and would all run again.
+        inherited = ("CARGO_PKG_", "CARGO_MANIFEST_")
+        environment = {k: v for k, v in os.environ.items() if not k.startswith(inherited)}
+        build = [os.environ.get("CARGO", "cargo"), "build", "--release", "--package", "alluvium"]
+        with step("building alluvium in release mode; the first build takes long"):
+            run(*build, "--target-dir", TARGET, cwd=ROOT, env=environment)
+    return binary
+
+
+def is_installed(package, version):
+    try:
+        return importlib.metadata.version(package) == version
+    except importlib.metadata.PackageNotFoundError:
+        return False
+
+
+def provide_packages():
+    """Restarts this program in a virtual environment, unless it has the tests' `PACKAGES`."""
     requirements = (ROOT / "tests/python/requirements.txt").read_text()
-    # Each match has a requirement with its hashes, and its version.
-    duckdb, pyarrow = (
-        re.search(rf"^{package}==(\S+)(?:.*\\\n)*.*\n", requirements, re.MULTILINE)
-        for package in ("duckdb", "pyarrow")
-    )
-    directory = tools / f"duckdb-{duckdb[1]}-{sys.implementation.cache_tag}"
+    # Each match has a requirement with its hashes, its name and its version.
+    pins = [
+        re.search(rf"^({package})==(\S+)(?:.*\\\n)*.*\n", requirements, re.MULTILINE)
+        for package in PACKAGES
+    ]
+    if all(is_installed(*pin.groups()) for pin in pins):
+        return
+
+    text = "".join(pin[0] for pin in pins)
+    digest = hashlib.sha256(text.encode()).hexdigest()[:8]
+    directory = TOOLS / f"packages-{digest}-{sys.implementation.cache_tag}"
+    python = directory / "bin/python"
+    if sys.executable == str(python):
+        raise BenchmarkError(f"incomplete installation in {directory}: delete it")
 
     def install():
         run(sys.executable, "-m", "venv", directory)
-        (directory / "requirements.txt").write_text(duckdb[0] + pyarrow[0])
-        pip = [directory / "bin/python", "-m", "pip", "install", "--only-binary=:all:"]
-        run(*pip, "--require-hashes", "--requirement", directory / "requirements.txt")
+        (directory / "requirements.txt").write_text(text)
+        pip = [python, "-m", "pip", "install", "--only-binary=:all:", "--require-hashes"]
+        run(*pip, "--requirement", directory / "requirements.txt")
 
     install_once(directory, "Python needs venv, from the Debian package python3-venv.", install)
-    return directory
-
-
-def unpack_debian(tools, package, program):
-    """Returns the path of `program` from a Debian package, and the version of the package."""
-    directory = tools / package
-
-    def install():
-        try:
-            run("apt-get", "download", package, cwd=directory)
-        except BenchmarkError:
-            run("apt-get", "update")
-            run("apt-get", "download", package, cwd=directory)
-        [archive] = directory.glob("*.deb")
-        run("dpkg-deb", "--extract", archive, directory)
-        (directory / "version").write_text(run("dpkg-deb", "--field", archive, "Version"))
-        archive.unlink()
-
-    install_once(directory, "Run `apt-get update` as root, or omit it from --peers.", install)
-    return directory / "usr/bin" / program, (directory / "version").read_text().strip()
-
-
-def provide_java(tools):
-    """Makes sure that `java` and `mvn` are on the PATH."""
-    if shutil.which("java") and shutil.which("mvn"):
-        return
-    directory = tools / "java"
-    remedy = "Install Java 17 or newer and Maven, or micromamba, or omit questdb from --peers."
-    if shutil.which("micromamba") or (directory / "complete").exists():
-        prefix = directory / "prefix"
-        create = ["micromamba", "create", "--yes", "--prefix", prefix, "--override-channels"]
-        packages = ["--channel", "conda-forge", "openjdk=21", "maven"]
-        install_once(directory, remedy, lambda: run(*create, *packages))
-        os.environ["PATH"] = f"{prefix / 'bin'}:{os.environ['PATH']}"
-        os.environ.pop("JAVA_HOME", None)
-    elif os.geteuid() == 0 and shutil.which("apt-get"):
-        # Debian's Java does not run from an unpacked package. These packages contain no service.
-        with step("installing the Debian packages default-jre-headless and maven"):
-            run("apt-get", "update")
-            install = ["apt-get", "install", "--yes", "--no-install-recommends"]
-            environment = os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
-            run(*install, "default-jre-headless", "maven", env=environment)
-    else:
-        raise BenchmarkError(f"QuestDB needs `java` and `mvn` on the PATH. {remedy}")
-
-
-def install_questdb(tools):
-    """Returns the path of QuestDB's jar, which has no dependencies, and its version."""
-    provide_java(tools)
-    directory = tools / f"questdb-{QUESTDB_VERSION}"
-
-    def install():
-        repository = directory / "repository"
-        options = [
-            f"-Dartifact=org.questdb:questdb:{QUESTDB_VERSION}",
-            f"-DoutputDirectory={directory}",
-            f"-Dmaven.repo.local={repository}",
-        ]
-        run("mvn", "--batch-mode", "--quiet", MAVEN_COPY, *options, cwd=directory)
-        shutil.rmtree(repository)
-
-    install_once(directory, "Check Maven's settings, or omit questdb from --peers.", install)
-    return directory / f"questdb-{QUESTDB_VERSION}.jar", QUESTDB_VERSION
-
-
-# Each function takes the directory of all installations, and returns a program and its version.
-PEERS = {
-    "questdb": install_questdb,
-    "victoriametrics": lambda tools: unpack_debian(tools, "victoria-metrics", "victoria-metrics"),
-    "influxdb": lambda tools: unpack_debian(tools, "influxdb", "influxd"),
-}
+    os.execv(python, [python, *sys.orig_argv[1:]])

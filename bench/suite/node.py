@@ -1,35 +1,20 @@
-"""Standalone nodes and clusters of three, observed through HTTP and /proc.
+"""alluvium processes: a standalone node, a cluster of three, and `alluvium cluster dev`.
 
 Only long-standing flags and routes are used, so that older binaries can be measured too.
 """
 
+import collections
 import contextlib
-import functools
-import http.client
 import json
-import pathlib
 import secrets
-import shutil
-import subprocess
-import tempfile
-import time
 
-from install import BenchmarkError, run
-from server import DATABASE, Server, free_port, total_bytes
+from harness.dev_cluster import DevCluster
+from harness.ports import free_ports
+from suite.process import BenchmarkError, expect, run, total_bytes
+from suite.progress import step
+from suite.server import DATABASE, Server
 
 MIB = 1 << 20
-
-
-@functools.cache
-def fixed_shard_flags(binary):
-    """Returns the flags that keep a load from splitting shards, if the binary can do that."""
-    flag = "--split-rows-per-second"
-    return [f"{flag}=0"] if flag in run(binary, "serve", "--help") else []
-
-
-def expect(subject, actual, expected):
-    if actual != expected:
-        raise BenchmarkError(f"wrong result for {subject}: {actual} instead of {expected}")
 
 
 def copy_data(source, destination):
@@ -39,126 +24,104 @@ def copy_data(source, destination):
 
 
 class Node(Server):
-    """An `alluvium serve` process in a temporary directory. As a context manager, it cleans up."""
+    """An `alluvium serve` process, of the build under test unless `build` is given."""
 
-    def __init__(self, case_run, build, shards, flags=(), copy_of=None):
-        directory = pathlib.Path(tempfile.mkdtemp(prefix="node-", dir=case_run.directory))
-        super().__init__(build.name, directory, build.binary, version=None)
-        self.bench, self.timeout_s = case_run.arguments.bench, build.timeout_s
-        self.flags = [f"--shards={shards}", *fixed_shard_flags(build.binary), *flags]
-        self.flags += case_run.arguments.serve_flag
+    def __init__(self, context, *flags, build=None, copy_of=None):
+        build = build or context.build
+        super().__init__(build.name, build.binary, context.directory, build.timeout_s)
+        self.flags = [*flags, *context.arguments.serve_flag]
         if copy_of:
             copy_data(copy_of, self.data)
 
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.close()
-        shutil.rmtree(self.directory)
-
-    def launch(self):
-        """Starts the process without waiting for it."""
-        self.address = f"127.0.0.1:{free_port()}"
-        self.connection = http.client.HTTPConnection(self.address, timeout=self.timeout_s)
+    def configure(self):
         options = ["--listen", self.address, "--log", "warn", "--data-dir", self.data]
-        with (self.directory / "log").open("ab") as output:
-            self.process = subprocess.Popen(
-                [self.program, "serve", *options, *self.flags],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-            )
-
-    def start(self):
-        self.launch()
-        self.retry("the start", self.check_ready, interval_s=0.002)
+        return [self.program, "serve", *options, *self.flags]
 
     def check_ready(self):
         self.request("GET", "/ready")
 
-    def retry(self, subject, attempt, interval_s=0.2):
-        """Returns the result of the first `attempt()` that raises no BenchmarkError."""
-        deadline = time.monotonic() + self.timeout_s
-        while True:
+    def listener(self, protocol):
+        """Returns the address of the port for `pg` or `mqtt`, which must be enabled."""
+
+        def read():
             try:
-                return attempt()
-            except BenchmarkError as error:
-                if self.process.poll() is not None:
-                    tail = (self.directory / "log").read_text(errors="replace")[-2000:]
-                    raise BenchmarkError(f"{self.name} exited during {subject}\n{tail}") from None
-                if time.monotonic() > deadline:
-                    raise self.timeout_error(subject, error) from None
-                time.sleep(interval_s)
+                return json.loads((self.data / "node.json").read_text())[protocol]
+            except (OSError, ValueError) as error:
+                raise BenchmarkError(f"could not read node.json: {error}") from None
 
-    def timeout_error(self, subject, cause=""):
-        return BenchmarkError(f"{subject} took more than {self.timeout_s:g} s\n{cause}".strip())
-
-    def query(self, sql):
-        """Returns the seconds that a statement took, and its rows as dictionaries."""
-        # Servers close idle connections.
-        self.connection.close()
-        started = time.monotonic()
-        try:
-            return self.request_json("POST", "/sql", db=DATABASE, timeout="24h", q=sql)
-        except BenchmarkError as error:
-            if time.monotonic() - started >= self.timeout_s:
-                raise self.timeout_error(sql.split()[0], error) from None
-            raise
+        return self.retry("the start", read)
 
     def check(self, subject, sql, expected):
         """Returns the seconds that a query took. Its only row must be `expected`."""
-        seconds, rows = self.query(sql)
+        seconds, rows = self.sql(sql)
         expect(subject, rows, [expected])
         return seconds
 
-    def load(self, path, lines_per_request=5000, connections=2):
-        """Sends a file of lines, and returns the seconds until the last acknowledgement."""
-        target = ["--address", self.address, "--target", f"/write?db={DATABASE}"]
-        shape = ["--lines", lines_per_request, "--connections", connections]
-        try:
-            output = run(self.bench, "load", path, *target, *shape, timeout=self.timeout_s)
-        except subprocess.TimeoutExpired:
-            raise self.timeout_error("a load") from None
-        return json.loads(output)["seconds"]
+    def run_client(self, subcommand, *arguments, **options):
+        """Runs a subcommand of the binary on the database of the benchmark."""
+        target = ["--url", self.url, "--db", DATABASE]
+        return run(self.program, subcommand, *target, *arguments, **options)
 
-    def cpu_seconds(self):
-        """Returns the CPU time of the process. The ticks in /proc are too coarse at idle."""
-        self.ensure_running()
-        # This is the clock id that clock_getcpuclockid(3) returns on Linux.
-        return time.clock_gettime(~self.process.pid << 3 | 2)
+    def compact(self):
+        """Flushes and compacts all tables, and waits until the node is idle."""
+        self.sql("FLUSH")
+        self.sql("COMPACT")
+        self.wait_until_idle()
 
-    def process_status(self, field):
-        """Returns a number from /proc/PID/status."""
-        self.ensure_running()
-        text = pathlib.Path(f"/proc/{self.process.pid}/status").read_text()
-        return int(text.partition(f"\n{field}:")[2].split()[0])
+    def list_files(self):
+        """Returns the paths of the live Parquet files of each table."""
+        manifest = run(self.program, "inspect", "manifest", self.data, "--format", "json")
+        files = collections.defaultdict(list)
+        for file in json.loads(manifest):
+            files[file["table"]].append(self.data / file["path"])
+        return files
 
-    def ensure_running(self):
-        if self.process.poll() is not None:
-            raise BenchmarkError(f"{self.name} exited with {self.process.returncode}")
+    def parquet_bytes(self):
+        return sum(map(total_bytes, self.list_files().values()))
 
     def wal_mib(self):
         """Returns the disk space of a stopped node's WALs, including spare segments."""
         return total_bytes(self.data.glob("**/wal/**/*")) / MIB
 
+    def stop(self):
+        super().stop()
+        expect(f"the exit code of {self.name}", self.process.returncode, 0)
+
 
 @contextlib.contextmanager
-def start_cluster(case_run, build, shards):
+def start_node(context, *flags, **options):
+    """Yields a ready `Node`, and discards it afterwards."""
+    with Node(context, *flags, **options) as node:
+        node.start()
+        yield node
+
+
+@contextlib.contextmanager
+def start_cluster(context, *flags, build=None):
     """Yields three ready nodes. Each has all roles and a replica of every shard."""
-    secret = case_run.directory / "cluster-secret"
+    secret = context.directory / "cluster-secret"
     secret.write_text(secrets.token_hex(32))
-    addresses = set()
-    while len(addresses) < 3:
-        addresses.add(f"127.0.0.1:{free_port()}")
-    common = ["--bootstrap-expect=3", f"--join={','.join(addresses)}"]
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    common = [*flags, "--bootstrap-expect=3", f"--join={','.join(addresses)}"]
     common += [f"--cluster-secret-file={secret}"]
+
     with contextlib.ExitStack() as cleanup:
         nodes = []
         for number, address in enumerate(addresses, 1):
-            flags = [*common, f"--node-id=n{number}", f"--rpc-listen={address}"]
-            nodes.append(cleanup.enter_context(Node(case_run, build, shards, flags)))
+            identity = [f"--node-id=n{number}", f"--rpc-listen={address}"]
+            nodes.append(cleanup.enter_context(Node(context, *common, *identity, build=build)))
             nodes[-1].launch()
         for node in nodes:
             node.retry("the start", node.check_ready)
         yield nodes
+
+
+@contextlib.contextmanager
+def start_dev_cluster(context, *flags):
+    """Yields a `DevCluster`, which has one process for each role and ignores `--serve-flag`."""
+    with step("starting a cluster"):
+        cluster = DevCluster(context.directory / "cluster", *flags, binary=context.build.binary)
+    try:
+        yield cluster
+    finally:
+        cluster.terminate()

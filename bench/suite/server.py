@@ -1,90 +1,42 @@
-"""The base class of all database servers: a child process with an HTTP port on loopback."""
+"""An HTTP client, and the base class of all servers: a child process with a port on loopback."""
 
 import http.client
 import json
-import os
 import pathlib
 import select
-import socket
+import shutil
 import subprocess
+import tempfile
 import time
 import urllib.parse
 
-from install import BenchmarkError
-from progress import log
+from harness.ports import free_port
+from suite.context import BENCH
+from suite.process import BenchmarkError, cpu_seconds, run
+from suite.progress import log
 
 DATABASE = "bench"
-START_TIMEOUT_S = 120
 REQUEST_TIMEOUT_S = 600
 IDLE_TIMEOUT_S = 120
 # A server is idle below this fraction of one core. Timers and polling keep it above 0.
 IDLE_CORES = 0.2
 
 
-def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
+def generate_load(path, *flags, lines_per_request=5000, connections=2, timeout_s=None):
+    """Runs `bench load` on a file of lines, and returns its figures."""
+    shape = ["--lines", lines_per_request, "--connections", connections]
+    return json.loads(run(BENCH, "load", path, *shape, *flags, timeout=timeout_s))
 
 
-def total_bytes(paths):
-    """Returns the size of the files among `paths`, without the holes of sparse files."""
-    stats = [path.stat() for path in paths if path.is_file()]
-    return sum(min(stat.st_size, stat.st_blocks * 512) for stat in stats)
+class Client:
+    """A keep-alive connection that times its requests. Decoding a response is not timed."""
 
-
-class Server:
-    """A database server with its own directory.
-
-    A subclass has these attributes and methods:
-
-    - `dialect`: the attribute of a `Query` that holds its text.
-    - `durability`: the meaning of an acknowledgement.
-    - `configure()`: writes its settings and returns its command line.
-    - `query(statement)`: returns the seconds until the last byte of the response, and the rows as
-      dictionaries. Decoding is not timed.
-    - `stop_and_measure()`: stops the server and returns the bytes of its data.
-    """
-
-    def __init__(self, name, directory, program, version):
-        self.name, self.directory, self.program, self.version = name, directory, program, version
-        self.data = directory / "data"
-        self.process = None
-
-    def start(self):
-        self.data.mkdir(parents=True)
-        self.port = free_port()
-        self.address = f"127.0.0.1:{self.port}"
-        self.connection = http.client.HTTPConnection(self.address, timeout=REQUEST_TIMEOUT_S)
-        log_path = self.directory / "log"
-        with log_path.open("wb") as output:
-            self.process = subprocess.Popen(
-                self.configure(), stdin=subprocess.DEVNULL, stdout=output, stderr=output
-            )
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while True:
-            try:
-                return self.check_ready()
-            except BenchmarkError as error:
-                if self.process.poll() is not None or time.monotonic() > deadline:
-                    tail = log_path.read_text(errors="replace")[-2000:]
-                    raise BenchmarkError(f"{self.name} did not start: {error}\n{tail}") from None
-                time.sleep(0.1)
-
-    def check_ready(self):
-        """Raises BenchmarkError unless the server accepts requests."""
-        self.request("GET", "/ping")
-
-    def create_database(self, dataset):
-        """Prepares for the first write, which creates the tables."""
-
-    def publish_writes(self):
-        """Makes acknowledged rows visible to queries, if the server needs a request for that."""
-
-    def reconnect(self):
-        """Opens a new connection, because servers close idle ones. This is not timed."""
-        self.connection.close()
-        self.check_ready()
+    def __init__(self, name, address, timeout_s=None):
+        self.name = name
+        self.address = address
+        self.url = f"http://{address}"
+        self.timeout_s = timeout_s or REQUEST_TIMEOUT_S
+        self.connection = http.client.HTTPConnection(address, timeout=self.timeout_s)
 
     def request(self, method, path, **parameters):
         """Returns the seconds that a request took, and the body of its response."""
@@ -92,6 +44,7 @@ class Server:
         # An idle connection is readable only if the server has closed it.
         if self.connection.sock and select.select([self.connection.sock], [], [], 0)[0]:
             self.connection.close()
+
         try:
             started = time.perf_counter()
             self.connection.request(method, target)
@@ -113,10 +66,102 @@ class Server:
         except ValueError:
             raise BenchmarkError(f"{self.name} returned invalid JSON: {body[-300:]}") from None
 
+    def sql(self, sql, db=DATABASE):
+        """Returns the seconds that a statement took on alluvium, and its rows as dictionaries."""
+        started = time.monotonic()
+        try:
+            return self.request_json("POST", "/sql", db=db, timeout="24h", q=sql)
+        except BenchmarkError as error:
+            if time.monotonic() - started >= self.timeout_s:
+                raise self.timeout_error(sql.split()[0], error) from None
+            raise
+
+    def rows(self, sql, db=DATABASE):
+        return self.sql(sql, db)[1]
+
+    def count(self, *tables):
+        """Returns the total number of rows in `tables`."""
+        return sum(self.rows(f"SELECT count(*) AS n FROM {table}")[0]["n"] for table in tables)
+
+    def timeout_error(self, subject, cause=""):
+        return BenchmarkError(f"{subject} took more than {self.timeout_s:g} s\n{cause}".strip())
+
+
+class Server(Client):
+    """A database server in a new directory below `parent`. As a context manager, it cleans up.
+
+    A subclass defines `configure()`, which writes its settings and returns its command line.
+    Without `timeout_s`, a load may take any time.
+    """
+
+    def __init__(self, name, program, parent, timeout_s=None):
+        super().__init__(name, f"127.0.0.1:{free_port()}", timeout_s)
+        self.program = program
+        self.load_timeout_s = timeout_s
+        self.directory = pathlib.Path(tempfile.mkdtemp(prefix="server-", dir=parent))
+        self.data = self.directory / "data"
+        self.process = None
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.discard()
+
+    def launch(self):
+        """Starts the process without waiting for it."""
+        self.data.mkdir(exist_ok=True)
+        with (self.directory / "log").open("ab") as output:
+            self.process = subprocess.Popen(
+                self.configure(), stdin=subprocess.DEVNULL, stdout=output, stderr=output
+            )
+
+    def start(self):
+        self.launch()
+        self.retry("the start", self.check_ready, interval_s=0.002)
+
+    def check_ready(self):
+        """Raises BenchmarkError unless the server accepts requests."""
+        self.request("GET", "/ping")
+
+    def retry(self, subject, attempt, interval_s=0.2):
+        """Returns the result of the first `attempt()` that raises no BenchmarkError."""
+        deadline = time.monotonic() + self.timeout_s
+        while True:
+            try:
+                return attempt()
+            except BenchmarkError as error:
+                self.ensure_running()
+                if time.monotonic() > deadline:
+                    raise self.timeout_error(subject, error) from None
+                time.sleep(interval_s)
+
+    def ensure_running(self):
+        if (code := self.process.poll()) is not None:
+            tail = (self.directory / "log").read_text(errors="replace")[-2000:]
+            raise BenchmarkError(f"{self.name} exited with {code}\n{tail}")
+
+    def load(self, path, *flags, address=None, **shape):
+        """Sends a file of lines. The arguments and the result are those of `generate_load`."""
+        flags = ["--address", address or self.address, *flags]
+        try:
+            return generate_load(path, *flags, **shape, timeout_s=self.load_timeout_s)
+        except subprocess.TimeoutExpired:
+            raise self.timeout_error("a load") from None
+
     def cpu_seconds(self):
-        stat = pathlib.Path(f"/proc/{self.process.pid}/stat").read_text()
-        user, system = stat.rpartition(")")[2].split()[11:13]
-        return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+        self.ensure_running()
+        return cpu_seconds(self.process.pid)
+
+    def process_status(self, field):
+        """Returns a number from /proc/PID/status."""
+        self.ensure_running()
+        text = pathlib.Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(text.partition(f"\n{field}:")[2].split()[0])
+
+    def memory_mib(self, field="VmRSS"):
+        """Returns the resident memory, or its peak for the field VmHWM."""
+        return self.process_status(field) / 1024
 
     def wait_until_idle(self):
         """Waits for the end of background work, so that it slows no other server down."""
@@ -137,7 +182,13 @@ class Server:
         except subprocess.TimeoutExpired:
             raise BenchmarkError(f"{self.name} did not stop after SIGTERM") from None
 
-    def close(self):
+    def kill(self):
+        self.connection.close()
         if self.process:
             self.process.kill()
             self.process.wait()
+
+    def discard(self):
+        """Kills the server and removes its directory."""
+        self.kill()
+        shutil.rmtree(self.directory, ignore_errors=True)

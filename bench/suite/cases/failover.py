@@ -1,11 +1,6 @@
-#!/usr/bin/env python3
-"""Measures the latency that clients see during leader failures and rolling restarts.
+"""The latency that clients see during leader failures and rolling restarts.
 
-    tests/python/measure_leaders.py
-        50 kills, 10 hangs, 10 leadership transfers, one rolling restart of all nine nodes
-    tests/python/measure_leaders.py --kills 5 --hangs 0 --transfers 0 --rolling 0
-
-The script starts `alluvium cluster dev` with one shard led by each storage node. Each shard has
+The case starts `alluvium cluster dev` with one shard led by each storage node. Each shard has
 three clients: one writes a line at a time, one queries a device's rows, and one runs the same query
 with `consistency=stale`. Each client waits for its response, sleeps briefly and repeats. After a
 503 or a broken connection it immediately retries on the next node, as client libraries do. Any
@@ -14,29 +9,35 @@ other failure response is counted as an error.
     resume   time from the kill to the first response to a request sent after the kill
     gap      longest request, including its retries, between the event and full recovery
 
-All random choices derive from `--seed`, which is printed. The exit code is 1 if a client or a node
-log reported an error. The results are only meaningful on an otherwise idle machine.
+The run fails if a client or a node's log reported an error. The logs are then copied to `--out` or
+TARGET/failover.
 """
 
-import argparse
+import collections
 import http.client
 import json
-import pathlib
 import random
 import re
 import shutil
 import signal
-import subprocess
-import sys
-import tempfile
 import threading
 import time
 
-from dev_cluster import TIMEOUT_S, BINARY, DevCluster
+from harness import TIMEOUT_S
+from suite.context import Case
+from suite.node import start_dev_cluster
+from suite.options import Option, number
+from suite.process import BenchmarkError, expect, run
+from suite.progress import log, step
+from suite.timing import quantile
 
 SHARDS = 3
-WRITE_INTERVAL_S = 0.02
-QUERY_INTERVAL_S = 0.05
+# The role that each kind of client connects to, its path, and the seconds between its requests.
+KINDS = {
+    "write": ("ingest", "/write?db=default", 0.02),
+    "read": ("query", "/sql?format=json", 0.05),
+    "stale read": ("query", "/sql?format=json&consistency=stale", 0.05),
+}
 REQUEST_TIMEOUT_S = 10
 # Time for which clients are still observed after an event, to capture its aftereffects.
 OBSERVE_AFTER_S = 0.5
@@ -45,24 +46,28 @@ OBSERVE_AFTER_S = 0.5
 class Client(threading.Thread):
     """Sends requests sequentially and records when each was sent and when it completed."""
 
-    def __init__(self, kind, shard, cluster, role, path, body, interval):
+    def __init__(self, cluster, kind, shard, device):
         super().__init__(daemon=True)
-        self.kind, self.shard, self.cluster, self.path, self.body, self.interval = (
-            kind,
-            shard,
-            cluster,
-            path,
-            body,
-            interval,
-        )
+        self.cluster = cluster
+        self.kind = kind
+        self.shard = shard
+        self.device = device
+        role, self.path, self.interval = KINDS[kind]
         self.nodes = cluster.nodes_with_role(role)
         self.timings = []
         self.errors = []
         self.retries = 0
         self.stopped = threading.Event()
 
+    def body(self, sequence):
+        if self.kind == "write":
+            return f"m,device_id={self.device} v={sequence}i {sequence}".encode()
+        return f"SELECT count(*) AS n FROM m WHERE device_id = '{self.device}'".encode()
+
     def run(self):
-        connection, node_index, sequence = None, self.shard, 0
+        connection = None
+        node_index = self.shard
+        sequence = 0
         while not self.stopped.wait(self.interval):
             sequence += 1
             body = self.body(sequence)
@@ -113,100 +118,42 @@ class Client(threading.Thread):
         )
 
 
-def quantile(values, q):
-    ordered = sorted(values)
-    return ordered[min(len(ordered) - 1, int(q * len(ordered)))]
-
-
-class LatencyStats:
-    """Named series of durations, in seconds."""
-
-    def __init__(self):
-        self.durations = {}
-
-    def add(self, name, seconds):
-        self.durations.setdefault(name, []).append(seconds)
-
-    def summary(self):
-        summarize = lambda v: {
-            "runs": len(v),
-            "median": quantile(v, 0.5),
-            "p99": quantile(v, 0.99),
-            "min": min(v),
-            "max": max(v),
-        }
-        return {name: summarize(values) for name, values in self.durations.items()}
-
-    def print_table(self):
-        print(f"{'milliseconds':58} {'runs':>5} {'min':>6} {'median':>6} {'p99':>6} {'max':>7}")
-        for name, f in self.summary().items():
-            print(
-                f"{name:58} {f['runs']:5} "
-                + " ".join(f"{1000 * f[k]:6.0f}" for k in ("min", "median", "p99", "max"))
-            )
-
-
 class Benchmark:
     """A cluster and the clients that measure it."""
 
-    def __init__(self, directory, args):
-        self.cluster = DevCluster(directory, "--shards", SHARDS, binary=args.binary)
-        self.binary = args.binary
-        self.rng = random.Random(args.seed)
-        self.stats = LatencyStats()
+    def __init__(self, cluster, seed):
+        self.cluster = cluster
+        self.rng = random.Random(seed)
+        # Named series of durations, in seconds.
+        self.durations = collections.defaultdict(list)
         self.cluster.request_until(
             lambda a: a[0] == 204,
             "ingest-1",
             "/write?db=default",
             "".join(f"m,device_id=d{i} v=0i 1\n" for i in range(50)),
         )
-        self.clients = []
-        for shard, device in self.find_device_per_shard().items():
-            line = lambda number, device=device: (
-                f"m,device_id={device} v={number}i {number}".encode()
-            )
-            sql = f"SELECT count(*) AS n FROM m WHERE device_id = '{device}'".encode()
-            query = lambda _number, sql=sql: sql
-            self.clients += [
-                Client(
-                    "write",
-                    shard,
-                    self.cluster,
-                    "ingest",
-                    "/write?db=default",
-                    line,
-                    WRITE_INTERVAL_S,
-                ),
-                Client(
-                    "read",
-                    shard,
-                    self.cluster,
-                    "query",
-                    "/sql?format=json",
-                    query,
-                    QUERY_INTERVAL_S,
-                ),
-                Client(
-                    "stale read",
-                    shard,
-                    self.cluster,
-                    "query",
-                    "/sql?format=json&consistency=stale",
-                    query,
-                    QUERY_INTERVAL_S,
-                ),
-            ]
+        self.clients = [
+            Client(cluster, kind, shard, device)
+            for shard, device in self.find_device_per_shard().items()
+            for kind in KINDS
+        ]
         for client in self.clients:
             client.start()
+
+    def stop_clients(self):
+        for client in self.clients:
+            client.stopped.set()
+        for client in self.clients:
+            client.join(REQUEST_TIMEOUT_S)
 
     def find_device_per_shard(self):
         devices = {}
         for i in range(50):
             plan = json.dumps(self.cluster.sql(f"EXPLAIN SELECT v FROM m WHERE device_id = 'd{i}'"))
             shards = set(re.findall(r"shard[s=: ]+\[?(\d+)", plan))
-            assert len(shards) == 1, plan
+            expect(f"the number of shards in {plan}", len(shards), 1)
             devices.setdefault(int(shards.pop()), f"d{i}")
-        assert len(devices) == SHARDS, devices
+        expect("the number of shards", len(devices), SHARDS)
         return devices
 
     def leaders(self):
@@ -226,19 +173,13 @@ class Benchmark:
             if len(set(leaders.values())) == SHARDS and None not in leaders.values():
                 return leaders
             time.sleep(0.1)
-        raise AssertionError(f"shard leaders are not balanced: {leaders}")
+        raise BenchmarkError(f"shard leaders are not balanced: {leaders}")
 
     def record_gaps(self, name, since, shards):
         until = time.monotonic()
-        for kind in ("write", "read", "stale read"):
-            self.stats.add(
-                f"{name}: {kind}s",
-                max(
-                    c.gap(since, until)
-                    for c in self.clients
-                    if c.kind == kind and c.shard in shards
-                ),
-            )
+        for kind in KINDS:
+            clients = [c for c in self.clients if c.kind == kind and c.shard in shards]
+            self.durations[f"{name}: {kind}s"].append(max(c.gap(since, until) for c in clients))
 
     def fail_leader(self, label, fail, recover):
         """Fails a leader's node and records how long the clients of its shards take to resume."""
@@ -246,18 +187,19 @@ class Benchmark:
         victim = self.rng.choice(sorted(set(leaders.values())))
         led_shards = {shard for shard, leader in leaders.items() if leader == victim}
         time.sleep(self.rng.uniform(0, 0.2))
+
         fail(victim)
         event = time.monotonic()
         affected = [client for client in self.clients if client.shard in led_shards]
-        while any(client.resume_time(event) is None for client in affected):
-            assert time.monotonic() < event + TIMEOUT_S, "the clients did not resume"
-            time.sleep(0.01)
+        self.cluster.wait(
+            "the clients resume", lambda: all(c.resume_time(event) is not None for c in affected)
+        )
         time.sleep(OBSERVE_AFTER_S)
         for client in affected:
-            self.stats.add(
-                f"leader {label}, its shard: time to next {client.kind}", client.resume_time(event)
-            )
+            name = f"leader {label}, its shard: time to next {client.kind}"
+            self.durations[name].append(client.resume_time(event))
         self.record_gaps(f"leader {label}, other shards: slowest", event, set(leaders) - led_shards)
+
         recovery_started = time.monotonic()
         recover(victim)
         self.wait_until_balanced()
@@ -281,12 +223,7 @@ class Benchmark:
         leaders = self.wait_until_balanced()
         node = self.rng.choice(sorted(set(leaders.values())))
         event = time.monotonic()
-        result = subprocess.run(
-            [self.binary, "cluster", "transfer-leadership", "--url", self.cluster.url(node)],
-            capture_output=True,
-            text=True,
-        )
-        assert result.returncode == 0, result.stderr
+        run(self.cluster.binary, "cluster", "transfer-leadership", "--url", self.cluster.url(node))
         # The node is cordoned for a minute and receives no leadership during that time.
         self.wait_until_balanced(2 * TIMEOUT_S)
         time.sleep(OBSERVE_AFTER_S)
@@ -306,80 +243,80 @@ class Benchmark:
             )
 
     def idle(self, seconds):
+        self.wait_until_balanced()
         event = time.monotonic()
         time.sleep(seconds)
         self.record_gaps(f"idle for {seconds} s: slowest", event, set(range(SHARDS)))
 
 
-def main():
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument(
-        "--binary",
-        default=BINARY,
-        help="alluvium binary to run [default: $ALLUVIUM, else %(default)s]",
-    )
-    parser.add_argument(
-        "--seed",
-        type=int,
-        default=random.SystemRandom().randrange(1 << 32),
-        help="random seed [default: chosen at random]",
-    )
-    parser.add_argument("--kills", type=int, default=50)
-    parser.add_argument("--hangs", type=int, default=10)
-    parser.add_argument("--transfers", type=int, default=10)
-    parser.add_argument(
-        "--rolling", type=int, default=1, help="rolling restarts [default: %(default)s]"
-    )
-    parser.add_argument(
-        "--report", type=pathlib.Path, help="write all measurements to this file as JSON"
-    )
-    parser.add_argument("--keep", action="store_true", help="keep the directory with the logs")
-    args = parser.parse_args()
-    directory = pathlib.Path(tempfile.mkdtemp(prefix="alluvium-leaders-"))
-    print(f"seed {args.seed}, in {directory}", flush=True)
-    benchmark = Benchmark(directory / "cluster", args)
-    errors = []
-    try:
-        benchmark.wait_until_balanced()
-        benchmark.idle(5)
-        for _ in range(args.kills):
-            benchmark.kill_leader()
-        for _ in range(args.hangs):
-            benchmark.hang_leader()
-        for _ in range(args.transfers):
-            benchmark.transfer_leadership()
-        for _ in range(args.rolling):
-            benchmark.rolling_restart()
-        for client in benchmark.clients:
-            client.stopped.set()
-        for client in benchmark.clients:
-            client.join(REQUEST_TIMEOUT_S)
-            errors += client.errors
-        code = benchmark.cluster.stop()
-        if code != 0:
-            errors.append(f"cluster dev exited with {code}")
-    finally:
-        benchmark.cluster.terminate()
-    errors += [f"{node}: {line}" for node, line in benchmark.cluster.find_errors()]
-    benchmark.stats.print_table()
-    print(
-        f"{sum(len(c.timings) for c in benchmark.clients)} requests, "
-        f"{sum(c.retries for c in benchmark.clients)} retries, {len(errors)} errors"
-    )
-    for error in errors[:20]:
-        print("ERROR", re.sub(r"\s+", " ", error))
-    if args.report:
-        args.report.write_text(
-            json.dumps(
-                {"seed": args.seed, "wrong": errors, "spans": benchmark.stats.durations}, indent=1
-            )
-        )
-    if not args.keep and not errors:
-        shutil.rmtree(directory)
-    sys.exit(1 if errors else 0)
+def summarize(seconds):
+    fractions = {"min_ms": 0, "median_ms": 0.5, "p99_ms": 0.99, "max_ms": 1}
+    times = {name: round(1000 * quantile(seconds, f)) for name, f in fractions.items()}
+    return {"runs": len(seconds), **times}
 
 
-if __name__ == "__main__":
-    main()
+def run_events(benchmark, arguments):
+    benchmark.idle(5)
+    for name, event, count in [
+        ("kill", benchmark.kill_leader, arguments.kills),
+        ("hang", benchmark.hang_leader, arguments.hangs),
+        ("transfer", benchmark.transfer_leadership, arguments.transfers),
+        ("rolling restart", benchmark.rolling_restart, arguments.rolling),
+    ]:
+        for index in range(count):
+            with step(f"{name} {index + 1} of {count}"):
+                event()
+
+
+def keep_logs(context, cluster):
+    out = context.create_report_directory()
+    for name, node in cluster.nodes.items():
+        shutil.copy(node["log"], out / f"{context.build.name}-{name}.log")
+    log(f"the logs are in {out}")
+
+
+def measure(context):
+    arguments = context.arguments
+    seed = random.randrange(1 << 32) if arguments.seed is None else arguments.seed
+    log(f"seed {seed}")
+
+    with start_dev_cluster(context, f"--shards={SHARDS}") as cluster:
+        benchmark = Benchmark(cluster, seed)
+        try:
+            run_events(benchmark, arguments)
+        except Exception:
+            keep_logs(context, cluster)
+            raise
+        finally:
+            benchmark.stop_clients()
+        code = cluster.stop()
+
+    errors = [error for client in benchmark.clients for error in client.errors]
+    errors += [f"{node}: {line}" for node, line in cluster.find_errors()]
+    if code != 0:
+        errors.append(f"cluster dev exited with {code}")
+    if errors or arguments.keep:
+        keep_logs(context, cluster)
+
+    return {
+        "seed": seed,
+        "requests": sum(len(client.timings) for client in benchmark.clients),
+        "retries": sum(client.retries for client in benchmark.clients),
+        "events": {name: summarize(seconds) for name, seconds in benchmark.durations.items()},
+        "errors": errors,
+        "samples": benchmark.durations,
+    }
+
+
+CASE = Case(
+    __doc__,
+    measure,
+    [
+        number("--kills", "leaders to kill", 50, minimum=0),
+        number("--hangs", "leaders to pause", 10, minimum=0),
+        number("--transfers", "leadership transfers", 10, minimum=0),
+        number("--rolling", "rolling restarts of all nine nodes", 1, minimum=0),
+        number("--seed", "seed of all random choices [default: chosen at random]", None, minimum=0),
+        Option("--keep", "copy the logs even without an error", action="store_true"),
+    ],
+)

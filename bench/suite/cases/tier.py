@@ -1,25 +1,19 @@
-#!/usr/bin/env python3
-"""Measures queries on a day in the object store against the same day on disk, and prints JSON.
-
-    tests/python/measure_tier.py                         5 million rows, in a directory
-    tests/python/measure_tier.py --url s3://bucket/x     the same on S3
+"""Queries on a day in the object store against the same day on disk.
 
 Two databases of one node hold the same rows, and only one is tiered. Their queries take turns and
-must return equal results. The times are medians. `bench --case tier` runs this script.
-
-The targets are a `warm_ratio_to_local` of at most 1.2, and a `one_device_share_of_day` of at most
-0.1.
+must return equal results.
 """
 
-import argparse
-import json
-import pathlib
 import random
-import statistics
-import tempfile
 import time
 
-from conftest import BINARY, Server
+from suite.context import Case
+from suite.fleet import SECOND_NS, write_lines
+from suite.node import start_node
+from suite.options import Option, number
+from suite.process import expect
+from suite.progress import step
+from suite.timing import medians, take_turns
 
 QUERIES = {
     "one_device": "SELECT count(*), min(time), max(celsius), sum(steps) FROM m "
@@ -27,85 +21,83 @@ QUERIES = {
     "fleet_hourly": "SELECT time_bucket('1h', time) AS hour, max(celsius), sum(steps) FROM m "
     "GROUP BY 1 ORDER BY 1",
 }
+DATABASES = ("hot", "cold")
 DAY_S = 86_400
-LINES_PER_REQUEST = 20_000
 
 
-def write_day(server, rows, devices):
-    """Writes the same rows, spread over a day ten days ago, to both databases."""
-    rng, start = random.Random(1), (int(time.time()) // DAY_S - 10) * DAY_S
-    for first in range(0, rows, LINES_PER_REQUEST):
-        body = "\n".join(
-            f"m,device_id=d{n % devices} celsius={rng.gauss(20, 3):.2f},steps={rng.randrange(50)}i "
-            f"{start + n // devices * devices * DAY_S // rows}"
-            for n in range(first, min(rows, first + LINES_PER_REQUEST))
-        )
-        for db in ("hot", "cold"):
-            status, _, error = server.request("/write", body, db=db, precision="s")
-            assert status == 204, error
+def generate_day(rows, devices):
+    """Yields lines that are spread over a day ten days ago."""
+    rng = random.Random(1)
+    start_s = (int(time.time()) // DAY_S - 10) * DAY_S
+    for n in range(rows):
+        time_s = start_s + n // devices * devices * DAY_S // rows
+        fields = f"celsius={rng.gauss(20, 3):.2f},steps={rng.randrange(50)}i"
+        yield f"m,device_id=d{n % devices} {fields} {time_s * SECOND_NS}"
 
 
-def fetched_bytes(server):
-    samples = (line.split() for line in server.request("/metrics")[2].decode().splitlines())
-    return next(float(s[1]) for s in samples if s[0] == "alluvium_tier_fetched_bytes_total")
+def move_to_store(node):
+    """Tiers the database `cold`, and returns the bytes of its files."""
+    for statement in ("COMPACT", "ALTER DATABASE cold SET tier_after = '7d'", "COMPACT"):
+        node.sql(statement, db="cold")
+    sql = "SELECT tier, sum(bytes) AS bytes FROM system.files WHERE database = 'cold' GROUP BY tier"
+    tiers = node.rows(sql, db="cold")
+    expect("the tiers of the day", [row["tier"] for row in tiers], ["object_store"])
+    return tiers[0]["bytes"]
 
 
-def measure(server, sql, runs):
-    """Runs a query once to fill the cache, and then `runs` times on each database."""
-    before, seconds = fetched_bytes(server), {"hot": [], "cold": []}
-    for _ in range(1 + runs):
-        results = {}
-        for db, times in seconds.items():
-            started = time.perf_counter()
-            results[db] = server.sql(sql, db=db)
-            times.append(time.perf_counter() - started)
-        assert results["hot"] == results["cold"], results
-    local, warm = (statistics.median(times[1:]) for times in seconds.values())
+def fetched_bytes(node):
+    lines = node.request("GET", "/metrics")[1].decode().splitlines()
+    prefix = "alluvium_tier_fetched_bytes_total "
+    return next(float(line.removeprefix(prefix)) for line in lines if line.startswith(prefix))
+
+
+def time_query(node, sql, rounds):
+    """Runs a query once to fill the cache, and then `rounds` times on each database."""
+
+    def query(db, _):
+        return node.sql(sql, db)
+
+    before = fetched_bytes(node)
+    first = medians(take_turns(DATABASES, query, rounds=1))
+    warm = medians(take_turns(DATABASES, query, rounds))
     return {
-        "local_seconds": local,
-        "first_seconds": seconds["cold"][0],
-        "warm_seconds": warm,
-        "warm_ratio_to_local": warm / local,
-        "fetched_bytes": fetched_bytes(server) - before,
+        "local_seconds": warm["hot"],
+        "first_seconds": first["cold"],
+        "warm_seconds": warm["cold"],
+        "warm_ratio_to_local": warm["cold"] / warm["hot"],
+        "fetched_bytes": fetched_bytes(node) - before,
     }
 
 
-def main():
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument(
-        "--binary",
-        default=BINARY,
-        help="alluvium binary to run [default: $ALLUVIUM, else %(default)s]",
-    )
-    parser.add_argument("--rows", type=int, default=5_000_000)
-    parser.add_argument("--devices", type=int, default=1_000)
-    parser.add_argument("--runs", type=int, default=31)
-    parser.add_argument("--dir", help="parent of the data directory")
-    parser.add_argument("--url", help="object store [default: a temporary directory]")
-    args = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="alluvium-tier-", dir=args.dir) as name:
-        directory = pathlib.Path(name).absolute()
-        flags = ["--shards", 2, "--object-store", args.url or (directory / "cold").as_uri()]
-        server = Server(directory / "data", *flags, binary=args.binary)
-        try:
-            write_day(server, args.rows, args.devices)
-            server.sql("COMPACT")
-            server.sql("ALTER DATABASE cold SET tier_after = '7d'")
-            server.sql("COMPACT")
-            [day] = server.sql(
-                "SELECT tier, sum(bytes) AS bytes FROM system.files WHERE database = 'cold' "
-                "GROUP BY tier"
-            )
-            assert day["tier"] == "object_store", day
-            results = {name: measure(server, sql, args.runs) for name, sql in QUERIES.items()}
-        finally:
-            server.kill()
-    share = results["one_device"]["fetched_bytes"] / day["bytes"]
-    summary = {"rows": args.rows, "day_bytes": day["bytes"], "one_device_share_of_day": share}
-    print(json.dumps(summary | results))
+def measure(context):
+    arguments = context.arguments
+    store = arguments.url or (context.directory / "cold").as_uri()
+    with start_node(context, "--shards=2", f"--object-store={store}") as node:
+        with step(f"loading {arguments.rows:,} rows into two databases"):
+            lines = generate_day(arguments.rows, arguments.devices)
+            path = write_lines(context.directory / "lines.lp", lines)
+            for db in DATABASES:
+                node.load(path, "--target", f"/write?db={db}")
+            day_bytes = move_to_store(node)
+
+        with step("timing queries"):
+            results = {n: time_query(node, sql, arguments.rounds) for n, sql in QUERIES.items()}
+
+    return {
+        "rows": arguments.rows,
+        "day_bytes": day_bytes,
+        "one_device_share_of_day": results["one_device"]["fetched_bytes"] / day_bytes,
+        **results,
+    }
 
 
-if __name__ == "__main__":
-    main()
+CASE = Case(
+    __doc__,
+    measure,
+    [
+        number("--rows", "rows of the day", 5_000_000),
+        number("--devices", "devices", 1000),
+        number("--rounds", "runs of each query", 31),
+        Option("--url", "object store, such as s3://bucket/x [default: a temporary directory]"),
+    ],
+)

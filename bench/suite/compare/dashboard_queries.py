@@ -1,9 +1,18 @@
 """Ten queries that a dashboard sends for a fleet of phones and watches."""
 
-from queries import DAY, HOUR, MINUTE, Inexpressible, Query
+from suite.compare.queries import DAY, HOUR, MINUTE, Inexpressible, Query
 
 # The fields that every row of a phone has.
-FIELDS = "battery_pct charging cpu_temp cpu_load mem_free_mb signal_dbm steps screen_on".split()
+FIELDS = [
+    "battery_pct",
+    "charging",
+    "cpu_temp",
+    "cpu_load",
+    "mem_free_mb",
+    "signal_dbm",
+    "steps",
+    "screen_on",
+]
 COLUMNS = ", ".join(FIELDS)
 METRICS = f'{{__name__=~"phone_({"|".join(FIELDS)})", device_id="$device"}}'
 

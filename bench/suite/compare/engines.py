@@ -4,27 +4,45 @@ Settings differ from the defaults only to bind to loopback, to turn off usage re
 and result caches, and to lift limits that the load would exceed.
 """
 
-import collections
-import json
+from harness.ports import free_port
+from suite.compare.queries import format_time
+from suite.contestants import QUESTDB, compacted
+from suite.node import Node
+from suite.process import BenchmarkError, run, total_bytes
+from suite.server import DATABASE, REQUEST_TIMEOUT_S, Server
 
-from install import BenchmarkError, run
-from queries import format_time
-from server import DATABASE, REQUEST_TIMEOUT_S, Server, free_port, total_bytes
+
+class Engine(Server):
+    """A server that takes part in the comparison. A subclass has these attributes and methods:
+
+    - `dialect`: the attribute of a `Query` that holds its text.
+    - `version` and `durability`: its version, and the meaning of an acknowledgement.
+    - `query(statement)`: returns the seconds until the last byte of the response, and the rows as
+      dictionaries.
+    - `stop_and_measure()`: stops the server and returns the bytes of its data.
+    """
+
+    def create_database(self, dataset):
+        """Prepares for the first write, which creates the tables."""
+
+    def publish_writes(self):
+        """Makes acknowledged rows visible to queries, if the server needs a request for that."""
+
+    def reconnect(self):
+        """Opens a new connection, because servers close idle ones. This is not timed."""
+        self.connection.close()
+        self.check_ready()
 
 
-class Alluvium(Server):
+class Alluvium(Node, Engine):
     dialect = "sql"
     durability = "Synced: the WAL is fsynced before every acknowledgement."
 
-    def __init__(self, name, directory, program, flags, is_compacted):
-        super().__init__(
-            name, directory, program, run(program, "--version").partition(" ")[2].strip()
-        )
-        self.flags, self.is_compacted = flags, is_compacted
-
-    def configure(self):
-        options = ["--listen", self.address, "--log", "warn", "--data-dir", self.data]
-        return [self.program, "serve", *options, *self.flags]
+    def __init__(self, context, build, is_compacted):
+        super().__init__(context, build=build)
+        self.name = compacted(build.name) if is_compacted else build.name
+        self.version = run(self.program, "--version").partition(" ")[2].strip()
+        self.is_compacted = is_compacted
 
     def check_ready(self):
         self.request("GET", "/sql", q="SELECT 1")
@@ -33,32 +51,25 @@ class Alluvium(Server):
         sql = f"CREATE DATABASE {DATABASE} WITH (routing_tag = '{dataset.device_tag}')"
         self.request("POST", "/sql", q=sql)
 
-    def execute(self, sql):
-        timeout = f"{REQUEST_TIMEOUT_S}s"
-        return self.request_json("POST", "/sql", db=DATABASE, timeout=timeout, q=sql)
-
     def query(self, statement):
-        return self.execute(statement.text)
-
-    def compact(self):
-        self.execute("FLUSH")
-        self.execute("COMPACT")
-
-    def list_files(self):
-        """Returns the paths of the live Parquet files of each table."""
-        manifest = run(self.program, "inspect", "manifest", self.data, "--format", "json")
-        files = collections.defaultdict(list)
-        for file in json.loads(manifest):
-            files[file["table"]].append(self.data / file["path"])
-        return files
+        return self.sql(statement.text)
 
     def stop_and_measure(self):
-        self.execute("FLUSH")
+        self.sql("FLUSH")
         self.stop()
-        return sum(map(total_bytes, self.list_files().values()))
+        return self.parquet_bytes()
 
 
-class QuestDb(Server):
+class Peer(Engine):
+    """A server of another database. Its subclass also has a `name`."""
+
+    def __init__(self, context, program, version):
+        super().__init__(self.name, program, context.directory)
+        self.version = version
+
+
+class QuestDb(Peer):
+    name = QUESTDB
     dialect = "questdb"
     durability = "Not synced (cairo.commit.mode=nosync, the default): a power loss can lose rows."
 
@@ -85,7 +96,7 @@ class QuestDb(Server):
         if "error" in result:
             raise BenchmarkError(result["error"])
         names = [column["name"] for column in result["columns"]]
-        return seconds, [dict(zip(names, row)) for row in result["dataset"]]
+        return seconds, [dict(zip(names, row, strict=True)) for row in result["dataset"]]
 
     def stop_and_measure(self):
         self.stop()
@@ -98,7 +109,8 @@ class QuestDb(Server):
         )
 
 
-class InfluxDb(Server):
+class InfluxDb(Peer):
+    name = "InfluxDB"
     dialect = "influxql"
     durability = "Synced (wal-fsync-delay=0s, the default): fsync before every acknowledgement."
 
@@ -141,7 +153,9 @@ class InfluxDb(Server):
         for series in result.get("series", []):
             tags = {name: value or None for name, value in series.get("tags", {}).items()}
             for values in series["values"]:
-                rows.append(tags | dict(zip(series["columns"], values), bucket=values[0]))
+                rows.append(
+                    tags | dict(zip(series["columns"], values, strict=True), bucket=values[0])
+                )
         return seconds, rows
 
     def stop_and_measure(self):
@@ -150,7 +164,8 @@ class InfluxDb(Server):
         return total_bytes(self.data.rglob("*"))
 
 
-class VictoriaMetrics(Server):
+class VictoriaMetrics(Peer):
+    name = "VictoriaMetrics"
     dialect = "metricsql"
     durability = "Not durable (it has no WAL): a crash loses the rows of the last seconds."
 
@@ -197,8 +212,4 @@ class VictoriaMetrics(Server):
         return total_bytes([*self.data.glob("data/**/*"), *self.data.glob("indexdb/**/*")])
 
 
-PEERS = {
-    "questdb": ("QuestDB", QuestDb),
-    "victoriametrics": ("VictoriaMetrics", VictoriaMetrics),
-    "influxdb": ("InfluxDB", InfluxDb),
-}
+PEERS = {"questdb": QuestDb, "victoriametrics": VictoriaMetrics, "influxdb": InfluxDb}

@@ -1,17 +1,17 @@
-"""The names of the contestants, and the ratios of one run that the project's goals refer to."""
+"""The ratios of one run that the project's goals refer to."""
 
 import statistics
 
-ALLUVIUM, BASELINE, DUCKDB, QUESTDB = "alluvium", "baseline", "DuckDB", "QuestDB"
-AFTER_COMPACT = " after COMPACT"
-
-
-def compacted(build):
-    return build + AFTER_COMPACT
-
-
-def on_files_of(node):
-    return f"{DUCKDB} on files of {node.removesuffix(AFTER_COMPACT)}"
+from suite.contestants import (
+    AFTER_COMPACT,
+    ALLUVIUM,
+    BASELINE,
+    DUCKDB,
+    QUESTDB,
+    compacted,
+    on_files_of,
+)
+from suite.report import ratio_row
 
 
 def time_ratio(results, engine, rivals):
@@ -26,15 +26,6 @@ def time_ratio(results, engine, rivals):
 def better_peers(suite):
     """Returns the peers that the dashboard goals refer to, as far as they were selected."""
     return [name for name in (QUESTDB, DUCKDB) if name in suite["engines"]]
-
-
-def ratio_row(label, value, at_most=None, at_least=None):
-    row = {"ratio": label, "value": value}
-    if at_most is not None:
-        row |= {"goal": f"at most {at_most}", "is_met": value is not None and value <= at_most}
-    if at_least:
-        row |= {"goal": f"at least {at_least}", "is_met": value is not None and value >= at_least}
-    return row
 
 
 def query_ratios(suite, engine, rivals, mean_goal=None, worst_goal=None):

@@ -5,8 +5,8 @@ row, even if the field is NULL there. `breakdown-frequency` counts rows whose st
 TSBS counts all rows by mistake. A row without a driver forms its own group in every engine.
 """
 
-from queries import DAY, HOUR, MINUTE, Inexpressible, Query
-from trucks import FLEETS
+from suite.compare.queries import DAY, HOUR, MINUTE, Inexpressible, Query
+from suite.compare.trucks import FLEETS
 
 IN_FLEET = "fleet = '$fleet' AND name IS NOT NULL"
 INFLUX_IN_FLEET = """fleet = '$fleet' AND "name" != ''"""

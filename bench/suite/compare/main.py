@@ -1,81 +1,66 @@
-"""Compares alluvium with QuestDB, VictoriaMetrics, InfluxDB and DuckDB on this machine.
+"""Ingest, size and queries against QuestDB, VictoriaMetrics, InfluxDB and DuckDB.
 
 Installs the peers below the target directory, loads the same lines into each, checks all results
-against DuckDB, and writes report.json, report.html and queries.svg. The exit code is 1 if a load
-or a query failed or a result was wrong. A missed goal does not change it.
-"""
+against DuckDB, and writes report.json, report.html and queries.svg to `--out` or TARGET/compare.
 
-import datetime
-import os
-import pathlib
-import sys
-
-import goals
-import install
-import report
-from command_line import at_least, create_parser, existing, list_of, provide_alluvium, run_main
-from install import BenchmarkError
-from progress import log
-from suites import SUITES
-
-EXAMPLES = """examples:
   bench compare                                  everything, with 10 million rows
   bench compare --suites day --peers questdb     the dashboard goals only
-  bench compare --against OLD_BINARY --peers ''  before and after a change, with DuckDB only"""
+  bench compare --against OLD_BINARY --peers ''  before and after a change, with DuckDB only
+"""
+
+from suite.compare import goals, report
+from suite.compare.peers import PEERS
+from suite.compare.suites import SUITES
+from suite.context import Case
+from suite.install import TOOLS
+from suite.options import number, subset
+from suite.process import BenchmarkError
+from suite.progress import log
+from suite.report import report_header
 
 
-def parse_arguments():
-    parser, add = create_parser("compare", __doc__, EXAMPLES)
-    suites, peers = ",".join(SUITES), ",".join(install.PEERS)
-    add("--suites", "LIST", "suites to run", type=list_of(SUITES), default=suites)
-    add("--peers", "LIST", "peers besides DuckDB", type=list_of(install.PEERS), default=peers)
-    add("--rows", "N", "rows of `day`; others use fewer", type=at_least(10_000), default=10_000_000)
-    add("--devices", "N", "devices of `day`; others use fewer", type=at_least(10), default=10_000)
-    add("--rounds", "N", "timed rounds of each query", type=at_least(1), default=7)
-    limit = "time after which InfluxDB and VictoriaMetrics skip the remaining rounds of a query"
-    add("--query-seconds", "S", limit, type=at_least(0), default=2)
-    add("--server", "BINARY", "alluvium binary [default: a release build]", type=existing)
-    add("--against", "BINARY", "second alluvium binary, reported as `baseline`", type=existing)
-    add("--serve-flag", "FLAG", "extra flag for `alluvium serve`", action="append", default=[])
-    add("--dir", "DIR", "parent of the data [default: the temporary directory]", type=existing)
-    add("--out", "DIR", "directory of the reports [default: TARGET/compare]", type=pathlib.Path)
-    arguments = parser.parse_args()
+def measure(context):
+    # This imports DuckDB, which other cases do not need.
+    from suite.compare.measure import run_suite
+
+    arguments = context.arguments
     if arguments.devices > arguments.rows:
-        parser.error("--devices must not exceed --rows")
-    return arguments
+        raise BenchmarkError("--devices must not exceed --rows")
+    if len(arguments.against) > 1:
+        raise BenchmarkError("this case takes --against only once")
+    peers = {peer: PEERS[peer](TOOLS) for peer in arguments.peers}
+    out = context.create_report_directory()
 
-
-def main():
-    arguments = parse_arguments()
-    target = arguments.bench.parents[1]
-    tools, out = target / "compare/tools", arguments.out or target / "compare"
-    environment = install.install_duckdb(tools)
-    if not environment.samefile(sys.prefix):
-        python = environment / "bin/python"
-        os.execv(python, [python, "-B", *sys.argv])
-    # This imports DuckDB, which exists only in the virtual environment.
-    from measure import run_suite
-
-    peers = {peer: install.PEERS[peer](tools) for peer in arguments.peers}
-    arguments.server = arguments.server or provide_alluvium(target)
-    out.mkdir(parents=True, exist_ok=True)
-    options = ("rounds", "query_seconds", "serve_flag")
-    results = {
-        "date": datetime.date.today().isoformat(),
-        "machine": arguments.machine,
-        "options": {key: getattr(arguments, key) for key in options},
-        "suites": {},
-    }
+    results = report_header(arguments, "rounds", "query_seconds", "serve_flag") | {"suites": {}}
     for name in arguments.suites:
-        suite = run_suite(name, arguments, peers)
+        with context.scratch() as scratch:
+            suite = run_suite(name, scratch, peers)
         results["suites"][name] = suite | {"ratios": list(goals.suite_ratios(name, suite))}
         # An interrupted run keeps the suites that it has completed.
         report.write_files(results, out)
+
     print(report.to_text(results), end="", flush=True)
     log(f"the reports are in {out}")
     if errors := report.list_errors(results):
         raise BenchmarkError("the report has failures:\n" + "\n".join(errors))
 
 
-if __name__ == "__main__":
-    run_main(main)
+CASE = Case(
+    __doc__,
+    measure,
+    [
+        subset("--suites", "suites to run", SUITES),
+        subset("--peers", "peers besides DuckDB", PEERS),
+        number("--rows", "rows of `day`; others use fewer", 10_000_000, minimum=10_000),
+        number("--devices", "devices of `day`; others use fewer", 10_000, minimum=10),
+        number("--rounds", "timed rounds of each query", 7),
+        number(
+            "--query-seconds",
+            "time after which InfluxDB and VictoriaMetrics skip the remaining rounds of a query",
+            2,
+            minimum=0,
+        ),
+    ],
+    compares_builds=True,
+    needs_packages=True,
+)

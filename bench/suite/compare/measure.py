@@ -4,50 +4,46 @@ A server or query that fails is recorded with an `error`, and the suite continue
 """
 
 import contextlib
-import json
 import os
-import pathlib
 import random
 import statistics
-import tempfile
 import time
 
-import engines
-from goals import ALLUVIUM, BASELINE, DUCKDB, compacted, on_files_of
-from install import BenchmarkError, run
-from oracle import DuckDb, find_difference
-from progress import log, step
-from queries import Inexpressible
-from server import DATABASE
-from suites import SUITES
+from suite.compare import engines
+from suite.compare.oracle import DuckDb, find_difference
+from suite.compare.queries import Inexpressible
+from suite.compare.suites import SUITES
+from suite.contestants import DUCKDB, on_files_of
+from suite.process import BenchmarkError
+from suite.progress import log, step
 
 # The time that a server has to apply the writes that it has acknowledged.
 VISIBLE_TIMEOUT_S = 180
 JIT_WARM_UP_S = 1
 
 
-def run_suite(suite, arguments, peers):
+def run_suite(suite, context, peers):
     """Returns the part of the report for `suite`. `peers` maps names to (program, version)."""
+    arguments = context.arguments
+    directory = context.directory
     with contextlib.ExitStack() as cleanup:
-        temporary = tempfile.TemporaryDirectory(prefix="alluvium-compare-", dir=arguments.dir)
-        directory = pathlib.Path(cleanup.enter_context(temporary)).resolve()
         with step(f"{suite}: generating lines"):
             size = arguments.rows, arguments.devices
-            dataset = SUITES[suite](directory / "lines.lp", arguments.server, *size)
+            dataset = SUITES[suite](directory / "lines.lp", context.build.binary, *size)
         oracle = cleanup.enter_context(contextlib.closing(DuckDb(DUCKDB, directory / "duckdb")))
         with step(f"{suite}: loading {dataset.rows:,} rows into {DUCKDB}"):
             oracle.load_lines(dataset)
         time_range = oracle.time_range(dataset.tables)
 
         results, loaded = {}, []
-        for server in create_servers(dataset, directory, arguments, peers):
-            cleanup.callback(server.close)
+        for server in create_servers(dataset, context, peers):
+            cleanup.enter_context(server)
             result = results[server.name] = describe(server)
             with step(f"{suite}: loading {dataset.rows:,} rows into {server.name}"), record(result):
-                result["ingest"] = load(server, dataset, oracle, time_range, arguments.bench)
+                result["ingest"] = load(server, dataset, oracle, time_range)
                 loaded.append(server)
             if "error" in result:
-                server.close()
+                server.kill()
         results[DUCKDB] = describe(oracle)
 
         readers = []
@@ -55,7 +51,6 @@ def run_suite(suite, arguments, peers):
             if isinstance(server, engines.Alluvium) and server.is_compacted:
                 with step(f"{suite}: compacting {server.name}"), record(results[server.name]):
                     server.compact()
-                    server.wait_until_idle()
                     if suite == "iot":
                         readers.append(DuckDb(on_files_of(server.name)))
                         cleanup.callback(readers[-1].close)
@@ -85,25 +80,19 @@ def run_suite(suite, arguments, peers):
         }
 
 
-def create_servers(dataset, directory, arguments, peers):
-    """Returns the servers in the order in which they are loaded.
+def create_servers(dataset, context, peers):
+    """Yields the servers in the order in which they are loaded.
 
     Each alluvium binary runs twice, so that the states before and after COMPACT are timed in the
     same rounds. Two binaries load in the order A, B, B, A, which cancels a steady drift in speed.
     """
-    builds = [(ALLUVIUM, arguments.server)]
-    builds += [(BASELINE, arguments.against)] if arguments.against else []
-    nodes = [(name, binary, False) for name, binary in builds]
+    for build in context.builds:
+        yield engines.Alluvium(context, build, is_compacted=False)
     if dataset.queries:
-        nodes += [(compacted(name), binary, True) for name, binary in reversed(builds)]
-    servers = [
-        engines.Alluvium(name, directory / f"node-{n}", binary, arguments.serve_flag, is_compacted)
-        for n, (name, binary, is_compacted) in enumerate(nodes)
-    ]
+        for build in reversed(context.builds):
+            yield engines.Alluvium(context, build, is_compacted=True)
     for peer, installation in peers.items():
-        name, server_class = engines.PEERS[peer]
-        servers.append(server_class(name, directory / peer, *installation))
-    return servers
+        yield engines.PEERS[peer](context, *installation)
 
 
 def describe(engine):
@@ -120,7 +109,7 @@ def record(result):
         log(f"error: {error}")
 
 
-def load(server, dataset, oracle, time_range, bench):
+def load(server, dataset, oracle, time_range):
     """Starts a server, sends it all lines, and returns the rates of the timed write."""
     server.start()
     server.create_database(dataset)
@@ -129,9 +118,9 @@ def load(server, dataset, oracle, time_range, bench):
         os.sync()
         server.wait_until_idle()
         cpu_before = server.cpu_seconds()
-        target = ["--address", server.address, "--target", f"/write?db={DATABASE}"]
-        shape = ["--lines", write.lines_per_request, "--connections", write.connections]
-        ingest = json.loads(run(bench, "load", write.path, *target, *shape))
+        ingest = server.load(
+            write.path, lines_per_request=write.lines_per_request, connections=write.connections
+        )
     server.reconnect()
     server.publish_writes()
     server.wait_until_idle()

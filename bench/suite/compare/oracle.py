@@ -7,8 +7,7 @@ import time
 
 import duckdb
 
-from install import BenchmarkError
-from server import total_bytes
+from suite.process import BenchmarkError, total_bytes
 
 EPOCH = datetime.datetime(1970, 1, 1)
 TIME_COLUMNS = ("time", "bucket")
@@ -18,7 +17,7 @@ LINE_AS_JSON = """
 
 
 class DuckDb:
-    """DuckDB in this process. It has the query methods of a `Server`."""
+    """DuckDB in this process. It has the query methods of an `Engine`."""
 
     dialect = "duckdb"
     version = duckdb.__version__
@@ -123,8 +122,8 @@ def find_difference(query, dialect, expected, actual):
     columns = list(expected[0]) if expected else []
     tolerance = 0.02 if dialect in query.approximate_in else 1e-9
     for want, got in zip(
-        *(normalize(rows, columns, query.has_ties) for rows in (expected, actual))
+        *(normalize(rows, columns, query.has_ties) for rows in (expected, actual)), strict=True
     ):
-        if not all(is_equal(*cells, tolerance) for cells in zip(want, got)):
+        if not all(is_equal(*cells, tolerance) for cells in zip(want, got, strict=True)):
             return f"{got} instead of {want} in the columns {', '.join(columns)}"
     return None

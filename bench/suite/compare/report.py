@@ -1,10 +1,11 @@
 """Turns the results of a run into text for the terminal, JSON, one HTML page and one SVG chart."""
 
-import json
 from html import escape
 
-from charts import STYLES, bar_chart, format_number, query_chart
-from goals import AFTER_COMPACT, BASELINE
+from suite.compare.charts import bar_chart, query_chart
+from suite.contestants import AFTER_COMPACT, BASELINE
+from suite.report import describe_run, format_number, ratio_table, text_table, write_json
+from suite.svg import STYLES
 
 CSS = """
 body { font: 15px/1.5 sans-serif; color: #222; background: #fff; max-width: 960px;
@@ -24,11 +25,6 @@ def query_engines(suite):
 
 def suite_engines(suite):
     return {name: suite["engines"][name] for name in STYLES if name in suite["engines"]}
-
-
-def describe_run(report):
-    machine = report["machine"]
-    return f"{report['date']}, {machine['cores']} cores of {machine['cpu']}."
 
 
 def describe_suite(suite):
@@ -70,15 +66,6 @@ def query_table(suite):
     return [["Median, ms", *engines], *rows]
 
 
-def ratio_table(suite):
-    rows = [["Ratio", "Value", "Goal", ""]]
-    for row in suite["ratios"]:
-        verdict = {True: "met", False: "missed", None: ""}[row.get("is_met")]
-        verdict = "not measured" if row["value"] is None else verdict
-        rows.append([row["ratio"], format_number(row["value"]), row.get("goal", ""), verdict])
-    return rows
-
-
 def engine_table(report):
     engines = {n: r for suite in report["suites"].values() for n, r in suite_engines(suite).items()}
     rows = [
@@ -87,14 +74,6 @@ def engine_table(report):
         if not name.endswith(AFTER_COMPACT)
     ]
     return [["Engine", "Version", "Durability"], *rows]
-
-
-def text_table(rows, align=str.rjust):
-    if len(rows) < 2:
-        return ""
-    widths = [max(map(len, column)) for column in zip(*rows)]
-    lines = ([row[0].ljust(widths[0]), *map(align, row[1:], widths[1:])] for row in rows)
-    return "".join("  ".join(line).rstrip() + "\n" for line in lines) + "\n"
 
 
 def html_table(rows, kind="numbers"):
@@ -111,13 +90,15 @@ def to_text(report):
     parts = [describe_run(report), "\n\n", text_table(engine_table(report), str.ljust)]
     for suite in report["suites"].values():
         parts.append(f"== {describe_suite(suite)}\n\n")
-        parts += [text_table(table(suite)) for table in (ingest_table, query_table, ratio_table)]
+        parts += map(
+            text_table, [ingest_table(suite), query_table(suite), ratio_table(suite["ratios"])]
+        )
     return "".join(parts)
 
 
 def suite_to_html(suite):
     engines = suite_engines(suite)
-    parts = [f"<h2>{escape(describe_suite(suite))}</h2>", html_table(ratio_table(suite))]
+    parts = [f"<h2>{escape(describe_suite(suite))}</h2>", html_table(ratio_table(suite["ratios"]))]
     if suite["queries"]:
         texts = [
             [query, engine, result.get("text") or f"Cannot express: {result.get('inexpressible')}"]
@@ -157,7 +138,7 @@ def to_html(report):
 
 def write_files(report, directory):
     """Writes report.json, report.html and, for the first suite that has queries, queries.svg."""
-    (directory / "report.json").write_text(json.dumps(report, indent=1) + "\n")
+    write_json(directory / "report.json", report)
     (directory / "report.html").write_text(to_html(report), encoding="utf-8")
     (directory / "queries.svg").unlink(missing_ok=True)
     if suite := next((s for s in report["suites"].values() if s["queries"]), None):

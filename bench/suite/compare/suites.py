@@ -2,18 +2,13 @@
 
 import dataclasses
 import functools
-import itertools
 import pathlib
 from collections.abc import Callable
 
-import dashboard_queries
-import iot_queries
-import trucks
-from install import run
-from queries import DAY, count_values
+from suite import fleet
+from suite.compare import dashboard_queries, iot_queries, trucks
+from suite.compare.queries import DAY, count_values
 
-# 2026-01-01T00:00:00Z, the default of the simulator.
-START_NS = 1_767_225_600_000_000_000
 FLEET_TAGS = dict.fromkeys(["device_id", "model", "os", "region"], "VARCHAR")
 FLEET_TABLES = {
     "phone": FLEET_TAGS
@@ -60,8 +55,7 @@ class Dataset:
 def simulate(title, path, binary, rows, devices, interval_s):
     """Returns the lines of simulated phones and watches, with the dashboard queries."""
     interval = f"{max(1, int(interval_s * 1000))}ms"
-    size = ["--devices", devices, "--points", rows, "--interval", interval]
-    run(binary, "simulate", *size, "--start", START_NS, "--out", path)
+    fleet.simulate(binary, path, devices, rows, "--interval", interval)
     return Dataset(
         title,
         path,
@@ -90,7 +84,7 @@ def generate_month(path, binary, rows, devices):
 def generate_iot(path, binary, rows, devices):
     count, written = max(8, devices // 100), 0
     with path.open("w") as file:
-        for line in trucks.generate(count, rows // 5, START_NS, 2 * DAY):
+        for line in trucks.generate(count, rows // 5, fleet.START_NS, 2 * DAY):
             file.write(line)
             written += 1
     return Dataset(
@@ -109,17 +103,10 @@ def generate_iot(path, binary, rows, devices):
 
 def generate_one_line(path, binary, rows, devices):
     dataset = simulate("One line per request", path, binary, rows // 25, devices, 10)
+    bulk, *single = fleet.split_lines(path, [dataset.rows * 5 // 8, dataset.rows // 8, None])
     # The second write is a warm-up too: QuestDB creates WAL files for each concurrent connection.
-    shares = {
-        Write(path.with_suffix(".bulk")): dataset.rows * 5 // 8,
-        Write(path.with_suffix(".warm-up"), lines_per_request=1, connections=64): dataset.rows // 8,
-        Write(path.with_suffix(".timed"), lines_per_request=1, connections=64): None,
-    }
-    with path.open() as lines:
-        for write, count in shares.items():
-            with write.path.open("w") as file:
-                file.writelines(itertools.islice(lines, count))
-    return dataclasses.replace(dataset, writes=list(shares), queries=[])
+    writes = [Write(bulk), *(Write(part, lines_per_request=1, connections=64) for part in single)]
+    return dataclasses.replace(dataset, writes=writes, queries=[])
 
 
 # Each function writes its lines to a path, given an alluvium binary, `--rows` and `--devices`.

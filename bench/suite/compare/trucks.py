@@ -40,8 +40,10 @@ class Truck:
         model = rng.choice(list(MODELS))
         fleet = FLEETS[number % len(FLEETS)]
         tags = [f"truck_{number}", fleet, rng.choice(DRIVERS), model, rng.choice(VERSIONS)]
-        self.tags = [f"{name}={value}" for name, value in zip(TAGS, tags)]
-        self.constants = [f"{name}={value}" for name, value in zip(CONSTANTS, MODELS[model])]
+        self.tags = [f"{name}={value}" for name, value in zip(TAGS, tags, strict=True)]
+        self.constants = [
+            f"{name}={value}" for name, value in zip(CONSTANTS, MODELS[model], strict=True)
+        ]
         self.walks = {name: rng.uniform(low, high) for name, (low, high, *_) in WALKS.items()}
         self.fuel, self.load, self.status, self.is_parked = rng.random(), 0, 0, False
 
@@ -76,7 +78,7 @@ def generate(trucks, rows, start_ns, span_s):
         time_ns = start_ns + tick * interval_ms * 1_000_000
         has_lost_name = False
         for truck in fleet:
-            for table, fields in zip(TABLES, truck.report(interval_ms / 1000, rng)):
+            for table, fields in zip(TABLES, truck.report(interval_ms / 1000, rng), strict=True):
                 if rng.random() < LOST:
                     continue
                 if rng.random() < WITHOUT_FIELD:

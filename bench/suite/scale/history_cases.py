@@ -4,16 +4,17 @@ Both cases build a data directory for each point first. Each measurement then st
 copy of it.
 """
 
+import itertools
 import os
 import statistics
 import time
 
-from case import Case
-from node import Node, copy_data, expect
-from suites import START_NS
+from suite.fleet import DAY_NS, START_NS
+from suite.node import copy_data
+from suite.scale.curve import ScaleCase
+from suite.timing import timed
 
-HOUR_NS = 3_600_000_000_000
-DAY_NS = 24 * HOUR_NS
+HOUR_NS = DAY_NS // 24
 # One meter in this many reports only on the first day, so recent files alone give a wrong result.
 SILENT_EVERY = 100
 # Far less than a cached row takes, so that the last-value cache cannot hold the table.
@@ -41,7 +42,7 @@ class MeterHistory:
 
     def create_node(self, build, copy_of=None):
         flag = f"--last-cache-bytes={CACHE_BYTES_PER_DEVICE * self.devices}"
-        return Node(self.run, build, shards=2, flags=[flag], copy_of=copy_of)
+        return self.run.create_node(build, 2, flag, copy_of=copy_of)
 
     def extend(self, point, previous):
         """Builds the data of `point` by adding days to that of the `previous` point, if any."""
@@ -52,7 +53,7 @@ class MeterHistory:
                 lines = (self.later_day if day else self.first_day).replace(b"DAY", b"%d" % day)
                 path.write_bytes(lines.replace(b"TIME", b"%d" % (START_NS + day * DAY_NS)))
                 node.load(path)
-            node.query("FLUSH")
+            node.sql("FLUSH")
             node.wait_until_idle()
             node.stop()
             copy_data(node.data, point.directory / "data")
@@ -70,9 +71,7 @@ class MeterHistory:
     def measure(self, point):
         with self.create_node(point.build, point.directory / "data") as node:
             os.sync()
-            started = time.perf_counter()
-            node.start()
-            start_ms = 1000 * (time.perf_counter() - started)
+            start_ms = 1000 * timed(node.start)[0]
             first_ms = self.time_latest(node, point.size)
             node.wait_until_idle()
             times = [self.time_latest(node, point.size) for _ in range(REPEATED_QUERIES)]
@@ -82,7 +81,7 @@ class MeterHistory:
 def measure_latest(run):
     history = MeterHistory(run)
     for curve in run.curves.values():
-        for previous, point in zip([None, *curve], curve):
+        for previous, point in itertools.pairwise([None, *curve]):
             point.error = previous and previous.error
             if not point.error:
                 with run.working_on(point, "loading"):
@@ -101,24 +100,20 @@ def check_table(node, table):
     node.check(f"t{table}", f"SELECT count(*) AS n, sum(value) AS total FROM t{table}", expected)
 
 
-def count_files(node):
-    return node.query("SELECT count(*) AS n FROM system.files")[1][0]["n"]
-
-
 def time_start(node):
     """Starts a node, and returns the milliseconds until the end of its first query."""
     os.sync()
     started = time.perf_counter()
     node.start()
     # A linearizable query waits until the shard has applied its whole log.
-    node.retry("the start", lambda: node.query("SELECT count(*) FROM t0"), interval_s=0.002)
+    node.retry("the start", lambda: node.sql("SELECT count(*) FROM t0"), interval_s=0.002)
     return 1000 * (time.perf_counter() - started)
 
 
 def build_tables(run, point):
     """Saves a directory as `kill -9` leaves it after COMPACT, and again with nothing to replay."""
     path = run.directory / "day.lp"
-    with Node(run, point.build, shards=1) as node:
+    with run.create_node(point.build, shards=1) as node:
         node.start()
         for day in range(RESTART_DAYS):
             lines = (
@@ -128,10 +123,10 @@ def build_tables(run, point):
             )
             path.write_text("".join(lines))
             node.load(path)
-            node.query("FLUSH")
-        node.query("COMPACT")
-        files = count_files(node)
-        node.close()
+            node.sql("FLUSH")
+        node.sql("COMPACT")
+        files = node.count("system.files")
+        node.kill()
         point.add(files=files)
         copy_data(node.data, point.directory / "killed")
 
@@ -141,16 +136,15 @@ def build_tables(run, point):
         # Replay starts at the last flush, so one more flush leaves nothing to replay.
         path.write_text(f"marker,device_id=d value=0i {START_NS}\n")
         node.load(path)
-        node.query("FLUSH")
+        node.sql("FLUSH")
         node.stop()
-        expect("the exit code", node.process.returncode, 0)
         copy_data(node.data, point.directory / "clean")
 
 
 def measure_restart(run):
     def measure(point):
         for state in ("killed", "clean"):
-            with Node(run, point.build, shards=1, copy_of=point.directory / state) as node:
+            with run.create_node(point.build, shards=1, copy_of=point.directory / state) as node:
                 start_ms = time_start(node)
                 check_table(node, point.size - 1)
             point.add(**{f"{state}_ms": start_ms})
@@ -179,7 +173,7 @@ def restart_ratios(run):
     yield from run.goal_rows(f"files per table and day, {tables} tables", file_ratio, at_most=0.1)
 
 
-LATEST = Case(
+LATEST = ScaleCase(
     "latest() by the length of history",
     "days",
     (1, 3, 10, 30),
@@ -193,7 +187,7 @@ LATEST = Case(
     rounds=5,
     has_fixed_sizes=True,
 )
-RESTART = Case(
+RESTART = ScaleCase(
     "Restart after 30 daily flushes and COMPACT",
     "tables",
     (50, 200, 800),

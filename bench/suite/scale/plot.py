@@ -2,8 +2,8 @@
 
 import math
 
-from charts import STYLES, WIDTH, document, format_number, marker, text
-from report import describe_run, ratio_table
+from suite.report import describe_run, format_number, ratio_table
+from suite.svg import STYLES, WIDTH, document, marker, text
 
 PANELS = 3
 PANEL_WIDTH = WIDTH // PANELS
@@ -81,7 +81,7 @@ def panel(report, figure, offset):
         positions = [(x_of(point["size"]), y_of(point["medians"][figure])) for point in points]
         line = " ".join(f"{x:.1f},{y}" for x, y in positions)
         parts.append(f'<polyline points="{line}" {stroke}/>')
-        for point, (x, y) in zip(points, positions):
+        for point, (x, y) in zip(points, positions, strict=True):
             low, high = (y_of(extreme(point["samples"][figure])) for extreme in (min, max))
             parts.append(f'<path d="M{x:.1f} {low}V{high}" {stroke}/>')
             parts.append(marker(build, x, y, f"{build}: {format_number(point['medians'][figure])}"))
@@ -98,7 +98,7 @@ def curve_chart(report):
         parts += panel(report, figure, number * PANEL_WIDTH)
     notes = [
         f"{label}: {value}" + (f" (goal: {goal}; {verdict})" if goal else "")
-        for label, value, goal, verdict in ratio_table(report)[1:]
+        for label, value, goal, verdict in ratio_table(report["ratios"])[1:]
     ]
     notes += [
         failure.partition("\n")[0][:140]

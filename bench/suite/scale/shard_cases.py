@@ -7,10 +7,8 @@ import subprocess
 import sys
 import time
 
-from case import Case
-from fleet import FleetLines
-from install import BenchmarkError
-from node import expect, start_cluster
+from suite.process import BenchmarkError, expect
+from suite.scale.curve import ScaleCase
 
 # A cluster has settled once no term has changed for this long. Some never do.
 STABLE_S, MAX_SETTLE_S = 5, 45
@@ -25,7 +23,6 @@ def read_terms(node):
     """Returns the Raft term of each shard, once all of them have a leader."""
 
     def attempt():
-        node.connection.close()
         shards = node.request_json("GET", "/cluster/v1/status")[1]["shards"]
         if leaderless := sum(not (shard.get("leader") and shard.get("term")) for shard in shards):
             raise BenchmarkError(f"{leaderless} shards have no leader")
@@ -53,24 +50,27 @@ def measure_writes(run):
     with run.step("generating lines"):
         counts = [run.scaled(rows, minimum=100) for rows in [100_000, *[300_000] * 3]]
         devices = run.scaled(10_000, minimum=10)
-        lines = FleetLines(run.builds[0].binary, run.directory, devices, counts)
+        lines = run.generate_lines(run.directory, devices, counts)
 
     def measure(point):
-        with start_cluster(run, point.build, point.size) as nodes:
+        with run.start_cluster(point.build, point.size) as nodes:
             warm_up(run, nodes, lines.paths[0])
             os.sync()
             cpu_before = total_cpu_seconds(nodes)
             # With a third for each node, two thirds are forwarded, wherever the leaders are.
-            seconds = sum(node.load(path) for node, path in zip(nodes, lines.paths[1:]))
+            seconds = sum(
+                node.load(path)["seconds"]
+                for node, path in zip(nodes, lines.paths[1:], strict=True)
+            )
             cpu_seconds = total_cpu_seconds(nodes) - cpu_before
-            memory_kib = statistics.mean(node.process_status("VmHWM") for node in nodes)
+            peak_mib = statistics.mean(node.memory_mib("VmHWM") for node in nodes)
             expect("the number of shards", len(read_terms(nodes[0])), point.size)
             lines.check(nodes[0])
         rows = sum(counts[1:])
         point.add(
             rows_per_s=rows / seconds,
             cpu_s_per_million_rows=cpu_seconds / rows * 1e6,
-            peak_memory_mib=memory_kib / 1024,
+            peak_memory_mib=peak_mib,
         )
 
     run.measure_points(measure)
@@ -94,18 +94,18 @@ def observe_idle(nodes, seconds):
     return {
         "cpu_percent": 100 * cores / len(nodes),
         # The minimum leaves out the threads that a pool is about to release.
-        "threads": statistics.mean(map(min, zip(*threads))),
-        "memory_mib": statistics.mean(node.process_status("VmRSS") for node in nodes) / 1024,
+        "threads": statistics.mean(map(min, zip(*threads, strict=True))),
+        "memory_mib": statistics.mean(node.memory_mib() for node in nodes),
     }
 
 
 def measure_idle(run):
     # Every shard receives a few rows, as in a cluster that is in use.
     devices = 20 * run.sizes[-1]
-    lines = FleetLines(run.builds[0].binary, run.directory, devices, [devices])
+    lines = run.generate_lines(run.directory, devices, [devices])
 
     def measure(point):
-        with start_cluster(run, point.build, point.size) as nodes:
+        with run.start_cluster(point.build, point.size) as nodes:
             terms = warm_up(run, nodes, lines.paths[0])
             expect("the number of shards", len(terms), point.size)
             time.sleep(run.scaled(COOL_DOWN_S, minimum=0))
@@ -114,7 +114,7 @@ def measure_idle(run):
             point.add(elections=sum(read_terms(nodes[0])) - sum(terms))
             lines.check(nodes[0])
             for node in nodes:
-                node.close()
+                node.kill()
             point.add(wal_mib=statistics.mean(node.wal_mib() for node in nodes))
 
     run.measure_points(measure)
@@ -127,7 +127,7 @@ def idle_ratios(run):
     yield from run.goal_rows(label, lambda curve: curve[-1].median("elections"), at_most=0)
 
 
-SHARDS = Case(
+SHARDS = ScaleCase(
     "Bulk writes to three nodes by the number of shards",
     "shards",
     (2, 16, 64),
@@ -139,7 +139,7 @@ SHARDS = Case(
     measure_writes,
     lambda run: run.growth_rows("rows_per_s", at_least=0.6),
 )
-IDLE = Case(
+IDLE = ScaleCase(
     "An idle node of three by the number of shards",
     "shards",
     (2, 32, 256),

@@ -3,10 +3,9 @@
 import functools
 import os
 
-from case import Case, ratio
-from fleet import FleetLines
-from goals import ALLUVIUM, BASELINE, ratio_row
-from node import Node
+from suite.contestants import ALLUVIUM, BASELINE
+from suite.report import ratio_row
+from suite.scale.curve import ScaleCase, ratio
 
 FIGURES = {
     "rows_per_s": "rows/s",
@@ -19,20 +18,23 @@ REQUEST_SHAPES = {1: (150_000, 64), 10: (700_000, 64), 5000: (3_000_000, 2)}
 
 def measure_load(run, point, lines, lines_per_request, connections):
     """Sends a warm-up, which creates the tables, and then times the second file of `lines`."""
-    with Node(run, point.build, shards=2) as node:
+    with run.create_node(point.build, shards=2) as node:
         node.start()
         node.load(lines.paths[0])
         # Otherwise the node's syncs would wait for the pages that others have left dirty.
         os.sync()
         cpu_before = node.cpu_seconds()
-        seconds = node.load(lines.paths[1], lines_per_request, connections)
+        load = node.load(
+            lines.paths[1], lines_per_request=lines_per_request, connections=connections
+        )
         node.wait_until_idle()
-        cpu_seconds, peak_kib = node.cpu_seconds() - cpu_before, node.process_status("VmHWM")
+        cpu_seconds = node.cpu_seconds() - cpu_before
+        peak_mib = node.memory_mib("VmHWM")
         lines.check(node)
     point.add(
-        rows_per_s=lines.counts[1] / seconds,
+        rows_per_s=lines.counts[1] / load["seconds"],
         cpu_s_per_million_rows=cpu_seconds / lines.counts[1] * 1e6,
-        peak_memory_mib=peak_kib / 1024,
+        peak_memory_mib=peak_mib,
     )
 
 
@@ -40,7 +42,7 @@ def measure_devices(run):
     @functools.cache
     def generate(devices, directory):
         rows = run.scaled(6_000_000, minimum=1000)
-        return FleetLines(run.builds[0].binary, directory, devices, [100, rows])
+        return run.generate_lines(directory, devices, [100, rows])
 
     def measure(point):
         measure_load(run, point, generate(point.size, point.directory.parent), 5000, 2)
@@ -53,7 +55,7 @@ def measure_requests(run):
     def generate(rows, directory):
         devices = run.scaled(10_000, minimum=10)
         counts = [2 * devices, run.scaled(rows, minimum=200)]
-        return FleetLines(run.builds[0].binary, directory, devices, counts)
+        return run.generate_lines(directory, devices, counts)
 
     def measure(point):
         rows, connections = REQUEST_SHAPES[point.size]
@@ -73,7 +75,7 @@ def ratios_to_baseline(run):
                 yield ratio_row(f"{label} (needs --against)", None, at_least=goal)
 
 
-DEVICES = Case(
+DEVICES = ScaleCase(
     "Bulk writes by the number of devices",
     "devices",
     (1000, 30_000, 1_000_000),
@@ -81,7 +83,7 @@ DEVICES = Case(
     measure_devices,
     lambda run: run.growth_rows("rows_per_s", at_least=0.75),
 )
-CPU = Case(
+CPU = ScaleCase(
     "Writes by the size of a request",
     "lines per request",
     tuple(REQUEST_SHAPES),

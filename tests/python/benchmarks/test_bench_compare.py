@@ -1,40 +1,25 @@
-"""Runs `bench compare` on tiny data, with the real peers. Times are not judged.
-
-The environment variable BENCH names the `bench` binary. Without it, the test builds one.
-"""
+"""Runs `bench compare` on tiny data, with the real peers. Times are not judged."""
 
 import json
 import math
-import os
-import pathlib
 import shutil
 import statistics
-import subprocess
 import xml.etree.ElementTree
 
 import pytest
 
-from conftest import BINARY
+from harness import BINARY
+from harness.bench import run_bench
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 SERVERS = {"alluvium", "QuestDB", "VictoriaMetrics", "InfluxDB"}
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 
-@pytest.fixture(scope="module")
-def bench():
-    if "BENCH" in os.environ:
-        return os.environ["BENCH"]
-    subprocess.run(["cargo", "build", "--workspace", "--bin", "bench"], cwd=ROOT, check=True)
-    return ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/bench"
-
-
-def compare(bench, directory, *flags):
+def compare(directory, *flags):
     """Returns the suites of the report. The command fails if any result differs from DuckDB's."""
     size = ["--rows", "10000", "--devices", "20", "--rounds", "1", "--serve-flag=--shards=2"]
-    paths = ["--server", BINARY, "--dir", directory, "--out", directory]
-    subprocess.run([bench, "compare", *size, *paths, *flags], check=True)
+    assert run_bench(directory, "compare", *size, *flags).returncode == 0
     assert {path.name for path in directory.iterdir()} == {
         "report.json",
         "report.html",
@@ -46,8 +31,8 @@ def compare(bench, directory, *flags):
 @pytest.mark.skipif(
     not all(map(shutil.which, ["apt-get", "java", "mvn"])), reason="needs apt-get, java and mvn"
 )
-def test_all_peers_agree_with_duckdb(bench, tmp_path):
-    suites = compare(bench, tmp_path, "--suites", "month,iot,one-line")
+def test_all_peers_agree_with_duckdb(tmp_path):
+    suites = compare(tmp_path, "--suites", "month,iot,one-line")
 
     assert [len(suite["queries"]) for suite in suites.values()] == [10, 13, 0]
     for suite in suites.values():
@@ -65,8 +50,8 @@ def test_all_peers_agree_with_duckdb(bench, tmp_path):
     assert labels >= SERVERS | set(suites["month"]["queries"])
 
 
-def test_second_binary_is_reported_as_the_baseline(bench, tmp_path):
-    day = compare(bench, tmp_path, "--suites", "day", "--peers", "", "--against", BINARY)["day"]
+def test_second_binary_is_reported_as_the_baseline(tmp_path):
+    day = compare(tmp_path, "--suites", "day", "--peers", "", "--against", BINARY)["day"]
 
     ratios = {row["ratio"]: row["value"] for row in day["ratios"]}
     assert ratios["bytes after COMPACT to baseline"] == pytest.approx(1, abs=0.1)

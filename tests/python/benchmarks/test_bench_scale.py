@@ -2,23 +2,21 @@
 
 import json
 import statistics
-import subprocess
 import xml.etree.ElementTree
 
 import pytest
 
-from conftest import BINARY
-from test_bench_compare import bench  # noqa: F401
+from harness import BINARY
+from harness.bench import run_bench
 
 CASES = ["devices", "latest", "shards", "idle", "restart", "cpu"]
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 
-def scale(bench, directory, *flags):
+def scale(directory, *flags):
     """Returns the exit code, and the report of each case."""
-    paths = ["--server", BINARY, "--dir", directory, "--out", directory]
-    code = subprocess.run([bench, "scale", "--percent", "0.1", *paths, *flags]).returncode
+    code = run_bench(directory, "scale", "--percent", "0.1", *flags).returncode
     assert all(path.suffix in (".json", ".svg") for path in directory.iterdir())
     return code, {path.stem: json.loads(path.read_text()) for path in directory.glob("*.json")}
 
@@ -27,8 +25,8 @@ def labels(path):
     return "\n".join(xml.etree.ElementTree.parse(path).getroot().itertext())
 
 
-def test_every_case_has_a_curve_and_a_goal(bench, tmp_path):
-    code, reports = scale(bench, tmp_path, "--rounds", "1")
+def test_every_case_has_a_curve_and_a_goal(tmp_path):
+    code, reports = scale(tmp_path, "--rounds", "1")
 
     assert code == 0
     assert reports.keys() == set(CASES)
@@ -42,24 +40,22 @@ def test_every_case_has_a_curve_and_a_goal(bench, tmp_path):
             assert row["goal"] in labels(tmp_path / f"{name}.svg")
 
 
-def test_second_binary_takes_part_in_every_round_of_the_cpu_case(bench, tmp_path):
-    code, reports = scale(bench, tmp_path, "--cases", "cpu", "--rounds", "2", "--against", BINARY)
+def test_second_binary_takes_part_in_every_round_of_the_cpu_case(tmp_path):
+    code, reports = scale(tmp_path, "--cases", "cpu", "--rounds", "2", "--against", BINARY)
 
     assert code == 0
     curves = reports["cpu"]["curves"]
     new, old = (curves[build][-1]["samples"]["rows_per_s"] for build in ("alluvium", "baseline"))
     assert len(new) == len(old) == 2
     ratios = {row["ratio"]: row["value"] for row in reports["cpu"]["ratios"]}
-    expected = statistics.median(a / b for a, b in zip(new, old))
+    expected = statistics.median(a / b for a, b in zip(new, old, strict=True))
     assert ratios["bulk rows/s to baseline"] == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(("flag", "exit_code"), [("--against-timeout", 0), ("--timeout", 1)])
-def test_timeout_is_plotted_and_fails_the_run_unless_it_is_the_baselines(
-    bench, tmp_path, flag, exit_code
-):
+def test_timeout_is_plotted_and_fails_the_run_unless_it_is_the_baselines(tmp_path, flag, exit_code):
     flags = ["--cases", "devices", "--rounds", "1", "--against", BINARY, flag, "0.001"]
-    code, reports = scale(bench, tmp_path, *flags)
+    code, reports = scale(tmp_path, *flags)
 
     assert code == exit_code
     is_measured = [row["value"] is not None for row in reports["devices"]["ratios"]]

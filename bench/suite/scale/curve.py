@@ -1,22 +1,28 @@
-"""The definition of a case, and the order, samples and ratios of its measurements.
+"""The definition of a scale case, and the order, samples and ratios of its measurements.
 
 A case varies one dimension. It yields a curve for each build, with one point for each size.
 """
 
 import contextlib
 import dataclasses
+import functools
 import pathlib
 import shutil
 import statistics
 from collections.abc import Callable
 
-from goals import ALLUVIUM, BASELINE, ratio_row
-from install import BenchmarkError
-from progress import log, step
+from suite.contestants import ALLUVIUM, BASELINE
+from suite.context import Build
+from suite.fleet import FleetLines
+from suite.node import Node, start_cluster
+from suite.process import BenchmarkError, run
+from suite.progress import log, step
+from suite.report import ratio_row
+from suite.timing import medians, paired_ratios, turn_order
 
 
 @dataclasses.dataclass(frozen=True)
-class Case:
+class ScaleCase:
     title: str
     # The quantity on the horizontal axis, and its values in a full run.
     dimension: str
@@ -33,14 +39,6 @@ class Case:
     has_fixed_sizes: bool = False
     # Whether the goals are ratios to the baseline, which then takes part in every round.
     is_relative_to_baseline: bool = False
-
-
-@dataclasses.dataclass(frozen=True)
-class Build:
-    name: str
-    binary: pathlib.Path
-    # The time limit of one load, statement or start.
-    timeout_s: float
 
 
 @dataclasses.dataclass
@@ -63,30 +61,45 @@ class Point:
         return None if self.error else statistics.median(self.samples[figure])
 
     def to_json(self):
-        medians = {name: statistics.median(values) for name, values in self.samples.items()}
-        return {"size": self.size, "medians": medians, "samples": self.samples, "error": self.error}
+        return {
+            "size": self.size,
+            "medians": medians(self.samples),
+            "samples": self.samples,
+            "error": self.error,
+        }
 
 
 class CaseRun:
     """One run of a case. `curves` maps the name of each build to its points, smallest first."""
 
-    def __init__(self, label, case, builds, directory, arguments):
-        self.label, self.case, self.builds = label, case, builds
-        self.directory, self.arguments = directory, arguments
+    def __init__(self, label, case, context):
+        self.label = label
+        self.case = case
+        self.context = context
+        self.directory = context.directory
         self.sizes = [
             size if case.has_fixed_sizes else self.scaled(size, minimum=2 + number)
             for number, size in enumerate(case.sizes)
         ]
         self.curves = {
             build.name: [
-                Point(build, size, directory / str(size) / build.name) for size in self.sizes
+                Point(build, size, self.directory / str(size) / build.name) for size in self.sizes
             ]
-            for build in builds
+            for build in context.builds
         }
 
     def scaled(self, number, minimum):
         """Returns `--percent` of `number`, but at least `minimum`."""
-        return max(minimum, round(number * self.arguments.percent / 100))
+        return max(minimum, round(number * self.context.arguments.percent / 100))
+
+    def generate_lines(self, directory, devices, counts):
+        return FleetLines(self.context.build.binary, directory, devices, counts)
+
+    def create_node(self, build, shards, *flags, copy_of=None):
+        return Node(self.context, *shard_flags(build, shards), *flags, build=build, copy_of=copy_of)
+
+    def start_cluster(self, build, shards):
+        return start_cluster(self.context, *shard_flags(build, shards), build=build)
 
     def step(self, text):
         return step(f"{self.label}: {text}")
@@ -105,19 +118,21 @@ class CaseRun:
     def plan(self):
         """Returns the points in the order of their measurements.
 
-        The first round covers all points, and later ones only those in a goal. Every second round
-        runs backwards, which cancels a steady drift in the machine's speed.
+        The first round covers all points, and later ones only those in a goal.
         """
-        ends, order = (self.sizes[0], self.sizes[-1]), []
-        points = [point for same_size in zip(*self.curves.values()) for point in same_size]
+        ends = (self.sizes[0], self.sizes[-1])
+        order = []
+        points = [
+            point for same_size in zip(*self.curves.values(), strict=True) for point in same_size
+        ]
         repeated = [
             point
             for point in points
             if point.size in ends
             and (point.build.name == ALLUVIUM or self.case.is_relative_to_baseline)
         ]
-        for number in range(self.arguments.rounds or self.case.rounds):
-            order += repeated[:: -1 if number % 2 else 1] if number else points
+        for number in range(self.context.arguments.rounds or self.case.rounds):
+            order += turn_order(repeated, number) if number else points
         return order
 
     def measure_points(self, measure):
@@ -146,9 +161,16 @@ class CaseRun:
         return self.goal_rows(label, lambda curve: ratio(curve[-1], curve[0], figure), **goal)
 
 
+@functools.cache
+def shard_flags(build, shards):
+    """Returns the flags for a fixed number of shards. Older binaries never split under load."""
+    flag = "--split-rows-per-second"
+    can_split = flag in run(build.binary, "serve", "--help")
+    return [f"--shards={shards}", *([f"{flag}=0"] if can_split else [])]
+
+
 def ratio(dividend, divisor, figure):
     """Returns the median ratio of two points in the same round, or None after a failure."""
     if dividend.error or divisor.error:
         return None
-    pairs = zip(dividend.samples[figure], divisor.samples[figure], strict=True)
-    return statistics.median(a / b for a, b in pairs)
+    return statistics.median(paired_ratios(dividend.samples[figure], divisor.samples[figure]))

@@ -1,0 +1,37 @@
+"""The registry of all cases. Each module defines its flags, and its docstring is its help."""
+
+from suite.cases import (
+    asof,
+    backup,
+    capacity,
+    delete,
+    failover,
+    imports,
+    mqtt,
+    ndjson,
+    protocols,
+    query_node,
+    tier,
+    views,
+    writes,
+)
+from suite.compare import main as compare
+from suite.scale import main as scale
+
+CASES = {
+    "compare": compare.CASE,
+    "scale": scale.CASE,
+    **writes.CASES,
+    "ndjson": ndjson.CASE,
+    "import": imports.CASE,
+    "mqtt": mqtt.CASE,
+    "backup": backup.CASE,
+    "delete": delete.CASE,
+    "views": views.CASE,
+    "tier": tier.CASE,
+    "asof": asof.CASE,
+    "protocols": protocols.CASE,
+    "failover": failover.CASE,
+    "query-node": query_node.CASE,
+    "capacity": capacity.CASE,
+}

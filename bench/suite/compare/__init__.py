@@ -1,0 +1,1 @@
+"""`bench compare`: ingest, size and queries against other databases. See `main`."""

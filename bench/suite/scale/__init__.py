@@ -1,0 +1,1 @@
+"""`bench scale`: cost as devices, days, shards and tables grow. See `main`."""

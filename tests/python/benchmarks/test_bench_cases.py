@@ -1,0 +1,68 @@
+"""Runs each case of `bench` that prints JSON on tiny data. Times are not judged."""
+
+import json
+
+import pytest
+
+from harness import BINARY
+from harness.bench import run_bench
+
+SMALL = "--rows 4000 --devices 20"
+# The flags of each case, and one figure of its results.
+NODE_CASES = {
+    "ndjson": (f"{SMALL} --rounds 1", "ndjson_to_line_protocol"),
+    "import": (f"{SMALL} --rounds 1", "parquet_to_bulk"),
+    "mqtt": (f"{SMALL} --rounds 2 --idle-connections 50", "one_line_messages"),
+    "backup": ("--rows 2000 --devices 20", "second_to_first"),
+    "delete": ("--rows 100000 --devices 1000 --rounds 1", "rows_deleted"),
+    "views": ("--rows 20000 --loads 2 --rounds 1", "query_speedup"),
+    "tier": (f"{SMALL} --rounds 1", "one_device_share_of_day"),
+    "asof": (f"{SMALL} --rounds 1", "ratio_to_duckdb"),
+    "protocols": (f"{SMALL} --rounds 1", "flight_to_http_arrow"),
+}
+CLUSTER_CASES = {
+    "failover": ("--kills 1 --hangs 1 --transfers 0 --rolling 1", "events"),
+    "query-node": (f"{SMALL} --rounds 1 --shards 2", "queries"),
+    "capacity": (f"{SMALL} --idle-seconds 1", "c3"),
+}
+
+pytestmark = pytest.mark.slow
+
+
+def measure(directory, command, *flags):
+    """Returns the printed results. The run must leave nothing behind but its report."""
+    result = run_bench(directory, *command.split(), *flags)
+    assert result.returncode == 0, result.stdout
+    assert [path.suffix for path in directory.iterdir()] == [".json"]
+    return json.loads(result.stdout)
+
+
+@pytest.mark.parametrize(
+    "case", [*NODE_CASES, *(pytest.param(case, marks=pytest.mark.serial) for case in CLUSTER_CASES)]
+)
+def test_case_reports_its_figure(case, tmp_path):
+    flags, figure = (NODE_CASES | CLUSTER_CASES)[case]
+    assert measure(tmp_path, f"{case} {flags}")[case][figure]
+
+
+def test_write_workloads_run_by_default_and_store_every_row(tmp_path):
+    results = measure(tmp_path, SMALL)
+
+    assert results["baseline_sync_4k"]["p50_ms"] > 0
+    for name, rows in {"hundred": 200, "one": 400, "ten": 800, "bulk": 4000}.items():
+        assert results[name]["rows"] == results[name]["rows_stored"] == rows
+        assert results[name]["failed_requests"] == 0
+        assert results[name]["ratio_to_null_server"] > 0
+
+
+def test_write_speed_is_relative_to_the_baseline(tmp_path):
+    baseline, build = measure(tmp_path, f"--case one {SMALL}", "--against", BINARY)["one"]
+
+    assert baseline["relative_speed"] == {"p25": 1, "p50": 1, "p75": 1}
+    assert build["relative_speed"]["p50"] > 0
+
+
+def test_other_cases_run_once_for_each_build(tmp_path):
+    results = measure(tmp_path, f"ndjson {SMALL} --rounds 1", "--against", BINARY)
+
+    assert list(results) == ["ndjson", "ndjson (baseline)"]
