@@ -17,7 +17,7 @@ use super::tiering::TieringBackoff;
 use super::views::RefreshSchedule;
 use super::{
     Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
-    edit_size, notify_waiters,
+    Waiter, edit_size, notify_waiters,
 };
 use crate::{Error, Result};
 
@@ -83,7 +83,7 @@ impl MaintenanceContext {
                 backoff = None;
                 continue;
             }
-            for (table, result_tx) in waiters {
+            for Waiter { table, result_tx } in waiters {
                 let upto = flushed();
                 // Refresh first: the files of a table that this node does not know yet would be
                 // skipped.

@@ -1,8 +1,8 @@
 //! A shard's flush task: writes memtables to files and purges the log that those files cover.
 //!
-//! It also performs the other work that must not wait behind a compaction: fetching missing files,
-//! repairing corrupt ones, and proposing committed metadata changes to the shard. On a follower,
-//! little else remains to do.
+//! It also performs the other work that must not wait behind a compaction. Every replica frees disk
+//! space, repairs corrupt files and fetches missing ones. The leader then proposes committed metadata
+//! changes to the shard and flushes. A follower only releases the files and log that are obsolete.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use super::idle::IdleDetector;
 use super::repair::FileRepairer;
 use super::{
     Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
-    ResultSender, RetryDelays, edit_size, notify_waiters,
+    RetryDelays, Waiter, edit_size, notify_waiters,
 };
 use crate::data_dir::blocking::run_blocking;
 use crate::raft::group;
@@ -34,9 +34,11 @@ const RESEAL_GROWTH_DIVISOR: u64 = 4;
 /// Time to wait for openraft to register a flush as a snapshot before the log is purged.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The state of the flush task between rounds.
-pub(crate) struct FlushWorker {
+/// The flush task, which also keeps the replica's files complete, and its state between rounds.
+pub(crate) struct FlushAndRepairWorker {
     context: MaintenanceContext,
+    /// The request queue of the compaction task.
+    compaction_tx: Sender<MaintenanceRequest>,
     repairer: FileRepairer,
     idle_detector: IdleDetector,
     /// The leader that was last logged.
@@ -62,11 +64,15 @@ struct FetchBackoff {
     next_attempt: Instant,
 }
 
-impl FlushWorker {
-    pub(crate) fn new(context: MaintenanceContext) -> FlushWorker {
-        FlushWorker {
+impl FlushAndRepairWorker {
+    pub(crate) fn new(
+        context: MaintenanceContext,
+        compaction_tx: Sender<MaintenanceRequest>,
+    ) -> FlushAndRepairWorker {
+        FlushAndRepairWorker {
             repairer: FileRepairer::new(context.replica.clone(), context.peers.clone()),
             context,
+            compaction_tx,
             idle_detector: IdleDetector::new(Instant::now()),
             logged_leader: None,
             fetch_backoff: None,
@@ -79,12 +85,8 @@ impl FlushWorker {
         }
     }
 
-    /// Runs the flush loop until it is stopped.
-    pub(crate) async fn run(
-        mut self,
-        mut requests: Receiver<MaintenanceRequest>,
-        compaction_tx: Sender<MaintenanceRequest>,
-    ) {
+    /// Runs one round per wakeup until the task is stopped.
+    pub(crate) async fn run(mut self, mut requests: Receiver<MaintenanceRequest>) {
         while let Some(waiters) = self
             .context
             .wait_for_requests(&mut requests, self.next_delay())
@@ -97,47 +99,98 @@ impl FlushWorker {
             self.repairer.poll();
             self.log_leader_change();
             self.fetch_missing_files(!waiters.is_empty()).await;
-            if !self.context.replica.raft().is_leader() {
+
+            if !self.is_leader() {
                 self.run_follower_round(is_idle).await;
             }
-            if !self.context.replica.raft().is_leader() {
-                notify_waiters(waiters, &Err(self.context.replica.not_leader_error()));
-                continue;
-            }
-            if self.propagated_versions.is_none() {
-                // The replica has just become leader. Wake the compaction task to load the
-                // last-value cache, without which `latest` scans everything.
-                let _ = compaction_tx.try_send(MaintenanceRequest::Poll);
-            }
-            // A day becomes due for the object store without any entry in the shard's log.
-            if compaction_tx.capacity() == compaction_tx.max_capacity()
-                && (self.context.replica.store()).has_files_to_tier(&self.context.catalog())
-            {
-                let _ = compaction_tx.try_send(MaintenanceRequest::Poll);
-            }
-            self.propagate_metadata().await;
-            let seal = self.should_seal(&waiters);
-            if is_idle && !seal {
-                // A follower that held back the purge may have caught up.
-                self.context.purge_log().await;
-                continue;
-            }
-            let result = self.context.flush(seal, &mut self.pending_edit).await;
-            self.backoff = match &result {
-                Ok(flushed) => {
-                    if *flushed {
-                        self.unflushed_since = None;
-                        let _ = compaction_tx.try_send(MaintenanceRequest::Poll);
-                    }
-                    None
-                }
-                Err(error) => Some(self.context.record_failure(
-                    MaintenanceJob::Flush,
-                    error,
-                    self.backoff.take(),
-                )),
+
+            // The replica may have been elected during the follower round.
+            let result = if self.is_leader() {
+                self.run_leader_round(is_idle, &waiters).await
+            } else {
+                Err(self.context.replica.not_leader_error())
             };
-            notify_waiters(waiters, &result.map(|_| ()));
+            notify_waiters(waiters, &result);
+        }
+    }
+
+    /// Proposes metadata changes, flushes and purges the log. Returns the result for `waiters`.
+    async fn run_leader_round(&mut self, is_idle: bool, waiters: &[Waiter]) -> Result<()> {
+        self.wake_compaction_if_due();
+        self.propagate_metadata().await;
+
+        let seal = self.should_seal(waiters);
+        if is_idle && !seal {
+            // A follower that held back the purge may have caught up.
+            self.context.purge_log().await;
+            return Ok(());
+        }
+
+        let result = self.context.flush(seal, &mut self.pending_edit).await;
+        self.record_flush_result(&result);
+        result.map(drop)
+    }
+
+    /// Clears leader-only state and releases the files and log that a follower no longer needs.
+    async fn run_follower_round(&mut self, is_idle: bool) {
+        self.backoff = None;
+        self.unflushed_since = None;
+        self.propagated_versions = None;
+        self.pending_edit = None;
+
+        if is_idle {
+            return self.context.purge_log().await;
+        }
+        if let Err(error) = self
+            .context
+            .maintain_follower(self.fetch_backoff.is_some())
+            .await
+        {
+            tracing::warn!(
+                group = self.context.replica.name(),
+                %error,
+                "failed to release obsolete files or log"
+            );
+        }
+    }
+
+    fn is_leader(&self) -> bool {
+        self.context.replica.raft().is_leader()
+    }
+
+    /// Wakes the compaction task for the work that no flush announces.
+    fn wake_compaction_if_due(&self) {
+        // A new leader must load the last-value cache, without which `latest` scans everything.
+        let is_new_leader = self.propagated_versions.is_none();
+        if is_new_leader {
+            self.wake_compaction();
+        }
+
+        // A day becomes due for the object store without any entry in the shard's log.
+        let is_queue_empty = self.compaction_tx.capacity() == self.compaction_tx.max_capacity();
+        let store = self.context.replica.store();
+        if is_queue_empty && store.has_files_to_tier(&self.context.catalog()) {
+            self.wake_compaction();
+        }
+    }
+
+    fn wake_compaction(&self) {
+        let _ = self.compaction_tx.try_send(MaintenanceRequest::Poll);
+    }
+
+    /// Updates the backoff after a flush, and wakes the compaction task if a memtable was flushed.
+    fn record_flush_result(&mut self, result: &Result<bool>) {
+        let previous = self.backoff.take();
+        match result {
+            Ok(true) => {
+                self.unflushed_since = None;
+                self.wake_compaction();
+            }
+            Ok(false) => {}
+            Err(error) => {
+                let job = MaintenanceJob::Flush;
+                self.backoff = Some(self.context.record_failure(job, error, previous));
+            }
         }
     }
 
@@ -269,28 +322,6 @@ impl FlushWorker {
         });
     }
 
-    /// Clears leader-only state and releases the files and log that a follower no longer needs.
-    async fn run_follower_round(&mut self, is_idle: bool) {
-        self.backoff = None;
-        self.unflushed_since = None;
-        self.propagated_versions = None;
-        self.pending_edit = None;
-        if is_idle {
-            return self.context.purge_log().await;
-        }
-        if let Err(error) = self
-            .context
-            .maintain_follower(self.fetch_backoff.is_some())
-            .await
-        {
-            tracing::warn!(
-                group = self.context.replica.name(),
-                %error,
-                "failed to release obsolete files or log"
-            );
-        }
-    }
-
     /// Proposes the metadata changes committed since the last call.
     async fn propagate_metadata(&mut self) {
         let state = self.context.metadata.state().clone();
@@ -315,7 +346,7 @@ impl FlushWorker {
 
     /// Returns whether to seal in this round, and updates the state on which that decision is
     /// based.
-    fn should_seal(&mut self, waiters: &[(Option<TableId>, ResultSender)]) -> bool {
+    fn should_seal(&mut self, waiters: &[Waiter]) -> bool {
         let store = self.context.replica.store();
         let log_bytes = self.context.replica.log().bytes();
         let has_unflushed = store.has_unflushed(None);
@@ -325,7 +356,9 @@ impl FlushWorker {
         let since = *self.unflushed_since.get_or_insert_with(Instant::now);
         self.log_bytes_at_seal = log_bytes.min(self.log_bytes_at_seal);
         let inputs = SealInputs {
-            is_requested: waiters.iter().any(|(table, _)| store.has_unflushed(*table))
+            is_requested: waiters
+                .iter()
+                .any(|waiter| store.has_unflushed(waiter.table))
                 || self.context.replica.should_seal(),
             unflushed_for: has_unflushed.then(|| since.elapsed()),
             log_bytes,
@@ -349,7 +382,7 @@ struct SealInputs {
     /// The time for which rows have been unflushed; `None` if there are none.
     unflushed_for: Option<Duration>,
     log_bytes: u64,
-    /// See [`FlushWorker`].
+    /// See [`FlushAndRepairWorker`].
     log_bytes_at_seal: u64,
     /// The log size that triggers a seal.
     seal_log_bytes: u64,

@@ -45,7 +45,7 @@ use tokio::time::Instant;
 
 use self::backoff::Backoff;
 pub(crate) use self::backoff::RetryDelays;
-use self::flush::FlushWorker;
+use self::flush::FlushAndRepairWorker;
 pub(crate) use self::limiter::JobLimiter;
 use crate::config::{ClusterOptions, DEFAULT_RETAINED_LOG_BYTES};
 use crate::data_dir::blocking::{run_blocking, run_with_priority};
@@ -90,6 +90,13 @@ pub(crate) enum MaintenanceRequest {
     Poll,
     /// Run the job now for one table, or for all, and send the result.
     Run(Option<TableId>, oneshot::Sender<Result<()>>),
+}
+
+/// A caller that waits for the result of a job.
+struct Waiter {
+    /// The requested table, or `None` for all.
+    table: Option<TableId>,
+    result_tx: oneshot::Sender<Result<()>>,
 }
 
 /// The handle to a shard's flush and compaction tasks.
@@ -172,7 +179,7 @@ impl ShardMaintenance {
         };
         let compact = Worker::start(&replica, |requests| context().run_compaction_loop(requests));
         let flush = Worker::start(&replica, |requests| {
-            FlushWorker::new(context()).run(requests, compact.requests.clone())
+            FlushAndRepairWorker::new(context(), compact.requests.clone()).run(requests)
         });
         ShardMaintenance {
             flush: Arc::new(flush),
@@ -249,7 +256,6 @@ struct MaintenanceContext {
 
 /// An edit whose files were written but that could not be replicated to a quorum or proposed yet.
 type PendingEdit = Option<ManifestEdit>;
-type ResultSender = oneshot::Sender<Result<()>>;
 
 impl MaintenanceContext {
     fn catalog(&self) -> Arc<Catalog> {
@@ -380,7 +386,7 @@ impl MaintenanceContext {
         &self,
         requests: &mut Receiver<MaintenanceRequest>,
         timeout: Duration,
-    ) -> Option<Vec<(Option<TableId>, ResultSender)>> {
+    ) -> Option<Vec<Waiter>> {
         let mut stopping = self.stopping.clone();
         let mut received = Vec::new();
         let next_poll = async {
@@ -395,7 +401,7 @@ impl MaintenanceContext {
         }
         let waiters = received.into_iter().filter_map(|request| match request {
             MaintenanceRequest::Poll => None,
-            MaintenanceRequest::Run(table, result_tx) => Some((table, result_tx)),
+            MaintenanceRequest::Run(table, result_tx) => Some(Waiter { table, result_tx }),
         });
         Some(waiters.collect())
     }
@@ -450,8 +456,8 @@ fn edit_size(edit: &ManifestEdit) -> (u64, u64) {
 }
 
 /// Sends the result to all waiters.
-fn notify_waiters(waiters: Vec<(Option<TableId>, ResultSender)>, result: &Result<()>) {
-    for (_, result_tx) in waiters {
+fn notify_waiters(waiters: Vec<Waiter>, result: &Result<()>) {
+    for Waiter { result_tx, .. } in waiters {
         let _ = result_tx.send(match result {
             Ok(()) => Ok(()),
             Err(error) => Err(error.duplicate()),
