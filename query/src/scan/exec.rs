@@ -217,10 +217,6 @@ impl ShardScanExec {
         &self.config
     }
 
-    pub(crate) fn cluster(&self) -> &Cluster {
-        &self.cluster
-    }
-
     /// Returns the shards that the scan reads.
     pub(crate) fn shards(&self) -> &[ShardId] {
         &self.config.shards
