@@ -289,6 +289,20 @@ async fn replica_that_fails_to_open_can_be_replaced() {
 async fn leader_with_a_corrupt_wal_stops_and_is_replaced() {
     let (mut cluster, table, _, mut rows) = three_replicas_with_one_file().await;
     let stopped = cluster.corrupt_leader_wal(SHARD, &table).await;
+
+    // The new quorum includes the restarted follower, which may take longer to catch up than a
+    // write waits. A linearizable read succeeds only once the new leader has committed an entry.
+    let others = [1, 2].map(|offset| cluster.node((stopped + offset) % 3));
+    wait_for("the other replicas to commit an entry", || async {
+        for node in others {
+            if node.router().read(SHARD).await.is_ok() {
+                return Some(());
+            }
+        }
+        None
+    })
+    .await;
+
     write_points(cluster.node(stopped), &table, 1, 0..40, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
     assert!(cluster.node(stopped).router().read_stale(SHARD).is_err());
