@@ -114,6 +114,14 @@ pub(crate) enum DiscoveryOutcome {
     Joined(Box<MetadataSnapshot>),
 }
 
+/// The cluster that a node belongs to or is promised to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct BootstrapPromise {
+    cluster: u128,
+    /// The node that holds the promise, until the bootstrap is committed.
+    coordinator: Option<NodeId>,
+}
+
 impl Discovery {
     pub(crate) fn new(
         local_node: NodeInfo,
@@ -359,11 +367,12 @@ impl Discovery {
 
     /// Returns the cluster that this node belongs or is promised to, and the coordinator that holds
     /// the promise.
-    fn current_promise(&self) -> Option<(u128, Option<NodeId>)> {
+    fn current_promise(&self) -> Option<BootstrapPromise> {
         let identity = self.identity.lock();
-        identity
-            .cluster
-            .map(|cluster| (cluster, identity.promised_to))
+        identity.cluster.map(|cluster| BootstrapPromise {
+            cluster,
+            coordinator: identity.promised_to,
+        })
     }
 
     /// Updates the identity atomically and durably.
@@ -402,7 +411,10 @@ impl Discovery {
             }
             let previous_promise = self.current_promise();
             let (responses, failures) = self.exchange_hellos(join).await;
-            if let Some((cluster, Some(coordinator))) = previous_promise
+            if let Some(BootstrapPromise {
+                cluster,
+                coordinator: Some(coordinator),
+            }) = previous_promise
                 && previous_promise == self.current_promise()
                 && responses.iter().any(|response| {
                     response.node.id == coordinator && response.cluster != Some(cluster)
@@ -417,7 +429,7 @@ impl Discovery {
                     nodes: Vec::new(),
                 })?;
             }
-            let promised_to = self.current_promise().map(|(cluster, _)| cluster);
+            let promised_to = self.current_promise().map(|promise| promise.cluster);
             let mut join_error = None;
             for response in &responses {
                 if let Some(cluster) = response

@@ -583,7 +583,7 @@ impl MembershipController {
         };
         if status
             .last_log_id
-            .is_some_and(|(last, _)| is_superseded(last, term))
+            .is_some_and(|(last_term, _)| is_superseded(last_term.0, term))
         {
             let reason = "its replica predates the recovery of the shard; if it is not rebuilt \
                  automatically, move the shard to another node";

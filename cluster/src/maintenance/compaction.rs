@@ -28,15 +28,19 @@ const IDLE_AFTER: Duration = Duration::from_secs(3600);
 /// Tracks the flushed index of a while ago. Wall-clock time is not used, because devices may write
 /// to any day at any time.
 struct IdleTracker {
-    checkpoint: (Instant, LogIndex),
+    /// The time at which the flushed index was `checkpoint_index`.
+    checkpoint_at: Instant,
+    checkpoint_index: LogIndex,
     idle_index: Option<LogIndex>,
 }
 
 impl IdleTracker {
     /// Returns the mode for background compactions, given the current flushed index.
     fn compaction_mode(&mut self, now: Instant, flushed: LogIndex) -> CompactionMode {
-        if now >= self.checkpoint.0 + IDLE_AFTER {
-            self.idle_index = Some(std::mem::replace(&mut self.checkpoint, (now, flushed)).1);
+        if now >= self.checkpoint_at + IDLE_AFTER {
+            self.idle_index = Some(self.checkpoint_index);
+            self.checkpoint_at = now;
+            self.checkpoint_index = flushed;
         }
         self.idle_index
             .map_or(CompactionMode::Incremental, |since| {
@@ -62,7 +66,8 @@ impl MaintenanceContext {
                 .map_or(LogIndex(0), |(_, index)| index)
         };
         let mut idle_tracker = IdleTracker {
-            checkpoint: (Instant::now(), flushed()),
+            checkpoint_at: Instant::now(),
+            checkpoint_index: flushed(),
             idle_index: None,
         };
         while let Some(waiters) = self
@@ -184,7 +189,7 @@ impl MaintenanceContext {
                 edit => edit?,
             };
             let Some(edit) = edit else { return Ok(()) };
-            let (rows, bytes) = edit_size(&edit);
+            let size = edit_size(&edit);
             if self.propose_edit(edit, pending_edit).await? == ApplyOutcome::Ignored {
                 tracing::debug!(
                     group = self.replica.name(),
@@ -195,8 +200,8 @@ impl MaintenanceContext {
             metrics
                 .compaction_seconds
                 .observe(started.elapsed().as_secs_f64());
-            metrics.compaction_rows.inc_by(rows);
-            metrics.compaction_bytes.inc_by(bytes);
+            metrics.compaction_rows.inc_by(size.rows);
+            metrics.compaction_bytes.inc_by(size.bytes);
             if !should_continue() {
                 return Ok(());
             }
@@ -218,7 +223,8 @@ mod tests {
     fn only_data_flushed_an_hour_ago_is_idle() {
         let start = Instant::now();
         let mut idle_tracker = IdleTracker {
-            checkpoint: (start, LogIndex(0)),
+            checkpoint_at: start,
+            checkpoint_index: LogIndex(0),
             idle_index: None,
         };
         let mut after = |minutes| {

@@ -48,14 +48,21 @@ pub(crate) struct FlushAndRepairWorker {
     pending_rebuild: PendingEdit,
     /// The pending edit of a memtable flush.
     pending_edit: PendingEdit,
-    /// The shard map epoch and catalog version last propagated to the shard.
-    propagated_versions: Option<(Option<Epoch>, u64)>,
+    /// The metadata that was last propagated to the shard.
+    propagated_versions: Option<MetadataVersions>,
     /// The time since which rows may have been unflushed.
     unflushed_since: Option<Instant>,
     /// The log size at the last seal triggered by size, or the smallest size since.
     log_bytes_at_seal: u64,
     /// The backoff state, if the last flush failed.
     backoff: Option<Backoff>,
+}
+
+/// The versions of the metadata that a shard's log must reflect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct MetadataVersions {
+    shard_map: Option<Epoch>,
+    catalog: u64,
 }
 
 /// The backoff state for fetching missing files.
@@ -325,10 +332,10 @@ impl FlushAndRepairWorker {
     /// Proposes the metadata changes committed since the last call.
     async fn propagate_metadata(&mut self) {
         let state = self.context.metadata.state().clone();
-        let versions = Some((
-            state.shards.as_ref().map(|map| map.epoch),
-            state.catalog.version,
-        ));
+        let versions = Some(MetadataVersions {
+            shard_map: state.shards.as_ref().map(|map| map.epoch),
+            catalog: state.catalog.version,
+        });
         if self.propagated_versions == versions {
             return;
         }
@@ -536,7 +543,7 @@ impl MaintenanceContext {
                 Err(Error::Storage(storage::Error::DiskFull { .. }))
             ));
             let Some(edit) = edit? else { break };
-            let (rows, bytes) = edit_size(&edit);
+            let size = edit_size(&edit);
             if self.propose_edit(edit, pending_edit).await? == ApplyOutcome::Ignored {
                 if is_retry {
                     continue;
@@ -551,8 +558,8 @@ impl MaintenanceContext {
             metrics
                 .flush_seconds
                 .observe(started.elapsed().as_secs_f64());
-            metrics.flush_rows.inc_by(rows);
-            metrics.flush_bytes.inc_by(bytes);
+            metrics.flush_rows.inc_by(size.rows);
+            metrics.flush_bytes.inc_by(size.bytes);
             flushed = true;
         }
         Ok(flushed)

@@ -13,10 +13,16 @@ use tokio::time::Instant;
 /// are deleted only once their readers have finished.
 const DISK_ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The state of a replica at the start of a round.
+#[derive(PartialEq, Eq)]
+struct ReplicaSample {
+    stats: ShardStats,
+    is_leader: bool,
+}
+
 /// Tracks the changes of one replica between the rounds of its flush task.
 pub(super) struct IdleDetector {
-    /// The replica's statistics in the last round, and whether it was the leader.
-    last_seen: Option<(ShardStats, bool)>,
+    last_seen: Option<ReplicaSample>,
     changed_at: Instant,
     /// The time before which no round is idle.
     busy_until: Instant,
@@ -36,13 +42,14 @@ impl IdleDetector {
     /// Starts a round, and returns whether it may skip its disk work.
     pub(super) fn start_round(&mut self, stats: ShardStats, is_leader: bool, now: Instant) -> bool {
         let files = |stats: &ShardStats| (stats.flushed, stats.files, stats.file_bytes);
-        if (self.last_seen.as_ref()).is_some_and(|(last, _)| files(last) != files(&stats)) {
+        if (self.last_seen.as_ref()).is_some_and(|last| files(&last.stats) != files(&stats)) {
             self.busy_until = now + DISK_ROUND_INTERVAL;
         }
-        let seen = Some((stats, is_leader));
+        let seen = Some(ReplicaSample { stats, is_leader });
         let has_changed = self.last_seen != seen;
         if has_changed {
-            (self.last_seen, self.changed_at) = (seen, now);
+            self.last_seen = seen;
+            self.changed_at = now;
         }
         let is_idle = !has_changed
             && now >= self.busy_until

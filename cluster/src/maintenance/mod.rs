@@ -448,11 +448,17 @@ impl MaintenanceContext {
     }
 }
 
-/// Returns the total rows and bytes of the files that an edit adds.
-fn edit_size(edit: &ManifestEdit) -> (u64, u64) {
-    edit.files().iter().fold((0, 0), |(rows, bytes), file| {
-        (rows + file.rows, bytes + file.bytes)
-    })
+/// The total size of the files that an edit adds.
+struct EditSize {
+    rows: u64,
+    bytes: u64,
+}
+
+fn edit_size(edit: &ManifestEdit) -> EditSize {
+    EditSize {
+        rows: edit.files().iter().map(|file| file.rows).sum(),
+        bytes: edit.files().iter().map(|file| file.bytes).sum(),
+    }
 }
 
 /// Sends the result to all waiters.

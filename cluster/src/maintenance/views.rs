@@ -136,7 +136,7 @@ impl MaintenanceContext {
             // This edit is left over from an earlier attempt.
             _ => Some(from),
         };
-        let (rows, _) = edit_size(&edit);
+        let rows = edit_size(&edit).rows;
         self.propose_edit(edit, pending_edit).await?;
         let metrics = self.replica.metrics();
         metrics.view_refresh_rows.inc_by(rows);

@@ -109,15 +109,19 @@ pub struct MetadataClient {
     encoded_snapshot: tokio::sync::Mutex<Option<(u64, Weak<[u8]>)>>,
 }
 
-/// The term and leader according to the local replica; `None` if there is no local replica.
-type LeaderView = Option<(u64, Option<u64>)>;
+/// The term and leader according to the local replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct LeaderView {
+    term: u64,
+    leader: Option<u64>,
+}
 
 /// A member that has responded as leader.
 #[derive(Clone, Copy, Debug)]
 struct CachedLeader {
     node: NodeId,
-    /// The local replica's view at that time.
-    local_view: LeaderView,
+    /// The local replica's view at that time; `None` if there is no local replica.
+    local_view: Option<LeaderView>,
 }
 
 #[derive(Default)]
@@ -522,10 +526,13 @@ impl MetadataClient {
         likely_leader(self.local_view(), *self.leader.lock())
     }
 
-    fn local_view(&self) -> LeaderView {
+    fn local_view(&self) -> Option<LeaderView> {
         let metrics = self.member.as_ref()?.raft.metrics();
         let current = metrics.borrow_watched();
-        Some((current.current_term, current.current_leader))
+        Some(LeaderView {
+            term: current.current_term,
+            leader: current.current_leader,
+        })
     }
 
     /// Returns the error for a request to a non-leader. A non-voter knows no `leader` from Raft,
@@ -779,8 +786,8 @@ impl MetadataClient {
 ///
 /// A removed member receives no more messages and reports its last leader forever. The cached
 /// leader is therefore preferred until the local replica sees a different term or leader.
-fn likely_leader(local_view: LeaderView, cached: Option<CachedLeader>) -> Option<NodeId> {
-    let local_leader = local_view.and_then(|(_, leader)| leader).map(NodeId);
+fn likely_leader(local_view: Option<LeaderView>, cached: Option<CachedLeader>) -> Option<NodeId> {
+    let local_leader = local_view.and_then(|view| view.leader).map(NodeId);
     match cached {
         Some(cached) if cached.local_view == local_view || local_leader.is_none() => {
             Some(cached.node)
@@ -830,6 +837,7 @@ mod tests {
 
     #[test]
     fn cached_leader_is_preferred_until_the_local_view_changes() {
+        let view = |term, leader| Some(LeaderView { term, leader });
         let cached = |node, local_view| {
             Some(CachedLeader {
                 node: NodeId(node),
@@ -839,13 +847,13 @@ mod tests {
         for (local_view, cached, expected) in [
             (None, None, None),
             (None, cached(7, None), Some(7)),
-            (Some((3, Some(1))), None, Some(1)),
+            (view(3, Some(1)), None, Some(1)),
             // The local replica was removed while node 1 was the leader.
-            (Some((3, Some(1))), cached(7, Some((3, Some(1)))), Some(7)),
+            (view(3, Some(1)), cached(7, view(3, Some(1))), Some(7)),
             // It was not removed: it has since seen a new leader, or the same one in a new term.
-            (Some((4, Some(2))), cached(7, Some((3, Some(1)))), Some(2)),
-            (Some((5, Some(1))), cached(7, Some((3, Some(1)))), Some(1)),
-            (Some((4, None)), cached(7, Some((3, Some(1)))), Some(7)),
+            (view(4, Some(2)), cached(7, view(3, Some(1))), Some(2)),
+            (view(5, Some(1)), cached(7, view(3, Some(1))), Some(1)),
+            (view(4, None), cached(7, view(3, Some(1))), Some(7)),
         ] {
             assert_eq!(
                 likely_leader(local_view, cached),

@@ -173,20 +173,29 @@ fn is_quorum(configs: &[BTreeSet<u64>], members: &BTreeSet<u64>) -> bool {
 #[derive(Default)]
 struct SharedRounds {
     started: AtomicU64,
-    /// The number and result of the last completed round.
-    last: tokio::sync::Mutex<(u64, bool)>,
+    last: tokio::sync::Mutex<CompletedRound>,
+}
+
+/// The outcome of a confirmation round.
+#[derive(Default)]
+struct CompletedRound {
+    number: u64,
+    is_confirmed: bool,
 }
 
 impl SharedRounds {
     async fn join_round<F: Future<Output = bool>>(&self, run_round: impl FnOnce() -> F) -> bool {
         let before = self.started.load(Ordering::Acquire);
         let mut last = self.last.lock().await;
-        if last.0 <= before {
-            let round = self.started.fetch_add(1, Ordering::AcqRel) + 1;
-            let result = run_round().await;
-            *last = (round, result);
+        if last.number <= before {
+            let number = self.started.fetch_add(1, Ordering::AcqRel) + 1;
+            let is_confirmed = run_round().await;
+            *last = CompletedRound {
+                number,
+                is_confirmed,
+            };
         }
-        last.1
+        last.is_confirmed
     }
 }
 

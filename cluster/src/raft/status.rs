@@ -31,16 +31,23 @@ pub(crate) struct ReplicaStatus {
     /// Whether that membership contains this node's replica id.
     pub(crate) is_in_membership: bool,
     /// Term and index of the last entry in this node's log, if any.
-    pub(crate) last_log_id: Option<(u64, u64)>,
+    pub(crate) last_log_id: Option<(Term, LogIndex)>,
     /// Catch-up progress of this node's replica.
     pub(crate) progress: Option<ReplicaProgress>,
     /// The reason why this node's replica has stopped, if it has.
     pub(crate) stop_reason: Option<String>,
-    /// The version of the replica's hash range, and whether the replica still holds the half that
-    /// was split off.
-    pub(crate) range: Option<(Epoch, bool)>,
+    /// The state of the replica's hash range.
+    pub(crate) range: Option<RangeStatus>,
     /// Whether this node had a replica whose directory is now missing.
     pub(crate) is_dir_missing: bool,
+}
+
+/// The state of a replica's hash range.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct RangeStatus {
+    pub(crate) version: Epoch,
+    /// Whether the replica still holds the half that was split off.
+    pub(crate) retains_half: bool,
 }
 
 /// Catch-up progress of a replica.

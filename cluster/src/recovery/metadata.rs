@@ -239,7 +239,9 @@ pub(crate) fn local_member_status(metadata: &MetadataClient) -> ReplicaStatus {
         voters: raft.voter_ids().map(NodeId).collect(),
         voter_sets: group::voter_sets(&group::membership(raft)),
         is_in_membership: log.is_in_membership(&group::membership(raft)),
-        last_log_id: log.last().map(|last| (last.leader_id.term, last.index)),
+        last_log_id: log
+            .last()
+            .map(|last| (Term(last.leader_id.term), LogIndex(last.index))),
         ..ReplicaStatus::default()
     }
 }

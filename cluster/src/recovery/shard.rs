@@ -289,8 +289,8 @@ impl UnsafeRecovery {
                 let parent_status = probe(parent).await?;
                 // A newly created replica has no rows of either half.
                 parent_status.last_log_id.is_some()
-                    && parent_status.range.is_some_and(|(version, retains_half)| {
-                        version < split || (version == split && retains_half)
+                    && parent_status.range.is_some_and(|range| {
+                        range.version < split || (range.version == split && range.retains_half)
                     })
             }
             None => false,
@@ -631,7 +631,7 @@ mod tests {
             term: Term(3),
             voter_sets: vec![ids(voters)],
             is_in_membership: true,
-            last_log_id: last,
+            last_log_id: last.map(|(term, index)| (Term(term), LogIndex(index))),
             ..ReplicaStatus::default()
         }
     }

@@ -6,7 +6,7 @@ use model::ShardId;
 
 use crate::data_dir::blocking::run_blocking;
 use crate::raft::group::{self, GroupId};
-use crate::raft::status::ReplicaStatus;
+use crate::raft::status::{RangeStatus, ReplicaStatus};
 use crate::replica::Replica;
 use crate::replica::staleness::StalenessTracker;
 use crate::replica_manager::ReplicaManager;
@@ -59,15 +59,15 @@ impl ReplicaManager {
                 last_log_id: replica
                     .log()
                     .last()
-                    .map(|last| (last.leader_id.term, last.index)),
+                    .map(|last| (Term(last.leader_id.term), LogIndex(last.index))),
                 progress: Some(replica.catch_up_progress()),
                 stop_reason: None,
                 // Read in this order, so that a split applied between the two calls shows in the
                 // second.
-                range: Some((
-                    replica.store().range().version,
-                    replica.store().is_splitting(),
-                )),
+                range: Some(RangeStatus {
+                    version: replica.store().range().version,
+                    retains_half: replica.store().is_splitting(),
+                }),
                 is_dir_missing: false,
             });
         }

@@ -64,8 +64,13 @@ pub struct PeerServer {
     handler: OnceLock<Arc<dyn RequestHandler>>,
     /// The time of the last log message about a rejected peer.
     last_rejection_log: Mutex<Option<Instant>>,
-    /// The number of open connections, and the time at which the last one closed.
-    connections: Mutex<(usize, Instant)>,
+    connections: Mutex<InboundConnections>,
+}
+
+/// The number of open connections, and the time at which the last one closed.
+struct InboundConnections {
+    open: usize,
+    last_closed_at: Instant,
 }
 
 /// Counts an inbound connection until dropped.
@@ -74,7 +79,8 @@ pub(crate) struct ConnectionGuard(Arc<PeerServer>);
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut connections = self.0.connections.lock();
-        *connections = (connections.0 - 1, Instant::now());
+        connections.open -= 1;
+        connections.last_closed_at = Instant::now();
     }
 }
 
@@ -93,20 +99,23 @@ impl PeerServer {
             security,
             handler: OnceLock::new(),
             last_rejection_log: Mutex::default(),
-            connections: Mutex::new((0, Instant::now())),
+            connections: Mutex::new(InboundConnections {
+                open: 0,
+                last_closed_at: Instant::now(),
+            }),
         })
     }
 
     pub(crate) fn track_connection(self: &Arc<PeerServer>) -> ConnectionGuard {
-        self.connections.lock().0 += 1;
+        self.connections.lock().open += 1;
         ConnectionGuard(self.clone())
     }
 
     /// Returns whether there has been no inbound connection for a while. Every follower of this
     /// node maintains one if it can (`controller::failure_detector`).
     pub(crate) fn is_unreachable(&self) -> bool {
-        let (connections, since) = *self.connections.lock();
-        connections == 0 && since.elapsed() >= UNREACHABLE_AFTER
+        let connections = self.connections.lock();
+        connections.open == 0 && connections.last_closed_at.elapsed() >= UNREACHABLE_AFTER
     }
 
     pub(crate) fn security(&self) -> &PeerSecurity {
