@@ -105,8 +105,15 @@ struct Flattener<'a> {
     prefix: String,
     /// The length of `prefix` after each of those keys.
     prefix_ends: Vec<usize>,
-    /// The names in the current record, and whether each was generated.
-    names: Vec<(Span, bool)>,
+    /// The names in the current record.
+    names: Vec<ColumnName>,
+}
+
+/// The name of a column in a record.
+struct ColumnName {
+    span: Span,
+    /// Whether the name was generated from the keys of nested objects.
+    is_generated: bool,
 }
 
 impl<'a> Flattener<'a> {
@@ -188,7 +195,10 @@ impl<'a> Flattener<'a> {
                 self.prefix_ends.push(self.prefix.len());
             } else if value.kind != Kind::Null {
                 let name = self.flattened_name(record, text, key)?;
-                self.names.push((name, *depth > 0));
+                self.names.push(ColumnName {
+                    span: name,
+                    is_generated: *depth > 0,
+                });
                 self.add_member(record, text, name, value)?;
             }
         }
@@ -249,14 +259,16 @@ impl<'a> Flattener<'a> {
 
     /// Rejects a record in which a flattened name equals another name.
     fn check_generated_names(&mut self, record: &Record, text: &str) -> Result<(), LineError> {
-        if !self.names.iter().any(|(_, is_generated)| *is_generated) {
+        if !self.names.iter().any(|name| name.is_generated) {
             return Ok(());
         }
         self.names
-            .sort_unstable_by_key(|(name, _)| record.text(text, *name));
+            .sort_unstable_by_key(|name| record.text(text, name.span));
         for pair in self.names.windows(2) {
-            let name = record.text(text, pair[0].0);
-            if (pair[0].1 || pair[1].1) && name == record.text(text, pair[1].0) {
+            let name = record.text(text, pair[0].span);
+            if (pair[0].is_generated || pair[1].is_generated)
+                && name == record.text(text, pair[1].span)
+            {
                 return Err(LineError::parse(format!(
                     "name collision: two keys are flattened to '{name:.255}'; rename one of them"
                 )));

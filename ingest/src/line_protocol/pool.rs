@@ -14,10 +14,17 @@ use crate::line_protocol::Parser;
 /// Maximum number of idle parsers. Additional ones are created on demand and evicted later.
 const MAX_IDLE_PARSERS: usize = 16;
 
-/// Idle parsers with their database and the thread that last used them, least recently used first.
+/// A parser with the database and the thread that last used it.
+struct IdleParser {
+    database: DatabaseId,
+    thread: ThreadId,
+    parser: Box<Parser>,
+}
+
+/// Idle parsers, least recently used first.
 #[derive(Default)]
 pub(crate) struct ParserPool {
-    idle: Mutex<Vec<(DatabaseId, ThreadId, Box<Parser>)>>,
+    idle: Mutex<Vec<IdleParser>>,
 }
 
 impl ParserPool {
@@ -26,14 +33,11 @@ impl ParserPool {
     pub(crate) fn acquire(&self, database: DatabaseId) -> Box<Parser> {
         let current_thread = thread::current().id();
         let mut idle = self.idle.lock();
-        let same_thread = idle.iter().rposition(|(parser_database, last_thread, _)| {
-            (*parser_database, *last_thread) == (database, current_thread)
-        });
-        match same_thread.or_else(|| {
-            idle.iter()
-                .rposition(|(parser_database, ..)| *parser_database == database)
-        }) {
-            Some(at) => idle.remove(at).2,
+        let same_thread = idle
+            .iter()
+            .rposition(|entry| entry.database == database && entry.thread == current_thread);
+        match same_thread.or_else(|| idle.iter().rposition(|entry| entry.database == database)) {
+            Some(at) => idle.remove(at).parser,
             None => Box::default(),
         }
     }
@@ -48,7 +52,11 @@ impl ParserPool {
     pub(crate) fn release(&self, database: DatabaseId, parser: Box<Parser>) {
         let mut idle = self.idle.lock();
         let evicted = (idle.len() == MAX_IDLE_PARSERS).then(|| idle.remove(0));
-        idle.push((database, thread::current().id(), parser));
+        idle.push(IdleParser {
+            database,
+            thread: thread::current().id(),
+            parser,
+        });
         drop(idle);
         // Free the evicted parser outside the lock, because its caches may be large.
         drop(evicted);

@@ -288,8 +288,8 @@ impl Parser {
         }
         let rows = self.tables.get(table);
         let buffer = rows.buffer_of(shard_index).unwrap_or_else(|| {
-            let (buffer, first) = rows.start_buffer(shard_index);
-            if first {
+            let buffer = rows.start_buffer(shard_index);
+            if buffer == 0 {
                 self.touched_tables.push(table as u32);
             }
             buffer

@@ -230,9 +230,8 @@ impl CachedTable {
         }
     }
 
-    /// Starts a buffer for `shard_index`. Returns its index and whether it is the first buffer of
-    /// the table.
-    pub(super) fn start_buffer(&mut self, shard_index: u32) -> (usize, bool) {
+    /// Starts a buffer for `shard_index`. Returns its index, which is 0 for the table's first one.
+    pub(super) fn start_buffer(&mut self, shard_index: u32) -> usize {
         if self.used == self.buffers.len() {
             self.buffers.push(ShardBuffer {
                 shard_index,
@@ -249,7 +248,7 @@ impl CachedTable {
             .resize(self.columns.len(), ShardBuffer::NO_SLOT);
         self.buffer_hints[shard_index as usize % SHARD_HINT_SLOTS] = self.used as u8;
         self.used += 1;
-        (self.used - 1, self.used == 1)
+        self.used - 1
     }
 
     /// Returns the number of cells, including nulls, that a row with `values` values adds to

@@ -37,10 +37,15 @@ impl Ingest {
             // has been dropped on another node.
             Box::pin(self.cluster.metadata().refresh()).await?;
             let latest = self.get_or_create_database(&target.database().name).await?;
-            if may_accept_after_refresh(
-                (target.database(), was_full),
-                (&latest, self.cluster.metadata().has_full_schema()),
-            ) {
+            let before = SchemaState {
+                database: target.database(),
+                is_catalog_full: was_full,
+            };
+            let after = SchemaState {
+                database: &latest,
+                is_catalog_full: self.cluster.metadata().has_full_schema(),
+            };
+            if may_accept_after_refresh(before, after) {
                 target.set_database(latest);
                 // Free the batches, because the next parse releases their reservation.
                 parsed.batches = Vec::new();
@@ -178,13 +183,17 @@ impl Ingest {
     }
 }
 
-/// Returns whether lines that the old schema rejected might be accepted now. Each argument is the
-/// database schema and whether the catalog was full.
-fn may_accept_after_refresh(
-    before: (&Arc<DatabaseSchema>, bool),
-    latest: (&Arc<DatabaseSchema>, bool),
-) -> bool {
-    !Arc::ptr_eq(before.0, latest.0) || (before.1 && !latest.1)
+/// The metadata that decides whether a line is rejected for its schema.
+#[derive(Clone, Copy, Debug)]
+struct SchemaState<'a> {
+    database: &'a Arc<DatabaseSchema>,
+    is_catalog_full: bool,
+}
+
+/// Returns whether lines that were rejected under `before` might be accepted under `latest`.
+fn may_accept_after_refresh(before: SchemaState<'_>, latest: SchemaState<'_>) -> bool {
+    !Arc::ptr_eq(before.database, latest.database)
+        || (before.is_catalog_full && !latest.is_catalog_full)
 }
 
 #[cfg(test)]
@@ -208,12 +217,16 @@ mod tests {
         };
         let old = database(1);
         let new = database(2);
+        let state = |database, is_catalog_full| SchemaState {
+            database,
+            is_catalog_full,
+        };
         let cases = [
-            ((&old, true), (&old, false), true),
-            ((&old, true), (&old, true), false),
-            ((&old, false), (&old, true), false),
-            ((&old, false), (&old, false), false),
-            ((&old, true), (&new, true), true),
+            (state(&old, true), state(&old, false), true),
+            (state(&old, true), state(&old, true), false),
+            (state(&old, false), state(&old, true), false),
+            (state(&old, false), state(&old, false), false),
+            (state(&old, true), state(&new, true), true),
         ];
         for (before, latest, may_fit) in cases {
             assert_eq!(
