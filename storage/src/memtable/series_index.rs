@@ -69,7 +69,7 @@ impl SeriesIndex {
     ) -> Vec<&'a [u8]> {
         let first_new_id = self.slots.len();
         let mut new_keys = Vec::new();
-        for (bytes, (hash, found)) in series {
+        for (bytes, LookupResult { hash, id: found }) in series {
             let key_of = |id: u32| match (id as usize).checked_sub(first_new_id) {
                 Some(position) => new_keys[position],
                 None => key(blocks, id),
@@ -123,8 +123,14 @@ fn append_keys(blocks: &mut Vec<Arc<KeyBlock>>, mut keys: &[&[u8]]) {
 /// A series key to look up, with the index and keys of its table if the table exists.
 pub(super) type SeriesLookup<'a> = (&'a [u8], Option<(&'a SeriesIndex, &'a [Arc<KeyBlock>])>);
 
-/// The [hash](hash_key) of a series key, and the id of the series if it was found.
-pub(super) type LookupResult = (u32, Option<u32>);
+/// The result of looking up a series key.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LookupResult {
+    /// The [hash](hash_key) of the key.
+    hash: u32,
+    /// The id of the series, if it was found.
+    id: Option<u32>,
+}
 
 /// Looks up each series and appends the result to `results`. A series may be missed if another has
 /// the same hash.
@@ -148,21 +154,24 @@ pub(super) fn lookup_many<'a>(
         results.extend(batch.iter().map(|&((_, table), hash)| {
             let slot = table
                 .and_then(|(index, _)| index.slots.find(table_hash(hash), |(h, _)| *h == hash));
-            (hash, slot.map(|&(_, id)| id))
+            LookupResult {
+                hash,
+                id: slot.map(|&(_, id)| id),
+            }
         }));
         let mut candidate_keys: [&[u8]; LOOKUP_BATCH_SIZE] = [&[]; LOOKUP_BATCH_SIZE];
-        for ((&((_, table), _), (_, id)), candidate_key) in
+        for ((&((_, table), _), result), candidate_key) in
             batch.iter().zip(&results[start..]).zip(&mut candidate_keys)
         {
             *candidate_key = table
-                .zip(*id)
+                .zip(result.id)
                 .map_or(&[], |((_, blocks), id)| key(blocks, id));
         }
         prefetch(candidate_keys[..batch.len()].iter().copied());
-        for ((&((bytes, _), _), (_, id)), candidate_key) in
+        for ((&((bytes, _), _), result), candidate_key) in
             batch.iter().zip(&mut results[start..]).zip(candidate_keys)
         {
-            *id = id.filter(|_| candidate_key == bytes);
+            result.id = result.id.filter(|_| candidate_key == bytes);
         }
         if batch.len() < LOOKUP_BATCH_SIZE {
             return;

@@ -1,5 +1,6 @@
 //! Builds the output batches of a merge from row ranges of source batches.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
@@ -14,14 +15,14 @@ use crate::batch_size::estimate_batch_bytes;
 const MIN_COPY_RANGE_ROWS: usize = 8;
 
 /// A range of rows of one source batch, or one row merged from several sources.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct SourceRange {
     /// Index into `batches`.
     batch_index: u32,
     start: u32,
     len: u32,
     /// Range in `versions` of the row's older versions, newest first. Empty for a plain row range.
-    older: (u32, u32),
+    older: Range<u32>,
 }
 
 /// Builder for the next output batch.
@@ -81,7 +82,7 @@ impl MergeBatchBuilder {
         self.rows += len;
         if let Some(last) = self.ranges.last_mut()
             && last.batch_index == batch_index
-            && last.older.0 == last.older.1
+            && last.older.is_empty()
             && (last.start + last.len) as usize == start
         {
             last.len += len as u32;
@@ -92,7 +93,7 @@ impl MergeBatchBuilder {
             batch_index,
             start: start as u32,
             len: len as u32,
-            older: (versions_end, versions_end),
+            older: versions_end..versions_end,
         });
     }
 
@@ -105,7 +106,7 @@ impl MergeBatchBuilder {
             batch_index: u32::MAX,
             start: 0,
             len: 1,
-            older: (versions_end, versions_end),
+            older: versions_end..versions_end,
         });
         self.rows += 1;
     }
@@ -117,7 +118,7 @@ impl MergeBatchBuilder {
             (range.batch_index, range.start) = (batch_index, row as u32);
         } else {
             self.versions.push((batch_index, row as u32));
-            range.older.1 += 1;
+            range.older.end += 1;
         }
     }
 
@@ -144,7 +145,7 @@ impl MergeBatchBuilder {
             return None;
         }
         let columns: Vec<ArrayRef> = match self.ranges[..] {
-            [range] if range.older.0 == range.older.1 => {
+            [range] if range.older.is_empty() => {
                 let source = &self.batches[range.batch_index as usize];
                 self.column_indices
                     .iter()
@@ -198,7 +199,7 @@ impl MergeBatchBuilder {
         let mut rows: Vec<(usize, usize)> = Vec::with_capacity(self.rows);
         let mut merged: Vec<(usize, &SourceRange)> = Vec::new();
         for range in &self.ranges {
-            if range.older.0 != range.older.1 {
+            if !range.older.is_empty() {
                 merged.push((rows.len(), range));
             }
             rows.extend(
@@ -231,7 +232,7 @@ impl MergeBatchBuilder {
     /// Returns the version of a range that supplies `column`: the newest one that is non-null.
     fn winning_version(&self, range: &SourceRange, column: usize) -> (u32, u32) {
         let newest = (range.batch_index, range.start);
-        if range.older.0 == range.older.1 || column < self.first_field {
+        if range.older.is_empty() || column < self.first_field {
             return newest;
         }
         let has_value = |&(batch_index, row): &(u32, u32)| {
@@ -239,7 +240,7 @@ impl MergeBatchBuilder {
                 .column(column)
                 .is_valid(row as usize)
         };
-        let older = &self.versions[range.older.0 as usize..range.older.1 as usize];
+        let older = &self.versions[range.older.start as usize..range.older.end as usize];
         std::iter::once(newest)
             .chain(older.iter().copied())
             .find(has_value)

@@ -39,15 +39,23 @@ pub(super) struct HardStateSlot {
     counter: u64,
     /// One past the index of the last record known to be durable.
     pub(super) durable_end: u64,
-    /// Segment number and offset of a truncation in progress.
-    pub(super) truncation: Option<(u64, u64)>,
+    /// The point after which a truncation in progress removes all data.
+    pub(super) truncation: Option<TruncationPoint>,
     /// The caller's opaque data. Empty if none was saved.
     pub(super) blob: Vec<u8>,
 }
 
+/// The position at which the log is truncated.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct TruncationPoint {
+    /// The segment number.
+    pub(super) segment: u64,
+    pub(super) offset: u64,
+}
+
 impl HardStateSlot {
     fn encode(&self) -> Vec<u8> {
-        let (truncation_segment, truncation_offset) = self.truncation.unwrap_or((0, 0));
+        let truncation = self.truncation.unwrap_or_default();
         let mut out = Vec::with_capacity(SLOT_BYTES);
         out.extend_from_slice(MAGIC);
         out.extend_from_slice(&FORMAT.to_le_bytes());
@@ -56,8 +64,8 @@ impl HardStateSlot {
         for number in [
             self.counter,
             self.durable_end,
-            truncation_segment,
-            truncation_offset,
+            truncation.segment,
+            truncation.offset,
         ] {
             out.extend_from_slice(&number.to_le_bytes());
         }
@@ -92,7 +100,10 @@ impl HardStateSlot {
         else {
             return Ok(None);
         };
-        let truncation = (u64_at(48) != 0).then(|| (u64_at(48), u64_at(56)));
+        let truncation = (u64_at(48) != 0).then(|| TruncationPoint {
+            segment: u64_at(48),
+            offset: u64_at(56),
+        });
         Ok(Some(HardStateSlot {
             identity: u128::from_le_bytes(bytes[16..32].try_into().expect("sixteen bytes")),
             counter: u64_at(32),

@@ -141,7 +141,7 @@ fn inspect_segments(
     let truncation = saved.truncation;
     let segments: Vec<&(u64, PathBuf)> = segments
         .iter()
-        .filter(|(number, _)| truncation.is_none_or(|(last, _)| *number <= last))
+        .filter(|(number, _)| truncation.is_none_or(|point| *number <= point.segment))
         .collect();
     let mut chain = RecordChain::default();
     for (i, (number, path)) in segments.iter().enumerate() {

@@ -28,7 +28,15 @@ pub(super) struct RecordChain {
     pub(super) last: Option<(Term, LogIndex)>,
     /// The offset at which the previous segment's records ended, and the reason. Reported if the
     /// next segment does not continue from there.
-    pub(super) stop: Option<(PathBuf, u64, RecordError)>,
+    pub(super) stop: Option<ScanStop>,
+}
+
+/// The place at which a segment's records end, and the reason.
+#[derive(Debug)]
+pub(super) struct ScanStop {
+    pub(super) path: PathBuf,
+    pub(super) offset: u64,
+    pub(super) reason: RecordError,
 }
 
 impl RecordChain {
@@ -47,12 +55,16 @@ impl RecordChain {
                 reason: message,
             });
         }
-        if let Some((path, at, reason)) = self.stop.take()
+        if let Some(ScanStop {
+            path,
+            offset,
+            reason,
+        }) = self.stop.take()
             && (self.next != Some(header.first) || self.crc != header.previous_crc)
         {
             return Err(Error::Corrupt {
                 path,
-                offset: at,
+                offset,
                 reason: format!("{reason}, and later segments exist"),
             });
         }

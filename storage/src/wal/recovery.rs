@@ -23,10 +23,10 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::hard_state::HardStateFile;
+use super::hard_state::{HardStateFile, TruncationPoint};
 use super::index::{IndexedSegment, WalIndex};
 use super::record;
-use super::record_scanner::{RecordChain, RecordScanner, SegmentRecords, TailScan};
+use super::record_scanner::{RecordChain, RecordScanner, ScanStop, SegmentRecords, TailScan};
 use super::segment::{self, HEADER_BYTES, LogSegment, ReadFn, SegmentFile, SegmentHeader};
 use super::segment_pool::{self, MAX_POOLED_SEGMENTS, SegmentPool};
 use super::writer::{WalInner, WalTail, write_zeros};
@@ -247,7 +247,11 @@ fn finish_truncation(
     hard_state: &mut HardStateFile,
     segments: &mut BTreeMap<u64, PathBuf>,
 ) -> Result<()> {
-    let Some((number, offset)) = hard_state.saved().truncation else {
+    let Some(TruncationPoint {
+        segment: number,
+        offset,
+    }) = hard_state.saved().truncation
+    else {
         return Ok(());
     };
     let Some(path) = segments.get(&number).cloned() else {
@@ -370,7 +374,11 @@ pub(super) fn scan_sealed_segment(
     chain.enter_segment(&header, path)?;
     let records =
         RecordScanner::new(path, record::seed(header.epoch), len, read).scan_records(chain)?;
-    chain.stop = Some((path.to_owned(), records.end, records.stop));
+    chain.stop = Some(ScanStop {
+        path: path.to_owned(),
+        offset: records.end,
+        reason: records.stop,
+    });
     Ok((header, records))
 }
 

@@ -16,7 +16,7 @@ use std::time::Instant;
 use model::{LogIndex, Term};
 use parking_lot::{Mutex, RwLock};
 
-use super::hard_state::HardStateFile;
+use super::hard_state::{HardStateFile, TruncationPoint};
 use super::index::{IndexedSegment, WalIndex};
 use super::metrics::WalMetrics;
 use super::record::{
@@ -446,7 +446,10 @@ impl WalInner {
         let result = self.hard_state.lock().save(|saved| {
             // All earlier records were just synced.
             saved.durable_end = from.0;
-            saved.truncation = Some((truncation.last_segment.number, truncation.offset));
+            saved.truncation = Some(TruncationPoint {
+                segment: truncation.last_segment.number,
+                offset: truncation.offset,
+            });
         });
         result.map_err(stop)?;
         let last_segment = self
