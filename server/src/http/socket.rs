@@ -25,6 +25,15 @@ use crate::net::connection_state::ConnectionState;
 /// Maximum duration of a lingering close.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A response that is being written in place of another.
+struct Replacement {
+    bytes: Vec<u8>,
+    /// The number of bytes already written.
+    offset: usize,
+    /// The length of the response that it replaces.
+    original_len: usize,
+}
+
 /// Socket that records its I/O and rewrites hyper's built-in error responses.
 pub(super) struct TrackedSocket<S> {
     socket: TokioIo<S>,
@@ -34,9 +43,8 @@ pub(super) struct TrackedSocket<S> {
     services: Arc<HttpServices>,
     /// Bytes to return before reading from the socket again.
     pushed_back: Bytes,
-    /// Replacement for a hyper error response: its bytes, the number already written, and the
-    /// length of the original.
-    replacement: Option<(Vec<u8>, usize, usize)>,
+    /// Replacement for a hyper error response.
+    replacement: Option<Replacement>,
     /// Whether `SO_LINGER` is zero, which makes the kernel reset the connection if the process is
     /// killed.
     reset_on_close: bool,
@@ -153,16 +161,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TrackedSocket<S> {
             && is_hyper_error_response(bytes)
             && let Ok(raw_headers) = std::str::from_utf8(bytes)
         {
-            self.replacement = Some((
-                rewrite_hyper_error(raw_headers, self.services.request_ids.next()),
-                0,
-                bytes.len(),
-            ));
+            self.replacement = Some(Replacement {
+                bytes: rewrite_hyper_error(raw_headers, self.services.request_ids.next()),
+                offset: 0,
+                original_len: bytes.len(),
+            });
         }
     }
 
     fn poll_write_replacement(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        while let Some((bytes, offset, original_len)) = &mut self.replacement {
+        while let Some(Replacement {
+            bytes,
+            offset,
+            original_len,
+        }) = &mut self.replacement
+        {
             match Pin::new(&mut self.socket).poll_write(cx, &bytes[*offset..]) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 Poll::Ready(Ok(written)) if *offset + written == bytes.len() => {
