@@ -1,11 +1,13 @@
 //! Helpers that rewrite the expressions of a logical plan while preserving output column names,
 //! which other nodes refer to.
 
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result};
 use datafusion::logical_expr::expr_rewriter::NamePreserver;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{Expr, LogicalPlan};
+
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Rewrites the expressions of one plan node.
 pub(crate) fn rewrite_node_exprs(
@@ -17,9 +19,9 @@ pub(crate) fn rewrite_node_exprs(
         let name = names.save(&expression);
         Ok(rewrite(expression)?.update_data(|rewritten| name.restore(rewritten)))
     };
-    node.map_expressions(|expression| match expression {
+    node.map_expressions_dyn(|expression| match expression {
         // Only the members of a grouping set have names.
-        Expr::GroupingSet(_) => expression.map_children(rewrite_preserving_name),
+        Expr::GroupingSet(_) => expression.map_children_dyn(rewrite_preserving_name),
         _ => rewrite_preserving_name(expression),
     })
 }
@@ -29,8 +31,8 @@ pub(crate) fn rewrite_all_exprs(
     plan: LogicalPlan,
     rewrite: impl Fn(Expr) -> Transformed<Expr>,
 ) -> Result<LogicalPlan> {
-    let plan = plan.transform_up_with_subqueries(|node| {
-        rewrite_node_exprs(node, |e| e.transform_up(|subexpr| Ok(rewrite(subexpr))))
+    let plan = plan.transform_up_with_subqueries_dyn(|node| {
+        rewrite_node_exprs(node, |e| e.transform_up_dyn(|subexpr| Ok(rewrite(subexpr))))
     })?;
     Ok(plan.data)
 }
@@ -41,10 +43,10 @@ pub(crate) fn rewrite_all_exprs_with_schema(
     plan: LogicalPlan,
     rewrite: impl Fn(Expr, &DFSchema) -> Result<Transformed<Expr>>,
 ) -> Result<LogicalPlan> {
-    let plan = plan.transform_up_with_subqueries(|node| {
+    let plan = plan.transform_up_with_subqueries_dyn(|node| {
         let schema = merge_schema(&node.inputs());
         rewrite_node_exprs(node, |e| {
-            e.transform_up(|subexpr| rewrite(subexpr, &schema))
+            e.transform_up_dyn(|subexpr| rewrite(subexpr, &schema))
         })
     })?;
     Ok(plan.data)

@@ -53,6 +53,7 @@ pub mod system_sources;
 mod arrow_util;
 mod asof_join;
 mod batch_limits;
+mod boxed_future;
 mod cancellation;
 mod catalog;
 mod compat;
@@ -76,6 +77,7 @@ mod scan;
 mod session;
 mod sql;
 mod statement;
+mod walk;
 mod workarounds;
 
 pub use context::Lag;

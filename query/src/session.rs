@@ -6,7 +6,6 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
-use async_trait::async_trait;
 use chrono::DateTime;
 use datafusion::catalog::Session;
 use datafusion::common::Result;
@@ -21,6 +20,7 @@ use datafusion::optimizer::{AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_planner::{DefaultPhysicalPlanner, PhysicalPlanner};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::asof_join::{AsOfJoinPlanner, PlanAsOfJoin, PushFilterBelowAsOfJoin};
@@ -305,26 +305,43 @@ struct AlluviumQueryPlanner {
     max_gap_fill_buckets: usize,
 }
 
-#[async_trait]
+impl AlluviumQueryPlanner {
+    fn plan<'a>(
+        &'a self,
+        logical: &'a LogicalPlan,
+        session: &'a dyn Session,
+    ) -> BoxFuture<'a, Result<Arc<dyn ExecutionPlan>>> {
+        Box::pin(async move {
+            let cancellation = &QueryContext::from_config(session.config())?.cancellation;
+            let logical = with_cancellable_window_aggregates(
+                cast_view_arguments(insert_budget_checks(limit_regex_operators(
+                    short_circuit_predicates(logical)?,
+                )?)?)?,
+                cancellation,
+            )?;
+            let max_buckets = self.max_gap_fill_buckets;
+            let planner = DefaultPhysicalPlanner::with_extension_planners(vec![
+                Arc::new(GapFillPlanner { max_buckets }),
+                Arc::new(AsOfJoinPlanner),
+            ]);
+            let plan = planner.create_physical_plan(&logical, session).await?;
+            make_cancellable(plan, cancellation)
+        })
+    }
+}
+
 impl QueryPlanner for AlluviumQueryPlanner {
-    async fn create_physical_plan(
-        &self,
-        logical: &LogicalPlan,
-        session: &dyn Session,
-    ) -> Result<Arc<dyn ExecutionPlan>> {
-        let cancellation = &QueryContext::from_config(session.config())?.cancellation;
-        let logical = with_cancellable_window_aggregates(
-            cast_view_arguments(insert_budget_checks(limit_regex_operators(
-                short_circuit_predicates(logical)?,
-            )?)?)?,
-            cancellation,
-        )?;
-        let max_buckets = self.max_gap_fill_buckets;
-        let planner = DefaultPhysicalPlanner::with_extension_planners(vec![
-            Arc::new(GapFillPlanner { max_buckets }),
-            Arc::new(AsOfJoinPlanner),
-        ]);
-        let plan = planner.create_physical_plan(&logical, session).await?;
-        make_cancellable(plan, cancellation)
+    fn create_physical_plan<'a, 'b, 'c, 'f>(
+        &'a self,
+        logical: &'b LogicalPlan,
+        session: &'c dyn Session,
+    ) -> BoxFuture<'f, Result<Arc<dyn ExecutionPlan>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        'c: 'f,
+        Self: 'f,
+    {
+        self.plan(logical, session)
     }
 }

@@ -7,13 +7,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{Column, Result};
 use datafusion::logical_expr::utils::{conjunction, split_conjunction_owned};
 use datafusion::logical_expr::{Expr, Filter, LogicalPlan, UserDefinedLogicalNodeCore};
 use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
 
 use super::node::AsOfJoin;
+use crate::walk::WalkTree;
 
 /// The optimizer rule; see the module documentation.
 #[derive(Debug)]
@@ -65,7 +66,7 @@ fn push_down(predicate: &Expr, join: &AsOfJoin) -> Result<Option<LogicalPlan>> {
             .iter()
             .all(|c| right_keys.contains_key(c))
         {
-            let term = term.clone().transform_up(|expr| {
+            let term = term.clone().transform_up_dyn(|expr| {
                 let key = expr.try_as_col().and_then(|c| right_keys.get(c).copied());
                 Ok(match key {
                     Some(key) => Transformed::yes(key.clone().unalias()),

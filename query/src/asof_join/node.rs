@@ -5,7 +5,6 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use datafusion::arrow::datatypes::{Field, Schema};
 use datafusion::catalog::Session;
 use datafusion::common::config::ConfigOptions;
@@ -20,12 +19,15 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::AnalyzerRule;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_planner::{ExtensionPlanner, PhysicalPlanner};
+use futures::future::BoxFuture;
 
 use super::exec::AsOfJoinExec;
 use super::index::{JoinCondition, SideExprs};
 use super::syntax::MatchCondition;
 use crate::arrow_util::sort_keys::SortKeyEncoding;
+use crate::boxed_future::ready;
 use crate::functions::identity::IdentityFunction;
+use crate::walk::WalkPlan;
 
 /// Analyzer rule that replaces marked left joins with [`AsOfJoin`] nodes. It must run after type
 /// coercion, which gives both sides of each comparison the same type.
@@ -38,7 +40,7 @@ impl AnalyzerRule for PlanAsOfJoin {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        let plan = plan.transform_up_with_subqueries(|node| {
+        let plan = plan.transform_up_with_subqueries_dyn(|node| {
             let asof_join = match &node {
                 LogicalPlan::Join(join) => AsOfJoin::from_marked_join(join)?,
                 _ => None,
@@ -205,13 +207,11 @@ impl UserDefinedLogicalNodeCore for AsOfJoin {
 /// Plans [`AsOfJoin`] nodes.
 pub(crate) struct AsOfJoinPlanner;
 
-#[async_trait]
-impl ExtensionPlanner for AsOfJoinPlanner {
-    async fn plan_extension(
+impl AsOfJoinPlanner {
+    fn plan(
         &self,
         planner: &dyn PhysicalPlanner,
         node: &dyn datafusion::logical_expr::UserDefinedLogicalNode,
-        _logical_inputs: &[&LogicalPlan],
         physical_inputs: &[Arc<dyn ExecutionPlan>],
         session: &dyn Session,
         context: &PhysicalPlanningContext,
@@ -262,5 +262,30 @@ impl ExtensionPlanner for AsOfJoinPlanner {
             Arc::new(condition),
             Arc::new(Schema::new(fields)),
         ))))
+    }
+}
+
+impl ExtensionPlanner for AsOfJoinPlanner {
+    fn plan_extension<'a, 'b, 'c, 'd, 'e, 'g, 'h, 'i, 'f>(
+        &'a self,
+        planner: &'b dyn PhysicalPlanner,
+        node: &'c dyn datafusion::logical_expr::UserDefinedLogicalNode,
+        _logical_inputs: &'d [&'e LogicalPlan],
+        physical_inputs: &'g [Arc<dyn ExecutionPlan>],
+        session: &'h dyn Session,
+        context: &'i PhysicalPlanningContext,
+    ) -> BoxFuture<'f, Result<Option<Arc<dyn ExecutionPlan>>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        'c: 'f,
+        'd: 'f,
+        'e: 'f,
+        'g: 'f,
+        'h: 'f,
+        'i: 'f,
+        Self: 'f,
+    {
+        ready(self.plan(planner, node, physical_inputs, session, context))
     }
 }

@@ -5,13 +5,14 @@ use std::ops::ControlFlow;
 use datafusion::execution::session_state::SessionState;
 use datafusion::sql::sqlparser::ast::{
     BinaryOperator, Expr, JoinConstraint, JoinOperator, Select, Spanned, Statement, TableFactor,
-    TableWithJoins, VisitMut, VisitorMut,
+    TableWithJoins, VisitorMut,
 };
 
 use crate::Result;
 use crate::error::Error;
 use crate::functions::identity::IdentityFunction;
 use crate::sql::ast_util::function_call;
+use crate::walk::WalkSyntaxMut;
 
 /// The function that marks the match condition.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -30,7 +31,7 @@ pub(crate) fn register(session: &mut SessionState) {
 /// calls of the marker.
 pub(crate) fn rewrite_asof_joins(statement: &mut Statement) -> Result<()> {
     statement
-        .visit(&mut AsOfJoinRewriter)
+        .visit_mut_dyn(&mut AsOfJoinRewriter)
         .break_value()
         .map_or(Ok(()), Err)
 }

@@ -29,7 +29,7 @@ mod windows;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch};
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Result, ScalarValue};
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::execution::memory_pool::MemoryPool;
@@ -42,6 +42,7 @@ use self::inspect_exec::{BatchInspector, PartitionExecution, inspect_output};
 use crate::arrow_util::row_size::{CopySize, is_copied_type, view_data_bytes};
 use crate::error::Error;
 use crate::runtime::memory::accounting::MemoryAccount;
+use crate::walk::WalkTree;
 
 /// Maximum size of a batch between two operators.
 const MAX_BATCH_BYTES: usize = 128 << 20;
@@ -67,7 +68,7 @@ pub(crate) fn apply_batch_limits(
         };
         Ok(Transformed::new(operator, false, recursion))
     };
-    let plan = plan.transform_down_up(stop_at_boundary, |operator| {
+    let plan = plan.transform_down_up_dyn(stop_at_boundary, |operator| {
         operator.apply_expressions(&mut |expression| check_constants(expression, batch_rows))?;
         // At most one of these matches the operator.
         let limited = sorts::limit_operator(aggregates::limit_operator(joins::limit_operator(
@@ -102,7 +103,7 @@ fn check_constants(
     expression: &Arc<dyn PhysicalExpr>,
     batch_rows: usize,
 ) -> Result<TreeNodeRecursion> {
-    expression.apply(|expr| {
+    expression.apply_dyn(|expr| {
         if let Some(constant) = expr.downcast_ref::<Literal>() {
             check_row_size(constant_size(constant.value())?, batch_rows)
                 .map_err(Error::into_datafusion)?;

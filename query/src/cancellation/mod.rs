@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema};
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{JoinType, Result};
 use datafusion::logical_expr::ColumnarValue;
 use datafusion::physical_expr::PhysicalExpr;
@@ -40,6 +40,7 @@ use datafusion_proto::protobuf::PhysicalExprNode;
 
 use crate::error::Error;
 use crate::runtime::cancel::QueryCancellation;
+use crate::walk::WalkTree;
 
 pub(crate) use self::window_aggregates::{
     may_filter_by_strings, with_cancellable_window_aggregates,
@@ -53,7 +54,7 @@ pub(crate) fn make_cancellable(
     plan: Arc<dyn ExecutionPlan>,
     cancellation: &Arc<QueryCancellation>,
 ) -> Result<Arc<dyn ExecutionPlan>> {
-    let plan = with_cancellable_join_filters(plan, cancellation)?.transform_up(|operator| {
+    let plan = with_cancellable_join_filters(plan, cancellation)?.transform_up_dyn(|operator| {
         let is_join = operator.is::<NestedLoopJoinExec>()
             || operator.is::<HashJoinExec>()
             || operator.is::<SortMergeJoinExec>()
@@ -85,7 +86,7 @@ pub(crate) fn with_cancellable_join_filters(
             filter.schema().clone(),
         )
     };
-    let plan = plan.transform_up(|operator| {
+    let plan = plan.transform_up_dyn(|operator| {
         let join: Arc<dyn ExecutionPlan> =
             if let Some(join) = operator.downcast_ref::<NestedLoopJoinExec>() {
                 let Some(filter) = join.filter() else {

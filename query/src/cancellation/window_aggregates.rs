@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::ArrayRef;
 use datafusion::arrow::datatypes::{DataType, FieldRef};
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, ExprSchema, Result, ScalarValue};
 use datafusion::logical_expr::expr::WindowFunctionParams;
 use datafusion::logical_expr::function::AccumulatorArgs;
@@ -23,6 +23,7 @@ use datafusion::logical_expr::{
 use super::hand_off_other_tasks;
 use crate::error::Error;
 use crate::runtime::cancel::QueryCancellation;
+use crate::walk::{WalkPlan, WalkTree};
 use crate::workarounds::window::sliding;
 
 /// Wraps every window aggregate of an optimized plan in a [`CancellableAggregate`]. Window
@@ -51,13 +52,13 @@ pub(crate) fn with_cancellable_window_aggregates(
         }
         Ok(Transformed::no(subexpr))
     };
-    let plan = plan.transform_up(|node| {
+    let plan = plan.transform_up_dyn(|node| {
         let LogicalPlan::Window(window) = &node else {
             return Ok(Transformed::no(node));
         };
         let input_schema = window.input.schema().clone();
-        node.map_expressions(|expression| {
-            expression.transform_up(|subexpr| wrap(subexpr, &input_schema))
+        node.map_expressions_dyn(|expression| {
+            expression.transform_up_dyn(|subexpr| wrap(subexpr, &input_schema))
         })
     })?;
     Ok(plan.data)

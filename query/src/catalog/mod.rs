@@ -9,22 +9,23 @@ pub(crate) mod system;
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
 use datafusion::catalog::{CatalogProvider, CatalogProviderList, SchemaProvider, TableProvider};
 use datafusion::common::Result;
 use datafusion::logical_expr::TableType;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
+use futures::future::BoxFuture;
 use model::schema::DEFAULT_DATABASE;
 use model::{Catalog, DatabaseSchema};
 
 use self::pg_catalog::PgCatalog;
 use self::system::SystemTables;
+use crate::boxed_future::ready;
 use crate::compat::database_alias;
 use crate::compat::postgres::PG_CATALOG;
 use crate::context::QueryContext;
 use crate::materialized_view::provider::view_provider;
-use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES, resolve_system_table};
+use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
 use crate::options::{Dialect, Optimizations};
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
@@ -152,15 +153,8 @@ impl CatalogProvider for DatabaseCatalog {
 #[derive(Debug)]
 struct DatabaseSchemaProvider(Arc<DatabaseSchema>, Optimizations);
 
-#[async_trait]
-impl SchemaProvider for DatabaseSchemaProvider {
-    fn table_names(&self) -> Vec<String> {
-        let views = self.0.views().map(|(_, view)| &view.definition.name);
-        let names = self.0.tables.keys().chain(views);
-        names.map(|name| name.to_string()).collect()
-    }
-
-    async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
+impl DatabaseSchemaProvider {
+    fn provider(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
         let table = self.0.tables.get(name).cloned();
         if table.is_none()
             && let Some((source, view)) = self.0.view(name)
@@ -172,13 +166,38 @@ impl SchemaProvider for DatabaseSchemaProvider {
             Arc::new(table.with_exact_filters(self.1)) as Arc<dyn TableProvider>
         }))
     }
+}
 
-    async fn table_type(&self, name: &str) -> Result<Option<TableType>> {
-        Ok(if self.0.tables.contains_key(name) {
+impl SchemaProvider for DatabaseSchemaProvider {
+    fn table_names(&self) -> Vec<String> {
+        let views = self.0.views().map(|(_, view)| &view.definition.name);
+        let names = self.0.tables.keys().chain(views);
+        names.map(|name| name.to_string()).collect()
+    }
+
+    fn table<'a, 'b, 'f>(
+        &'a self,
+        name: &'b str,
+    ) -> BoxFuture<'f, Result<Option<Arc<dyn TableProvider>>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        Self: 'f,
+    {
+        ready(self.provider(name))
+    }
+
+    fn table_type<'a, 'b, 'f>(&'a self, name: &'b str) -> BoxFuture<'f, Result<Option<TableType>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        Self: 'f,
+    {
+        ready(Ok(if self.0.tables.contains_key(name) {
             Some(TableType::Base)
         } else {
             self.0.view(name).map(|_| TableType::View)
-        })
+        }))
     }
 
     fn table_exist(&self, name: &str) -> bool {
@@ -197,22 +216,43 @@ impl std::fmt::Debug for SystemSchemaProvider {
     }
 }
 
-#[async_trait]
+impl SystemSchemaProvider {
+    fn provider<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<Option<Arc<dyn TableProvider>>>> {
+        Box::pin(async move { self.system_tables.table(name, &self.query_ctx).await })
+    }
+}
+
 impl SchemaProvider for SystemSchemaProvider {
     fn table_names(&self) -> Vec<String> {
         SYSTEM_TABLES.iter().map(|n| (*n).to_owned()).collect()
     }
 
-    async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
-        self.system_tables.table(name, &self.query_ctx).await
+    fn table<'a, 'b, 'f>(
+        &'a self,
+        name: &'b str,
+    ) -> BoxFuture<'f, Result<Option<Arc<dyn TableProvider>>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        Self: 'f,
+    {
+        self.provider(name)
     }
 
-    async fn table_type(&self, name: &str) -> Result<Option<TableType>> {
-        Ok(self.table_exist(name).then_some(TableType::View))
+    fn table_type<'a, 'b, 'f>(&'a self, name: &'b str) -> BoxFuture<'f, Result<Option<TableType>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        Self: 'f,
+    {
+        ready(Ok(self.table_exist(name).then_some(TableType::View)))
     }
 
     fn table_exist(&self, name: &str) -> bool {
-        resolve_system_table(name).is_some()
+        SYSTEM_TABLES.contains(&name)
     }
 }
 

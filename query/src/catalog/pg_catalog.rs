@@ -6,15 +6,16 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use datafusion::arrow::array::{ArrayRef, BooleanArray, Int64Array, RecordBatch, StringArray};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
 use datafusion::catalog::{MemTable, SchemaProvider, TableProvider};
 use datafusion::common::{Result, ScalarValue};
+use futures::future::BoxFuture;
 use model::TableSchema;
 use storage::scan::arrow_schema;
 
+use crate::boxed_future::ready;
 use crate::compat::postgres::relations::has_rows;
 use crate::compat::postgres::types::{FIRST_USER_OID, PgType, TYPES, column_type, table_oid};
 use crate::compat::postgres::{OWNER, PG_CATALOG, PUBLIC};
@@ -35,18 +36,31 @@ const SCHEMAS: [(i64, &str); 3] = [
 #[derive(Debug)]
 pub(super) struct PgCatalog(pub Arc<QueryContext>);
 
-#[async_trait]
-impl SchemaProvider for PgCatalog {
-    fn table_names(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    async fn table(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
+impl PgCatalog {
+    fn provider(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
         let Some(batch) = self.relation(name).transpose()? else {
             return Ok(None);
         };
         let table = MemTable::try_new(batch.schema(), vec![vec![batch]])?;
         Ok(Some(Arc::new(table)))
+    }
+}
+
+impl SchemaProvider for PgCatalog {
+    fn table_names(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn table<'a, 'b, 'f>(
+        &'a self,
+        name: &'b str,
+    ) -> BoxFuture<'f, Result<Option<Arc<dyn TableProvider>>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        Self: 'f,
+    {
+        ready(self.provider(name))
     }
 
     fn table_exist(&self, name: &str) -> bool {

@@ -4,10 +4,11 @@
 
 use std::ops::ControlFlow;
 
-use datafusion::sql::sqlparser::ast::{Expr, Statement, visit_expressions_mut};
+use datafusion::sql::sqlparser::ast::{Expr, Statement};
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
 use super::{as_call, as_column, as_string, string};
+use crate::walk::visit_expressions_mut;
 
 /// The schema in which InfluxDB 3 lists the tables of the request's database.
 pub(super) const IOX: &str = "iox";

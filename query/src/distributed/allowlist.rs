@@ -5,11 +5,13 @@
 
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::datasource::memory::MemorySourceConfig;
 use datafusion::datasource::source::DataSourceExec;
 use datafusion::physical_plan::ExecutionPlan;
+
+use crate::walk::WalkTree;
 
 const ALLOWED_OPERATORS: [&str; 39] = [
     "AggregateExec",
@@ -55,7 +57,7 @@ const ALLOWED_OPERATORS: [&str; 39] = [
 
 /// Rejects a plan that contains an operator outside the allowlist.
 pub(crate) fn ensure_allowed(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
-    plan.apply(|operator| {
+    plan.apply_dyn(|operator| {
         // `SortExec(TopK)` counts as `SortExec`.
         let name = operator.name().split('(').next().unwrap_or_default();
         // In-memory rows embedded in the plan are allowed.

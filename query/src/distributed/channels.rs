@@ -6,12 +6,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use async_trait::async_trait;
 use cluster::rpc::ConnectionClass;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion_distributed::{ChannelResolver, WorkerChannel, WorkerResolver, grpc};
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -20,6 +20,7 @@ use tonic::body::Body;
 use tower::Service;
 use url::Url;
 
+use crate::boxed_future::ready;
 use crate::context::QueryContext;
 use crate::error::wire::WireError;
 use crate::rpc::client::node_lost_error;
@@ -78,9 +79,8 @@ pub(crate) struct PeerChannelResolver {
     pub(crate) query_ctx: Arc<QueryContext>,
 }
 
-#[async_trait]
-impl ChannelResolver for PeerChannelResolver {
-    async fn get_worker_client_for_url(&self, url: &Url) -> Result<Box<dyn WorkerChannel>> {
+impl PeerChannelResolver {
+    fn channel(&self, url: &Url) -> Result<Box<dyn WorkerChannel>> {
         let node = node_from_url(url).ok_or_else(|| {
             DataFusionError::Internal(format!("{url} is not a node of this cluster"))
         })?;
@@ -90,6 +90,20 @@ impl ChannelResolver for PeerChannelResolver {
                 query_ctx: self.query_ctx.clone(),
             },
         )))
+    }
+}
+
+impl ChannelResolver for PeerChannelResolver {
+    fn get_worker_client_for_url<'a, 'b, 'f>(
+        &'a self,
+        url: &'b Url,
+    ) -> BoxFuture<'f, Result<Box<dyn WorkerChannel>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        Self: 'f,
+    {
+        ready(self.channel(url))
     }
 }
 

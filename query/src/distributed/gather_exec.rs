@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use datafusion::common::Result;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_plan::coalesce_partitions::CoalescePartitionsExec;
@@ -40,6 +40,7 @@ use crate::options::BATCH_ROWS;
 use crate::rpc::client;
 use crate::scan::codec::PlanCodec;
 use crate::scan::exec::ShardScanExec;
+use crate::walk::WalkTree;
 
 type Plan = Arc<dyn ExecutionPlan>;
 
@@ -52,7 +53,7 @@ pub(crate) fn with_one_partition_per_node(staged: &Plan, nodes: usize) -> Result
         return Ok(None);
     }
     let mut is_eligible = false;
-    let rewritten = staged.clone().transform_up(|operator| {
+    let rewritten = staged.clone().transform_up_dyn(|operator| {
         let gathered = match operator.children()[..] {
             [input] if operator.is::<NetworkShuffleExec>() && input.is::<RepartitionExec>() => {
                 let rows = coalescing_boundary(&operator, input.children()[0].clone(), None)?;
@@ -92,7 +93,7 @@ pub(crate) fn with_one_partition_per_node(staged: &Plan, nodes: usize) -> Result
 fn has_single_stage(staged: &Plan, nodes: usize) -> Result<bool> {
     let mut stages = 0;
     let mut is_eligible = true;
-    staged.apply(|operator| {
+    staged.apply_dyn(|operator| {
         // A consumer that stops reading a long response early never receives its scanned-row count.
         is_eligible &= operator.fetch().is_none_or(|rows| rows <= BATCH_ROWS);
         is_eligible &= !operator.is::<ShardScanExec>()
@@ -107,7 +108,7 @@ fn has_single_stage(staged: &Plan, nodes: usize) -> Result<bool> {
                 stage.tasks == nodes
                     && !stage
                         .plan
-                        .exists(|operator| Ok(operator.is_network_boundary()))?
+                        .exists_dyn(|operator| Ok(operator.is_network_boundary()))?
             }
             Stage::Remote(_) => false,
         };
@@ -152,32 +153,34 @@ pub(crate) fn with_gather_exec(
     if !staged.is::<DistributedExec>() {
         return Ok(staged);
     }
-    let root = staged.children()[0].clone().transform_down(|operator| {
-        if !operator.is_network_boundary() {
-            return Ok(Transformed::no(operator));
-        }
-        // Serialize the tasks before any of them runs: the local task updates dynamic filters that
-        // they all share.
-        let task = |(task_index, &node): (usize, &NodeId)| {
-            let task = stage::task_plan(operator.children()[0], task_index)?;
-            Ok(if node == query_ctx.placement().local_node() {
-                GatherTask::Local(task)
-            } else {
-                GatherTask::Remote(
-                    node,
-                    PlanCodec {
-                        query_ctx: query_ctx.clone(),
-                    }
-                    .encode(task)?,
-                )
-            })
-        };
-        let tasks = nodes.iter().enumerate().map(task).collect::<Result<_>>()?;
-        Ok(Transformed::yes(Arc::new(GatherExec {
-            tasks,
-            properties: operator.properties().clone(),
-        }) as Plan))
-    })?;
+    let root = staged.children()[0]
+        .clone()
+        .transform_down_dyn(|operator| {
+            if !operator.is_network_boundary() {
+                return Ok(Transformed::no(operator));
+            }
+            // Serialize the tasks before any of them runs: the local task updates dynamic filters that
+            // they all share.
+            let task = |(task_index, &node): (usize, &NodeId)| {
+                let task = stage::task_plan(operator.children()[0], task_index)?;
+                Ok(if node == query_ctx.placement().local_node() {
+                    GatherTask::Local(task)
+                } else {
+                    GatherTask::Remote(
+                        node,
+                        PlanCodec {
+                            query_ctx: query_ctx.clone(),
+                        }
+                        .encode(task)?,
+                    )
+                })
+            };
+            let tasks = nodes.iter().enumerate().map(task).collect::<Result<_>>()?;
+            Ok(Transformed::yes(Arc::new(GatherExec {
+                tasks,
+                properties: operator.properties().clone(),
+            }) as Plan))
+        })?;
     Ok(root.data)
 }
 

@@ -10,9 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use datafusion::catalog::Session;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::context::QueryPlanner;
 use datafusion::execution::memory_pool::MemoryPool;
@@ -37,9 +36,11 @@ use datafusion_distributed::{
 };
 use datafusion_proto::bytes::physical_plan_to_bytes_with_proto_converter;
 use datafusion_proto::physical_plan::{DeduplicatingProtoConverter, PhysicalExtensionCodec};
+use futures::future::BoxFuture;
 use http::HeaderMap;
 use model::{NodeId, ShardId};
 
+use crate::boxed_future::ready;
 use crate::context::QueryContext;
 use crate::context::placement::ExecutionMode;
 use crate::distributed::channels::{NodeUrlResolver, PeerChannelResolver, worker_url};
@@ -55,6 +56,7 @@ use crate::scan::codec::PlanCodec;
 use crate::scan::exec::{LAG_MS, ROWS_SCANNED, ScanConfig, ShardScanExec};
 use crate::scan::plan_util::scanned_shards;
 use crate::session::SessionCache;
+use crate::walk::WalkTree;
 
 /// Time to wait for the metrics of other nodes at the end of a query. Stale reads wait longer,
 /// because the metrics carry their staleness.
@@ -210,7 +212,7 @@ async fn split_into_stages(
         .with_distributed_children_isolator_unions(false)?
         .with_distributed_worker_connection_buffer_budget_bytes(CONNECTION_BUFFER_BYTES)?
         .with_distributed_local_worker_context(local);
-    if tasks <= MAX_NODES_WITHOUT_SHUFFLE || plan.exists(is_window)? {
+    if tasks <= MAX_NODES_WITHOUT_SHUFFLE || plan.exists_dyn(is_window)? {
         // Divide the task count by this factor after each operator that reduces cardinality, such
         // as a filter or a partial aggregate.
         planning =
@@ -235,7 +237,7 @@ async fn split_into_stages(
 /// needs the next row of another partition deadlocks. Other operators accept rows from any
 /// partition as they arrive. After a shuffle, a sort below the merge consumes all input first.
 fn merge_before_sending(staged: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    let merged = staged.transform_up(|operator| {
+    let merged = staged.transform_up_dyn(|operator| {
         let Some(merge) = operator.downcast_ref::<SortPreservingMergeExec>() else {
             return Ok(Transformed::no(operator));
         };
@@ -280,7 +282,7 @@ fn ensure_serializable(plan: &Arc<dyn ExecutionPlan>, session: &SessionState) ->
             .map_or(0, GlobalLimitExec::skip);
         Ok(operator.fetch().unwrap_or(0).max(skipped) > MAX_SERIALIZABLE_LIMIT)
     };
-    if stages.exists(has_large_limit)? {
+    if stages.exists_dyn(has_large_limit)? {
         return Err(DataFusionError::NotImplemented(
             "the plan has a limit that is too large to serialize".to_owned(),
         ));
@@ -295,7 +297,9 @@ fn ensure_encodable(
     plan: &Arc<dyn ExecutionPlan>,
     codec: &dyn PhysicalExtensionCodec,
 ) -> Result<()> {
-    if !plan.is_network_boundary() && plan.exists(|operator| Ok(operator.is::<GapFillExec>()))? {
+    if !plan.is_network_boundary()
+        && plan.exists_dyn(|operator| Ok(operator.is::<GapFillExec>()))?
+    {
         let mut inputs = plan.children().into_iter();
         return inputs.try_for_each(|input| ensure_encodable(input, codec));
     }
@@ -317,7 +321,7 @@ fn ensure_no_ordered_shuffle(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
             Ok(operator.is::<NetworkShuffleExec>()
                 && operator.properties().output_ordering().is_some())
         };
-    if stages.exists(claims_ordering)? {
+    if stages.exists_dyn(claims_ordering)? {
         Err(DataFusionError::Internal(
             "a shuffle in the plan claims an output ordering".to_owned(),
         ))
@@ -337,9 +341,9 @@ fn ensure_no_remote_windows(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
         return Ok(());
     };
     let has_remote_window = |operator: &Arc<dyn ExecutionPlan>| {
-        Ok(operator.is_network_boundary() && operator.exists(is_window)?)
+        Ok(operator.is_network_boundary() && operator.exists_dyn(is_window)?)
     };
-    if stages.exists(has_remote_window)? {
+    if stages.exists_dyn(has_remote_window)? {
         Err(DataFusionError::Internal(
             "a remote stage of the plan contains a window function".to_owned(),
         ))
@@ -413,14 +417,19 @@ fn pin_scan(
 #[derive(Debug)]
 struct PrebuiltPlanner(Arc<dyn ExecutionPlan>);
 
-#[async_trait]
 impl QueryPlanner for PrebuiltPlanner {
-    async fn create_physical_plan(
-        &self,
-        _logical: &LogicalPlan,
-        _session: &dyn Session,
-    ) -> Result<Arc<dyn ExecutionPlan>> {
-        Ok(self.0.clone())
+    fn create_physical_plan<'a, 'b, 'c, 'f>(
+        &'a self,
+        _logical: &'b LogicalPlan,
+        _session: &'c dyn Session,
+    ) -> BoxFuture<'f, Result<Arc<dyn ExecutionPlan>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        'c: 'f,
+        Self: 'f,
+    {
+        ready(Ok(self.0.clone()))
     }
 }
 
@@ -546,7 +555,7 @@ pub(crate) async fn collect_remote_stats(plan: Arc<dyn ExecutionPlan>, query_ctx
     };
     let mut rows = 0;
     let mut lag = 0;
-    let result = plan.apply(|operator| {
+    let result = plan.apply_dyn(|operator| {
         for metric in operator.metrics().iter().flat_map(MetricsSet::iter) {
             match metric.value() {
                 MetricValue::Count { name, count } if name == ROWS_SCANNED => rows += count.value(),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use datafusion::common::Result;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::execution::memory_pool::MemoryPool;
 use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties};
 use datafusion_distributed::DistributedLeafExec;
@@ -16,6 +16,7 @@ use crate::distributed::allowlist;
 use crate::optimizer::run_aggregate::with_run_aggregates;
 use crate::options::Optimizations;
 use crate::scan::exec::{ScanConfig, ShardScanExec};
+use crate::walk::WalkTree;
 
 /// Returns the plan of task `task_index` of `stage`, whose scans read the shards of that task's
 /// node.
@@ -23,7 +24,7 @@ pub(crate) fn task_plan(
     stage: &Arc<dyn ExecutionPlan>,
     task_index: usize,
 ) -> Result<Arc<dyn ExecutionPlan>> {
-    let task = stage.clone().transform_up(|operator| {
+    let task = stage.clone().transform_up_dyn(|operator| {
         let variant = operator
             .downcast_ref::<DistributedLeafExec>()
             .map(|leaf| leaf.variants()[task_index].clone());
@@ -61,7 +62,7 @@ pub(crate) fn input_partition_count(task: &Arc<dyn ExecutionPlan>) -> usize {
 /// Returns the configuration of every scan in a task.
 pub(crate) fn scan_configs(task: &Arc<dyn ExecutionPlan>) -> Vec<ScanConfig> {
     let mut scans = Vec::new();
-    let result = task.apply(|operator| {
+    let result = task.apply_dyn(|operator| {
         scans.extend(
             operator
                 .downcast_ref::<ShardScanExec>()

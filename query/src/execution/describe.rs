@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema};
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::logical_expr::{Expr, LogicalPlan};
 use datafusion::physical_plan::stream::EmptyRecordBatchStream;
@@ -16,6 +16,7 @@ use super::output::PlanOutput;
 use crate::context::QueryContext;
 use crate::outcome::CommandOutcome;
 use crate::sql::read_only;
+use crate::walk::{WalkPlan, WalkTree};
 use crate::{Result, limits};
 
 /// The metadata key that marks a field of a description as a parameter. Its name is the
@@ -60,9 +61,9 @@ fn description(columns: &Schema, parameters: Vec<FieldRef>) -> PlanOutput {
 /// Returns the parameters whose types DataFusion has inferred.
 pub(super) fn parameter_fields(plan: &LogicalPlan) -> Result<Vec<FieldRef>> {
     let mut types = BTreeMap::new();
-    plan.apply_with_subqueries(|node| {
-        node.apply_expressions(|expr| {
-            expr.apply(|part| {
+    plan.apply_with_subqueries_dyn(|node| {
+        node.apply_expressions_dyn(|expr| {
+            expr.apply_dyn(|part| {
                 if let Expr::Placeholder(placeholder) = part
                     && let Some(field) = &placeholder.field
                     && !field.data_type().is_null()

@@ -33,6 +33,7 @@ use crate::rpc::client;
 use crate::scan::plan_util::scanned_shards;
 use crate::sql::dialect::AlluviumDialect;
 use crate::sql::{date_formats, function_aliases, parameters, read_only};
+use crate::walk::WalkPlan;
 use crate::workarounds::name_resolution::named_casts;
 use crate::workarounds::name_resolution::natural::NaturalJoinNames;
 use crate::workarounds::name_resolution::{aliases, using};
@@ -213,7 +214,7 @@ impl QueryExecution {
         };
         let has_catalog = self.options.dialect == Dialect::Postgres;
         let mut reads_data = false;
-        plan.apply_with_subqueries(|node| {
+        plan.apply_with_subqueries_dyn(|node| {
             if let LogicalPlan::TableScan(scan) = node {
                 reads_data |= !has_catalog || scan.table_name.schema() != Some(PG_CATALOG);
             }
@@ -359,7 +360,7 @@ impl QueryExecution {
 fn benefits_from_scan_order(plan: &LogicalPlan) -> Result<bool> {
     let mut sorts_or_groups = false;
     let mut has_windows = false;
-    plan.apply_with_subqueries(|node| {
+    plan.apply_with_subqueries_dyn(|node| {
         sorts_or_groups |= matches!(
             node,
             LogicalPlan::Sort(_) | LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_)
@@ -376,7 +377,7 @@ fn sort_keys(plan: &LogicalPlan) -> Result<BTreeSet<String>> {
     let column_name = |expr: &Expr| expr.try_as_col().map(|column| column.name.clone());
     let mut names: BTreeSet<String> = BTreeSet::new();
     // Top-down: a name is used before its alias is defined.
-    plan.apply_with_subqueries(|node| {
+    plan.apply_with_subqueries_dyn(|node| {
         match node {
             LogicalPlan::Sort(sort) => {
                 names.extend(sort.expr.first().and_then(|key| column_name(&key.expr)));
@@ -402,7 +403,7 @@ fn sort_keys(plan: &LogicalPlan) -> Result<BTreeSet<String>> {
 /// not exist.
 fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
     let mut found = false;
-    plan.apply_with_subqueries(|node| {
+    plan.apply_with_subqueries_dyn(|node| {
         if let LogicalPlan::RecursiveQuery(_) = node {
             return Ok(TreeNodeRecursion::Jump);
         }

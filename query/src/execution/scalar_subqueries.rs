@@ -7,11 +7,12 @@
 
 use std::cell::Cell;
 
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{Expr, LogicalPlan, Subquery};
 
 use crate::expr_util::rewrite_node_exprs;
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Maximum total size in bytes of the values inlined into a plan, counting every occurrence.
 const MAX_INLINED_BYTES: usize = 128 << 20;
@@ -19,9 +20,9 @@ const MAX_INLINED_BYTES: usize = 128 << 20;
 /// Returns the uncorrelated scalar subqueries of `plan`, outer ones before those nested in them.
 pub(crate) fn find_scalar_subqueries(plan: &LogicalPlan) -> Result<Vec<Subquery>> {
     let mut subqueries = Vec::new();
-    plan.apply_with_subqueries(|node| {
-        node.apply_expressions(|expression| {
-            expression.apply(|e| {
+    plan.apply_with_subqueries_dyn(|node| {
+        node.apply_expressions_dyn(|expression| {
+            expression.apply_dyn(|e| {
                 if let Expr::ScalarSubquery(subquery) = e
                     && subquery.outer_ref_columns.is_empty()
                 {
@@ -84,13 +85,15 @@ impl SubqueryResults {
                 },
             )
         };
-        let plan = plan.transform_down_with_subqueries(|node| {
-            rewrite_node_exprs(node, |expression| expression.transform_down(inline_value))
+        let plan = plan.transform_down_with_subqueries_dyn(|node| {
+            rewrite_node_exprs(node, |expression| {
+                expression.transform_down_dyn(inline_value)
+            })
         })?;
         // A literal's nullability may differ from that of the subquery it replaces.
-        let plan = plan
-            .data
-            .transform_up_with_subqueries(|node| Ok(Transformed::yes(node.recompute_schema()?)))?;
+        let plan = plan.data.transform_up_with_subqueries_dyn(|node| {
+            Ok(Transformed::yes(node.recompute_schema()?))
+        })?;
         Ok(plan.data)
     }
 }

@@ -6,7 +6,7 @@
 //! view is also checked before a cast materializes it.
 
 use datafusion::arrow::datatypes::DataType;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result, resources_err};
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::{Cast, TryCast};
@@ -18,6 +18,7 @@ use crate::expr_util::rewrite_node_exprs;
 use crate::functions::identity::IdentityFunction;
 use crate::options::MAX_UNSPLITTABLE_BYTES;
 use crate::runtime::cancel::check_current;
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Maximum number of copying expressions in a plan that needs no checks.
 const MAX_UNCHECKED_COPIES: usize = 4;
@@ -31,10 +32,10 @@ pub(crate) fn register(session: &mut SessionState) {
 pub(crate) fn insert_budget_checks(plan: LogicalPlan) -> Result<LogicalPlan> {
     let mut copy_count = 0;
     let mut has_materializing_cast = false;
-    plan.apply(|plan_node| {
+    plan.apply_dyn(|plan_node| {
         let schema = merge_schema(&plan_node.inputs());
-        plan_node.apply_expressions(|expression| {
-            expression.apply(|sub_expr| {
+        plan_node.apply_expressions_dyn(|expression| {
+            expression.apply_dyn(|sub_expr| {
                 copy_count += usize::from(copies_large_values(sub_expr, &schema));
                 has_materializing_cast |= materializes_views(sub_expr, &schema);
                 Ok(TreeNodeRecursion::Continue)
@@ -45,7 +46,7 @@ pub(crate) fn insert_budget_checks(plan: LogicalPlan) -> Result<LogicalPlan> {
     if copy_count <= MAX_UNCHECKED_COPIES && !has_materializing_cast {
         return Ok(plan);
     }
-    let plan = plan.transform_up(|plan_node| {
+    let plan = plan.transform_up_dyn(|plan_node| {
         // The filters of a scan are only analyzed, never evaluated as expressions.
         if plan_node.inputs().is_empty() {
             return Ok(Transformed::no(plan_node));
@@ -74,7 +75,7 @@ fn wrap_expr(
     let is_copy = copies_large_values(&sub_expr, schema);
     let is_materializing = materializes_views(&sub_expr, schema);
     let mut is_first = true;
-    let sub_expr = sub_expr.map_children(|child| {
+    let sub_expr = sub_expr.map_children_dyn(|child| {
         let child = wrap_expr(
             child,
             schema,

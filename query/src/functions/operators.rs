@@ -10,7 +10,7 @@ use std::sync::Arc;
 use datafusion::arrow::compute::kernels::concat_elements::concat_elements_dyn;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
@@ -28,6 +28,7 @@ use datafusion::optimizer::AnalyzerRule;
 
 use super::limit_call;
 use crate::expr_util::{rewrite_all_exprs, rewrite_node_exprs};
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Expression planner and analyzer rule that applies the limits. Literals are limited during SQL
 /// planning, where their types may already grow; operators are limited after type coercion.
@@ -105,15 +106,15 @@ fn limit_planned_call<T>(result: PlannerResult<T>) -> PlannerResult<T> {
 /// Replaces `~` with a limited `regexp_like` where the pattern is not constant. Must run after
 /// optimization, which also generates such operators.
 pub(crate) fn limit_regex_operators(plan: LogicalPlan) -> Result<LogicalPlan> {
-    let plan = plan.transform_up(|plan_node| {
+    let plan = plan.transform_up_dyn(|plan_node| {
         let mut found = false;
-        plan_node.apply_expressions(|expression| {
+        plan_node.apply_expressions_dyn(|expression| {
             found |= expression
-                .exists(|expr| Ok(matches!(expr, Expr::BinaryExpr(BinaryExpr { op, right, .. }) if has_dynamic_pattern(*op, right))))?;
+                .exists_dyn(|expr| Ok(matches!(expr, Expr::BinaryExpr(BinaryExpr { op, right, .. }) if has_dynamic_pattern(*op, right))))?;
             Ok(if found { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
         })?;
         if found {
-            rewrite_node_exprs(plan_node, |expression| expression.transform_up(|expr| Ok(to_regexp_like(expr))))
+            rewrite_node_exprs(plan_node, |expression| expression.transform_up_dyn(|expr| Ok(to_regexp_like(expr))))
         } else {
             Ok(Transformed::no(plan_node))
         }

@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{Field, Schema};
 use datafusion::catalog::Session;
@@ -16,9 +15,11 @@ use datafusion::logical_expr::{
 };
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_planner::{ExtensionPlanner, PhysicalPlanner};
+use futures::future::BoxFuture;
 
 use super::Fill;
 use super::exec::{GapFillConfig, GapFillExec};
+use crate::boxed_future::ready;
 use crate::error::Error;
 use crate::functions::buckets::{Alignment, Buckets};
 use crate::functions::time_bucket::positive_interval;
@@ -150,15 +151,11 @@ impl GapFillPlanner {
         }
         Ok(starts)
     }
-}
 
-#[async_trait]
-impl ExtensionPlanner for GapFillPlanner {
-    async fn plan_extension(
+    fn plan(
         &self,
         planner: &dyn PhysicalPlanner,
         node: &dyn datafusion::logical_expr::UserDefinedLogicalNode,
-        _logical_inputs: &[&LogicalPlan],
         physical_inputs: &[Arc<dyn ExecutionPlan>],
         session: &dyn Session,
         context: &PhysicalPlanningContext,
@@ -195,5 +192,30 @@ impl ExtensionPlanner for GapFillPlanner {
         };
         let exec = GapFillExec::new(input.clone(), Arc::new(config));
         Ok(Some(Arc::new(exec)))
+    }
+}
+
+impl ExtensionPlanner for GapFillPlanner {
+    fn plan_extension<'a, 'b, 'c, 'd, 'e, 'g, 'h, 'i, 'f>(
+        &'a self,
+        planner: &'b dyn PhysicalPlanner,
+        node: &'c dyn datafusion::logical_expr::UserDefinedLogicalNode,
+        _logical_inputs: &'d [&'e LogicalPlan],
+        physical_inputs: &'g [Arc<dyn ExecutionPlan>],
+        session: &'h dyn Session,
+        context: &'i PhysicalPlanningContext,
+    ) -> BoxFuture<'f, Result<Option<Arc<dyn ExecutionPlan>>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        'c: 'f,
+        'd: 'f,
+        'e: 'f,
+        'g: 'f,
+        'h: 'f,
+        'i: 'f,
+        Self: 'f,
+    {
+        ready(self.plan(planner, node, physical_inputs, session, context))
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Column, Result, ScalarValue, plan_err};
 use datafusion::logical_expr::expr::Between;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
@@ -31,6 +31,7 @@ use super::markers::Marker;
 use super::node::{GapFill, GapFillSpec};
 use crate::expr_util::rewrite_node_exprs;
 use crate::functions::time_bucket::TimeBucket;
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Name of the group key that is false for rows before the range.
 const IN_RANGE: &str = "alluvium.in_range";
@@ -47,7 +48,7 @@ impl AnalyzerRule for PlanGapFill {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        let plan = plan.transform_down_with_subqueries(|node| {
+        let plan = plan.transform_down_with_subqueries_dyn(|node| {
             let is_filled = matches!(node.inputs()[..], [input] if is_gap_filled(input));
             let node = if is_filled {
                 rewrite_select(node, Vec::new())?
@@ -92,8 +93,8 @@ fn find_bucket_key(aggregate: &Aggregate) -> Option<(usize, Vec<Expr>)> {
 /// Returns the outermost calls of markers in the expressions of one node.
 fn marker_calls(node: &LogicalPlan) -> Result<Vec<Expr>> {
     let mut calls = Vec::new();
-    node.apply_expressions(|expression| {
-        expression.apply(|expr| {
+    node.apply_expressions_dyn(|expression| {
+        expression.apply_dyn(|expr| {
             if Marker::of_call(expr).is_none() {
                 return Ok(TreeNodeRecursion::Continue);
             }
@@ -125,7 +126,7 @@ fn rewrite_select(node: LogicalPlan, mut calls: Vec<Expr>) -> Result<LogicalPlan
         }
     }
     let node = rewrite_node_exprs(node, |expression| {
-        expression.transform_down(|expr| {
+        expression.transform_down_dyn(|expr| {
             Ok(if Marker::of_call(&expr).is_some() {
                 Transformed::yes(Expr::Column(result_column(&expr)))
             } else {
@@ -135,7 +136,7 @@ fn rewrite_select(node: LogicalPlan, mut calls: Vec<Expr>) -> Result<LogicalPlan
     })?;
     let node = node
         .data
-        .map_children(|input| rewrite_select(input, calls.clone()).map(Transformed::yes))?;
+        .map_children_dyn(|input| rewrite_select(input, calls.clone()).map(Transformed::yes))?;
     node.data.recompute_schema()
 }
 

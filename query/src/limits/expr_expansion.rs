@@ -9,12 +9,13 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Visit, Visitor,
+    Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Visitor,
 };
 
 use super::EXPR_NODE_BYTES;
 use crate::Result;
 use crate::error::Error;
+use crate::walk::WalkSyntax;
 
 /// Maximum number of expression nodes that expansion may add. A long literal or name counts as
 /// several. The longest possible `IN` list may be duplicated once.
@@ -25,7 +26,7 @@ const MAX_INLINED_LIST_LEN: usize = 3;
 /// Rejects a statement whose expressions would be duplicated too often.
 pub(crate) fn check(statement: &Statement) -> Result<()> {
     statement
-        .visit(&mut CopyCounter::default())
+        .visit_dyn(&mut CopyCounter::default())
         .break_value()
         .map_or(Ok(()), Err)
 }

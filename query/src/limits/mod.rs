@@ -29,7 +29,7 @@ use datafusion::logical_expr::LogicalPlan;
 use datafusion::sql::sqlparser::ast::{
     Expr, Function, FunctionArg, FunctionArgExpr, FunctionArgumentClause, FunctionArguments,
     GroupByExpr, NamedWindowExpr, OrderBy, OrderByExpr, OrderByKind, Query, Select, Statement,
-    Visit, Visitor, WindowSpec, WindowType,
+    Visitor, WindowSpec, WindowType,
 };
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
@@ -37,6 +37,7 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
 use crate::Result;
 use crate::error::Error;
 use crate::sql::dialect::AlluviumDialect;
+use crate::walk::{WalkPlan, WalkSyntax};
 
 /// Maximum number of operators of one kind in one expression, including its parenthesized parts.
 const MAX_CHAIN_LEN: usize = 1_000;
@@ -374,7 +375,7 @@ fn identifier_of(token: &Token) -> Option<String> {
 /// Rejects a statement whose lists are too long.
 pub(crate) fn check_lists(statement: &Statement) -> Result<()> {
     statement
-        .visit(&mut ListCounter { items: 0 })
+        .visit_dyn(&mut ListCounter { items: 0 })
         .break_value()
         .map_or(Ok(()), Err)
 }
@@ -506,7 +507,7 @@ impl Visitor for ListCounter {
 /// Rejects a plan that is too large, however short its statement.
 pub(crate) fn check_plan(plan: &LogicalPlan) -> Result<()> {
     let mut nodes = 0;
-    plan.apply_with_subqueries(|_| {
+    plan.apply_with_subqueries_dyn(|_| {
         nodes += 1;
         Ok(if nodes > MAX_PLAN_NODES {
             TreeNodeRecursion::Stop

@@ -13,13 +13,14 @@ use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
     Expr, GroupByExpr, OrderBy, OrderByKind, Query, Select, SelectItem, Statement, TableAlias,
-    TableFactor, Visit, Visitor, WildcardAdditionalOptions, visit_expressions,
+    TableFactor, Visit, Visitor, WildcardAdditionalOptions,
 };
 
 use super::{EXPR_NODE_BYTES, MAX_COPIED_BYTES, MAX_RELATIONS, call_order_by, too_large};
 use crate::Result;
 use crate::error::Error;
 use crate::sql::ast_util::{table_alias, table_qualifier};
+use crate::walk::{WalkSyntax, visit_expressions};
 
 /// Maximum length in bytes of a qualified and quoted table name, a table alias, or a column alias
 /// in the list that follows it.
@@ -31,13 +32,13 @@ const MAX_WILDCARDS: usize = 2 * MAX_RELATIONS;
 pub(crate) fn check(statement: &Statement) -> Result<()> {
     let mut names = AliasCollector::default();
     statement
-        .visit(&mut names)
+        .visit_dyn(&mut names)
         .break_value()
         .map_or(Ok(()), Err)?;
     match names.ordinals + names.count_in(statement).references {
         0 => Ok(()),
         references => statement
-            .visit(&mut ColumnSizeCheck { names, references })
+            .visit_dyn(&mut ColumnSizeCheck { names, references })
             .break_value()
             .map_or(Ok(()), Err),
     }

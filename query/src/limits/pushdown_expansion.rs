@@ -7,10 +7,11 @@
 use std::collections::HashMap;
 
 use datafusion::common::Result;
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::{Distinct, Expr, LogicalPlan};
 
 use super::{EXPR_NODE_BYTES, MAX_COPIED_BYTES, too_large};
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Rejects a plan in which the expressions of a node would grow too large.
 pub(super) fn check(plan: &LogicalPlan) -> crate::Result<()> {
@@ -24,7 +25,7 @@ struct ExpandedSizes(HashMap<String, usize>);
 impl ExpandedSizes {
     /// Checks `node` and its inputs, and returns the sizes of its output columns.
     fn from_plan(node: &LogicalPlan) -> Result<ExpandedSizes> {
-        node.apply_subqueries(|subquery| {
+        node.apply_subqueries_dyn(|subquery| {
             ExpandedSizes::from_plan(subquery).map(|_| TreeNodeRecursion::Continue)
         })?;
         let names = || {
@@ -93,7 +94,7 @@ impl ExpandedSizes {
             }
             _ => {
                 let mut bytes = 0_usize;
-                node.apply_expressions(|value| {
+                node.apply_expressions_dyn(|value| {
                     bytes = bytes.saturating_add(self.expanded_bytes(value));
                     Ok(TreeNodeRecursion::Continue)
                 })?;
@@ -105,7 +106,7 @@ impl ExpandedSizes {
     /// Returns the size of an expression after all its columns are inlined.
     fn expanded_bytes(&self, value: &Expr) -> usize {
         let mut bytes = 0_usize;
-        let _ = value.apply(|subexpr| {
+        let _ = value.apply_dyn(|subexpr| {
             bytes = bytes.saturating_add(match subexpr {
                 Expr::Column(column) => self.column_bytes(&column.name),
                 Expr::Literal(literal, _) => EXPR_NODE_BYTES.max(literal.size()),

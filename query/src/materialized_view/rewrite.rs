@@ -14,7 +14,7 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Result, internal_err};
 use datafusion::datasource::provider_as_source;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
@@ -29,6 +29,7 @@ use super::patterns::{
 };
 use crate::scan::pruning::exact_time_range;
 use crate::scan::table_provider::ShardedTable;
+use crate::walk::WalkTree;
 
 /// The rule. It runs after expressions are simplified, and in each pass before filters and
 /// projections are pushed down.
@@ -133,7 +134,7 @@ impl<'a> AggregateQuery<'a> {
     /// Returns whether `expr` has one value for all rows of a series in each bucket of `width`
     /// nanoseconds, or for all its rows if that is `None`.
     fn is_constant(&self, expr: &Expr, width: Option<i64>) -> bool {
-        let result = expr.apply(|node| {
+        let result = expr.apply_dyn(|node| {
             let is_constant = match node {
                 _ if width
                     .zip(bucket_step(node))

@@ -18,7 +18,7 @@ use datafusion::arrow::compute::concat_batches;
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryReservation};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::{LexOrdering, PhysicalSortExpr};
@@ -38,6 +38,7 @@ use futures::{StreamExt, TryStreamExt};
 
 use super::substitute::{Algorithm, Plan, resume_with, substitute};
 use crate::scan::exec::ShardScanExec;
+use crate::walk::WalkTree;
 
 /// Maximum size of the rows that are sorted at once. Such a sort cannot be cancelled.
 const MAX_BUFFERED_BYTES: usize = 32 << 20;
@@ -50,7 +51,7 @@ pub(crate) struct DeviceSort;
 
 impl PhysicalOptimizerRule for DeviceSort {
     fn optimize(&self, plan: Plan, _config: &ConfigOptions) -> Result<Plan> {
-        let plan = plan.transform_up(|operator| {
+        let plan = plan.transform_up_dyn(|operator| {
             let Some(input) = input_by_device(&operator)? else {
                 return Ok(Transformed::no(operator));
             };

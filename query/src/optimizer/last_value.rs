@@ -15,10 +15,9 @@
 
 use std::sync::Arc;
 
-use cluster::ClusterVersion;
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::logical_expr::Operator;
 use datafusion::physical_expr::aggregate::AggregateFunctionExpr;
 use datafusion::physical_expr::expressions::{BinaryExpr, Column, IsNotNullExpr};
@@ -37,6 +36,7 @@ use storage::ScanColumn;
 use crate::options::Optimizations;
 use crate::scan::exec::ShardScanExec;
 use crate::scan::table_provider::ScanKind;
+use crate::walk::WalkTree;
 
 /// The optimizer rule; see the module documentation.
 #[derive(Debug)]
@@ -48,8 +48,8 @@ impl PhysicalOptimizerRule for LastValuePushdown {
         plan: Arc<dyn ExecutionPlan>,
         _config: &ConfigOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|operator| match scan_kind(&operator) {
-            Some(kind) => operator.transform_up(|input| use_last_value_cache(input, kind)),
+        let plan = plan.transform_up_dyn(|operator| match scan_kind(&operator) {
+            Some(kind) => operator.transform_up_dyn(|input| use_last_value_cache(input, kind)),
             None => Ok(Transformed::no(operator)),
         })?;
         Ok(plan.data)
@@ -219,10 +219,8 @@ impl Analysis {
 /// Classifies the columns of a scan, or returns `None` if it cannot look for the latest rows.
 fn classify_scan_columns(scan: &ShardScanExec) -> Option<Vec<ExprKind>> {
     let request = &scan.config().request;
-    // An older node ignores the end of the time range in such a scan.
-    let can_apply_times = *request.times.end() == i64::MAX
-        || (scan.cluster().metadata().version() >= ClusterVersion::V9
-            && Optimizations::On.enables("bounded_latest"));
+    let can_apply_times =
+        *request.times.end() == i64::MAX || Optimizations::On.enables("bounded_latest");
     let classify = |column: &ScanColumn| match column {
         ScanColumn::Time => ExprKind::Time,
         ScanColumn::Column(id) => match request.table.column_by_id(*id).map(|column| column.kind) {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::physical_expr::aggregate::AggregateFunctionExpr;
 use datafusion::physical_expr::expressions::{Column, Literal};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
@@ -22,6 +22,7 @@ use datafusion::physical_plan::aggregates::{AggregateExec, AggregateMode};
 use storage::{ScanColumn, ScanRequest, Statistic};
 
 use crate::scan::exec::ShardScanExec;
+use crate::walk::WalkTree;
 
 /// The optimizer rule. It must run before operators are inserted between aggregates and scans.
 #[derive(Debug)]
@@ -33,7 +34,7 @@ impl PhysicalOptimizerRule for SummaryPushdown {
         plan: Arc<dyn ExecutionPlan>,
         _config: &ConfigOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|operator| {
+        let plan = plan.transform_up_dyn(|operator| {
             let aggregate = operator.downcast_ref::<AggregateExec>();
             Ok(match aggregate.and_then(summary_scan) {
                 Some(scan) => Transformed::yes(Arc::new(scan) as Arc<dyn ExecutionPlan>),

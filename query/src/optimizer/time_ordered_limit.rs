@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::physical_expr::expressions::Column;
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::aggregates::AggregateExec;
@@ -27,6 +27,7 @@ use datafusion::physical_plan::{
 use storage::scan::ScanDirection;
 
 use crate::scan::exec::ShardScanExec;
+use crate::walk::WalkTree;
 
 /// The optimizer rule. It must run before DataFusion pushes dynamic filters down to the scans,
 /// because rewriting the plan would break those links.
@@ -39,7 +40,7 @@ impl PhysicalOptimizerRule for TimeOrderedLimit {
         plan: Arc<dyn ExecutionPlan>,
         _config: &ConfigOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|operator| {
+        let plan = plan.transform_up_dyn(|operator| {
             let Some((column, direction)) = scan_direction(&operator) else {
                 return Ok(Transformed::no(operator));
             };

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DataFusionError, Result, ScalarValue};
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::Literal;
@@ -14,6 +14,7 @@ use super::{LiteralValue, LiteralValues};
 use crate::context::QueryContext;
 use crate::scan::exec::ShardScanExec;
 use crate::scan::pruning;
+use crate::walk::WalkTree;
 
 /// Returns `plan` with the literals `from` replaced by `to`. Returns `None` unless each changed
 /// literal occurs exactly once in the pruning bounds, and at most once in a filter.
@@ -34,7 +35,7 @@ pub(super) fn bind_literals(
         pruning_matches: vec![0; from.len()],
     };
     let plan = plan
-        .transform_up(|operator| binder.bind_operator(operator))
+        .transform_up_dyn(|operator| binder.bind_operator(operator))
         .ok()?
         .data;
     let is_bound = |index: usize| {
@@ -93,7 +94,7 @@ impl LiteralBinder<'_> {
         }
         let mut found = false;
         operator.apply_expressions(&mut |expression| {
-            found |= expression.exists(|e| {
+            found |= expression.exists_dyn(|e| {
                 Ok(e.downcast_ref::<Literal>()
                     .is_some_and(|e| self.position_of(e.value()).is_some()))
             })?;
@@ -128,7 +129,7 @@ impl LiteralBinder<'_> {
         &mut self,
         predicate: Arc<dyn PhysicalExpr>,
     ) -> Result<Arc<dyn PhysicalExpr>> {
-        let bound = predicate.transform_up(|expression| {
+        let bound = predicate.transform_up_dyn(|expression| {
             let Some(literal) = expression.downcast_ref::<Literal>() else {
                 return Ok(Transformed::no(expression));
             };

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{Result, ScalarValue};
 use datafusion::datasource::source_as_provider;
 use datafusion::logical_expr::utils::split_conjunction;
@@ -20,6 +20,7 @@ use super::{LiteralValue, LiteralValues};
 use crate::scan::exec::{ShardScanExec, is_dynamic_filter};
 use crate::scan::plan_util::scanned_shards;
 use crate::scan::table_provider::ShardedTable;
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Maximum total size in bytes of the constants in a cached plan. A short statement can contain
 /// `repeat('x', 100000)` many times.
@@ -45,7 +46,7 @@ const RESETTABLE_OPERATORS: [&str; 12] = [
 pub(super) fn is_deterministic(plan: &LogicalPlan, values: &LiteralValues) -> bool {
     let mut deterministic = true;
     let mut now_calls = 0;
-    let result = plan.apply_with_subqueries(|node| {
+    let result = plan.apply_with_subqueries_dyn(|node| {
         deterministic &= match node {
             LogicalPlan::TableScan(scan) => source_as_provider(&scan.source)
                 .is_ok_and(|p| (p.as_ref() as &dyn std::any::Any).is::<ShardedTable>()),
@@ -54,8 +55,8 @@ pub(super) fn is_deterministic(plan: &LogicalPlan, values: &LiteralValues) -> bo
             }
             _ => true,
         };
-        node.apply_expressions(|expr| {
-            expr.apply(|subexpr| {
+        node.apply_expressions_dyn(|expr| {
+            expr.apply_dyn(|subexpr| {
                 if let Expr::ScalarFunction(f) = subexpr
                     && f.func.signature().volatility != Volatility::Immutable
                 {
@@ -91,7 +92,7 @@ pub(super) fn are_compared_once(plan: &LogicalPlan, values: &[&LiteralValue]) ->
     let mut scans = 0;
     let mut compared = Vec::new();
     let mut usage_counts: HashMap<String, usize> = HashMap::new();
-    let result = plan.apply_with_subqueries(|node| {
+    let result = plan.apply_with_subqueries_dyn(|node| {
         match node {
             LogicalPlan::TableScan(_) => scans += 1,
             LogicalPlan::Filter(filter) => {
@@ -106,10 +107,10 @@ pub(super) fn are_compared_once(plan: &LogicalPlan, values: &[&LiteralValue]) ->
             _ => {}
         }
         let is_filter = matches!(node, LogicalPlan::Filter(_));
-        node.apply_expressions(|expr| {
+        node.apply_expressions_dyn(|expr| {
             let expr = expr.clone().unalias_nested().data;
             if !matches!(expr, Expr::Column(_)) {
-                expr.apply(|subexpr| {
+                expr.apply_dyn(|subexpr| {
                     if let Expr::Column(column) = subexpr
                         && (is_filter || column.name != TIME_COLUMN)
                     {
@@ -175,7 +176,7 @@ fn compared_column(expr: &Expr, values: &[&LiteralValue]) -> Option<String> {
 /// A plan that sorts or aggregates must read at most one shard or have no ordered scan, because
 /// distributing it may otherwise require planning the statement again.
 pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
-    let has_ordered_scan = plan.exists(|operator| {
+    let has_ordered_scan = plan.exists_dyn(|operator| {
         Ok(operator.is::<ShardScanExec>() && operator.properties().output_ordering().is_some())
     });
     let is_final = scanned_shards(plan).len() < 2 || matches!(has_ordered_scan, Ok(false));
@@ -200,7 +201,7 @@ pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
             && (RESETTABLE_OPERATORS.contains(&operator.name())
                 || (is_final && (is_sort || is_window || operator.is::<AggregateExec>()))))
     };
-    plan.exists(|operator| Ok(!can_reset(operator)?))
+    plan.exists_dyn(|operator| Ok(!can_reset(operator)?))
         .is_ok_and(|has_stateful| !has_stateful)
 }
 
@@ -208,9 +209,9 @@ pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
 /// counted, because the statement length limits their number.
 pub(super) fn has_small_constants(plan: &Arc<dyn ExecutionPlan>) -> bool {
     let mut bytes = 0;
-    let result = plan.apply(|operator| {
+    let result = plan.apply_dyn(|operator| {
         operator.apply_expressions(&mut |expression| {
-            expression.apply(|subexpr| {
+            expression.apply_dyn(|subexpr| {
                 if let Some(constant) = subexpr.downcast_ref::<Literal>() {
                     bytes += constant.value().size() - size_of::<ScalarValue>();
                 }

@@ -3,18 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::empty::EmptyExec;
 use datafusion::physical_plan::placeholder_row::PlaceholderRowExec;
 use model::ShardId;
 
 use super::exec::ShardScanExec;
+use crate::walk::WalkTree;
 
 /// Returns the shards that the scans of `plan` read.
 pub(crate) fn scanned_shards(plan: &Arc<dyn ExecutionPlan>) -> BTreeSet<ShardId> {
     let mut shards = BTreeSet::new();
-    let result = plan.apply(|operator| {
+    let result = plan.apply_dyn(|operator| {
         if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
             shards.extend(scan.shards());
         }
@@ -27,7 +28,7 @@ pub(crate) fn scanned_shards(plan: &Arc<dyn ExecutionPlan>) -> BTreeSet<ShardId>
 /// Returns whether `plan` reads only from shards, and therefore gives the same result on every
 /// node.
 pub(crate) fn reads_only_shards(plan: &Arc<dyn ExecutionPlan>) -> bool {
-    plan.exists(|operator| {
+    plan.exists_dyn(|operator| {
         Ok(operator.children().is_empty()
             && !operator.is::<ShardScanExec>()
             && !operator.is::<EmptyExec>()

@@ -6,13 +6,13 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::catalog::{Session, TableProvider};
 use datafusion::common::Result;
 use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::empty::EmptyExec;
+use futures::future::BoxFuture;
 use model::{DatabaseSchema, TableSchema};
 use storage::scan::{BucketScope, arrow_schema};
 use storage::{ScanColumn, ScanRequest};
@@ -123,6 +123,72 @@ impl ShardedTable {
             TableProviderFilterPushDown::Unsupported
         }
     }
+
+    fn plan_scan<'a>(
+        &'a self,
+        state: &'a dyn Session,
+        projection: Option<&'a Vec<usize>>,
+        filters: &'a [Expr],
+        limit: Option<usize>,
+    ) -> BoxFuture<'a, Result<Arc<dyn ExecutionPlan>>> {
+        Box::pin(async move {
+            let query_ctx = QueryContext::from_config(state.config())?;
+            let bounds = self.bounds(&query_ctx, filters);
+            let all_shards = query_ctx
+                .shard_map
+                .ranges
+                .iter()
+                .map(|range| range.shard)
+                .collect();
+            let shards = bounds.prune_shards(
+                &self.database,
+                &self.table,
+                &query_ctx.shard_map,
+                all_shards,
+            );
+            let columns = all_columns(&self.table);
+            let projection: Vec<usize> = projection
+                .cloned()
+                .unwrap_or_else(|| (0..columns.len()).collect());
+            let schema = Arc::new(self.schema.project(&projection)?);
+            if shards.is_empty() {
+                return Ok(Arc::new(EmptyExec::new(schema)));
+            }
+            let projection: Vec<ScanColumn> = projection.iter().map(|&i| columns[i]).collect();
+            let filters_fields =
+                self.kind == ScanKind::All && query_ctx.optimizations.enables("field_filters");
+            let fields = filters
+                .iter()
+                .filter_map(|filter| field_filter(filter, &self.table))
+                .filter(|field| {
+                    filters_fields && projection.contains(&ScanColumn::Column(field.column))
+                })
+                .collect();
+            let request = ScanRequest {
+                table: self.table.clone(),
+                projection,
+                times: match self.kind {
+                    ScanKind::Buckets(BucketScope::Rows) => self.source_times.clone(),
+                    ScanKind::All
+                    | ScanKind::LatestIfCached
+                    | ScanKind::LatestIfComplete
+                    | ScanKind::Buckets(BucketScope::History) => bounds.times(),
+                    // The latest row is chosen over all time. A time filter applies to it afterwards.
+                    ScanKind::Latest => i64::MIN..=i64::MAX,
+                },
+                tags: bounds.tags(),
+                fields,
+                batch_rows: state.config().batch_size(),
+                cancelled: Arc::default(),
+                page_cache: None,
+            };
+            let name = format!("{}.{}", self.database.name, self.table.name);
+            let scan =
+                ShardScanExec::plan(&query_ctx, name, self.kind, request, schema, shards).await?;
+            let limit = limit.filter(|_| filters.is_empty());
+            Ok(Arc::new(scan.with_limit(limit)))
+        })
+    }
 }
 
 /// Returns all columns of a table, in the order of [`arrow_schema`].
@@ -148,7 +214,6 @@ pub(crate) fn projected_schema(
     ))
 }
 
-#[async_trait]
 impl TableProvider for ShardedTable {
     fn schema(&self) -> SchemaRef {
         self.schema.clone()
@@ -165,67 +230,20 @@ impl TableProvider for ShardedTable {
         Ok(filters.iter().map(|f| self.filter_pushdown(f)).collect())
     }
 
-    async fn scan(
-        &self,
-        state: &dyn Session,
-        projection: Option<&Vec<usize>>,
-        filters: &[Expr],
+    fn scan<'a, 'b, 'c, 'd, 'f>(
+        &'a self,
+        state: &'b dyn Session,
+        projection: Option<&'c Vec<usize>>,
+        filters: &'d [Expr],
         limit: Option<usize>,
-    ) -> Result<Arc<dyn ExecutionPlan>> {
-        let query_ctx = QueryContext::from_config(state.config())?;
-        let bounds = self.bounds(&query_ctx, filters);
-        let all_shards = query_ctx
-            .shard_map
-            .ranges
-            .iter()
-            .map(|range| range.shard)
-            .collect();
-        let shards = bounds.prune_shards(
-            &self.database,
-            &self.table,
-            &query_ctx.shard_map,
-            all_shards,
-        );
-        let columns = all_columns(&self.table);
-        let projection: Vec<usize> = projection
-            .cloned()
-            .unwrap_or_else(|| (0..columns.len()).collect());
-        let schema = Arc::new(self.schema.project(&projection)?);
-        if shards.is_empty() {
-            return Ok(Arc::new(EmptyExec::new(schema)));
-        }
-        let projection: Vec<ScanColumn> = projection.iter().map(|&i| columns[i]).collect();
-        let filters_fields =
-            self.kind == ScanKind::All && query_ctx.optimizations.enables("field_filters");
-        let fields = filters
-            .iter()
-            .filter_map(|filter| field_filter(filter, &self.table))
-            .filter(|field| {
-                filters_fields && projection.contains(&ScanColumn::Column(field.column))
-            })
-            .collect();
-        let request = ScanRequest {
-            table: self.table.clone(),
-            projection,
-            times: match self.kind {
-                ScanKind::Buckets(BucketScope::Rows) => self.source_times.clone(),
-                ScanKind::All
-                | ScanKind::LatestIfCached
-                | ScanKind::LatestIfComplete
-                | ScanKind::Buckets(BucketScope::History) => bounds.times(),
-                // The latest row is chosen over all time. A time filter applies to it afterwards.
-                ScanKind::Latest => i64::MIN..=i64::MAX,
-            },
-            tags: bounds.tags(),
-            fields,
-            batch_rows: state.config().batch_size(),
-            cancelled: Arc::default(),
-            page_cache: None,
-        };
-        let name = format!("{}.{}", self.database.name, self.table.name);
-        let scan =
-            ShardScanExec::plan(&query_ctx, name, self.kind, request, schema, shards).await?;
-        let limit = limit.filter(|_| filters.is_empty());
-        Ok(Arc::new(scan.with_limit(limit)))
+    ) -> BoxFuture<'f, Result<Arc<dyn ExecutionPlan>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        'c: 'f,
+        'd: 'f,
+        Self: 'f,
+    {
+        self.plan_scan(state, projection, filters, limit)
     }
 }

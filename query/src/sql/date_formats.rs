@@ -6,11 +6,12 @@
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Value, visit_expressions_mut,
+    Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Value,
 };
 
 use crate::Result;
 use crate::error::Error;
+use crate::walk::visit_expressions_mut;
 
 const FUNCTIONS: [&str; 3] = ["to_char", "to_date", "to_timestamp"];
 

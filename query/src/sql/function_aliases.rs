@@ -1,18 +1,18 @@
-//! Former names of renamed SQL functions, and names from other systems.
+//! Names of SQL functions in other systems.
 //!
 //! They are resolved in the syntax tree, because DataFusion's own aliases would be listed by
 //! `SHOW FUNCTIONS` and `information_schema`.
 
 use std::ops::ControlFlow;
 
-use datafusion::sql::sqlparser::ast::{Expr, ObjectNamePart, Statement, visit_expressions_mut};
+use datafusion::sql::sqlparser::ast::{Expr, ObjectNamePart, Statement};
+
+use crate::walk::visit_expressions_mut;
 
 /// Pairs of (alias, function).
-const ALIASES: [(&str, &str); 3] = [
+const ALIASES: [(&str, &str); 1] = [
     // PostgreSQL's name, which Grafana's query builder offers.
     ("variance", "var_samp"),
-    ("span_times", "interval_mul"),
-    ("span_divided", "interval_div"),
 ];
 
 /// Replaces each call of an alias with a call of its function.

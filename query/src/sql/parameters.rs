@@ -9,13 +9,14 @@ use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
     DataType, Expr, GroupByExpr, Ident, OrderByKind, Query, Select, SelectItem, Statement,
-    UnaryOperator, Value, VisitMut, VisitorMut, visit_expressions,
+    UnaryOperator, Value, VisitorMut,
 };
 
 use crate::Result;
 use crate::error::Error;
 use crate::options::Parameter;
 use crate::sql::ast_util::function_call;
+use crate::walk::{WalkSyntaxMut, visit_expressions};
 
 /// Replaces each parameter with its value. String values may total `max_bytes`, counting every
 /// occurrence.
@@ -24,7 +25,7 @@ pub(crate) fn bind_parameters(
     values: &BTreeMap<String, Parameter>,
     max_bytes: usize,
 ) -> Result<()> {
-    match statement.visit(&mut ParameterBinder {
+    match statement.visit_mut_dyn(&mut ParameterBinder {
         values,
         bytes: 0,
         max_bytes,

@@ -10,11 +10,12 @@ use datafusion::logical_expr::LogicalPlan;
 
 use crate::Result;
 use crate::error::Error;
+use crate::walk::WalkPlan;
 
 /// Rejects a plan that contains a node outside the allowlist.
 pub(crate) fn ensure_read_only(plan: &LogicalPlan) -> Result<()> {
     let mut rejected = None;
-    plan.apply_with_subqueries(|node| {
+    plan.apply_with_subqueries_dyn(|node| {
         let statement_kind = match node {
             LogicalPlan::Projection(_)
             | LogicalPlan::Filter(_)

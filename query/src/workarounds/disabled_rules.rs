@@ -33,7 +33,7 @@
 use std::sync::Arc;
 
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{JoinSide, NullEquality, Result};
 use datafusion::logical_expr::utils::split_conjunction;
 use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan};
@@ -61,6 +61,7 @@ use datafusion::physical_plan::{
 use super::functional_deps;
 use super::name_resolution::duplicate_columns;
 use super::predicate::{commuted_comparison, in_list, short_circuit};
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Maximum limit of a top-k sort. Larger limits use a full sort, which can spill.
 const MAX_TOP_K_ROWS: usize = 1_000_000;
@@ -231,14 +232,14 @@ fn eliminate_cross_join(
     config: &dyn OptimizerConfig,
 ) -> Result<Transformed<LogicalPlan>> {
     let mut has_null_equality = false;
-    plan.apply_with_subqueries(|operator| {
+    plan.apply_with_subqueries_dyn(|operator| {
         has_null_equality |= matches!(operator, LogicalPlan::Join(join) if join.null_equality == NullEquality::NullEqualsNull);
         Ok(if has_null_equality { TreeNodeRecursion::Stop } else { TreeNodeRecursion::Continue })
     })?;
     if !has_null_equality {
         return rule.rewrite(plan, config);
     }
-    let plan = plan.map_children(|input| eliminate_cross_join(rule, input, config))?;
+    let plan = plan.map_children_dyn(|input| eliminate_cross_join(rule, input, config))?;
     if plan.transformed {
         plan.map_data(LogicalPlan::recompute_schema)
     } else {
@@ -302,7 +303,7 @@ impl PhysicalOptimizerRule for SafeProjectionPushdown {
         plan: Arc<dyn ExecutionPlan>,
         config: &ConfigOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|operator| {
+        let plan = plan.transform_up_dyn(|operator| {
             let filter = operator
                 .downcast_ref::<NestedLoopJoinExec>()
                 .and_then(NestedLoopJoinExec::filter);
@@ -313,7 +314,7 @@ impl PhysicalOptimizerRule for SafeProjectionPushdown {
                 Ok(Transformed::no(operator))
             }
         })?;
-        Ok(plan.data.transform_down(push_down_projection)?.data)
+        Ok(plan.data.transform_down_dyn(push_down_projection)?.data)
     }
 }
 
@@ -335,17 +336,20 @@ impl SafeProjectionPushdown {
             ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
         )?;
         let mut inputs = inputs.into_iter();
-        let restored = self.rule.optimize(join, config)?.transform_up(|operator| {
-            Ok(if operator.is::<EmptyExec>() {
-                Transformed::yes(
-                    inputs
-                        .next()
-                        .expect("the rule preserves the number of join inputs"),
-                )
-            } else {
-                Transformed::no(operator)
-            })
-        })?;
+        let restored = self
+            .rule
+            .optimize(join, config)?
+            .transform_up_dyn(|operator| {
+                Ok(if operator.is::<EmptyExec>() {
+                    Transformed::yes(
+                        inputs
+                            .next()
+                            .expect("the rule preserves the number of join inputs"),
+                    )
+                } else {
+                    Transformed::no(operator)
+                })
+            })?;
         Ok(restored.data)
     }
 }
@@ -363,7 +367,7 @@ fn has_cross_side_case(filter: &JoinFilter) -> bool {
     };
     filter
         .expression()
-        .exists(|expr| Ok(is_cross_side_case(expr)))
+        .exists_dyn(|expr| Ok(is_cross_side_case(expr)))
         .unwrap_or(true)
 }
 
@@ -428,20 +432,23 @@ impl PhysicalOptimizerRule for SafeLimitPushdown {
         plan: Arc<dyn ExecutionPlan>,
         config: &ConfigOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = self.rule.optimize(plan, config)?.transform_up(|operator| {
-            Ok(
-                match operator
-                    .downcast_ref::<SortExec>()
-                    .map(|sort| (sort, sort.fetch()))
-                {
-                    Some((sort, Some(rows))) if rows > MAX_TOP_K_ROWS => Transformed::yes(
-                        Arc::new(LocalLimitExec::new(Arc::new(sort.with_fetch(None)), rows))
-                            as Arc<dyn ExecutionPlan>,
-                    ),
-                    _ => Transformed::no(operator),
-                },
-            )
-        })?;
+        let plan = self
+            .rule
+            .optimize(plan, config)?
+            .transform_up_dyn(|operator| {
+                Ok(
+                    match operator
+                        .downcast_ref::<SortExec>()
+                        .map(|sort| (sort, sort.fetch()))
+                    {
+                        Some((sort, Some(rows))) if rows > MAX_TOP_K_ROWS => Transformed::yes(
+                            Arc::new(LocalLimitExec::new(Arc::new(sort.with_fetch(None)), rows))
+                                as Arc<dyn ExecutionPlan>,
+                        ),
+                        _ => Transformed::no(operator),
+                    },
+                )
+            })?;
         Ok(plan.data)
     }
 }

@@ -35,6 +35,7 @@ use datafusion::sql::sqlparser::ast::TableFactor;
 
 use super::disabled_rules::LogicalRule;
 use super::ordering::ordering_barrier::make_opaque;
+use crate::walk::WalkPlan;
 
 /// Relation planner and analyzer rule that removes invalid keys. The rule must run after
 /// DataFusion's analyzer rules, which derive the keys again.
@@ -117,7 +118,7 @@ pub(super) fn rewrite_without_dependencies(
     let plan = if rule.apply_order().is_some() {
         clear_inputs(plan)?
     } else {
-        plan.transform_down_with_subqueries(clear_inputs)?
+        plan.transform_down_with_subqueries_dyn(clear_inputs)?
     };
     rule.rewrite(plan.data, config)
 }
@@ -162,7 +163,7 @@ fn schema_without_keys(relation: &LogicalPlan) -> Result<DFSchemaRef> {
 
 fn hide_invalid_keys(plan: LogicalPlan) -> Result<LogicalPlan> {
     let mut is_changed = false;
-    let plan = plan.transform_up_with_subqueries(|mut plan_node| {
+    let plan = plan.transform_up_with_subqueries_dyn(|mut plan_node| {
         let suspect_input = match &mut plan_node {
             LogicalPlan::Unnest(unnest) => Some(&mut unnest.input)
                 .filter(|relation| !relation.schema().functional_dependencies().is_empty()),

@@ -23,7 +23,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{JoinType, Result, Statistics};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::expressions::{Column, Literal};
@@ -38,6 +38,8 @@ use datafusion::physical_plan::{
     Partitioning, PlanProperties, ReplaceChildrenOptions,
 };
 
+use crate::walk::WalkTree;
+
 /// Physical optimizer rule that inserts [`ResetPropertiesExec`]. Must run first, because the other
 /// rules act on equivalence properties.
 #[derive(Debug)]
@@ -49,7 +51,7 @@ impl PhysicalOptimizerRule for ResetProperties {
         plan: Arc<dyn ExecutionPlan>,
         _config: &ConfigOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|operator| {
+        let plan = plan.transform_up_dyn(|operator| {
             let has_grouping_sets = operator
                 .downcast_ref::<AggregateExec>()
                 .is_some_and(|aggregate| !aggregate.group_expr().is_single());

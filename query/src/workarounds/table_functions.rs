@@ -8,7 +8,6 @@
 //! Stock DataFusion returns 00:00 in Tokyo instead of 09:00. This planner also rejects
 //! `latest(phone)` if `phone` is a CTE, because the function would read the table of that name.
 
-use datafusion::common::tree_node::TreeNode;
 use datafusion::common::{DFSchema, Result, TableReference, plan_err};
 use datafusion::logical_expr::planner::{
     PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning,
@@ -19,6 +18,7 @@ use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::parser::Parser;
 
 use super::temporal::{literal_without_seconds, zones};
+use crate::walk::WalkTree;
 
 /// Relation planner for table functions. Otherwise equivalent to DataFusion's (datafusion-sql 55.2,
 /// `create_default_relation`).
@@ -83,7 +83,7 @@ fn plan_argument(argument: &FunctionArg, context: &mut dyn RelationPlannerContex
     let empty_schema = DFSchema::empty();
     let value = context.sql_expr_to_logical_expr(value.clone(), &empty_schema)?;
     Ok(value
-        .transform_up(|expr| {
+        .transform_up_dyn(|expr| {
             zones::cast_via_utc(expr, &empty_schema)?
                 .transform_data(literal_without_seconds::complete_literal)
         })?

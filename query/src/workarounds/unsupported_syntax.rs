@@ -14,7 +14,7 @@ use datafusion::sql::sqlparser::ast::{
     ArrayElemTypeDef, CharacterLength, DataType, Distinct, DuplicateTreatment, ExactNumberInfo,
     Expr, Function, FunctionArguments, GroupByExpr, Ident, Join, JoinConstraint, JoinOperator,
     Query, Select, SelectFlavor, SelectItem, SetExpr, SetOperator, SetQuantifier, Spanned,
-    Statement, TableFactor, TableWithJoins, TypedString, Value, Visit, Visitor,
+    Statement, TableFactor, TableWithJoins, TypedString, Value, Visitor,
 };
 use datafusion::sql::sqlparser::tokenizer::Span;
 
@@ -22,6 +22,7 @@ use crate::Result;
 use crate::error::Error;
 use crate::functions::casts::MAX_TYPE_DEPTH;
 use crate::limits::check_relations;
+use crate::walk::WalkSyntax;
 
 const MISSING_JOIN_CONDITION: &str =
     "JOIN requires ON or USING; use CROSS JOIN for a Cartesian product";
@@ -29,7 +30,7 @@ const MISSING_JOIN_CONDITION: &str =
 /// Returns an error if the statement contains unsupported syntax.
 pub(crate) fn ensure_supported(statement: &Statement, session: &SessionState) -> Result<()> {
     statement
-        .visit(&mut UnsupportedSyntaxVisitor {
+        .visit_dyn(&mut UnsupportedSyntaxVisitor {
             session,
             join_count: 0,
             cte_names: HashSet::new(),

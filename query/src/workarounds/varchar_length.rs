@@ -8,11 +8,10 @@
 
 use std::ops::ControlFlow;
 
-use datafusion::sql::sqlparser::ast::{
-    CharacterLength, DataType, Expr, Statement, Value, visit_expressions_mut,
-};
+use datafusion::sql::sqlparser::ast::{CharacterLength, DataType, Expr, Statement, Value};
 
 use crate::sql::ast_util::function_call;
+use crate::walk::visit_expressions_mut;
 
 /// Rewrites the casts to `VARCHAR(n)` and `CHARACTER VARYING(n)`.
 pub(crate) fn truncate_varchar_casts(statement: &mut Statement) {

@@ -33,6 +33,7 @@ use arrow_flight::{
 use bytes::Bytes;
 use cluster::Access;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use model::schema::DEFAULT_DATABASE;
 use prost::Message;
@@ -49,6 +50,7 @@ const CREATE_PREPARED_STATEMENT: &str = "CreatePreparedStatement";
 const CLOSE_PREPARED_STATEMENT: &str = "ClosePreparedStatement";
 
 type Result<T, E = Status> = std::result::Result<T, E>;
+type ResponseFuture<'a, T> = BoxFuture<'a, Result<Response<T>>>;
 type ResponseStream<T> = BoxStream<'static, Result<T>>;
 
 /// The Flight service.
@@ -130,7 +132,20 @@ fn encode_schema(schema: &Schema) -> Result<Bytes> {
     message.map(|message| message.0).map_err(arrow_status)
 }
 
-#[tonic::async_trait]
+/// Defines methods of [`FlightService`] that forward to handlers. `sql::boxed_future` explains why
+/// the handlers are not in the trait implementation.
+macro_rules! forward {
+    ($($method:ident($request:ty) -> $response:ty = $handler:ident;)*) => {$(
+        fn $method<'s, 'f>(&'s self, request: Request<$request>) -> ResponseFuture<'f, $response>
+        where
+            's: 'f,
+            Self: 'f,
+        {
+            self.$handler(request)
+        }
+    )*};
+}
+
 impl FlightService for Flight {
     type HandshakeStream = ResponseStream<HandshakeResponse>;
     type ListFlightsStream = ResponseStream<FlightInfo>;
@@ -140,170 +155,207 @@ impl FlightService for Flight {
     type DoActionStream = ResponseStream<arrow_flight::Result>;
     type ListActionsStream = ResponseStream<ActionType>;
 
+    forward! {
+        handshake(Streaming<HandshakeRequest>) -> ResponseStream<HandshakeResponse>
+            = handle_handshake;
+        get_flight_info(FlightDescriptor) -> FlightInfo = handle_get_flight_info;
+        get_schema(FlightDescriptor) -> SchemaResult = handle_get_schema;
+        do_get(Ticket) -> ResponseStream<FlightData> = handle_do_get;
+        do_put(Streaming<FlightData>) -> ResponseStream<PutResult> = handle_do_put;
+        do_action(Action) -> ResponseStream<arrow_flight::Result> = handle_do_action;
+        list_actions(Empty) -> ResponseStream<ActionType> = handle_list_actions;
+        list_flights(Criteria) -> ResponseStream<FlightInfo> = handle_list_flights;
+        poll_flight_info(FlightDescriptor) -> PollInfo = handle_poll_flight_info;
+        do_exchange(Streaming<FlightData>) -> ResponseStream<FlightData> = handle_do_exchange;
+    }
+}
+
+impl Flight {
     /// The listener has verified the Basic credentials. The client gets its token back, to send
     /// with every later call.
-    async fn handshake(
+    fn handle_handshake(
         &self,
         request: Request<Streaming<HandshakeRequest>>,
-    ) -> Result<Response<Self::HandshakeStream>> {
-        let header = request.metadata().get("authorization");
-        let token = header.and_then(|value| parse_authorization(value.to_str().ok()?));
-        let mut response = respond_with(vec![HandshakeResponse::default()]);
-        if let Some(bearer) = token.and_then(|token| {
-            format!("Bearer {token}")
-                .parse::<tonic::metadata::AsciiMetadataValue>()
-                .ok()
-        }) {
-            response.metadata_mut().insert("authorization", bearer);
-        }
-        Ok(response)
+    ) -> ResponseFuture<'_, ResponseStream<HandshakeResponse>> {
+        Box::pin(async move {
+            let header = request.metadata().get("authorization");
+            let token = header.and_then(|value| parse_authorization(value.to_str().ok()?));
+            let mut response = respond_with(vec![HandshakeResponse::default()]);
+            if let Some(bearer) = token.and_then(|token| {
+                format!("Bearer {token}")
+                    .parse::<tonic::metadata::AsciiMetadataValue>()
+                    .ok()
+            }) {
+                response.metadata_mut().insert("authorization", bearer);
+            }
+            Ok(response)
+        })
     }
 
-    async fn get_flight_info(
+    fn handle_get_flight_info(
         &self,
         request: Request<FlightDescriptor>,
-    ) -> Result<Response<FlightInfo>> {
-        let caller = self.caller(&request)?;
-        let descriptor = request.into_inner();
-        let (schema, ticket) = match decode_request(&descriptor.cmd, &caller)? {
-            Ok(statement) => {
-                let statement = statement.run_if_command(&caller).await?;
-                (statement.columns(&caller).await?, statement.encode())
-            }
-            Err(command) => (
-                metadata::fetch(&caller, command).await?.schema(),
-                descriptor.cmd.clone(),
-            ),
-        };
-        let info = FlightInfo::new()
-            .try_with_schema(&schema)
-            .map_err(arrow_status)?
-            .with_endpoint(FlightEndpoint::new().with_ticket(Ticket::new(ticket)))
-            .with_descriptor(descriptor);
-        Ok(Response::new(info))
+    ) -> ResponseFuture<'_, FlightInfo> {
+        Box::pin(async move {
+            let caller = self.caller(&request)?;
+            let descriptor = request.into_inner();
+            let (schema, ticket) = match decode_request(&descriptor.cmd, &caller)? {
+                Ok(statement) => {
+                    let statement = statement.run_if_command(&caller).await?;
+                    (statement.columns(&caller).await?, statement.encode())
+                }
+                Err(command) => (
+                    metadata::fetch(&caller, command).await?.schema(),
+                    descriptor.cmd.clone(),
+                ),
+            };
+            let info = FlightInfo::new()
+                .try_with_schema(&schema)
+                .map_err(arrow_status)?
+                .with_endpoint(FlightEndpoint::new().with_ticket(Ticket::new(ticket)))
+                .with_descriptor(descriptor);
+            Ok(Response::new(info))
+        })
     }
 
-    async fn get_schema(
+    fn handle_get_schema(
         &self,
         request: Request<FlightDescriptor>,
-    ) -> Result<Response<SchemaResult>> {
-        let caller = self.caller(&request)?;
-        let descriptor = request.into_inner();
-        let schema = match decode_request(&descriptor.cmd, &caller)? {
-            Ok(statement) => statement.columns(&caller).await?,
-            Err(command) => metadata::fetch(&caller, command).await?.schema(),
-        };
-        Ok(Response::new(SchemaResult {
-            schema: encode_schema(&schema)?,
-        }))
+    ) -> ResponseFuture<'_, SchemaResult> {
+        Box::pin(async move {
+            let caller = self.caller(&request)?;
+            let descriptor = request.into_inner();
+            let schema = match decode_request(&descriptor.cmd, &caller)? {
+                Ok(statement) => statement.columns(&caller).await?,
+                Err(command) => metadata::fetch(&caller, command).await?.schema(),
+            };
+            Ok(Response::new(SchemaResult {
+                schema: encode_schema(&schema)?,
+            }))
+        })
     }
 
-    async fn do_get(&self, request: Request<Ticket>) -> Result<Response<Self::DoGetStream>> {
-        let caller = self.caller(&request)?;
-        let ticket = request.into_inner().ticket;
-        Ok(Response::new(match decode_request(&ticket, &caller)? {
-            Ok(statement) => statement.fetch(&caller).await?,
-            Err(command) => {
-                let batch = metadata::fetch(&caller, command).await?;
-                encode_batches(batch.schema(), stream::iter([Ok(batch)]).boxed())
-            }
-        }))
+    fn handle_do_get(
+        &self,
+        request: Request<Ticket>,
+    ) -> ResponseFuture<'_, ResponseStream<FlightData>> {
+        Box::pin(async move {
+            let caller = self.caller(&request)?;
+            let ticket = request.into_inner().ticket;
+            Ok(Response::new(match decode_request(&ticket, &caller)? {
+                Ok(statement) => statement.fetch(&caller).await?,
+                Err(command) => {
+                    let batch = metadata::fetch(&caller, command).await?;
+                    encode_batches(batch.schema(), stream::iter([Ok(batch)]).boxed())
+                }
+            }))
+        })
     }
 
     /// Binds values to a prepared statement, or runs an update for each row of values.
-    async fn do_put(
+    fn handle_do_put(
         &self,
         request: Request<Streaming<FlightData>>,
-    ) -> Result<Response<Self::DoPutStream>> {
-        let caller = self.caller(&request)?;
-        let mut messages = request.into_inner();
-        let first = messages.message().await?.unwrap_or_default();
-        let command = first
-            .flight_descriptor
-            .as_ref()
-            .map(|descriptor| descriptor.cmd.clone())
-            .unwrap_or_default();
-        let Ok(mut statement) = decode_request(&command, &caller)? else {
-            return Err(Status::unimplemented(
-                "DoPut supports only Flight SQL statements: use INSERT, or send line protocol to \
+    ) -> ResponseFuture<'_, ResponseStream<PutResult>> {
+        Box::pin(async move {
+            let caller = self.caller(&request)?;
+            let mut messages = request.into_inner();
+            let first = messages.message().await?.unwrap_or_default();
+            let command = first
+                .flight_descriptor
+                .as_ref()
+                .map(|descriptor| descriptor.cmd.clone())
+                .unwrap_or_default();
+            let Ok(mut statement) = decode_request(&command, &caller)? else {
+                return Err(Status::unimplemented(
+                    "DoPut supports only Flight SQL statements: use INSERT, or send line protocol to \
                  /write",
-            ));
-        };
-        let batches = parameters::receive(first, messages).await?;
-        let result = match decode_command(&command)? {
-            Command::CommandPreparedStatementQuery(_) => {
-                statement.values = parameters::single_row(&batches)?;
-                DoPutPreparedStatementResult {
-                    prepared_statement_handle: Some(statement.encode()),
+                ));
+            };
+            let batches = parameters::receive(first, messages).await?;
+            let result = match decode_command(&command)? {
+                Command::CommandPreparedStatementQuery(_) => {
+                    statement.values = parameters::single_row(&batches)?;
+                    DoPutPreparedStatementResult {
+                        prepared_statement_handle: Some(statement.encode()),
+                    }
+                    .encode_to_vec()
                 }
-                .encode_to_vec()
-            }
-            _ => {
-                let record_count = statement.update(&caller, &batches).await?.cast_signed();
-                DoPutUpdateResult { record_count }.encode_to_vec()
-            }
-        };
-        Ok(respond_with(vec![PutResult {
-            app_metadata: result.into(),
-        }]))
+                _ => {
+                    let record_count = statement.update(&caller, &batches).await?.cast_signed();
+                    DoPutUpdateResult { record_count }.encode_to_vec()
+                }
+            };
+            Ok(respond_with(vec![PutResult {
+                app_metadata: result.into(),
+            }]))
+        })
     }
 
-    async fn do_action(&self, request: Request<Action>) -> Result<Response<Self::DoActionStream>> {
-        let caller = self.caller(&request)?;
-        let action = request.into_inner();
-        match action.r#type.as_str() {
-            CREATE_PREPARED_STATEMENT => {}
-            CLOSE_PREPARED_STATEMENT => return Ok(respond_with(Vec::new())),
-            other => return Err(unsupported(other)),
-        }
-        let Command::ActionCreatePreparedStatementRequest(create) = decode_command(&action.body)?
-        else {
-            return Err(Status::invalid_argument(
-                "malformed action: expected an ActionCreatePreparedStatementRequest",
-            ));
-        };
-        let statement = Statement::new(&caller, create.query);
-        let (parameters, columns) = statement.describe(&caller).await?;
-        let result = ActionCreatePreparedStatementResult {
-            prepared_statement_handle: statement.encode(),
-            dataset_schema: encode_schema(&columns)?,
-            parameter_schema: encode_schema(&parameters)?,
-        };
-        Ok(respond_with(vec![arrow_flight::Result::new(
-            result.as_any().encode_to_vec(),
-        )]))
+    fn handle_do_action(
+        &self,
+        request: Request<Action>,
+    ) -> ResponseFuture<'_, ResponseStream<arrow_flight::Result>> {
+        Box::pin(async move {
+            let caller = self.caller(&request)?;
+            let action = request.into_inner();
+            match action.r#type.as_str() {
+                CREATE_PREPARED_STATEMENT => {}
+                CLOSE_PREPARED_STATEMENT => return Ok(respond_with(Vec::new())),
+                other => return Err(unsupported(other)),
+            }
+            let Command::ActionCreatePreparedStatementRequest(create) =
+                decode_command(&action.body)?
+            else {
+                return Err(Status::invalid_argument(
+                    "malformed action: expected an ActionCreatePreparedStatementRequest",
+                ));
+            };
+            let statement = Statement::new(&caller, create.query);
+            let (parameters, columns) = statement.describe(&caller).await?;
+            let result = ActionCreatePreparedStatementResult {
+                prepared_statement_handle: statement.encode(),
+                dataset_schema: encode_schema(&columns)?,
+                parameter_schema: encode_schema(&parameters)?,
+            };
+            Ok(respond_with(vec![arrow_flight::Result::new(
+                result.as_any().encode_to_vec(),
+            )]))
+        })
     }
 
-    async fn list_actions(
+    fn handle_list_actions(
         &self,
         _request: Request<Empty>,
-    ) -> Result<Response<Self::ListActionsStream>> {
-        let actions =
-            [CREATE_PREPARED_STATEMENT, CLOSE_PREPARED_STATEMENT].map(|name| ActionType {
-                r#type: name.to_owned(),
-                description: "See the Flight SQL specification".to_owned(),
-            });
-        Ok(respond_with(Vec::from(actions)))
+    ) -> ResponseFuture<'_, ResponseStream<ActionType>> {
+        Box::pin(async move {
+            let actions =
+                [CREATE_PREPARED_STATEMENT, CLOSE_PREPARED_STATEMENT].map(|name| ActionType {
+                    r#type: name.to_owned(),
+                    description: "See the Flight SQL specification".to_owned(),
+                });
+            Ok(respond_with(Vec::from(actions)))
+        })
     }
 
-    async fn list_flights(
+    fn handle_list_flights(
         &self,
         _request: Request<Criteria>,
-    ) -> Result<Response<Self::ListFlightsStream>> {
-        Err(unsupported("ListFlights"))
+    ) -> ResponseFuture<'_, ResponseStream<FlightInfo>> {
+        Box::pin(async move { Err(unsupported("ListFlights")) })
     }
 
-    async fn poll_flight_info(
+    fn handle_poll_flight_info(
         &self,
         _request: Request<FlightDescriptor>,
-    ) -> Result<Response<PollInfo>> {
-        Err(unsupported("PollFlightInfo"))
+    ) -> ResponseFuture<'_, PollInfo> {
+        Box::pin(async move { Err(unsupported("PollFlightInfo")) })
     }
 
-    async fn do_exchange(
+    fn handle_do_exchange(
         &self,
         _request: Request<Streaming<FlightData>>,
-    ) -> Result<Response<Self::DoExchangeStream>> {
-        Err(unsupported("DoExchange"))
+    ) -> ResponseFuture<'_, ResponseStream<FlightData>> {
+        Box::pin(async move { Err(unsupported("DoExchange")) })
     }
 }

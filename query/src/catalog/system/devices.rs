@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use datafusion::catalog::view::ViewTable;
 use datafusion::catalog::{MemTable, Session, TableProvider};
@@ -15,8 +14,10 @@ use datafusion::datasource::provider_as_source;
 use datafusion::functions_aggregate::expr_fn::{count, max, min, sum};
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, TableType, Union, lit};
 use datafusion::physical_plan::ExecutionPlan;
+use futures::future::BoxFuture;
 use model::schema::TIME_COLUMN;
 
+use crate::boxed_future::ready;
 use crate::context::QueryContext;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
@@ -100,7 +101,6 @@ struct TooManyTables {
     tables: usize,
 }
 
-#[async_trait]
 impl TableProvider for TooManyTables {
     fn schema(&self) -> SchemaRef {
         devices_schema()
@@ -110,17 +110,24 @@ impl TableProvider for TooManyTables {
         TableType::View
     }
 
-    async fn scan(
-        &self,
-        _session: &dyn Session,
-        _projection: Option<&Vec<usize>>,
-        _filters: &[Expr],
+    fn scan<'a, 'b, 'c, 'd, 'f>(
+        &'a self,
+        _session: &'b dyn Session,
+        _projection: Option<&'c Vec<usize>>,
+        _filters: &'d [Expr],
         _limit: Option<usize>,
-    ) -> Result<Arc<dyn ExecutionPlan>> {
+    ) -> BoxFuture<'f, Result<Arc<dyn ExecutionPlan>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        'c: 'f,
+        'd: 'f,
+        Self: 'f,
+    {
         let count = self.tables;
-        plan_err!(
+        ready(plan_err!(
             "system.devices supports at most {MAX_TABLES} tables per database, but this one has \
              {count}: query the tables directly"
-        )
+        ))
     }
 }

@@ -5,9 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use datafusion::sql::sqlparser::ast::{
-    Array, DataType, Expr, Statement, Value, VisitMut, VisitorMut,
-};
+use datafusion::sql::sqlparser::ast::{Array, DataType, Expr, Statement, Value, VisitorMut};
 
 use super::types::{TYPES, table_oid};
 use super::{OWNER, PG_CATALOG, PUBLIC, apply_template};
@@ -15,6 +13,7 @@ use crate::Result;
 use crate::compat::{as_call, as_string, string};
 use crate::context::QueryContext;
 use crate::error::Error;
+use crate::walk::WalkSyntaxMut;
 
 /// The keywords that `quote_ident` quotes, from PostgreSQL 15's `pg_get_keywords()`.
 const KEYWORDS: &str = "\
@@ -109,7 +108,8 @@ pub(super) fn is_variable(name: &str) -> bool {
 
 /// Expands the functions and the casts to object identifier types.
 pub(super) fn expand(statement: &mut Statement, query_ctx: &QueryContext) -> Result<()> {
-    VisitMut::visit(statement, &mut Expander { query_ctx })
+    statement
+        .visit_mut_dyn(&mut Expander { query_ctx })
         .break_value()
         .map_or(Ok(()), Err)
 }

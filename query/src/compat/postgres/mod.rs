@@ -16,8 +16,7 @@ use std::ops::ControlFlow;
 
 use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
 use datafusion::sql::sqlparser::ast::{
-    Expr, Ident, Select, SelectItem, SelectItemQualifiedWildcardKind, Statement, VisitMut,
-    VisitorMut, visit_expressions_mut,
+    Expr, Ident, Select, SelectItem, SelectItemQualifiedWildcardKind, Statement, VisitorMut,
 };
 use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::keywords::Keyword;
@@ -27,6 +26,7 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use super::{as_call, as_column};
 use crate::Result;
 use crate::context::QueryContext;
+use crate::walk::{WalkSyntaxMut, visit_expressions_mut};
 
 /// The schema in which PostgreSQL clients see the tables of their database.
 pub(crate) const PUBLIC: &str = "public";
@@ -114,7 +114,7 @@ pub(super) fn rewrite_statement(
     query_ctx: &QueryContext,
 ) -> Result<()> {
     let reads_catalog = reads_catalog(tokens);
-    let _ = VisitMut::visit(statement, &mut ColumnNamer { reads_catalog });
+    let _ = statement.visit_mut_dyn(&mut ColumnNamer { reads_catalog });
     if reads_catalog {
         relations::resolve(statement);
     }

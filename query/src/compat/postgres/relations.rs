@@ -15,12 +15,12 @@ use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
 use datafusion::sql::sqlparser::ast::{
     Expr, FunctionArguments, GroupByExpr, Ident, JoinOperator, ObjectName, Query, Select,
     SelectItem, SetExpr, Statement, TableFactor, TableWithJoins, Value, VisitMut, VisitorMut,
-    visit_expressions, visit_expressions_mut,
 };
 
 use super::{PG_CATALOG, apply_template, item_name, name_columns, unique_name};
 use crate::compat::as_call;
 use crate::sql::ast_util::table_alias;
+use crate::walk::{WalkSyntaxMut, visit_expressions, visit_expressions_mut};
 
 /// The relations of `pg_catalog` that have rows.
 const RELATIONS: &str = "pg_attribute pg_class pg_database pg_namespace pg_roles pg_settings \
@@ -57,7 +57,7 @@ pub(crate) fn has_rows(name: &str) -> bool {
 
 /// Qualifies the catalog relations that have rows, and removes the others.
 pub(super) fn resolve(statement: &mut Statement) {
-    let _ = VisitMut::visit(statement, &mut Resolver);
+    let _ = statement.visit_mut_dyn(&mut Resolver);
 }
 
 struct Resolver;

@@ -1,10 +1,11 @@
 //! Classifies the terms of a condition that have no exact translation, but need no list of rows.
 
 use datafusion::arrow::datatypes::DataType;
-use datafusion::common::tree_node::TreeNode;
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator, Subquery};
 use model::schema::TIME_COLUMN;
 use model::{ColumnKind, TableSchema};
+
+use crate::walk::WalkTree;
 
 /// Functions that round their second argument, a time, down.
 const ROUNDING_FUNCTIONS: [&str; 3] = ["date_bin", "date_trunc", "time_bucket"];
@@ -67,7 +68,7 @@ fn is_constant(expr: &Expr) -> bool {
 }
 
 fn has_part(expr: &Expr, test: impl Fn(&Expr) -> bool) -> bool {
-    expr.exists(|part| Ok(test(part))).unwrap_or(true)
+    expr.exists_dyn(|part| Ok(test(part))).unwrap_or(true)
 }
 
 fn subquery_of(expr: &Expr) -> Option<&Subquery> {

@@ -9,6 +9,7 @@ use datafusion::logical_expr::{Distinct, Expr, LogicalPlan};
 use model::{ColumnKind, TableId, TableSchema};
 
 use crate::scan::table_provider::ShardedTable;
+use crate::walk::WalkPlan;
 
 /// Applies `inspect` to the user table that `plan` scans. Returns `None` for any other node.
 fn with_table<T>(plan: &LogicalPlan, inspect: impl FnOnce(&TableSchema) -> T) -> Option<T> {
@@ -29,7 +30,7 @@ pub(in crate::execution) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool
             .as_ref()
             .map_or(table.id, |source| source.id)
     };
-    let search = plan.apply_with_subqueries(|node| {
+    let search = plan.apply_with_subqueries_dyn(|node| {
         Ok(if with_table(node, source_id) == Some(id) {
             TreeNodeRecursion::Stop
         } else {

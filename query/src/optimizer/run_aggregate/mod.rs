@@ -32,7 +32,7 @@ use std::sync::Arc;
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::aggregate::AggregateFunctionExpr;
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
@@ -50,6 +50,7 @@ use self::groups::RunAggregateStream;
 use super::substitute::{Algorithm, Plan, substitute};
 use crate::scan::exec::ShardScanExec;
 use crate::scan::table_provider::ScanKind;
+use crate::walk::WalkTree;
 
 /// The aggregate functions that are tested with this algorithm.
 const SUPPORTED_FUNCTIONS: [&str; 12] = [
@@ -88,7 +89,7 @@ impl PhysicalOptimizerRule for RunAggregation {
 
 /// Makes each eligible partial aggregate in `plan` work by runs.
 pub(crate) fn with_run_aggregates(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    let plan = plan.transform_up(|operator| {
+    let plan = plan.transform_up_dyn(|operator| {
         let replacement = operator
             .downcast_ref::<AggregateExec>()
             .filter(|aggregate| is_eligible(aggregate))

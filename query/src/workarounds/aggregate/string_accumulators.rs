@@ -14,17 +14,18 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, FieldRef};
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{Column, DFSchema, Result};
 use datafusion::logical_expr::expr::AggregateFunction;
 use datafusion::logical_expr::{Aggregate, Expr, ExprSchemable, LogicalPlan, Projection, cast};
 
 use crate::expr_util::rewrite_node_exprs;
+use crate::walk::WalkTree;
 use crate::workarounds::ordering::duplicate_keys::dedup_sort_keys;
 
 /// Casts the view-typed arguments of the affected aggregates. Runs on the optimized plan.
 pub(crate) fn cast_view_arguments(plan: LogicalPlan) -> Result<LogicalPlan> {
-    let plan = plan.transform_up(|plan_node| {
+    let plan = plan.transform_up_dyn(|plan_node| {
         let LogicalPlan::Aggregate(original) = &plan_node else {
             return Ok(Transformed::no(plan_node));
         };
@@ -35,7 +36,7 @@ pub(crate) fn cast_view_arguments(plan: LogicalPlan) -> Result<LogicalPlan> {
         let output_schema = original.schema.clone();
         let plan_node =
             rewrite_node_exprs(plan_node, |expression| {
-                expression.transform_up(|expr| match expr {
+                expression.transform_up_dyn(|expr| match expr {
                     Expr::AggregateFunction(call) => Ok(cast_call_arguments(call, &input_schema)?
                         .update_data(Expr::AggregateFunction)),
                     other => Ok(Transformed::no(other)),

@@ -24,14 +24,15 @@ use std::ops::ControlFlow;
 use datafusion::execution::session_state::SessionState;
 use datafusion::sql::sqlparser::ast::{
     Expr, Function, Ident, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, Statement,
-    TableAlias, TableFactor, TableWithJoins, Value, VisitMut, VisitorMut, visit_expressions,
+    TableAlias, TableFactor, TableWithJoins, Value, VisitorMut,
 };
 
 use crate::sql::ast_util::table_qualifier;
+use crate::walk::{WalkSyntaxMut, visit_expressions};
 
 /// Rewrites the statement so that shadowed names are unambiguous.
 pub(crate) fn resolve_shadowed_names(statement: &mut Statement, session: &SessionState) {
-    let _ = statement.visit(&mut AliasResolver {
+    let _ = statement.visit_mut_dyn(&mut AliasResolver {
         session,
         generated_aliases: 0,
     });
@@ -278,7 +279,7 @@ fn visit_identifiers(
     is_call: &dyn Fn(&Expr) -> bool,
     callback: impl FnMut(&Ident, bool) -> Option<Expr>,
 ) {
-    let _ = expression.visit(&mut IdentifierVisitor {
+    let _ = expression.visit_mut_dyn(&mut IdentifierVisitor {
         is_call,
         callback,
         call_depth: 0,

@@ -23,7 +23,7 @@
 
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Column, DFSchema, JoinType, Result, plan_err};
 use datafusion::logical_expr::expr::{Cast, Exists, InSubquery};
 use datafusion::logical_expr::utils::{conjunction, split_conjunction, split_conjunction_owned};
@@ -33,6 +33,7 @@ use datafusion::logical_expr::{
 };
 use datafusion::optimizer::OptimizerConfig;
 
+use crate::walk::{WalkPlan, WalkTree};
 use crate::workarounds::disabled_rules::LogicalRule;
 use crate::workarounds::ordering::ordering_barrier;
 use crate::workarounds::subquery::count_bug::{self, SubqueryUsage};
@@ -49,13 +50,13 @@ pub(crate) fn decorrelate_predicates(
 ) -> Result<Transformed<LogicalPlan>> {
     let mut has_subqueries = false;
     // Rewrite nested subqueries first, because the rule descends into them on its own.
-    let rewritten = plan.map_subqueries(|subquery| {
+    let rewritten = plan.map_subqueries_dyn(|subquery| {
         has_subqueries = true;
-        subquery.transform_down(|plan_node| decorrelate_predicates(rule, plan_node, config))
+        subquery.transform_down_dyn(|plan_node| decorrelate_predicates(rule, plan_node, config))
     })?;
     match rewritten.data {
         LogicalPlan::Filter(mut filter) if has_subqueries => {
-            let predicate = filter.predicate.transform_down(|mut expr| {
+            let predicate = filter.predicate.transform_down_dyn(|mut expr| {
                 let (Expr::Exists(Exists { subquery, .. })
                 | Expr::InSubquery(InSubquery { subquery, .. })) = &mut expr
                 else {
@@ -83,7 +84,7 @@ pub(crate) fn decorrelate_scalar(
     plan: LogicalPlan,
     config: &dyn OptimizerConfig,
 ) -> Result<Transformed<LogicalPlan>> {
-    let plan = plan.map_subqueries(|mut expr| {
+    let plan = plan.map_subqueries_dyn(|mut expr| {
         let LogicalPlan::Subquery(subquery) = &mut expr else {
             return Ok(Transformed::no(expr));
         };
@@ -171,13 +172,15 @@ fn alias_correlated_columns(
     {
         return Ok(false);
     }
-    let plan = inlined.data.transform_down(|plan_node| match plan_node {
-        LogicalPlan::Filter(filter) if filter.predicate.contains_outer() => {
-            alias_filter_operands(filter, config).map(Transformed::yes)
-        }
-        _ if accepts_pulled_up_columns(&plan_node) => Ok(Transformed::no(plan_node)),
-        _ => Ok(Transformed::new(plan_node, false, TreeNodeRecursion::Jump)),
-    })?;
+    let plan = inlined
+        .data
+        .transform_down_dyn(|plan_node| match plan_node {
+            LogicalPlan::Filter(filter) if filter.predicate.contains_outer() => {
+                alias_filter_operands(filter, config).map(Transformed::yes)
+            }
+            _ if accepts_pulled_up_columns(&plan_node) => Ok(Transformed::no(plan_node)),
+            _ => Ok(Transformed::new(plan_node, false, TreeNodeRecursion::Jump)),
+        })?;
     if let Some(name) = find_name_collision(&plan.data)? {
         return plan_err!(
             "correlated subquery has two columns named {name}; compare them with the outer query \
@@ -213,7 +216,7 @@ fn inline_subquery_aliases(plan_node: LogicalPlan) -> Result<Transformed<Logical
         return Ok(Transformed::no(plan_node));
     }
     plan_node
-        .map_children(inline_subquery_aliases)?
+        .map_children_dyn(inline_subquery_aliases)?
         .transform_data(|plan_node| {
             let LogicalPlan::SubqueryAlias(table) = &plan_node else {
                 return Ok(Transformed::no(plan_node));
@@ -276,7 +279,7 @@ fn alias_filter_operands(filter: Filter, config: &dyn OptimizerConfig) -> Result
             // The term refers only to the outer query.
             None if !term.any_column_refs() => add_alias(lit(true)).eq(term),
             None => {
-                let renamed = term.transform(|expr| match expr {
+                let renamed = term.transform_up_dyn(|expr| match expr {
                     Expr::Column(_) => Ok(Transformed::yes(add_alias(expr))),
                     _ => Ok(Transformed::no(expr)),
                 })?;
@@ -455,10 +458,11 @@ fn pulled_up_columns(
 fn partitions_by(window: &Window, column: &Column) -> bool {
     let key = Expr::Column(column.clone());
     let omits_key = |expr: &Expr| matches!(expr, Expr::WindowFunction(call) if !call.params.partition_by.contains(&key));
-    !window
-        .window_expr
-        .iter()
-        .any(|function| function.exists(|expr| Ok(omits_key(expr))).unwrap_or(true))
+    !window.window_expr.iter().any(|function| {
+        function
+            .exists_dyn(|expr| Ok(omits_key(expr)))
+            .unwrap_or(true)
+    })
 }
 
 /// Returns a name that one of `columns` shares with another of them or with a column of `table`,

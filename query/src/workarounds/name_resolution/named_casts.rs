@@ -12,11 +12,10 @@ use std::ops::ControlFlow;
 
 use datafusion::arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType, TimeUnit};
 use datafusion::common::{DataFusionError, SchemaError};
-use datafusion::sql::sqlparser::ast::{
-    self, CastKind, Expr, Statement, Value, VisitMut, VisitorMut,
-};
+use datafusion::sql::sqlparser::ast::{self, CastKind, Expr, Statement, Value, VisitorMut};
 
 use crate::sql::ast_util::function_call;
+use crate::walk::WalkSyntaxMut;
 
 /// Returns whether planning failed because two columns have the same name.
 pub(crate) fn is_duplicate_name(error: &DataFusionError) -> bool {
@@ -37,7 +36,7 @@ pub(crate) fn is_duplicate_name(error: &DataFusionError) -> bool {
 /// Rewrites casts as `arrow_cast` calls. Returns whether there was any to rewrite.
 pub(crate) fn rewrite_casts(statement: &mut Statement) -> bool {
     let mut rewriter = CastRewriter { found: false };
-    let _ = statement.visit(&mut rewriter);
+    let _ = statement.visit_mut_dyn(&mut rewriter);
     rewriter.found
 }
 

@@ -17,11 +17,12 @@ use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::{Expr as Planned, LogicalPlan};
 use datafusion::sql::sqlparser::ast::{
     Expr, Ident, JoinConstraint, JoinOperator, Query, Select, Statement, TableFactor,
-    TableWithJoins, Visit, Visitor,
+    TableWithJoins, Visitor,
 };
 
 use crate::Result;
 use crate::error::Error;
+use crate::walk::{WalkPlan, WalkSyntax};
 
 /// The unqualified names used in subqueries that contain a `NATURAL` join.
 #[derive(Default)]
@@ -37,7 +38,7 @@ pub(crate) struct NaturalJoinNames {
 impl NaturalJoinNames {
     pub(crate) fn collect(statement: &Statement) -> NaturalJoinNames {
         let mut visitor = NaturalJoinNames::default();
-        let _ = statement.visit(&mut visitor); // The visitor never breaks.
+        let _ = statement.visit_dyn(&mut visitor); // The visitor never breaks.
         visitor
     }
 
@@ -47,7 +48,7 @@ impl NaturalJoinNames {
             return Ok(());
         }
         let mut misresolved = HashSet::new();
-        plan.apply_with_subqueries(|plan_node| {
+        plan.apply_with_subqueries_dyn(|plan_node| {
             let LogicalPlan::Subquery(nested) = plan_node else {
                 return Ok(TreeNodeRecursion::Continue);
             };
@@ -58,7 +59,7 @@ impl NaturalJoinNames {
                 .flatten()
                 .map(|column| column.name)
                 .collect();
-            nested.subquery.apply_with_subqueries(|plan_node| {
+            nested.subquery.apply_with_subqueries_dyn(|plan_node| {
                 misresolved.extend(
                     plan_node
                         .all_out_ref_exprs()

@@ -19,18 +19,19 @@ use std::ops::ControlFlow;
 use datafusion::sql::sqlparser::ast::{
     ExcludeSelectItem, Expr, Ident, Join, JoinConstraint, JoinOperator, ObjectName, Query, Select,
     SelectItem, SelectItemQualifiedWildcardKind, SetExpr, Statement, TableFactor, TableWithJoins,
-    VisitMut, VisitorMut, WildcardAdditionalOptions,
+    VisitorMut, WildcardAdditionalOptions,
 };
 
 use crate::Result;
 use crate::error::Error;
 use crate::sql::ast_util::{function_call, table_qualifier};
+use crate::walk::WalkSyntaxMut;
 
 /// Expands `*` and qualifies join columns. Returns an error for a name that would resolve to the
 /// wrong side.
 pub(crate) fn resolve_join_columns(statement: &mut Statement) -> Result<()> {
     statement
-        .visit(&mut JoinColumnResolver::default())
+        .visit_mut_dyn(&mut JoinColumnResolver::default())
         .break_value()
         .map_or(Ok(()), Err)
 }
@@ -58,7 +59,7 @@ impl VisitorMut for JoinColumnResolver {
                 names
                     .qualified_names
                     .retain(|(name, _)| !is_unique_output(select, name));
-                let _ = query.order_by.visit(&mut names);
+                let _ = query.order_by.visit_mut_dyn(&mut names);
             }
         }
         self.0.push(misresolved);
@@ -102,10 +103,10 @@ impl VisitorMut for JoinColumnResolver {
             let is_subquery = self.0.len() > 1;
             if joins_more_than_two(&select.from) || is_subquery {
                 let tables = std::mem::take(&mut select.from);
-                let _ = select.visit(&mut names);
+                let _ = select.visit_mut_dyn(&mut names);
                 select.from = tables;
             } else {
-                let _ = select.selection.visit(&mut names);
+                let _ = select.selection.visit_mut_dyn(&mut names);
             }
         }
         self.0.push(joined.misresolved);

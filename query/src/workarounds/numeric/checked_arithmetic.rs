@@ -15,7 +15,7 @@ use datafusion::arrow::compute::kernels::numeric::{add, mul, sub};
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
 use datafusion::arrow::error::ArrowError;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, DataFusionError, Result, ScalarValue};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
@@ -30,6 +30,7 @@ use datafusion::optimizer::AnalyzerRule;
 use datafusion::physical_expr_common::datum::apply;
 
 use crate::expr_util::rewrite_node_exprs;
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Registers the functions that [`CheckedArithmetic`] inserts.
 pub(crate) fn register(session: &mut SessionState) {
@@ -50,14 +51,14 @@ impl AnalyzerRule for CheckedArithmetic {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        let plan = plan.transform_up_with_subqueries(|plan_node| {
+        let plan = plan.transform_up_with_subqueries_dyn(|plan_node| {
             // The planner evaluates `LIMIT` and `OFFSET` itself.
             if matches!(plan_node, LogicalPlan::Limit(_)) {
                 return Ok(Transformed::no(plan_node));
             }
             let schema = merge_schema(&plan_node.inputs());
             rewrite_node_exprs(plan_node, |e| {
-                e.transform_up(|expr| to_checked_call(expr, &schema))
+                e.transform_up_dyn(|expr| to_checked_call(expr, &schema))
             })
         })?;
         Ok(plan.data)

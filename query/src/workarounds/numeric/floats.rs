@@ -10,8 +10,9 @@ use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
     ArrayElemTypeDef, DataType, ExactNumberInfo, Expr, Statement, TypedString,
-    visit_expressions_mut,
 };
+
+use crate::walk::visit_expressions_mut;
 
 /// Replaces `FLOAT` with `DOUBLE` in all casts, including inside list and struct types.
 pub(crate) fn widen_float_casts(statement: &mut Statement) {

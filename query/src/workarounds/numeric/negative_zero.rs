@@ -20,7 +20,7 @@ use std::collections::HashSet;
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::expr::{AggregateFunction, InList, WindowFunctionParams};
 use datafusion::logical_expr::utils::find_aggregate_exprs;
@@ -31,6 +31,7 @@ use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig, OptimizerRule};
 
 use crate::expr_util::{rewrite_all_exprs, rewrite_all_exprs_with_schema, rewrite_node_exprs};
+use crate::walk::{WalkPlan, WalkTree};
 use crate::workarounds::comparison_operands;
 
 /// Analyzer rule that replaces `-0.0` literals in comparisons with `0.0`.
@@ -89,7 +90,7 @@ impl AnalyzerRule for NormalizeZeroKeys {
             );
             Ok(Transformed::new_transformed(sub_expr, is_changed))
         })?;
-        let plan = plan.transform_up_with_subqueries(|mut plan_node| {
+        let plan = plan.transform_up_with_subqueries_dyn(|mut plan_node| {
             match &mut plan_node {
                 LogicalPlan::Sort(sort) => {
                     // Skip the last key, since rows that tie on it may come in any order.
@@ -121,7 +122,7 @@ impl AnalyzerRule for NormalizeZeroKeys {
                         Ok(Transformed::no(plan_node))
                     } else {
                         rewrite_node_exprs(plan_node, |e| {
-                            e.transform_up(|sub_expr| {
+                            e.transform_up_dyn(|sub_expr| {
                                 Ok(normalize_order_keys(sub_expr, &keys, &schema))
                             })
                         })
@@ -215,7 +216,7 @@ impl OptimizerRule for NormalizeDistinctZeros {
             };
             Ok(Transformed::new_transformed(sub_expr, is_changed))
         };
-        rewrite_node_exprs(plan, |e| e.transform_up(normalize))
+        rewrite_node_exprs(plan, |e| e.transform_up_dyn(normalize))
     }
 }
 
@@ -259,7 +260,7 @@ impl OptimizerRule for ExpandInListZeros {
         _config: &dyn OptimizerConfig,
     ) -> Result<Transformed<LogicalPlan>> {
         rewrite_node_exprs(plan, |e| {
-            e.transform_up(|sub_expr| Ok(add_opposite_zero(sub_expr)))
+            e.transform_up_dyn(|sub_expr| Ok(add_opposite_zero(sub_expr)))
         })
     }
 }

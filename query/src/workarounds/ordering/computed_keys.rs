@@ -11,11 +11,13 @@
 
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{Column, Result};
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator, Projection};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
+
+use crate::walk::WalkTree;
 
 /// Prefix of the generated column names. Names in a query cannot contain a control character.
 const KEY_PREFIX: &str = "\u{1}key";
@@ -81,5 +83,6 @@ fn has_unknown_ordering(key: &Expr) -> bool {
         Expr::Negative(operand) => is_computed(operand),
         _ => false,
     };
-    key.exists(|expr| Ok(is_affected(expr))).unwrap_or(false)
+    key.exists_dyn(|expr| Ok(is_affected(expr)))
+        .unwrap_or(false)
 }

@@ -10,7 +10,7 @@
 //! aggregates lose their `ORDER BY` entirely.
 
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result};
 use datafusion::logical_expr::expr::Cast;
 use datafusion::logical_expr::utils::merge_schema;
@@ -18,6 +18,7 @@ use datafusion::logical_expr::{Distinct, Expr, ExprSchemable, LogicalPlan, SortE
 use datafusion::optimizer::{AnalyzerRule, ApplyOrder, OptimizerConfig, OptimizerRule};
 
 use crate::expr_util::rewrite_node_exprs;
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Aggregates whose result depends on their `ORDER BY` clause.
 const ORDER_SENSITIVE_AGGREGATES: [&str; 5] = [
@@ -39,7 +40,7 @@ impl AnalyzerRule for DeduplicateSortKeys {
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         Ok(plan
-            .transform_up_with_subqueries(remove_redundant_keys)?
+            .transform_up_with_subqueries_dyn(remove_redundant_keys)?
             .data)
     }
 }
@@ -81,7 +82,7 @@ fn remove_redundant_keys(plan_node: LogicalPlan) -> Result<Transformed<LogicalPl
     }
     let schema = merge_schema(&plan_node.inputs());
     rewrite_node_exprs(plan_node, |e| {
-        e.transform_up(|expr| match expr {
+        e.transform_up_dyn(|expr| match expr {
             Expr::AggregateFunction(mut call) => {
                 let is_changed = if ORDER_SENSITIVE_AGGREGATES.contains(&call.func.name())
                     || call.func.supports_within_group_clause()

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::common::{Constraint, JoinType, Result};
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::Column;
@@ -29,6 +29,7 @@ use datafusion::physical_plan::{
     ChildrenPropertiesMode, ExecutionPlan, ExecutionPlanProperties, ReplaceChildrenOptions,
 };
 
+use crate::walk::WalkTree;
 use crate::workarounds::reset_properties::ResetPropertiesExec;
 
 type PlanRef = Arc<dyn ExecutionPlan>;
@@ -40,11 +41,11 @@ pub(crate) struct DiscardInvalidOrderings;
 
 impl PhysicalOptimizerRule for DiscardInvalidOrderings {
     fn optimize(&self, plan: PlanRef, _config: &ConfigOptions) -> Result<PlanRef> {
-        if !plan.exists(|operator| Ok(ordering_len(operator) > 1))? {
+        if !plan.exists_dyn(|operator| Ok(ordering_len(operator) > 1))? {
             return Ok(plan);
         }
-        let has_invalid_key = plan.exists(|operator| Ok(reports_invalid_key(operator)))?;
-        let plan = plan.transform_up(|operator| {
+        let has_invalid_key = plan.exists_dyn(|operator| Ok(reports_invalid_key(operator)))?;
+        let plan = plan.transform_up_dyn(|operator| {
             if has_invalid_key
                 && operator
                     .downcast_ref::<AggregateExec>()
@@ -61,7 +62,7 @@ impl PhysicalOptimizerRule for DiscardInvalidOrderings {
                 Ok(operator.output_ordering().is_some() || ordering_len(operator) > 0)
             };
             if !matches!(join.join_type(), JoinType::Inner | JoinType::Right)
-                || !join.left().exists(has_order)?
+                || !join.left().exists_dyn(has_order)?
             {
                 return Ok(Transformed::no(operator));
             }

@@ -16,11 +16,13 @@ use std::sync::Arc;
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::physical_expr::LexOrdering;
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
 use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties};
+
+use crate::walk::WalkTree;
 
 /// Physical optimizer rule that refines merge keys. Runs directly after the rule that places sorts
 /// and merges.
@@ -33,7 +35,7 @@ impl PhysicalOptimizerRule for RefineMergeKeys {
         plan: Arc<dyn ExecutionPlan>,
         _config: &ConfigOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|operator| {
+        let plan = plan.transform_up_dyn(|operator| {
             let Some(merge) = operator.downcast_ref::<SortPreservingMergeExec>() else {
                 return Ok(Transformed::no(operator));
             };

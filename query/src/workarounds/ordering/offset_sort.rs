@@ -15,7 +15,7 @@ use std::sync::Arc;
 use datafusion::arrow::compute::SortOptions;
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::physical_expr::expressions::lit;
 use datafusion::physical_expr::{
     Distribution, LexRequirement, OrderingRequirements, PhysicalSortRequirement,
@@ -26,6 +26,8 @@ use datafusion::physical_plan::limit::GlobalLimitExec;
 use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
+
+use crate::walk::WalkTree;
 
 /// Physical optimizer rule that pins the sort below an `OFFSET`. Runs directly after
 /// `OutputRequirements`.
@@ -39,7 +41,7 @@ impl PhysicalOptimizerRule for PreserveOffsetSort {
         _config: &ConfigOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let plan =
-            plan.transform_up(
+            plan.transform_up_dyn(
                 |operator| match operator.downcast_ref::<GlobalLimitExec>() {
                     Some(limit) if limit.skip() > 0 && limit.fetch().is_none() => {
                         Ok(map_input(operator, require_sort)?.update_data(block_sort_pushdown))
@@ -76,7 +78,7 @@ fn add_explicit_limit(
         .downcast_ref::<SortExec>()
         .and_then(SortExec::fetch)
     {
-        Some(fetch) if operator.exists(has_offset)? => Ok(Transformed::yes(Arc::new(
+        Some(fetch) if operator.exists_dyn(has_offset)? => Ok(Transformed::yes(Arc::new(
             GlobalLimitExec::new(operator, 0, Some(fetch)),
         ))),
         _ => Ok(Transformed::no(operator)),

@@ -16,7 +16,7 @@
 //!   their operands (`SortProperties::and_or`).
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result};
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::Cast;
@@ -28,6 +28,7 @@ use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 
 use crate::expr_util::rewrite_node_exprs;
 use crate::functions::identity::IdentityFunction;
+use crate::walk::WalkTree;
 
 /// Registers the function that [`HideManyToOne`] inserts.
 pub(crate) fn register(session: &mut SessionState) {
@@ -57,7 +58,7 @@ impl HideManyToOne {
         expression: Expr,
         should_hide: impl Fn(&Expr) -> Result<bool>,
     ) -> Result<Transformed<Expr>> {
-        expression.transform_down(|sub_expr| {
+        expression.transform_down_dyn(|sub_expr| {
             if matches!(&sub_expr, Expr::ScalarFunction(f) if f.name() == OpaqueUdf::NAME) {
                 return Ok(Transformed::new(sub_expr, false, TreeNodeRecursion::Jump));
             }

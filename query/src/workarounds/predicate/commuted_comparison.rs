@@ -10,11 +10,12 @@
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator};
 use datafusion::optimizer::AnalyzerRule;
 
 use crate::expr_util::rewrite_all_exprs;
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Analyzer rule that moves the column to the left of each comparison. Runs after type coercion,
 /// which may wrap a literal in a cast.
@@ -34,9 +35,10 @@ impl AnalyzerRule for NormalizeComparisons {
 /// Normalizes stacked filters just before they are merged, since a column may have been replaced by
 /// a constant after analysis.
 pub(crate) fn normalize_stacked_filters(plan: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
-    plan.transform_down(|plan_node| match plan_node {
-        LogicalPlan::Filter(_) => plan_node
-            .map_expressions(|condition| condition.transform_up(|expr| Ok(move_column_left(expr)))),
+    plan.transform_down_dyn(|plan_node| match plan_node {
+        LogicalPlan::Filter(_) => plan_node.map_expressions_dyn(|condition| {
+            condition.transform_up_dyn(|expr| Ok(move_column_left(expr)))
+        }),
         _ => Ok(Transformed::new(plan_node, false, TreeNodeRecursion::Stop)),
     })
     .map(|plan| Transformed::new_transformed(plan.data, plan.transformed))

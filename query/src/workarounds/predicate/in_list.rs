@@ -11,11 +11,12 @@
 //! x NOT IN (3, 4)`. In that case the columns of each list are aliased too.
 
 use datafusion::common::Result;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator};
 use datafusion::optimizer::OptimizerConfig;
 
 use crate::expr_util::rewrite_node_exprs;
+use crate::walk::{WalkPlan, WalkTree};
 use crate::workarounds::disabled_rules::LogicalRule;
 
 /// Wraps the `simplify_expressions` rule so that it does not merge `IN` lists.
@@ -25,8 +26,8 @@ pub(crate) fn simplify_without_merging(
     config: &dyn OptimizerConfig,
 ) -> Result<Transformed<LogicalPlan>> {
     let mut has_list_pair = false;
-    plan_node.apply_expressions(|expression| {
-        has_list_pair |= expression.exists(|expr| Ok(combines_lists(expr)))?;
+    plan_node.apply_expressions_dyn(|expression| {
+        has_list_pair |= expression.exists_dyn(|expr| Ok(combines_lists(expr)))?;
         Ok(if has_list_pair {
             TreeNodeRecursion::Stop
         } else {
@@ -43,13 +44,14 @@ pub(crate) fn simplify_without_merging(
 }
 
 fn alias_lists(expression: Expr) -> Result<Transformed<Expr>> {
-    let expression = if expression.exists(|expr| Ok(may_have_common_term(expr)))? {
-        expression.transform_up(alias_list_columns)?
+    let expression = if expression.exists_dyn(|expr| Ok(may_have_common_term(expr)))? {
+        expression.transform_up_dyn(alias_list_columns)?
     } else {
         Transformed::no(expression)
     };
-    expression
-        .transform_data(|expression| expression.transform_up(|expr| Ok(alias_second_list(expr))))
+    expression.transform_data(|expression| {
+        expression.transform_up_dyn(|expr| Ok(alias_second_list(expr)))
+    })
 }
 
 /// Returns whether `expr` is an `OR` whose sides may have a common term that DataFusion factors
@@ -75,7 +77,7 @@ fn alias_list_columns(expr: Expr) -> Result<Transformed<Expr>> {
     }
     // Use a hash to keep the alias short, since every column carries it.
     let name = model::keyed_hash(expr.schema_name().to_string().as_bytes()).to_string();
-    expr.transform_down(|expr| {
+    expr.transform_down_dyn(|expr| {
         Ok(match expr {
             Expr::Column(_) => Transformed::new(expr.alias(&name), true, TreeNodeRecursion::Jump),
             // Aliases in the operand of an `IN` subquery would not be removed afterwards.
@@ -99,7 +101,7 @@ fn combines_lists(expr: &Expr) -> bool {
         return false;
     };
     let has_list = |side: &Expr| {
-        let result = side.exists(|expr| {
+        let result = side.exists_dyn(|expr| {
             Ok(match expr {
                 Expr::InList(_) | Expr::Not(_) => true,
                 Expr::BinaryExpr(BinaryExpr {

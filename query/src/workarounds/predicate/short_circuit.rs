@@ -18,7 +18,7 @@
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result};
 use datafusion::logical_expr::expr::{Case, Cast};
 use datafusion::logical_expr::utils::{conjunction, merge_schema, split_binary_owned};
@@ -28,6 +28,7 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::AnalyzerRule;
 
 use crate::expr_util::{rewrite_all_exprs_with_schema, rewrite_node_exprs};
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Functions that succeed for any input. Predicates that use them may be the guards of fallible
 /// predicates.
@@ -116,7 +117,7 @@ fn case_when(condition: Expr, value: Expr) -> Expr {
 
 /// Reorders the terms of each filter so that the fallible ones come last.
 pub(crate) fn move_fallible_terms_last(plan: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
-    plan.transform_up(|plan_node| {
+    plan.transform_up_dyn(|plan_node| {
         let LogicalPlan::Filter(filter) = &plan_node else {
             return Ok(Transformed::no(plan_node));
         };
@@ -133,7 +134,7 @@ pub(crate) fn move_fallible_terms_last(plan: LogicalPlan) -> Result<Transformed<
 /// Rewrites predicates so that a fallible term is evaluated only for rows that earlier terms have
 /// not decided.
 pub(crate) fn short_circuit_predicates(plan: &LogicalPlan) -> Result<LogicalPlan> {
-    let plan = plan.clone().transform_up(|plan_node| match plan_node {
+    let plan = plan.clone().transform_up_dyn(|plan_node| match plan_node {
         // A scan evaluates no filter that can fail.
         LogicalPlan::TableScan(_) => Ok(Transformed::no(plan_node)),
         LogicalPlan::Filter(filter) => split_filter(filter).map(Transformed::yes),
@@ -149,8 +150,8 @@ pub(crate) fn short_circuit_predicates(plan: &LogicalPlan) -> Result<LogicalPlan
 /// Returns whether a plan node has an expression that contains `AND` or `OR`.
 fn has_connective(plan_node: &LogicalPlan) -> Result<bool> {
     let mut found = false;
-    plan_node.apply_expressions(|e| {
-        found |= e.exists(|sub_expr| Ok(as_connective(sub_expr).is_some()))?;
+    plan_node.apply_expressions_dyn(|e| {
+        found |= e.exists_dyn(|sub_expr| Ok(as_connective(sub_expr).is_some()))?;
         Ok(if found {
             TreeNodeRecursion::Stop
         } else {
@@ -221,7 +222,7 @@ fn reorder_terms(
     schema: &DFSchema,
     combine: fn(Expr, Operator, Expr) -> Expr,
 ) -> Result<Transformed<Expr>> {
-    expression.transform_down(|sub_expr| {
+    expression.transform_down_dyn(|sub_expr| {
         let Some(op) = as_connective(&sub_expr) else {
             return Ok(Transformed::no(sub_expr));
         };
@@ -286,6 +287,6 @@ fn may_fail(expression: &Expr, schema: &DFSchema) -> bool {
         _ => false,
     };
     expression
-        .exists(|sub_expr| Ok(is_fallible(sub_expr)))
+        .exists_dyn(|sub_expr| Ok(is_fallible(sub_expr)))
         .unwrap_or(true)
 }

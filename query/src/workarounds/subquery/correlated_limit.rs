@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Column, DFSchema, Result};
 use datafusion::execution::FunctionRegistry;
 use datafusion::logical_expr::expr::{InSubquery, WindowFunction};
@@ -25,6 +25,7 @@ use datafusion::logical_expr::{
 };
 
 use crate::expr_util::rewrite_node_exprs;
+use crate::walk::{WalkPlan, WalkTree};
 use crate::workarounds::name_resolution::duplicate_columns::{
     as_correlated_equality, as_lateral_subquery,
 };
@@ -40,7 +41,7 @@ pub(crate) fn rewrite_correlated_limits(
     plan: LogicalPlan,
     functions: &dyn FunctionRegistry,
 ) -> Result<LogicalPlan> {
-    let plan = plan.transform_up_with_subqueries(|mut plan_node| {
+    let plan = plan.transform_up_with_subqueries_dyn(|mut plan_node| {
         let mut is_changed = false;
         if let LogicalPlan::Join(join) = &mut plan_node
             && let Some(subquery) = as_lateral_subquery(&mut join.right)
@@ -48,7 +49,7 @@ pub(crate) fn rewrite_correlated_limits(
             is_changed = rewrite_row_subquery(subquery, functions)?;
         }
         let rewritten = rewrite_node_exprs(plan_node, |expression| {
-            expression.transform_up(|mut expr| {
+            expression.transform_up_dyn(|mut expr| {
                 let is_changed = match &mut expr {
                     Expr::ScalarSubquery(subquery) => rewrite_scalar_subquery(subquery, functions)?,
                     Expr::InSubquery(InSubquery { subquery, .. }) => {
@@ -141,7 +142,7 @@ fn has_outer_references(plan: &LogicalPlan) -> Result<bool> {
             TreeNodeRecursion::Continue
         })
     };
-    Ok(plan.apply_with_subqueries(visit)? == TreeNodeRecursion::Stop)
+    Ok(plan.apply_with_subqueries_dyn(visit)? == TreeNodeRecursion::Stop)
 }
 
 fn is_subquery(expr: &Expr) -> bool {
@@ -180,7 +181,7 @@ impl PerKeyLimit<'_> {
             }
             LogicalPlan::Sort(sort) => (sort.input.as_ref(), sort.expr.as_slice()),
             // A sort further down would not hold per key.
-            _ if plan_node.exists(|below| Ok(matches!(below, LogicalPlan::Sort(_))))? => {
+            _ if plan_node.exists_dyn(|below| Ok(matches!(below, LogicalPlan::Sort(_))))? => {
                 return Ok(None);
             }
             unordered => (unordered, [].as_slice()),
@@ -252,7 +253,7 @@ impl PerKeyLimit<'_> {
             match as_correlated_equality(term) {
                 _ if !term.contains_outer() => uncorrelated.push(term.clone()),
                 // The columns that a nested subquery needs are not visible here.
-                _ if term.exists(|expr| Ok(is_subquery(expr)))? => return Ok(None),
+                _ if term.exists_dyn(|expr| Ok(is_subquery(expr)))? => return Ok(None),
                 // The term keeps either all rows or none.
                 _ if !term.any_column_refs() => self.terms.push(term.clone()),
                 Some((inner_expr, outer_expr)) => {

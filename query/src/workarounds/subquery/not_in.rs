@@ -20,7 +20,7 @@
 
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Column, DFSchema, ExprSchema, Result, ScalarValue, plan_err};
 use datafusion::functions_aggregate::expr_fn::count;
 use datafusion::logical_expr::expr::{Cast, Exists, InList, InSubquery};
@@ -31,6 +31,7 @@ use datafusion::logical_expr::{
 };
 
 use crate::expr_util::rewrite_node_exprs;
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Alias of a subquery's output column. The control character keeps it distinct from user-written
 /// names.
@@ -44,15 +45,15 @@ pub(crate) fn rewrite_subquery_predicates(plan: LogicalPlan) -> Result<LogicalPl
     let change =
         |sub_expr| alias_set_comparison(sub_expr)?.transform_data(expand_non_constant_items);
     let plan = plan
-        .transform_up_with_subqueries(|plan_node| {
-            rewrite_node_exprs(plan_node, |expression| expression.transform_up(change))
+        .transform_up_with_subqueries_dyn(|plan_node| {
+            rewrite_node_exprs(plan_node, |expression| expression.transform_up_dyn(change))
         })?
         .data;
-    let plan = plan.transform_up_with_subqueries(|plan_node| {
+    let plan = plan.transform_up_with_subqueries_dyn(|plan_node| {
         let LogicalPlan::Filter(mut filter) = plan_node else {
             return Ok(Transformed::no(plan_node));
         };
-        if !filter.predicate.exists(|sub_expr| {
+        if !filter.predicate.exists_dyn(|sub_expr| {
             Ok(matches!(
                 sub_expr,
                 Expr::InSubquery(_) | Expr::Exists(_) | Expr::InList(_)
@@ -61,7 +62,10 @@ pub(crate) fn rewrite_subquery_predicates(plan: LogicalPlan) -> Result<LogicalPl
             return Ok(Transformed::no(LogicalPlan::Filter(filter)));
         }
         let schema = filter.input.schema().clone();
-        let predicate = filter.predicate.transform_down(rewrite_special_cases)?.data;
+        let predicate = filter
+            .predicate
+            .transform_down_dyn(rewrite_special_cases)?
+            .data;
         let terms = split_conjunction_owned(predicate).into_iter().map(|term| {
             if is_null_aware_join(&term) {
                 Ok(term)
@@ -131,9 +135,9 @@ fn expand_non_constant_items(sub_expr: Expr) -> Result<Transformed<Expr>> {
 /// Returns an error if the subquery's columns would be confused with those of the outer query.
 fn ensure_distinct_columns(value: &Expr, subquery: &Subquery) -> Result<()> {
     let outer_columns = value.column_refs();
-    let is_ambiguous = subquery.subquery.exists(|plan_node| {
+    let is_ambiguous = subquery.subquery.exists_dyn(|plan_node| {
         let mut has_conflict = false;
-        plan_node.apply_expressions(|expression| {
+        plan_node.apply_expressions_dyn(|expression| {
             has_conflict |= expression.contains_outer()
                 && expression
                     .column_refs()
@@ -210,7 +214,7 @@ fn strip_limit(plan: &LogicalPlan) -> &LogicalPlan {
 /// Returns whether a correlated subquery yields exactly one row per outer row. Returns an error if
 /// it has a node that cannot be decorrelated correctly.
 fn has_one_row(mut plan: &LogicalPlan) -> Result<bool> {
-    let has_correlated_blocking_node = plan.exists(|plan_node| {
+    let has_correlated_blocking_node = plan.exists_dyn(|plan_node| {
         let is_blocking = match plan_node {
             LogicalPlan::Limit(_) | LogicalPlan::Window(_) => true,
             LogicalPlan::Aggregate(aggregate) => aggregate.group_expr.is_empty(),
@@ -257,7 +261,7 @@ fn is_column(value: &Expr) -> bool {
 
 /// Returns whether an expression has the same value for all rows.
 fn is_constant(value: &Expr) -> bool {
-    let depends = value.exists(|sub_expr| {
+    let depends = value.exists_dyn(|sub_expr| {
         Ok(match sub_expr {
             Expr::Column(_) | Expr::OuterReferenceColumn(..) => true,
             Expr::ScalarSubquery(subquery) => !subquery.outer_ref_columns.is_empty(),
@@ -291,7 +295,7 @@ fn rewrite_for_polarity(expression: Expr, polarity: bool, schema: &DFSchema) -> 
         }
         // The enclosing expression may distinguish NULL from false.
         other => {
-            let three_valued = other.transform_down(|sub_expr| {
+            let three_valued = other.transform_down_dyn(|sub_expr| {
                 let Expr::InSubquery(in_subquery) = sub_expr else {
                     return Ok(Transformed::no(sub_expr));
                 };
@@ -349,7 +353,7 @@ fn definitely_not_in(
     }
     ensure_distinct_columns(&expr, &subquery)?;
     let mut outer = subquery.outer_ref_columns;
-    let value = expr.transform_up(|sub_expr| {
+    let value = expr.transform_up_dyn(|sub_expr| {
         let Expr::Column(column) = sub_expr else {
             return Ok(Transformed::no(sub_expr));
         };

@@ -20,7 +20,7 @@ use datafusion::arrow::datatypes::{
     IntervalMonthDayNanoType, TimeUnit,
 };
 use datafusion::arrow::error::ArrowError;
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{DFSchema, Result, plan_err};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
@@ -34,6 +34,7 @@ use datafusion::sql::sqlparser::ast::BinaryOperator;
 use model::Timestamp;
 
 use super::interval_comparison::{DAYS_PER_MONTH, INTERVAL};
+use crate::walk::WalkTree;
 
 /// Maximum number of nested products. The planner repeatedly derives the types of all nested calls,
 /// so hundreds of them take minutes.
@@ -102,7 +103,7 @@ impl ExprPlanner for IntervalArithmeticPlanner {
 
 fn count_products(interval: &Expr) -> Result<usize> {
     let mut count = 0;
-    interval.apply(|expr| {
+    interval.apply_dyn(|expr| {
         count +=
             usize::from(matches!(expr, Expr::ScalarFunction(call) if (call.func.inner().as_ref() as &dyn Any).is::<IntervalProductUdf>()));
         Ok(TreeNodeRecursion::Continue)

@@ -14,10 +14,12 @@ use std::collections::HashSet;
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{Column, Result, plan_err};
 use datafusion::logical_expr::{Distinct, Expr, LogicalPlan};
 use datafusion::optimizer::AnalyzerRule;
+
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Analyzer rule that rejects such conversions. Runs before type coercion, so every cast that it
 /// sees was written by the user.
@@ -42,11 +44,11 @@ fn wall_clock_columns(plan_node: &LogicalPlan) -> Result<HashSet<Column>> {
     for input in plan_node.inputs() {
         input_columns.extend(wall_clock_columns(input)?);
     }
-    plan_node.apply_subqueries(|subquery| {
+    plan_node.apply_subqueries_dyn(|subquery| {
         wall_clock_columns(subquery).map(|_| TreeNodeRecursion::Continue)
     })?;
-    plan_node.apply_expressions(|value| {
-        value.apply(|expr| match expr {
+    plan_node.apply_expressions_dyn(|value| {
+        value.apply_dyn(|expr| match expr {
             Expr::Cast(cast)
                 if matches!(cast.field.data_type(), DataType::Timestamp(_, Some(_)))
                     && is_wall_clock(&cast.expr, &input_columns) =>

@@ -10,13 +10,14 @@
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{TreeNode, TreeNodeRecursion};
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{DFSchema, Result, plan_err};
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan};
 use datafusion::optimizer::AnalyzerRule;
 
 use super::zones::is_local;
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Analyzer rule that rejects mixed time zones. Runs before type coercion.
 #[derive(Debug)]
@@ -28,7 +29,7 @@ impl AnalyzerRule for RejectMixedZones {
     }
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        plan.apply_with_subqueries(|plan_node| {
+        plan.apply_with_subqueries_dyn(|plan_node| {
             if let LogicalPlan::Union(union) = plan_node {
                 for column in 0..union.schema.fields().len() {
                     let fields = union
@@ -43,8 +44,10 @@ impl AnalyzerRule for RejectMixedZones {
                 }
             }
             let schema = merge_schema(&plan_node.inputs());
-            plan_node.apply_expressions(|value| {
-                value.apply(|expr| check_expr(expr, &schema).map(|()| TreeNodeRecursion::Continue))
+            plan_node.apply_expressions_dyn(|value| {
+                value.apply_dyn(|expr| {
+                    check_expr(expr, &schema).map(|()| TreeNodeRecursion::Continue)
+                })
             })
         })?;
         Ok(plan)

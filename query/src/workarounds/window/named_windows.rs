@@ -14,12 +14,12 @@ use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
     Expr, NamedWindowDefinition, NamedWindowExpr, Query, Select, SetExpr, Statement, Value,
-    VisitMut, VisitorMut, WindowFrameBound, WindowFrameUnits, WindowSpec, WindowType,
-    visit_expressions,
+    VisitorMut, WindowFrameBound, WindowFrameUnits, WindowSpec, WindowType,
 };
 
 use crate::Result;
 use crate::error::Error;
+use crate::walk::{WalkSyntaxMut, visit_expressions};
 
 /// Maximum total size of the inlined definitions in one statement, since a long definition may be
 /// referenced many times.
@@ -29,7 +29,7 @@ const MAX_INLINED_BYTES: usize = 4 << 20;
 /// extended illegally.
 pub(crate) fn inline_named_windows(statement: &mut Statement) -> Result<()> {
     statement
-        .visit(&mut WindowInliner::default())
+        .visit_mut_dyn(&mut WindowInliner::default())
         .break_value()
         .map_or(Ok(()), Err)
 }

@@ -15,12 +15,14 @@ use std::sync::Arc;
 use datafusion::arrow::datatypes::Schema;
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::logical_expr::{WindowFrameBound, WindowFrameUnits};
 use datafusion::physical_expr::window::WindowExpr;
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
 use datafusion::physical_plan::{ExecutionPlan, InputOrderMode};
+
+use crate::walk::WalkTree;
 
 /// Physical optimizer rule that replaces the affected `BoundedWindowAggExec` with `WindowAggExec`.
 /// Runs last, because DataFusion chooses the operator again whenever it moves sorts.
@@ -41,7 +43,7 @@ impl PhysicalOptimizerRule for BufferNullableRangeWindows {
         plan: Arc<dyn ExecutionPlan>,
         _config: &ConfigOptions,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let plan = plan.transform_up(|operator| {
+        let plan = plan.transform_up_dyn(|operator| {
             let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else {
                 return Ok(Transformed::no(operator));
             };

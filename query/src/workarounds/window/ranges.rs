@@ -20,6 +20,7 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::AnalyzerRule;
 
 use crate::expr_util::rewrite_all_exprs_with_schema;
+use crate::walk::WalkPlan;
 
 /// Analyzer rule that rewrites and validates `RANGE` frames. Runs before type coercion.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ impl AnalyzerRule for RewriteRangeFrames {
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         Ok(rewrite_all_exprs_with_schema(plan, rewrite_frame)?
-            .transform_up_with_subqueries(alias_sibling_calls)?
+            .transform_up_with_subqueries_dyn(alias_sibling_calls)?
             .data)
     }
 }
@@ -46,7 +47,7 @@ fn alias_sibling_calls(plan_node: LogicalPlan) -> Result<Transformed<LogicalPlan
     {
         return Ok(Transformed::no(plan_node));
     }
-    plan_node.map_expressions(|call| {
+    plan_node.map_expressions_dyn(|call| {
         let name = call.schema_name().to_string();
         Ok(Transformed::yes(if has_alias(&call) {
             call

@@ -13,13 +13,15 @@ use std::sync::Arc;
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::tree_node::Transformed;
 use datafusion::physical_expr::window::WindowExpr;
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::limit::GlobalLimitExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
+
+use crate::walk::WalkTree;
 
 /// Physical optimizer rule that separates the limit from a sort above an unpartitioned window. Runs
 /// before orderings and distributions are enforced.
@@ -37,9 +39,9 @@ impl PhysicalOptimizerRule for KeepLimitAboveWindow {
                 .iter()
                 .any(|window| window.partition_by().is_empty()))
         };
-        let plan = plan.transform_up(|operator| match operator.downcast_ref::<SortExec>() {
+        let plan = plan.transform_up_dyn(|operator| match operator.downcast_ref::<SortExec>() {
             Some(sort)
-                if sort.fetch().is_some() && operator.exists(has_unpartitioned_window)? =>
+                if sort.fetch().is_some() && operator.exists_dyn(has_unpartitioned_window)? =>
             {
                 let limit = GlobalLimitExec::new(Arc::new(sort.with_fetch(None)), 0, sort.fetch());
                 Ok(Transformed::yes(Arc::new(limit) as Arc<dyn ExecutionPlan>))
