@@ -116,7 +116,7 @@ pub(crate) enum DiscoveryOutcome {
 
 /// The cluster that a node belongs to or is promised to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct BootstrapPromise {
+struct PromisedCluster {
     cluster: u128,
     /// The node that holds the promise, until the bootstrap is committed.
     coordinator: Option<NodeId>,
@@ -367,9 +367,9 @@ impl Discovery {
 
     /// Returns the cluster that this node belongs or is promised to, and the coordinator that holds
     /// the promise.
-    fn current_promise(&self) -> Option<BootstrapPromise> {
+    fn current_promise(&self) -> Option<PromisedCluster> {
         let identity = self.identity.lock();
-        identity.cluster.map(|cluster| BootstrapPromise {
+        identity.cluster.map(|cluster| PromisedCluster {
             cluster,
             coordinator: identity.promised_to,
         })
@@ -411,7 +411,7 @@ impl Discovery {
             }
             let previous_promise = self.current_promise();
             let (responses, failures) = self.exchange_hellos(join).await;
-            if let Some(BootstrapPromise {
+            if let Some(PromisedCluster {
                 cluster,
                 coordinator: Some(coordinator),
             }) = previous_promise

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::ShardId;
+use model::{LogIndex, ShardId, Term};
 
 use crate::data_dir::blocking::run_blocking;
 use crate::raft::group::{self, GroupId};

@@ -208,9 +208,7 @@ fn schema_size_limit_is_enforced() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
     for name in ["", &"\"".repeat(251)] {
-        let names: Vec<String> = (0..command::FIXED_COLUMN_LIMIT)
-            .map(|i| format!("{i:04}{name}"))
-            .collect();
+        let names: Vec<String> = (0..1_000).map(|i| format!("{i:04}{name}")).collect();
         let columns: Vec<(&str, Option<ColumnType>)> =
             names.iter().map(|name| (name.as_str(), None)).collect();
         assert_eq!(rejected(add(&mut state, &format!("t{name}"), &columns)), []);

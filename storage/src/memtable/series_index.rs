@@ -127,9 +127,9 @@ pub(super) type SeriesLookup<'a> = (&'a [u8], Option<(&'a SeriesIndex, &'a [Arc<
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LookupResult {
     /// The [hash](hash_key) of the key.
-    hash: u32,
+    pub(super) hash: u32,
     /// The id of the series, if it was found.
-    id: Option<u32>,
+    pub(super) id: Option<u32>,
 }
 
 /// Looks up each series and appends the result to `results`. A series may be missed if another has

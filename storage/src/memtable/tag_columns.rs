@@ -96,7 +96,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::memtable::series_index::{SeriesIndex, hash_key};
+    use crate::memtable::series_index::{LookupResult, SeriesIndex, hash_key};
 
     fn any_tags() -> impl Strategy<Value = Vec<Option<String>>> {
         let value = prop_oneof![4 => "[ab\u{1}é]{0,20}", 1 => "[a\u{0}]{1,3}"];
@@ -115,7 +115,10 @@ mod tests {
             let keys: Vec<SeriesKey> = (series.iter())
                 .map(|tags| SeriesKey::new(tags.iter().map(|tag| tag.as_deref())))
                 .collect();
-            let keys = keys.iter().map(|key| (key.as_bytes(), (hash_key(key.as_bytes()), None)));
+            let keys = keys.iter().map(|key| {
+                let hash = hash_key(key.as_bytes());
+                (key.as_bytes(), LookupResult { hash, id: None })
+            });
             index.assign_ids(&mut blocks, keys, &mut ids);
             let positions: Vec<u16> = positions.into_iter().collect();
             let columns = tag_columns(&blocks, ids.into_iter(), &positions);

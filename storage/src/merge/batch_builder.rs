@@ -8,8 +8,7 @@ use arrow::array::{
 };
 use arrow::compute::interleave;
 use arrow::datatypes::SchemaRef;
-
-use crate::batch_size::estimate_batch_bytes;
+use arrow_util::batch_size::estimate_batch_bytes;
 
 /// Minimum average range length at which copying ranges is faster than gathering individual rows.
 const MIN_COPY_RANGE_ROWS: usize = 8;
@@ -144,7 +143,7 @@ impl MergeBatchBuilder {
         if self.rows == 0 {
             return None;
         }
-        let columns: Vec<ArrayRef> = match self.ranges[..] {
+        let columns: Vec<ArrayRef> = match &self.ranges[..] {
             [range] if range.older.is_empty() => {
                 let source = &self.batches[range.batch_index as usize];
                 self.column_indices

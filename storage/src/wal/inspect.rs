@@ -147,8 +147,8 @@ fn inspect_segments(
     for (i, (number, path)) in segments.iter().enumerate() {
         let is_newest = i + 1 == segments.len();
         let end = truncation
-            .filter(|(segment, _)| segment == number)
-            .map(|(_, offset)| offset);
+            .filter(|point| point.segment == *number)
+            .map(|point| point.offset);
         let context = InspectContext {
             identity: saved.identity,
             durable_end: saved.durable_end,
