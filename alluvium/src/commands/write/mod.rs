@@ -1,55 +1,22 @@
 //! `alluvium write`: imports line protocol, InfluxDB exports, CSV, JSON and Parquet.
 //!
-//! One batch is in flight at a time, so records arrive in file order and the later of two writes to
-//! a row wins. The next batch is prepared meanwhile. A batch with an unknown outcome (503, lost
-//! connection) is retried with the same `Idempotency-Key`, so even records without a timestamp are
-//! not stored twice.
-//!
-//! Rejected records are printed with their file and position, and the rest of their batch is
-//! stored. Slow input, such as from `tail -f`, is sent within one second. Ctrl-C or SIGTERM exits
-//! immediately and reports the records that were read but not sent.
-//!
-//! | Module | Purpose |
-//! |---|---|
-//! | `sender`, `dry_run` | send batches to the server, or decode them locally |
-//! | `report` | progress bar, messages and exit code |
-//! | `existing` | the server's schema of the target table |
-//! | `input` | decompression and format detection |
-//! | `line_protocol`, `csv`, `json`, `parquet` | the readers |
-//! | `layout` | the time column and the tags of CSV and Parquet |
-//! | `keys` | detects rows that inferred tags would merge |
-//! | `item` | the options and the output of a reader |
-//! | `batcher`, `grammar` | split text at record boundaries |
+//! The [`import`] crate reads and sends the input. Rejected records are printed with their file and
+//! position. Ctrl-C or SIGTERM exits immediately and reports the records that were read but not
+//! sent.
 
-mod batcher;
-mod csv;
-mod dry_run;
-mod existing;
-mod grammar;
-mod input;
-mod item;
-mod json;
-mod keys;
-mod layout;
-mod line_protocol;
-mod parquet;
 mod report;
-mod sender;
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering::Relaxed;
 
-use anyhow::{Context, anyhow};
 use clap::Args;
-use client::Client;
+use import::{Destination, Importer, Input, ReadOptions, SendOptions};
+use model::DatabaseSchema;
+use model::schema::TIME_COLUMN;
 use server::config::HumanDuration;
-use tokio::sync::mpsc;
 
-use self::dry_run::DryRun;
-use self::item::{BodyFormat, ExistingTable, Item, ReadContext};
 use self::report::Report;
-use self::sender::Sender;
 use super::connection::ServerArgs;
+use crate::output::table::{TextTable, escape_control_chars};
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
@@ -96,22 +63,11 @@ pub(crate) struct WriteArgs {
     gzip: bool,
 
     /// Maximum time to keep retrying a batch after transient errors
-    #[arg(
-        long,
-        alias = "patience",
-        value_name = "DURATION",
-        default_value = "60s"
-    )]
+    #[arg(long, value_name = "DURATION", default_value = "60s")]
     retry_timeout: HumanDuration,
 
     #[command(flatten)]
     server: ServerArgs,
-}
-
-/// The destination of the batches.
-enum Sink {
-    Server(Box<Sender>),
-    DryRun(Box<DryRun>),
 }
 
 pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
@@ -122,129 +78,76 @@ pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
     if let Some(tags) = &mut args.tags {
         tags.retain(|tag| !tag.is_empty());
     }
+    let options = ReadOptions {
+        precision: args.precision,
+        table: args.table,
+        tags: args.tags,
+        time_column: args.time_column,
+        batch_records: args.batch.map(|records| records as usize),
+    };
+    let destination = if args.dry_run {
+        Destination::DryRun
+    } else {
+        Destination::Server(SendOptions {
+            use_gzip: args.gzip,
+            retry_timeout: args.retry_timeout.0,
+            run_id: random_run_id(),
+        })
+    };
+
     let client = args.server.client()?;
     let mut report = Report::new(&args.files);
-    let mut sink = if args.dry_run {
-        Sink::DryRun(Box::default())
-    } else {
-        Sink::Server(Box::new(Sender::new(
-            client.clone(),
-            args.gzip,
-            args.retry_timeout.0,
-        )))
-    };
+    let bar = report.bar.clone();
+    let on_bytes_read = move |bytes| bar.set_position(bytes);
+    let mut importer = Importer::new(client, options, destination, on_bytes_read);
+
     let result = super::interruptible(async {
         for path in &args.files {
-            import(path, &args, &client, &mut sink, &mut report).await?;
+            let input = if path == Path::new("-") {
+                Input::Stdin
+            } else {
+                Input::File(path.clone())
+            };
+            importer
+                .import(&input, |event| report.show(&input, event))
+                .await?;
         }
         anyhow::Ok(())
     })
     .await;
-    let Sink::DryRun(dry_run) = sink else {
-        return report.finish(result);
-    };
     report.bar.finish_and_clear();
+
+    if !args.dry_run {
+        return report.finish(importer.counts(), result);
+    }
     result?;
-    dry_run.print_schema()?;
-    report.finish_dry_run()
+    print_schemas(&importer.dry_run_schemas())?;
+    report.finish_dry_run(importer.counts())
 }
 
-/// Passes the contents of one input to `sink`.
-async fn import(
-    path: &Path,
-    args: &WriteArgs,
-    client: &Client,
-    sink: &mut Sink,
-    report: &mut Report,
-) -> anyhow::Result<()> {
-    let path = (path != Path::new("-")).then(|| path.to_owned());
-    report.input = match &path {
-        Some(path) => path.display().to_string(),
-        None => "standard input".to_owned(),
-    };
-    let existing = existing_table(args, client, report).await?;
-    if let (Sink::DryRun(dry_run), Some(table)) = (&mut *sink, &args.table) {
-        dry_run.assume(&args.server.db, table, &existing)?;
+/// Prints all columns to stdout.
+fn print_schemas(databases: &[&DatabaseSchema]) -> std::io::Result<()> {
+    let mut rows = Vec::new();
+    for database in databases {
+        for table in database.tables.values() {
+            let columns = table.tags().into_iter().chain(table.fields());
+            let columns = columns.map(|column| (&*column.name, column.kind.name()));
+            for (name, kind) in std::iter::once((TIME_COLUMN, "timestamp")).chain(columns) {
+                let row = [&*database.name, &*table.name, name, kind];
+                rows.push(row.map(escape_control_chars).to_vec());
+            }
+        }
     }
-    let (sender, mut items) = mpsc::channel(1);
-    let context = ReadContext {
-        database: args.server.db.clone(),
-        precision: args.precision.clone(),
-        table: args.table.clone(),
-        tags: args.tags.clone(),
-        time_column: args.time_column.clone(),
-        batch_records: args.batch.map(|records| records as usize),
-        existing,
-        bar: report.bar.clone(),
-        queued: report.queued.clone(),
-        buffered: report.buffered.clone(),
-        items: sender,
-    };
-    // An early exit does not wait for this thread, which may block forever on a terminal or pipe.
-    let reader = std::thread::spawn(move || input::read(path.as_deref(), &context));
-    while let Some(item) = items.recv().await {
-        consume(item, sink, report).await?;
-    }
-    let result = reader
-        .join()
-        .map_err(|_| anyhow!("the reader thread panicked"))?;
-    result.with_context(|| format!("could not read {}", report.input))
+
+    let table = TextTable::from_strings(&["database", "table", "column", "type"], rows);
+    table.render(&mut std::io::stdout().lock(), None)
 }
 
-/// Returns the server's schema of the table of `--table`. A dry run also works without a server.
-async fn existing_table(
-    args: &WriteArgs,
-    client: &Client,
-    report: &Report,
-) -> anyhow::Result<ExistingTable> {
-    let Some(table) = &args.table else {
-        return Ok(ExistingTable::default());
-    };
-    match existing::fetch_table(client, table).await {
-        Err(error) if args.dry_run => {
-            report.print(&format!("assuming that table {table} is new: {error}"));
-            Ok(ExistingTable::default())
-        }
-        result => result,
-    }
-}
-
-async fn consume(item: Item, sink: &mut Sink, report: &mut Report) -> anyhow::Result<()> {
-    match (item, sink) {
-        (Item::Batch(batch), sink) => {
-            report.queued.fetch_sub(batch.records, Relaxed);
-            if batch.target.format != BodyFormat::LineProtocol {
-                report.unit = "record";
-            }
-            match sink {
-                Sink::Server(sender) => sender.write(&batch, report).await?,
-                Sink::DryRun(dry_run) => dry_run.check(&batch, report)?,
-            }
-        }
-        // A failed statement leaves an existing database as it is. If that prevents a write, the
-        // write fails too.
-        (Item::Statement { position, text }, Sink::Server(sender)) => {
-            if let Some(reason) = sender.execute(&text, report).await? {
-                report.print(&format!(
-                    "{}:{position}: skipped {text}: {reason}",
-                    report.input
-                ));
-            }
-        }
-        (Item::Statement { .. }, Sink::DryRun(_)) => {}
-        (
-            Item::Rejected {
-                position,
-                count,
-                reason,
-                text,
-            },
-            _,
-        ) => {
-            report.print_rejection(position, &reason, &text);
-            report.rejected += count;
-        }
-        (Item::Note(note), _) => report.print(&format!("{}: {note}", report.input)),
-    }
-    Ok(())
+/// Returns a random ID for this run.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the CLI is allowed to use OS randomness"
+)]
+fn random_run_id() -> u128 {
+    rand::random()
 }

@@ -1,13 +1,12 @@
-//! The progress bar, the counts of records by outcome, and the messages and exit code of a run.
+//! The progress bar, the messages and exit code of a run.
 //!
 //! Errors on stderr are ignored. A closed stderr must affect neither the writes nor the exit code.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
+use import::{BodyFormat, Counts, Event, Input};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::commands::format_error_chain;
@@ -19,22 +18,11 @@ const MAX_PRINTED_REJECTIONS: u64 = 20;
 /// Maximum number of characters of a rejected record to print.
 const MAX_PRINTED_CHARS: usize = 200;
 
-/// The progress of a run.
+/// The terminal output of a run.
 pub(super) struct Report {
     pub(super) bar: ProgressBar,
-    /// Name of the current input.
-    pub(super) input: String,
     /// The noun for a record in the summary.
-    pub(super) unit: &'static str,
-    /// Records that are stored, or in a dry run valid.
-    pub(super) stored: u64,
-    pub(super) rejected: u64,
-    /// Records in the batch whose outcome is not known yet.
-    pub(super) in_flight: u64,
-    /// Records in batches that wait to be sent.
-    pub(super) queued: Arc<AtomicU64>,
-    /// Records that have been read but not batched yet.
-    pub(super) buffered: Arc<AtomicU64>,
+    unit: &'static str,
     printed_rejections: u64,
     started: Instant,
 }
@@ -43,34 +31,52 @@ impl Report {
     pub(super) fn new(inputs: &[PathBuf]) -> Report {
         Report {
             bar: progress_bar(inputs),
-            input: String::new(),
             unit: "line",
-            stored: 0,
-            rejected: 0,
-            in_flight: 0,
-            queued: Arc::default(),
-            buffered: Arc::default(),
             printed_rejections: 0,
             started: Instant::now(),
         }
     }
 
+    /// Shows an event of the import of `input`.
+    pub(super) fn show(&mut self, input: &Input, event: Event<'_>) {
+        match event {
+            Event::Batch(BodyFormat::LineProtocol) => {}
+            Event::Batch(_) => self.unit = "record",
+            Event::Rejected {
+                position,
+                reason,
+                text,
+            } => self.print_rejection(input, position, reason, text),
+            Event::StatementSkipped {
+                position,
+                reason,
+                text,
+            } => self.print(&format!("{input}:{position}: skipped {text}: {reason}")),
+            Event::Note(note) => self.print(&format!("{input}: {note}")),
+            Event::SchemaUnavailable { table, error } => {
+                self.print(&format!("assuming that table {table} is new: {error}"));
+            }
+            Event::BackoffStarted(error) => {
+                let error = error.to_string();
+                self.bar
+                    .set_message(format!("· retrying: {}", escape_control_chars(&error)));
+            }
+            Event::BackoffEnded => self.bar.set_message(""),
+        }
+    }
+
     /// Prints a line above the progress bar.
-    pub(super) fn print(&self, message: &str) {
+    fn print(&self, message: &str) {
         let message = escape_control_chars(message);
         self.bar
             .suspend(|| drop(writeln!(io::stderr(), "{message}")));
     }
 
-    /// Prints a rejected record of the current input. It does not count the record.
-    pub(super) fn print_rejection(&mut self, position: u64, reason: &str, text: &str) {
+    fn print_rejection(&mut self, input: &Input, position: u64, reason: &str, text: &str) {
         if self.printed_rejections < MAX_PRINTED_REJECTIONS {
             let text: String = text.chars().take(MAX_PRINTED_CHARS).collect();
             let separator = if text.is_empty() { "" } else { ": " };
-            self.print(&format!(
-                "{}:{position}: {reason}{separator}{text}",
-                self.input
-            ));
+            self.print(&format!("{input}:{position}: {reason}{separator}{text}"));
         } else if self.printed_rejections == MAX_PRINTED_REJECTIONS {
             self.print(&format!(
                 "… further rejected {}s are counted but not shown",
@@ -81,43 +87,47 @@ impl Report {
     }
 
     /// Prints the summary of a run that ended with `result`, and returns the command's result.
-    pub(super) fn finish(self, result: anyhow::Result<()>) -> anyhow::Result<()> {
-        self.bar.finish_and_clear();
+    pub(super) fn finish(self, counts: Counts, result: anyhow::Result<()>) -> anyhow::Result<()> {
         let seconds = self.started.elapsed().as_secs_f64();
-        let rate = self.stored as f64 / seconds.max(1e-3);
-        let stored = self.count(self.stored);
+        let rate = counts.stored as f64 / seconds.max(1e-3);
+        let stored = self.count(counts.stored);
         let rate = self.count(rate as u64);
         let summary = format!("stored {stored} in {seconds:.1} s · {rate}/s");
         let Err(error) = result else {
             self.print(&summary);
-            return self.check_rejections("were stored");
+            return self.check_rejections(counts, "were stored");
         };
-        self.print_unfinished();
+
+        self.print_unfinished(counts);
         // Skip the summary if nothing was stored.
-        if self.stored == 0 {
+        if counts.stored == 0 {
             return Err(error);
         }
         self.print(&summary);
         if matches!(error.downcast_ref(), Some(ExitError::Interrupted)) {
             return Err(error);
         }
-        let verb = if self.in_flight > 0 { "sent" } else { "stored" };
+        let verb = if counts.in_flight > 0 {
+            "sent"
+        } else {
+            "stored"
+        };
         let cause = format_error_chain(&error);
         Err(ExitError::Partial(format!("{cause}; the remaining input was not {verb}")).into())
     }
 
     /// Prints the summary of a complete dry run, and returns the command's result.
-    pub(super) fn finish_dry_run(self) -> anyhow::Result<()> {
-        let total = self.count(self.stored + self.rejected);
+    pub(super) fn finish_dry_run(self, counts: Counts) -> anyhow::Result<()> {
+        let total = self.count(counts.stored + counts.rejected);
         self.print(&format!("checked {total}; nothing was stored"));
-        self.check_rejections("are valid")
+        self.check_rejections(counts, "are valid")
     }
 
     /// Fails if any record was rejected. `others` describes the remaining records.
-    fn check_rejections(&self, others: &str) -> anyhow::Result<()> {
+    fn check_rejections(&self, counts: Counts, others: &str) -> anyhow::Result<()> {
         let unit = self.unit;
-        let rejected = self.count(self.rejected);
-        let error = match (self.stored, self.rejected) {
+        let rejected = self.count(counts.rejected);
+        let error = match (counts.stored, counts.rejected) {
             (_, 0) => return Ok(()),
             (0, 1) => ExitError::Failed(format!("the only {unit} was rejected")),
             (0, _) => ExitError::Failed(format!("all {rejected} were rejected")),
@@ -127,14 +137,13 @@ impl Report {
     }
 
     /// Reports the records that are in flight or unsent after an early exit, if there are any.
-    fn print_unfinished(&self) {
-        if self.in_flight > 0 {
-            let in_flight = self.count(self.in_flight);
+    fn print_unfinished(&self, counts: Counts) {
+        if counts.in_flight > 0 {
+            let in_flight = self.count(counts.in_flight);
             self.print(&format!("{in_flight} in flight at exit; outcome unknown"));
         }
-        let unsent = self.queued.load(Relaxed) + self.buffered.load(Relaxed);
-        if unsent > 0 {
-            self.print(&format!("{} read but not sent", self.count(unsent)));
+        if counts.unsent > 0 {
+            self.print(&format!("{} read but not sent", self.count(counts.unsent)));
         }
     }
 

@@ -13,22 +13,26 @@
 
 use std::io::Read;
 
-use anyhow::Context;
 use model::schema::policy_database;
 
-use super::batcher::TextBatch;
-use super::grammar::{Directive, Grammar};
-use super::item::{Batch, Item, Positions, ReadContext, Target};
+use crate::batcher::TextBatch;
+use crate::error::{Error, Result};
+use crate::grammar::{Directive, Grammar};
+use crate::item::{Batch, Item, Positions, ReadContext, Target};
 
 /// The statements that an import executes. None of them can remove rows.
 const ALLOWED_STATEMENTS: [&str; 2] = ["CREATE DATABASE ", "CREATE RETENTION POLICY "];
 
-pub(super) fn read(input: Box<dyn Read + Send>, context: &ReadContext) -> anyhow::Result<()> {
-    if context.table.is_some() || context.tags.is_some() || context.time_column.is_some() {
+pub(crate) fn read(input: Box<dyn Read + Send>, context: &ReadContext) -> Result<()> {
+    if context.options.table.is_some()
+        || context.options.tags.is_some()
+        || context.options.time_column.is_some()
+    {
         let note = "--table, --tags and --time-column do not apply to line protocol";
         context.emit(Item::Note(note.to_owned()))?;
     }
-    let precision = context.precision.as_deref().unwrap_or("ns");
+
+    let precision = context.options.precision.as_deref().unwrap_or("ns");
     let mut database = context.database.clone();
     let mut policy = String::new();
     let mut is_ddl = false;
@@ -37,8 +41,10 @@ pub(super) fn read(input: Box<dyn Read + Send>, context: &ReadContext) -> anyhow
         let first_line = batch.text.split(|byte| *byte == b'\n').next();
         if let Some(directive) = first_line.and_then(Directive::parse) {
             let decode = |name: &[u8]| {
-                String::from_utf8(name.to_vec())
-                    .with_context(|| format!("invalid name in line {}", batch.first_line))
+                String::from_utf8(name.to_vec()).map_err(|error| {
+                    let line = batch.first_line;
+                    Error::invalid_input(format!("invalid name in line {line}: {error}"))
+                })
             };
             is_ddl = directive == Directive::Ddl;
             match directive {
@@ -47,6 +53,7 @@ pub(super) fn read(input: Box<dyn Read + Send>, context: &ReadContext) -> anyhow
                 Directive::Ddl | Directive::Dml => {}
             }
         }
+
         if is_ddl {
             emit_statements(&batch, context)?;
         } else if batch.lines > 0 {
@@ -61,7 +68,7 @@ pub(super) fn read(input: Box<dyn Read + Send>, context: &ReadContext) -> anyhow
     Ok(())
 }
 
-fn emit_statements(batch: &TextBatch, context: &ReadContext) -> anyhow::Result<()> {
+fn emit_statements(batch: &TextBatch, context: &ReadContext) -> Result<()> {
     let lines = (batch.first_line..).zip(batch.text.split(|byte| *byte == b'\n'));
     for (position, line) in lines.filter(|(_, line)| Grammar::LineProtocol.is_record(line)) {
         let text = String::from_utf8_lossy(line);

@@ -5,16 +5,15 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
 
-use anyhow::ensure;
-
-use super::item::{Item, ReadContext};
+use crate::error::{Error, Result};
+use crate::item::{Item, ReadContext};
 
 /// Number of keys in a generation, which takes about 36 MB.
 const GENERATION_KEYS: usize = 1_800_000;
 
 /// The keys of the latest records. A key is a time and the values of the tags.
 #[derive(Default)]
-pub(super) struct KeyCheck {
+pub(crate) struct KeyCheck {
     /// The hash of each record, by the hash of its key.
     current: HashMap<u64, u64>,
     previous: HashMap<u64, u64>,
@@ -24,13 +23,13 @@ pub(super) struct KeyCheck {
 
 impl KeyCheck {
     /// Adds the record at `position`. Fails if a different record had the same `key`.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         position: u64,
         key: impl Hash,
         record: impl Hash,
         context: &ReadContext,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         if self.current.len() == GENERATION_KEYS {
             std::mem::swap(&mut self.current, &mut self.previous);
             self.current.clear();
@@ -42,15 +41,14 @@ impl KeyCheck {
                 )))?;
             }
         }
+
         let key = self.hasher.hash_one(key);
         let record = self.hasher.hash_one(record);
         let earlier = self.current.insert(key, record);
         let earlier = earlier.or_else(|| self.previous.get(&key).copied());
-        ensure!(
-            earlier.is_none_or(|earlier| earlier == record),
-            "record {position} would overwrite an earlier one with the same time and tags: list \
-             the columns that identify a series with --tags, and import into a new table"
-        );
+        if earlier.is_some_and(|earlier| earlier != record) {
+            return Err(Error::DuplicateKey { position });
+        }
         Ok(())
     }
 }

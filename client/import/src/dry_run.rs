@@ -1,32 +1,32 @@
-//! `--dry-run`: decodes batches with the server's decoders, against a schema in memory.
+//! Dry run: decodes batches with the server's decoders, against a schema in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ingest::line_protocol::{LineLimits, ParseOptions, Parser, Precision};
 use ingest::{ArrowDecoder, Decoder, JsonDecoder, LineProtocolDecoder};
-use model::schema::{DEFAULT_ROUTING_TAG, NewColumn, TIME_COLUMN, validate_database_name};
+use model::schema::{DEFAULT_ROUTING_TAG, NewColumn, validate_database_name};
 use model::{DatabaseId, DatabaseSchema, TableId, TableSchema, Timestamp};
 
-use super::item::{Batch, BodyFormat, ExistingTable, Target};
-use super::report::Report;
-use crate::output::table::{TextTable, escape_control_chars};
+use crate::error::Result;
+use crate::item::{Batch, BodyFormat, ExistingTable, Target};
+use crate::progress::Report;
 
 /// The schemas that the input has produced so far.
 #[derive(Default)]
-pub(super) struct DryRun {
+pub(crate) struct DryRun {
     parser: Parser,
     databases: BTreeMap<String, Arc<DatabaseSchema>>,
 }
 
 impl DryRun {
     /// Starts from the server's schema of `table`, unless earlier input has used the database.
-    pub(super) fn assume(
+    pub(crate) fn assume(
         &mut self,
         database: &str,
         table: &str,
         existing: &ExistingTable,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         if self.databases.contains_key(database) {
             return Ok(());
         }
@@ -40,7 +40,7 @@ impl DryRun {
     }
 
     /// Decodes a batch, reports its invalid records and applies its schema changes.
-    pub(super) fn check(&mut self, batch: &Batch, report: &mut Report) -> anyhow::Result<()> {
+    pub(crate) fn check(&mut self, batch: &Batch, report: &mut Report<'_>) -> Result<()> {
         let target = &batch.target;
         validate_database_name(&target.database)?;
         let schema = get_or_create(&mut self.databases, &target.database, DEFAULT_ROUTING_TAG);
@@ -58,6 +58,7 @@ impl DryRun {
         let parsed = self
             .parser
             .decode(&*decoder(target), &batch.body, &options)?;
+
         for (table, columns) in &parsed.schema_changes {
             add_columns(schema, table, columns)?;
         }
@@ -66,31 +67,19 @@ impl DryRun {
                 Arc::make_mut(table).alter(&change.column, change.alteration);
             }
         }
+
         for line in &parsed.rejected {
             let position = batch.positions.of(line.line_number as u64);
-            report.print_rejection(position, &line.reason, &line.original_line);
+            report.emit_rejection(position, &line.reason, &line.original_line);
         }
         let rejected = (parsed.rejected_count as u64).min(batch.records);
-        report.rejected += rejected;
-        report.stored += batch.records - rejected;
+        report.counts.rejected += rejected;
+        report.counts.stored += batch.records - rejected;
         Ok(())
     }
 
-    /// Prints all columns to stdout.
-    pub(super) fn print_schema(&self) -> std::io::Result<()> {
-        let mut rows = Vec::new();
-        for database in self.databases.values() {
-            for table in database.tables.values() {
-                let columns = table.tags().into_iter().chain(table.fields());
-                let columns = columns.map(|column| (&*column.name, column.kind.name()));
-                for (name, kind) in std::iter::once((TIME_COLUMN, "timestamp")).chain(columns) {
-                    let row = [&*database.name, &*table.name, name, kind];
-                    rows.push(row.map(escape_control_chars).to_vec());
-                }
-            }
-        }
-        let table = TextTable::from_strings(&["database", "table", "column", "type"], rows);
-        table.render(&mut std::io::stdout().lock(), None)
+    pub(crate) fn schemas(&self) -> Vec<&DatabaseSchema> {
+        self.databases.values().map(Arc::as_ref).collect()
     }
 }
 
@@ -134,7 +123,7 @@ fn add_columns(
     database: &mut Arc<DatabaseSchema>,
     table: &str,
     columns: &[NewColumn],
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let database = Arc::make_mut(database);
     let database_id = database.id;
     let id = TableId(database.tables.len() as u32);

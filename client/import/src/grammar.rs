@@ -4,33 +4,33 @@
 
 /// Maximum line length that any server accepts. A quoted string that exceeds it is assumed to have
 /// a stray quote and is ended at its first newline, so that it cannot consume the whole file.
-pub(super) const MAX_LINE_BYTES: usize = 8 << 20;
+pub(crate) const MAX_LINE_BYTES: usize = 8 << 20;
 
 /// The rules by which text is split into records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Grammar {
+pub(crate) enum Grammar {
     LineProtocol,
     Csv { delimiter: u8 },
     JsonLines,
 }
 
 /// The extent of a record, a comment or a blank line.
-pub(super) struct LineExtent {
+pub(crate) struct LineExtent {
     /// Length in bytes, including the newline.
-    pub(super) length: usize,
+    pub(crate) length: usize,
     /// Whether the line was cut at a point where the grammar does not end it.
-    pub(super) is_unterminated: bool,
+    pub(crate) is_unterminated: bool,
 }
 
 impl Grammar {
     /// Returns whether `line` is neither blank nor a line protocol comment.
-    pub(super) fn is_record(self, line: &[u8]) -> bool {
+    pub(crate) fn is_record(self, line: &[u8]) -> bool {
         let first = line.trim_ascii_start().first();
         first.is_some_and(|byte| *byte != b'#' || self != Grammar::LineProtocol)
     }
 
     /// Returns the extent of the first line, or `None` if more input is needed.
-    pub(super) fn first_line(self, text: &[u8], is_eof: bool) -> Option<LineExtent> {
+    pub(crate) fn first_line(self, text: &[u8], is_eof: bool) -> Option<LineExtent> {
         if text.is_empty() {
             return None;
         }
@@ -64,7 +64,7 @@ impl Grammar {
 
 /// A comment that has a meaning in the output of `influx_inspect export`.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Directive<'a> {
+pub(crate) enum Directive<'a> {
     /// The following lines are InfluxQL statements.
     Ddl,
     /// The following lines are points.
@@ -77,7 +77,7 @@ pub(super) enum Directive<'a> {
 
 impl<'a> Directive<'a> {
     /// Parses one line.
-    pub(super) fn parse(line: &'a [u8]) -> Option<Directive<'a>> {
+    pub(crate) fn parse(line: &'a [u8]) -> Option<Directive<'a>> {
         let comment = line.trim_ascii_start().strip_prefix(b"#")?.trim_ascii();
         if let Some(name) = comment.strip_prefix(b"CONTEXT-DATABASE:") {
             return Some(Directive::Database(name.trim_ascii()));

@@ -6,23 +6,23 @@
 use std::collections::HashSet;
 use std::io::Read;
 
-use anyhow::{anyhow, bail};
 use ingest::line_protocol::Precision;
 use ingest::parse_timestamp;
 use model::ColumnType;
 
 use super::convert::{Column, LineBuffer, Role, RowFormat, infer_type};
 use super::records::{Record, split_records};
-use crate::commands::write::grammar::Grammar;
-use crate::commands::write::item::{Item, ReadContext};
-use crate::commands::write::keys::KeyCheck;
-use crate::commands::write::layout::{Content, Row, Sample};
+use crate::error::{Error, Result};
+use crate::grammar::Grammar;
+use crate::item::{Item, ReadContext};
+use crate::keys::KeyCheck;
+use crate::layout::{Content, Row, Sample};
 
-pub(in crate::commands::write) fn read_plain(
+pub(crate) fn read_plain(
     input: Box<dyn Read + Send>,
     delimiter: u8,
     context: &ReadContext,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     context.require_table("CSV")?;
     let mut batches = context.batcher(input, Grammar::Csv { delimiter });
     let mut header = None;
@@ -40,6 +40,7 @@ pub(in crate::commands::write) fn read_plain(
             }
             records = rest;
         }
+
         let Some(format) = &mut header else { continue };
         let rows = records.iter().filter_map(|r| r.cells.as_ref().ok());
         let rows: Vec<&Row> = rows.filter(|row| row.len() == format.width).collect();
@@ -48,6 +49,7 @@ pub(in crate::commands::write) fn read_plain(
             assign_time_and_tags(format, &rows, context)?;
             has_layout = true;
         }
+
         let mut lines = LineBuffer::default();
         for record in records {
             let converted = lines.records;
@@ -70,7 +72,7 @@ fn check_key(
     row: &Row,
     format: &RowFormat,
     context: &ReadContext,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let mut key = Vec::new();
     let mut fields = Vec::new();
     let mut has_time = false;
@@ -90,11 +92,11 @@ fn check_key(
 }
 
 /// Returns a format in which every named column is a field.
-fn parse_header(record: &Record<'_>, context: &ReadContext) -> anyhow::Result<RowFormat> {
+fn parse_header(record: &Record<'_>, context: &ReadContext) -> Result<RowFormat> {
     let cells = record
         .cells
         .as_ref()
-        .map_err(|reason| anyhow!("invalid CSV header: {reason}"))?;
+        .map_err(|reason| Error::invalid_input(format!("invalid CSV header: {reason}")))?;
     let mut columns = Vec::new();
     let mut seen = HashSet::new();
     for cell in cells {
@@ -104,7 +106,9 @@ fn parse_header(record: &Record<'_>, context: &ReadContext) -> anyhow::Result<Ro
         } else if seen.insert(name) {
             Role::Field(context.existing.columns.get(name).copied().flatten())
         } else {
-            bail!("the CSV header has two columns called '{name}': rename one of them");
+            return Err(Error::invalid_input(format!(
+                "the CSV header has two columns called '{name}': rename one of them"
+            )));
         };
         columns.push(Column {
             name: name.to_owned(),
@@ -132,7 +136,7 @@ fn assign_time_and_tags(
     format: &mut RowFormat,
     rows: &[&Row],
     context: &ReadContext,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let mut names = Vec::new();
     let mut contents = Vec::new();
     for (index, column) in format.columns.iter().enumerate() {

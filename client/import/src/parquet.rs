@@ -5,7 +5,6 @@
 use std::fs::File;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use anyhow::{Context, anyhow};
 use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
 use arrow::compute::nullif;
 use arrow::datatypes::{DataType, Float32Type, Float64Type, Schema};
@@ -17,10 +16,11 @@ use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
 };
 
-use super::batcher::MAX_BATCH_BYTES;
-use super::item::{Batch, BodyFormat, Item, Positions, ReadContext, Target};
-use super::keys::KeyCheck;
-use super::layout::{Content, Row, Sample};
+use crate::batcher::MAX_BATCH_BYTES;
+use crate::error::{Error, Result};
+use crate::item::{Batch, BodyFormat, Item, Positions, ReadContext, Target};
+use crate::keys::KeyCheck;
+use crate::layout::{Content, Row, Sample};
 
 /// Number of values per request, unless `--batch` is given. That is about 4 MiB.
 const BATCH_CELLS: usize = 1 << 19;
@@ -32,23 +32,25 @@ const INFLUXDB_TAG: (&str, &str) = ("iox::column::type", "iox::column_type::tag"
 const INFLUXDB_STRING_FIELD: &str = "iox::column_type::field::string";
 
 /// Sends the rows of `file` to `table`. `progress` receives the fraction that has been read.
-pub(super) fn read(
+pub(crate) fn read(
     file: &File,
     table: &str,
     context: &ReadContext,
     progress: &dyn Fn(f64),
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let annotated = guard(|| Ok(ArrowReaderMetadata::load(file, ArrowReaderOptions::new())?))
-        .context("invalid Parquet file")?;
+        .map_err(|error| Error::invalid_input(format!("invalid Parquet file: {error}")))?;
     // The writer's Arrow schema may ask for string views or dictionaries. Their buffers are shared
     // between batches, and would be sent whole with each one.
     let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
     let metadata = ArrowReaderMetadata::try_new(annotated.metadata().clone(), options)?;
     let columns = metadata.schema().fields().len().max(1);
     let batch_rows = context
+        .options
         .batch_records
         .unwrap_or(BATCH_CELLS.div_ceil(columns));
     let total_rows = metadata.metadata().file_metadata().num_rows().max(1) as f64;
+
     let mut target = None;
     let mut position = 1_u64;
     let mut keys = context.infers_tags().then(KeyCheck::default);
@@ -60,7 +62,10 @@ pub(super) fn read(
                 .with_batch_size(batch_rows)
                 .build()?;
         while position < end {
-            let next = guard(|| Ok(reader.next().context("its rows end early")??));
+            let next = guard(|| match reader.next() {
+                Some(rows) => Ok(rows?),
+                None => Err(Error::invalid_input("its rows end early")),
+            });
             let rows = match next {
                 Ok(rows) => replace_nan_with_null(&rows)?,
                 Err(error) => {
@@ -73,6 +78,7 @@ pub(super) fn read(
                     break;
                 }
             };
+
             let target = match &mut target {
                 Some(target) => target,
                 none => none.insert(choose_target(&rows, annotated.schema(), table, context)?),
@@ -90,12 +96,13 @@ pub(super) fn read(
 }
 
 /// Runs a step of the Parquet reader, which panics on some corrupt files.
-fn guard<T>(step: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    catch_unwind(AssertUnwindSafe(step)).unwrap_or_else(|_| Err(anyhow!("the decoder failed")))
+fn guard<T>(step: impl FnOnce() -> Result<T>) -> Result<T> {
+    catch_unwind(AssertUnwindSafe(step))
+        .unwrap_or_else(|_| Err(Error::invalid_input("the decoder failed")))
 }
 
 /// Makes NaN, which often marks a missing value, NULL, so that the rest of its row is stored.
-fn replace_nan_with_null(rows: &RecordBatch) -> anyhow::Result<RecordBatch> {
+fn replace_nan_with_null(rows: &RecordBatch) -> Result<RecordBatch> {
     let mut columns = Vec::with_capacity(rows.num_columns());
     for (field, column) in rows.schema_ref().fields().iter().zip(rows.columns()) {
         let is_nan = match column.data_type() {
@@ -125,11 +132,11 @@ fn check_keys(
     position: u64,
     target: &Target,
     context: &ReadContext,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let Some(time) = rows.column_by_name(&target.time_column) else {
         return Ok(());
     };
-    let encode = |columns: &[ArrayRef]| -> anyhow::Result<Rows> {
+    let encode = |columns: &[ArrayRef]| -> Result<Rows> {
         let fields = columns
             .iter()
             .map(|c| SortField::new(c.data_type().clone()));
@@ -156,7 +163,7 @@ fn choose_target(
     annotated: &Schema,
     table: &str,
     context: &ReadContext,
-) -> anyhow::Result<Target> {
+) -> Result<Target> {
     let mut names = Vec::new();
     let mut contents = Vec::new();
     let mut rows: Vec<Row> = vec![Vec::new(); batch.num_rows().min(SAMPLE_ROWS)];
@@ -179,6 +186,7 @@ fn choose_target(
             row.push(is_valid.then(|| values.value(index).to_string()));
         }
     }
+
     let rows: Vec<&Row> = rows.iter().collect();
     let sample = Sample {
         names: &names,
@@ -205,7 +213,7 @@ fn emit_rows(
     position: u64,
     target: &Target,
     context: &ReadContext,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let buffer = Vec::with_capacity(rows.get_array_memory_size().min(MAX_BATCH_BYTES));
     let mut writer = StreamWriter::try_new(buffer, &rows.schema())?;
     writer.write(rows)?;

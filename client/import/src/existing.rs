@@ -5,7 +5,8 @@ use http::StatusCode;
 use model::ColumnType;
 use serde::Deserialize;
 
-use super::item::ExistingTable;
+use crate::error::Result;
+use crate::item::ExistingTable;
 
 #[derive(Deserialize)]
 struct SchemaRow {
@@ -17,7 +18,7 @@ struct SchemaRow {
 
 /// Returns the schema of `table` in the client's database. It is empty if the database does not
 /// exist, or if the token may not read it.
-pub(super) async fn fetch_table(client: &Client, table: &str) -> anyhow::Result<ExistingTable> {
+pub(crate) async fn fetch_table(client: &Client, table: &str) -> Result<ExistingTable> {
     let [database, table] = [client.db.as_str(), table].map(|name| name.replace('\'', "''"));
     let sql = format!(
         "SELECT \"column\" AS name, kind, type AS type_name FROM system.columns \

@@ -9,9 +9,9 @@ use client::{Body, Client, RejectedLines};
 use http::{Method, Response, StatusCode};
 use serde_json::Value;
 
-use super::item::{Batch, BodyFormat};
-use super::report::Report;
-use crate::output::table::escape_control_chars;
+use crate::error::Result;
+use crate::item::{Batch, BodyFormat};
+use crate::progress::{Event, Report};
 
 /// Timeout for one request. The server aborts a body after ten minutes and a write within seconds,
 /// so no response can arrive later than this.
@@ -23,13 +23,21 @@ const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_max_delay(Duration::from_secs(2))
     .without_max_times();
 
+/// The options of the write requests.
+#[derive(Debug)]
+pub struct SendOptions {
+    /// Whether request bodies are compressed with gzip.
+    pub use_gzip: bool,
+    /// Maximum time to keep retrying a request after transient errors.
+    pub retry_timeout: Duration,
+    /// Prefix of the idempotency keys. It must be random, so that no other run has the same keys.
+    pub run_id: u128,
+}
+
 /// Sends the requests of one run, one at a time.
-pub(super) struct Sender {
+pub(crate) struct Sender {
     client: Client,
-    use_gzip: bool,
-    retry_timeout: Duration,
-    /// Random prefix that makes this run's idempotency keys unique.
-    run_id: u128,
+    options: SendOptions,
     batch_sequence: u64,
     /// Whether any connection to the server has succeeded.
     was_reachable: bool,
@@ -46,19 +54,17 @@ struct Request<'a> {
 }
 
 impl Sender {
-    pub(super) fn new(client: Client, use_gzip: bool, retry_timeout: Duration) -> Sender {
+    pub(crate) fn new(client: Client, options: SendOptions) -> Sender {
         Sender {
             client,
-            use_gzip,
-            retry_timeout,
-            run_id: random_run_id(),
+            options,
             batch_sequence: 0,
             was_reachable: false,
         }
     }
 
     /// Writes a batch and reports the records that the server rejects.
-    pub(super) async fn write(&mut self, batch: &Batch, report: &mut Report) -> anyhow::Result<()> {
+    pub(crate) async fn write(&mut self, batch: &Batch, report: &mut Report<'_>) -> Result<()> {
         let target = &batch.target;
         let (path, content_type) = match target.format {
             BodyFormat::LineProtocol => ("/api/v3/write_lp", "text/plain; charset=utf-8"),
@@ -74,14 +80,15 @@ impl Sender {
             ("time_key", target.time_column.as_str()),
         ];
         parameters.retain(|(_, value)| !value.is_empty());
-        let key = format!("{:032x}-{}", self.run_id, self.batch_sequence);
+
+        let key = format!("{:032x}-{}", self.options.run_id, self.batch_sequence);
         self.batch_sequence += 1;
         let mut headers = vec![
             ("content-type", content_type),
             ("idempotency-key", key.as_str()),
         ];
         let mut body = batch.body.clone();
-        if self.use_gzip {
+        if self.options.use_gzip {
             headers.push(("content-encoding", "gzip"));
             body = gzip_compress(&body);
         }
@@ -92,24 +99,25 @@ impl Sender {
             body,
             success: StatusCode::NO_CONTENT,
         };
+
         self.client.db.clone_from(&target.database);
-        report.in_flight = batch.records;
+        report.counts.in_flight = batch.records;
         let rejected = match self.send_with_retry(request, report).await {
             Ok(_) => 0,
             Err(error) => report_rejections(error, batch, report)?,
         };
-        report.in_flight = 0;
-        report.rejected += rejected;
-        report.stored += batch.records - rejected;
+        report.counts.in_flight = 0;
+        report.counts.rejected += rejected;
+        report.counts.stored += batch.records - rejected;
         Ok(())
     }
 
     /// Executes an InfluxQL statement. Returns the server's message if it rejects the statement.
-    pub(super) async fn execute(
+    pub(crate) async fn execute(
         &mut self,
         statement: &str,
-        report: &mut Report,
-    ) -> anyhow::Result<Option<String>> {
+        report: &mut Report<'_>,
+    ) -> Result<Option<String>> {
         let request = Request {
             path: "/query",
             parameters: &[("q", statement)],
@@ -134,7 +142,7 @@ impl Sender {
     async fn send_with_retry(
         &mut self,
         request: Request<'_>,
-        report: &mut Report,
+        report: &mut Report<'_>,
     ) -> Result<Response<Body>, client::Error> {
         let Request {
             path,
@@ -147,6 +155,7 @@ impl Sender {
         let mut delays = RETRY_BACKOFF.build();
         // Whether any attempt may have stored the lines. A later rejection does not rule that out.
         let mut may_be_stored = false;
+
         let error = loop {
             let request = self
                 .client
@@ -165,6 +174,7 @@ impl Sender {
                     reason: "request timed out".to_owned(),
                 },
             };
+
             may_be_stored |= is_outcome_unknown(&error);
             let backoff = delays.next().expect("the backoff has no attempt limit");
             let wait = match &error {
@@ -186,30 +196,25 @@ impl Sender {
                 client::Error::Unreachable { .. } if self.was_reachable => backoff,
                 _ => break error,
             };
-            if started.elapsed() + wait > self.retry_timeout {
+            if started.elapsed() + wait > self.options.retry_timeout {
                 break error;
             }
-            report.bar.set_message(format!(
-                "· retrying: {}",
-                escape_control_chars(&error.to_string())
-            ));
+
+            report.emit(Event::BackoffStarted(&error));
             tokio::time::sleep(wait).await;
-            report.bar.set_message("");
+            report.emit(Event::BackoffEnded);
         };
+
         if !may_be_stored {
-            report.in_flight = 0;
+            report.counts.in_flight = 0;
         }
         Err(error)
     }
 }
 
-/// Prints the rejected records that `error` lists, and returns the number that are not stored.
+/// Reports the rejected records that `error` lists, and returns the number that are not stored.
 /// Fails if the error concerns the whole request.
-fn report_rejections(
-    error: client::Error,
-    batch: &Batch,
-    report: &mut Report,
-) -> anyhow::Result<u64> {
+fn report_rejections(error: client::Error, batch: &Batch, report: &mut Report<'_>) -> Result<u64> {
     let rejected = match &error {
         client::Error::Rejected(response) if response.status == StatusCode::BAD_REQUEST => {
             RejectedLines::parse(&response.body)
@@ -219,7 +224,7 @@ fn report_rejections(
     let rejected = rejected.ok_or(error)?;
     for line in &rejected.listed {
         let position = batch.positions.of(line.line_number);
-        report.print_rejection(position, &line.error_message, &line.original_line);
+        report.emit_rejection(position, &line.error_message, &line.original_line);
     }
     Ok(if rejected.is_partial_write() {
         rejected.count().min(batch.records)
@@ -235,15 +240,6 @@ fn is_outcome_unknown(error: &client::Error) -> bool {
         client::Error::ConnectionLost { .. } | client::Error::TruncatedResponse(_) => true,
         _ => false,
     }
-}
-
-/// Returns a random ID for this run.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the CLI is allowed to use OS randomness"
-)]
-fn random_run_id() -> u128 {
-    rand::random()
 }
 
 fn gzip_compress(text: &[u8]) -> Bytes {

@@ -9,22 +9,22 @@ use std::collections::HashMap;
 use model::escape::is_valid_name;
 use model::schema::TIME_COLUMN;
 
-use super::item::{Item, ReadContext};
-use crate::exit::ExitError;
+use crate::error::{Error, Result};
+use crate::item::{Item, ReadContext};
 
 /// Names of the time column, in order of preference. Case is ignored.
 const TIME_NAMES: [&str; 3] = [TIME_COLUMN, "_time", "timestamp"];
 
 /// The note for rows without timestamps.
-pub(super) const NO_TIME_COLUMN: &str =
+pub(crate) const NO_TIME_COLUMN: &str =
     "no time column, so rows get their arrival time; name one with --time-column";
 
 /// The cells of a row as text. NULL is `None`.
-pub(super) type Row = Vec<Option<String>>;
+pub(crate) type Row = Vec<Option<String>>;
 
 /// The kind of values in a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Content {
+pub(crate) enum Content {
     /// Text that the file's metadata declares to be a tag.
     Tag,
     /// Text that the file's metadata declares to be a field.
@@ -37,28 +37,35 @@ pub(super) enum Content {
 }
 
 /// The first rows of a file. Every row has one cell for each name.
-pub(super) struct Sample<'a> {
-    pub(super) names: &'a [String],
-    pub(super) contents: &'a [Content],
-    pub(super) rows: &'a [&'a Row],
+pub(crate) struct Sample<'a> {
+    pub(crate) names: &'a [String],
+    pub(crate) contents: &'a [Content],
+    pub(crate) rows: &'a [&'a Row],
 }
 
 /// The indexes of the columns that are not fields.
-pub(super) struct Layout {
-    pub(super) time: Option<usize>,
-    pub(super) tags: Vec<usize>,
+pub(crate) struct Layout {
+    pub(crate) time: Option<usize>,
+    pub(crate) tags: Vec<usize>,
 }
 
 impl Sample<'_> {
     /// Chooses the layout, and emits a note about each choice that the user should check.
-    pub(super) fn layout(&self, context: &ReadContext) -> anyhow::Result<Layout> {
-        let mut requested = context.tags.iter().flatten().chain(&context.time_column);
+    pub(crate) fn layout(&self, context: &ReadContext) -> Result<Layout> {
+        let mut requested = context
+            .options
+            .tags
+            .iter()
+            .flatten()
+            .chain(&context.options.time_column);
         if let Some(missing) = requested.find(|name| !self.names.contains(name)) {
-            let names = self.names.join(", ");
-            let message = format!("column '{missing}' not found; the columns are {names}");
-            return Err(ExitError::Usage(message).into());
+            return Err(Error::ColumnNotFound {
+                column: missing.clone(),
+                available: self.names.to_vec(),
+            });
         }
-        let time = self.time_column(context.time_column.as_deref());
+
+        let time = self.time_column(context.options.time_column.as_deref());
         let is_inferred = context.infers_tags();
         let is_declared = |column: usize| context.is_declared_tag(&self.names[column]);
         let inferred = if is_inferred {

@@ -17,14 +17,14 @@
 
 use std::io::Read;
 
-use anyhow::{Context, bail};
 use model::ColumnType;
 
 use super::convert::{Column, LineBuffer, Role, RowFormat};
 use super::records::split_records;
-use crate::commands::write::grammar::Grammar;
-use crate::commands::write::item::{Item, ReadContext};
-use crate::commands::write::layout::{NO_TIME_COLUMN, Row};
+use crate::error::{Error, Result};
+use crate::grammar::Grammar;
+use crate::item::{Item, ReadContext};
+use crate::layout::{NO_TIME_COLUMN, Row};
 
 /// Maximum number of `#constant` annotations above one header.
 const MAX_CONSTANTS: usize = 1_000;
@@ -39,33 +39,30 @@ struct Annotations {
     constants: Vec<[String; 3]>,
 }
 
-pub(in crate::commands::write) fn read_annotated(
-    input: Box<dyn Read + Send>,
-    context: &ReadContext,
-) -> anyhow::Result<()> {
+pub(crate) fn read_annotated(input: Box<dyn Read + Send>, context: &ReadContext) -> Result<()> {
     let mut batches = context.batcher(input, Grammar::Csv { delimiter: b',' });
     let mut annotations = Annotations::default();
     let mut format = None;
     while let Some(batch) = batches.next_batch()? {
         let mut lines = LineBuffer::default();
         for record in split_records(&batch, b',') {
-            let at_line = || format!("line {}", record.position);
+            let at_line =
+                |error: Error| Error::invalid_input(format!("line {}: {error}", record.position));
             match (&record.cells, &format) {
                 (Ok(row), _) if record.text.starts_with(b"#") => {
-                    if annotations.add(row).with_context(at_line)? {
+                    if annotations.add(row).map_err(at_line)? {
                         format = None;
                     }
                 }
                 (_, Some(format)) => lines.push(&record, format, context)?,
                 (Ok(header), None) => {
                     let annotations = std::mem::take(&mut annotations);
-                    format = Some(
-                        annotations
-                            .to_format(header, context)
-                            .with_context(at_line)?,
-                    );
+                    format = Some(annotations.to_format(header, context).map_err(at_line)?);
                 }
-                (Err(reason), None) => bail!("{}: invalid CSV header: {reason}", at_line()),
+                (Err(reason), None) => {
+                    let error = Error::invalid_input(format!("invalid CSV header: {reason}"));
+                    return Err(at_line(error));
+                }
             }
         }
         lines.emit(context)?;
@@ -75,7 +72,7 @@ pub(in crate::commands::write) fn read_annotated(
 
 impl Annotations {
     /// Adds a row that starts with `#`. Returns `false` if it is only a comment.
-    fn add(&mut self, row: &Row) -> anyhow::Result<bool> {
+    fn add(&mut self, row: &Row) -> Result<bool> {
         let mut values: Vec<String> = row.iter().map(|c| c.clone().unwrap_or_default()).collect();
         let first = values.first().cloned().unwrap_or_default();
         // The value for the first column follows the keyword after a space.
@@ -88,21 +85,29 @@ impl Annotations {
             "#constant" if self.constants.len() < MAX_CONSTANTS => {
                 values.retain(|value| !value.is_empty());
                 let ([datatype, name @ value] | [datatype, name, value]) = values.as_slice() else {
-                    bail!("expected #constant TYPE,NAME,VALUE or #constant measurement,NAME");
+                    return Err(Error::invalid_input(
+                        "expected #constant TYPE,NAME,VALUE or #constant measurement,NAME",
+                    ));
                 };
                 self.constants
                     .push([datatype, name, value].map(String::clone));
             }
-            "#constant" => bail!("there are more than {MAX_CONSTANTS} constants"),
+            "#constant" => {
+                return Err(Error::invalid_input(format!(
+                    "there are more than {MAX_CONSTANTS} constants"
+                )));
+            }
             "#concat" | "#timezone" => {
-                bail!("the annotation {keyword} is not supported: put its result in the rows")
+                return Err(Error::invalid_input(format!(
+                    "the annotation {keyword} is not supported: put its result in the rows"
+                )));
             }
             _ => return Ok(false),
         }
         Ok(true)
     }
 
-    fn to_format(&self, header: &Row, context: &ReadContext) -> anyhow::Result<RowFormat> {
+    fn to_format(&self, header: &Row, context: &ReadContext) -> Result<RowFormat> {
         let names: Vec<&str> = header
             .iter()
             .map(|c| c.as_deref().unwrap_or_default())
@@ -118,8 +123,9 @@ impl Annotations {
         });
         let is_query_result = names.starts_with(&["", "result", "table"]);
         let has_field_column = names.contains(&"_field");
-        let time_name = context.time_column.as_deref();
+        let time_name = context.options.time_column.as_deref();
         let time_name = time_name.or(names.contains(&"_time").then_some("_time"));
+
         let mut columns: Vec<Column> = Vec::new();
         for (index, [datatype, name, default]) in cells.chain(self.constants.clone()).enumerate() {
             let is_time = match time_name {
@@ -148,6 +154,7 @@ impl Annotations {
                 default,
             });
         }
+
         if columns.iter().all(|column| column.role != Role::Time) {
             context.emit(Item::Note(NO_TIME_COLUMN.to_owned()))?;
         }
@@ -161,7 +168,7 @@ fn is_time_type(datatype: &str) -> bool {
 }
 
 /// Returns the type for a `#datatype`, or `None` if each value has its own.
-fn field_type(datatype: &str) -> anyhow::Result<Option<ColumnType>> {
+fn field_type(datatype: &str) -> Result<Option<ColumnType>> {
     Ok(Some(match datatype {
         "" | "field" => return Ok(None),
         "double" => ColumnType::F64,
@@ -170,9 +177,11 @@ fn field_type(datatype: &str) -> anyhow::Result<Option<ColumnType>> {
         "boolean" => ColumnType::Bool,
         "string" | "duration" | "base64Binary" => ColumnType::Str,
         _ if is_time_type(datatype) => ColumnType::Str,
-        _ => bail!(
-            "the datatype '{datatype}' is not supported: use measurement, tag, double, long, \
-             unsignedLong, boolean, string, dateTime or ignored"
-        ),
+        _ => {
+            return Err(Error::invalid_input(format!(
+                "the datatype '{datatype}' is not supported: use measurement, tag, double, long, \
+                 unsignedLong, boolean, string, dateTime or ignored"
+            )));
+        }
     }))
 }

@@ -2,20 +2,20 @@
 
 use std::io::Read;
 
-use anyhow::ensure;
 use ingest::JsonDecoder;
 use model::schema::TIME_COLUMN;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::grammar::Grammar;
-use super::item::{Batch, BodyFormat, Item, Positions, ReadContext, Target};
-use super::keys::KeyCheck;
+use crate::error::{Error, Result};
+use crate::grammar::Grammar;
+use crate::item::{Batch, BodyFormat, Item, Positions, ReadContext, Target};
+use crate::keys::KeyCheck;
 
 /// Maximum size of a document, which is sent in one request. It is the server's default limit.
 const MAX_DOCUMENT_BYTES: usize = 64 << 20;
 
-pub(super) fn read_lines(input: Box<dyn Read + Send>, context: &ReadContext) -> anyhow::Result<()> {
+pub(crate) fn read_lines(input: Box<dyn Read + Send>, context: &ReadContext) -> Result<()> {
     let target = target(context)?;
     let mut batches = context.batcher(input, Grammar::JsonLines);
     let mut keys = context.infers_tags().then(KeyCheck::default);
@@ -60,20 +60,19 @@ pub(super) fn read_lines(input: Box<dyn Read + Send>, context: &ReadContext) -> 
 }
 
 /// Reads an array, or objects that span lines.
-pub(super) fn read_document(
-    input: Box<dyn Read + Send>,
-    context: &ReadContext,
-) -> anyhow::Result<()> {
+pub(crate) fn read_document(input: Box<dyn Read + Send>, context: &ReadContext) -> Result<()> {
     let target = target(context)?;
     let mut body = Vec::new();
     input
         .take(MAX_DOCUMENT_BYTES as u64 + 1)
         .read_to_end(&mut body)?;
-    ensure!(
-        body.len() <= MAX_DOCUMENT_BYTES,
-        "the JSON document is larger than {MAX_DOCUMENT_BYTES} bytes: convert it to one object per \
-         line, for example with jq -c '.[]' for an array"
-    );
+    if body.len() > MAX_DOCUMENT_BYTES {
+        return Err(Error::invalid_input(format!(
+            "the JSON document is larger than {MAX_DOCUMENT_BYTES} bytes: convert it to one object \
+             per line, for example with jq -c '.[]' for an array"
+        )));
+    }
+
     let mut keys = context.infers_tags().then(KeyCheck::default);
     let mut records = 0;
     for record in JsonDecoder::split_records(&body) {
@@ -100,7 +99,7 @@ fn check_key(
     text: &[u8],
     target: &Target,
     context: &ReadContext,
-) -> anyhow::Result<()> {
+) -> Result<()> {
     let record: Value = serde_json::from_slice(text).unwrap_or_default();
     let Some(time) = member_text(&record, &target.time_column) else {
         return Ok(());
@@ -121,14 +120,15 @@ fn member_text(record: &Value, name: &str) -> Option<String> {
     }
 }
 
-fn target(context: &ReadContext) -> anyhow::Result<Target> {
+fn target(context: &ReadContext) -> Result<Target> {
     Ok(Target {
         format: BodyFormat::Json,
         database: context.database.clone(),
         precision: context.precision_or_auto().to_owned(),
         table: context.require_table("JSON")?.to_owned(),
-        tags: context.tags.clone().unwrap_or_default(),
+        tags: context.options.tags.clone().unwrap_or_default(),
         time_column: context
+            .options
             .time_column
             .as_deref()
             .unwrap_or(TIME_COLUMN)

@@ -14,26 +14,26 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::grammar::{Directive, Grammar};
+use crate::grammar::{Directive, Grammar};
 
 const READ_CHUNK_BYTES: usize = 256 << 10;
 /// Maximum time that a line waits for its batch to fill.
 const MAX_BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Size at which a batch is sent even if it has fewer lines than requested.
-pub(super) const MAX_BATCH_BYTES: usize = 8 << 20;
+pub(crate) const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// Consecutive lines of the input.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct TextBatch {
-    pub(super) text: Bytes,
+pub(crate) struct TextBatch {
+    pub(crate) text: Bytes,
     /// Number of records, excluding blank lines and comments.
-    pub(super) lines: u64,
+    pub(crate) lines: u64,
     /// One-based number of the first line within the input. Newlines inside strings are counted.
-    pub(super) first_line: u64,
+    pub(crate) first_line: u64,
 }
 
 /// Reader that splits one input into batches.
-pub(super) struct LineBatcher {
+pub(crate) struct LineBatcher {
     /// Chunks from the reader thread. An empty chunk marks the end of the input.
     chunks: Receiver<io::Result<Vec<u8>>>,
     grammar: Grammar,
@@ -49,7 +49,7 @@ pub(super) struct LineBatcher {
 impl LineBatcher {
     /// Starts reading `input`. `buffered_lines` is kept up to date with the number of lines that
     /// have been read but not yet returned in a batch.
-    pub(super) fn new(
+    pub(crate) fn new(
         input: Box<dyn Read + Send>,
         grammar: Grammar,
         max_lines: usize,
@@ -71,7 +71,7 @@ impl LineBatcher {
 
     /// Blocks until the next batch is available, which may have only comments. Returns `None` at
     /// the end of the input.
-    pub(super) fn next_batch(&mut self) -> io::Result<Option<TextBatch>> {
+    pub(crate) fn next_batch(&mut self) -> io::Result<Option<TextBatch>> {
         let mut deadline = None;
         let mut end = 0;
         let mut lines = 0;
@@ -161,7 +161,7 @@ mod tests {
     use std::io::Write;
 
     use super::*;
-    use crate::commands::write::grammar::MAX_LINE_BYTES;
+    use crate::grammar::MAX_LINE_BYTES;
 
     fn batches(text: &str, max_lines: usize) -> Vec<(String, u64, u64)> {
         let mut batches = LineBatcher::new(

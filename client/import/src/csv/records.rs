@@ -4,9 +4,9 @@
 
 use csv_core::{ReadFieldResult, ReaderBuilder, Terminator};
 
-use crate::commands::write::batcher::TextBatch;
-use crate::commands::write::grammar::Grammar;
-use crate::commands::write::layout::Row;
+use crate::batcher::TextBatch;
+use crate::grammar::Grammar;
+use crate::layout::Row;
 
 /// One record, which may span several lines.
 pub(super) struct Record<'a> {

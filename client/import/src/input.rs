@@ -1,20 +1,49 @@
 //! Opens an input, decompresses it, detects its format and runs the matching reader.
 
+use std::fmt;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use ingest::line_protocol::BYTE_ORDER_MARK;
 
-use super::grammar::Directive;
-use super::item::ReadContext;
-use super::{csv, json, line_protocol, parquet};
+use crate::error::Result;
+use crate::grammar::Directive;
+use crate::item::ReadContext;
+use crate::{csv, json, line_protocol, parquet};
 
 /// Maximum number of bytes that are examined to detect the format.
 const MAX_HEAD_BYTES: u64 = 64 << 10;
 
 /// The first words of the annotations that identify InfluxDB's CSV.
 const ANNOTATIONS: [&str; 2] = ["#datatype", "#constant"];
+
+/// A source of records. Its format and compression are detected from its content.
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// A regular file, or a named pipe.
+    File(PathBuf),
+    /// The standard input of this process.
+    Stdin,
+}
+
+impl Input {
+    pub(crate) fn path(&self) -> Option<&Path> {
+        match self {
+            Input::File(path) => Some(path),
+            Input::Stdin => None,
+        }
+    }
+}
+
+impl fmt::Display for Input {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Input::File(path) => write!(f, "{}", path.display()),
+            Input::Stdin => f.write_str("standard input"),
+        }
+    }
+}
 
 #[derive(Debug, PartialEq, Eq)]
 enum Format {
@@ -31,19 +60,21 @@ enum Format {
 }
 
 /// Reads a file, or standard input if there is no `path`.
-pub(super) fn read(path: Option<&Path>, context: &ReadContext) -> anyhow::Result<()> {
+pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
     let file = path.map(File::open).transpose()?;
     let raw: Box<dyn Read + Send> = match &file {
         Some(file) => Box::new(file.try_clone()?),
         None => Box::new(io::stdin()),
     };
+
     // Progress is measured in raw bytes, before decompression. Read-ahead is small, so this closely
     // tracks the bytes sent.
-    let progress_start = context.bar.position();
-    let (input, is_gzip) = decompress_if_gzip(Box::new(context.bar.wrap_read(raw)))?;
+    let progress_start = context.bytes_read.get();
+    let (input, is_gzip) = decompress_if_gzip(context.bytes_read.wrap(raw))?;
     let mut input = BufReader::new(input);
     let head = read_head(&mut input)?;
     let format = detect(&head, path.and_then(Path::to_str).unwrap_or_default());
+
     let mut input: Box<dyn Read + Send> = Box::new(Cursor::new(head).chain(input));
     match format {
         Format::LineProtocol => line_protocol::read(input, context),
@@ -62,14 +93,12 @@ pub(super) fn read(path: Option<&Path>, context: &ReadContext) -> anyhow::Result
                 _ => {
                     let mut copy = tempfile::tempfile()?;
                     io::copy(&mut input, &mut copy)?;
-                    (copy, context.bar.position() - progress_start)
+                    (copy, context.bytes_read.get() - progress_start)
                 }
             };
             parquet::read(&file, table, context, &|fraction| {
                 let bytes = (raw_bytes as f64 * fraction) as u64;
-                context
-                    .bar
-                    .set_position(progress_start.saturating_add(bytes));
+                context.bytes_read.set(progress_start.saturating_add(bytes));
             })
         }
     }

@@ -13,5 +13,5 @@ mod convert;
 mod plain;
 mod records;
 
-pub(super) use self::annotated::read_annotated;
-pub(super) use self::plain::read_plain;
+pub(crate) use self::annotated::read_annotated;
+pub(crate) use self::plain::read_plain;

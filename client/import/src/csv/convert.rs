@@ -6,8 +6,9 @@ use model::ColumnType;
 use model::escape::{push_name, push_string, push_table};
 
 use super::records::Record;
-use crate::commands::write::item::{Batch, Item, Positions, ReadContext, Target};
-use crate::commands::write::layout::Row;
+use crate::error::{Error, Result};
+use crate::item::{Batch, Item, Positions, ReadContext, Target};
+use crate::layout::Row;
 
 /// The meaning of a column. A field without a type has the type of each of its values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,10 +46,15 @@ impl RowFormat {
         row: &Row,
         table: Option<&str>,
         precision: Precision,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let width = self.width;
         let found = row.len();
-        anyhow::ensure!(found == width, "expected {width} columns, found {found}");
+        if found != width {
+            return Err(Error::invalid_input(format!(
+                "expected {width} columns, found {found}"
+            )));
+        }
+
         let mut cells: Vec<(&Column, Option<&str>)> = Vec::with_capacity(self.columns.len());
         for (index, column) in self.columns.iter().enumerate() {
             let cell = row.get(index).and_then(Option::as_deref);
@@ -62,7 +68,9 @@ impl RowFormat {
         };
 
         let Some(table) = find(Role::Table).flatten().or(table) else {
-            anyhow::bail!("the row names no measurement; specify --table NAME");
+            return Err(Error::invalid_input(
+                "the row names no measurement; specify --table NAME",
+            ));
         };
         push_table(out, table)?;
         for &(column, cell) in cells.iter().filter(|(column, _)| column.role == Role::Tag) {
@@ -71,6 +79,7 @@ impl RowFormat {
                 push_name(out, value)?;
             }
         }
+
         let mut separator = ' ';
         for &(column, cell) in &cells {
             let (name, field, cell) = match column.role {
@@ -93,14 +102,17 @@ impl RowFormat {
                 separator = ',';
             }
         }
-        anyhow::ensure!(separator == ',', "the row has no field value");
+        if separator != ',' {
+            return Err(Error::invalid_input("the row has no field value"));
+        }
+
         if let Some(cell) = find(Role::Time) {
             let text = cell.unwrap_or_default().trim();
             let Some(time) = parse_timestamp(text, precision) else {
-                anyhow::bail!(
+                return Err(Error::invalid_input(format!(
                     "invalid time '{text:.64}': expected RFC 3339, or a number in the unit of \
                      --precision"
-                );
+                )));
             };
             out.push(' ');
             out.push_str(&time.0.to_string());
@@ -127,13 +139,13 @@ impl LineBuffer {
         record: &Record<'_>,
         format: &RowFormat,
         context: &ReadContext,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let start = self.text.len();
-        let table = context.table.as_deref();
+        let table = context.options.table.as_deref();
         let precision = Precision::from_name(context.precision_or_auto()).unwrap_or_default();
         let converted = match &record.cells {
             Ok(row) => format.push_line(&mut self.text, row, table, precision),
-            Err(reason) => Err(anyhow::Error::msg(*reason)),
+            Err(reason) => Err(Error::invalid_input(*reason)),
         };
         if let Err(reason) = converted {
             self.text.truncate(start);
@@ -146,7 +158,7 @@ impl LineBuffer {
     }
 
     /// Emits the lines, if there are any.
-    pub(super) fn emit(self, context: &ReadContext) -> anyhow::Result<()> {
+    pub(super) fn emit(self, context: &ReadContext) -> Result<()> {
         if self.records == 0 {
             return Ok(());
         }
@@ -159,7 +171,7 @@ impl LineBuffer {
     }
 }
 
-fn push_key(out: &mut String, separator: char, name: &str) -> anyhow::Result<()> {
+fn push_key(out: &mut String, separator: char, name: &str) -> Result<()> {
     out.push(separator);
     push_name(out, name)?;
     out.push('=');
@@ -168,7 +180,7 @@ fn push_key(out: &mut String, separator: char, name: &str) -> anyhow::Result<()>
 
 /// Appends the value of the field `name`. A number that its integer column cannot hold is written
 /// in a type that can, and the server resolves the conflict.
-fn push_value(out: &mut String, name: &str, field: ColumnType, cell: &str) -> anyhow::Result<()> {
+fn push_value(out: &mut String, name: &str, field: ColumnType, cell: &str) -> Result<()> {
     use ColumnType::{Bool, F64, I64, Str, U64};
     let text = cell.trim();
     let literal = match field {
@@ -186,7 +198,10 @@ fn push_value(out: &mut String, name: &str, field: ColumnType, cell: &str) -> an
         }
     };
     let Some(literal) = literal else {
-        anyhow::bail!("invalid {} '{text:.64}' in column '{name}'", field.name());
+        return Err(Error::invalid_input(format!(
+            "invalid {} '{text:.64}' in column '{name}'",
+            field.name()
+        )));
     };
     out.push_str(&literal);
     Ok(())

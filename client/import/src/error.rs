@@ -1,0 +1,94 @@
+//! Errors that end an import. A rejected record is an [`Event`](crate::Event) instead.
+
+use std::io;
+
+use arrow::error::ArrowError;
+use model::escape::EscapeError;
+use model::schema::SchemaError;
+use parquet::errors::ParquetError;
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Error returned by [`Importer`](crate::Importer).
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The reader of an input failed.
+    #[error("could not read {input}")]
+    Read {
+        /// Name of the input.
+        input: String,
+        /// The reader's error.
+        source: Box<Error>,
+    },
+    /// Neither the input nor the options name a table.
+    #[error("{format} names no table: specify --table NAME")]
+    MissingTable {
+        /// Name of the input's format.
+        format: &'static str,
+    },
+    /// The options name a column that the input does not have.
+    #[error("column '{column}' not found; the columns are {}", available.join(", "))]
+    ColumnNotFound {
+        /// The requested column.
+        column: String,
+        /// The columns of the input.
+        available: Vec<String>,
+    },
+    /// The inferred tags do not distinguish a record from an earlier one.
+    #[error(
+        "record {position} would overwrite an earlier one with the same time and tags: list the \
+         columns that identify a series with --tags, and import into a new table"
+    )]
+    DuplicateKey {
+        /// Position of the later record.
+        position: u64,
+    },
+    /// The input is malformed, or uses an unsupported feature of its format.
+    #[error("{0}")]
+    InvalidInput(String),
+    /// The import was dropped while its reader was running.
+    #[error("the write has ended")]
+    Cancelled,
+    /// The reader of an input panicked.
+    #[error("the reader thread panicked")]
+    ReaderPanicked,
+    /// A request to the server failed.
+    #[error("{0}")]
+    Client(#[from] client::Error),
+    /// The server's response is not the expected JSON.
+    #[error(transparent)]
+    InvalidResponse(#[from] serde_json::Error),
+    /// An input or a temporary file could not be accessed.
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    /// A name cannot be written in line protocol.
+    #[error(transparent)]
+    Escape(#[from] EscapeError),
+    /// The rows of a Parquet file could not be converted.
+    #[error(transparent)]
+    Arrow(#[from] ArrowError),
+    /// A Parquet file could not be decoded.
+    #[error(transparent)]
+    Parquet(#[from] ParquetError),
+    /// A dry run found an invalid name or a conflicting column.
+    #[error(transparent)]
+    Schema(#[from] SchemaError),
+    /// A dry run could not decode a batch.
+    #[error(transparent)]
+    Decode(#[from] ingest::Error),
+}
+
+impl Error {
+    /// Returns whether the [`ReadOptions`](crate::ReadOptions) do not fit the input.
+    pub fn is_usage_error(&self) -> bool {
+        match self {
+            Error::Read { source, .. } => source.is_usage_error(),
+            Error::MissingTable { .. } | Error::ColumnNotFound { .. } => true,
+            _ => false,
+        }
+    }
+
+    pub(crate) fn invalid_input(message: impl Into<String>) -> Error {
+        Error::InvalidInput(message.into())
+    }
+}

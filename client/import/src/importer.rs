@@ -1,0 +1,191 @@
+//! Runs the reader of each input on a thread, and passes its items to the server or the dry run.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use client::Client;
+use model::DatabaseSchema;
+use tokio::sync::mpsc;
+
+use crate::dry_run::DryRun;
+use crate::error::{Error, Result};
+use crate::existing::fetch_table;
+use crate::input::{self, Input};
+use crate::item::{ExistingTable, Item, ReadContext, ReadOptions};
+use crate::progress::{ByteCounter, Counts, Event, Report};
+use crate::sender::{SendOptions, Sender};
+
+/// The destination of the batches.
+#[derive(Debug)]
+pub enum Destination {
+    /// The batches are written to the server.
+    Server(SendOptions),
+    /// The batches are only decoded. This also works without a server.
+    DryRun,
+}
+
+/// An import of any number of inputs, one after another.
+pub struct Importer {
+    client: Client,
+    options: ReadOptions,
+    sink: Sink,
+    /// The counts, except for `unsent`, which is the sum of `queued` and `buffered`.
+    counts: Counts,
+    /// Records in batches that wait to be sent.
+    queued: Arc<AtomicU64>,
+    /// Records that have been read but not batched yet.
+    buffered: Arc<AtomicU64>,
+    bytes_read: ByteCounter,
+}
+
+impl Importer {
+    /// Creates an import into the database of `client`. An InfluxDB export names its own databases.
+    ///
+    /// `on_bytes_read` receives the number of bytes read from all inputs so far, before
+    /// decompression. It is called on other threads.
+    pub fn new(
+        client: Client,
+        options: ReadOptions,
+        destination: Destination,
+        on_bytes_read: impl Fn(u64) + Send + Sync + 'static,
+    ) -> Importer {
+        let sink = match destination {
+            Destination::Server(send) => Sink::Server(Box::new(Sender::new(client.clone(), send))),
+            Destination::DryRun => Sink::DryRun(Box::default()),
+        };
+        Importer {
+            client,
+            options,
+            sink,
+            counts: Counts::default(),
+            queued: Arc::default(),
+            buffered: Arc::default(),
+            bytes_read: ByteCounter::new(on_bytes_read),
+        }
+    }
+
+    /// Imports `input` to its end.
+    ///
+    /// # Errors
+    ///
+    /// A rejected record is not an error. After an error, or if the future is dropped, earlier
+    /// batches remain stored, and [`Importer::counts`] shows how far the import came.
+    pub async fn import(
+        &mut self,
+        input: &Input,
+        mut on_event: impl FnMut(Event<'_>),
+    ) -> Result<()> {
+        let existing = self.existing_table(&mut on_event).await?;
+        if let (Sink::DryRun(dry_run), Some(table)) = (&mut self.sink, &self.options.table) {
+            dry_run.assume(&self.client.db, table, &existing)?;
+        }
+
+        let (sender, mut items) = mpsc::channel(1);
+        let context = ReadContext {
+            database: self.client.db.clone(),
+            options: self.options.clone(),
+            existing,
+            bytes_read: self.bytes_read.clone(),
+            queued: self.queued.clone(),
+            buffered: self.buffered.clone(),
+            items: sender,
+        };
+        let source = input.clone();
+        // The thread may block forever on a terminal or pipe, so an early exit does not join it.
+        let reader = std::thread::spawn(move || input::read(source.path(), &context));
+
+        let mut report = Report {
+            counts: &mut self.counts,
+            on_event: &mut on_event,
+        };
+        while let Some(item) = items.recv().await {
+            if let Item::Batch(batch) = &item {
+                self.queued.fetch_sub(batch.records, Relaxed);
+            }
+            self.sink.consume(item, &mut report).await?;
+        }
+
+        let result = reader.join().map_err(|_| Error::ReaderPanicked)?;
+        result.map_err(|error| Error::Read {
+            input: input.to_string(),
+            source: Box::new(error),
+        })
+    }
+
+    /// Returns the numbers of records by outcome.
+    pub fn counts(&self) -> Counts {
+        Counts {
+            unsent: self.queued.load(Relaxed) + self.buffered.load(Relaxed),
+            ..self.counts
+        }
+    }
+
+    /// Returns the schemas that a dry run has produced, ordered by name. Other imports have none.
+    pub fn dry_run_schemas(&self) -> Vec<&DatabaseSchema> {
+        match &self.sink {
+            Sink::Server(_) => Vec::new(),
+            Sink::DryRun(dry_run) => dry_run.schemas(),
+        }
+    }
+
+    /// Returns the server's schema of the table that the options name.
+    async fn existing_table(&self, on_event: &mut dyn FnMut(Event<'_>)) -> Result<ExistingTable> {
+        let Some(table) = &self.options.table else {
+            return Ok(ExistingTable::default());
+        };
+        match fetch_table(&self.client, table).await {
+            Err(error) if matches!(self.sink, Sink::DryRun(_)) => {
+                on_event(Event::SchemaUnavailable {
+                    table,
+                    error: &error,
+                });
+                Ok(ExistingTable::default())
+            }
+            result => result,
+        }
+    }
+}
+
+/// The state of a [`Destination`].
+enum Sink {
+    Server(Box<Sender>),
+    DryRun(Box<DryRun>),
+}
+
+impl Sink {
+    async fn consume(&mut self, item: Item, report: &mut Report<'_>) -> Result<()> {
+        match item {
+            Item::Batch(batch) => {
+                report.emit(Event::Batch(batch.target.format));
+                match self {
+                    Sink::Server(sender) => sender.write(&batch, report).await?,
+                    Sink::DryRun(dry_run) => dry_run.check(&batch, report)?,
+                }
+            }
+            // A failed statement leaves an existing database as it is. If that prevents a write,
+            // the write fails too.
+            Item::Statement { position, text } => {
+                if let Sink::Server(sender) = self
+                    && let Some(reason) = sender.execute(&text, report).await?
+                {
+                    report.emit(Event::StatementSkipped {
+                        position,
+                        reason: &reason,
+                        text: &text,
+                    });
+                }
+            }
+            Item::Rejected {
+                position,
+                count,
+                reason,
+                text,
+            } => {
+                report.emit_rejection(position, &reason, &text);
+                report.counts.rejected += count;
+            }
+            Item::Note(note) => report.emit(Event::Note(&note)),
+        }
+        Ok(())
+    }
+}

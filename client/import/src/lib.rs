@@ -1,0 +1,48 @@
+//! File import: reads line protocol, InfluxDB exports, CSV, JSON and Parquet, and writes them to a
+//! server in batches. [`Importer`] is the entry point, and `alluvium write` is its command line.
+//!
+//! One batch is in flight at a time, so records arrive in file order and the later of two writes to
+//! a row wins. The next batch is prepared meanwhile. A batch with an unknown outcome (503, lost
+//! connection) is retried with the same `Idempotency-Key`, so even records without a timestamp are
+//! not stored twice.
+//!
+//! A rejected record is reported as an [`Event`], and the rest of its batch is stored. Slow input,
+//! such as from `tail -f`, is sent within one second. The crate prints nothing.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `importer` | [`Importer`]: passes the output of a reader to the destination |
+//! | `sender`, `dry_run` | send batches to the server, or decode them locally |
+//! | `existing` | the server's schema of the target table |
+//! | `input` | decompression and format detection |
+//! | `line_protocol`, `csv`, `json`, `parquet` | the readers |
+//! | `layout` | the time column and the tags of CSV and Parquet |
+//! | `keys` | detects rows that inferred tags would merge |
+//! | `progress` | [`Event`] and [`Counts`] |
+//! | `item` | the options and the output of a reader |
+//! | `batcher`, `grammar` | split text at record boundaries |
+//! | `error` | [`Error`] |
+
+mod batcher;
+mod csv;
+mod dry_run;
+mod error;
+mod existing;
+mod grammar;
+mod importer;
+mod input;
+mod item;
+mod json;
+mod keys;
+mod layout;
+mod line_protocol;
+mod parquet;
+mod progress;
+mod sender;
+
+pub use self::error::Error;
+pub use self::importer::{Destination, Importer};
+pub use self::input::Input;
+pub use self::item::{BodyFormat, ReadOptions};
+pub use self::progress::{Counts, Event};
+pub use self::sender::SendOptions;
