@@ -1,40 +1,38 @@
-//! `alluvium backup` and `alluvium restore`. They use the credentials of this process.
-//!
-//! | Module | Responsibility |
-//! |---|---|
-//! | `create` | copies a snapshot of the cluster to the repository |
-//! | `inspect` | `--list` and `--verify` |
-//! | `prune` | `--keep` |
-//! | `restore` | downloads a backup into a new data directory |
-//! | `lock` | keeps pruning from deleting the files of a running backup |
-//! | `repository` | the objects at the target URL |
+//! `alluvium backup` and `alluvium restore`. The [`backup`] crate implements the repository, with
+//! the credentials of this process.
 
-mod create;
-mod inspect;
-mod lock;
-mod prune;
-mod repository;
+mod report;
 pub(super) mod restore;
 
-use std::fs::DirBuilder;
-use std::io::Write;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
+use std::time::Instant;
 
 use anyhow::Context;
+use backup::{Backup, FileTotals, Prune, Repository};
 use clap::Args;
+use client::Client;
 use cluster::ObjectStoreUrl;
-use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use indicatif::HumanBytes;
+use model::Timestamp;
+use serde_json::json;
 use storage::fs::{FileSystem, LocalFileSystem};
 
-use self::repository::Repository;
+use self::report::{format_count, format_files, notify, show_progress};
 use super::connection::ConnectionArgs;
-use super::interruptible;
-use crate::output::format::OutputFormat;
-use crate::output::table::{escape_control_chars, format_thousands};
+use super::{interruptible, now_ns, print_line};
+use crate::exit::ExitError;
+use crate::output::format::Column::{Number, Text};
+use crate::output::format::{self, OutputFormat, OutputSchema};
 
-/// Number of files that are transferred concurrently.
-const CONCURRENT_FILES: usize = 4;
+const LIST_COLUMNS: OutputSchema = OutputSchema {
+    table_columns: &[
+        Text("id"),
+        Text("started_at"),
+        Number("files"),
+        Number("bytes"),
+    ],
+    extra_columns: &[Text("cluster")],
+    ..OutputSchema::EMPTY
+};
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
@@ -77,47 +75,110 @@ pub(crate) struct BackupArgs {
 pub(crate) async fn run(args: BackupArgs) -> anyhow::Result<()> {
     let repository = Repository::open(args.to)?;
     if args.list {
-        return interruptible(inspect::list(&repository, args.format)).await;
+        return interruptible(list(&repository, args.format)).await;
     }
     if args.verify {
-        return interruptible(inspect::verify(&repository, args.backup)).await;
+        return interruptible(verify(&repository, args.backup)).await;
     }
-    let id = create::run(&repository, &args.server.client()?).await?;
+
+    let id = create(&repository, &args.server.client()?).await?;
     match args.keep {
-        Some(keep) => prune::run(&repository, &id, keep as usize).await,
+        Some(keep) => prune(&repository, &id, keep as usize).await,
         None => Ok(()),
     }
 }
 
-/// Creates a bar for `bytes` that is cleared when it is dropped, and hidden without a terminal.
-fn progress_bar(label: &'static str, bytes: u64) -> ProgressBar {
-    let template = "{prefix} {wide_bar} {bytes}/{total_bytes} · {bytes_per_sec} · {eta} left";
-    ProgressBar::new(bytes)
-        .with_style(ProgressStyle::with_template(template).expect("the template is constant"))
-        .with_prefix(label)
-        .with_finish(ProgressFinish::AndClear)
+/// Makes a backup, prints its id and returns it.
+async fn create(repository: &Repository, client: &Client) -> anyhow::Result<String> {
+    let started = Instant::now();
+    let now = Timestamp(now_ns());
+    let backup = Backup::start(repository, client, now, random_number()? as u16).await?;
+    let result = interruptible(async { Ok(backup.run(&show_progress("copying")).await?) }).await;
+    let reported = backup.finish().await;
+    let progress = result?;
+
+    if let Err(error) = reported {
+        notify(&format!(
+            "warning: the backup is complete, but system.backups will show it as failed: {error}"
+        ));
+    }
+    let files = FileTotals {
+        count: progress.files as usize,
+        bytes: progress.bytes,
+    };
+    notify(&format!(
+        "backup complete: {}; copied {} in {:.1} s",
+        format_files(files),
+        HumanBytes(progress.copied_bytes),
+        started.elapsed().as_secs_f64()
+    ));
+    print_line(std::io::stdout(), &progress.id)?;
+    Ok(progress.id)
 }
 
-/// Prints a message for the operator. A closed stderr must not affect the outcome.
-fn notify(message: &str) {
-    let _ = writeln!(std::io::stderr(), "{}", escape_control_chars(message));
+/// Deletes all but `keep` backups of the cluster of the backup `new_id`.
+async fn prune(repository: &Repository, new_id: &str, keep: usize) -> anyhow::Result<()> {
+    let prune = Prune::new(repository, new_id);
+    let result = interruptible(async { Ok(prune.run(keep).await?) }).await;
+    prune.finish().await;
+    let deleted =
+        result.context("the backup is complete, but old backups were not fully deleted")?;
+
+    let backups = format_count(deleted.backups, "backup");
+    notify(&match deleted.files {
+        Some(files) => format!("deleted {backups} ({})", format_files(files)),
+        None => format!(
+            "deleted {backups}; a later --keep deletes the files, because another backup is \
+             running or was just interrupted"
+        ),
+    });
+    Ok(())
 }
 
-/// Formats a count with its noun, such as "1 file" or "1,000 files".
-fn format_count(count: usize, noun: &str) -> String {
-    let plural = if count == 1 { "" } else { "s" };
-    format!("{} {noun}{plural}", format_thousands(count as u64))
+/// Prints the complete backups, oldest first.
+async fn list(repository: &Repository, format: Option<OutputFormat>) -> anyhow::Result<()> {
+    let listing = backup::list(repository, &show_progress("listing")).await?;
+
+    let mut rows = Vec::new();
+    for backup in &listing.backups {
+        rows.push(json!({
+            "id": backup.id,
+            "started_at": backup.started_at.to_rfc3339(),
+            "files": backup.files.count,
+            "bytes": backup.files.bytes,
+            "cluster": format!("{:032x}", backup.cluster_id),
+        }));
+    }
+    let format = OutputFormat::or_default(format);
+    format::print(&mut std::io::stdout(), format, &LIST_COLUMNS, &rows)?;
+
+    if listing.unreadable > 0 {
+        let message = format!(
+            "could not read {}",
+            format_count(listing.unreadable, "backup")
+        );
+        return Err(ExitError::Failed(message).into());
+    }
+    Ok(())
 }
 
-/// Formats the number and total size of files, such as "2 files, 1.50 KiB".
-fn format_files(count: usize, bytes: u64) -> String {
-    format!("{}, {}", format_count(count, "file"), HumanBytes(bytes))
-}
+/// Verifies the `requested` backup, or all, and prints each object that is damaged.
+async fn verify(repository: &Repository, requested: Option<String>) -> anyhow::Result<()> {
+    let verification = backup::verify(repository, requested, &show_progress("verifying")).await?;
+    if verification.damaged > 0 {
+        return Err(ExitError::Failed(format!(
+            "verification failed for {}: delete any corrupt object, then make a new backup",
+            format_count(verification.damaged, "object")
+        ))
+        .into());
+    }
 
-/// Creates a directory, if it is missing, that only its owner can read.
-fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    created.with_context(|| format!("could not create {}", dir.display()))
+    notify(&format!(
+        "verified {} ({}); no corruption found",
+        format_count(verification.backups, "backup"),
+        format_files(verification.files)
+    ));
+    Ok(())
 }
 
 fn random_number() -> anyhow::Result<u64> {

@@ -2,19 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
+use backup::RestoreOptions;
 use clap::Args;
 use cluster::ObjectStoreUrl;
-use cluster::backup::{BackupFile, RestoreSummary, RestoreTarget};
-use futures::{StreamExt, TryStreamExt, stream};
-use indicatif::ProgressBar;
+use cluster::backup::RestoreSummary;
 use server::os::host;
 
-use super::repository::Repository;
-use super::{
-    CONCURRENT_FILES, create_private_dir, format_count, format_files, notify, progress_bar,
-    random_number,
-};
+use super::random_number;
+use super::report::{format_count, format_files, notify, show_progress};
 use crate::commands::interruptible;
 
 #[derive(Args, Debug)]
@@ -38,57 +33,23 @@ pub(crate) struct RestoreArgs {
 }
 
 pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
-    interruptible(restore(args)).await
-}
+    let options = RestoreOptions {
+        from: args.from,
+        backup: args.backup,
+        data_dir: args.data_dir.clone(),
+        node_name: host::hostname(),
+        seed: random_number()?,
+    };
+    let restore = async { Ok(backup::restore(options, &show_progress("restoring")).await?) };
+    let outcome = interruptible(restore).await?;
 
-async fn restore(args: RestoreArgs) -> anyhow::Result<()> {
-    let dir = args.data_dir;
-    RestoreTarget::ensure_usable(&dir)?;
-    let repository = Repository::open(args.from)?;
-    let mut ids = repository.select(args.backup).await?;
-    let id = ids.pop().expect("the selection is not empty");
-    let index = repository.read_index(&id).await?;
-    let files = index.files();
-    let bytes = files.values().map(|file| file.bytes).sum();
-
-    create_private_dir(&dir)?;
-    let target = RestoreTarget::open(&dir)?;
-    let bar = progress_bar("restoring", bytes);
-    stream::iter(files.values())
-        .map(|file| download(&repository, file, target.download_path(file), &bar))
-        .buffer_unordered(CONCURRENT_FILES)
-        .try_collect::<()>()
-        .await
-        .with_context(|| format!("could not restore backup {id} to {}", dir.display()))?;
-    bar.finish_and_clear();
-
-    let name = host::hostname();
-    let seed = random_number()?;
-    let summary = tokio::task::spawn_blocking(move || target.finish(index, &name, seed)).await??;
     notify(&format!(
-        "restored backup {id} ({})",
-        format_files(files.len(), bytes)
+        "restored backup {} ({})",
+        outcome.id,
+        format_files(outcome.files)
     ));
-    print_next_steps(&dir, &summary);
+    print_next_steps(&args.data_dir, &outcome.node);
     Ok(())
-}
-
-/// Downloads a file, unless an earlier run has. It gets its name once it is verified and synced.
-async fn download(
-    repository: &Repository,
-    file: &BackupFile,
-    path: PathBuf,
-    bar: &ProgressBar,
-) -> anyhow::Result<()> {
-    if tokio::fs::try_exists(&path).await? {
-        bar.inc(file.bytes);
-        return Ok(());
-    }
-    let partial_path = path.with_extension("partial");
-    let mut out = tokio::fs::File::create(&partial_path).await?;
-    repository.read_file(file, &mut out, bar).await?;
-    out.sync_all().await?;
-    Ok(tokio::fs::rename(&partial_path, &path).await?)
 }
 
 fn print_next_steps(dir: &Path, summary: &RestoreSummary) {

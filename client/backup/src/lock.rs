@@ -8,10 +8,10 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::Context;
 use object_store::path::Path;
 
-use super::repository::Repository;
+use crate::error::{Error, Result};
+use crate::repository::Repository;
 
 const LOCK_DIR: &str = "locks";
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
@@ -22,13 +22,13 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The operation that holds a lock. Locks of the same kind do not conflict.
 #[derive(Clone, Copy)]
-pub(super) enum LockKind {
+pub(crate) enum LockKind {
     Backup,
     Prune,
 }
 
 /// A lock object of this process.
-pub(super) struct Lock<'a> {
+pub(crate) struct Lock<'a> {
     repository: &'a Repository,
     name: String,
     /// The name prefix of the conflicting locks.
@@ -37,7 +37,7 @@ pub(super) struct Lock<'a> {
 
 impl<'a> Lock<'a> {
     /// Describes a lock, without writing it. `id` is the id of this process's backup.
-    pub(super) fn new(repository: &'a Repository, kind: LockKind, id: &str) -> Lock<'a> {
+    pub(crate) fn new(repository: &'a Repository, kind: LockKind, id: &str) -> Lock<'a> {
         let (own, conflicting) = match kind {
             LockKind::Backup => ("backup-", "prune-"),
             LockKind::Prune => ("prune-", "backup-"),
@@ -54,14 +54,16 @@ impl<'a> Lock<'a> {
     }
 
     /// Writes the lock, and returns whether no conflicting one is held. Removes expired ones.
-    pub(super) async fn try_acquire(&self) -> anyhow::Result<bool> {
+    pub(crate) async fn try_acquire(&self) -> Result<bool> {
         self.repository.put(&self.key(), Vec::new()).await?;
         let locks = self.repository.list(LOCK_DIR).await?;
+
         // Use the store's clock, on which all clients agree.
-        let own = locks.get(&self.name).with_context(|| {
-            let url = &self.repository.url;
-            format!("{url} does not list new objects at once: use a strongly consistent store")
-        })?;
+        let own = locks
+            .get(&self.name)
+            .ok_or_else(|| Error::InconsistentListing {
+                url: self.repository.url.to_string(),
+            })?;
         let expired_before = own.last_modified.timestamp() - LIFETIME_S;
         let mut is_free = true;
         let mut expired = Vec::new();
@@ -75,12 +77,13 @@ impl<'a> Lock<'a> {
                 is_free = false;
             }
         }
+
         self.repository.delete(expired).await?;
         Ok(is_free)
     }
 
     /// Renews the lock until the future is dropped.
-    pub(super) async fn keep_alive(&self) -> Infallible {
+    pub(crate) async fn keep_alive(&self) -> Infallible {
         loop {
             tokio::time::sleep(RENEW_INTERVAL).await;
             // A lasting failure also fails the operation that holds the lock.
@@ -89,7 +92,7 @@ impl<'a> Lock<'a> {
     }
 
     /// Removes the lock if possible.
-    pub(super) async fn release(&self) {
+    pub(crate) async fn release(&self) {
         let deletion = self.repository.delete(vec![self.key()]);
         let _ = tokio::time::timeout(RELEASE_TIMEOUT, deletion).await;
     }

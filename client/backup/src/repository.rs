@@ -15,14 +15,12 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail, ensure};
 use cluster::ObjectStoreUrl;
 use cluster::backup::{BackupFile, BackupIndex};
 use flate2::Compression;
 use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
 use futures::{StreamExt, TryStreamExt, stream};
-use indicatif::ProgressBar;
 use model::Timestamp;
 use object_store::buffered::BufWriter;
 use object_store::path::Path;
@@ -30,9 +28,12 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::error::{Error, Result};
+use crate::progress::Event;
+
 const INDEX_DIR: &str = "backups";
 const INDEX_SUFFIX: &str = ".json.gz";
-pub(super) const FILE_DIR: &str = "files";
+pub(crate) const FILE_DIR: &str = "files";
 /// Time for which a failed request to S3 is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes per request.
@@ -41,13 +42,13 @@ const PART_BYTES: u64 = 8 << 20;
 const MAX_PARTS: u64 = 9_000;
 
 /// The backups at one URL.
-pub(super) struct Repository {
-    pub(super) url: ObjectStoreUrl,
+pub struct Repository {
+    pub(crate) url: ObjectStoreUrl,
     store: Arc<dyn ObjectStore>,
 }
 
 /// Returns a backup id such as `20260131-235959-123-9f2c`. Ids sort by time.
-pub(super) fn new_id(now: Timestamp, random: u16) -> String {
+pub(crate) fn new_id(now: Timestamp, random: u16) -> String {
     let text = now.to_rfc3339();
     let mut digits = text.chars().filter(char::is_ascii_digit);
     let date: String = digits.by_ref().take(8).collect();
@@ -65,7 +66,7 @@ fn is_id(text: &str) -> bool {
 }
 
 /// Returns whether `name` has the form of [`BackupFile::name`].
-pub(super) fn is_file_name(name: &str) -> bool {
+pub(crate) fn is_file_name(name: &str) -> bool {
     let parts = name
         .strip_suffix(".parquet")
         .and_then(|s| s.split_once('-'));
@@ -74,38 +75,58 @@ pub(super) fn is_file_name(name: &str) -> bool {
     })
 }
 
-pub(super) fn index_key(id: &str) -> Path {
+pub(crate) fn index_key(id: &str) -> Path {
     Path::from(format!("{INDEX_DIR}/{id}{INDEX_SUFFIX}"))
 }
 
-pub(super) fn file_key(name: &str) -> Path {
+pub(crate) fn file_key(name: &str) -> Path {
     Path::from(format!("{FILE_DIR}/{name}"))
 }
 
 impl Repository {
     /// Creates a client for `url`. Nothing is read or created.
-    pub(super) fn open(url: ObjectStoreUrl) -> anyhow::Result<Repository> {
+    pub fn open(url: ObjectStoreUrl) -> Result<Repository> {
         match url.open(RETRY_TIMEOUT) {
             Ok(store) => Ok(Repository { url, store }),
-            Err(error) => bail!("could not open {url}: {error}"),
+            Err(error) => Err(Error::Store {
+                operation: "open",
+                url: url.to_string(),
+                reason: error.to_string(),
+            }),
         }
     }
 
-    /// Returns the error for a failed operation on `key`. The cause becomes text, because a broken
-    /// pipe in the chain of causes would make the command exit with 0.
-    pub(super) fn error(&self, operation: &str, key: &Path, cause: impl Display) -> anyhow::Error {
-        anyhow!("could not {operation} {}/{key}: {cause}", self.url)
+    /// Returns the error for a failed operation on `key`.
+    pub(crate) fn error(&self, operation: &'static str, key: &Path, cause: impl Display) -> Error {
+        Error::Store {
+            operation,
+            url: self.object_url(key),
+            reason: cause.to_string(),
+        }
     }
 
-    fn read_error(&self, key: &Path, error: object_store::Error) -> anyhow::Error {
+    fn corruption_error(&self, key: &Path, reason: impl Display) -> Error {
+        Error::CorruptObject {
+            url: self.object_url(key),
+            reason: reason.to_string(),
+        }
+    }
+
+    fn read_error(&self, key: &Path, error: object_store::Error) -> Error {
         match error {
-            object_store::Error::NotFound { .. } => anyhow!("missing object {}/{key}", self.url),
+            object_store::Error::NotFound { .. } => Error::MissingObject {
+                url: self.object_url(key),
+            },
             other => self.error("read", key, other),
         }
     }
 
+    fn object_url(&self, key: &Path) -> String {
+        format!("{}/{key}", self.url)
+    }
+
     /// Returns the objects directly in `dir`, by name.
-    pub(super) async fn list(&self, dir: &str) -> anyhow::Result<BTreeMap<String, ObjectMeta>> {
+    pub(crate) async fn list(&self, dir: &str) -> Result<BTreeMap<String, ObjectMeta>> {
         let prefix = Path::from(dir);
         let listing = self.store.list(Some(&prefix)).try_collect::<Vec<_>>().await;
         let mut objects = BTreeMap::new();
@@ -119,7 +140,7 @@ impl Repository {
     }
 
     /// Atomically creates or replaces an object.
-    pub(super) async fn put(&self, key: &Path, bytes: Vec<u8>) -> anyhow::Result<()> {
+    pub(crate) async fn put(&self, key: &Path, bytes: Vec<u8>) -> Result<()> {
         match self.store.put(key, bytes.into()).await {
             Ok(_) => Ok(()),
             Err(error) => Err(self.error("write", key, error)),
@@ -127,19 +148,25 @@ impl Repository {
     }
 
     /// Deletes objects. A missing one is not an error.
-    pub(super) async fn delete(&self, keys: Vec<Path>) -> anyhow::Result<()> {
+    pub(crate) async fn delete(&self, keys: Vec<Path>) -> Result<()> {
         let mut results = self.store.delete_stream(stream::iter(keys).map(Ok).boxed());
         while let Some(result) = results.next().await {
             match result {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => bail!("could not delete an object in {}: {error}", self.url),
+                Err(error) => {
+                    return Err(Error::Store {
+                        operation: "delete an object in",
+                        url: self.url.to_string(),
+                        reason: error.to_string(),
+                    });
+                }
             }
         }
         Ok(())
     }
 
     /// Returns the ids of the complete backups, oldest first.
-    pub(super) async fn ids(&self) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn ids(&self) -> Result<Vec<String>> {
         let objects = self.list(INDEX_DIR).await?;
         let ids = objects
             .keys()
@@ -148,47 +175,41 @@ impl Repository {
     }
 
     /// Returns `requested`, or else all ids, oldest first. Fails if there is no such backup.
-    pub(super) async fn select(&self, requested: Option<String>) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn select(&self, requested: Option<String>) -> Result<Vec<String>> {
         let ids = self.ids().await?;
-        let url = &self.url;
-        ensure!(
-            !ids.is_empty(),
-            "no complete backup found in {url}: check the URL"
-        );
-        let Some(id) = requested else {
-            return Ok(ids);
-        };
-        ensure!(
-            ids.contains(&id),
-            "backup {id} not found: list the backups with 'alluvium backup --to {url} --list'"
-        );
-        Ok(vec![id])
+        let url = self.url.to_string();
+        match requested {
+            _ if ids.is_empty() => Err(Error::NoBackups { url }),
+            None => Ok(ids),
+            Some(id) if ids.contains(&id) => Ok(vec![id]),
+            Some(id) => Err(Error::BackupNotFound { id, url }),
+        }
     }
 
     /// Reads and verifies the index of a backup.
-    pub(super) async fn read_index(&self, id: &str) -> anyhow::Result<BackupIndex> {
+    pub(crate) async fn read_index(&self, id: &str) -> Result<BackupIndex> {
         let key = index_key(id);
         let read = async { self.store.get(&key).await?.bytes().await };
         let compressed = read.await.map_err(|error| self.read_error(&key, error))?;
         let mut json = Vec::new();
         if let Err(error) = MultiGzDecoder::new(&compressed[..]).read_to_end(&mut json) {
-            bail!("corrupt object {}/{key}: {error}", self.url);
+            return Err(self.corruption_error(&key, error));
         }
         BackupIndex::decode(&json).map_err(|error| self.error("decode", &key, error))
     }
 
     /// Writes the index of a backup, which makes the backup complete.
-    pub(super) async fn write_index(&self, id: &str, index: &BackupIndex) -> anyhow::Result<()> {
+    pub(crate) async fn write_index(&self, id: &str, index: &BackupIndex) -> Result<()> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         encoder.write_all(&index.encode())?;
         self.put(&index_key(id), encoder.finish()?).await
     }
 
     /// Returns those of `files` that the repository lacks, or has with another size.
-    pub(super) async fn missing_files(
+    pub(crate) async fn missing_files(
         &self,
         files: &BTreeMap<String, BackupFile>,
-    ) -> anyhow::Result<Vec<BackupFile>> {
+    ) -> Result<Vec<BackupFile>> {
         let stored = self.list(FILE_DIR).await?;
         let missing = files.iter().filter(|(name, file)| {
             let size = stored.get(name.as_str()).map(|object| object.size);
@@ -198,28 +219,27 @@ impl Repository {
     }
 
     /// Returns a writer for `file`. The object appears when the writer is shut down.
-    pub(super) fn file_writer(&self, file: &BackupFile) -> BufWriter {
+    pub(crate) fn file_writer(&self, file: &BackupFile) -> BufWriter {
         let part_bytes = PART_BYTES.max(file.bytes / MAX_PARTS) as usize;
         BufWriter::with_capacity(self.store.clone(), file_key(&file.name()), part_bytes)
             .with_max_concurrency(2)
     }
 
     /// Copies `file` to `out` and verifies it. The error names a missing or corrupt object.
-    pub(super) async fn read_file(
+    pub(crate) async fn read_file(
         &self,
         file: &BackupFile,
         out: &mut (impl AsyncWrite + Unpin),
-        bar: &ProgressBar,
-    ) -> anyhow::Result<()> {
+        on_event: &dyn Fn(Event),
+    ) -> Result<()> {
         let key = file_key(&file.name());
-        let url = &self.url;
         let head = self.store.head(&key).await;
         let size = head.map_err(|error| self.read_error(&key, error))?.size;
-        ensure!(
-            size == file.bytes,
-            "corrupt object {url}/{key}: it has {size} bytes instead of {}",
-            file.bytes
-        );
+        if size != file.bytes {
+            let reason = format!("it has {size} bytes instead of {}", file.bytes);
+            return Err(self.corruption_error(&key, reason));
+        }
+
         let mut hash = Box::new(Xxh3::new());
         for start in (0..size).step_by(PART_BYTES as usize) {
             let range = start..size.min(start + PART_BYTES);
@@ -227,12 +247,12 @@ impl Repository {
             let part = part.map_err(|error| self.read_error(&key, error))?;
             hash.update(&part);
             out.write_all(&part).await?;
-            bar.inc(part.len() as u64);
+            on_event(Event::Transferred(part.len() as u64));
         }
-        ensure!(
-            hash.digest() == file.checksum,
-            "corrupt object {url}/{key}: checksum mismatch"
-        );
+
+        if hash.digest() != file.checksum {
+            return Err(self.corruption_error(&key, "checksum mismatch"));
+        }
         Ok(out.flush().await?)
     }
 }

@@ -1,0 +1,127 @@
+//! Errors of the operations on a repository.
+
+use std::io;
+use std::path::PathBuf;
+
+use model::ShardId;
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Error of a backup, a restore or another operation on a [`Repository`](crate::Repository).
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// An operation on the object store failed.
+    #[error("could not {operation} {url}: {reason}")]
+    Store {
+        /// The operation, such as `write`.
+        operation: &'static str,
+        /// URL of the object or the repository.
+        url: String,
+        /// The cause. It is text, so that a broken pipe in a request cannot be mistaken for a
+        /// closed standard output.
+        reason: String,
+    },
+    /// An object of a backup does not exist.
+    #[error("missing object {url}")]
+    MissingObject {
+        /// URL of the object.
+        url: String,
+    },
+    /// An object of a backup has the wrong content.
+    #[error("corrupt object {url}: {reason}")]
+    CorruptObject {
+        /// URL of the object.
+        url: String,
+        /// Description of the problem.
+        reason: String,
+    },
+    /// The repository has no complete backup.
+    #[error("no complete backup found in {url}: check the URL")]
+    NoBackups {
+        /// URL of the repository.
+        url: String,
+    },
+    /// The repository has no backup with the requested id.
+    #[error("backup {id} not found: list the backups with 'alluvium backup --to {url} --list'")]
+    BackupNotFound {
+        /// The requested id.
+        id: String,
+        /// URL of the repository.
+        url: String,
+    },
+    /// A listing lacks an object that was just written, so locks cannot work.
+    #[error("{url} does not list new objects at once: use a strongly consistent store")]
+    InconsistentListing {
+        /// URL of the repository.
+        url: String,
+    },
+    /// Files of a running backup were deleted, for example after its lock had expired.
+    #[error("files were deleted from {url} during the backup: run it again")]
+    FilesDeleted {
+        /// URL of the repository.
+        url: String,
+    },
+    /// A data file could not be copied from the cluster to the repository.
+    #[error(
+        "could not copy the file with checksum {checksum:016x} of shard {shard} (see system.files)"
+    )]
+    CopyFile {
+        /// Checksum of the file.
+        checksum: u64,
+        /// A shard that has the file.
+        shard: ShardId,
+        /// The cause.
+        source: Box<Error>,
+    },
+    /// A data file could not be downloaded from the repository.
+    #[error("could not restore backup {id} to {}", dir.display())]
+    Download {
+        /// Id of the backup.
+        id: String,
+        /// The new data directory.
+        dir: PathBuf,
+        /// The cause.
+        source: Box<Error>,
+    },
+    /// An operation on a local directory failed.
+    #[error("could not {operation} {}", path.display())]
+    Directory {
+        /// The operation, such as `create`.
+        operation: &'static str,
+        /// Path of the directory.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The server stopped responding.
+    #[error("timed out waiting for the server")]
+    Timeout,
+    /// A file from the server does not match the snapshot's index.
+    #[error("checksum mismatch")]
+    ChecksumMismatch,
+    /// A request to the server failed.
+    #[error("{0}")]
+    Client(#[from] client::Error),
+    /// A local file could not be written.
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    /// A snapshot's index could not be decoded, or the data directory could not be created.
+    #[error(transparent)]
+    Cluster(#[from] cluster::Error),
+    /// The task that completes a restore panicked.
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+impl Error {
+    /// Returns whether a backup may succeed with a new snapshot. The object store's client has
+    /// already retried its own errors.
+    pub(crate) fn is_retryable(&self) -> bool {
+        match self {
+            Error::CopyFile { source, .. } => source.is_retryable(),
+            Error::Client(client::Error::Rejected(response)) => response.status.is_server_error(),
+            Error::Client(_) | Error::Timeout | Error::ChecksumMismatch => true,
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! The progress of an operation on a repository.
+
+use cluster::backup::BackupFile;
+
+use crate::error::Error;
+
+/// An occurrence during a backup, a restore or an inspection.
+#[derive(Debug)]
+pub enum Event {
+    /// The backup is waiting for another process to finish pruning.
+    WaitingForPrune,
+    /// The cluster has begun to flush all shards for a snapshot.
+    SnapshotStarted,
+    /// The transfer of files with this total size in bytes has begun.
+    TransferStarted(u64),
+    /// This many further bytes have been transferred.
+    Transferred(u64),
+    /// The snapshot or the transfer has finished. A failed one ends without this event.
+    StageFinished,
+    /// The snapshot or the transfer has failed, and the backup continues with a new snapshot.
+    Retrying(Error),
+    /// The index of a backup is missing or corrupt.
+    UnreadableIndex(Error),
+    /// A data file is missing or corrupt.
+    DamagedFile {
+        /// The error, which names the object.
+        error: Error,
+        /// Ids of the backups that contain the file.
+        backups: Vec<String>,
+    },
+}
+
+/// The number and total size of data files.
+#[derive(Clone, Copy, Debug)]
+pub struct FileTotals {
+    /// Number of files.
+    pub count: usize,
+    /// Total size in bytes.
+    pub bytes: u64,
+}
+
+impl FileTotals {
+    pub(crate) fn of<'a>(files: impl ExactSizeIterator<Item = &'a BackupFile>) -> FileTotals {
+        FileTotals {
+            count: files.len(),
+            bytes: files.map(|file| file.bytes).sum(),
+        }
+    }
+}
