@@ -362,7 +362,8 @@ fn format_error_chain(error: &anyhow::Error) -> String {
             text = format!("{text}: {message}");
         }
     }
-    if let Some(hint) = error.downcast_ref().and_then(connection::error_hint) {
+    let request_error = error.chain().find_map(|cause| cause.downcast_ref());
+    if let Some(hint) = request_error.and_then(connection::error_hint) {
         text = format!("{text}\n  hint: {hint}");
     }
     text.split('\n')
@@ -385,6 +386,9 @@ fn exit_code(error: &anyhow::Error) -> Option<u8> {
             || cause
                 .downcast_ref::<node::Error>()
                 .is_some_and(node::Error::is_config_error)
+            || cause
+                .downcast_ref()
+                .is_some_and(import::Error::is_usage_error)
         {
             return Some(2);
         }
@@ -426,9 +430,13 @@ mod tests {
 
     #[test]
     fn errors_map_to_exit_codes() {
-        let unreachable = client::Error::Unreachable {
+        let unreachable = || client::Error::Unreachable {
             url: String::new(),
             reason: String::new(),
+        };
+        let missing_table = import::Error::Read {
+            input: String::new(),
+            source: Box::new(import::Error::MissingTable { format: "CSV" }),
         };
         let broken_pipe = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
         for (error, code) in [
@@ -443,7 +451,10 @@ mod tests {
                 anyhow::Error::from(ExitError::Partial(String::new())).context("more"),
                 Some(4),
             ),
-            (anyhow::Error::from(unreachable), Some(3)),
+            (anyhow::Error::from(unreachable()), Some(3)),
+            (import::Error::from(unreachable()).into(), Some(3)),
+            (::backup::Error::from(unreachable()).into(), Some(3)),
+            (missing_table.into(), Some(2)),
             (
                 anyhow::Error::from(broken_pipe).context("could not print"),
                 None,
@@ -486,6 +497,15 @@ mod tests {
                 &anyhow::Error::from(cause()).context("could not write x: disk full\n  take y")
             ),
             "could not write x: disk full\n  take y"
+        );
+    }
+
+    #[test]
+    fn wrapped_request_error_keeps_its_hint() {
+        let error = import::Error::from(client::Error::NoSystemCa);
+        assert_eq!(
+            format_error_chain(&error.into()),
+            "no system CA certificates found\n  hint: specify them with --ca-file FILE"
         );
     }
 
