@@ -66,8 +66,8 @@ pub struct PointInfo {
 pub struct Fleet {
     options: FleetOptions,
     devices: Vec<DeviceState>,
-    /// Pending events, earliest first. Ties are broken by scheduling order.
-    events: BinaryHeap<Reverse<(i64, u64, Event)>>,
+    /// Pending events, earliest first.
+    events: BinaryHeap<Reverse<ScheduledEvent>>,
     scheduled: u64,
     late: Vec<Option<Line>>,
     free_slots: Vec<usize>,
@@ -101,6 +101,16 @@ enum Event {
     Deliver(usize),
 }
 
+/// An entry of the event queue. The order of the fields is the sort order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ScheduledEvent {
+    /// Simulated time in nanoseconds since the Unix epoch.
+    at: i64,
+    /// Number of events that were scheduled earlier. It breaks ties.
+    sequence: u64,
+    event: Event,
+}
+
 impl Fleet {
     /// Minimum memory use per device in bytes, before any point is generated.
     pub const DEVICE_BYTES: u64 = 400;
@@ -125,7 +135,11 @@ impl Fleet {
                     .start_ns
                     .checked_add(rng.random_range(0..options.interval_ns.max(1)));
                 match first {
-                    Some(first) => events.push(Reverse((first, u64::from(i), Event::Report(i)))),
+                    Some(first) => events.push(Reverse(ScheduledEvent {
+                        at: first,
+                        sequence: u64::from(i),
+                        event: Event::Report(i),
+                    })),
                     None => time_overflowed = true,
                 }
                 DeviceState {
@@ -187,11 +201,11 @@ impl Fleet {
             if self
                 .events
                 .peek()
-                .is_some_and(|Reverse((at, ..))| *at > until_ns)
+                .is_some_and(|Reverse(next)| next.at > until_ns)
             {
                 return None;
             }
-            let Some(Reverse((at, _, event))) = self.events.pop() else {
+            let Some(Reverse(ScheduledEvent { at, event, .. })) = self.events.pop() else {
                 self.drain_buffers()?;
                 continue;
             };
@@ -352,7 +366,11 @@ impl Fleet {
     }
 
     fn schedule(&mut self, at: i64, event: Event) {
-        self.events.push(Reverse((at, self.scheduled, event)));
+        self.events.push(Reverse(ScheduledEvent {
+            at,
+            sequence: self.scheduled,
+            event,
+        }));
         self.scheduled += 1;
     }
 

@@ -117,6 +117,35 @@ struct LastResponse {
     longest_gap: Duration,
 }
 
+/// The result of [`produce_batches`].
+struct GenerationSummary {
+    lines: u64,
+    has_time_overflowed: bool,
+}
+
+/// An attempt to send a batch that must be repeated.
+struct FailedAttempt {
+    failure: RequestFailure,
+    /// The delay that the server has requested.
+    retry_after: Option<Duration>,
+}
+
+impl From<RequestFailure> for FailedAttempt {
+    fn from(failure: RequestFailure) -> FailedAttempt {
+        FailedAttempt {
+            failure,
+            retry_after: None,
+        }
+    }
+}
+
+/// The response to a write over HTTP.
+struct WriteResponse {
+    status: StatusCode,
+    retry_after: Option<Duration>,
+    body: Bytes,
+}
+
 /// Generates the fleet's lines and sends them all. Failures during the run are returned in
 /// [`RunOutcome::failure`].
 ///
@@ -163,10 +192,11 @@ pub async fn run(
         })
         .collect();
     drop(queue);
-    let (generated, time_overflowed) =
-        produce_batches(&run, Fleet::new(fleet), batches, started).await;
+    let generated = produce_batches(&run, Fleet::new(fleet), batches, started).await;
     let mut latencies = LatencyHistogram::default();
-    let mut failure = time_overflowed.then_some(SendError::TimeOverflow);
+    let mut failure = generated
+        .has_time_overflowed
+        .then_some(SendError::TimeOverflow);
     for sender in senders {
         let (sender_latencies, result) = sender.await.expect("sender task panicked");
         latencies.merge(&sender_latencies);
@@ -177,7 +207,7 @@ pub async fn run(
     let ledger = run.ledger.into_inner().expect("no sender panicked");
     let acknowledged = ledger.count(WriteOutcome::Acknowledged);
     let report = Report {
-        points: generated,
+        points: generated.lines,
         acknowledged,
         rejected: ledger.count(WriteOutcome::Rejected),
         unknown: ledger.count(WriteOutcome::Unknown),
@@ -209,14 +239,13 @@ pub async fn run(
     })
 }
 
-/// Fills batches from the fleet at the configured rate. Returns the number of lines and whether
-/// simulated time overflowed. Stops early if all senders have aborted.
+/// Fills batches from the fleet at the configured rate. Stops early if all senders have aborted.
 async fn produce_batches(
     run: &RunState,
     mut fleet: Fleet,
     batches: mpsc::Sender<Batch>,
     started: Instant,
-) -> (u64, bool) {
+) -> GenerationSummary {
     let limiter = RateLimiter::from_options(&run.options);
     let mut generated = 0u64;
     let mut finished = false;
@@ -239,7 +268,10 @@ async fn produce_batches(
             }
         }
         if lines.is_empty() {
-            return (generated, fleet.has_time_overflowed());
+            return GenerationSummary {
+                lines: generated,
+                has_time_overflowed: fleet.has_time_overflowed(),
+            };
         }
         // Sleep only after filling the batch, so that the run does not wait for an empty one.
         tokio::time::sleep_until(started + due).await;
@@ -261,7 +293,10 @@ async fn produce_batches(
             .await
             .is_err()
         {
-            return (generated, false);
+            return GenerationSummary {
+                lines: generated,
+                has_time_overflowed: false,
+            };
         }
     }
 }
@@ -317,7 +352,11 @@ impl RunState {
                 Some(publisher) => self.try_publish(publisher, batch, maybe_stored).await,
                 None => self.try_post(uri, body.clone(), batch, maybe_stored).await,
             };
-            let Err((failure, retry_after)) = result else {
+            let Err(FailedAttempt {
+                failure,
+                retry_after,
+            }) = result
+            else {
                 self.was_reachable.store(true, Relaxed);
                 latencies.record(sent_at.elapsed().as_micros() as u64);
                 return Ok(());
@@ -352,9 +391,12 @@ impl RunState {
         body: Bytes,
         batch: &Batch,
         maybe_stored: bool,
-    ) -> Result<(), (RequestFailure, Option<Duration>)> {
-        let response = self.post(uri, body).await;
-        let (status, retry_after, body) = response.map_err(|failure| (failure, None))?;
+    ) -> Result<(), FailedAttempt> {
+        let WriteResponse {
+            status,
+            retry_after,
+            body,
+        } = self.post(uri, body).await?;
         match self.handle_response(status, &body, batch, maybe_stored) {
             ResponseAction::Done => Ok(()),
             ResponseAction::Retry => {
@@ -362,7 +404,10 @@ impl RunState {
                     reason: format!("{status}: {}", String::from_utf8_lossy(&body)),
                     stage: FailureStage::Response,
                 };
-                Err((failure, retry_after))
+                Err(FailedAttempt {
+                    failure,
+                    retry_after,
+                })
             }
         }
     }
@@ -373,10 +418,10 @@ impl RunState {
         publisher: &mut Publisher,
         batch: &Batch,
         maybe_stored: bool,
-    ) -> Result<(), (RequestFailure, Option<Duration>)> {
+    ) -> Result<(), FailedAttempt> {
         let lines = (batch.end - batch.start) as u64;
         let response = publisher.publish(&self.options, batch.body.clone()).await;
-        match response.map_err(|failure| (failure, None))? {
+        match response? {
             None => {
                 self.record_outcome(batch.start, batch.end, WriteOutcome::Acknowledged);
                 self.progress.acknowledged.fetch_add(lines, Relaxed);
@@ -395,11 +440,7 @@ impl RunState {
         Ok(())
     }
 
-    async fn post(
-        &self,
-        uri: &Uri,
-        body: Bytes,
-    ) -> Result<(StatusCode, Option<Duration>, Bytes), RequestFailure> {
+    async fn post(&self, uri: &Uri, body: Bytes) -> Result<WriteResponse, RequestFailure> {
         let mut request = Request::builder()
             .method(Method::POST)
             .uri(uri)
@@ -434,7 +475,11 @@ impl RunState {
             .await
             .map_err(|e| to_failure(e.to_string()))?
             .to_bytes();
-        Ok((status, retry_after, body))
+        Ok(WriteResponse {
+            status,
+            retry_after,
+            body,
+        })
     }
 
     fn handle_response(

@@ -102,7 +102,7 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
         Err(error) => {
             // Printing fails only if the output stream is closed.
             let _ = match invalid_env_variable(&error, &argv) {
-                Some((flag, variable)) => {
+                Some(EnvFlag { flag, variable }) => {
                     let text = error.render().to_string().replace(
                         &format!("'{flag}'"),
                         &format!("the environment variable {variable}"),
@@ -166,9 +166,17 @@ fn command_line() -> clap::Command {
     Cli::command()
 }
 
-/// Returns the flag as clap prints it and the name of its environment variable, if an invalid value
-/// came from the environment. clap's message names the flag in either case.
-fn invalid_env_variable(error: &clap::Error, argv: &[OsString]) -> Option<(String, String)> {
+/// A flag whose value came from the environment.
+struct EnvFlag {
+    /// The flag as clap prints it.
+    flag: String,
+    /// Name of its environment variable.
+    variable: String,
+}
+
+/// Returns the flag with the invalid value, if that value came from the environment. clap's message
+/// names the flag in either case.
+fn invalid_env_variable(error: &clap::Error, argv: &[OsString]) -> Option<EnvFlag> {
     if !matches!(
         error.kind(),
         ErrorKind::InvalidValue | ErrorKind::ValueValidation
@@ -194,7 +202,10 @@ fn invalid_env_variable(error: &clap::Error, argv: &[OsString]) -> Option<(Strin
             .find(|arg| arg.get_long() == Some(name))
             .and_then(clap::Arg::get_env);
         if let Some(variable) = variable.filter(|variable| std::env::var_os(variable).is_some()) {
-            return Some((flag.clone(), variable.to_string_lossy().into_owned()));
+            return Some(EnvFlag {
+                flag: flag.clone(),
+                variable: variable.to_string_lossy().into_owned(),
+            });
         }
         commands.extend(command.get_subcommands().cloned());
     }

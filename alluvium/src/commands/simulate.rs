@@ -246,8 +246,11 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
     } else {
         None
     };
-    let (mut report, mut simulation, mut abort_error) =
-        run_simulation_allow_abort(fleet, send_options, progress).await?;
+    let SimulationOutcome {
+        mut report,
+        mut simulation,
+        mut abort_error,
+    } = run_simulation_allow_abort(fleet, send_options, progress).await?;
     report.rows_before = rows_before;
     if args.verify && abort_error.is_none() {
         match simulation.verify().await {
@@ -381,14 +384,23 @@ pub(crate) struct SimulationRun {
     progress: Arc<Progress>,
 }
 
+/// The results of a run, which are partial if it was aborted.
+struct SimulationOutcome {
+    report: Report,
+    simulation: SimulationRun,
+    abort_error: Option<anyhow::Error>,
+}
+
 /// Runs the simulation with a progress bar. Fails if the run is aborted.
 pub(crate) async fn run_simulation(
     fleet: FleetOptions,
     send_options: SendOptions,
 ) -> anyhow::Result<(Report, SimulationRun)> {
-    let (report, simulation, abort_error) =
-        run_simulation_allow_abort(fleet, send_options, Arc::default()).await?;
-    abort_error.map_or(Ok((report, simulation)), Err)
+    let outcome = run_simulation_allow_abort(fleet, send_options, Arc::default()).await?;
+    match outcome.abort_error {
+        Some(error) => Err(error),
+        None => Ok((outcome.report, outcome.simulation)),
+    }
 }
 
 /// Runs the simulation with a progress bar. If the run is aborted, returns the partial results
@@ -397,7 +409,7 @@ async fn run_simulation_allow_abort(
     fleet: FleetOptions,
     send_options: SendOptions,
     progress: Arc<Progress>,
-) -> anyhow::Result<(Report, SimulationRun, Option<anyhow::Error>)> {
+) -> anyhow::Result<SimulationOutcome> {
     let kinds = fleet.kinds.clone();
     let bar = line_progress_bar(fleet.points, "writing");
     let updater = spawn_progress_updater(
@@ -417,18 +429,18 @@ async fn run_simulation_allow_abort(
     let RunOutcome {
         report,
         ledger,
-        failure: reason,
+        failure,
     } = result.map_err(map_send_error)?;
-    Ok((
+    Ok(SimulationOutcome {
         report,
-        SimulationRun {
+        simulation: SimulationRun {
             send_options,
             kinds,
             ledger,
             progress,
         },
-        reason.map(map_send_error),
-    ))
+        abort_error: failure.map(map_send_error),
+    })
 }
 
 impl SimulationRun {

@@ -33,8 +33,23 @@ pub(crate) struct TextChart {
 #[derive(Debug)]
 struct Series {
     name: String,
-    /// Nanoseconds since the Unix epoch and a finite value, in any order.
-    points: Vec<(i64, f64)>,
+    /// The points, in any order.
+    points: Vec<Point>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Point {
+    /// Nanoseconds since the Unix epoch.
+    time: i64,
+    /// A finite value.
+    value: f64,
+}
+
+/// The points that are drawn in one column.
+#[derive(Clone, Copy, Default)]
+struct Bucket {
+    mean: f64,
+    count: f64,
 }
 
 impl TextChart {
@@ -88,7 +103,7 @@ impl TextChart {
                     }
                     self.series_mut(name.join(" · "))?
                         .points
-                        .push((time, value));
+                        .push(Point { time, value });
                 }
             }
         }
@@ -117,13 +132,13 @@ impl TextChart {
 
     /// Draws all series over the same time range, for a terminal of `width` columns.
     pub(crate) fn render(&self, out: &mut impl Write, width: usize) -> std::io::Result<()> {
-        let times = || self.series.iter().flat_map(|s| &s.points).map(|p| p.0);
+        let times = || self.series.iter().flat_map(|s| &s.points).map(|p| p.time);
         let (Some(start), Some(end)) = (times().min(), times().max()) else {
             return writeln!(out, "no values to draw");
         };
         let columns = width.saturating_sub(LABEL_WIDTH).max(2);
         for series in &self.series {
-            let (min, max) = value_range(series.points.iter().map(|point| point.1));
+            let (min, max) = value_range(series.points.iter().map(|point| point.value));
             let name = escape_control_chars(&series.name);
             writeln!(out, "{name}  (min {min}, max {max})")?;
             let plot = plot(resample(&series.points, start, end, columns));
@@ -143,23 +158,24 @@ impl TextChart {
 
 /// Returns the mean of the points in each of `columns` equal parts of `start..=end`. Empty parts
 /// are interpolated between their neighbors, and are NaN before the first and after the last point.
-fn resample(points: &[(i64, f64)], start: i64, end: i64, columns: usize) -> Vec<f64> {
+fn resample(points: &[Point], start: i64, end: i64, columns: usize) -> Vec<f64> {
     let span = end.abs_diff(start).max(1) as f64;
-    let mut means = vec![(0.0, 0.0); columns];
-    for &(time, value) in points {
+    let mut buckets = vec![Bucket::default(); columns];
+    for &Point { time, value } in points {
         let position = time.abs_diff(start) as f64 / span * (columns - 1) as f64;
-        let (mean, count) = &mut means[position.round() as usize];
+        let Bucket { mean, count } = &mut buckets[position.round() as usize];
         *count += 1.0;
         *mean += value / *count - *mean / *count;
     }
-    let filled: Vec<usize> = (0..columns).filter(|&i| means[i].1 > 0.0).collect();
+
+    let filled: Vec<usize> = (0..columns).filter(|&i| buckets[i].count > 0.0).collect();
     let mut values = vec![f64::NAN; columns];
     for (index, &left) in filled.iter().enumerate() {
         let right = filled.get(index + 1).copied().unwrap_or(left);
-        values[left] = means[left].0;
+        values[left] = buckets[left].mean;
         for (step, value) in values[left..right].iter_mut().enumerate() {
             let weight = step as f64 / (right - left) as f64;
-            *value = means[left].0 * (1.0 - weight) + means[right].0 * weight;
+            *value = buckets[left].mean * (1.0 - weight) + buckets[right].mean * weight;
         }
     }
     values

@@ -163,7 +163,15 @@ mod tests {
     use super::*;
     use crate::grammar::MAX_LINE_BYTES;
 
-    fn batches(text: &str, max_lines: usize) -> Vec<(String, u64, u64)> {
+    fn batch(text: &str, lines: u64, first_line: u64) -> TextBatch {
+        TextBatch {
+            text: Bytes::copy_from_slice(text.as_bytes()),
+            lines,
+            first_line,
+        }
+    }
+
+    fn batches(text: &str, max_lines: usize) -> Vec<TextBatch> {
         let mut batches = LineBatcher::new(
             Box::new(io::Cursor::new(text.as_bytes().to_vec())),
             Grammar::LineProtocol,
@@ -172,13 +180,6 @@ mod tests {
         );
         std::iter::from_fn(|| batches.next_batch().unwrap())
             .filter(|b| b.lines > 0)
-            .map(|b| {
-                (
-                    String::from_utf8(b.text.to_vec()).unwrap(),
-                    b.lines,
-                    b.first_line,
-                )
-            })
             .collect()
     }
 
@@ -189,8 +190,8 @@ mod tests {
         assert_eq!(
             actual,
             [
-                ("a v=1 1\n# note\n\nb v=2 2\n".to_owned(), 2, 1),
-                ("c v=3 3".to_owned(), 1, 5)
+                batch("a v=1 1\n# note\n\nb v=2 2\n", 2, 1),
+                batch("c v=3 3", 1, 5)
             ]
         );
         assert_eq!(batches("", 2), []);
@@ -231,7 +232,7 @@ mod tests {
             "a  s=\"\n\"\n",
         ] {
             let two = format!("{line}z v=1\n");
-            let lines: Vec<String> = batches(&two, 1).into_iter().map(|b| b.0).collect();
+            let lines: Vec<Bytes> = batches(&two, 1).into_iter().map(|b| b.text).collect();
             assert_eq!(lines, [line, "z v=1\n"]);
         }
     }
@@ -239,14 +240,14 @@ mod tests {
     #[test]
     fn last_line_may_have_quoted_newlines_and_no_trailing_newline() {
         for text in ["m s=\"a\nx v=666 1\n\" 49", "m s=\"a\nx v=666 1\n\""] {
-            assert_eq!(batches(text, 5_000), [(text.to_owned(), 1, 1)]);
+            assert_eq!(batches(text, 5_000), [batch(text, 1, 1)]);
         }
     }
 
     #[test]
     fn backslash_does_not_escape_a_backslash() {
         let text = "m,t=C:\\\\ b s=\"a\nx v=666 1\n\" 49\nz v=1\n";
-        let lines: Vec<String> = batches(text, 1).into_iter().map(|b| b.0).collect();
+        let lines: Vec<Bytes> = batches(text, 1).into_iter().map(|b| b.text).collect();
         assert_eq!(lines.len(), 2, "{lines:?}");
     }
 
@@ -257,22 +258,25 @@ mod tests {
             text.push_str("b,device_id=x v=1.25 1780000000000000000\n");
         }
         let actual = batches(&text, 5_000);
-        assert_eq!(actual.iter().map(|b| b.1).sum::<u64>(), 300_001);
-        assert_eq!(actual.iter().map(|b| b.0.len()).sum::<usize>(), text.len());
+        assert_eq!(actual.iter().map(|b| b.lines).sum::<u64>(), 300_001);
+        assert_eq!(
+            actual.iter().map(|b| b.text.len()).sum::<usize>(),
+            text.len()
+        );
         assert!(actual.len() > 10);
     }
 
     #[test]
     fn oversized_line_is_sent_unsplit() {
         let long = format!("a s={} 1\n", "x".repeat(3 * MAX_LINE_BYTES / 2));
-        let lines: Vec<String> = batches(&format!("{long}b v=1\n"), 1)
+        let lines: Vec<Bytes> = batches(&format!("{long}b v=1\n"), 1)
             .into_iter()
-            .map(|b| b.0)
+            .map(|b| b.text)
             .collect();
         assert!(
             lines == [long.as_str(), "b v=1\n"],
             "{:?}",
-            lines.iter().map(String::len).collect::<Vec<_>>()
+            lines.iter().map(Bytes::len).collect::<Vec<_>>()
         );
     }
 
@@ -282,8 +286,8 @@ mod tests {
         assert_eq!(
             actual,
             [
-                ("a v=1 1\nb s=\"x 2\n".to_owned(), 2, 1),
-                ("c v=3 3\nd v=4 4\n".to_owned(), 2, 3)
+                batch("a v=1 1\nb s=\"x 2\n", 2, 1),
+                batch("c v=3 3\nd v=4 4\n", 2, 3)
             ]
         );
     }
@@ -294,7 +298,7 @@ mod tests {
         let second = "# CONTEXT-DATABASE:two\nb v=2 2\n";
         assert_eq!(
             batches(&format!("{first}{second}"), 5_000),
-            [(first.to_owned(), 1, 1), (second.to_owned(), 1, 4)]
+            [batch(first, 1, 1), batch(second, 1, 4)]
         );
     }
 
@@ -302,7 +306,7 @@ mod tests {
     fn line_numbers_continue_across_batches() {
         let firsts: Vec<u64> = batches("a s=\"1\n2\"\nb v=1\n\n\nc v=1\n", 1)
             .into_iter()
-            .map(|b| b.2)
+            .map(|b| b.first_line)
             .collect();
         assert_eq!(firsts, [1, 3, 4]);
     }

@@ -70,7 +70,7 @@ pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
     // Progress is measured in raw bytes, before decompression. Read-ahead is small, so this closely
     // tracks the bytes sent.
     let progress_start = context.bytes_read.get();
-    let (input, is_gzip) = decompress_if_gzip(context.bytes_read.wrap(raw))?;
+    let PlainInput { input, is_gzip } = decompress_if_gzip(context.bytes_read.wrap(raw))?;
     let mut input = BufReader::new(input);
     let head = read_head(&mut input)?;
     let format = detect(&head, path.and_then(Path::to_str).unwrap_or_default());
@@ -104,8 +104,15 @@ pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
     }
 }
 
-/// Decompresses the input if it starts with the gzip magic bytes, and returns whether it does.
-fn decompress_if_gzip(mut input: Box<dyn Read + Send>) -> io::Result<(Box<dyn Read + Send>, bool)> {
+/// An input after decompression.
+struct PlainInput {
+    input: Box<dyn Read + Send>,
+    /// Whether the raw input is compressed.
+    is_gzip: bool,
+}
+
+/// Decompresses the input if it starts with the gzip magic bytes.
+fn decompress_if_gzip(mut input: Box<dyn Read + Send>) -> io::Result<PlainInput> {
     let mut start = Vec::new();
     input.by_ref().take(2).read_to_end(&mut start)?;
     let is_gzip = start == [0x1f, 0x8b];
@@ -115,7 +122,7 @@ fn decompress_if_gzip(mut input: Box<dyn Read + Send>) -> io::Result<(Box<dyn Re
     } else {
         Box::new(full_input)
     };
-    Ok((input, is_gzip))
+    Ok(PlainInput { input, is_gzip })
 }
 
 /// Reads up to the end of the first line that is neither blank nor a comment, so that a slow pipe

@@ -26,9 +26,11 @@ use crate::layout::{Content, Row, Sample};
 const BATCH_CELLS: usize = 1 << 19;
 /// Number of rows from which the tags are inferred.
 const SAMPLE_ROWS: usize = 5_000;
-/// The key and the value of the field metadata with which InfluxDB 3 marks a tag.
-const INFLUXDB_TAG: (&str, &str) = ("iox::column::type", "iox::column_type::tag");
-/// The value with which it marks a string field.
+/// The key of the field metadata in which InfluxDB 3 records the role of a column.
+const INFLUXDB_ROLE_KEY: &str = "iox::column::type";
+/// The role of a tag.
+const INFLUXDB_TAG: &str = "iox::column_type::tag";
+/// The role of a string field.
 const INFLUXDB_STRING_FIELD: &str = "iox::column_type::field::string";
 
 /// Sends the rows of `file` to `table`. `progress` receives the fraction that has been read.
@@ -169,10 +171,10 @@ fn choose_target(
     let mut rows: Vec<Row> = vec![Vec::new(); batch.num_rows().min(SAMPLE_ROWS)];
     let options = FormatOptions::default();
     for (field, column) in annotated.fields().iter().zip(batch.columns()) {
-        let role = field.metadata().get(INFLUXDB_TAG.0).map(String::as_str);
+        let role = field.metadata().get(INFLUXDB_ROLE_KEY).map(String::as_str);
         names.push(field.name().clone());
         contents.push(match column.data_type() {
-            DataType::Utf8 if role == Some(INFLUXDB_TAG.1) => Content::Tag,
+            DataType::Utf8 if role == Some(INFLUXDB_TAG) => Content::Tag,
             DataType::Utf8 if role == Some(INFLUXDB_STRING_FIELD) => Content::Field,
             DataType::Utf8 => Content::Text,
             other if other.is_numeric() && !other.is_integer() => Content::Float,

@@ -119,8 +119,11 @@ fn file_row(dir: &Path, shard: Option<u32>, file: &FileMeta, catalog: &Catalog) 
     } else {
         dir.join(&file.path)
     };
-    let (database, table) = match catalog.table(file.table) {
-        Some((database, table)) => (database.name.to_string(), table.name.to_string()),
+    let TableName { database, table } = match catalog.table(file.table) {
+        Some((database, table)) => TableName {
+            database: database.name.to_string(),
+            table: table.name.to_string(),
+        },
         None => names_from_path(&file.path),
     };
     json!({
@@ -160,17 +163,23 @@ fn shard_id_from_path(dir: &Path) -> Option<u32> {
     })
 }
 
+/// The qualified name of a table.
+struct TableName {
+    database: String,
+    table: String,
+}
+
 /// Extracts the database and table names from a Parquet file's path. Names that were too long for a
 /// directory name are returned truncated.
-fn names_from_path(path: &str) -> (String, String) {
+fn names_from_path(path: &str) -> TableName {
     let mut components = path
         .split('/')
         .skip(1)
         .map(|part| percent_decode_str(part).decode_utf8_lossy().into_owned());
-    (
-        components.next().unwrap_or_default(),
-        components.next().unwrap_or_default(),
-    )
+    TableName {
+        database: components.next().unwrap_or_default(),
+        table: components.next().unwrap_or_default(),
+    }
 }
 
 #[cfg(test)]
@@ -179,10 +188,9 @@ mod tests {
 
     #[test]
     fn names_and_shard_id_are_parsed_from_paths() {
-        assert_eq!(
-            names_from_path("parquet/home/Smart%20TV/day=2026-01-01/x.parquet"),
-            ("home".to_owned(), "Smart TV".to_owned())
-        );
+        let name = names_from_path("parquet/home/Smart%20TV/day=2026-01-01/x.parquet");
+        assert_eq!(name.database, "home");
+        assert_eq!(name.table, "Smart TV");
         assert_eq!(
             shard_id_from_path(Path::new("/var/lib/shards/data/shards/7/data")),
             Some(7)

@@ -133,8 +133,15 @@ pub(super) const META_COMMANDS: [&str; 9] = [
     "\\?", "\\c", "\\d", "\\format", "\\l", "\\q", "\\timing", "\\watch", "\\x",
 ];
 
-/// Catalog names and their kinds, shared between the shell and its completer.
-pub(super) type CatalogNames = Arc<RwLock<Vec<(String, &'static str)>>>;
+/// The name of a database, table or column.
+pub(super) struct CatalogName {
+    name: String,
+    /// The kind of object, which the completion menu shows.
+    kind: &'static str,
+}
+
+/// Catalog names, shared between the shell and its completer.
+pub(super) type CatalogNames = Arc<RwLock<Vec<CatalogName>>>;
 
 /// Kind of the names that must be qualified with `system.`.
 const SYSTEM_TABLE: &str = "system table";
@@ -151,7 +158,7 @@ pub(super) async fn refresh_names(client: &Client, names: &CatalogNames) {
     }
 }
 
-async fn load_names(client: &Client) -> Option<Vec<(String, &'static str)>> {
+async fn load_names(client: &Client) -> Option<Vec<CatalogName>> {
     let mut loaded = Vec::new();
     for (sql, kind) in [
         (
@@ -180,7 +187,10 @@ async fn load_names(client: &Client) -> Option<Vec<(String, &'static str)>> {
                     .as_string::<i32>()
                     .iter()
                     .flatten()
-                    .map(|name| (name.to_owned(), kind)),
+                    .map(|name| CatalogName {
+                        name: name.to_owned(),
+                        kind,
+                    }),
             );
         }
     }
@@ -251,8 +261,8 @@ impl Completer for SqlCompleter {
             suggestions.extend(
                 names
                     .iter()
-                    .filter(|(name, _)| matches_prefix(name))
-                    .map(|(name, kind)| suggest(&qualify(name, kind), kind)),
+                    .filter(|entry| matches_prefix(&entry.name))
+                    .map(|CatalogName { name, kind }| suggest(&qualify(name, kind), kind)),
             );
         }
         suggestions.extend(
@@ -278,7 +288,10 @@ mod tests {
     use super::*;
 
     fn apply_first_suggestion(line: &str) -> String {
-        let names = Arc::new(RwLock::new(vec![("Table X".to_owned(), "table")]));
+        let names = Arc::new(RwLock::new(vec![CatalogName {
+            name: "Table X".to_owned(),
+            kind: "table",
+        }]));
         let first = SqlCompleter { names }
             .complete(line, line.len())
             .suggestions()[0]
@@ -298,7 +311,10 @@ mod tests {
             ("Table X", "table"),
             ("shards", SYSTEM_TABLE),
         ]
-        .map(|(name, kind)| (name.to_owned(), kind));
+        .map(|(name, kind)| CatalogName {
+            name: name.to_owned(),
+            kind,
+        });
         let names = Arc::new(RwLock::new(names.to_vec()));
         SqlCompleter { names }
             .complete(line, line.len())

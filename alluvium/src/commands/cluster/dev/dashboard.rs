@@ -42,8 +42,13 @@ pub(crate) struct Dashboard {
     messages: String,
     /// Terminal write in progress, if any.
     pending_write: Option<JoinHandle<()>>,
-    /// Last sample of each node's row counter, with the time of the sample.
-    last_samples: BTreeMap<String, (u64, Instant)>,
+    /// Last sample of each node's row counter.
+    last_samples: BTreeMap<String, RowCountSample>,
+}
+
+struct RowCountSample {
+    row_count: u64,
+    at: Instant,
 }
 
 impl Dashboard {
@@ -203,9 +208,11 @@ impl Dashboard {
 
     fn update_rate(&mut self, id: &str, row_count: u64) -> Option<u64> {
         let now = Instant::now();
-        let (previous, sampled_at) = self.last_samples.insert(id.to_owned(), (row_count, now))?;
-        let seconds = now.duration_since(sampled_at).as_secs_f64();
-        (seconds > 0.0).then(|| (row_count.saturating_sub(previous) as f64 / seconds) as u64)
+        let sample = RowCountSample { row_count, at: now };
+        let previous = self.last_samples.insert(id.to_owned(), sample)?;
+        let seconds = now.duration_since(previous.at).as_secs_f64();
+        (seconds > 0.0)
+            .then(|| (row_count.saturating_sub(previous.row_count) as f64 / seconds) as u64)
     }
 }
 

@@ -471,12 +471,16 @@ impl DevCluster {
         let node = &mut self.nodes[pending.index];
         let outcome = match node.has_started() {
             // While another node is down, some shard of this one may be unable to catch up.
-            Ok(true) if is_any_down || node.is_ready().await => Ok((STATUS_READY, node.member.pid)),
+            Ok(true) if is_any_down || node.is_ready().await => Ok(RestartResponse {
+                status: STATUS_READY,
+                pid: node.member.pid,
+            }),
             // Respond early, or a client that restarts nodes one by one would block on nodes that
             // it has not restarted yet.
-            Ok(false) if is_quorum_missing && node.is_listening().await => {
-                Ok((STATUS_WAITING, node.member.pid))
-            }
+            Ok(false) if is_quorum_missing && node.is_listening().await => Ok(RestartResponse {
+                status: STATUS_WAITING,
+                pid: node.member.pid,
+            }),
             Ok(_) if Instant::now() < pending.deadline => return Some(pending),
             Ok(_) => {
                 let id = &node.member.id;
@@ -575,12 +579,19 @@ struct PendingRestart {
     connection: BufReader<TcpStream>,
 }
 
+/// The response to a successful restart request.
+struct RestartResponse {
+    /// [`STATUS_READY`] or [`STATUS_WAITING`].
+    status: &'static str,
+    pid: u32,
+}
+
 async fn send_restart_result(
     mut connection: BufReader<TcpStream>,
-    restarted: anyhow::Result<(&str, u32)>,
+    restarted: anyhow::Result<RestartResponse>,
 ) {
     let response = match restarted {
-        Ok((state, pid)) => format!("{state} {pid}\n"),
+        Ok(RestartResponse { status, pid }) => format!("{status} {pid}\n"),
         Err(error) => format!("failed {}\n", crate::commands::format_error_chain(&error)),
     };
     // The client may have disconnected.
