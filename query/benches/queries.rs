@@ -4,15 +4,11 @@
 //! the memtable. Point queries run both with a different device each time and with the same device,
 //! whose plan is cached.
 
-#[path = "../tests/engine/node.rs"]
-#[allow(dead_code)] // The benchmark uses only part of the test harness.
-mod node;
-
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use divan::Bencher;
-use node::TestNode;
+use test_support::TestNode;
 use tokio::runtime::Runtime;
 
 const DEVICES: usize = 1_000;

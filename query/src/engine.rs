@@ -4,11 +4,12 @@
 //! Queries run on a dedicated runtime, so that Raft and heartbeats never queue behind them. Its
 //! threads have large stacks, because planning recurses over the statement. A query stops within
 //! about one batch of its deadline, a `KILL QUERY` or a client disconnect (see
-//! `crate::cancellation`).
+//! `sql::cancellation`).
 
 use std::sync::Arc;
 
 use cluster::Cluster;
+use datafusion::execution::memory_pool::MemoryPool;
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use futures::future::BoxFuture;
@@ -21,17 +22,17 @@ use crate::distributed::route_cache::RouteCache;
 use crate::distributed::{DistributedRuntime, PeerService, StatementRunner};
 use crate::error::Error;
 use crate::execution::{ExecutionScope, Executor, QueryRequest};
+use crate::options::system_sources::SystemSources;
 use crate::options::{QueryOptions, RunOptions};
-use crate::plan_cache::PlanCache;
-use crate::result_stream::ResultStream;
+use crate::planning::plan_cache::PlanCache;
+use crate::planning::session::SessionCache;
 use crate::runtime::memory::pool::QueryMemoryPool;
 use crate::runtime::memory::spill;
 use crate::runtime::metrics::Metrics;
 use crate::runtime::panic_guard;
 use crate::runtime::registry::{QueryRegistry, query_id_range};
+use crate::runtime::result_stream::ResultStream;
 use crate::scan::resources::ScanResources;
-use crate::session::SessionCache;
-use crate::system_sources::SystemSources;
 
 /// Stack size of query threads. Planning recurses over the statement; anything that `limits`
 /// accepts fits comfortably.
@@ -136,8 +137,23 @@ impl Engine {
         &self.executor
     }
 
+    /// Returns the cluster whose shards the engine queries.
+    pub fn cluster(&self) -> &Arc<Cluster> {
+        &self.executor.cluster
+    }
+
+    /// Returns the limits and the clock of the engine.
+    pub fn options(&self) -> &QueryOptions {
+        &self.executor.options
+    }
+
+    /// Returns the memory pool that all queries share.
+    pub fn memory_pool(&self) -> &dyn MemoryPool {
+        self.executor.sessions.pool()
+    }
+
     /// Returns the handle of the query runtime.
-    pub(crate) fn handle(&self) -> &Handle {
+    pub fn handle(&self) -> &Handle {
         self.runtime
             .as_ref()
             .expect("the runtime lives as long as the engine")

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use arrow::array::{AsArray, RecordBatch, UInt32Array, new_null_array};
 use arrow::compute::{concat_batches, take_record_batch};
 use arrow::datatypes::{DataType, TimestampNanosecondType};
+use arrow_util::batch_size::{VALUE_BYTES, compact_batch, copy_strings, rows_per_batch};
 use model::{ColumnId, TableId, TableSchema};
 
 use crate::Result;
-use crate::batch_size::{VALUE_BYTES, compact_batch, copy_strings, rows_per_batch};
 use crate::merge::SeriesRuns;
 use crate::scan_request::{
     BatchIter, KeyFilter, ScanColumn, ScanRequest, full_layout, projected_schema, widen_to,

@@ -21,21 +21,17 @@
 //! | [`compaction`] | Merging files into fewer files |
 //! | [`tombstone`] | Deletes, and the hiding of their rows until compaction removes them |
 //! | [`materialized`] | The stored state of materialized views |
-//! | [`calendar`] | Boundaries of time buckets, including months and local time |
 //! | [`snapshot`] | The state at the flushed index, for replica catch-up |
 //! | [`scan`], [`merge`] | Consistent, sorted and merged reads of memtables and files |
 //! | `scan_request` | Scan parameters and output schemas |
 //! | [`hash_range`] | A shard's range of routing hashes, and splits |
 //! | `codec` | Checksummed frames and binary decoding |
 //! | `series_keys` | Series keys from tag columns |
-//! | `batch_size` | Size estimates and limits for record batches |
 //! | [`schema_fence`] | Rejection of requests that predate an `ALTER TABLE` |
 //! | [`idempotency`] | Deduplication of retried writes |
 //! | [`thread_priority`] | Scheduling priority of threads |
 //! | [`error`] | The error type |
 
-mod batch_size;
-pub mod calendar;
 mod codec;
 pub mod compaction;
 pub mod error;
@@ -66,7 +62,6 @@ pub mod tier;
 pub mod tombstone;
 pub mod wal;
 
-pub use batch_size::compact_batch;
 pub use error::Error;
 pub use hash_range::{HashRange, Split};
 pub use log_entry::{ApplyOutcome, Entry, ShardWrite};

@@ -2,8 +2,10 @@
 //!
 //! There is one catalog, and each database is a schema in it. The `system` and `information_schema`
 //! schemas are reachable from every database. Names are case-sensitive. Clients of other systems
-//! also see their database under the name that they expect (see `crate::compat`).
+//! also see their database under the name that they expect (see `crate::catalog::compat`).
 
+pub(crate) mod compat;
+pub(crate) mod materialized_view;
 mod pg_catalog;
 pub(crate) mod system;
 
@@ -17,16 +19,16 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use futures::future::BoxFuture;
 use model::schema::DEFAULT_DATABASE;
 use model::{Catalog, DatabaseSchema};
+use sql::boxed_future::ready;
 
 use self::pg_catalog::PgCatalog;
 use self::system::SystemTables;
-use crate::boxed_future::ready;
-use crate::compat::database_alias;
-use crate::compat::postgres::PG_CATALOG;
-use crate::context::QueryContext;
-use crate::materialized_view::provider::view_provider;
+use crate::catalog::compat::database_alias;
+use crate::catalog::compat::postgres::PG_CATALOG;
+use crate::catalog::materialized_view::provider::view_provider;
 use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
 use crate::options::{Dialect, Optimizations};
+use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// Returns whether queries may name `database`. The default database is always readable, even on a
@@ -287,7 +289,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                is_catalog_query(&crate::limits::tokenize(sql, 1_000).unwrap(), database),
+                is_catalog_query(&sql::limits::tokenize(sql, 1_000).unwrap(), database),
                 expected,
                 "{sql}"
             );

@@ -13,13 +13,15 @@ use datafusion::catalog::{MemTable, SchemaProvider, TableProvider};
 use datafusion::common::{Result, ScalarValue};
 use futures::future::BoxFuture;
 use model::TableSchema;
+use sql::boxed_future::ready;
 use storage::scan::arrow_schema;
 
-use crate::boxed_future::ready;
-use crate::compat::postgres::relations::has_rows;
-use crate::compat::postgres::types::{FIRST_USER_OID, PgType, TYPES, column_type, table_oid};
-use crate::compat::postgres::{OWNER, PG_CATALOG, PUBLIC};
-use crate::context::QueryContext;
+use crate::catalog::compat::postgres::relations::has_rows;
+use crate::catalog::compat::postgres::types::{
+    FIRST_USER_OID, PgType, TYPES, column_type, table_oid,
+};
+use crate::catalog::compat::postgres::{OWNER, PG_CATALOG, PUBLIC};
+use crate::runtime::context::QueryContext;
 
 const OWNER_OID: i64 = 10;
 const PG_CATALOG_OID: i64 = 11;

@@ -10,8 +10,7 @@ use datafusion::common::{DataFusionError, Result};
 use datafusion::datasource::memory::MemorySourceConfig;
 use datafusion::datasource::source::DataSourceExec;
 use datafusion::physical_plan::ExecutionPlan;
-
-use crate::walk::WalkTree;
+use sql::walk::WalkTree;
 
 const ALLOWED_OPERATORS: [&str; 39] = [
     "AggregateExec",

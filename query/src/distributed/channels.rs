@@ -16,14 +16,14 @@ use futures::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use model::NodeId;
+use sql::boxed_future::ready;
 use tonic::body::Body;
 use tower::Service;
 use url::Url;
 
-use crate::boxed_future::ready;
-use crate::context::QueryContext;
 use crate::error::wire::WireError;
 use crate::rpc::client::node_lost_error;
+use crate::runtime::context::QueryContext;
 
 /// gRPC path of the call that delivers a task's plan. The task lives for as long as this call is
 /// open.

@@ -32,15 +32,15 @@ use datafusion_distributed::{
 };
 use futures::{TryStreamExt, stream};
 use model::NodeId;
+use sql::walk::WalkTree;
 
-use crate::context::QueryContext;
 use crate::distributed::stage;
 use crate::error::Error;
 use crate::options::BATCH_ROWS;
 use crate::rpc::client;
+use crate::runtime::context::QueryContext;
 use crate::scan::codec::PlanCodec;
 use crate::scan::exec::ShardScanExec;
-use crate::walk::WalkTree;
 
 type Plan = Arc<dyn ExecutionPlan>;
 

@@ -37,7 +37,7 @@ use datafusion::execution::runtime_env::RuntimeEnv;
 use datafusion_distributed::Worker;
 
 use self::remote_contexts::RemoteContexts;
-use crate::session::SessionCache;
+use crate::planning::session::SessionCache;
 
 pub(crate) use channels::fail_on_plan_rejection;
 pub(crate) use planner::{PlanPurpose, collect_remote_stats, distribute_plan, explain_distributed};

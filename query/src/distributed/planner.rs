@@ -39,24 +39,24 @@ use datafusion_proto::physical_plan::{DeduplicatingProtoConverter, PhysicalExten
 use futures::future::BoxFuture;
 use http::HeaderMap;
 use model::{NodeId, ShardId};
+use sql::boxed_future::ready;
+use sql::gap_fill::GapFillExec;
+use sql::walk::WalkTree;
 
-use crate::boxed_future::ready;
-use crate::context::QueryContext;
-use crate::context::placement::ExecutionMode;
 use crate::distributed::channels::{NodeUrlResolver, PeerChannelResolver, worker_url};
 use crate::distributed::remote_contexts::RemoteContexts;
 use crate::distributed::{DistributedRuntime, gather_exec, stage};
 use crate::error::Error;
 use crate::error::wire::WireError;
-use crate::gap_fill::GapFillExec;
 use crate::options::{Consistency, Optimizations};
+use crate::planning::session::SessionCache;
 use crate::rpc::client::node_label;
 use crate::rpc::headers::QueryHeaders;
+use crate::runtime::context::QueryContext;
+use crate::runtime::context::placement::ExecutionMode;
 use crate::scan::codec::PlanCodec;
 use crate::scan::exec::{LAG_MS, ROWS_SCANNED, ScanConfig, ShardScanExec};
 use crate::scan::plan_util::scanned_shards;
-use crate::session::SessionCache;
-use crate::walk::WalkTree;
 
 /// Time to wait for the metrics of other nodes at the end of a query. Stale reads wait longer,
 /// because the metrics carry their staleness.

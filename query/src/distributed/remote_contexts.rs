@@ -12,10 +12,10 @@ use cluster::Cluster;
 use parking_lot::Mutex;
 
 use crate::Result;
-use crate::context::QueryContext;
 use crate::error::Error;
 use crate::rpc::client::node_lost_error;
 use crate::rpc::headers::QueryHeaders;
+use crate::runtime::context::QueryContext;
 
 /// Maximum number of query attempts with a context on this node.
 const MAX_CONTEXTS: usize = 4_096;

@@ -13,8 +13,8 @@ use model::ShardId;
 use model::point::routing_hash_of_tag;
 use parking_lot::Mutex;
 
-use crate::context::QueryContext;
-use crate::plan_cache::{Fingerprint, LiteralValue, LiteralValues};
+use crate::planning::plan_cache::{Fingerprint, LiteralValue, LiteralValues};
+use crate::runtime::context::QueryContext;
 
 /// Maximum number of cached fingerprints. A full cache is cleared, which costs one planning pass
 /// per fingerprint.

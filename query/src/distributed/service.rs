@@ -35,33 +35,33 @@ use hyper::body::{Frame, Incoming};
 use model::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use sql::runtime::cancel::AbortOnDrop;
 use tokio::runtime::Handle;
 use tower::ServiceExt;
 use tower::util::BoxCloneSyncService;
 use tracing::Instrument;
 
 use crate::Result;
-use crate::context::QueryContext;
 use crate::distributed::channels::COORDINATOR_CHANNEL_PATH;
 use crate::distributed::remote_contexts::RemoteContexts;
 use crate::distributed::{DistributedRuntime, stage};
 use crate::error::Error;
 use crate::error::wire::WireError;
+use crate::options::system_sources::SystemSources;
 use crate::options::{Consistency, RunOptions};
-use crate::result_stream::ResultStream;
 use crate::rpc::batch_stream::{self, StreamStats};
 use crate::rpc::client::{
     INGEST_HISTORY_PATH, KILL_PATH, LAG_HEADER, PIN_CONTEXT_PATH, QUERIES_PATH,
     REJECTED_LINES_PATH, ROWS_SCANNED_HEADER, RUN_PATH, RunRequest, SCAN_PATH, TASK_PATH,
 };
 use crate::rpc::headers::QueryHeaders;
-use crate::runtime::cancel::AbortOnDrop;
+use crate::runtime::context::QueryContext;
 use crate::runtime::panic_guard::{self, PanicGuard};
 use crate::runtime::registry::QueryRegistry;
+use crate::runtime::result_stream::ResultStream;
 use crate::scan::codec::{PlanCodec, ScanSpec};
 use crate::scan::exec::{ScanConfig, ShardScanExec};
 use crate::scan::time_filter::DynamicTimeFilter;
-use crate::system_sources::SystemSources;
 
 /// Path prefix of datafusion-distributed's gRPC service.
 const WORKER_SERVICE_PREFIX: &str = "/worker.WorkerService/";

@@ -8,15 +8,15 @@ use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::execution::memory_pool::MemoryPool;
 use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties};
 use datafusion_distributed::DistributedLeafExec;
+use sql::cancellation::with_cancellable_join_filters;
+use sql::walk::WalkTree;
 
-use crate::batch_limits;
-use crate::cancellation::with_cancellable_join_filters;
-use crate::context::QueryContext;
 use crate::distributed::allowlist;
-use crate::optimizer::run_aggregate::with_run_aggregates;
 use crate::options::Optimizations;
+use crate::planning::batch_limits;
+use crate::planning::optimizer::run_aggregate::with_run_aggregates;
+use crate::runtime::context::QueryContext;
 use crate::scan::exec::{ScanConfig, ShardScanExec};
-use crate::walk::WalkTree;
 
 /// Returns the plan of task `task_index` of `stage`, whose scans read the shards of that task's
 /// node.

@@ -229,12 +229,15 @@ fn may_be_remote(e: &DataFusionError) -> bool {
     }
 }
 
-/// Finds an error of this crate inside a DataFusion error and returns a copy of it.
+/// Finds an error of this crate or of `sql` inside a DataFusion error and returns a copy of it.
 fn find_own_error(e: &DataFusionError) -> Option<Error> {
     let mut next: Option<&(dyn std::error::Error + 'static)> = Some(e);
     while let Some(error) = next {
         if let Some(own_error) = error.downcast_ref::<Error>() {
             return Some(own_error.duplicate());
+        }
+        if let Some(sql_error) = error.downcast_ref::<sql::Error>() {
+            return Some(sql_error.clone().into());
         }
         next = match error.downcast_ref::<DataFusionError>() {
             Some(DataFusionError::External(inner)) => Some(inner.as_ref()),
@@ -500,5 +503,36 @@ mod tests {
         .context("while planning");
         let e = DataFusionError::Shared(std::sync::Arc::new(e));
         assert!(matches!(Error::from(e), Error::DatabaseNotFound { name } if name == "x"));
+    }
+
+    #[test]
+    fn errors_of_the_sql_crate_keep_their_message_and_are_not_internal() {
+        let text = || "text".to_owned();
+        for original in [
+            sql::Error::Sql {
+                message: text(),
+                position: None,
+            },
+            sql::Error::TooLarge {
+                description: text(),
+                limit: 1,
+                setting: " (setting s)",
+            },
+            sql::Error::NotAllowed {
+                statement: text(),
+                hint: text(),
+            },
+            sql::Error::DeadlineExceeded {
+                timeout: std::time::Duration::from_secs(1),
+            },
+            sql::Error::Killed { id: 1 },
+            sql::Error::TooManyQueries { limit: 1 },
+            sql::Error::MemoryLimitExceeded { message: text() },
+            sql::Error::Abandoned,
+        ] {
+            let e = Error::from(original.clone().into_datafusion().context("while planning"));
+            assert_eq!(e.to_string(), original.to_string());
+            assert_ne!(e.kind(), ErrorKind::Internal, "{e:?}");
+        }
     }
 }

@@ -12,16 +12,8 @@ use datafusion::common::DataFusionError;
 use datafusion::sql::sqlparser::tokenizer::{Location, TokenWithSpan};
 use model::{Catalog, ErrorKind, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
+pub use sql::SqlPosition;
 use thiserror::Error;
-
-/// A position in the SQL text. Lines and columns start at 1.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SqlPosition {
-    /// Line number.
-    pub line: u64,
-    /// Column number, in characters.
-    pub column: u64,
-}
 
 /// The kind of mistake behind an [`Error::Sql`]. It selects hints and retries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -355,7 +347,7 @@ impl Error {
     }
 
     /// Creates an [`Error::Sql`] without a position.
-    pub(crate) fn sql(message: impl Into<String>) -> Error {
+    pub fn sql(message: impl Into<String>) -> Error {
         Error::sql_with_position(message, None)
     }
 
@@ -432,5 +424,29 @@ impl Error {
     /// Wraps the error in a [`DataFusionError`]. The [`From`] conversion unwraps it again.
     pub(crate) fn into_datafusion(self) -> DataFusionError {
         DataFusionError::External(Box::new(self))
+    }
+}
+
+impl From<sql::Error> for Error {
+    fn from(e: sql::Error) -> Error {
+        match e {
+            sql::Error::Sql { message, position } => Error::sql_with_position(message, position),
+            sql::Error::TooLarge {
+                description,
+                limit,
+                setting,
+            } => Error::TooLarge {
+                description,
+                limit,
+                setting,
+            },
+            sql::Error::NotAllowed { statement, hint } => Error::NotAllowed { statement, hint },
+            sql::Error::DeadlineExceeded { timeout } => Error::DeadlineExceeded { timeout },
+            sql::Error::Killed { id } => Error::Killed { id },
+            sql::Error::TooManyQueries { limit } => Error::TooManyQueries { limit },
+            sql::Error::MemoryLimitExceeded { message } => Error::MemoryLimitExceeded { message },
+            sql::Error::Abandoned => Error::Abandoned,
+            sql::Error::DataFusion(e) => DataFusionError::Shared(e).into(),
+        }
     }
 }

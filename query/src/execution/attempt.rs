@@ -13,25 +13,26 @@ use cluster::{Permission, trace};
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::FutureExt;
 use model::{NodeId, ShardId};
+use sql::limits;
 
 use super::describe::describe_command;
 use super::output::PlanOutput;
 use super::planner::{CacheKey, PlannedQuery};
 use super::side_effects::Progress;
 use super::{ExecutionScope, QueryExecution};
+use crate::catalog::compat::database_alias;
+use crate::catalog::compat::postgres::reads_catalog;
 use crate::catalog::{is_catalog_query, is_readable};
-use crate::compat::database_alias;
-use crate::compat::postgres::reads_catalog;
-use crate::context::placement::{Exclusions, ExecutionMode, Placement};
-use crate::context::{ContextParams, QueryContext};
+use crate::commands::execute::execute_command;
+use crate::commands::parser::{self, Command};
 use crate::error::Error;
+use crate::execution::outcome::CommandOutcome;
 use crate::options::{AccessMode, Consistency, DEFAULT_MAX_LAG, Dialect, PartialResults};
-use crate::outcome::CommandOutcome;
+use crate::runtime::context::placement::{Exclusions, ExecutionMode, Placement};
+use crate::runtime::context::{ContextParams, QueryContext};
 use crate::runtime::registry::QueryPermit;
 use crate::scan::plan_util::{reads_only_shards, scanned_shards};
-use crate::statement::execute::execute_command;
-use crate::statement::parser::{self, Command};
-use crate::{Result, limits};
+use crate::Result;
 
 impl QueryExecution {
     /// Creates the context for one attempt.

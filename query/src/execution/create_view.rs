@@ -7,13 +7,13 @@ use super::describe::describe_command;
 use super::output::PlanOutput;
 use super::side_effects::Progress;
 use crate::Result;
-use crate::context::QueryContext;
+use crate::catalog::materialized_view::definition::define_view;
+use crate::catalog::materialized_view::materialize;
+use crate::commands::table_syntax::text_from;
+use crate::commands::view_syntax::CreateView;
 use crate::error::Error;
-use crate::materialized_view::definition::define_view;
-use crate::materialized_view::materialize;
-use crate::outcome::CommandOutcome;
-use crate::statement::table_syntax::text_from;
-use crate::statement::view_syntax::CreateView;
+use crate::execution::outcome::CommandOutcome;
+use crate::runtime::context::QueryContext;
 
 impl QueryExecution {
     /// Runs or describes `create`, whose permission has been checked.

@@ -10,10 +10,10 @@ use super::output::PlanOutput;
 use super::side_effects::Progress;
 use super::{Executor, QueryExecution};
 use crate::Result;
+use crate::commands::erase::{DeviceId, Erase};
 use crate::error::Error;
+use crate::execution::outcome::CommandOutcome;
 use crate::options::Parameter;
-use crate::outcome::CommandOutcome;
-use crate::statement::erase::{DeviceId, Erase};
 
 impl QueryExecution {
     /// Starts the erasure and returns its id. The erasure continues if the statement is cancelled.

@@ -11,17 +11,18 @@ use datafusion::execution::SendableRecordBatchStream;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::TryStreamExt;
 use model::NodeId;
+use sql::limits;
 
 use super::output::{CancellableRunner, ContextGuard, PlanOutput, StartedQuery};
 use super::{ExecutionScope, FailedAttempt, QueryExecution};
-use crate::context::QueryContext;
-use crate::context::placement::{Exclusions, ExecutionMode};
 use crate::error::Error;
 use crate::options::{BATCH_ROWS, Dialect, Optimizations, PartialResults};
-use crate::plan_cache::{Fingerprint, LiteralValues, MAX_CACHED_SQL_BYTES};
+use crate::planning::plan_cache::{Fingerprint, LiteralValues, MAX_CACHED_SQL_BYTES};
 use crate::rpc::client;
+use crate::runtime::context::QueryContext;
+use crate::runtime::context::placement::{Exclusions, ExecutionMode};
 use crate::runtime::registry::QueryPermit;
-use crate::{Result, limits};
+use crate::Result;
 
 /// Attempt number for forwarding a statement without planning it, which precedes all regular
 /// attempts.

@@ -31,6 +31,7 @@ mod dispatch;
 mod erase;
 mod forward;
 mod insert;
+pub(crate) mod outcome;
 mod output;
 mod planner;
 mod retry;
@@ -53,20 +54,20 @@ use self::output::{ResultSenders, StartedQuery, log_failure};
 use self::side_effects::SideEffects;
 use crate::Result;
 use crate::catalog::system::SystemTables;
-use crate::context::QueryContext;
+use crate::commands::parser;
 use crate::distributed::DistributedRuntime;
 use crate::distributed::route_cache::RouteCache;
 use crate::error::Error;
 use crate::options::{QueryOptions, RunOptions};
-use crate::plan_cache::PlanCache;
-use crate::result_stream::{RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation};
-use crate::runtime::cancel::{AbandonOnDrop, AbortOnDrop};
-use crate::runtime::memory::accounting::MemoryAccount;
+use crate::planning::plan_cache::PlanCache;
+use crate::planning::session::SessionCache;
+use crate::runtime::context::QueryContext;
 use crate::runtime::metrics::Metrics;
 use crate::runtime::panic_guard::{self, PanicGuard};
 use crate::runtime::registry::{AdmissionRequest, QueryPermit, QueryRegistry};
-use crate::session::SessionCache;
-use crate::statement::parser;
+use crate::runtime::result_stream::{RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation};
+use sql::runtime::accounting::MemoryAccount;
+use sql::runtime::cancel::{AbandonOnDrop, AbortOnDrop};
 
 /// The nodes that may work on a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,18 +16,18 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::stream::{EmptyRecordBatchStream, RecordBatchStreamAdapter};
 use futures::{StreamExt, TryStreamExt, stream};
 use model::ErrorKind;
+use sql::runtime::cancel::QueryCancellation;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Result;
-use crate::context::QueryContext;
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
+use crate::execution::outcome::CommandOutcome;
 use crate::options::BATCH_ROWS;
-use crate::outcome::CommandOutcome;
-use crate::result_stream::{ResultMessage, wait_for_cancellation};
-use crate::runtime::cancel::QueryCancellation;
+use crate::runtime::context::QueryContext;
 use crate::runtime::panic_guard::PanicGuard;
 use crate::runtime::registry::QueryPermit;
+use crate::runtime::result_stream::{ResultMessage, wait_for_cancellation};
 
 /// Maximum memory retained by the batches buffered before streaming starts, beyond the first two.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
@@ -241,8 +241,8 @@ impl CancellableRunner {
     ) -> Result<T> {
         tokio::select! {
             biased;
-            () = permit.wait_killed() => Err(self.0.killed_error()),
-            result = tokio::time::timeout_at(self.0.deadline().into(), work) => result.map_err(|_| self.0.deadline_error()),
+            () = permit.wait_killed() => Err(self.0.killed_error().into()),
+            result = tokio::time::timeout_at(self.0.deadline().into(), work) => result.map_err(|_| self.0.deadline_error().into()),
         }
     }
 }

@@ -10,9 +10,8 @@ use std::cell::Cell;
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{Expr, LogicalPlan, Subquery};
-
-use crate::expr_util::rewrite_node_exprs;
-use crate::walk::{WalkPlan, WalkTree};
+use sql::expr_util::rewrite_node_exprs;
+use sql::walk::{WalkPlan, WalkTree};
 
 /// Maximum total size in bytes of the values inlined into a plan, counting every occurrence.
 const MAX_INLINED_BYTES: usize = 128 << 20;

@@ -22,14 +22,14 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use model::{NodeId, ShardId};
 use serde::{Deserialize, Serialize};
+use sql::arrays::compact::compact_batch;
+use sql::runtime::cancel::AbortOnDrop;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::Result;
-use crate::arrow_util::compact::compact_batch;
 use crate::error::Error;
 use crate::error::wire::WireError;
-use crate::runtime::cancel::AbortOnDrop;
 
 /// Number of frames buffered for a slow peer. It lets a small response (rows, end of stream,
 /// trailers) go out at once.

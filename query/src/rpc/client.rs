@@ -18,14 +18,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
-use crate::context::QueryContext;
 use crate::error::Error;
 use crate::error::wire::WireError;
 use crate::options::Parameter;
+use crate::options::system_sources::{IngestSampleRow, RejectedLineRow};
 use crate::rpc::batch_stream::{self, BatchDecoder, BatchStream};
 use crate::rpc::headers::QueryHeaders;
+use crate::runtime::context::QueryContext;
 use crate::runtime::registry::{QueryInfo, query_id_range};
-use crate::system_sources::{IngestSampleRow, RejectedLineRow};
 
 /// Runs a statement and returns its rows.
 pub(crate) const RUN_PATH: &str = "/query/v1/run";

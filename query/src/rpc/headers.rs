@@ -7,13 +7,13 @@ use std::time::Duration;
 use cluster::{Cluster, trace};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use model::{NodeId, Timestamp};
+use sql::runtime::cancel::QueryCancellation;
 
 use crate::Result;
-use crate::context::placement::Placement;
-use crate::context::{ContextParams, QueryContext};
 use crate::error::Error;
 use crate::options::{AccessMode, Consistency, Optimizations, RunOptions};
-use crate::runtime::cancel::QueryCancellation;
+use crate::runtime::context::placement::Placement;
+use crate::runtime::context::{ContextParams, QueryContext};
 
 const QUERY: HeaderName = HeaderName::from_static("alluvium-query");
 const DATABASE: HeaderName = HeaderName::from_static("alluvium-query-database");

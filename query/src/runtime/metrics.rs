@@ -101,7 +101,7 @@ struct MemoryUsageCollector;
 
 impl Collector for MemoryUsageCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        let gauge = ConstGauge::new(crate::runtime::memory::accounting::total_used_bytes() as i64);
+        let gauge = ConstGauge::new(sql::runtime::accounting::total_used_bytes() as i64);
         gauge.encode(encoder.encode_descriptor(
             "alluvium_query_memory_used_bytes",
             "Memory in use by running queries",

@@ -1,8 +1,16 @@
-//! Runtime state of queries: cancellation, the registry, memory accounting, panic handling and
-//! metrics.
+//! The state of running queries.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `result_stream` | the result as the client receives it |
+//! | `context` | state shared by all scans of one query, and the placement of its shards |
+//! | `registry` | the running and recent queries, and admission |
+//! | `memory` | the memory pool and spill files |
+//! | `panic_guard`, `metrics` | panic handling; metrics |
 
-pub(crate) mod cancel;
-pub mod memory;
-pub mod metrics;
+pub(crate) mod context;
+pub(crate) mod memory;
+pub(crate) mod metrics;
 pub(crate) mod panic_guard;
 pub(crate) mod registry;
+pub(crate) mod result_stream;

@@ -16,9 +16,9 @@ use datafusion::common::runtime::{JoinSetTracer, set_join_set_tracer};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use sql::runtime::accounting::MemoryAccount;
 
 use crate::error::Error;
-use crate::runtime::memory::accounting::MemoryAccount;
 
 /// Name of the query runtime's threads.
 pub(crate) const QUERY_THREAD_NAME: &str = "query";

@@ -12,11 +12,11 @@ use cluster::{Access, ErasedDevices, REDACTED};
 use model::{NodeId, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use sql::runtime::cancel::QueryCancellation;
 use tokio::sync::watch;
 
 use crate::Result;
 use crate::error::Error;
-use crate::runtime::cancel::QueryCancellation;
 use crate::runtime::metrics::Metrics;
 
 /// Number of finished queries that are retained.

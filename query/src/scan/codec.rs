@@ -25,15 +25,15 @@ use datafusion_proto::protobuf::PhysicalExprNode;
 use model::{ColumnId, ColumnKind, Epoch, NodeId, ShardId, TableId};
 use prost::Message;
 use serde::{Deserialize, Serialize};
+use sql::workarounds::reset_properties::ResetPropertiesExec;
 use storage::scan::{BucketScope, ScanDirection, summary_schema};
 use storage::{FieldFilter, ScanColumn, ScanRequest, Statistic, TagFilter};
 
-use crate::context::QueryContext;
 use crate::error::Error;
+use crate::runtime::context::QueryContext;
 use crate::scan::exec::{ScanConfig, ShardScanExec};
 use crate::scan::table_provider::{ScanKind, projected_schema};
 use crate::scan::time_filter::DynamicTimeFilter;
-use crate::workarounds::reset_properties::ResetPropertiesExec;
 
 /// Wire format of a scan, without its dynamic filters.
 #[derive(Clone, Debug, Serialize, Deserialize)]

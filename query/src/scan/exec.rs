@@ -42,16 +42,15 @@ use model::{Epoch, NodeId, ShardId, TableSchema, Timestamp};
 use storage::scan::{ParallelScan, ScanDirection, summary_schema};
 use storage::{ScanColumn, ScanRequest, Statistic};
 
-use crate::context::QueryContext;
+use super::local::{LocalScan, ReadOrder};
+use super::resources::ScanResources;
 use crate::error::Error;
 use crate::options::{Optimizations, PartialResults};
 use crate::rpc::client;
+use crate::runtime::context::QueryContext;
 use crate::scan::codec::ScanSpec;
 use crate::scan::table_provider::ScanKind;
 use crate::scan::time_filter::DynamicTimeFilter;
-
-use super::local::{LocalScan, ReadOrder};
-use super::resources::ScanResources;
 
 /// Maximum number of column decoders that a scan opens at once for an ordering that only speeds up
 /// a window: a few hundred MB. Sorts can spill, but decoders cannot.

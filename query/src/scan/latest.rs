@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use arrow_util::batch_size::compact_batch;
 use datafusion::arrow::array::{ArrayRef, RecordBatch, UInt32Array};
 use datafusion::arrow::compute::kernels::partition::partition;
 use datafusion::arrow::compute::{concat_batches, take_record_batch};
@@ -13,11 +14,11 @@ use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
 use datafusion::common::{Result, plan_err};
 use datafusion::logical_expr::Expr;
 use storage::scan::{BatchIter, LatestRow};
-use storage::{ReadView, ScanColumn, ScanRequest, compact_batch};
+use storage::{ReadView, ScanColumn, ScanRequest};
 
-use crate::context::QueryContext;
 use crate::error::Error;
 use crate::options::Optimizations;
+use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// The `latest` table function.

@@ -24,15 +24,15 @@ use datafusion::execution::memory_pool::{MemoryPool, MemoryReservation};
 use datafusion::physical_plan::metrics::Gauge;
 use futures::stream::{self, FuturesUnordered, StreamExt};
 use model::{Epoch, ShardId};
+use sql::runtime::accounting::MemoryAccount;
 use storage::scan::{BatchIter, ParallelScan, ScanDirection};
 use storage::{ReadView, ScanRequest, Statistic};
 use tokio::task::JoinHandle;
 
 use super::exec::OutputLimiter;
-use crate::context::QueryContext;
 use crate::error::Error;
 use crate::options::{BATCH_ROWS, Optimizations};
-use crate::runtime::memory::accounting::MemoryAccount;
+use crate::runtime::context::QueryContext;
 use crate::runtime::memory::pool::resize_when_free;
 use crate::scan::latest;
 use crate::scan::table_provider::ScanKind;

@@ -8,9 +8,9 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::empty::EmptyExec;
 use datafusion::physical_plan::placeholder_row::PlaceholderRowExec;
 use model::ShardId;
+use sql::walk::WalkTree;
 
 use super::exec::ShardScanExec;
-use crate::walk::WalkTree;
 
 /// Returns the shards that the scans of `plan` read.
 pub(crate) fn scanned_shards(plan: &Arc<dyn ExecutionPlan>) -> BTreeSet<ShardId> {

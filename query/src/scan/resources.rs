@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use sql::runtime::accounting::MemoryAccount;
 use storage::page_cache::{PageCache, PageCacheMetrics};
 
 use crate::options::QueryOptions;
-use crate::runtime::memory::accounting::MemoryAccount;
 
 /// The page cache and the threads of a node.
 #[derive(Debug, Default)]

@@ -17,8 +17,8 @@ use model::{DatabaseSchema, TableSchema};
 use storage::scan::{BucketScope, arrow_schema};
 use storage::{ScanColumn, ScanRequest};
 
-use crate::context::QueryContext;
 use crate::options::Optimizations;
+use crate::runtime::context::QueryContext;
 use crate::scan::exec::ShardScanExec;
 use crate::scan::pruning::{self, ScanBounds};
 use crate::scan::pushdown::{exactly_filtered_tag, field_filter};

@@ -2,8 +2,7 @@
 //! algorithms to take effect.
 
 use query::{Optimizations, RunOptions};
-
-use crate::node::{NodeConfig, TestNode};
+use test_support::{NodeConfig, TestNode};
 
 const SECOND: i64 = 1_000_000_000;
 const DEVICES: i64 = 6;

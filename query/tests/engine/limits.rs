@@ -4,8 +4,7 @@
 use std::time::{Duration, Instant};
 
 use query::{Error, RunOptions};
-
-use crate::node::TestNode;
+use test_support::TestNode;
 
 /// Scans a trillion rows unless it is cancelled.
 const ENDLESS: &str = "SELECT count(*) FROM generate_series(1, 1000000000000) WHERE value < 0";

@@ -1,9 +1,8 @@
 //! Integration tests of the query crate: a single node, and clusters, which must return the same
-//! results as a single node. The HTTP tests of `server` share `node` and `test_cluster`.
+//! results as a single node.
 
 mod grouping;
 mod limits;
-mod node;
 mod nodes;
 mod overlap;
 mod plans;
@@ -11,5 +10,4 @@ mod randomized;
 mod rejections;
 mod scans;
 mod sql;
-mod test_cluster;
 mod workloads;

@@ -2,9 +2,8 @@
 //! the files and metadata answers aggregates. They must agree with the unoptimized plans.
 
 use query::{Optimizations, RunOptions};
-
-use crate::node::TestNode;
-use crate::test_cluster::TestCluster;
+use test_support::TestCluster;
+use test_support::TestNode;
 
 const HOUR: i64 = 3_600_000_000_000;
 

@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use prometheus_client::registry::Registry;
 use query::{Optimizations, RunOptions};
-
-use crate::node::{NodeConfig, TestNode};
+use test_support::{NodeConfig, TestNode};
 
 async fn populated_node() -> TestNode {
     let node = TestNode::start().await;

@@ -2,8 +2,8 @@
 //! must agree, and `latest(TABLE)` must match the equivalent SQL.
 
 use query::{Optimizations, RunOptions};
+use test_support::TestNode;
 
-use crate::node::TestNode;
 use crate::plans::{SINGLE_DEVICE_TEMPLATES, render_query};
 
 /// Deterministic linear congruential generator.

@@ -1,9 +1,9 @@
 //! Statements that must be rejected without crashing the process or touching the server's files.
 
-use crate::node::TestNode;
 use std::time::{Duration, Instant};
 
 use query::{AccessMode, Error, RunOptions};
+use test_support::TestNode;
 
 async fn expect_error(node: &TestNode, sql: &str) -> Error {
     match node.try_query(sql, RunOptions::default()).await {

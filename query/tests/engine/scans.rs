@@ -4,8 +4,7 @@
 use std::ops::Range;
 
 use query::{Optimizations, RunOptions};
-
-use crate::node::{NodeConfig, TestNode};
+use test_support::{NodeConfig, TestNode};
 
 const SECOND: i64 = 1_000_000_000;
 const QUERIES: [&str; 4] = [

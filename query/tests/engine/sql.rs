@@ -10,8 +10,8 @@
 //! error WORDS   a query that must fail with a client error that contains WORDS
 //! ```
 
-use crate::node::{TestNode, with_stale_values};
 use query::{Optimizations, RunOptions};
+use test_support::{TestNode, with_stale_values};
 
 /// Location of the points when the queries run.
 #[derive(Clone, Copy, Debug)]

@@ -9,9 +9,8 @@ use datafusion::datasource::MemTable;
 use datafusion::execution::context::SessionContext;
 use datafusion::prelude::SessionConfig;
 use query::{Format, Optimizations, RunOptions};
-
-use crate::node::{TestNode, with_stale_values};
-use crate::test_cluster::TestCluster;
+use test_support::TestCluster;
+use test_support::{TestNode, with_stale_values};
 
 const TABLES: [&str; 4] = ["cpu", "readings", "diagnostics", "trades"];
 

@@ -12,7 +12,7 @@ use arrow_flight::decode::FlightRecordBatchStream;
 use futures::{FutureExt, TryStreamExt, stream};
 use prost::Message;
 use query::Parameter;
-use query::client::Value;
+use query::client_session::Value;
 use tonic::{Status, Streaming};
 
 use super::Result;

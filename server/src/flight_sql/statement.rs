@@ -13,7 +13,7 @@ use bytes::Bytes;
 use cluster::Access;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use query::client::{Bound, PreparedStatement, Session, StatementKind, Value};
+use query::client_session::{Bound, PreparedStatement, Session, StatementKind, Value};
 use query::{CommandOutcome, Dialect, Engine, Parameter, RunOptions};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
@@ -241,12 +241,8 @@ impl Statement {
                 parameters: self.named_values()?,
                 ..RunOptions::default()
             };
-            let started = query::influxql::execute_tabular(
-                &caller.engine,
-                database,
-                &self.sql_query,
-                options,
-            );
+            let started =
+                influxql::execute_tabular(&caller.engine, database, &self.sql_query, options);
             return started.await.map_err(query_status);
         }
         let session = caller.session(database);

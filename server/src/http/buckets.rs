@@ -17,9 +17,9 @@ use axum::extract::{Extension, Request, State};
 use axum::response::Response;
 use cluster::{Access, Permission};
 use http::{Method, StatusCode};
+use influxql::latest_or_cached_catalog;
 use model::DatabaseSchema;
 use model::schema::{bucket_database, validate_database_name};
-use query::influxql::latest_or_cached_catalog;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -13,8 +13,8 @@ use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
 use cluster::Permission;
 use http::StatusCode;
+use influxql::latest_or_cached_catalog;
 use model::schema::validate_database_name;
-use query::influxql::latest_or_cached_catalog;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

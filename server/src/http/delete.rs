@@ -9,9 +9,9 @@ use std::sync::Arc;
 use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
+use influxql::delete_by_predicate;
 use model::schema::bucket_database;
 use query::RunOptions;
-use query::influxql::delete_by_predicate;
 use serde::Deserialize;
 
 use super::api_error::{ApiError, api_error_response};

@@ -14,9 +14,9 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
+use influxql::{Encoding, InfluxQuery, ResponseFormat};
 use ingest::Ingest;
 use model::schema::DEFAULT_DATABASE;
-use query::influxql::{self, Encoding, InfluxQuery, ResponseFormat};
 use query::{Error, RunOptions};
 
 use super::api_error::{ApiError, api_error_response};

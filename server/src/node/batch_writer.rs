@@ -6,7 +6,7 @@ use arrow::array::RecordBatch;
 use futures::future::BoxFuture;
 use ingest::{ArrowDecoder, Ingest};
 use model::ErrorKind;
-use query::batch_writer::{BatchWriter, TargetTable, WriteError};
+use query::options::batch_writer::{BatchWriter, TargetTable, WriteError};
 use tokio::runtime::Handle;
 
 /// Writes the batches of SQL statements through [`Ingest`].

@@ -7,7 +7,7 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::ptr;
 
 use mimalloc::MiMalloc;
-use query::runtime::memory::accounting::{self, AccountId};
+use query::accounting::{self, AccountId};
 
 /// Global allocator: mimalloc with a tag (an [`AccountId`]) appended to each allocation, so that a
 /// deallocation is credited to the query that allocated it.

@@ -7,7 +7,7 @@ use pgwire::messages::response::{
     CommandComplete, EmptyQueryResponse, ReadyForQuery, TransactionStatus,
 };
 use pgwire::messages::startup::ParameterStatus;
-use query::client::Session;
+use query::client_session::Session;
 
 use super::control::Transaction;
 use super::error::{ADMIN_SHUTDOWN, INVALID_AUTHORIZATION, PgError, QUERY_CANCELED, Result};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use pgwire::messages::response::{EmptyQueryResponse, NoticeResponse};
-use query::client::{Bound, Control, PreparedStatement, StatementKind};
+use query::client_session::{Bound, Control, PreparedStatement, StatementKind};
 
 use super::connection::Connection;
 use super::error::{FEATURE_NOT_SUPPORTED, PgError, Result, response_fields};

@@ -7,7 +7,7 @@ use model::ErrorKind;
 use pgwire::error::PgWireError;
 use pgwire::messages::response::ErrorResponse;
 use query::Error;
-use query::client::PreparedStatement;
+use query::client_session::PreparedStatement;
 use query::error::SqlErrorCause;
 
 pub(super) const FEATURE_NOT_SUPPORTED: &str = "0A000";

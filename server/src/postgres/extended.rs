@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use pgwire::api::Type;
 use pgwire::messages::data::{NoData, ParameterDescription};
 use pgwire::messages::extendedquery::{BindComplete, CloseComplete, ParseComplete};
-use query::client::{Bound, Description, PreparedStatement, Session, StatementKind};
+use query::client_session::{Bound, Description, PreparedStatement, Session, StatementKind};
 
 use super::connection::Connection;
 use super::error::{PROGRAM_LIMIT_EXCEEDED, PgError, Result};

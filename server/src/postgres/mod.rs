@@ -2,7 +2,7 @@
 //!
 //! pgwire encodes the messages and arrow-pg the rows. The connection loop and the decoding of
 //! requests are here, because they must limit untrusted input. Statements run in a
-//! [`query::client::Session`].
+//! [`query::client_session::Session`].
 //!
 //! | Module | Responsibility |
 //! |---|---|

@@ -8,7 +8,7 @@ use arrow_pg::datatypes::into_pg_type;
 use bytes::{Buf, Bytes};
 use pgwire::api::Type;
 use query::Parameter;
-use query::client::Value;
+use query::client_session::Value;
 
 use super::error::{PgError, Result};
 use super::rows::wire_type;

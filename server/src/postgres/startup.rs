@@ -16,7 +16,7 @@ use pgwire::messages::startup::{
     Authentication, BackendKeyData, NegotiateProtocolVersion, SecretKey,
 };
 use query::Dialect;
-use query::client::{CancelHandle, Session};
+use query::client_session::{CancelHandle, Session};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -4,14 +4,8 @@
 #![recursion_limit = "256"]
 
 mod listener;
-#[allow(dead_code, reason = "the tests of `query` use the other helpers")]
-#[path = "../../../query/tests/engine/node.rs"]
-mod node;
 mod routes;
 mod sql;
-#[allow(dead_code, reason = "the tests of `query` use the other helpers")]
-#[path = "../../../query/tests/engine/test_cluster.rs"]
-mod test_cluster;
 mod write;
 
 use std::path::Path;

@@ -17,10 +17,10 @@ use arrow::datatypes::{
     ArrowPrimitiveType, DataType, Float64Type, Int64Type, SchemaRef, TimestampNanosecondType,
     UInt64Type,
 };
+use arrow_util::batch_size::compact_batch;
 use model::view::{MaterializedView, SUM_HIGH_UNIT, StateColumn, StateKind, bucket_start};
 use model::{ColumnId, TableSchema};
 
-use crate::batch_size::compact_batch;
 use crate::merge::SeriesRuns;
 use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, layout, projected_schema};
 use crate::series_keys::KeyColumns;

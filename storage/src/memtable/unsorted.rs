@@ -15,13 +15,13 @@ use arrow::compute::{FilterBuilder, take};
 use arrow::datatypes::{
     ArrowPrimitiveType, DataType, Float64Type, Int64Type, SchemaRef, UInt64Type,
 };
+use arrow_util::batch_size::{compact_strings, rows_per_batch};
 use model::point::KeyTags;
 use model::{Bitmap, ColumnId, ColumnKind, Values};
 
 use super::chunk::Chunk;
 use super::{TableRows, series_index};
 use crate::Result;
-use crate::batch_size::{compact_strings, rows_per_batch};
 use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, projected_schema, widen_to};
 
 /// A scan of a table snapshot whose parts can be read concurrently.

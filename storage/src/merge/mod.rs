@@ -24,9 +24,9 @@ use self::batch_builder::MergeBatchBuilder;
 pub(crate) use self::series_runs::SeriesRuns;
 pub use self::series_runs::string_changes;
 use crate::Result;
-use crate::batch_size::BATCH_BYTES;
 use crate::scan_request::{BatchIter, ScanColumn, projected_schema};
 use crate::series_keys::KeyColumns;
+use arrow_util::batch_size::BATCH_BYTES;
 
 /// Returns the index in `layout` of each projected column.
 pub(crate) fn projection_indices(layout: &[ScanColumn], projection: &[ScanColumn]) -> Vec<usize> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arrow::record_batch::RecordBatch;
+use arrow_util::batch_size::compact_batch;
 use model::{ColumnKind, ColumnType, Cutoffs, Epoch, LogIndex, TableId, Timestamp};
 use parking_lot::Mutex;
 
@@ -17,7 +18,6 @@ use super::sources::{
     merge_input_rows, merge_request, read_groups,
 };
 use super::{BatchIter, ScanColumn, ScanRequest};
-use crate::batch_size::compact_batch;
 use crate::hash_range::HashRange;
 use crate::last_cache::{self, LastCache};
 use crate::manifest::FileMeta;

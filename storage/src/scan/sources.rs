@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use arrow::compute::concat_batches;
 use arrow::record_batch::RecordBatch;
+use arrow_util::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes};
 
 use super::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
 use crate::Result;
-use crate::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes};
 use crate::hash_range::HashRange;
 use crate::manifest::FileMeta;
 use crate::memtable::SortedRows;

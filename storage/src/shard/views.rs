@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use arrow_util::calendar::Calendar;
 use model::view::bucket_start;
 use model::{Catalog, LogIndex, TableId, TableSchema, Timestamp};
 
 use super::{Shard, full_scan_request};
-use crate::calendar::Calendar;
 use crate::flush::DayPartitionedWriter;
 use crate::manifest::{FileMeta, ManifestEdit, times_of_day};
 use crate::materialized::{ViewProgress, ViewRefresh, Views};

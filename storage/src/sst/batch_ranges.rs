@@ -5,9 +5,8 @@
 
 use std::ops::Range;
 
+use arrow_util::batch_size::rows_per_batch;
 use parquet::file::metadata::ParquetMetaData;
-
-use crate::batch_size::rows_per_batch;
 
 /// Adjacent ranges are joined if that adds at most this many batches.
 const MAX_ADDED_BATCHES: usize = 16;

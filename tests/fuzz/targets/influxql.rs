@@ -2,7 +2,7 @@
 
 // The parser depends only on `regex`. Including it avoids an instrumented build of DataFusion.
 #[allow(dead_code, unused_imports)]
-#[path = "../../../query/src/influxql/syntax/mod.rs"]
+#[path = "../../../query/influxql/src/syntax/mod.rs"]
 mod syntax;
 
 #[path = "../checks/influxql.rs"]

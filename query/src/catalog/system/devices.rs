@@ -16,9 +16,9 @@ use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, TableType,
 use datafusion::physical_plan::ExecutionPlan;
 use futures::future::BoxFuture;
 use model::schema::TIME_COLUMN;
+use sql::boxed_future::ready;
 
-use crate::boxed_future::ready;
-use crate::context::QueryContext;
+use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// Maximum number of tables. Each adds a few nodes to the plan, whose size is limited.

@@ -16,12 +16,12 @@ use datafusion::catalog::{MemTable, TableProvider};
 use datafusion::common::{DataFusionError, Result};
 use futures::future::join_all;
 
-use crate::context::QueryContext;
 use crate::error::Error;
 use crate::options::PartialResults;
+use crate::options::system_sources::{NodeRow, SystemSources};
 use crate::rpc::client;
+use crate::runtime::context::QueryContext;
 use crate::runtime::registry::{QueryInfo, QueryRegistry};
-use crate::system_sources::{NodeRow, SystemSources};
 
 /// The system tables whose rows are derived from the catalog.
 pub(crate) const CATALOG_TABLES: [&str; 5] = [

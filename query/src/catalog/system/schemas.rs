@@ -13,9 +13,9 @@ use model::schema::TIME_COLUMN;
 use model::{Catalog, ColumnKind, NodeId, ShardId};
 use storage::manifest::FileMeta;
 
-use crate::materialized_view::definition::view_query;
+use crate::catalog::materialized_view::definition::view_query;
+use crate::options::system_sources::{IngestSampleRow, NodeRow, RejectedLineRow, SettingRow};
 use crate::runtime::registry::QueryInfo;
-use crate::system_sources::{IngestSampleRow, NodeRow, RejectedLineRow, SettingRow};
 
 type Columns = Vec<(&'static str, ArrayRef)>;
 

@@ -25,8 +25,10 @@ use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, ident, lit
 use futures::TryStreamExt;
 use model::schema::TIME_COLUMN;
 use model::{Catalog, TableSchema};
+use sql::syntax::read_only;
 use storage::{Condition, DeletePredicate};
 use xxhash_rust::xxh3::xxh3_128;
+use sql::limits;
 
 use self::matches::Matches;
 use super::QueryExecution;
@@ -34,16 +36,15 @@ use super::describe::{describe_command, parameter_fields};
 use super::insert::lineage::reads_table;
 use super::output::PlanOutput;
 use super::side_effects::Progress;
-use crate::context::QueryContext;
+use crate::catalog::materialized_view::provider::state_provider;
+use crate::commands::delete_syntax::Delete;
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
-use crate::materialized_view::provider::state_provider;
+use crate::execution::outcome::CommandOutcome;
 use crate::options::{Consistency, PartialResults};
-use crate::outcome::CommandOutcome;
+use crate::runtime::context::QueryContext;
 use crate::scan::plan_util::scanned_shards;
-use crate::sql::read_only;
-use crate::statement::delete_syntax::Delete;
-use crate::{Result, limits};
+use crate::Result;
 
 /// The rows that a `DELETE` selects.
 struct Selection<'a> {

@@ -4,8 +4,7 @@ use datafusion::arrow::datatypes::DataType;
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator, Subquery};
 use model::schema::TIME_COLUMN;
 use model::{ColumnKind, TableSchema};
-
-use crate::walk::WalkTree;
+use sql::walk::WalkTree;
 
 /// Functions that round their second argument, a time, down.
 const ROUNDING_FUNCTIONS: [&str; 3] = ["date_bin", "date_trunc", "time_bucket"];

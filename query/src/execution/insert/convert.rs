@@ -14,8 +14,8 @@ use model::ColumnType;
 use model::schema::MAX_EXACT_INTEGER;
 
 use crate::Result;
+use crate::commands::columns::{ColumnDef, Role};
 use crate::error::Error;
-use crate::statement::columns::{ColumnDef, Role};
 
 /// Returns `batch` with the names and types of `columns`.
 pub(super) fn convert_batch(batch: &RecordBatch, columns: &[ColumnDef]) -> Result<RecordBatch> {

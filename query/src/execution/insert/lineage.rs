@@ -7,9 +7,9 @@ use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::datasource::source_as_provider;
 use datafusion::logical_expr::{Distinct, Expr, LogicalPlan};
 use model::{ColumnKind, TableId, TableSchema};
+use sql::walk::WalkPlan;
 
 use crate::scan::table_provider::ShardedTable;
-use crate::walk::WalkPlan;
 
 /// Applies `inspect` to the user table that `plan` scans. Returns `None` for any other node.
 fn with_table<T>(plan: &LogicalPlan, inspect: impl FnOnce(&TableSchema) -> T) -> Option<T> {

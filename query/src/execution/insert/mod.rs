@@ -24,6 +24,8 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
+use sql::syntax::read_only;
+use sql::limits;
 
 use self::sink::Sink;
 use self::source::SourceRows;
@@ -32,16 +34,15 @@ use super::describe::{describe_command, parameter_fields};
 use super::output::PlanOutput;
 use super::planner::StatementRewrite;
 use super::side_effects::Progress;
-use crate::context::QueryContext;
+use crate::commands::columns::{self, ColumnDef};
+use crate::commands::execute::create_table;
+use crate::commands::table_syntax::{Destination, Insert};
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
-use crate::outcome::CommandOutcome;
+use crate::execution::outcome::CommandOutcome;
+use crate::runtime::context::QueryContext;
 use crate::scan::plan_util::scanned_shards;
-use crate::sql::read_only;
-use crate::statement::columns::{self, ColumnDef};
-use crate::statement::execute::create_table;
-use crate::statement::table_syntax::{Destination, Insert};
-use crate::{Result, limits};
+use crate::Result;
 
 /// The query of an [`Insert`], and the table that its rows go to.
 struct InsertPlan<'a> {

@@ -12,10 +12,10 @@ use model::schema::TIME_COLUMN;
 use model::{ColumnType, TableSchema};
 
 use crate::Result;
+use crate::commands::columns::{self, ColumnDef, Role};
 use crate::error::{Error, SqlErrorCause};
 use crate::execution::describe::parameter_field;
 use crate::execution::planner::StatementRewrite;
-use crate::statement::columns::{self, ColumnDef, Role};
 
 /// The columns of an existing table that an `INSERT` may write, by position.
 pub(super) struct Candidates {

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `pool` | divides `query_memory_bytes` among the operators that reserve memory |
 //! | `spill` | disk space for data that does not fit into memory |
-//! | `accounting` | actual usage, as counted by the allocator |
+//!
+//! [`sql::runtime::accounting`] has the actual usage, as counted by the allocator.
 
-pub mod accounting;
 pub(crate) mod pool;
 pub(crate) mod spill;

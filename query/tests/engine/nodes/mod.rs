@@ -18,9 +18,8 @@ use model::schema::NewColumn;
 use model::{ColumnType, ShardId};
 use prometheus_client::registry::Registry;
 use query::{Consistency, Error, Optimizations, PartialResults, RunOptions};
-
-use crate::node::{TestNode, with_stale_values};
-use crate::test_cluster::TestCluster;
+use test_support::TestCluster;
+use test_support::{TestNode, with_stale_values};
 
 const HOUR: i64 = 3_600_000_000_000;
 

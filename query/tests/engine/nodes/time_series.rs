@@ -1,8 +1,9 @@
 //! Time-series SQL on a cluster: the same results as on one node, and the intended plans.
 
+use test_support::TestCluster;
+use test_support::TestNode;
+
 use super::{assert_matches_standalone, explain, populate};
-use crate::node::TestNode;
-use crate::test_cluster::TestCluster;
 
 const GAP_FILL: &str = "SELECT time_bucket_gapfill('20m', time, 'Asia/Kolkata') AS t, os, \
      count(*) AS n, locf(max(steps), true) AS s, interpolate(min(celsius)) AS c FROM phone WHERE \

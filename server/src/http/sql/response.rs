@@ -17,8 +17,8 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use model::ShardId;
 use query::Lag;
-use query::encoded_result::{Chunk, ChunkStream, EncodedResult};
-use query::result_stream::QuerySummary;
+use query::QuerySummary;
+use query::output::encoded_result::{Chunk, ChunkStream, EncodedResult};
 
 const ROWS: HeaderName = HeaderName::from_static("alluvium-rows");
 const ROWS_SCANNED: HeaderName = HeaderName::from_static("alluvium-rows-scanned");

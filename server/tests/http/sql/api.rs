@@ -8,10 +8,9 @@ use http::{HeaderMap, Request, StatusCode};
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use serde_json::{Value, json};
 use server::http::RequestIdGenerator;
+use test_support::TestNode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tower::ServiceExt;
-
-use crate::node::TestNode;
 
 async fn send(
     router: &Router,

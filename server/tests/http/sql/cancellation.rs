@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use http::Request;
 use query::{Error, RunOptions};
+use test_support::TestNode;
 use tower::ServiceExt;
-
-use crate::node::TestNode;
 
 /// Scans a trillion rows unless it is cancelled.
 const ENDLESS: &str = "SELECT count(*) FROM generate_series(1, 1000000000000) WHERE value < 0";

@@ -3,10 +3,9 @@
 use model::ShardId;
 use model::point::routing_hash_of_tag;
 use query::{Error, RunOptions};
+use test_support::TestCluster;
+use test_support::TestNode;
 use tower::ServiceExt;
-
-use crate::node::TestNode;
-use crate::test_cluster::TestCluster;
 
 const HOUR: i64 = 3_600_000_000_000;
 

@@ -3,9 +3,8 @@
 use axum::body::Body;
 use http::{Request, StatusCode};
 use query::QueryOptions;
+use test_support::TestNode;
 use tower::ServiceExt;
-
-use crate::node::TestNode;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_error_maps_to_its_http_status() {

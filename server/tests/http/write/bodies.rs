@@ -6,7 +6,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::json;
 
-use super::node::{HttpResponse, TestNode};
+use super::node::{HttpResponse, IngestNode};
 
 const LINE: &[u8] = b"cpu v=1 1";
 
@@ -22,14 +22,14 @@ fn request_error(code: &str, expected_message: &str) -> serde_json::Value {
     json!({"code": code, "message": expected_message, "error": expected_message, "line": 0, "data": []})
 }
 
-async fn post(node: &TestNode, headers: &[&str], body: &[u8]) -> HttpResponse {
+async fn post(node: &IngestNode, headers: &[&str], body: &[u8]) -> HttpResponse {
     node.send("POST /api/v2/write?bucket=d", headers, body)
         .await
 }
 
 #[tokio::test]
 async fn multi_member_gzip_is_one_body() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let mut body = gzip(b"cpu v=1 1\ncpu v=");
     body.extend(gzip(b"2 2\n"));
     let response = post(
@@ -53,7 +53,7 @@ async fn multi_member_gzip_is_one_body() {
 
 #[tokio::test]
 async fn chunked_bodies_are_accepted() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let body = b"3\r\ncpu\r\n4\r\n v=1\r\n2\r\n 1\r\n0\r\n\r\n";
     let response = post(&node, &["Transfer-Encoding: chunked"], body).await;
     assert_eq!(response.status, 204, "{}", response.text());
@@ -65,7 +65,7 @@ async fn chunked_bodies_are_accepted() {
 
 #[tokio::test]
 async fn oversized_body_is_a_413_before_and_after_decompression() {
-    let node = TestNode::start_with(|options| options.max_body_bytes = 10_000).await;
+    let node = IngestNode::start_with(|options| options.max_body_bytes = 10_000).await;
     let large = b"cpu v=1 1\n".repeat(1_001);
     let as_sent = "the body is larger than 10000 bytes as sent (setting max_body_bytes): send fewer lines \
          at a time";
@@ -97,7 +97,7 @@ async fn oversized_body_is_a_413_before_and_after_decompression() {
 
 #[tokio::test]
 async fn oversized_content_length_is_a_413_even_when_overloaded() {
-    let node = TestNode::start_with(|options| {
+    let node = IngestNode::start_with(|options| {
         (options.max_body_bytes, options.max_in_flight_bytes) = (10_000, 10_000)
     })
     .await;
@@ -128,14 +128,14 @@ async fn oversized_content_length_is_a_413_even_when_overloaded() {
 
 #[tokio::test]
 async fn client_that_sends_all_before_it_reads_still_sees_the_413() {
-    let node = TestNode::start_with(|options| options.max_body_bytes = 1_000).await;
+    let node = IngestNode::start_with(|options| options.max_body_bytes = 1_000).await;
     let response = post(&node, &[], &vec![b'x'; 20 << 20]).await;
     assert_eq!(response.status, 413);
 }
 
 #[tokio::test]
 async fn other_encodings_and_types_are_a_415() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = post(&node, &["Content-Encoding: br"], LINE).await;
     let expected_message = "content encoding 'br' is not supported: send gzip or no encoding";
     assert_eq!(
@@ -182,7 +182,7 @@ async fn other_encodings_and_types_are_a_415() {
 
 #[tokio::test]
 async fn invalid_gzip_is_a_400() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     for body in [LINE.to_vec(), gzip(LINE)[..12].to_vec()] {
         let response = post(&node, &["Content-Encoding: gzip"], &body).await;
         let message = response.error()["message"]
@@ -199,7 +199,7 @@ async fn invalid_gzip_is_a_400() {
 
 #[tokio::test]
 async fn empty_body_is_accepted_by_v1_and_rejected_by_v2_and_v3() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     for (endpoint, status) in [
         ("/write?db=d", 204),
         ("/write", 204),
@@ -233,7 +233,7 @@ async fn empty_body_is_accepted_by_v1_and_rejected_by_v2_and_v3() {
 
 #[tokio::test]
 async fn large_body_spanning_log_entries_is_stored_completely() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let body: String = (0..60_000)
         .map(|n| {
             format!(
@@ -250,7 +250,7 @@ async fn large_body_spanning_log_entries_is_stored_completely() {
 
 #[tokio::test]
 async fn truncated_body_is_retryable_but_malformed_chunks_are_not() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let start = "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n";
     let response = node
         .send_truncated(format!("{start}Content-Length: 1000\r\n\r\ncpu v=1 1").as_bytes())
@@ -270,7 +270,7 @@ async fn truncated_body_is_retryable_but_malformed_chunks_are_not() {
 
 #[tokio::test]
 async fn non_utf8_charset_is_a_415() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = post(&node, &["Content-Type: text/plain; charset=utf-16"], LINE).await;
     let expected_message = "charset 'utf-16' is not supported: send line protocol as utf-8";
     assert_eq!(
@@ -284,7 +284,7 @@ async fn non_utf8_charset_is_a_415() {
 
 #[tokio::test]
 async fn overlong_line_is_rejected_individually() {
-    let node = TestNode::start_with(|options| options.max_line_bytes = 12).await;
+    let node = IngestNode::start_with(|options| options.max_line_bytes = 12).await;
     let response = post(&node, &[], b"cpu v=1 1\ncpu long=1 2345\n").await;
     assert_eq!(response.status, 400);
     let message = response.error()["data"][0]["error_message"].clone();
@@ -300,7 +300,7 @@ async fn overlong_line_is_rejected_individually() {
 
 #[tokio::test]
 async fn invalid_percent_encoding_creates_no_database() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     for request in [
         "POST /write?db=%ff",
         "POST /write?db=%zz",
@@ -325,7 +325,7 @@ async fn invalid_percent_encoding_creates_no_database() {
 #[tokio::test]
 async fn sparse_body_is_stored_and_later_lines_win() {
     const LINES: usize = 5_000;
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let body: String = (0..LINES)
         .map(|i| format!("m,device_id=a c{}={i}i {}\n", i % 900, i % 50))
         .collect();
@@ -346,7 +346,7 @@ async fn sparse_body_is_stored_and_later_lines_win() {
 
 #[tokio::test]
 async fn bodies_with_the_same_arrival_time_get_distinct_timestamps() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     for _ in 0..3 {
         node.write_ok("/write?db=d", &"cpu,device_id=a v=1\n".repeat(100))
             .await;
@@ -356,7 +356,7 @@ async fn bodies_with_the_same_arrival_time_get_distinct_timestamps() {
 
 #[tokio::test]
 async fn http_1_0_without_content_length_is_a_411() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = node
         .send_raw(b"POST /write?db=d HTTP/1.0\r\nHost: localhost\r\n\r\ncpu v=1 1")
         .await;
@@ -375,7 +375,7 @@ async fn http_1_0_without_content_length_is_a_411() {
 
 #[tokio::test]
 async fn oversized_non_write_body_reports_the_fixed_limit() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let large = vec![b'q'; (1 << 20) + 1];
     for (request, kind) in [
         (
@@ -396,7 +396,7 @@ async fn oversized_non_write_body_reports_the_fixed_limit() {
 
 #[tokio::test]
 async fn write_that_stores_nothing_yields_to_other_tasks() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     assert_eq!(post(&node, &[], LINE).await.status, 204);
     for (line, rejected_count) in [("x\n", 20_000), ("#\n", 0)] {
         let other = tokio::spawn(async {});

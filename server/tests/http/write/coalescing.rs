@@ -10,7 +10,7 @@ use ingest::line_protocol::Precision::{Auto, Minute, Second};
 use model::{SeriesKey, ShardId, routing_hash};
 
 use super::node::two_nodes::{TIMEOUT, TwoNodeCluster};
-use super::node::{TestNode, write_request};
+use super::node::{IngestNode, write_request};
 
 /// A line that creates the table `cpu` with one row.
 const FIRST: &str = "cpu,device_id=first v=0 0";
@@ -27,7 +27,7 @@ async fn wait_until(condition: impl Fn() -> bool) {
 }
 
 /// Returns a line for a device that is routed to `shard`.
-fn line_for(node: &TestNode, shard: u32, time: i64) -> String {
+fn line_for(node: &IngestNode, shard: u32, time: i64) -> String {
     let database = node.cluster.catalog().database("d").unwrap().id;
     let map = node.cluster.shard_map();
     let is_on_shard = |device: &String| {
@@ -46,7 +46,7 @@ fn line_for(node: &TestNode, shard: u32, time: i64) -> String {
 
 #[tokio::test]
 async fn each_body_has_its_own_outcome_precision_and_database() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     node.write_ok("/write?db=d", FIRST).await;
     node.write_ok("/write?db=e", FIRST).await;
     // The expected values are (lines, rejected lines, whether anything was stored).
@@ -118,7 +118,7 @@ async fn each_body_has_its_own_outcome_precision_and_database() {
 #[tokio::test]
 async fn groups_are_bounded_and_generated_timestamps_are_distinct() {
     for (bodies, lines, groups) in [(600, 1, 3), (30, 700, 3)] {
-        let node = TestNode::start().await;
+        let node = IngestNode::start().await;
         node.write_ok("/write?db=d", FIRST).await;
         let body = "cpu,device_id=a v=1\n".repeat(lines);
         try_join_all((0..bodies).map(|_| node.write_in_process("d", &body)))
@@ -131,7 +131,7 @@ async fn groups_are_bounded_and_generated_timestamps_are_distinct() {
 
 #[tokio::test]
 async fn cancelled_first_write_is_not_stored_and_does_not_block_the_group() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     node.write_ok("/write?db=d", FIRST).await;
     assert!(poll!(pin!(node.write_in_process("d", "cpu,device_id=gone v=1 1"))).is_pending());
     assert!(

@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use super::node::TestNode;
+use super::node::IngestNode;
 
 #[tokio::test]
 async fn probe_responses_match_client_expectations() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     for method in ["GET", "HEAD", "POST"] {
         let response = node.send(&format!("{method} /ping"), &[], b"").await;
         assert_eq!((response.status, response.body.len()), (204, 0), "{method}");
@@ -50,7 +50,7 @@ async fn probe_responses_match_client_expectations() {
 
 #[tokio::test]
 async fn influxql_creates_databases_and_shows_the_schema() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let created = json!({"results": [{"statement_id": 0}]});
     let response = node
         .send("POST /query?q=CREATE+DATABASE+%22db1%22", &[], b"")
@@ -136,7 +136,7 @@ async fn influxql_creates_databases_and_shows_the_schema() {
 
 #[tokio::test]
 async fn head_creates_no_database() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = node
         .send(
             "HEAD /query?q=SHOW+DATABASES%3B+CREATE+DATABASE+hd",
@@ -156,7 +156,7 @@ async fn head_creates_no_database() {
 
 #[tokio::test]
 async fn show_tag_values_reads_the_stored_rows() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     node.write_ok(
         "/write?db=d",
         "cpu,host=b v=1 1\ncpu,host=a v=1 1\ncpu v=1 1",
@@ -180,7 +180,7 @@ async fn show_tag_values_reads_the_stored_rows() {
 
 #[tokio::test]
 async fn unsupported_influxql_suggests_sql() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = node
         .send("GET /query?db=d&q=SHOW+CONTINUOUS+QUERIES", &[], b"")
         .await;
@@ -202,7 +202,7 @@ async fn unsupported_influxql_suggests_sql() {
 
 #[tokio::test]
 async fn databases_are_configured_as_in_influxdb_3() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let json_type = ["Content-Type: application/json"];
     let path = "/api/v3/configure/database";
     let create = async |body: &str| {
@@ -247,7 +247,7 @@ async fn databases_are_configured_as_in_influxdb_3() {
 
 #[tokio::test]
 async fn retention_period_is_applied_and_unknown_keys_are_rejected() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let create = async |body: &str| {
         node.send(
             "POST /api/v3/configure/database",
@@ -306,7 +306,7 @@ async fn retention_period_is_applied_and_unknown_keys_are_rejected() {
 /// policy's duration.
 #[tokio::test]
 async fn named_policy_inherits_the_duration() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let q = "POST /query?q=CREATE+DATABASE+app+WITH+DURATION+30d+REPLICATION+1+NAME+thirty";
     for _ in 0..2 {
         assert_eq!(
@@ -331,7 +331,7 @@ async fn named_policy_inherits_the_duration() {
 /// batch.
 #[tokio::test]
 async fn quoted_line_never_triggers_database_creation_in_telegraf() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = node
         .send(
             "POST /write?db=d",

@@ -10,7 +10,7 @@ use model::point::routing_hash_of_tag;
 use serde_json::json;
 use storage::fs::FaultInjectionFileSystem;
 
-use super::node::TestNode;
+use super::node::IngestNode;
 
 const ENDPOINTS: [&str; 4] = [
     "/write?db=d",
@@ -26,7 +26,7 @@ fn database_of(endpoint: &str) -> &'static str {
 #[tokio::test]
 async fn points_are_visible_after_204_on_every_endpoint() {
     for endpoint in ENDPOINTS {
-        let node = TestNode::start().await;
+        let node = IngestNode::start().await;
         node.write_ok(
             endpoint,
             "cpu,device_id=a v=1.5 1700000000000000000\ncpu,device_id=b v=2 1700000000000000001",
@@ -46,7 +46,7 @@ async fn points_are_visible_after_204_on_every_endpoint() {
 
 #[tokio::test]
 async fn default_precision_depends_on_the_endpoint() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     for (endpoint, time, expected_time) in [
         (
             "/write?db=d&precision=s",
@@ -103,7 +103,7 @@ async fn valid_lines_are_stored_and_invalid_ones_reported() {
     let message = "2 lines rejected, the others are stored; line 3: no field: expected ' field=value' at \
          column 4";
     for endpoint in ENDPOINTS {
-        let node = TestNode::start().await;
+        let node = IngestNode::start().await;
         let response = node
             .write(
                 &format!(
@@ -141,7 +141,7 @@ async fn valid_lines_are_stored_and_invalid_ones_reported() {
 
 #[tokio::test]
 async fn questdb_error_body_has_exactly_four_keys() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = node.write("/write", "cpu").await;
     let body = response.json();
     let keys: Vec<&String> = body.as_object().expect("an object").keys().collect();
@@ -160,7 +160,7 @@ async fn nothing_is_stored_if_no_line_parses() {
     let message =
         "1 line rejected, nothing is stored; line 1: no field: expected ' field=value' at column 4";
     for endpoint in ENDPOINTS {
-        let node = TestNode::start().await;
+        let node = IngestNode::start().await;
         let response = node.write(endpoint, "cpu").await;
         assert_eq!(response.status, 400, "{endpoint}");
         let error = response.error();
@@ -186,7 +186,7 @@ async fn nothing_is_stored_if_no_line_parses() {
 
 #[tokio::test]
 async fn influxdb_1_errors_are_repeated_in_a_header() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     for (request, body) in [
         ("POST /write?db=d", "cpu v=ä"),
         ("POST /write?db=d&precision=d", "cpu v=1"),
@@ -225,7 +225,7 @@ async fn influxdb_1_errors_are_repeated_in_a_header() {
 
 #[tokio::test]
 async fn type_conflict_uses_influxdb_1_partial_write_message() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     node.write_ok("/write?db=d", "cpu v=1 1").await;
     let response = node.write("/write?db=d", "cpu v=true 2").await;
     assert_eq!(response.status, 400);
@@ -255,7 +255,7 @@ async fn type_conflict_uses_influxdb_1_partial_write_message() {
 
 #[tokio::test]
 async fn accept_partial_false_is_decided_before_anything_is_stored() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = node
         .write(
             "/api/v3/write_lp?db=d&accept_partial=false&precision=ns",
@@ -297,7 +297,7 @@ async fn accept_partial_false_is_decided_before_anything_is_stored() {
 
 #[tokio::test]
 async fn first_1000_rejected_lines_are_listed_and_all_are_counted() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = node
         .write("/api/v2/write?bucket=d", &"bad\n".repeat(1_500))
         .await;
@@ -314,7 +314,7 @@ async fn first_1000_rejected_lines_are_listed_and_all_are_counted() {
 
 #[tokio::test]
 async fn rejected_lines_are_recorded_for_operators() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = node.write("/write?db=d", "cpu v=1 1\nbad").await;
     let recorded = node.ingest.rejected_lines();
     assert_eq!(recorded.len(), 1);
@@ -349,7 +349,7 @@ async fn rejected_lines_are_recorded_for_operators() {
 
 #[tokio::test]
 async fn unknown_database_is_created_or_is_a_404() {
-    let node = TestNode::start_with(|options| options.auto_create_databases = false).await;
+    let node = IngestNode::start_with(|options| options.auto_create_databases = false).await;
     let response = node.write("/write?db=nope", "cpu v=1").await;
     assert_eq!(response.status, 404);
     let expected_message = "database not found: \"nope\"";
@@ -378,7 +378,7 @@ async fn unknown_database_is_created_or_is_a_404() {
     );
     // The default database is queryable on a new node, so it must be writable too.
     for endpoint in ["/write", "/write?db=", "/api/v2/write?bucket=default"] {
-        let node = TestNode::start_with(|options| options.auto_create_databases = false).await;
+        let node = IngestNode::start_with(|options| options.auto_create_databases = false).await;
         assert_eq!(
             node.write(endpoint, "cpu v=").await.status,
             400,
@@ -392,7 +392,7 @@ async fn unknown_database_is_created_or_is_a_404() {
 
 #[tokio::test]
 async fn fully_rejected_write_creates_no_database() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     for (endpoint, body) in [
         ("/write?db=d", "cpu"),
         ("/api/v2/write?bucket=d", "cpu v=bad\ncpu v=x"),
@@ -415,7 +415,7 @@ async fn fully_rejected_write_creates_no_database() {
 
 #[tokio::test]
 async fn invalid_parameters_are_named_in_the_error() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = node
         .write("/api/v2/write?bucket=d&precision=d", "cpu v=1")
         .await;
@@ -440,7 +440,7 @@ async fn invalid_parameters_are_named_in_the_error() {
 
 #[tokio::test]
 async fn missing_timestamp_is_arrival_plus_line_number() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     node.write_ok("/write?db=d", "# one\ncpu v=1\n\ncpu v=2")
         .await;
     let rows = [
@@ -452,7 +452,7 @@ async fn missing_timestamp_is_arrival_plus_line_number() {
 
 #[tokio::test]
 async fn overload_returns_503_with_retry_after() {
-    let node = TestNode::start_with(|options| options.max_in_flight_bytes = 100).await;
+    let node = IngestNode::start_with(|options| options.max_in_flight_bytes = 100).await;
     node.write_ok("/write?db=d", "cpu v=1 1").await;
     let in_flight = node
         .ingest
@@ -484,7 +484,7 @@ async fn overload_returns_503_with_retry_after() {
 #[tokio::test]
 async fn retryable_error_takes_precedence_over_rejected_lines() {
     // A single queued write fills a shard's queue.
-    let node = TestNode::start_with_options(|cluster| cluster.max_queued_bytes = 1, |_| {}).await;
+    let node = IngestNode::start_with_options(|cluster| cluster.max_queued_bytes = 1, |_| {}).await;
     let database = node
         .cluster
         .catalog_service()
@@ -537,7 +537,7 @@ async fn retryable_error_takes_precedence_over_rejected_lines() {
 async fn full_disk_returns_503_until_space_is_freed_and_reads_continue() {
     let disk = FaultInjectionFileSystem::new(1);
     let node =
-        TestNode::start_with_options(|cluster| cluster.fs = Arc::new(disk.clone()), |_| {}).await;
+        IngestNode::start_with_options(|cluster| cluster.fs = Arc::new(disk.clone()), |_| {}).await;
     node.write_ok("/write?db=d", "cpu v=1 1").await;
     // Leave less free space than writes require.
     disk.set_capacity(disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>() + (16 << 20));
@@ -578,7 +578,7 @@ async fn full_disk_returns_503_until_space_is_freed_and_reads_continue() {
 
 #[tokio::test]
 async fn draining_node_rejects_writes_and_is_not_ready() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     assert_eq!(node.send("GET /ready", &[], b"").await.status, 200);
     node.ingest.drain();
     for endpoint in ENDPOINTS {

@@ -3,9 +3,9 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::node::{NOW, TestNode};
+use super::node::{IngestNode, NOW};
 
-async fn write_with_key(node: &TestNode, key: &str, body: &str) {
+async fn write_with_key(node: &IngestNode, key: &str, body: &str) {
     let response = node
         .send(
             "POST /write?db=d",
@@ -18,7 +18,7 @@ async fn write_with_key(node: &TestNode, key: &str, body: &str) {
 
 #[tokio::test]
 async fn writing_the_same_points_twice_is_idempotent() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     for _ in 0..2 {
         node.write_ok(
             "/write?db=d",
@@ -37,7 +37,7 @@ async fn writing_the_same_points_twice_is_idempotent() {
 
 #[tokio::test]
 async fn a_retry_with_a_key_does_not_undo_a_newer_write() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     write_with_key(&node, "k1", "cpu,device_id=a v=1 1").await;
     node.write_ok("/write?db=d", "cpu,device_id=a v=2 1").await;
     write_with_key(&node, "k1", "cpu,device_id=a v=1 1").await;
@@ -55,7 +55,7 @@ async fn a_retry_with_a_key_does_not_undo_a_newer_write() {
 
 #[tokio::test]
 async fn retry_is_deduplicated_after_one_of_its_tables_is_dropped() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let body = "cpu,device_id=a v=1 1\nmemory,device_id=a v=1 1";
     write_with_key(&node, "k", body).await;
     node.write_ok("/write?db=d", "cpu,device_id=a v=2 1").await;
@@ -84,7 +84,7 @@ async fn retry_is_deduplicated_after_one_of_its_tables_is_dropped() {
 
 #[tokio::test]
 async fn points_without_timestamp_are_stored_once_per_key() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let body = "cpu,device_id=a v=1\ncpu,device_id=b v=1\ncpu,device_id=c v=1";
     write_with_key(&node, "k", body).await;
     let first = node.rows("d", "cpu").await;
@@ -99,7 +99,7 @@ async fn points_without_timestamp_are_stored_once_per_key() {
 
 #[tokio::test]
 async fn same_key_with_a_different_body_is_stored() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     write_with_key(&node, "k", "cpu,device_id=a v=1 1").await;
     write_with_key(&node, "k", "cpu,device_id=a v=1 2").await;
     assert_eq!(node.rows("d", "cpu").await.len(), 2);
@@ -107,7 +107,7 @@ async fn same_key_with_a_different_body_is_stored() {
 
 #[tokio::test]
 async fn retry_returns_the_same_rejection() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let mut responses = Vec::new();
     for _ in 0..2 {
         let response = node
@@ -126,7 +126,7 @@ async fn retry_returns_the_same_rejection() {
 
 #[tokio::test]
 async fn retry_fails_if_previously_rejected_lines_are_now_valid() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     node.write_ok("/write?db=d", "cpu,device_id=a v=1 1").await;
     let body = "cpu,device_id=a v=true 3\nmemory,device_id=a v=1i 4";
     let response = node
@@ -159,7 +159,7 @@ async fn retry_fails_if_previously_rejected_lines_are_now_valid() {
 
 #[tokio::test]
 async fn non_ascii_key_is_rejected_not_ignored() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let response = node
         .send(
             "POST /write?db=d",
@@ -180,7 +180,7 @@ async fn non_ascii_key_is_rejected_not_ignored() {
 
 #[tokio::test]
 async fn multi_entry_body_is_stored_once_per_key() {
-    let node = TestNode::start().await;
+    let node = IngestNode::start().await;
     let text = "x".repeat(1_000);
     let body: String = (0..4_000)
         .map(|n| format!("log,device_id=d{} text=\"{n}{text}\"\n", n % 50))

@@ -10,12 +10,12 @@ use arrow::array::{
 use arrow::buffer::{BooleanBuffer, NullBuffer, ScalarBuffer};
 use arrow::compute::take;
 use arrow::datatypes::{ArrowPrimitiveType, Float64Type, Int64Type, SchemaRef, UInt64Type};
+use arrow_util::batch_size::{VALUE_BYTES, rows_per_batch};
 use model::{ColumnKind, ColumnType, FieldColumn, Values};
 
 use super::SortedRows;
 use super::selection::RowSelection;
 use crate::Result;
-use crate::batch_size::{VALUE_BYTES, rows_per_batch};
 use crate::memtable::chunk::RowAddress;
 use crate::memtable::tag_columns::tag_columns;
 use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, projected_schema};

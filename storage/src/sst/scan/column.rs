@@ -13,11 +13,11 @@ use arrow::array::{
 };
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::take;
+use arrow_util::batch_size::compact_strings;
 
 use super::ScanContext;
 use super::decoder::{PageDecoder, page_locations};
 use crate::Result;
-use crate::batch_size::compact_strings;
 use crate::merge::SeriesRuns;
 use crate::page_cache::{DecodedPage, PageSlot};
 use crate::sst::reader::corrupt;

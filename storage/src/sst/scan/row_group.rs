@@ -8,11 +8,11 @@ use std::sync::Arc;
 use arrow::array::{
     BooleanBufferBuilder, RecordBatch, RecordBatchOptions, make_array, new_null_array,
 };
+use arrow_util::batch_size::VALUE_BYTES;
 
 use super::ScanContext;
 use super::column::{ColumnReader, runs_of, values_of};
 use crate::Result;
-use crate::batch_size::VALUE_BYTES;
 use crate::page_cache::DecodedPage;
 use crate::scan_request::{select_values, widen_to};
 use crate::sst::batch_ranges::{self, BatchRange};

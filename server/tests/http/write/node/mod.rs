@@ -34,7 +34,7 @@ pub(crate) fn write_request(database: &str, precision: Precision) -> WriteReques
     }
 }
 
-pub(crate) struct TestNode {
+pub(crate) struct IngestNode {
     pub ingest: Arc<Ingest>,
     pub cluster: Arc<Cluster>,
     pub clock: Arc<AtomicI64>,
@@ -84,20 +84,22 @@ impl HttpResponse {
     }
 }
 
-impl TestNode {
-    pub(crate) async fn start() -> TestNode {
-        TestNode::start_with(|_| {}).await
+impl IngestNode {
+    pub(crate) async fn start() -> IngestNode {
+        IngestNode::start_with(|_| {}).await
     }
 
-    pub(crate) async fn start_with(configure_ingest: impl FnOnce(&mut IngestOptions)) -> TestNode {
-        TestNode::start_with_options(|_| {}, configure_ingest).await
+    pub(crate) async fn start_with(
+        configure_ingest: impl FnOnce(&mut IngestOptions),
+    ) -> IngestNode {
+        IngestNode::start_with_options(|_| {}, configure_ingest).await
     }
 
     /// Starts a node with customized cluster options, for example a different file system.
     pub(crate) async fn start_with_options(
         configure_cluster: impl FnOnce(&mut ClusterOptions),
         configure_ingest: impl FnOnce(&mut IngestOptions),
-    ) -> TestNode {
+    ) -> IngestNode {
         let dir = TempDir::new().expect("a temporary directory");
         let time = Arc::new(AtomicI64::new(NOW));
         let clock: Clock = {
@@ -131,7 +133,7 @@ impl TestNode {
         let router = influx_router(ingest.clone(), engine, cluster.clone())
             .layer(axum::middleware::map_request(assign_id));
         tokio::spawn(async move { axum::serve(listener, router).await });
-        TestNode {
+        IngestNode {
             ingest,
             cluster,
             clock: time,
@@ -165,7 +167,7 @@ impl TestNode {
             .write_all(bytes)
             .await
             .expect("the server reads the whole request");
-        TestNode::read_response(stream).await
+        IngestNode::read_response(stream).await
     }
 
     /// Sends raw bytes, half-closes the connection and reads the complete response.
@@ -181,7 +183,7 @@ impl TestNode {
             .shutdown()
             .await
             .expect("failed to half-close the connection");
-        TestNode::read_response(stream).await
+        IngestNode::read_response(stream).await
     }
 
     async fn read_response(mut stream: TcpStream) -> HttpResponse {

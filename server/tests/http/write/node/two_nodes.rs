@@ -11,7 +11,7 @@ use model::{NodeId, ShardId};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use super::TestNode;
+use super::IngestNode;
 
 /// Upper limit for waits in these tests. It is longer than a split takes.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,8 +19,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// A storage node that also leads the metadata group, and an ingest node. While `metadata_paused`
 /// is set, the ingest node receives no metadata updates until it requests them.
 pub(crate) struct TwoNodeCluster {
-    pub storage: TestNode,
-    pub ingest: TestNode,
+    pub storage: IngestNode,
+    pub ingest: IngestNode,
     /// While set, writes to shard 1 are blocked. Needs [`TwoNodeCluster::start_without_links`].
     pub shard_1_blocked: watch::Sender<bool>,
     metadata_paused: watch::Sender<bool>,
@@ -145,7 +145,7 @@ async fn start(
     bootstrap_expect: Option<u32>,
     relay: Arc<OnceLock<LinkRelay>>,
     [metadata_paused, shard_1_blocked]: [&watch::Sender<bool>; 2],
-) -> TestNode {
+) -> IngestNode {
     let peer_server = PeerServer::new(PeerSecurity::default());
     let rpc = listener.local_addr().unwrap().to_string();
     let handler = {
@@ -212,5 +212,5 @@ async fn start(
         cluster.seed = seed;
         cluster.peers = Some(peers);
     };
-    TestNode::start_with_options(configure, |_| {}).await
+    IngestNode::start_with_options(configure, |_| {}).await
 }

@@ -1,0 +1,120 @@
+//! The state of one request, and the task that executes it.
+
+use std::sync::Arc;
+
+use cluster::{Cluster, trace};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use query::{
+    Consistency, Engine, Error, RESULT_CHANNEL_CAPACITY, Result, ResultStream, RunOptions,
+};
+use sql::runtime::accounting::MemoryAccount;
+use sql::runtime::cancel::{AbandonOnDrop, AbortOnDrop, QueryCancellation};
+use tokio::sync::mpsc;
+use tracing::Instrument;
+
+use crate::plan::Scope;
+
+/// The engine and the options with which the statements of a request run.
+pub(crate) struct Context {
+    pub engine: Arc<Engine>,
+    pub options: RunOptions,
+    pub scope: Scope,
+}
+
+/// The sending half of a request's output.
+pub(crate) struct Output<T>(mpsc::Sender<T>);
+
+impl<T> Output<T> {
+    /// Sends an item, waiting while the client is slow.
+    pub(crate) async fn send(&self, item: T) -> Result<()> {
+        self.0.send(item).await.map_err(|_| Error::Abandoned)
+    }
+}
+
+impl Context {
+    pub(crate) fn cluster(&self) -> &Cluster {
+        self.engine.cluster()
+    }
+
+    /// Returns the value of `now()`, in nanoseconds since the Unix epoch.
+    pub(crate) fn now(&self) -> i64 {
+        (self.engine.options().clock)().0
+    }
+
+    /// Catches up with schema changes that were committed through other nodes, unless the request
+    /// accepts stale results.
+    pub(crate) async fn refresh_catalog(&self) -> Result<()> {
+        if self.options.consistency != Consistency::Stale {
+            self.cluster().metadata().refresh().await?;
+        }
+        Ok(())
+    }
+
+    /// Runs generated SQL with the client's token and options.
+    pub(crate) async fn run_sql(&self, database: &str, sql: &str) -> Result<ResultStream> {
+        self.engine.run(database, sql, self.options.clone()).await
+    }
+
+    /// Runs `work` on the query runtime and returns its output, followed by its error if it fails.
+    ///
+    /// The work has the timeout of a query, and its allocations count against the query memory
+    /// limit. Its loops enforce both with `check_current`. Dropping the stream cancels it.
+    pub(crate) fn spawn<T, F>(
+        self,
+        work: impl FnOnce(Context, Output<T>) -> F,
+    ) -> BoxStream<'static, Result<T>>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let engine = self.engine.clone();
+        let limits = engine.options();
+        let timeout = match self.options.timeout {
+            Some(requested) => requested.min(limits.max_timeout),
+            None => limits.default_timeout,
+        };
+        // Only the SQL queries are registered, so the request itself needs no id.
+        let cancellation = QueryCancellation::timeout(0, timeout);
+        let account = MemoryAccount::current_or_new(engine.memory_pool(), &cancellation);
+        let (sender, receiver) = mpsc::channel(RESULT_CHANNEL_CAPACITY);
+        let work = Box::pin(work(self, Output(sender)));
+        let task = async move {
+            let work = account?.charge_future(work);
+            match tokio::time::timeout(timeout, work).await {
+                Ok(result) => result,
+                Err(_) => Err(Error::DeadlineExceeded { timeout }),
+            }
+        };
+        let task = trace::with_trace(trace::current(), task.in_current_span());
+        let running = RunningTask {
+            receiver,
+            task: AbortOnDrop(engine.handle().spawn(task)),
+            _abandon_guard: AbandonOnDrop(cancellation),
+        };
+        futures::stream::try_unfold(running, RunningTask::next)
+            .fuse()
+            .boxed()
+    }
+}
+
+/// The receiving half of a request's output.
+struct RunningTask<T> {
+    receiver: mpsc::Receiver<T>,
+    task: AbortOnDrop<Result<()>>,
+    _abandon_guard: AbandonOnDrop,
+}
+
+impl<T> RunningTask<T> {
+    async fn next(mut self) -> Result<Option<(T, RunningTask<T>)>> {
+        if let Some(item) = self.receiver.recv().await {
+            return Ok(Some((item, self)));
+        }
+        match (&mut self.task.0).await {
+            Ok(result) => result.map(|()| None),
+            Err(error) => Err(Error::Internal {
+                message: format!("the InfluxQL statement ended unexpectedly: {error}"),
+            }),
+        }
+    }
+}

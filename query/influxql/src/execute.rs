@@ -1,0 +1,226 @@
+//! Parses and authorizes a request, and starts its statements.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::{Cluster, Permission};
+use model::Catalog;
+use query::{Engine, Error, Parameter, PartialResults, Result, RunOptions};
+
+use crate::context::Context;
+use crate::delete;
+use crate::plan::{Plan, Planner, Scope};
+use crate::policy;
+use crate::select::Cursor;
+use crate::series::{Series, Shape};
+use crate::show::{Listing, ShowExecutor};
+use crate::syntax::{self, Measurement, Select, Sources, Statement, Value};
+
+/// Maximum time to wait for a catalog refresh before listing databases.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Parses the statements of a request and checks that the client may run all of them.
+pub(crate) fn prepare(
+    engine: &Arc<Engine>,
+    scope: Scope,
+    text: &str,
+    mut options: RunOptions,
+) -> Result<(Context, Vec<Statement>)> {
+    let limit = engine.max_sql_bytes();
+    if text.len() > limit {
+        return Err(Error::TooLarge {
+            description: format!("the query has {} bytes", text.len()),
+            limit,
+            setting: " (setting query_max_sql_bytes)",
+        });
+    }
+    if options.partial == PartialResults::Allow {
+        return Err(Error::sql(
+            "partial=allow is not supported in InfluxQL, whose results cannot report missing \
+             shards: use SQL",
+        ));
+    }
+    // The generated SQL has no parameters, so that its plan can be cached.
+    let parameters = std::mem::take(&mut options.parameters).into_iter();
+    let parameters: BTreeMap<String, Value> = parameters
+        .map(|(name, value)| (name, to_value(value)))
+        .collect();
+    let statements = syntax::parse(text, &parameters)
+        .map_err(|reason| Error::sql(format!("error parsing query: {reason}")))?;
+    let context = Context {
+        engine: engine.clone(),
+        options,
+        scope,
+    };
+    for statement in &statements {
+        authorize(&context, statement)?;
+    }
+    Ok((context, statements))
+}
+
+fn to_value(parameter: Parameter) -> Value {
+    match parameter {
+        Parameter::Null => Value::Null,
+        Parameter::Bool(value) => Value::Boolean(value),
+        Parameter::Int(value) => Value::Integer(value),
+        Parameter::UInt(value) => Value::Unsigned(value),
+        Parameter::Float(value) => Value::Float(value),
+        Parameter::Text(text) => Value::string(&text),
+    }
+}
+
+fn authorize(context: &Context, statement: &Statement) -> Result<()> {
+    let access = &context.options.access;
+    match statement {
+        Statement::CreateDatabase { name, .. } => access.check(Permission::Write, Some(name))?,
+        Statement::RetentionPolicy(change) => policy::authorize(context, change)?,
+        // Write-only clients send this too. The result is filtered by the client's access.
+        Statement::ShowDatabases => {}
+        Statement::ShowRetentionPolicies { database } => {
+            let database = database.as_ref().unwrap_or(&context.scope.database);
+            access.check(Permission::Read, Some(database))?;
+        }
+        Statement::Show(show) => authorize_reads(context, &show.sources)?,
+        Statement::Select(select) => authorize_select(context, select)?,
+        Statement::Delete(rows) => delete::authorize(context, "DELETE", &rows.sources)?,
+        Statement::DropMeasurement(source) => {
+            delete::authorize(context, "DROP MEASUREMENT", std::slice::from_ref(source))?;
+        }
+    }
+    Ok(())
+}
+
+fn authorize_select(context: &Context, select: &Select) -> Result<()> {
+    match &select.sources {
+        Sources::Measurements(measurements) => authorize_reads(context, measurements),
+        Sources::Subqueries(selects) => selects
+            .iter()
+            .try_for_each(|s| authorize_select(context, s)),
+    }
+}
+
+fn authorize_reads(context: &Context, measurements: &[Measurement]) -> Result<()> {
+    for measurement in measurements {
+        let database = context.scope.database_of(measurement);
+        context
+            .options
+            .access
+            .check(Permission::Read, Some(&database))?;
+    }
+    Ok(())
+}
+
+/// The result of a statement that has been started.
+pub(crate) struct StatementResult {
+    pub shape: Arc<Shape>,
+    /// The series of a `SHOW`.
+    listed: std::vec::IntoIter<Series>,
+    /// The series of a `SELECT`.
+    cursor: Option<Cursor>,
+}
+
+impl StatementResult {
+    /// Returns the next piece of the result, or `None` at the end.
+    pub(crate) async fn next(&mut self, context: &Context) -> Result<Option<Series>> {
+        match &mut self.cursor {
+            Some(cursor) => cursor.next(context).await,
+            None => Ok(self.listed.next()),
+        }
+    }
+}
+
+/// Starts a statement that [`prepare`] returned.
+pub(crate) async fn start(
+    context: &Context,
+    statement: &Statement,
+    shows: &mut ShowExecutor<'_>,
+) -> Result<StatementResult> {
+    let cluster = context.cluster();
+    let listing = match statement {
+        Statement::Select(select) => {
+            let plan = Arc::new(plan_select(context, select).await?);
+            return Ok(StatementResult {
+                shape: plan.shape.clone(),
+                listed: Vec::new().into_iter(),
+                cursor: Some(Cursor::new(plan)),
+            });
+        }
+        Statement::Show(show) => {
+            context.refresh_catalog().await?;
+            shows.show(&cluster.catalog(), show).await?
+        }
+        Statement::ShowDatabases => {
+            let catalog = latest_or_cached_catalog(cluster).await;
+            shows.databases(&catalog)?
+        }
+        Statement::ShowRetentionPolicies { database } => {
+            let catalog = latest_or_cached_catalog(cluster).await;
+            shows.policies(
+                &catalog,
+                database.as_ref().unwrap_or(&context.scope.database),
+            )?
+        }
+        Statement::CreateDatabase {
+            name,
+            retention_ns,
+            policy,
+        } => {
+            policy::create_database(context, name, *retention_ns, policy.as_deref()).await?;
+            Listing::default()
+        }
+        Statement::RetentionPolicy(change) => {
+            policy::apply(context, change).await?;
+            Listing::default()
+        }
+        Statement::Delete(rows) => {
+            delete::delete(context, rows).await?;
+            Listing::default()
+        }
+        Statement::DropMeasurement(source) => {
+            delete::drop_measurement(context, source).await?;
+            Listing::default()
+        }
+    };
+    Ok(StatementResult {
+        shape: Arc::new(listing.shape),
+        listed: listing.series.into_iter(),
+        cursor: None,
+    })
+}
+
+/// Plans a `SELECT` against this node's catalog.
+///
+/// A write that another node has acknowledged may have added a name that this catalog lacks. The
+/// catalog is refreshed only if that could change the plan.
+async fn plan_select(context: &Context, select: &Select) -> Result<Plan> {
+    let cluster = context.cluster();
+    let now = context.now();
+    let catalog = cluster.catalog();
+    let mut planner = Planner::new(&catalog, &context.scope, now);
+    let plan = planner.plan(select);
+    if cluster.peers().is_none() || (plan.is_ok() && !planner.depends_on_new_names) {
+        return plan;
+    }
+    context.refresh_catalog().await?;
+    let latest = cluster.catalog();
+    if latest.version == catalog.version {
+        plan
+    } else {
+        Planner::new(&latest, &context.scope, now).plan(select)
+    }
+}
+
+/// Returns the latest catalog, or the cached one if the metadata group does not respond in time.
+///
+/// Clients list databases before they write. Writes to existing tables do not need the metadata
+/// group, so the listing must not depend on it either.
+pub async fn latest_or_cached_catalog(cluster: &Cluster) -> Arc<Catalog> {
+    if !matches!(
+        tokio::time::timeout(REFRESH_TIMEOUT, cluster.metadata().refresh()).await,
+        Ok(Ok(()))
+    ) {
+        tracing::info!("metadata group unavailable; listing databases from the cached catalog");
+    }
+    cluster.catalog()
+}

@@ -1,0 +1,43 @@
+//! InfluxQL: `SELECT`, `SHOW`, `DELETE`, databases and retention policies, as in InfluxDB 1.
+//!
+//! A `SELECT` becomes one SQL query per table on the [`Engine`](query::Engine), so tokens,
+//! admission, pruning and distribution apply as for any query. Filling, transforms and the levels
+//! above a subquery are computed on the sorted result (docs/design/decisions/0023-influxql.md).
+//!
+//! Each module imports only modules that are listed below it.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `response`, `tabular` | entry points: InfluxDB 1's series; InfluxDB 3's table |
+//! | `encoder` | JSON and MessagePack |
+//! | `execute` | authorizes and starts statements |
+//! | `show`, `select` | execute `SHOW` and `SELECT` |
+//! | `delete` | deletes rows and measurements; InfluxDB 2's delete API |
+//! | `policy` | creates databases; creates and alters retention policies |
+//! | `context` | the task of a request, with its deadline and memory account |
+//! | `condition` | `WHERE` as SQL |
+//! | `plan` | resolves a `SELECT` against the catalog |
+//! | `series` | result types |
+//! | `syntax` | lexer, parser and syntax tree |
+
+mod condition;
+mod context;
+mod delete;
+mod encoder;
+mod execute;
+mod plan;
+mod policy;
+mod response;
+mod select;
+mod series;
+mod show;
+mod syntax;
+mod tabular;
+#[cfg(test)]
+mod tests;
+
+pub use self::delete::delete_by_predicate;
+pub use self::encoder::Encoding;
+pub use self::execute::latest_or_cached_catalog;
+pub use self::response::{InfluxQuery, ResponseFormat};
+pub use self::tabular::{encode_tabular, execute_tabular};

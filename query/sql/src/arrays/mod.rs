@@ -1,0 +1,5 @@
+//! Helpers for Arrow arrays and record batches.
+
+pub mod compact;
+pub mod row_size;
+pub(crate) mod sort_keys;

@@ -1,0 +1,113 @@
+//! The errors of statements that this crate rejects or stops.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use datafusion::common::DataFusionError;
+use datafusion::sql::sqlparser::tokenizer::Location;
+use thiserror::Error;
+
+/// A position in the SQL text. Lines and columns start at 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SqlPosition {
+    /// Line number.
+    pub line: u64,
+    /// Column number, in characters.
+    pub column: u64,
+}
+
+/// The reason why a statement was rejected or stopped. `query` converts it to its own error type.
+#[derive(Clone, Debug, Error)]
+pub enum Error {
+    /// The statement is invalid.
+    #[error("{message}")]
+    Sql {
+        /// Description of the problem.
+        message: String,
+        /// Position in the SQL text, if known.
+        position: Option<SqlPosition>,
+    },
+    /// The statement exceeds a size or complexity limit.
+    #[error("{description}, the limit is {limit}{setting}")]
+    TooLarge {
+        /// Description of the exceeded limit.
+        description: String,
+        /// Value of the limit.
+        limit: usize,
+        /// ` (setting …)` if the limit is configurable, otherwise empty.
+        setting: &'static str,
+    },
+    /// The statement would write data or access the server's files.
+    #[error("{statement} is not allowed: {hint}")]
+    NotAllowed {
+        /// The kind of statement.
+        statement: String,
+        /// The supported alternative.
+        hint: String,
+    },
+    /// The query exceeded its deadline.
+    #[error(
+        "query timed out after {timeout:?}: narrow the query, or raise the limit with ?timeout="
+    )]
+    DeadlineExceeded {
+        /// The query's timeout.
+        timeout: Duration,
+    },
+    /// The query was cancelled by `KILL QUERY`.
+    #[error("query {id} was killed")]
+    Killed {
+        /// The query id.
+        id: u64,
+    },
+    /// The node's concurrency limit is reached.
+    #[error(
+        "too many concurrent queries, the limit is {limit}: try again (setting \
+         query_max_concurrent)"
+    )]
+    TooManyQueries {
+        /// Maximum number of concurrent queries.
+        limit: usize,
+    },
+    /// The query exceeded the memory or spill limit.
+    #[error("query memory limit exceeded: {message}")]
+    MemoryLimitExceeded {
+        /// The consumer that failed and the size of its request.
+        message: String,
+    },
+    /// The client disconnected.
+    #[error("query cancelled: the client disconnected")]
+    Abandoned,
+    /// DataFusion failed while the statement was checked. `query` classifies the failure.
+    #[error(transparent)]
+    DataFusion(Arc<DataFusionError>),
+}
+
+impl From<DataFusionError> for Error {
+    fn from(e: DataFusionError) -> Error {
+        Error::DataFusion(Arc::new(e))
+    }
+}
+
+impl Error {
+    /// Creates an [`Error::Sql`] without a position.
+    pub(crate) fn sql(message: impl Into<String>) -> Error {
+        Error::Sql {
+            message: message.into(),
+            position: None,
+        }
+    }
+
+    /// Creates an [`Error::Sql`] at `location`.
+    pub(crate) fn sql_at(message: impl Into<String>, location: Location) -> Error {
+        let Location { line, column } = location;
+        Error::Sql {
+            message: message.into(),
+            position: Some(SqlPosition { line, column }),
+        }
+    }
+
+    /// Wraps the error in a [`DataFusionError`], from which `query` unwraps it again.
+    pub fn into_datafusion(self) -> DataFusionError {
+        DataFusionError::External(Box::new(self))
+    }
+}

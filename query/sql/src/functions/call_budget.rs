@@ -1,0 +1,147 @@
+//! Cancellation and memory checks between expressions that copy a large value for every row.
+//!
+//! Each expression stays within the batch size limit, but an operator evaluates all of them before
+//! it emits a batch: a hundred casts to a 16 kB type take 13 GB. If a plan has more than a few such
+//! expressions, each is wrapped in a function that checks whether the query may continue. A string
+//! view is also checked before a cast materializes it.
+
+use datafusion::arrow::datatypes::DataType;
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
+use datafusion::common::{DFSchema, Result, resources_err};
+use datafusion::execution::session_state::SessionState;
+use datafusion::logical_expr::expr::{Cast, TryCast};
+use datafusion::logical_expr::utils::merge_schema;
+use datafusion::logical_expr::{ColumnarValue, Expr, ExprSchemable, LogicalPlan};
+
+use crate::arrays::row_size::{is_copied_type, is_view_type, view_data_bytes};
+use crate::expr_util::rewrite_node_exprs;
+use crate::functions::identity::IdentityFunction;
+use crate::limits::MAX_UNSPLITTABLE_BYTES;
+use crate::runtime::cancel::check_current;
+use crate::walk::{WalkPlan, WalkTree};
+
+/// Maximum number of copying expressions in a plan that needs no checks.
+const MAX_UNCHECKED_COPIES: usize = 4;
+
+/// Registers the check function.
+pub(crate) fn register(session: &mut SessionState) {
+    BudgetCheck.register(session);
+}
+
+/// Inserts the checks into an optimized plan.
+pub fn insert_budget_checks(plan: LogicalPlan) -> Result<LogicalPlan> {
+    let mut copy_count = 0;
+    let mut has_materializing_cast = false;
+    plan.apply_dyn(|plan_node| {
+        let schema = merge_schema(&plan_node.inputs());
+        plan_node.apply_expressions_dyn(|expression| {
+            expression.apply_dyn(|sub_expr| {
+                copy_count += usize::from(copies_large_values(sub_expr, &schema));
+                has_materializing_cast |= materializes_views(sub_expr, &schema);
+                Ok(TreeNodeRecursion::Continue)
+            })
+        })?;
+        Ok(TreeNodeRecursion::Continue)
+    })?;
+    if copy_count <= MAX_UNCHECKED_COPIES && !has_materializing_cast {
+        return Ok(plan);
+    }
+    let plan = plan.transform_up_dyn(|plan_node| {
+        // The filters of a scan are only analyzed, never evaluated as expressions.
+        if plan_node.inputs().is_empty() {
+            return Ok(Transformed::no(plan_node));
+        }
+        let schema = merge_schema(&plan_node.inputs());
+        rewrite_node_exprs(plan_node, |expression| {
+            wrap_expr(
+                expression,
+                &schema,
+                copy_count > MAX_UNCHECKED_COPIES,
+                false,
+            )
+        })
+    })?;
+    Ok(plan.data)
+}
+
+/// Inserts checks into an expression. `is_checked_by_parent` means that the parent also copies and
+/// is checked next, which keeps a chain from doubling in depth.
+fn wrap_expr(
+    sub_expr: Expr,
+    schema: &DFSchema,
+    check_all: bool,
+    is_checked_by_parent: bool,
+) -> Result<Transformed<Expr>> {
+    let is_copy = copies_large_values(&sub_expr, schema);
+    let is_materializing = materializes_views(&sub_expr, schema);
+    let mut is_first = true;
+    let sub_expr = sub_expr.map_children_dyn(|child| {
+        let child = wrap_expr(
+            child,
+            schema,
+            check_all,
+            std::mem::take(&mut is_first) && is_copy,
+        )?;
+        Ok(if is_materializing {
+            Transformed::yes(BudgetCheck.wrap(child.data))
+        } else {
+            child
+        })
+    })?;
+    Ok(if check_all && is_copy && !is_checked_by_parent {
+        Transformed::yes(BudgetCheck.wrap(sub_expr.data))
+    } else {
+        sub_expr
+    })
+}
+
+/// Returns whether an expression allocates new values that may be large.
+fn copies_large_values(sub_expr: &Expr, schema: &DFSchema) -> bool {
+    let is_large = |data_type: DataType| {
+        is_copied_type(&data_type)
+            || (is_view_type(&data_type) && matches!(sub_expr, Expr::ScalarFunction(_)))
+    };
+    matches!(
+        sub_expr,
+        Expr::Cast(_)
+            | Expr::TryCast(_)
+            | Expr::Case(_)
+            | Expr::ScalarFunction(_)
+            | Expr::HigherOrderFunction(_)
+    ) && sub_expr.get_type(schema).is_ok_and(is_large)
+}
+
+/// Returns whether an expression is a cast that copies shared view data for each row.
+fn materializes_views(sub_expr: &Expr, schema: &DFSchema) -> bool {
+    let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = sub_expr
+    else {
+        return false;
+    };
+    is_copied_type(field.data_type())
+        && expr
+            .get_type(schema)
+            .is_ok_and(|data_type| is_view_type(&data_type))
+}
+
+/// Identity function that fails if the query is cancelled or its argument is too large to
+/// materialize.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct BudgetCheck;
+
+impl IdentityFunction for BudgetCheck {
+    const NAME: &str = "alluvium.check_budget";
+
+    fn inspect(&self, values: &ColumnarValue) -> Result<()> {
+        check_current()?;
+        let ColumnarValue::Array(values) = values else {
+            return Ok(());
+        };
+        match view_data_bytes(values) {
+            ..=MAX_UNSPLITTABLE_BYTES => Ok(()),
+            bytes => resources_err!(
+                "the strings of one batch would take {bytes} bytes, the limit is \
+                 {MAX_UNSPLITTABLE_BYTES}"
+            ),
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Signatures of the time-series aggregates, and the interpretation of their constant arguments.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, TimeUnit};
+use datafusion::common::{Result, ScalarValue, plan_err};
+use datafusion::execution::FunctionRegistry;
+use datafusion::execution::session_state::SessionState;
+use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
+use datafusion::logical_expr::utils::{AggregateOrderSensitivity, format_state_name};
+use datafusion::logical_expr::{
+    Accumulator, AggregateUDF, AggregateUDFImpl, GroupsAccumulator, Signature, Volatility,
+};
+
+use super::accumulator::{GroupedAccumulator, SingleAccumulator};
+use super::forecast::{self, MAX_STEPS};
+use super::selector::Selector;
+use super::series::{SECOND, SeriesAggregation, SeriesOutput, Statistic};
+use super::{coerce_number, coerce_time, constant, invalid_arguments};
+use crate::arrays::sort_keys::SortKeyEncoding;
+use crate::functions::time_bucket::fixed_duration_nanos;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum AggregateKind {
+    First,
+    Last,
+    Delta,
+    Increase,
+    Rate,
+    Integral,
+    TimeWeightedAvg,
+    Forecast,
+}
+
+/// The name of each aggregate, and its arguments as error messages show them.
+const AGGREGATES: [(AggregateKind, &str, &str); 8] = [
+    (AggregateKind::First, "first", "value, time"),
+    (AggregateKind::Last, "last", "value, time"),
+    (AggregateKind::Delta, "delta", "number, time"),
+    (AggregateKind::Increase, "increase", "number, time"),
+    (AggregateKind::Rate, "rate", "number, time"),
+    (AggregateKind::Integral, "integral", "number, time [, '1h']"),
+    (
+        AggregateKind::TimeWeightedAvg,
+        "time_weighted_avg",
+        "number, time [, 'linear' or 'locf']",
+    ),
+    (AggregateKind::Forecast, "forecast", "number, time, steps"),
+];
+
+/// Registers the aggregates.
+pub(super) fn register(session: &mut SessionState) {
+    for (kind, name, usage) in AGGREGATES {
+        let function = TimeSeriesUdaf {
+            kind,
+            name,
+            usage,
+            signature: Signature::user_defined(Volatility::Immutable),
+        };
+        session
+            .register_udaf(Arc::new(AggregateUDF::new_from_impl(function)))
+            .expect("registering a function cannot fail");
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct TimeSeriesUdaf {
+    kind: AggregateKind,
+    name: &'static str,
+    usage: &'static str,
+    signature: Signature,
+}
+
+/// The computation for one call.
+enum Computation {
+    Selector(Selector),
+    Series(SeriesAggregation),
+}
+
+impl TimeSeriesUdaf {
+    fn is_selector(&self) -> bool {
+        matches!(self.kind, AggregateKind::First | AggregateKind::Last)
+    }
+
+    fn computation(&self, args: &AccumulatorArgs<'_>) -> Result<Computation> {
+        if args.is_distinct {
+            return plan_err!("{}(DISTINCT …) is not supported; omit DISTINCT", self.name);
+        }
+        let data_type = args.expr_fields[0].data_type().clone();
+        let option = args.exprs.get(2).map(|option| constant(self.name, option));
+        let option = option.transpose()?;
+        let selector = |order| Selector::new(order, &data_type).map(Computation::Selector);
+        let output = match self.kind {
+            AggregateKind::First => return selector(Ordering::Less),
+            AggregateKind::Last => return selector(Ordering::Greater),
+            AggregateKind::Delta => SeriesOutput::Statistic(Statistic::Delta),
+            AggregateKind::Increase => SeriesOutput::Statistic(Statistic::Increase),
+            AggregateKind::Rate => SeriesOutput::Statistic(Statistic::Rate),
+            AggregateKind::Integral => SeriesOutput::Statistic(Statistic::Integral(match option {
+                Some(unit) => fixed_duration_nanos(unit, self.name)? as f64,
+                None => SECOND,
+            })),
+            AggregateKind::TimeWeightedAvg => SeriesOutput::Statistic(parse_method(option)?),
+            AggregateKind::Forecast => SeriesOutput::Forecast(parse_steps(option)?),
+        };
+        match SortKeyEncoding::for_type(&data_type) {
+            Some(encoding) => Ok(Computation::Series(SeriesAggregation { output, encoding })),
+            None => invalid_arguments(self.name, &[data_type], self.usage),
+        }
+    }
+}
+
+/// Parses the third argument of `time_weighted_avg`.
+fn parse_method(method: Option<&ScalarValue>) -> Result<Statistic> {
+    let Some(method) = method else {
+        return Ok(Statistic::LinearAverage);
+    };
+    match method.to_string().to_ascii_lowercase().as_str() {
+        "linear" => Ok(Statistic::LinearAverage),
+        "locf" => Ok(Statistic::LocfAverage),
+        _ => plan_err!("invalid method '{method}' for time_weighted_avg; use 'linear' or 'locf'"),
+    }
+}
+
+/// Parses the third argument of `forecast`.
+fn parse_steps(steps: Option<&ScalarValue>) -> Result<usize> {
+    match steps.and_then(|steps| steps.to_string().parse::<usize>().ok()) {
+        Some(steps @ 1..=MAX_STEPS) => Ok(steps),
+        _ => plan_err!("the steps of forecast must be a whole number from 1 to {MAX_STEPS}"),
+    }
+}
+
+impl AggregateUDFImpl for TimeSeriesUdaf {
+    fn name(&self) -> &str {
+        self.name
+    }
+
+    fn signature(&self) -> &Signature {
+        &self.signature
+    }
+
+    fn coerce_types(&self, arg_types: &[DataType]) -> Result<Vec<DataType>> {
+        let arity: std::ops::RangeInclusive<usize> = match self.kind {
+            AggregateKind::Integral | AggregateKind::TimeWeightedAvg => 2..=3,
+            AggregateKind::Forecast => 3..=3,
+            _ => 2..=2,
+        };
+        let coerce = |(position, data_type): (usize, &DataType)| match position {
+            0 if !self.is_selector() => coerce_number(data_type),
+            1 => coerce_time(data_type),
+            _ => Some(data_type.clone()),
+        };
+        let coerced: Option<Vec<DataType>> = arg_types.iter().enumerate().map(coerce).collect();
+        match coerced {
+            Some(coerced) if arity.contains(&coerced.len()) => Ok(coerced),
+            _ => invalid_arguments(self.name, arg_types, self.usage),
+        }
+    }
+
+    fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        Ok(match self.kind {
+            AggregateKind::First | AggregateKind::Last => arg_types[0].clone(),
+            AggregateKind::Forecast => DataType::List(forecast::list_element()),
+            _ => DataType::Float64,
+        })
+    }
+
+    fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {
+        let field = |name: &str, data_type: DataType| {
+            let name = format_state_name(args.name, name);
+            Arc::new(Field::new(name, data_type, true))
+        };
+        Ok(if self.is_selector() {
+            vec![
+                field("value", args.return_field.data_type().clone()),
+                field("time", DataType::Timestamp(TimeUnit::Nanosecond, None)),
+            ]
+        } else {
+            vec![field("points", DataType::LargeBinary)]
+        })
+    }
+
+    fn order_sensitivity(&self) -> AggregateOrderSensitivity {
+        AggregateOrderSensitivity::Insensitive
+    }
+
+    fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
+        match self.computation(&args)? {
+            Computation::Selector(selector) => Ok(Box::new(SingleAccumulator::new(selector))),
+            Computation::Series(series) => Ok(Box::new(SingleAccumulator::new(series))),
+        }
+    }
+
+    fn create_sliding_accumulator(
+        &self,
+        _args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn Accumulator>> {
+        plan_err!(
+            "{} does not support a sliding window frame; group by time_bucket instead",
+            self.name
+        )
+    }
+
+    fn groups_accumulator_supported(&self, _args: AccumulatorArgs<'_>) -> bool {
+        true
+    }
+
+    fn create_groups_accumulator(
+        &self,
+        args: AccumulatorArgs<'_>,
+    ) -> Result<Box<dyn GroupsAccumulator>> {
+        match self.computation(&args)? {
+            Computation::Selector(selector) => Ok(Box::new(GroupedAccumulator::new(selector))),
+            Computation::Series(series) => Ok(Box::new(GroupedAccumulator::new(series))),
+        }
+    }
+}

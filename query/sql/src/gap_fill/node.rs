@@ -1,0 +1,221 @@
+//! The logical plan node for gap filling, and its conversion to a [`GapFillExec`].
+
+use std::cmp::Ordering;
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::Arc;
+
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::{Field, Schema};
+use datafusion::catalog::Session;
+use datafusion::common::{Column, DFSchema, DFSchemaRef, Result, ScalarValue, plan_err};
+use datafusion::logical_expr::physical_planning_context::PhysicalPlanningContext;
+use datafusion::logical_expr::{
+    ColumnarValue, Expr, LogicalPlan, Operator, UserDefinedLogicalNodeCore,
+};
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion::physical_planner::{ExtensionPlanner, PhysicalPlanner};
+use futures::future::BoxFuture;
+
+use super::Fill;
+use super::exec::{GapFillConfig, GapFillExec};
+use crate::boxed_future::ready;
+use crate::error::Error;
+use crate::functions::buckets::{Alignment, Buckets};
+use crate::functions::time_bucket::positive_interval;
+
+/// The part of a [`GapFill`] node that optimization does not change.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct GapFillSpec {
+    /// The input columns to output, and their roles.
+    pub(super) columns: Vec<(Column, Fill)>,
+    /// The input column that is false for rows before the range, if the input has such rows.
+    pub(super) in_range: Option<Column>,
+    /// The comparison of the time with each bound of the range.
+    pub(super) bound_operators: Vec<Operator>,
+}
+
+/// Adds a row for each bucket that a group of its input lacks.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct GapFill {
+    input: LogicalPlan,
+    spec: GapFillSpec,
+    /// The bounds of the range, followed by the width and the optional origin or zone.
+    constants: Vec<Expr>,
+    schema: DFSchemaRef,
+}
+
+impl GapFill {
+    pub(super) fn try_new(
+        input: LogicalPlan,
+        spec: GapFillSpec,
+        constants: Vec<Expr>,
+    ) -> Result<GapFill> {
+        let mut fields = Vec::new();
+        for (column, _) in &spec.columns {
+            let (table, field) = input.schema().qualified_field_from_column(column)?;
+            let field = Field::clone(field).with_nullable(true);
+            fields.push((table.cloned(), Arc::new(field)));
+        }
+        Ok(GapFill {
+            input,
+            spec,
+            constants,
+            schema: Arc::new(DFSchema::new_with_metadata(fields, HashMap::new())?),
+        })
+    }
+}
+
+impl PartialOrd for GapFill {
+    fn partial_cmp(&self, other: &GapFill) -> Option<Ordering> {
+        (self == other).then_some(Ordering::Equal)
+    }
+}
+
+impl UserDefinedLogicalNodeCore for GapFill {
+    fn name(&self) -> &str {
+        "GapFill"
+    }
+
+    fn inputs(&self) -> Vec<&LogicalPlan> {
+        vec![&self.input]
+    }
+
+    fn schema(&self) -> &DFSchemaRef {
+        &self.schema
+    }
+
+    fn expressions(&self) -> Vec<Expr> {
+        self.constants.clone()
+    }
+
+    fn fmt_for_explain(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let columns = self.spec.columns.iter();
+        let columns: Vec<String> = columns
+            .map(|(column, fill)| format!("{column}: {fill:?}"))
+            .collect();
+        write!(f, "GapFill: {}", columns.join(", "))
+    }
+
+    fn with_exprs_and_inputs(
+        &self,
+        exprs: Vec<Expr>,
+        mut inputs: Vec<LogicalPlan>,
+    ) -> Result<GapFill> {
+        GapFill::try_new(inputs.swap_remove(0), self.spec.clone(), exprs)
+    }
+}
+
+/// Plans [`GapFill`] nodes.
+pub struct GapFillPlanner {
+    /// Maximum number of buckets in the range.
+    pub(crate) max_buckets: usize,
+}
+
+impl GapFillPlanner {
+    /// Returns the start of each bucket in the range. `constants` are the node's, evaluated.
+    fn bucket_starts(&self, operators: &[Operator], constants: &[ScalarValue]) -> Result<Vec<i64>> {
+        let (bounds, arguments) = constants.split_at(operators.len());
+        let mut first = i64::MIN;
+        let mut last = i64::MAX;
+        for (op, bound) in operators.iter().zip(bounds) {
+            // No row passes a comparison with NULL.
+            let ScalarValue::TimestampNanosecond(Some(time), _) = *bound else {
+                return Ok(Vec::new());
+            };
+            match op {
+                Operator::Gt => first = first.max(time.saturating_add(1)),
+                Operator::GtEq => first = first.max(time),
+                Operator::Lt => last = last.min(time.saturating_sub(1)),
+                _ => last = last.min(time),
+            }
+        }
+        let width = positive_interval(&arguments[0], "time_bucket_gapfill")?;
+        let alignment = match arguments.get(1) {
+            Some(alignment) => Alignment::parse(alignment)?,
+            None => Alignment::Origin(0),
+        };
+        let starts: Vec<i64> = Buckets::new(width, alignment)?
+            .starts_between(first, last)
+            .take(self.max_buckets.saturating_add(1))
+            .collect();
+        if starts.len() > self.max_buckets {
+            let error = Error::TooLarge {
+                description: "time_bucket_gapfill would produce too many buckets: use a longer \
+                              interval or a shorter time range"
+                    .to_owned(),
+                limit: self.max_buckets,
+                setting: " (setting query_max_gap_fill_buckets)",
+            };
+            return Err(error.into_datafusion());
+        }
+        Ok(starts)
+    }
+
+    fn plan(
+        &self,
+        planner: &dyn PhysicalPlanner,
+        node: &dyn datafusion::logical_expr::UserDefinedLogicalNode,
+        physical_inputs: &[Arc<dyn ExecutionPlan>],
+        session: &dyn Session,
+        context: &PhysicalPlanningContext,
+    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
+        let (Some(node), [input]) = (node.as_any().downcast_ref::<GapFill>(), physical_inputs)
+        else {
+            return Ok(None);
+        };
+        let no_rows = RecordBatch::new_empty(Arc::new(Schema::empty()));
+        let mut constants = Vec::new();
+        for expr in &node.constants {
+            let value = planner.create_physical_expr(expr, &DFSchema::empty(), session, context)?;
+            let ColumnarValue::Scalar(value) = value.evaluate(&no_rows)? else {
+                return plan_err!("time_bucket_gapfill requires a constant instead of {expr}");
+            };
+            constants.push(value);
+        }
+        let spec = &node.spec;
+        let input_schema = input.schema();
+        let index_of = |column: &Column| node.input.schema().index_of_column(column);
+        let mut columns = Vec::new();
+        let mut fields = Vec::new();
+        for (column, fill) in &spec.columns {
+            let index = index_of(column)?;
+            let field = input_schema.field(index).clone();
+            fields.push(field.with_name(column.name.clone()).with_nullable(true));
+            columns.push((index, *fill));
+        }
+        let config = GapFillConfig {
+            schema: Arc::new(Schema::new(fields)),
+            columns,
+            in_range: spec.in_range.as_ref().map(index_of).transpose()?,
+            bucket_starts: self.bucket_starts(&spec.bound_operators, &constants)?,
+        };
+        let exec = GapFillExec::new(input.clone(), Arc::new(config));
+        Ok(Some(Arc::new(exec)))
+    }
+}
+
+impl ExtensionPlanner for GapFillPlanner {
+    fn plan_extension<'a, 'b, 'c, 'd, 'e, 'g, 'h, 'i, 'f>(
+        &'a self,
+        planner: &'b dyn PhysicalPlanner,
+        node: &'c dyn datafusion::logical_expr::UserDefinedLogicalNode,
+        _logical_inputs: &'d [&'e LogicalPlan],
+        physical_inputs: &'g [Arc<dyn ExecutionPlan>],
+        session: &'h dyn Session,
+        context: &'i PhysicalPlanningContext,
+    ) -> BoxFuture<'f, Result<Option<Arc<dyn ExecutionPlan>>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        'c: 'f,
+        'd: 'f,
+        'e: 'f,
+        'g: 'f,
+        'h: 'f,
+        'i: 'f,
+        Self: 'f,
+    {
+        ready(self.plan(planner, node, physical_inputs, session, context))
+    }
+}

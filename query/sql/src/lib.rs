@@ -1,0 +1,36 @@
+//! The SQL dialect of alluvium: its syntax, functions and operators, and the workarounds for
+//! DataFusion. This crate knows nothing about shards or nodes.
+//!
+//! The modules are layered: each imports only modules that are listed below it.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`asof_join`], [`gap_fill`] | `ASOF JOIN`; `time_bucket_gapfill`, `locf` and `interpolate` |
+//! | [`cancellation`] | cancellation checks in operators and rules that do not yield |
+//! | [`workarounds`] | fixes for cases in which DataFusion deviates from SQL semantics |
+//! | [`functions`] | the available SQL functions and their limits |
+//! | [`limits`] | size and complexity limits of a statement, checked before planning |
+//! | [`syntax`] | dialect, parameters, the read-only check and syntax tree helpers |
+//! | [`runtime`] | the cancellation state and the memory account of a running query |
+//! | [`expr_util`], [`arrays`] | helpers for expressions and Arrow arrays |
+//! | [`walk`], [`boxed_future`] | forms of traversals and futures that compile quickly |
+
+pub mod arrays;
+pub mod asof_join;
+pub mod boxed_future;
+pub mod cancellation;
+pub mod expr_util;
+pub mod functions;
+pub mod gap_fill;
+pub mod limits;
+pub mod runtime;
+pub mod syntax;
+pub mod walk;
+pub mod workarounds;
+
+mod error;
+
+pub use error::{Error, SqlPosition};
+
+/// The result type of this crate.
+pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -1,0 +1,4 @@
+//! The state of a running query that functions and operators check.
+
+pub mod accounting;
+pub mod cancel;

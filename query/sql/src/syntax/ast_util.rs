@@ -1,0 +1,53 @@
+//! Helpers that build and inspect sqlparser's syntax tree.
+
+use datafusion::sql::sqlparser::ast::{
+    self, FunctionArg, FunctionArgExpr, FunctionArgumentList, FunctionArguments, Ident, ObjectName,
+    TableAlias, TableFactor,
+};
+
+/// Returns the qualifier of a table's columns, or `None` if they have no common qualifier.
+pub(crate) fn table_qualifier(table: &TableFactor) -> Option<ObjectName> {
+    match table {
+        _ if let Some(alias) = table_alias(table) => Some(ObjectName::from(alias.name.clone())),
+        TableFactor::Table {
+            name, args: None, ..
+        } => Some(name.clone()),
+        // This is the name that DataFusion gives a table function.
+        TableFactor::Table { name, .. } => Some(ObjectName::from(Ident::new(format!("{name}()")))),
+        _ => None,
+    }
+}
+
+/// Returns the alias of a table in `FROM`, including any column aliases.
+pub fn table_alias(table: &TableFactor) -> Option<&TableAlias> {
+    use TableFactor::{Derived, Function, NestedJoin, Table, UNNEST};
+    match table {
+        Table { alias, .. }
+        | Derived { alias, .. }
+        | NestedJoin { alias, .. }
+        | UNNEST { alias, .. }
+        | Function { alias, .. } => alias.as_ref(),
+        _ => None,
+    }
+}
+
+/// Builds the AST of a function call.
+pub(crate) fn function_call<const N: usize>(name: &str, values: [ast::Expr; N]) -> ast::Expr {
+    let args = values
+        .map(|value| FunctionArg::Unnamed(FunctionArgExpr::Expr(value)))
+        .into();
+    ast::Expr::Function(ast::Function {
+        name: ObjectName::from(Ident::new(name)),
+        uses_odbc_syntax: false,
+        parameters: FunctionArguments::None,
+        args: FunctionArguments::List(FunctionArgumentList {
+            duplicate_treatment: None,
+            args,
+            clauses: Vec::new(),
+        }),
+        filter: None,
+        null_treatment: None,
+        over: None,
+        within_group: Vec::new(),
+    })
+}

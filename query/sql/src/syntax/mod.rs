@@ -1,0 +1,9 @@
+//! SQL text and syntax trees: the dialect, parameters and the read-only check.
+
+pub mod ast_util;
+pub mod date_formats;
+pub mod dialect;
+pub mod function_aliases;
+pub mod parameters;
+pub mod read_only;
+pub mod source_table;

@@ -1,0 +1,14 @@
+//! Workarounds for names that DataFusion 55.2 resolves to the wrong column or fails to resolve.
+//!
+//! | Module | Problem |
+//! |---|---|
+//! | `using`, `natural` | Join columns of `USING` and `NATURAL` |
+//! | `duplicate_columns` | Two columns with the same name in a correlated subquery |
+//! | `aliases` | Output aliases that shadow input columns |
+//! | `named_casts` | `x` and `x::DOUBLE` get the same name |
+
+pub mod aliases;
+pub(crate) mod duplicate_columns;
+pub mod named_casts;
+pub mod natural;
+pub mod using;

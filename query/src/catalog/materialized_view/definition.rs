@@ -1,0 +1,236 @@
+//! Converts the query of `CREATE MATERIALIZED VIEW` to a [`ViewDefinition`], and back to text.
+//!
+//! The only accepted form is `SELECT time_bucket(…), tags, aggregates FROM table GROUP BY …`.
+
+use std::sync::Arc;
+
+use datafusion::common::ScalarValue;
+use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan};
+use model::schema::TIME_COLUMN;
+use model::view::{AggregateKind, ViewDefinition, ViewOutput};
+use model::{ColumnId, ColumnKind, TableSchema, Timestamp};
+use sql::functions::buckets::{Alignment, Buckets};
+use sql::functions::time_bucket::positive_interval;
+
+use super::patterns::{
+    SECOND, as_aggregate, as_column, bucket_step, has_column_per_expression, scanned_table,
+    unaliased,
+};
+use crate::Result;
+use crate::error::Error;
+use crate::scan::pruning::is_time;
+
+/// The `time_bucket` key of a view.
+struct BucketKey {
+    interval: Arc<str>,
+    zone: Option<Arc<str>>,
+    width_ns: i64,
+}
+
+fn unsupported(problem: &str) -> Error {
+    Error::sql(format!("unsupported materialized view: {problem}"))
+}
+
+fn wrong_form() -> Error {
+    unsupported(
+        "the query must have the form SELECT time_bucket('1h', time) AS time, tags, aggregates FROM \
+         table GROUP BY 1, tags; apply WHERE, HAVING, LIMIT, joins and window functions when you \
+         read the view",
+    )
+}
+
+/// Returns the source table and the definition of the view `name`, whose query has the unoptimized
+/// plan `query`.
+///
+/// # Errors
+///
+/// Fails, naming the obstacle, unless the query has the accepted form.
+pub(crate) fn define_view(
+    name: &str,
+    retention_ns: Option<i64>,
+    query: &LogicalPlan,
+) -> Result<(Arc<TableSchema>, ViewDefinition)> {
+    let query = match query {
+        // The rows of a view have no order.
+        LogicalPlan::Sort(sort) if sort.fetch.is_none() => sort.input.as_ref(),
+        query => query,
+    };
+    let LogicalPlan::Projection(projection) = query else {
+        return Err(wrong_form());
+    };
+    let LogicalPlan::Aggregate(aggregate) = projection.input.as_ref() else {
+        return Err(wrong_form());
+    };
+    let table = source_table(&aggregate.input).ok_or_else(wrong_form)?;
+    let (bucket, outputs) = classify_outputs(aggregate, &table)?;
+    if !has_column_per_expression(aggregate) {
+        return Err(unsupported(
+            "a GROUP BY key is repeated; list each one once",
+        ));
+    }
+
+    let mut columns: Vec<(Arc<str>, ViewOutput)> = Vec::new();
+    for (expr, field) in projection.expr.iter().zip(projection.schema.fields()) {
+        let column = unaliased(expr).try_as_col();
+        let Some(index) = column.and_then(|c| aggregate.schema.maybe_index_of_column(c)) else {
+            return Err(unsupported(&format!(
+                "column '{}' is an expression; select plain aggregates, and compute with them when \
+                 you read the view",
+                field.name()
+            )));
+        };
+        columns.push((field.name().as_str().into(), outputs[index]));
+    }
+    let keys = &outputs[..aggregate.group_expr.len()];
+    if !keys
+        .iter()
+        .all(|key| columns.iter().any(|(_, output)| output == key))
+    {
+        return Err(unsupported(
+            "a GROUP BY key is not selected; add it to the SELECT list",
+        ));
+    }
+    let definition = ViewDefinition {
+        name: name.into(),
+        interval: bucket.interval,
+        zone: bucket.zone,
+        width_ns: bucket.width_ns,
+        retention_ns,
+        columns,
+    };
+    Ok((table, definition))
+}
+
+fn source_table(plan: &LogicalPlan) -> Option<Arc<TableSchema>> {
+    match plan {
+        LogicalPlan::SubqueryAlias(alias) => source_table(&alias.input),
+        LogicalPlan::TableScan(scan) => scanned_table(scan).map(|(_, table)| table),
+        _ => None,
+    }
+}
+
+/// Returns the bucket key of `aggregate`, and the value of each of its output columns.
+fn classify_outputs(
+    aggregate: &Aggregate,
+    table: &TableSchema,
+) -> Result<(BucketKey, Vec<ViewOutput>)> {
+    let mut bucket = None;
+    let mut outputs = Vec::new();
+    for key in aggregate.group_expr.iter().map(unaliased) {
+        let tag = as_column(key, table).filter(|c| matches!(c.kind, ColumnKind::Tag { .. }));
+        if let Some(tag) = tag {
+            outputs.push(ViewOutput::Tag(tag.id));
+        } else if is_time(key) {
+            return Err(unsupported(
+                "GROUP BY time groups by the time of each row, not by its bucket; refer to the \
+                 bucket by position, as in GROUP BY 1",
+            ));
+        } else if bucket.replace(parse_bucket(key)?).is_some() {
+            return Err(unsupported("it has two time buckets; group by one"));
+        } else {
+            outputs.push(ViewOutput::Bucket);
+        }
+    }
+    for call in &aggregate.aggr_expr {
+        let Some(parsed) = as_aggregate(call, table) else {
+            return Err(unsupported(&format!(
+                "it cannot store {}; use count(*), or count, sum, avg, min, max, first or last of \
+                 one field, without DISTINCT or FILTER",
+                call.schema_name()
+            )));
+        };
+        outputs.push(ViewOutput::Aggregate(parsed));
+    }
+    let no_bucket = || unsupported("it has no time bucket; group by time_bucket('1h', time)");
+    Ok((bucket.ok_or_else(no_bucket)?, outputs))
+}
+
+fn parse_bucket(key: &Expr) -> Result<BucketKey> {
+    let invalid = || {
+        unsupported(&format!(
+            "it cannot group by {}; use tags and time_bucket(interval, time [, 'Zone/Name'])",
+            key.schema_name()
+        ))
+    };
+    let arguments: Option<Vec<&ScalarValue>> = match key {
+        Expr::ScalarFunction(call) if matches!(call.name(), "time_bucket" | "date_bin") => {
+            let constants = call.args.iter().filter(|argument| !is_time(argument));
+            constants.map(Expr::as_literal).collect()
+        }
+        _ => None,
+    };
+    let (width, zone) = match arguments.as_deref() {
+        Some(&[width]) => (width, None),
+        Some(&[width, zone]) => (width, Some(zone)),
+        _ => return Err(invalid()),
+    };
+    let interval = positive_interval(width, "time_bucket")?;
+    let alignment = zone.map(Alignment::parse).transpose()?;
+    if matches!(alignment, Some(Alignment::Origin(_))) {
+        return Err(invalid());
+    }
+    // This rejects widths that mix months with other units, or are too large.
+    Buckets::new(interval, Alignment::Origin(0))?;
+    let width_ns = bucket_step(key).ok_or_else(invalid)?;
+    if width_ns % SECOND != 0 {
+        return Err(unsupported(
+            "its interval has a fraction of a second; use whole seconds",
+        ));
+    }
+    let nanoseconds =
+        i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds);
+    Ok(BucketKey {
+        interval: match interval.months {
+            0 => format_seconds(nanoseconds / i128::from(SECOND)).into(),
+            months => format!("{months}mo").into(),
+        },
+        zone: zone.and_then(|zone| zone.try_as_str()?).map(Arc::from),
+        width_ns,
+    })
+}
+
+/// Formats a duration in the largest unit that divides it.
+fn format_seconds(seconds: i128) -> String {
+    let units = [(86_400, "d"), (3_600, "h"), (60, "m")];
+    let unit = units.into_iter().find(|(size, _)| seconds % size == 0);
+    let (size, name) = unit.unwrap_or((1, "s"));
+    format!("{}{name}", seconds / size)
+}
+
+/// Returns the query of a view, with the current names of its table and columns.
+pub(crate) fn view_query(source: &TableSchema, definition: &ViewDefinition) -> String {
+    let quote = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
+    let name_of = |id: ColumnId| source.column_by_id(id).map(|column| quote(&column.name));
+    let mut items = Vec::new();
+    let mut keys = Vec::new();
+    for (name, output) in &definition.columns {
+        let value = match *output {
+            ViewOutput::Bucket => {
+                let zone = definition.zone.as_ref().map(|zone| format!(", '{zone}'"));
+                let interval = &definition.interval;
+                let zone = zone.unwrap_or_default();
+                format!("time_bucket('{interval}', {TIME_COLUMN}{zone})")
+            }
+            ViewOutput::Tag(id) => name_of(id).unwrap_or_default(),
+            ViewOutput::Aggregate(aggregate) => {
+                let field = aggregate.field.and_then(name_of);
+                let function = aggregate.kind.name();
+                let field = field.as_deref().unwrap_or("*");
+                match aggregate.kind {
+                    AggregateKind::First | AggregateKind::Last => {
+                        format!("{function}({field}, {TIME_COLUMN})")
+                    }
+                    _ => format!("{function}({field})"),
+                }
+            }
+        };
+        items.push(format!("{value} AS {}", quote(name)));
+        if !matches!(output, ViewOutput::Aggregate(_)) {
+            keys.push(items.len().to_string());
+        }
+    }
+    let items = items.join(", ");
+    let table = quote(&source.name);
+    let keys = keys.join(", ");
+    format!("SELECT {items} FROM {table} GROUP BY {keys}")
+}

@@ -1,0 +1,101 @@
+//! The plan that reads a materialized view, including its frozen buckets.
+
+use std::sync::Arc;
+
+use datafusion::catalog::TableProvider;
+use datafusion::catalog::view::ViewTable;
+use datafusion::common::{Result, ScalarValue, TableReference, internal_err};
+use datafusion::datasource::provider_as_source;
+use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, Projection, lit};
+use model::schema::TIME_COLUMN;
+use model::view::{MaterializedView, ViewDefinition, ViewOutput};
+use model::{DatabaseSchema, TableSchema, Timestamp};
+use sql::functions::time_bucket::positive_interval;
+use storage::scan::BucketScope;
+
+use super::definition::view_query;
+use super::merge::{StateMerge, call, column};
+use crate::scan::table_provider::{ScanKind, ShardedTable};
+
+/// Returns the provider for the state of `view`: the start of the bucket as `time`, the tags of
+/// `source`, and partial aggregates. A series may have several rows for one bucket.
+pub(crate) fn state_provider(
+    database: &Arc<DatabaseSchema>,
+    source: &Arc<TableSchema>,
+    view: &MaterializedView,
+) -> Arc<dyn TableProvider> {
+    let kind = ScanKind::Buckets(BucketScope::History);
+    Arc::new(ShardedTable::new(
+        database.clone(),
+        view.state_table(source),
+        kind,
+    ))
+}
+
+/// Returns the provider for `view`. DataFusion inlines its plan.
+pub(crate) fn view_provider(
+    database: &Arc<DatabaseSchema>,
+    source: &Arc<TableSchema>,
+    view: &MaterializedView,
+) -> Result<Arc<dyn TableProvider>> {
+    let definition = &view.definition;
+    let state_table = view.state_table(source);
+    let mut merge = StateMerge::new(view, &state_table);
+    let mut keys: Vec<Expr> = Vec::new();
+    let mut outputs: Vec<Output> = Vec::new();
+    for (_, output) in &definition.columns {
+        let key = match *output {
+            ViewOutput::Bucket => bucket_key(definition)?,
+            ViewOutput::Tag(id) => match source.column_by_id(id) {
+                Some(tag) => column(&tag.name),
+                None => return internal_err!("view {} refers to a missing tag", definition.name),
+            },
+            ViewOutput::Aggregate(aggregate) => {
+                outputs.push(Output::Result(Box::new(merge.result(aggregate)?)));
+                continue;
+            }
+        };
+        let position = keys.iter().position(|other| *other == key);
+        outputs.push(Output::Key(position.unwrap_or(keys.len())));
+        keys.extend(position.is_none().then_some(key));
+    }
+
+    let name = TableReference::bare(definition.name.clone());
+    let states = provider_as_source(state_provider(database, source, view));
+    let states = LogicalPlanBuilder::scan(name, states, None)?.build()?;
+    let groups = merge.group_by(states, keys)?;
+    let grouped = groups.schema().columns();
+    let named = outputs.into_iter().zip(&definition.columns);
+    let projection = named.map(|(output, (name, _))| match output {
+        Output::Key(position) => Expr::Column(grouped[position].clone()).alias(&**name),
+        Output::Result(result) => result.alias(&**name),
+    });
+    let plan =
+        LogicalPlan::Projection(Projection::try_new(projection.collect(), Arc::new(groups))?);
+    Ok(Arc::new(ViewTable::new(
+        plan,
+        Some(view_query(source, definition)),
+    )))
+}
+
+/// The source of one column of a view.
+enum Output {
+    /// The group key at this position.
+    Key(usize),
+    Result(Box<Expr>),
+}
+
+/// Returns the key that maps stored buckets to those of the view. If they are the same, it is the
+/// plain time column, so that a filter on it prunes the scan.
+fn bucket_key(definition: &ViewDefinition) -> Result<Expr> {
+    let text = ScalarValue::from(&*definition.interval);
+    let interval = positive_interval(&text, "time_bucket")?;
+    let nanoseconds =
+        i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds);
+    if definition.zone.is_none() && nanoseconds == i128::from(definition.width_ns) {
+        return Ok(column(TIME_COLUMN));
+    }
+    let mut arguments = vec![lit(text), column(TIME_COLUMN)];
+    arguments.extend(definition.zone.as_deref().map(lit));
+    call("time_bucket", arguments)
+}

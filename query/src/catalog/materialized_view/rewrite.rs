@@ -1,0 +1,227 @@
+//! Optimizer rule that answers an aggregation of a table from one of its materialized views.
+//!
+//! ```text
+//! Aggregate: time_bucket('1d', time), avg(v)        Projection: …, sum / count
+//!   Filter: time >= a AND os = 'ios'          =>      Aggregate: time_bucket('1d', time), sums
+//!     TableScan: rows                                   Filter: os = 'ios'
+//!                                                         TableScan: state of the rows from a on
+//! ```
+//!
+//! Keys and filters must have the same value for all rows of a series in a stored bucket. Bounds on
+//! the time are the exception: the scan applies them exactly, by computing the buckets at the ends
+//! from source rows. A time zone only allows views whose buckets divide 15 minutes.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
+use datafusion::common::{Result, internal_err};
+use datafusion::datasource::provider_as_source;
+use datafusion::logical_expr::utils::{conjunction, split_conjunction};
+use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan, LogicalPlanBuilder, Projection};
+use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
+use model::view::{AggregateKind, FieldAggregate, MaterializedView};
+use model::{ColumnKind, DatabaseSchema, TableSchema};
+use sql::walk::WalkTree;
+
+use super::merge::{StateMerge, can_answer};
+use super::patterns::{
+    as_aggregate, as_column, bucket_step, has_column_per_expression, scanned_table,
+};
+use crate::scan::pruning::exact_time_range;
+use crate::scan::table_provider::ShardedTable;
+
+/// The rule. It runs after expressions are simplified, and in each pass before filters and
+/// projections are pushed down.
+#[derive(Debug)]
+pub(crate) struct UseMaterializedViews;
+
+impl OptimizerRule for UseMaterializedViews {
+    fn name(&self) -> &str {
+        "use_materialized_views"
+    }
+
+    fn apply_order(&self) -> Option<ApplyOrder> {
+        Some(ApplyOrder::BottomUp)
+    }
+
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        _config: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
+        if let LogicalPlan::Aggregate(aggregate) = &plan
+            && let Some(query) = AggregateQuery::of(aggregate)
+            && let Some(view) = query.best_view()
+        {
+            return Ok(Transformed::yes(query.answer_from(&view)?));
+        }
+        Ok(Transformed::no(plan))
+    }
+}
+
+/// An aggregation of the filtered rows of a table that has views.
+struct AggregateQuery<'a> {
+    aggregate: &'a Aggregate,
+    database: Arc<DatabaseSchema>,
+    table: Arc<TableSchema>,
+    calls: Vec<FieldAggregate>,
+    /// The conjunction of the filters that are plain bounds on the time.
+    times: RangeInclusive<i64>,
+    /// The other filters.
+    filters: Vec<&'a Expr>,
+}
+
+impl<'a> AggregateQuery<'a> {
+    fn of(aggregate: &'a Aggregate) -> Option<AggregateQuery<'a>> {
+        let mut input = aggregate.input.as_ref();
+        let mut filters = Vec::new();
+        let (database, table) = loop {
+            input = match input {
+                LogicalPlan::TableScan(scan) => {
+                    // An earlier pass of the optimizer may have moved filters into the scan.
+                    filters.extend(scan.filters.iter().flat_map(split_conjunction));
+                    break scanned_table(scan)?;
+                }
+                LogicalPlan::SubqueryAlias(alias) => alias.input.as_ref(),
+                LogicalPlan::Filter(filter) => {
+                    filters.extend(split_conjunction(&filter.predicate));
+                    filter.input.as_ref()
+                }
+                _ => return None,
+            };
+        };
+        if table.views.is_empty() || !has_column_per_expression(aggregate) {
+            return None;
+        }
+        let calls = aggregate.aggr_expr.iter();
+        let calls: Option<Vec<_>> = calls.map(|call| as_aggregate(call, &table)).collect();
+        let mut first = i64::MIN;
+        let mut last = i64::MAX;
+        filters.retain(|filter| match exact_time_range(filter, &table) {
+            Some(times) => {
+                (first, last) = (first.max(*times.start()), last.min(*times.end()));
+                false
+            }
+            None => true,
+        });
+        Some(AggregateQuery {
+            aggregate,
+            database,
+            calls: calls?,
+            table,
+            times: first..=last,
+            filters,
+        })
+    }
+
+    /// Returns the view with the widest buckets among those that give the exact result.
+    fn best_view(&self) -> Option<Arc<MaterializedView>> {
+        let keys = &self.aggregate.group_expr;
+        // The last-value cache answers these without reading any file.
+        let needs_only_latest_rows = self.calls.iter().all(|c| c.kind == AggregateKind::Last)
+            && keys.iter().all(|key| self.is_constant(key, None));
+        let is_exact = |view: &&Arc<MaterializedView>| {
+            let mut expressions = keys.iter().chain(self.filters.iter().copied());
+            self.calls.iter().all(|call| can_answer(view, *call))
+                && expressions.all(|expr| self.is_constant(expr, Some(view.definition.width_ns)))
+        };
+        let exact = self.table.views.iter().filter(is_exact);
+        let best = exact.max_by_key(|view| view.definition.width_ns);
+        best.filter(|_| !needs_only_latest_rows).cloned()
+    }
+
+    /// Returns whether `expr` has one value for all rows of a series in each bucket of `width`
+    /// nanoseconds, or for all its rows if that is `None`.
+    fn is_constant(&self, expr: &Expr, width: Option<i64>) -> bool {
+        let result = expr.apply_dyn(|node| {
+            let is_constant = match node {
+                _ if width
+                    .zip(bucket_step(node))
+                    .is_some_and(|(width, step)| step % width == 0) =>
+                {
+                    return Ok(TreeNodeRecursion::Jump);
+                }
+                Expr::Column(_) => as_column(node, &self.table)
+                    .is_some_and(|column| matches!(column.kind, ColumnKind::Tag { .. })),
+                Expr::GroupingSet(_)
+                | Expr::OuterReferenceColumn(..)
+                | Expr::Exists(_)
+                | Expr::InSubquery(_)
+                | Expr::SetComparison(_)
+                | Expr::ScalarSubquery(_) => false,
+                _ => !node.is_volatile_node(),
+            };
+            Ok(if is_constant {
+                TreeNodeRecursion::Continue
+            } else {
+                TreeNodeRecursion::Stop
+            })
+        });
+        matches!(
+            result,
+            Ok(TreeNodeRecursion::Continue | TreeNodeRecursion::Jump)
+        )
+    }
+
+    /// Returns the plan that reads `view`. It has the same columns as the aggregate.
+    fn answer_from(&self, view: &MaterializedView) -> Result<LogicalPlan> {
+        let state_table = view.state_table(&self.table);
+        let mut merge = StateMerge::new(view, &state_table);
+        let results = self.calls.iter().map(|call| merge.result(*call));
+        let results = results.collect::<Result<Vec<Expr>>>()?;
+
+        let states = self.scan_states(&self.aggregate.input, &state_table)?;
+        let keys = &self.aggregate.group_expr;
+        let groups = merge.group_by(states.build()?, keys.clone())?;
+
+        let key_columns = groups.schema().columns().into_iter().take(keys.len());
+        let mut projection: Vec<Expr> = key_columns.map(Expr::Column).collect();
+        let names = self.aggregate.schema.columns().into_iter().skip(keys.len());
+        for (result, name) in results.into_iter().zip(names) {
+            projection.push(result.alias_qualified(name.relation, name.name));
+        }
+        Projection::try_new(projection, Arc::new(groups)).map(LogicalPlan::Projection)
+    }
+
+    /// Rebuilds `input`, a part of the aggregate's input, on the state table. The tags and the time
+    /// keep their names.
+    fn scan_states(
+        &self,
+        input: &LogicalPlan,
+        state_table: &Arc<TableSchema>,
+    ) -> Result<LogicalPlanBuilder> {
+        match input {
+            LogicalPlan::SubqueryAlias(alias) => self
+                .scan_states(&alias.input, state_table)?
+                .alias(alias.alias.clone()),
+            LogicalPlan::Filter(filter) => {
+                let states = self.scan_states(&filter.input, state_table)?;
+                self.filter_states(states, std::slice::from_ref(&filter.predicate))
+            }
+            LogicalPlan::TableScan(scan) => {
+                let database = self.database.clone();
+                let times = self.times.clone();
+                let provider = ShardedTable::summarizing(database, state_table.clone(), times);
+                let source = provider_as_source(Arc::new(provider));
+                let states = LogicalPlanBuilder::scan(scan.table_name.clone(), source, None)?;
+                self.filter_states(states, &scan.filters)
+            }
+            _ => internal_err!("unexpected operator below an aggregate that a view answers"),
+        }
+    }
+
+    /// Applies `filters` to `states`, except for the bounds on the time, which the scan applies.
+    fn filter_states(
+        &self,
+        states: LogicalPlanBuilder,
+        filters: &[Expr],
+    ) -> Result<LogicalPlanBuilder> {
+        let terms = filters.iter().flat_map(split_conjunction);
+        let terms = terms.filter(|term| exact_time_range(term, &self.table).is_none());
+        match conjunction(terms.cloned()) {
+            Some(predicate) => states.filter(predicate),
+            None => Ok(states),
+        }
+    }
+}

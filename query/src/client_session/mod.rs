@@ -1,0 +1,368 @@
+//! The session interface of the protocols that prepare statements or hold connection state.
+//!
+//! A statement is prepared, optionally described, bound to values and executed. Describing and
+//! executing go through [`Engine::run`], so permissions, admission, limits and `system.queries`
+//! apply as they do over HTTP. A prepared statement holds text and no plan, so it stays valid
+//! across schema changes and on every node.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `prepared` | splits text into statements and finds their parameters |
+//! | `kind` | classifies statements, and parses those that control the session |
+//! | `bind` | parameter values, and their substitution into a statement |
+//! | `many` | runs a command for many rows of values |
+//! | `settings` | the settings of a session |
+
+mod bind;
+mod kind;
+mod many;
+mod prepared;
+mod settings;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cluster::Permission;
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use storage::scan::arrow_schema;
+use tokio::sync::{Notify, mpsc};
+
+pub use self::bind::{Bound, Value};
+pub use self::kind::{Control, StatementKind};
+pub use self::prepared::PreparedStatement;
+use crate::catalog::is_readable;
+use crate::engine::Engine;
+use crate::error::Error;
+use crate::execution::PARAMETER_KEY;
+use crate::execution::outcome::CommandOutcome;
+use crate::options::{Dialect, RunOptions};
+use crate::runtime::result_stream::ResultStream;
+use crate::Result;
+use crate::planning::batch_limits;
+use crate::catalog::compat;
+use sql::runtime::cancel::AbortOnDrop;
+
+/// Number of items that [`Session::offload`] computes ahead of the client.
+const OFFLOAD_CHANNEL_CAPACITY: usize = 2;
+
+/// A client's database, permissions and settings.
+pub struct Session {
+    engine: Arc<Engine>,
+    database: String,
+    options: RunOptions,
+    /// The values that `RESET` restores.
+    default_settings: Arc<BTreeMap<String, String>>,
+    cancel_handle: CancelHandle,
+}
+
+/// The types of a prepared statement.
+#[derive(Clone, Debug)]
+pub struct Description {
+    /// The type of each parameter. It is `Utf8` where none is declared or can be inferred.
+    pub parameters: Vec<DataType>,
+    /// The columns of the result.
+    pub columns: SchemaRef,
+}
+
+/// A database as a client sees it.
+#[derive(Clone, Debug)]
+pub struct SchemaListing {
+    /// The name of the database in the session's dialect.
+    pub name: String,
+    /// The names and columns of its tables.
+    pub tables: Vec<(String, SchemaRef)>,
+}
+
+/// Cancels the work of a session from another task.
+#[derive(Clone, Debug, Default)]
+pub struct CancelHandle(Arc<Notify>);
+
+impl CancelHandle {
+    /// Cancels the work that is running in [`CancelHandle::run`]. Has no effect on later work.
+    pub fn cancel(&self) {
+        self.0.notify_waiters();
+    }
+
+    /// Runs `work`, or returns `None` once it is cancelled. A query stops when the future that
+    /// executes it or its [`ResultStream`] is dropped.
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.0.notified() => None,
+            result = work => Some(result),
+        }
+    }
+}
+
+impl Session {
+    /// Creates a session on `database` for a client with `access` that speaks `dialect`.
+    pub fn new(
+        engine: Arc<Engine>,
+        database: &str,
+        access: cluster::Access,
+        dialect: Dialect,
+    ) -> Session {
+        let default_settings = settings::defaults(dialect);
+        Session {
+            engine,
+            database: database.to_owned(),
+            options: RunOptions {
+                access,
+                dialect,
+                settings: default_settings.clone(),
+                ..RunOptions::default()
+            },
+            default_settings,
+            cancel_handle: CancelHandle::default(),
+        }
+    }
+
+    /// Replaces the client's permissions, which may change while a connection is open.
+    pub fn set_access(&mut self, access: cluster::Access) {
+        self.options.access = access;
+    }
+
+    /// Returns the handle that cancels this session's work.
+    pub fn cancel_handle(&self) -> CancelHandle {
+        self.cancel_handle.clone()
+    }
+
+    fn is_allowed(&self, permission: Permission) -> bool {
+        self.options.access.allows(permission, Some(&self.database))
+    }
+
+    /// Checks that the client may read or write the session's database and that it exists.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Forbidden`] or [`Error::DatabaseNotFound`].
+    pub async fn check_database(&self) -> Result<()> {
+        if !self.is_allowed(Permission::Write) {
+            let access = &self.options.access;
+            access.check(Permission::Read, Some(&self.database))?;
+        }
+        // Another node may just have created it.
+        if !is_readable(&self.engine.catalog(), &self.database) {
+            self.engine.executor().cluster.metadata().refresh().await?;
+        }
+        if is_readable(&self.engine.catalog(), &self.database) {
+            Ok(())
+        } else {
+            Err(Error::DatabaseNotFound {
+                name: self.database.clone(),
+            })
+        }
+    }
+
+    /// Lists the databases that the client may see, as of this call.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the client may not read the session's database, if it does not exist, or if the
+    /// cluster's metadata is unavailable.
+    pub async fn list_schemas(&self) -> Result<Vec<SchemaListing>> {
+        self.refresh_catalog().await?;
+        let catalog = self.engine.catalog();
+        let alias = compat::database_alias(self.options.dialect);
+        let mut listings = Vec::new();
+        for (name, database) in &catalog.databases {
+            let name = match alias {
+                Some(alias) if **name == *self.database => alias,
+                Some(alias) if **name == *alias => continue,
+                _ => &**name,
+            };
+            if self
+                .options
+                .access
+                .allows(Permission::Read, Some(&database.name))
+            {
+                let tables = database.tables.values();
+                listings.push(SchemaListing {
+                    name: name.to_owned(),
+                    tables: tables
+                        .map(|table| (table.name.to_string(), arrow_schema(table)))
+                        .collect(),
+                });
+            }
+        }
+        Ok(listings)
+    }
+
+    /// Waits until this node's catalog is current, as a query on the catalog does.
+    async fn refresh_catalog(&self) -> Result<()> {
+        let statement = self.bind(&self.prepare("SHOW DATABASES")?, &[])?;
+        self.describe_bound(&statement).await.map(drop)
+    }
+
+    /// Splits `sql` at semicolons and prepares each statement. Omits empty statements.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text is too long or cannot be tokenized. Other mistakes are reported when a
+    /// statement is described or executed.
+    pub fn prepare_all(&self, sql: &str) -> Result<Vec<PreparedStatement>> {
+        prepared::split(sql, self.options.dialect, self.engine.max_sql_bytes())
+    }
+
+    /// Prepares one statement, which may be empty. Its parameters are written as `$1`, `$name` or
+    /// `?`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Session::prepare_all`], or if `sql` has several statements.
+    pub fn prepare(&self, sql: &str) -> Result<PreparedStatement> {
+        let mut statements = self.prepare_all(sql)?;
+        match statements.len() {
+            0 | 1 => Ok(statements.pop().unwrap_or_default()),
+            _ => Err(Error::sql(
+                "multiple statements are not supported: send one at a time",
+            )),
+        }
+    }
+
+    /// Returns the types of a statement without running it. `declared` has the parameter types that
+    /// the client specified, by position.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the statement is invalid or not permitted, or if a limit is exceeded.
+    pub async fn describe(
+        &self,
+        statement: &PreparedStatement,
+        declared: &[Option<DataType>],
+    ) -> Result<Description> {
+        let known = statement.known_types(declared);
+        let typed = bind::with_typed_placeholders(statement, &known);
+        let results = self.run(&typed, true).await?;
+        let (inferred, columns): (Vec<FieldRef>, Vec<FieldRef>) = results
+            .schema()
+            .fields()
+            .iter()
+            .cloned()
+            .partition(|field| field.metadata().contains_key(PARAMETER_KEY));
+        results.collect().await?;
+        let inferred: BTreeMap<&str, &DataType> = inferred
+            .iter()
+            .map(|field| (field.name().trim_start_matches('$'), field.data_type()))
+            .collect();
+        let parameters = known
+            .into_iter()
+            .zip(statement.parameter_names())
+            .map(|(known, name)| {
+                known.unwrap_or_else(|| match inferred.get(name.as_str()) {
+                    // A client must send an instant to compare with `time`, not its local time.
+                    Some(DataType::Timestamp(..)) => prepared::instant_type(),
+                    Some(data_type) => (*data_type).clone(),
+                    None => DataType::Utf8,
+                })
+            });
+        Ok(Description {
+            parameters: parameters.collect(),
+            columns: Arc::new(Schema::new(columns)),
+        })
+    }
+
+    /// Binds one value to each parameter, by position.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a value is missing or the values are too large.
+    pub fn bind(&self, statement: &PreparedStatement, values: &[Value]) -> Result<Bound> {
+        bind::bind(statement, values, self.engine.max_sql_bytes())
+    }
+
+    /// Returns the columns that [`Session::execute`] would return.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Session::describe`].
+    pub async fn describe_bound(&self, statement: &Bound) -> Result<SchemaRef> {
+        let results = self.run(statement, true).await?;
+        let schema = results.schema().clone();
+        results.collect().await?;
+        Ok(schema)
+    }
+
+    /// Runs a statement, and returns once its first rows are available.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Engine::run`].
+    pub async fn execute(&self, statement: &Bound) -> Result<ResultStream> {
+        self.run(statement, false).await
+    }
+
+    /// Runs a [command](StatementKind::Command) to its end.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Engine::run`].
+    pub async fn execute_command(&self, statement: &Bound) -> Result<CommandOutcome> {
+        let batches = self.execute(statement).await?.collect().await?;
+        let outcome = batches.first().and_then(CommandOutcome::from_batch);
+        outcome.ok_or_else(|| Error::Internal {
+            message: "the command ended without an outcome".to_owned(),
+        })
+    }
+
+    async fn run(&self, statement: &Bound, describe_only: bool) -> Result<ResultStream> {
+        // Only PostgreSQL's dialect permits queries without data, such as a pool's `SELECT 1`, to a
+        // client that cannot read.
+        let dialect = if self.is_allowed(Permission::Read) {
+            statement.dialect
+        } else {
+            self.options.dialect
+        };
+        let options = RunOptions {
+            parameters: statement.parameters.clone(),
+            dialect,
+            describe_only,
+            ..self.options.clone()
+        };
+        self.engine
+            .run(&self.database, &statement.sql, options)
+            .await
+    }
+
+    /// Encodes `batches` on the query runtime, so that a large result does not delay other
+    /// connections. `encode` receives them in pieces that stay small when their values are copied.
+    /// Dropping the returned stream cancels the query.
+    pub fn offload<T: Send + 'static>(
+        &self,
+        batches: BoxStream<'static, Result<RecordBatch>>,
+        encode: impl FnOnce(BoxStream<'static, Result<RecordBatch>>) -> BoxStream<'static, T>,
+    ) -> BoxStream<'static, Result<T>> {
+        let pieces = batches.flat_map(|batch| {
+            let pieces: Vec<Result<RecordBatch>> = match batch {
+                Ok(batch) => batch_limits::split_batch(batch)
+                    .into_iter()
+                    .map(Ok)
+                    .collect(),
+                Err(error) => vec![Err(error)],
+            };
+            stream::iter(pieces)
+        });
+        let mut items = encode(pieces.boxed());
+        let (sender, receiver) = mpsc::channel(OFFLOAD_CHANNEL_CAPACITY);
+        let task = AbortOnDrop(self.engine.handle().spawn(async move {
+            while let Some(item) = items.next().await {
+                if sender.send(item).await.is_err() {
+                    break;
+                }
+            }
+        }));
+        stream::unfold(Some((receiver, task)), |state| async move {
+            let (mut receiver, mut task) = state?;
+            if let Some(item) = receiver.recv().await {
+                return Some((Ok(item), Some((receiver, task))));
+            }
+            // The result is incomplete if the task panicked or the runtime was shut down.
+            let message = (&mut task.0).await.err()?.to_string();
+            Some((Err(Error::Internal { message }), None))
+        })
+        .boxed()
+    }
+}

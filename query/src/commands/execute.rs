@@ -1,0 +1,300 @@
+//! Execution of administrative statements, which `statement::parser` parses.
+
+use std::sync::Arc;
+
+use cluster::Cluster;
+use model::schema::{DEFAULT_DATABASE, NewColumn};
+use model::{DatabaseSchema, TableChange, TableId};
+
+use super::alter_table::AlterTable;
+use super::columns::{self, ColumnDef, Role};
+use super::cursor::TableName;
+use super::parser::Command;
+use crate::Result;
+use crate::catalog::materialized_view::materialize;
+use crate::error::Error;
+use crate::rpc::client;
+use crate::runtime::registry::QueryRegistry;
+
+/// Executes `command` and returns a short status message. `only_database` is set if the client's
+/// token is restricted to one database.
+pub(crate) async fn execute_command(
+    command: Command,
+    database: &str,
+    only_database: Option<&Arc<str>>,
+    cluster: &Arc<Cluster>,
+    registry: &QueryRegistry,
+) -> Result<String> {
+    match command {
+        Command::Flush { table } => {
+            for table in resolve_tables(cluster, database, only_database, table.as_ref()).await? {
+                cluster.maintenance_service().flush(table).await?;
+            }
+            Ok("flushed".to_owned())
+        }
+        Command::Compact { table } => {
+            for table in resolve_tables(cluster, database, only_database, table.as_ref()).await? {
+                cluster.maintenance_service().compact(table).await?;
+            }
+            Ok("compacted".to_owned())
+        }
+        Command::CreateDatabase {
+            name,
+            if_not_exists,
+            routing_tag,
+            retention_ns,
+            options,
+        } => {
+            // The options of an existing database must not change without admin permission.
+            if !options.is_empty() {
+                cluster.metadata().refresh().await?;
+            }
+            if cluster.catalog().database(&name).is_some() {
+                return if if_not_exists {
+                    Ok(format!("database {name} already exists"))
+                } else {
+                    Err(Error::sql(format!(
+                        "database {name} already exists: use CREATE DATABASE IF NOT EXISTS to \
+                         ignore this"
+                    )))
+                };
+            }
+            match cluster
+                .catalog_service()
+                .create_database(&name, routing_tag.as_deref(), retention_ns)
+                .await
+            {
+                // Another node created it concurrently.
+                Err(cluster::Error::DatabaseExists { .. }) if if_not_exists => {
+                    Ok(format!("database {name} already exists"))
+                }
+                result => {
+                    result?;
+                    let catalog = cluster.catalog_service();
+                    catalog.set_database_options(&name, &options).await?;
+                    Ok(format!("created database {name}"))
+                }
+            }
+        }
+        Command::CreateTable {
+            name,
+            if_not_exists,
+            columns,
+        } => {
+            let database = name.database.as_deref().unwrap_or(database);
+            if create_table(cluster, database, &name.table, columns).await? {
+                Ok(format!("created table {}", name.table))
+            } else if if_not_exists {
+                Ok(format!("table {} already exists", name.table))
+            } else {
+                Err(Error::table_exists(&name.table))
+            }
+        }
+        Command::DropDatabase { name, if_exists } => {
+            match find_database(cluster, &name).await {
+                Err(Error::DatabaseNotFound { .. }) if if_exists => {
+                    return Ok(format!("database {name} does not exist"));
+                }
+                lookup => lookup?,
+            };
+            cluster.catalog_service().drop_database(&name).await?;
+            Ok(format!("dropped database {name}"))
+        }
+        Command::DropTable { name, if_exists } => {
+            let table_database = name.database.as_deref().unwrap_or(database);
+            let lookup = find_table(cluster, database, &name).await;
+            let is_view = (cluster.catalog().database(table_database))
+                .is_some_and(|database| database.view(&name.table).is_some());
+            if is_view {
+                return Err(Error::sql(format!(
+                    "{} is a materialized view: use DROP MATERIALIZED VIEW",
+                    name.table
+                )));
+            }
+            match lookup {
+                Err(e) if if_exists && e.is_not_found() => {
+                    return Ok(format!("table {} does not exist", name.table));
+                }
+                lookup => lookup?,
+            };
+            cluster
+                .catalog_service()
+                .drop_table(table_database, &name.table)
+                .await?;
+            Ok(format!("dropped table {}", name.table))
+        }
+        Command::AlterDatabase {
+            database,
+            retention_ns,
+            options,
+        } => {
+            find_database(cluster, &database).await?;
+            let catalog = cluster.catalog_service();
+            catalog.set_database_options(&database, &options).await?;
+            if let Some(retention_ns) = retention_ns {
+                catalog.set_retention(&database, retention_ns).await?;
+                materialize(cluster, &database, |_, _| true).await;
+            }
+            Ok(if options.is_empty() {
+                format!("set retention of database {database}")
+            } else {
+                format!("altered database {database}")
+            })
+        }
+        Command::DropView { name, if_exists } => {
+            // Another node may just have created the view, or dropped and re-created it.
+            cluster.metadata().refresh().await?;
+            let database = name.database.as_deref().unwrap_or(database);
+            let catalog = cluster.catalog();
+            let view = catalog.database(database).and_then(|d| d.view(&name.table));
+            let Some(id) = view.map(|(_, view)| view.id) else {
+                let message = format!("materialized view {} does not exist", name.table);
+                return if if_exists {
+                    Ok(message)
+                } else {
+                    Err(Error::sql(format!(
+                        "{message}: see system.materialized_views"
+                    )))
+                };
+            };
+            cluster.catalog_service().drop_view(id).await?;
+            Ok(format!("dropped materialized view {}", name.table))
+        }
+        Command::AlterTable(statement) => alter_table(cluster, database, statement).await,
+        Command::KillQuery { id } => {
+            if registry.kill(id).is_err() {
+                client::kill_query(cluster, id).await?;
+            }
+            Ok(format!("killed query {id}"))
+        }
+        Command::Show { .. }
+        | Command::CreateView(_)
+        | Command::Delete(_)
+        | Command::Erase(_)
+        | Command::Insert(_) => {
+            unreachable!("the planner runs these")
+        }
+    }
+}
+
+async fn alter_table(cluster: &Cluster, database: &str, statement: AlterTable) -> Result<String> {
+    let AlterTable {
+        name,
+        if_exists,
+        action,
+    } = statement;
+    // Another node may just have given one of the names to another table or column.
+    cluster.metadata().refresh().await?;
+    let database = find_database(cluster, name.database.as_deref().unwrap_or(database)).await?;
+    let Some(table) = database.tables.get(&*name.table) else {
+        return match (database.view(&name.table), if_exists) {
+            (Some(_), _) => Err(Error::sql(format!(
+                "{} is a materialized view and cannot be altered: alter its table, or create \
+                 another view",
+                name.table
+            ))),
+            (None, true) => Ok(format!("table {} does not exist", name.table)),
+            (None, false) => Err(Error::table_not_found(&database.name, &name.table)),
+        };
+    };
+    let Some(change) = action.resolve(table)? else {
+        return Ok(format!("table {} has no such column", name.table));
+    };
+    let is_retention = matches!(change, TableChange::Retention(_));
+    cluster.catalog_service().alter_table(table, change).await?;
+    if is_retention {
+        materialize(cluster, &database.name, |source, _| source.id == table.id).await;
+    }
+    Ok(format!("altered table {}", name.table))
+}
+
+/// Creates a table. Returns `false` if one of that name exists.
+pub(crate) async fn create_table(
+    cluster: &Cluster,
+    database: &str,
+    table: &str,
+    columns: Vec<ColumnDef>,
+) -> Result<bool> {
+    let catalog = cluster.catalog_service();
+    let schema = match find_database(cluster, database).await {
+        // The default database appears to exist before a new node has created it.
+        Err(Error::DatabaseNotFound { .. }) if database == DEFAULT_DATABASE => {
+            catalog.create_database(database, None, None).await?
+        }
+        lookup => lookup?,
+    };
+    let mut stored = Vec::new();
+    let mut time_position = 0;
+    for column in columns::declare(columns, &schema.routing_tag)? {
+        let field = match column.role {
+            Role::Time => {
+                time_position = u16::try_from(stored.len()).unwrap_or(u16::MAX);
+                continue;
+            }
+            Role::Tag => None,
+            Role::Field(column_type) => Some(column_type),
+        };
+        let name = column.name.into();
+        stored.push(NewColumn { name, field });
+    }
+    Ok(catalog
+        .create_table(database, table, stored, time_position)
+        .await?)
+}
+
+/// Resolves the target of `FLUSH` or `COMPACT`: the named table, or else all tables that the client
+/// may access. `None` stands for all tables.
+async fn resolve_tables(
+    cluster: &Cluster,
+    database: &str,
+    only_database: Option<&Arc<str>>,
+    table_name: Option<&TableName>,
+) -> Result<Vec<Option<TableId>>> {
+    // Another node may just have created a table, or dropped and re-created one.
+    cluster.metadata().refresh().await?;
+    Ok(match (table_name, only_database) {
+        (Some(table), _) => vec![Some(find_table(cluster, database, table).await?)],
+        (None, None) => {
+            // As for queries, the default database is valid even if a new node has not created it
+            // yet.
+            if database != DEFAULT_DATABASE {
+                find_database(cluster, database).await?;
+            }
+            vec![None]
+        }
+        (None, Some(only_database)) => find_database(cluster, only_database)
+            .await?
+            .tables
+            .values()
+            .map(|table| Some(table.id))
+            .collect(),
+    })
+}
+
+/// Looks up a database. Refreshes the catalog on a miss, because another node may just have created
+/// it.
+async fn find_database(cluster: &Cluster, name: &str) -> Result<Arc<DatabaseSchema>> {
+    if cluster.catalog().database(name).is_none() && cluster.peers().is_some() {
+        cluster.metadata().refresh().await?;
+    }
+    cluster
+        .catalog()
+        .database(name)
+        .cloned()
+        .ok_or_else(|| Error::DatabaseNotFound {
+            name: name.to_owned(),
+        })
+}
+
+/// Looks up a table. Refreshes the catalog on a miss.
+async fn find_table(cluster: &Cluster, database: &str, name: &TableName) -> Result<TableId> {
+    let mut database = find_database(cluster, name.database.as_deref().unwrap_or(database)).await?;
+    if !database.tables.contains_key(&*name.table) && cluster.peers().is_some() {
+        cluster.metadata().refresh().await?;
+        database = find_database(cluster, &database.name).await?;
+    }
+    match database.tables.get(&*name.table) {
+        Some(table) => Ok(table.id),
+        None => Err(Error::table_not_found(&database.name, &name.table)),
+    }
+}

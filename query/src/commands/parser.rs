@@ -1,0 +1,773 @@
+//! Parser for the statements that alluvium handles itself rather than DataFusion.
+//! `statement::execute` and `execution::insert` run them.
+//!
+//! ```text
+//! FLUSH [TABLE t]                          COMPACT [TABLE t]
+//! CREATE DATABASE [IF NOT EXISTS] d [WITH (option = value, …)]
+//! DROP DATABASE [IF EXISTS] d              DROP TABLE [IF EXISTS] [d.]t
+//! ALTER DATABASE d SET option = value, …
+//! CREATE TABLE [IF NOT EXISTS] [d.]t (column type, …) | AS query
+//! INSERT INTO [d.]t [(column, …)] query
+//! ALTER TABLE [IF EXISTS] [d.]t action
+//! DELETE FROM [d.]t [WHERE condition]
+//! ERASE DEVICE 'id' [, …] [WAIT]
+//! CREATE MATERIALIZED VIEW [IF NOT EXISTS] [d.]v [WITH (retention = '5y')] AS query
+//! DROP MATERIALIZED VIEW [IF EXISTS] [d.]v
+//! KILL QUERY n
+//! SHOW DATABASES | TABLES [FROM d] | COLUMNS FROM [d.]t | QUERIES
+//! ```
+//!
+//! `SHOW` is rewritten into a query on the system tables.
+
+use cluster::Permission;
+use datafusion::catalog::information_schema::{INFORMATION_SCHEMA, INFORMATION_SCHEMA_TABLES};
+use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
+use model::schema::DEFAULT_DATABASE;
+use model::{Catalog, DatabaseOption};
+use sql::syntax::read_only::not_allowed_error;
+
+use super::alter_table::{self, AlterTable};
+use super::columns::ColumnDef;
+use super::cursor::{TableName, TokenCursor};
+use super::database_syntax::{DatabaseSettings, parse_settings};
+use super::delete_syntax::{self, Delete};
+use super::erase::{Erase, parse_erase};
+use super::table_syntax::{self, Destination, Insert};
+use super::view_syntax::{CreateView, parse_create_view};
+use crate::Result;
+use crate::catalog::is_readable;
+use crate::error::Error;
+use crate::names::{SYSTEM, SYSTEM_TABLES};
+
+/// A parsed statement other than a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Command {
+    Flush {
+        table: Option<TableName>,
+    },
+    Compact {
+        table: Option<TableName>,
+    },
+    CreateDatabase {
+        name: String,
+        if_not_exists: bool,
+        routing_tag: Option<String>,
+        retention_ns: Option<i64>,
+        options: Vec<DatabaseOption>,
+    },
+    CreateTable {
+        name: TableName,
+        if_not_exists: bool,
+        columns: Vec<ColumnDef>,
+    },
+    /// `INSERT` or `CREATE TABLE … AS`.
+    Insert(Insert),
+    DropDatabase {
+        name: String,
+        if_exists: bool,
+    },
+    DropTable {
+        name: TableName,
+        if_exists: bool,
+    },
+    AlterDatabase {
+        database: String,
+        /// The new retention, if it changes. `Some(None)` is unlimited.
+        retention_ns: Option<Option<i64>>,
+        options: Vec<DatabaseOption>,
+    },
+    AlterTable(AlterTable),
+    Delete(Delete),
+    Erase(Erase),
+    CreateView(CreateView),
+    DropView {
+        name: TableName,
+        if_exists: bool,
+    },
+    KillQuery {
+        id: u64,
+    },
+    /// A `SHOW` statement rewritten as a query, and the object that must exist for it to succeed.
+    Show {
+        sql: String,
+        target: Option<ShowTarget>,
+    },
+}
+
+/// The database or table that a `SHOW` statement refers to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ShowTarget {
+    pub database: String,
+    /// A table of the database; `None` for all tables.
+    pub table: Option<String>,
+}
+
+impl ShowTarget {
+    /// Checks that the target exists, and fails with the same error as a regular query would.
+    pub(crate) fn ensure_exists(&self, catalog: &Catalog) -> Result<()> {
+        let ShowTarget { database, table } = self;
+        let has_table = |table: &str| match database.as_str() {
+            SYSTEM => SYSTEM_TABLES.contains(&table),
+            INFORMATION_SCHEMA => INFORMATION_SCHEMA_TABLES.contains(&table),
+            _ => catalog
+                .database(database)
+                .is_some_and(|database| database.tables.contains_key(table)),
+        };
+        if let Some(table) = table
+            && !has_table(table)
+        {
+            return Err(Error::table_not_found(database, table));
+        }
+        if is_readable(catalog, database) {
+            Ok(())
+        } else {
+            Err(Error::DatabaseNotFound {
+                name: database.clone(),
+            })
+        }
+    }
+}
+
+impl Command {
+    /// Returns the permission that the command requires and the database that it applies to: the
+    /// named one, or else `database`.
+    ///
+    /// Writes create databases implicitly, so `CREATE DATABASE` only needs write permission.
+    /// Commands that remove rows need admin permission. `only_database` is set if the token is
+    /// restricted to one database; `FLUSH` and `COMPACT` without a table apply to that database
+    /// unless the request names another.
+    pub(crate) fn required_permission<'a>(
+        &'a self,
+        database: &'a str,
+        only_database: Option<&'a str>,
+    ) -> (Permission, Option<&'a str>) {
+        let database_of = |table: &'a TableName| table.database.as_deref().unwrap_or(database);
+        match self {
+            Command::Flush { table: None } | Command::Compact { table: None }
+                if database == DEFAULT_DATABASE =>
+            {
+                (Permission::Write, Some(only_database.unwrap_or(database)))
+            }
+            Command::Flush { table } | Command::Compact { table } => (
+                Permission::Write,
+                Some(table.as_ref().map_or(database, database_of)),
+            ),
+            Command::CreateDatabase { name, .. } => (Permission::Write, Some(name)),
+            Command::CreateTable { name, .. } => (Permission::Write, Some(database_of(name))),
+            Command::Insert(insert) => (Permission::Write, Some(database_of(&insert.table))),
+            Command::DropDatabase { name, .. } => (Permission::Admin, Some(name)),
+            Command::DropTable { name, .. } => (Permission::Admin, Some(database_of(name))),
+            Command::AlterDatabase { database, .. } => (Permission::Admin, Some(database)),
+            Command::AlterTable(alter) => (Permission::Admin, Some(database_of(&alter.name))),
+            Command::Delete(delete) => (Permission::Admin, Some(database_of(&delete.table))),
+            Command::Erase(_) => (Permission::Admin, Some(database)),
+            Command::CreateView(CreateView { name, .. }) | Command::DropView { name, .. } => {
+                (Permission::Admin, Some(database_of(name)))
+            }
+            Command::KillQuery { .. } => (Permission::Admin, None),
+            Command::Show { .. } => (Permission::Read, Some(database)),
+        }
+    }
+
+    /// Returns the command's leading keywords, for error messages.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Command::Flush { .. } => "FLUSH",
+            Command::Compact { .. } => "COMPACT",
+            Command::CreateDatabase { .. } => "CREATE DATABASE",
+            Command::Insert(Insert {
+                destination: Destination::Existing { .. },
+                ..
+            }) => "INSERT",
+            Command::CreateTable { .. } | Command::Insert(_) => "CREATE TABLE",
+            Command::DropDatabase { .. } => "DROP DATABASE",
+            Command::DropTable { .. } => "DROP TABLE",
+            Command::AlterDatabase { .. } => "ALTER DATABASE",
+            Command::AlterTable(_) => "ALTER TABLE",
+            Command::Delete(_) => "DELETE",
+            Command::Erase(_) => "ERASE DEVICE",
+            Command::CreateView(_) => "CREATE MATERIALIZED VIEW",
+            Command::DropView { .. } => "DROP MATERIALIZED VIEW",
+            Command::KillQuery { .. } => "KILL QUERY",
+            Command::Show { .. } => "SHOW",
+        }
+    }
+}
+
+/// Returns whether `sql` starts with `FLUSH`, `COMPACT`, `DELETE` or `ERASE`, whose duration depends
+/// on the amount of data.
+pub(crate) fn is_maintenance(sql: &str) -> bool {
+    let word = sql
+        .trim_start()
+        .split(|c: char| !c.is_ascii_alphabetic())
+        .next()
+        .unwrap_or_default();
+    ["FLUSH", "COMPACT", "DELETE", "ERASE"]
+        .iter()
+        .any(|name| word.eq_ignore_ascii_case(name))
+}
+
+/// Returns whether `sql` starts with `SHOW QUERIES` or `KILL QUERY`. Administrators need both when
+/// the concurrency limit is reached.
+pub(crate) fn is_query_management(sql: &str) -> bool {
+    let mut words = sql
+        .split_ascii_whitespace()
+        .map(|word| word.trim_end_matches(';'));
+    let leading_words = [words.next(), words.next()].map(Option::unwrap_or_default);
+    [["SHOW", "QUERIES"], ["KILL", "QUERY"]]
+        .iter()
+        .any(|keywords| {
+            keywords
+                .iter()
+                .zip(leading_words)
+                .all(|(word, actual)| actual.eq_ignore_ascii_case(word))
+        })
+}
+
+/// Parses `tokens` as a command. Returns `None` if the statement is for DataFusion. A table name may
+/// be qualified with `database_alias` in place of the request's `database`.
+pub(crate) fn parse(
+    tokens: &[TokenWithSpan],
+    database: &str,
+    database_alias: Option<&str>,
+) -> Result<Option<Command>> {
+    let mut cursor = TokenCursor {
+        tokens,
+        position: 0,
+        database_alias,
+    };
+    let Some(first) = cursor.next_word() else {
+        return Ok(None);
+    };
+    let command = match first.as_str() {
+        "FLUSH" => Command::Flush {
+            table: cursor.parse_optional_table()?,
+        },
+        "COMPACT" => Command::Compact {
+            table: cursor.parse_optional_table()?,
+        },
+        "CREATE" if cursor.consume_keyword("DATABASE") => {
+            let if_not_exists = cursor.parse_if_not_exists()?;
+            let name = cursor.parse_identifier("a database name")?;
+            let settings = if cursor.consume_keyword("WITH") {
+                parse_settings(&mut cursor, true)?
+            } else {
+                DatabaseSettings::default()
+            };
+            Command::CreateDatabase {
+                name,
+                if_not_exists,
+                routing_tag: settings.routing_tag,
+                retention_ns: settings.retention_ns.flatten(),
+                options: settings.options,
+            }
+        }
+        "CREATE" if cursor.consume_keyword("TABLE") => {
+            let if_not_exists = cursor.parse_if_not_exists()?;
+            let name = cursor.parse_table_name()?;
+            if cursor.consume_keyword("AS") {
+                let destination = Destination::New { if_not_exists };
+                Command::Insert(table_syntax::parse_query(&mut cursor, name, destination)?)
+            } else {
+                Command::CreateTable {
+                    name,
+                    if_not_exists,
+                    columns: table_syntax::parse_columns(&mut cursor)?,
+                }
+            }
+        }
+        "INSERT" => Command::Insert(table_syntax::parse_insert(&mut cursor)?),
+        "DROP" if cursor.consume_keyword("DATABASE") => {
+            let if_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("EXISTS")?;
+            Command::DropDatabase {
+                name: cursor.parse_identifier("a database name")?,
+                if_exists,
+            }
+        }
+        "DROP" if cursor.consume_keyword("TABLE") => {
+            let if_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("EXISTS")?;
+            Command::DropTable {
+                name: cursor.parse_table_name()?,
+                if_exists,
+            }
+        }
+        "ALTER" if cursor.consume_keyword("DATABASE") => {
+            let database = cursor.parse_identifier("a database name")?;
+            if !cursor.consume_keyword("WITH") {
+                cursor.expect_keyword("SET")?;
+            }
+            let settings = parse_settings(&mut cursor, false)?;
+            Command::AlterDatabase {
+                database,
+                retention_ns: settings.retention_ns,
+                options: settings.options,
+            }
+        }
+        "CREATE" if cursor.consume_keyword("MATERIALIZED") => {
+            Command::CreateView(parse_create_view(&mut cursor)?)
+        }
+        "DROP" if cursor.consume_keyword("MATERIALIZED") => {
+            cursor.expect_keyword("VIEW")?;
+            let if_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("EXISTS")?;
+            Command::DropView {
+                name: cursor.parse_table_name()?,
+                if_exists,
+            }
+        }
+        "KILL" => {
+            cursor.expect_keyword("QUERY")?;
+            let start = cursor.position;
+            let Some(id) = cursor.parse_literal().and_then(|n| n.parse().ok()) else {
+                cursor.position = start;
+                return Err(cursor.expected_error("a query id (see system.queries)"));
+            };
+            Command::KillQuery { id }
+        }
+        "SHOW" if cursor.consume_keyword("DATABASES") => show(
+            "SELECT database FROM system.databases ORDER BY database".to_owned(),
+            None,
+        ),
+        "SHOW" if cursor.consume_keyword("QUERIES") => show(
+            "SELECT * FROM system.queries ORDER BY query_id".to_owned(),
+            None,
+        ),
+        "SHOW" if cursor.consume_keyword("TABLES") => {
+            let target_database = if cursor.consume_keyword("FROM") || cursor.consume_keyword("IN")
+            {
+                cursor.parse_identifier("a database name")?
+            } else {
+                database.to_owned()
+            };
+            let sql = match target_database.as_str() {
+                SYSTEM | INFORMATION_SCHEMA => {
+                    format!(
+                        "SELECT table_name AS \"table\" FROM information_schema.tables WHERE \
+                         table_schema = '{target_database}' ORDER BY 1"
+                    )
+                }
+                _ => format!(
+                    "SELECT \"table\" FROM system.tables WHERE database = {} ORDER BY \"table\"",
+                    quote_string(&target_database)
+                ),
+            };
+            show(
+                sql,
+                Some(ShowTarget {
+                    database: target_database,
+                    table: None,
+                }),
+            )
+        }
+        "SHOW" if cursor.consume_keyword("COLUMNS") => {
+            if !cursor.consume_keyword("FROM") {
+                cursor.expect_keyword("IN")?;
+            }
+            let name = cursor.parse_table_name()?;
+            let target_database = name.database.unwrap_or_else(|| database.to_owned());
+            let table = quote_string(&name.table);
+            let sql = match target_database.as_str() {
+                // `information_schema` does not list its own columns.
+                INFORMATION_SCHEMA => format!(
+                    "DESCRIBE information_schema.\"{}\"",
+                    name.table.replace('"', "\"\"")
+                ),
+                SYSTEM => format!(
+                    "SELECT column_name AS \"column\", 'field' AS kind, data_type AS type FROM \
+                     information_schema.columns WHERE table_schema = 'system' AND table_name = \
+                     {table} ORDER BY ordinal_position"
+                ),
+                _ => format!(
+                    "SELECT \"column\", kind, type FROM system.columns WHERE database = {} AND \
+                     \"table\" = {table} ORDER BY position",
+                    quote_string(&target_database)
+                ),
+            };
+            show(
+                sql,
+                Some(ShowTarget {
+                    database: target_database,
+                    table: Some(name.table),
+                }),
+            )
+        }
+        "EXPLAIN" => {
+            let _ = cursor.consume_keyword("ANALYZE");
+            let _ = cursor.consume_keyword("VERBOSE");
+            // DataFusion's error would list the objects that MySQL can flush.
+            return match ["FLUSH", "COMPACT", "DELETE", "ERASE", "KILL", "INSERT"]
+                .into_iter()
+                .find(|command| cursor.peek_keyword(command))
+            {
+                Some(command) => {
+                    Err(cursor.expected_error(&format!("a query ({command} has no plan)")))
+                }
+                None => Ok(None),
+            };
+        }
+        "DELETE" => Command::Delete(delete_syntax::parse(&mut cursor)?),
+        "ERASE" => Command::Erase(parse_erase(&mut cursor)?),
+        "ALTER" if cursor.consume_keyword("TABLE") => {
+            Command::AlterTable(alter_table::parse(&mut cursor)?)
+        }
+        "TRUNCATE" => {
+            return Err(Error::NotAllowed {
+                statement: "TRUNCATE".to_owned(),
+                hint: "remove all rows with DELETE FROM table".to_owned(),
+            });
+        }
+        "CREATE" | "DROP" | "ALTER" | "UPDATE" | "MERGE" | "REPLACE" | "COPY" | "SET" | "RESET"
+        | "PREPARE" | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START" | "COMMIT" | "ROLLBACK"
+        | "GRANT" | "REVOKE" | "USE" | "LOAD" | "ATTACH" | "VACUUM" | "ANALYZE" | "CALL"
+        | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => {
+            return Err(not_allowed_error(&first));
+        }
+        _ => return Ok(None),
+    };
+    cursor.expect_end()?;
+    Ok(Some(command))
+}
+
+fn show(sql: String, target: Option<ShowTarget>) -> Command {
+    Command::Show { sql, target }
+}
+
+fn quote_string(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sql::limits;
+
+    const DAY: i64 = 86_400_000_000_000;
+
+    fn parse_sql(sql: &str) -> Result<Option<Command>> {
+        parse(&limits::tokenize(sql, 1 << 20)?, "home", Some("public"))
+    }
+
+    fn table(database: Option<&str>, table: &str) -> TableName {
+        TableName {
+            database: database.map(str::to_owned),
+            table: table.to_owned(),
+        }
+    }
+
+    #[test]
+    fn keywords_are_case_insensitive_and_names_preserve_case() {
+        let create = |if_not_exists, tag: Option<&str>, retention_ns| Command::CreateDatabase {
+            name: "Home".to_owned(),
+            if_not_exists,
+            routing_tag: tag.map(str::to_owned),
+            retention_ns,
+            options: Vec::new(),
+        };
+        for (sql, command) in [
+            ("flush", Command::Flush { table: None }),
+            (
+                "FLUSH TABLE Phone;",
+                Command::Flush {
+                    table: Some(table(None, "Phone")),
+                },
+            ),
+            (
+                "compact table a.\"b c\"",
+                Command::Compact {
+                    table: Some(table(Some("a"), "b c")),
+                },
+            ),
+            ("CREATE DATABASE Home", create(false, None, None)),
+            (
+                "create database if not exists \"Home\"",
+                create(true, None, None),
+            ),
+            (
+                "CREATE DATABASE Home WITH (routing_tag = 'car', retention='90d')",
+                create(false, Some("car"), Some(90 * DAY)),
+            ),
+            (
+                "DROP DATABASE IF EXISTS x",
+                Command::DropDatabase {
+                    name: "x".to_owned(),
+                    if_exists: true,
+                },
+            ),
+            (
+                "DROP TABLE x.y",
+                Command::DropTable {
+                    name: table(Some("x"), "y"),
+                    if_exists: false,
+                },
+            ),
+            (
+                "ALTER DATABASE x SET retention = '2w'",
+                Command::AlterDatabase {
+                    database: "x".to_owned(),
+                    retention_ns: Some(Some(14 * DAY)),
+                    options: Vec::new(),
+                },
+            ),
+            (
+                "ALTER DATABASE x SET (retention = none, strict_schema = TRUE, future_limit = '1d')",
+                Command::AlterDatabase {
+                    database: "x".to_owned(),
+                    retention_ns: Some(None),
+                    options: vec![
+                        DatabaseOption::StrictSchema(true),
+                        DatabaseOption::FutureLimit(Some(DAY)),
+                    ],
+                },
+            ),
+            ("-- a remark\nKILL QUERY 7", Command::KillQuery { id: 7 }),
+        ] {
+            assert_eq!(parse_sql(sql).unwrap(), Some(command), "{sql}");
+        }
+    }
+
+    #[test]
+    fn query_of_an_insert_keeps_its_position() {
+        for (sql, query, is_values) in [
+            (
+                "INSERT INTO public.ä\n(a) VALUES (1)",
+                "\n    VALUES (1)",
+                true,
+            ),
+            ("INSERT INTO ä (SELECT 1)", " (SELECT 1)", false),
+            (
+                "CREATE TABLE ä AS VALUES ((SELECT 1))",
+                " VALUES ((SELECT 1))",
+                false,
+            ),
+        ] {
+            let Some(Command::Insert(insert)) = parse_sql(sql).unwrap() else {
+                panic!("{sql}");
+            };
+            assert_eq!(
+                (&insert.table, insert.is_values),
+                (&table(None, "ä"), is_values)
+            );
+            let text = insert.query_text(sql);
+            assert_eq!(text.chars().count(), sql.chars().count());
+            assert_eq!(text.strip_suffix(query).map(str::trim), Some(""), "{sql}");
+        }
+    }
+
+    #[test]
+    fn maintenance_without_a_table_targets_the_token_database() {
+        for (sql, database, only_database, expected) in [
+            ("FLUSH", DEFAULT_DATABASE, Some("home"), "home"),
+            ("COMPACT", DEFAULT_DATABASE, Some("home"), "home"),
+            ("FLUSH", DEFAULT_DATABASE, None, DEFAULT_DATABASE),
+            ("FLUSH", "other", Some("home"), "other"),
+            (
+                "FLUSH TABLE t",
+                DEFAULT_DATABASE,
+                Some("home"),
+                DEFAULT_DATABASE,
+            ),
+            (
+                "COMPACT TABLE other.t",
+                DEFAULT_DATABASE,
+                Some("home"),
+                "other",
+            ),
+        ] {
+            let command = parse_sql(sql).unwrap().unwrap();
+            assert_eq!(
+                command.required_permission(database, only_database),
+                (Permission::Write, Some(expected)),
+                "{sql} in {database}"
+            );
+        }
+    }
+
+    #[test]
+    fn query_management_is_detected_before_parsing() {
+        for sql in ["SHOW QUERIES", "show queries;", " kill\nquery 7"] {
+            assert!(is_query_management(sql), "{sql}");
+        }
+        for sql in [
+            "",
+            "KILL",
+            "SHOW TABLES",
+            "SELECT * FROM system.queries",
+            "QUERY KILL",
+        ] {
+            assert!(!is_query_management(sql), "{sql}");
+        }
+    }
+
+    #[test]
+    fn queries_are_left_to_datafusion() {
+        for sql in [
+            "SELECT 1",
+            "WITH a AS (SELECT 1) SELECT * FROM a",
+            "EXPLAIN SELECT 1",
+            "EXPLAIN ANALYZE VERBOSE SELECT 1",
+            "EXPLAIN SELECT * FROM flush",
+            "VALUES (1)",
+            "(SELECT 1)",
+            "SHOW ALL",
+            "",
+            "DESCRIBE x",
+        ] {
+            assert_eq!(parse_sql(sql).unwrap(), None, "{sql}");
+        }
+    }
+
+    #[test]
+    fn syntax_error_reports_its_position() {
+        for (sql, column) in [
+            ("FLUSH phone", 7),
+            ("CREATE DATABASE", 16),
+            ("CREATE DATABASE x WITH (shards = '3')", 25),
+            ("ALTER DATABASE x SET retention = 'soon'", 34),
+            ("ALTER DATABASE x SET routing_tag = 'a'", 22),
+            ("CREATE TABLE t (time TIMESTAMP, v DOUBLE NOT NULL)", 35),
+            ("INSERT INTO t (a) COPY t TO 'x'", 19),
+            ("KILL QUERY x", 12),
+            ("KILL QUERY 'x'", 12),
+            ("DROP DATABASE IF NOT x", 18),
+            ("EXPLAIN FLUSH", 9),
+            ("explain analyze verbose compact table x", 25),
+        ] {
+            let error = parse_sql(sql).unwrap_err();
+            let position = error.position().unwrap_or_else(|| panic!("{sql}: {error}"));
+            assert_eq!(
+                (position.line, position.column),
+                (1, column),
+                "{sql}: {error}"
+            );
+        }
+    }
+
+    #[test]
+    fn delete_becomes_a_query_with_the_same_positions() {
+        for (sql, query) in [
+            ("DELETE FROM t;", "SELECT*FROM t;"),
+            (
+                "delete\nfrom t AS a where x",
+                "SELECT*      \nfrom t AS a where x",
+            ),
+        ] {
+            let Some(Command::Delete(delete)) = parse_sql(sql).unwrap() else {
+                panic!("{sql}");
+            };
+            assert_eq!(delete.query_text(sql), query);
+        }
+        for sql in ["DELETE t", "DELETE FROM t oops", "DELETE FROM t, u WHERE x"] {
+            assert!(matches!(parse_sql(sql), Err(Error::Sql { .. })), "{sql}");
+        }
+    }
+
+    #[test]
+    fn other_changes_are_not_allowed() {
+        for sql in [
+            "COPY t TO '/tmp/x'",
+            "CREATE EXTERNAL TABLE t STORED AS CSV LOCATION '/etc/passwd'",
+            "CREATE VIEW v AS SELECT 1",
+            "UPDATE t SET x = 1",
+            "SET datafusion.execution.batch_size = 1",
+            "PREPARE p AS SELECT 1",
+            "TRUNCATE TABLE t",
+            "DROP VIEW v",
+        ] {
+            assert!(
+                matches!(parse_sql(sql), Err(Error::NotAllowed { .. })),
+                "{sql}"
+            );
+        }
+    }
+
+    /// Fuzzes the parser with valid and invalid fragments. Every input must yield a command, a
+    /// query or an error.
+    #[test]
+    fn any_input_is_a_command_a_query_or_an_error() {
+        const FRAGMENTS: [&str; 46] = [
+            "INSERT INTO t",
+            "CREATE TABLE t",
+            "AS",
+            "VALUES",
+            "TAG",
+            "strict_schema",
+            "FLUSH",
+            "COMPACT",
+            "CREATE",
+            "DROP",
+            "ALTER",
+            "KILL",
+            "SHOW",
+            "DATABASE",
+            "DATABASES",
+            "TABLE",
+            "TABLES",
+            "QUERY",
+            "QUERIES",
+            "COLUMNS",
+            "FROM",
+            "IN",
+            "IF",
+            "NOT",
+            "EXISTS",
+            "SET",
+            "retention",
+            "routing_tag",
+            "WITH",
+            "(",
+            ")",
+            "=",
+            ",",
+            ".",
+            ";",
+            "'90d'",
+            "'it''s'",
+            "\"a b\"",
+            "\"",
+            "'",
+            "17",
+            "99999999999999999999",
+            "none",
+            "\u{0}ä",
+            "/* c",
+            "-- c\n",
+        ];
+        let mut state = 1u64;
+        let mut random_below = |n: usize| {
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
+            (state >> 33) as usize % n
+        };
+        let mut commands = 0;
+        let mut rejected = 0;
+        for _ in 0..50_000 {
+            let fragments: Vec<&str> = (0..1 + random_below(9))
+                .map(|_| FRAGMENTS[random_below(FRAGMENTS.len())])
+                .collect();
+            let text = fragments.join([" ", "", "\n"][random_below(3)]);
+            let Ok(tokens) = sql::limits::tokenize(&text, 1 << 20) else {
+                rejected += 1;
+                continue;
+            };
+            match parse(&tokens, "it's \"mine\"", None) {
+                Ok(Some(Command::Show { sql, .. })) => {
+                    assert!(
+                        sql::limits::tokenize(&sql, 1 << 20).is_ok(),
+                        "{text:?}: {sql}"
+                    );
+                    commands += 1;
+                }
+                Ok(Some(_)) => commands += 1,
+                Ok(None) => {}
+                Err(e) => {
+                    assert_eq!(e.kind(), model::ErrorKind::InvalidRequest, "{text:?}");
+                    rejected += 1;
+                }
+            }
+        }
+        assert!(
+            commands > 100 && rejected > 1_000,
+            "{commands} commands, {rejected} rejected"
+        );
+    }
+}

@@ -1,0 +1,176 @@
+//! Options of the engine and of one query, and the interfaces that the server provides to the engine.
+
+pub mod batch_writer;
+pub mod system_sources;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use cluster::{Access, Clock};
+pub use sql::syntax::parameters::Parameter;
+
+use crate::options::batch_writer::BatchWriter;
+
+/// Default maximum staleness of a [`Consistency::Stale`] read.
+pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(600);
+/// Default batch size in rows. It is reduced for very wide rows (see `crate::planning::batch_limits`).
+pub const BATCH_ROWS: usize = 8_192;
+
+/// Resource limits of the query engine.
+#[derive(Clone)]
+pub struct QueryOptions {
+    /// Memory budget of all queries together, in bytes. Queries that exceed it spill, and then
+    /// fail.
+    pub memory_bytes: usize,
+    /// Size of the cache of decoded pages, in bytes. 0 switches it off.
+    pub page_cache_bytes: usize,
+    /// Directory for spill files. It is emptied when the engine starts.
+    pub spill_dir: PathBuf,
+    /// Maximum total size of the spill files, in bytes.
+    pub spill_bytes: u64,
+    /// Maximum number of spill files. Each holds a file descriptor.
+    pub spill_files: usize,
+    /// Timeout of a query that specifies none. `FLUSH`, `COMPACT`, `DELETE` and `ERASE` default to
+    /// `max_timeout` instead.
+    pub default_timeout: Duration,
+    /// Maximum timeout that a query may request.
+    pub max_timeout: Duration,
+    /// Maximum number of concurrent queries.
+    pub max_concurrent: usize,
+    /// Maximum number of concurrent queries per token.
+    pub max_concurrent_per_token: usize,
+    /// Maximum length of a statement, in bytes.
+    pub max_sql_bytes: usize,
+    /// Maximum number of buckets in the range of `time_bucket_gapfill`.
+    pub max_gap_fill_buckets: usize,
+    /// Maximum number of rows or series that a `DELETE` lists one by one, as it must for a condition
+    /// on fields.
+    pub max_delete_rows: usize,
+    /// Number of compute threads.
+    pub threads: usize,
+    /// The wall clock.
+    pub clock: Clock,
+    /// The write path of `INSERT`. Without one, statements cannot store rows.
+    pub writer: Option<Arc<dyn BatchWriter>>,
+}
+
+impl QueryOptions {
+    /// Returns moderate default limits for a node that spills into `spill_dir`.
+    pub fn new(spill_dir: PathBuf, clock: Clock) -> QueryOptions {
+        QueryOptions {
+            memory_bytes: 512 << 20,
+            page_cache_bytes: 128 << 20,
+            spill_dir,
+            spill_bytes: 10 << 30,
+            spill_files: 256,
+            default_timeout: Duration::from_secs(60),
+            max_timeout: Duration::from_secs(24 * 3_600),
+            max_concurrent: 256,
+            max_concurrent_per_token: 128,
+            max_sql_bytes: 1 << 20,
+            max_gap_fill_buckets: 1_000_000,
+            max_delete_rows: 100_000,
+            threads: std::thread::available_parallelism().map_or(2, usize::from),
+            clock,
+            writer: None,
+        }
+    }
+}
+
+/// Enables or disables alluvium's optimizations: pruning, the last-value cache, declared scan
+/// orderings, run aggregates and statistics. Results must be the same either way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Optimizations {
+    /// Use all optimizations.
+    #[default]
+    On,
+    /// Read and compute everything. Used as the reference in tests.
+    Off,
+}
+
+impl Optimizations {
+    /// Returns whether the optimization `name` is in use. To measure the effect of single ones, list
+    /// them in the environment variable `ALLUVIUM_DISABLED_OPTIMIZATIONS`, separated by commas.
+    pub(crate) fn enables(self, name: &str) -> bool {
+        static DISABLED: LazyLock<String> =
+            LazyLock::new(|| std::env::var("ALLUVIUM_DISABLED_OPTIMIZATIONS").unwrap_or_default());
+        self == Optimizations::On && DISABLED.split(',').all(|disabled| disabled != name)
+    }
+}
+
+/// Policy for shards that cannot be read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PartialResults {
+    /// Fail the query with an error that names the shard.
+    #[default]
+    Reject,
+    /// Omit the shard's rows and report the shard as missing.
+    Allow,
+}
+
+/// The kinds of statement that a request may run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AccessMode {
+    /// Queries only.
+    ReadOnly,
+    /// Queries, and commands that modify state.
+    #[default]
+    ReadWrite,
+}
+
+/// The system that a statement was written for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Dialect {
+    /// alluvium.
+    #[default]
+    Native,
+    /// PostgreSQL: adds `pg_catalog`, session functions and the schema `public`.
+    Postgres,
+    /// InfluxDB 3: adds the schema `iox` and `database()`.
+    InfluxDb,
+}
+
+/// Per-query options.
+#[derive(Clone, Debug, Default)]
+pub struct RunOptions {
+    /// Timeout, instead of the engine's default.
+    pub timeout: Option<Duration>,
+    /// Values of the `$name` parameters.
+    pub parameters: BTreeMap<String, Parameter>,
+    /// Whether optimizations are enabled.
+    pub optimizations: Optimizations,
+    /// Policy for shards that cannot be read.
+    pub partial: PartialResults,
+    /// Whether commands that modify state are allowed.
+    pub access_mode: AccessMode,
+    /// The client's permissions.
+    pub access: Access,
+    /// Consistency level of the reads.
+    pub consistency: Consistency,
+    /// Maximum staleness of a stale read, instead of [`DEFAULT_MAX_LAG`].
+    pub max_lag: Option<Duration>,
+    /// The dialect of the statement. Only native statements are cached or forwarded as text; this
+    /// node plans all others, so no other node needs to know their dialect.
+    pub dialect: Dialect,
+    /// The session's settings by lower-case name, which statements in [`Dialect::Postgres`] can
+    /// read.
+    pub settings: Arc<BTreeMap<String, String>>,
+    /// Whether to return only the schema of the result, without running the statement.
+    pub describe_only: bool,
+    /// The client's key for the request. A `DELETE` that is repeated with the same key within 24
+    /// hours does not remove the rows that were written in between.
+    pub idempotency_key: Option<String>,
+}
+
+/// Consistency level of a query.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Consistency {
+    /// The result includes every write that was acknowledged before the query arrived.
+    #[default]
+    Linearizable,
+    /// Any replica within the query's staleness limit may be read. The result reports its
+    /// staleness.
+    Stale,
+}

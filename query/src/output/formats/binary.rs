@@ -1,0 +1,179 @@
+//! Encoders for Arrow IPC streams and Parquet files.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use datafusion::arrow::array::{RecordBatch, RecordBatchOptions};
+use datafusion::arrow::compute::{CastOptions, cast_with_options};
+use datafusion::arrow::datatypes::{DataType, FieldRef, Fields, Schema, SchemaRef, TimeUnit};
+use datafusion::arrow::ipc::writer::StreamWriter;
+use parking_lot::Mutex;
+use parquet::arrow::ArrowWriter;
+use parquet::basic::Compression;
+use parquet::errors::ParquetError;
+use parquet::file::properties::WriterProperties;
+use sql::arrays::compact::compact_batch;
+use sql::syntax::source_table::SourceTable;
+
+use super::{Encoder, encode_error};
+use crate::Result;
+
+/// Maximum rows and bytes of a row group in a result. A row group is buffered until it is written.
+const ROW_GROUP_ROWS: usize = 128 << 10;
+const ROW_GROUP_BYTES: usize = 64 << 20;
+
+/// Output buffer shared with a writer, and drained after each batch.
+#[derive(Clone, Default)]
+struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
+
+impl SharedBuffer {
+    fn take(&self) -> Vec<u8> {
+        std::mem::take(&mut self.0.lock())
+    }
+}
+
+impl Write for SharedBuffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub(super) struct ArrowEncoder {
+    buffer: SharedBuffer,
+    writer: StreamWriter<SharedBuffer>,
+}
+
+impl ArrowEncoder {
+    pub(super) fn new(schema: &SchemaRef) -> Result<ArrowEncoder> {
+        let buffer = SharedBuffer::default();
+        let writer =
+            StreamWriter::try_new(buffer.clone(), schema).map_err(|e| encode_error("Arrow", &e))?;
+        Ok(ArrowEncoder { buffer, writer })
+    }
+}
+
+impl Encoder for ArrowEncoder {
+    fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
+        self.writer
+            .write(&compact_batch(batch.clone()))
+            .map_err(|e| encode_error("Arrow", &e))?;
+        Ok(self.buffer.take())
+    }
+
+    fn finish(&mut self) -> Result<Vec<u8>> {
+        self.writer
+            .finish()
+            .map_err(|e| encode_error("Arrow", &e))?;
+        Ok(self.buffer.take())
+    }
+}
+
+pub(super) struct ParquetEncoder {
+    buffer: SharedBuffer,
+    writer: ArrowWriter<SharedBuffer>,
+    /// The schema as stored in the file.
+    schema: SchemaRef,
+}
+
+/// Converts second precision to milliseconds. Parquet has no unit for seconds, so readers would see
+/// plain integers.
+fn to_parquet_field(field: &FieldRef) -> FieldRef {
+    let data_type = match field.data_type() {
+        DataType::Timestamp(TimeUnit::Second, zone) => {
+            DataType::Timestamp(TimeUnit::Millisecond, zone.clone())
+        }
+        DataType::Time32(TimeUnit::Second) => DataType::Time32(TimeUnit::Millisecond),
+        DataType::List(item) => DataType::List(to_parquet_field(item)),
+        DataType::Struct(fields) => DataType::Struct(fields.iter().map(to_parquet_field).collect()),
+        _ => return field.clone(),
+    };
+    Arc::new(field.as_ref().clone().with_data_type(data_type))
+}
+
+/// Marks a text column as a tag or a field with the metadata of InfluxDB 3, for `alluvium write`.
+fn mark_role(field: FieldRef, source: Option<&SourceTable>) -> FieldRef {
+    let values = match field.data_type() {
+        DataType::Dictionary(_, values) => values.as_ref(),
+        plain => plain,
+    };
+    let is_text = matches!(
+        values,
+        DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View
+    );
+    let Some(source) = source.filter(|_| is_text) else {
+        return field;
+    };
+    let role = if source.tags.contains(field.name()) {
+        "iox::column_type::tag"
+    } else {
+        "iox::column_type::field::string"
+    };
+    let mut metadata = field.metadata().clone();
+    metadata.insert("iox::column::type".to_owned(), role.to_owned());
+    Arc::new(field.as_ref().clone().with_metadata(metadata))
+}
+
+impl ParquetEncoder {
+    pub(super) fn new(schema: &SchemaRef, source: Option<&SourceTable>) -> Result<ParquetEncoder> {
+        let buffer = SharedBuffer::default();
+        let schema = Arc::new(Schema::new_with_metadata(
+            schema
+                .fields()
+                .iter()
+                .map(|field| mark_role(to_parquet_field(field), source))
+                .collect::<Fields>(),
+            schema.metadata().clone(),
+        ));
+        let properties = WriterProperties::builder()
+            .set_compression(Compression::ZSTD(Default::default()))
+            .set_max_row_group_row_count(Some(ROW_GROUP_ROWS))
+            .build();
+        let writer = ArrowWriter::try_new(buffer.clone(), schema.clone(), Some(properties))
+            .map_err(|e| encode_error("Parquet", &e))?;
+        Ok(ParquetEncoder {
+            buffer,
+            writer,
+            schema,
+        })
+    }
+}
+
+impl Encoder for ParquetEncoder {
+    fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
+        let strict = CastOptions {
+            safe: false,
+            ..CastOptions::default()
+        };
+        let columns = batch
+            .columns()
+            .iter()
+            .zip(self.schema.fields())
+            .map(|(column, field)| cast_with_options(column, field.data_type(), &strict));
+        let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
+        let batch = columns.collect::<Result<_, _>>().and_then(|columns| {
+            RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)
+        });
+        batch
+            .map_err(ParquetError::from)
+            .and_then(|batch| self.writer.write(&batch))
+            .map_err(|e| encode_error("Parquet", &e))?;
+        if self.writer.memory_size() > ROW_GROUP_BYTES {
+            self.writer
+                .flush()
+                .map_err(|e| encode_error("Parquet", &e))?;
+        }
+        Ok(self.buffer.take())
+    }
+
+    fn finish(&mut self) -> Result<Vec<u8>> {
+        self.writer
+            .finish()
+            .map_err(|e| encode_error("Parquet", &e))?;
+        Ok(self.buffer.take())
+    }
+}

@@ -1,0 +1,15 @@
+//! The configuration of DataFusion's planner, and the rules and caches that alluvium adds to it.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `session` | DataFusion's options, functions and planners |
+//! | `rules` | all analyzer and optimizer rules, in the order in which they run |
+//! | `plan_cache` | cached plans for single-device queries |
+//! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
+//! | `optimizer` | time-ordered limits, last values, summaries, and aggregates and sorts by device |
+
+pub(crate) mod batch_limits;
+pub(crate) mod optimizer;
+pub(crate) mod plan_cache;
+mod rules;
+pub(crate) mod session;

@@ -1,0 +1,289 @@
+//! DataFusion session configuration.
+//!
+//! Building a session registers about 300 functions and rules, so one is built per database and
+//! cloned for each query.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+
+use chrono::DateTime;
+use datafusion::catalog::Session;
+use datafusion::common::Result;
+use datafusion::execution::config::SessionConfig;
+use datafusion::execution::context::QueryPlanner;
+use datafusion::execution::memory_pool::MemoryPool;
+use datafusion::execution::runtime_env::RuntimeEnv;
+use datafusion::execution::session_state::SessionState;
+use datafusion::execution::{SessionStateBuilder, TaskContext};
+use datafusion::logical_expr::LogicalPlan;
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion::physical_planner::{DefaultPhysicalPlanner, PhysicalPlanner};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use sql::asof_join;
+use sql::asof_join::AsOfJoinPlanner;
+use sql::cancellation::{make_cancellable, planner_rules, with_cancellable_window_aggregates};
+use sql::functions;
+use sql::functions::call_budget::insert_budget_checks;
+use sql::functions::operators::{LimitOperators, limit_regex_operators};
+use sql::gap_fill;
+use sql::gap_fill::GapFillPlanner;
+use sql::workarounds;
+use sql::workarounds::aggregate::string_accumulators::cast_view_arguments;
+use sql::workarounds::functional_deps::RemoveInvalidKeys;
+use sql::workarounds::predicate::short_circuit::short_circuit_predicates;
+use sql::workarounds::table_functions::TableFunctionPlanner;
+use sql::workarounds::temporal::dates::DateArithmeticPlanner;
+use sql::workarounds::temporal::interval_arithmetic::IntervalArithmeticPlanner;
+
+use super::rules;
+use crate::catalog::CatalogList;
+use crate::catalog::system::SystemTables;
+use crate::names::CATALOG;
+use crate::options::{Optimizations, QueryOptions};
+use crate::runtime::context::QueryContext;
+use crate::runtime::memory::spill;
+use crate::scan::latest::LatestFunction;
+use crate::scan::resources::ScanResources;
+
+/// Maximum number of cached sessions. A node with more databases rebuilds them.
+const MAX_CACHED_SESSIONS: usize = 64;
+
+/// Minimum target partition count, even on one core.
+///
+/// With a single partition, DataFusion omits the operators that combine partitions above a scan of
+/// one shard, so each node of a cluster would compute a separate result. It also fails to plan
+/// window functions above a scan of several shards.
+const MIN_PARTITIONS: usize = 2;
+
+/// Prebuilt sessions, by database.
+pub(crate) struct SessionCache {
+    env: Arc<RuntimeEnv>,
+    partitions: usize,
+    memory_bytes: usize,
+    max_gap_fill_buckets: usize,
+    scan_resources: Arc<ScanResources>,
+    base_config: SessionConfig,
+    /// A session that serves only as a function registry.
+    functions: OnceLock<SessionState>,
+    cache: Mutex<HashMap<(Arc<str>, Optimizations), SessionState>>,
+}
+
+impl SessionCache {
+    pub(crate) fn new(
+        env: Arc<RuntimeEnv>,
+        options: &QueryOptions,
+        scan_resources: ScanResources,
+    ) -> SessionCache {
+        let partitions = options.threads.max(MIN_PARTITIONS);
+        let memory_bytes = options.memory_bytes;
+        let scan_resources = Arc::new(scan_resources);
+        let mut base_config = SessionConfig::new()
+            .with_target_partitions(partitions)
+            .with_extension(scan_resources.clone());
+        spill::configure(base_config.options_mut(), memory_bytes);
+        SessionCache {
+            env,
+            partitions,
+            memory_bytes,
+            max_gap_fill_buckets: options.max_gap_fill_buckets,
+            scan_resources,
+            base_config,
+            functions: OnceLock::new(),
+            cache: Mutex::default(),
+        }
+    }
+
+    /// Returns the memory pool shared by all queries.
+    pub(crate) fn pool(&self) -> &dyn MemoryPool {
+        self.env.memory_pool.as_ref()
+    }
+
+    /// Removes all pages from the page cache.
+    pub(crate) fn clear_page_cache(&self) {
+        if let Some(cache) = &self.scan_resources.page_cache {
+            cache.clear();
+        }
+    }
+
+    /// Returns the session for one query.
+    pub(crate) fn session(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        system_tables: &Arc<SystemTables>,
+    ) -> SessionState {
+        let mut state = self.base_session(&query_ctx.database, query_ctx.optimizations);
+        query_ctx.attach_to(state.config_mut());
+        state.register_catalog_list(Arc::new(CatalogList {
+            query_ctx: query_ctx.clone(),
+            system_tables: system_tables.clone(),
+        }));
+        state.execution_props_mut().query_execution_start_time =
+            Some(DateTime::from_timestamp_nanos(query_ctx.now.0));
+        state
+    }
+
+    /// Returns the session for a stage from another node, with the given configuration.
+    pub(crate) fn stage_session(&self, config: SessionConfig) -> SessionState {
+        let mut state = self.base_session(&"".into(), Optimizations::On);
+        *state.config_mut() = config.with_extension(self.scan_resources.clone());
+        spill::configure(state.config_mut().options_mut(), self.memory_bytes);
+        state
+    }
+
+    /// Returns the context for decoding and running a task from another node.
+    pub(crate) fn task_context(&self, query_ctx: &Arc<QueryContext>) -> Arc<TaskContext> {
+        let mut config = self.base_config.clone();
+        query_ctx.attach_to(&mut config);
+        let functions = self
+            .functions
+            .get_or_init(|| self.build_session("", Optimizations::On));
+        Arc::new(TaskContext::from(functions).with_session_config(config))
+    }
+
+    /// Returns the context for running an existing plan. It has the query context and the limits,
+    /// but no function registry.
+    pub(crate) fn execution_context(&self, query_ctx: &Arc<QueryContext>) -> Arc<TaskContext> {
+        let config = self.base_config.clone().with_extension(query_ctx.clone());
+        let (scalar, higher, aggregate, window) = Default::default();
+        Arc::new(TaskContext::new(
+            None,
+            String::new(),
+            config,
+            scalar,
+            higher,
+            aggregate,
+            window,
+            self.env.clone(),
+        ))
+    }
+
+    fn base_session(&self, database: &Arc<str>, optimizations: Optimizations) -> SessionState {
+        let key = (database.clone(), optimizations);
+        if let Some(cached) = self.cache.lock().get(&key) {
+            return cached.clone();
+        }
+        let state = self.build_session(database, optimizations);
+        let mut cache = self.cache.lock();
+        if cache.len() >= MAX_CACHED_SESSIONS {
+            cache.clear();
+        }
+        cache.insert(key, state.clone());
+        state
+    }
+
+    fn build_session(&self, database: &str, optimizations: Optimizations) -> SessionState {
+        let mut config = SessionConfig::new()
+            .with_create_default_catalog_and_schema(false)
+            .with_default_catalog_and_schema(CATALOG, database)
+            .with_information_schema(true)
+            .with_extension(self.scan_resources.clone())
+            .with_target_partitions(self.partitions);
+        let options = config.options_mut();
+        options.sql_parser.enable_ident_normalization = false;
+        options.sql_parser.collect_spans = true;
+        // A query that takes the first rows of a derived table relies on that table's order.
+        options.sql_parser.enable_subquery_sort_elimination = false;
+        // These are inlined before physical planning (`scalar_subqueries`), and a side plan could
+        // not be split into stages.
+        options
+            .optimizer
+            .enable_physical_uncorrelated_scalar_subquery = false;
+        // `x IS TRUE` is non-nullable in the logical plan but nullable in the physical one, which
+        // DataFusion reports as an internal error.
+        options.execution.skip_physical_aggregate_schema_check = true;
+        // With two stacked windows, this rule only keeps the rows that one of them needs.
+        options.optimizer.enable_window_limits = false;
+        // No scan uses this filter, and once populated it cannot be decoded on another node.
+        options.optimizer.enable_join_dynamic_filter_pushdown = false;
+        // Top-k aggregation mishandles NaN, withholds groups from window functions, matches columns
+        // by name and allocates ten times the limit. `RunAggregation` applies instead.
+        options.optimizer.enable_topk_aggregation = false;
+        // `SELECT DISTINCT … LIMIT 2` fails if a later rule finds that its input is ordered.
+        options.optimizer.enable_distinct_aggregation_soft_limit = false;
+        spill::configure(options, self.memory_bytes);
+        if optimizations == Optimizations::Off {
+            options.optimizer.enable_dynamic_filter_pushdown = false;
+            options.optimizer.enable_sort_pushdown = false;
+            options.optimizer.repartition_aggregations = false;
+        }
+        let mut state = SessionStateBuilder::new()
+            .with_config(config)
+            .with_runtime_env(self.env.clone())
+            .with_expr_planners(vec![
+                Arc::new(DateArithmeticPlanner),
+                Arc::new(IntervalArithmeticPlanner),
+                Arc::new(LimitOperators),
+            ])
+            .with_relation_planners(vec![
+                Arc::new(RemoveInvalidKeys),
+                Arc::new(TableFunctionPlanner),
+            ])
+            .with_default_features()
+            .with_query_planner(Arc::new(AlluviumQueryPlanner {
+                max_gap_fill_buckets: self.max_gap_fill_buckets,
+            }))
+            .with_analyzer_rules(planner_rules::analyzer_rules(rules::analyzer()))
+            .with_optimizer_rules(planner_rules::optimizer_rules(rules::logical(
+                optimizations,
+            )))
+            .with_physical_optimizer_rules(planner_rules::physical_rules(rules::physical(
+                optimizations,
+            )))
+            .build();
+        functions::register(&mut state);
+        gap_fill::register(&mut state);
+        asof_join::register(&mut state);
+        workarounds::register(&mut state);
+        functions::apply_limits(&mut state);
+        state.register_udtf("latest", Arc::new(LatestFunction));
+        state
+    }
+}
+
+/// DataFusion's default planner, with alluvium's rewrites before and after it.
+#[derive(Debug)]
+struct AlluviumQueryPlanner {
+    max_gap_fill_buckets: usize,
+}
+
+impl AlluviumQueryPlanner {
+    fn plan<'a>(
+        &'a self,
+        logical: &'a LogicalPlan,
+        session: &'a dyn Session,
+    ) -> BoxFuture<'a, Result<Arc<dyn ExecutionPlan>>> {
+        Box::pin(async move {
+            let cancellation = &QueryContext::from_config(session.config())?.cancellation;
+            let logical = short_circuit_predicates(logical)?;
+            let logical = limit_regex_operators(logical)?;
+            let logical = insert_budget_checks(logical)?;
+            let logical = cast_view_arguments(logical)?;
+            let logical = with_cancellable_window_aggregates(logical, cancellation)?;
+
+            let max_buckets = self.max_gap_fill_buckets;
+            let planner = DefaultPhysicalPlanner::with_extension_planners(vec![
+                Arc::new(GapFillPlanner { max_buckets }),
+                Arc::new(AsOfJoinPlanner),
+            ]);
+            let plan = planner.create_physical_plan(&logical, session).await?;
+            make_cancellable(plan, cancellation)
+        })
+    }
+}
+
+impl QueryPlanner for AlluviumQueryPlanner {
+    fn create_physical_plan<'a, 'b, 'c, 'f>(
+        &'a self,
+        logical: &'b LogicalPlan,
+        session: &'c dyn Session,
+    ) -> BoxFuture<'f, Result<Arc<dyn ExecutionPlan>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        'c: 'f,
+        Self: 'f,
+    {
+        self.plan(logical, session)
+    }
+}

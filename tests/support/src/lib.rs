@@ -1,0 +1,8 @@
+//! Fixtures that the tests and benchmarks of `query` and `server` share: nodes with a query engine
+//! that run inside the test's process.
+
+mod node;
+mod test_cluster;
+
+pub use node::{NodeConfig, TestNode};
+pub use test_cluster::TestCluster;
