@@ -50,7 +50,7 @@ pub use options::{
     AccessMode, BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Dialect, Optimizations, Parameter,
     PartialResults, QueryOptions, RunOptions,
 };
-pub use output::formats::Format;
+pub use output::formats::{Encoder, Format};
 pub use runtime::context::Lag;
 pub use runtime::metrics::Metrics;
 pub use runtime::result_stream::{QuerySummary, RESULT_CHANNEL_CAPACITY, ResultStream};

@@ -5,5 +5,5 @@
 //! everything that the binary uses. The binary depends on it, and every other crate has it as a
 //! dev-dependency, which `tests/dst` and `tests/fuzz` do not inherit.
 //!
-//! Add each new dependency of the workspace here; `tests/python/deploy/test_build.py` fails if one
-//! is missing. Cargo's `resolver.feature-unification` can replace this crate once it is stable.
+//! Add each new dependency of the workspace here.
+//! Cargo's `resolver.feature-unification` can replace this crate once it is stable.

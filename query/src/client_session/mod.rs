@@ -33,16 +33,16 @@ use tokio::sync::{Notify, mpsc};
 pub use self::bind::{Bound, Value};
 pub use self::kind::{Control, StatementKind};
 pub use self::prepared::PreparedStatement;
+use crate::Result;
+use crate::catalog::compat;
 use crate::catalog::is_readable;
 use crate::engine::Engine;
 use crate::error::Error;
 use crate::execution::PARAMETER_KEY;
 use crate::execution::outcome::CommandOutcome;
 use crate::options::{Dialect, RunOptions};
-use crate::runtime::result_stream::ResultStream;
-use crate::Result;
 use crate::planning::batch_limits;
-use crate::catalog::compat;
+use crate::runtime::result_stream::ResultStream;
 use sql::runtime::cancel::AbortOnDrop;
 
 /// Number of items that [`Session::offload`] computes ahead of the client.

@@ -10,10 +10,10 @@ use model::schema::TIME_COLUMN;
 use sql::syntax::dialect::AlluviumDialect;
 
 use super::kind::{self, StatementKind};
-use crate::error::{Error, SqlPosition};
-use crate::options::Dialect;
 use crate::Result;
 use crate::catalog::compat;
+use crate::error::{Error, SqlPosition};
+use crate::options::Dialect;
 
 /// Maximum number of placeholders in a text: the limit of PostgreSQL's protocol.
 const MAX_PLACEHOLDERS: usize = u16::MAX as usize;

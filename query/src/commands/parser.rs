@@ -419,7 +419,7 @@ pub(crate) fn parse(
         | "PREPARE" | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START" | "COMMIT" | "ROLLBACK"
         | "GRANT" | "REVOKE" | "USE" | "LOAD" | "ATTACH" | "VACUUM" | "ANALYZE" | "CALL"
         | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => {
-            return Err(not_allowed_error(&first));
+            return Err(not_allowed_error(&first).into());
         }
         _ => return Ok(None),
     };

@@ -20,6 +20,7 @@ use super::output::PlanOutput;
 use super::planner::{CacheKey, PlannedQuery};
 use super::side_effects::Progress;
 use super::{ExecutionScope, QueryExecution};
+use crate::Result;
 use crate::catalog::compat::database_alias;
 use crate::catalog::compat::postgres::reads_catalog;
 use crate::catalog::{is_catalog_query, is_readable};
@@ -32,7 +33,6 @@ use crate::runtime::context::placement::{Exclusions, ExecutionMode, Placement};
 use crate::runtime::context::{ContextParams, QueryContext};
 use crate::runtime::registry::QueryPermit;
 use crate::scan::plan_util::{reads_only_shards, scanned_shards};
-use crate::Result;
 
 impl QueryExecution {
     /// Creates the context for one attempt.

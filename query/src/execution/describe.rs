@@ -10,15 +10,15 @@ use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::logical_expr::{Expr, LogicalPlan};
 use datafusion::physical_plan::stream::EmptyRecordBatchStream;
+use sql::limits;
 use sql::syntax::read_only;
 use sql::walk::{WalkPlan, WalkTree};
-use sql::limits;
 
 use super::QueryExecution;
 use super::output::PlanOutput;
+use crate::Result;
 use crate::execution::outcome::CommandOutcome;
 use crate::runtime::context::QueryContext;
-use crate::Result;
 
 /// The metadata key that marks a field of a description as a parameter. Its name is the
 /// placeholder, such as `$1`.

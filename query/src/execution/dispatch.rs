@@ -10,13 +10,13 @@ use model::ShardId;
 
 use super::output::PlanOutput;
 use super::{ExecutionScope, QueryExecution};
+use crate::Result;
 use crate::distributed::{PlanPurpose, distribute_plan, fail_on_plan_rejection};
 use crate::error::Error;
 use crate::options::PartialResults;
+use crate::planning::batch_limits;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
-use crate::Result;
-use crate::planning::batch_limits;
 
 impl QueryExecution {
     /// Chooses the execution mode for a plan that reads `shards`.

@@ -15,6 +15,7 @@ use sql::limits;
 
 use super::output::{CancellableRunner, ContextGuard, PlanOutput, StartedQuery};
 use super::{ExecutionScope, FailedAttempt, QueryExecution};
+use crate::Result;
 use crate::error::Error;
 use crate::options::{BATCH_ROWS, Dialect, Optimizations, PartialResults};
 use crate::planning::plan_cache::{Fingerprint, LiteralValues, MAX_CACHED_SQL_BYTES};
@@ -22,7 +23,6 @@ use crate::rpc::client;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::{Exclusions, ExecutionMode};
 use crate::runtime::registry::QueryPermit;
-use crate::Result;
 
 /// Attempt number for forwarding a statement without planning it, which precedes all regular
 /// attempts.

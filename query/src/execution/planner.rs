@@ -19,6 +19,8 @@ use datafusion::sql::sqlparser::ast;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::TryStreamExt;
 use futures::future::try_join_all;
+use sql::asof_join;
+use sql::limits;
 use sql::syntax::dialect::AlluviumDialect;
 use sql::syntax::{date_formats, function_aliases, parameters, read_only};
 use sql::walk::WalkPlan;
@@ -29,11 +31,11 @@ use sql::workarounds::numeric::floats;
 use sql::workarounds::subquery::{correlated_limit, not_in};
 use sql::workarounds::window::named_windows;
 use sql::workarounds::{unsupported_syntax, varchar_length};
-use sql::asof_join;
-use sql::limits;
 
 use super::QueryExecution;
 use super::scalar_subqueries::{SubqueryResults, find_scalar_subqueries};
+use crate::Result;
+use crate::catalog::compat;
 use crate::catalog::compat::postgres::PG_CATALOG;
 use crate::distributed::{collect_remote_stats, explain_distributed};
 use crate::error::Error;
@@ -43,8 +45,6 @@ use crate::rpc::client;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
 use crate::scan::plan_util::scanned_shards;
-use crate::Result;
-use crate::catalog::compat;
 
 /// The key of a statement in the plan cache and the route cache.
 pub(super) type CacheKey = (Fingerprint, LiteralValues);
@@ -539,7 +539,7 @@ mod tests {
                 .join(" UNION ALL "),
         ] {
             let tokens = limits::tokenize(&few, 1 << 20);
-            assert!(!matches!(tokens, Err(Error::TooLarge { .. })), "{few}");
+            assert!(!matches!(tokens, Err(sql::Error::TooLarge { .. })), "{few}");
             let parsed = parse(&session, &few);
             assert!(!matches!(parsed, Err(Error::TooLarge { .. })), "{few}");
         }

@@ -16,13 +16,13 @@ use model::{NodeId, ShardId};
 use super::output::{CancellableRunner, ContextGuard, StartedQuery, with_affected_shards};
 use super::side_effects::Progress;
 use super::{ExecutionScope, FailedAttempt, QueryExecution};
+use crate::Result;
 use crate::error::Error;
 use crate::options::{BATCH_ROWS, Consistency, PartialResults};
+use crate::planning::batch_limits;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::{Exclusions, choose_stale_replica};
 use crate::runtime::registry::QueryPermit;
-use crate::Result;
-use crate::planning::batch_limits;
 
 /// Total time that a query waits for its shards to elect leaders. It is shorter than the timeout of
 /// most clients.

@@ -105,9 +105,9 @@ impl ResultStream {
         self.finished = true;
         let cancellation = &self.query_ctx.cancellation;
         Some(Err(if *self.killed.borrow() {
-            cancellation.killed_error()
+            cancellation.killed_error().into()
         } else if cancellation.time_remaining().is_zero() {
-            cancellation.deadline_error()
+            cancellation.deadline_error().into()
         } else {
             Error::Internal {
                 message: "the query ended before its result was complete".to_owned(),
@@ -167,5 +167,5 @@ pub(crate) async fn wait_for_cancellation(
         () = tokio::time::sleep_until(cancellation.deadline().into()) => cancellation.deadline_error(),
     };
     tokio::time::sleep(CANCELLATION_GRACE_PERIOD).await;
-    e
+    e.into()
 }

@@ -332,7 +332,7 @@ impl LocalScanState {
                     .query_ctx
                     .cancellation
                     .check()
-                    .map_err(|e| self.scan.query_ctx.wrap_error(e))?;
+                    .map_err(|e| self.scan.query_ctx.wrap_error(e.into()))?;
                 return Ok(Some(self.scan.limiter.emit(batch)));
             }
             if let Some(rows) = self.paused.take() {

@@ -152,7 +152,7 @@ impl ShardedTable {
                 .unwrap_or_else(|| (0..columns.len()).collect());
             let schema = Arc::new(self.schema.project(&projection)?);
             if shards.is_empty() {
-                return Ok(Arc::new(EmptyExec::new(schema)));
+                return Ok(Arc::new(EmptyExec::new(schema)) as Arc<dyn ExecutionPlan>);
             }
             let projection: Vec<ScanColumn> = projection.iter().map(|&i| columns[i]).collect();
             let filters_fields =

@@ -4,5 +4,5 @@
 mod node;
 mod test_cluster;
 
-pub use node::{NodeConfig, TestNode};
+pub use node::{NodeConfig, TestNode, with_stale_values};
 pub use test_cluster::TestCluster;

@@ -315,7 +315,7 @@ mod tests {
             name: name.to_owned(),
             kind,
         });
-        let names = Arc::new(RwLock::new(names.to_vec()));
+        let names = Arc::new(RwLock::new(names.into()));
         SqlCompleter { names }
             .complete(line, line.len())
             .suggestions()

@@ -28,8 +28,8 @@ use super::context::Context;
 use super::plan::{Plan, Source};
 use super::series::{Row, Series, SeriesKey, Shape};
 use super::syntax::{Page, Value};
+use ::sql::runtime::cancel::check_current;
 use query::Result;
-use sql::runtime::cancel::check_current;
 
 /// The result of a plan, produced on demand.
 pub(super) struct Cursor {

@@ -109,7 +109,7 @@ impl UserDefinedLogicalNodeCore for GapFill {
 /// Plans [`GapFill`] nodes.
 pub struct GapFillPlanner {
     /// Maximum number of buckets in the range.
-    pub(crate) max_buckets: usize,
+    pub max_buckets: usize,
 }
 
 impl GapFillPlanner {

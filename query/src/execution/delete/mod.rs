@@ -25,10 +25,10 @@ use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, ident, lit
 use futures::TryStreamExt;
 use model::schema::TIME_COLUMN;
 use model::{Catalog, TableSchema};
+use sql::limits;
 use sql::syntax::read_only;
 use storage::{Condition, DeletePredicate};
 use xxhash_rust::xxh3::xxh3_128;
-use sql::limits;
 
 use self::matches::Matches;
 use super::QueryExecution;
@@ -36,6 +36,7 @@ use super::describe::{describe_command, parameter_fields};
 use super::insert::lineage::reads_table;
 use super::output::PlanOutput;
 use super::side_effects::Progress;
+use crate::Result;
 use crate::catalog::materialized_view::provider::state_provider;
 use crate::commands::delete_syntax::Delete;
 use crate::distributed::collect_remote_stats;
@@ -44,7 +45,6 @@ use crate::execution::outcome::CommandOutcome;
 use crate::options::{Consistency, PartialResults};
 use crate::runtime::context::QueryContext;
 use crate::scan::plan_util::scanned_shards;
-use crate::Result;
 
 /// The rows that a `DELETE` selects.
 struct Selection<'a> {

@@ -24,8 +24,8 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
-use sql::syntax::read_only;
 use sql::limits;
+use sql::syntax::read_only;
 
 use self::sink::Sink;
 use self::source::SourceRows;
@@ -34,6 +34,7 @@ use super::describe::{describe_command, parameter_fields};
 use super::output::PlanOutput;
 use super::planner::StatementRewrite;
 use super::side_effects::Progress;
+use crate::Result;
 use crate::commands::columns::{self, ColumnDef};
 use crate::commands::execute::create_table;
 use crate::commands::table_syntax::{Destination, Insert};
@@ -42,7 +43,6 @@ use crate::error::Error;
 use crate::execution::outcome::CommandOutcome;
 use crate::runtime::context::QueryContext;
 use crate::scan::plan_util::scanned_shards;
-use crate::Result;
 
 /// The query of an [`Insert`], and the table that its rows go to.
 struct InsertPlan<'a> {

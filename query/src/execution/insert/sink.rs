@@ -9,13 +9,13 @@ use datafusion::arrow::array::RecordBatch;
 use model::ErrorKind;
 
 use super::convert::{convert_batch, remove_empty_rows};
+use crate::Result;
 use crate::commands::columns::{ColumnDef, Role};
 use crate::commands::table_syntax::Insert;
 use crate::error::Error;
 use crate::execution::QueryExecution;
 use crate::execution::side_effects::{Progress, SideEffects};
 use crate::options::batch_writer::{BatchWriter, TargetTable, WriteError};
-use crate::Result;
 use crate::planning::batch_limits;
 
 /// Time for which a batch is retried while the write path is overloaded.

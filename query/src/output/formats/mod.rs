@@ -97,7 +97,7 @@ impl Format {
     }
 
     /// Creates an encoder for a result whose source table is unknown.
-    pub(crate) fn encoder(self, schema: &SchemaRef) -> Result<Box<dyn Encoder>> {
+    pub fn encoder(self, schema: &SchemaRef) -> Result<Box<dyn Encoder>> {
         self.encoder_with_source(schema, None)
     }
 
@@ -105,7 +105,7 @@ impl Format {
     ///
     /// Formats that identify columns by name reject duplicate names, because a reader would lose
     /// one of the columns.
-    pub(crate) fn encoder_with_source(
+    pub fn encoder_with_source(
         self,
         schema: &SchemaRef,
         source: Option<&SourceTable>,
@@ -175,7 +175,7 @@ fn duplicate_column_name(schema: &SchemaRef) -> Option<&str> {
 }
 
 /// Incrementally encodes record batches.
-pub(crate) trait Encoder: Send {
+pub trait Encoder: Send {
     /// Encodes a batch and returns the bytes that are ready to send.
     fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>>;
     /// Returns the final bytes, without which the output is incomplete.

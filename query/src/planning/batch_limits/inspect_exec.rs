@@ -109,7 +109,7 @@ impl PartitionExecution<'_> {
                     .cancellation
                     .check()
                     .map(|()| batch)
-                    .map_err(|e| cancel_ctx.wrap_error(e))
+                    .map_err(|e| cancel_ctx.wrap_error(e.into()))
             })
         });
         // The consumer may process many slow batches without ever yielding.

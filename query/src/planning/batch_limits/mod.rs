@@ -92,7 +92,7 @@ impl BatchInspector for ChargeToAccount {
             execution.context.memory_pool().as_ref(),
             &execution.query_ctx.cancellation,
         )
-        .map_err(|e| execution.query_ctx.wrap_error(e))?;
+        .map_err(|e| execution.query_ctx.wrap_error(e.into()))?;
         account.charge_stream(|| execution.execute())
     }
 }

@@ -16,7 +16,8 @@ use http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER};
 use http::{Extensions, HeaderName, HeaderValue, StatusCode};
 use model::ErrorKind;
 use model::schema::DEFAULT_DATABASE;
-use query::{Engine, Error, RunOptions, encoded_result};
+use query::output::encoded_result;
+use query::{Engine, Error, RunOptions};
 use serde_json::json;
 
 pub(super) use self::params::{RequestError, SqlParams};
