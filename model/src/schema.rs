@@ -128,10 +128,18 @@ pub struct Column {
     pub name: Arc<str>,
     /// Tag or field.
     pub kind: ColumnKind,
-    /// The first value beyond [`MAX_EXACT_INTEGER`] of an integer column. It is committed before
-    /// the value is written, and prevents widening.
+    /// Set if an integer column may hold a value beyond [`MAX_EXACT_INTEGER`]. It prevents widening.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub large_value: Option<i128>,
+    pub large_value: Option<LargeValue>,
+}
+
+/// The reason why widening an integer column could round a stored value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LargeValue {
+    /// The first value beyond [`MAX_EXACT_INTEGER`]. It is committed before it is written.
+    Recorded(i128),
+    /// Unsafe recovery of the metadata may have lost the record of such a value.
+    Unknown,
 }
 
 impl Column {
@@ -489,7 +497,9 @@ impl TableSchema {
         }
         match alteration {
             Alteration::WidenToFloat => column.kind = ColumnKind::Field(ColumnType::F64),
-            Alteration::RecordLargeValue(value) => column.large_value = Some(value),
+            Alteration::RecordLargeValue(value) => {
+                column.large_value = Some(LargeValue::Recorded(value))
+            }
         }
         self.version += 1;
         true
@@ -507,6 +517,14 @@ impl TableSchema {
         // Ensure that rows written with the lost columns do not have a newer schema version than
         // the table. Each column may also have been altered once.
         self.version += u32::from(max_lost) + limit as u32;
+    }
+
+    /// Stops the automatic widening of all integer columns, because the record of a large value may
+    /// have been lost. `ALTER COLUMN` can still widen them.
+    pub fn assume_large_values(&mut self) {
+        for column in self.columns.iter_mut().filter(|column| column.can_widen()) {
+            column.large_value = Some(LargeValue::Unknown);
+        }
     }
 
     /// Returns the error for requesting an existing column with a different kind or type.

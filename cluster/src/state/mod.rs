@@ -426,7 +426,9 @@ impl ClusterState {
                 // The limit that other nodes were configured with is unknown.
                 let limit =
                     MAX_COLUMNS_PER_TABLE.max(table.columns().len() + MIN_SKIPPED_COLUMN_IDS);
-                Arc::make_mut(table).skip_lost_column_ids(limit);
+                let table = Arc::make_mut(table);
+                table.skip_lost_column_ids(limit);
+                table.assume_large_values();
             }
         }
         for &node in lost {

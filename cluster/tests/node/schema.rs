@@ -469,7 +469,7 @@ async fn creating_a_database_advances_only_its_own_retention_cutoff() {
 
 #[tokio::test]
 async fn first_alteration_of_a_column_is_final_and_durable() {
-    use model::schema::{Alteration, ColumnChange};
+    use model::schema::{Alteration, ColumnChange, LargeValue};
 
     let disk = FaultInjectionFileSystem::new(47);
     let (node, _) = start_with_table(&disk).await;
@@ -504,6 +504,9 @@ async fn first_alteration_of_a_column_is_final_and_durable() {
     assert_eq!(state("a"), Some((ColumnKind::Field(ColumnType::F64), None)));
     assert_eq!(
         state("b"),
-        Some((ColumnKind::Field(ColumnType::U64), Some(u64::MAX.into())))
+        Some((
+            ColumnKind::Field(ColumnType::U64),
+            Some(LargeValue::Recorded(u64::MAX.into()))
+        ))
     );
 }

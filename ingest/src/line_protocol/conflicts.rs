@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use hashbrown::HashSet;
-use model::schema::{Alteration, NewColumn, TIME_COLUMN};
+use model::schema::{Alteration, LargeValue, NewColumn, TIME_COLUMN};
 use model::{Column, ColumnKind, ColumnType, TableSchema};
 
 use super::line_error::{LineError, RejectionKind, validate_name};
@@ -188,7 +188,12 @@ impl ConflictRules {
             _ if !is_number(requested) || !is_number(existing) => String::new(),
             _ if self.is_strict => " (the database has strict_schema)".to_owned(),
             (Some(integer), _) => format!(", which cannot represent {integer}"),
-            (None, Some(large)) => format!(" and has held {large}, which is beyond 2^53"),
+            (None, Some(LargeValue::Recorded(large))) => {
+                format!(" and has held {large}, which is beyond 2^53")
+            }
+            (None, Some(LargeValue::Unknown)) => {
+                " and may hold values beyond 2^53 from before a metadata recovery".to_owned()
+            }
             (None, None) => String::new(),
         };
         let fits_float = self.convert(value, ColumnType::F64).is_some();

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use model::schema::{Alteration, ColumnChange, NewColumn};
+use model::schema::{Alteration, ColumnChange, LargeValue, NewColumn};
 use model::{ColumnKind, DatabaseId, TableId, TableSchema};
 
 use super::ParsedBody;
@@ -81,9 +81,9 @@ impl SchemaChanges {
                     });
                 }
                 let alteration = match column.large_value {
-                    Some(value) => Alteration::RecordLargeValue(value),
+                    Some(LargeValue::Recorded(value)) => Alteration::RecordLargeValue(value),
                     None if before.is_some() => Alteration::WidenToFloat,
-                    None => continue,
+                    None | Some(LargeValue::Unknown) => continue,
                 };
                 parsed.column_changes.push(ColumnChange {
                     table: schema.name.clone(),
