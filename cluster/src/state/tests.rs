@@ -444,7 +444,8 @@ fn removed_node_cannot_register_again() {
     let mut state = ClusterState::default();
     state.apply(&Command::Register(node(1, "a")));
     state.apply(&Command::Register(node(2, "a")));
-    assert!(state.nodes[&NodeId(1)].is_removed);
+    state.apply(&Command::RemoveNode { node: NodeId(1) });
+
     assert_eq!(
         state.apply(&Command::Register(node(1, "a"))),
         CommandResult::PreconditionFailed
@@ -671,6 +672,21 @@ fn ids_lost_in_recovery_are_never_reused() {
             .filter(|id| !before.2.contains(id))
             .all(|id| !lost.2.contains(id))
     );
+}
+
+#[test]
+fn integer_columns_are_not_widened_automatically_after_recovery() {
+    let mut state = ClusterState::default();
+    create(&mut state, "d");
+    add(&mut state, "t", &[("v", Some(ColumnType::I64))]);
+    let can_widen = |state: &ClusterState| {
+        let table = &state.catalog.databases["d"].tables["t"];
+        table.column("v").unwrap().can_widen()
+    };
+    assert!(can_widen(&state));
+
+    state.prepare_recovery(&[]);
+    assert!(!can_widen(&state));
 }
 
 #[test]

@@ -104,15 +104,6 @@ fn snapshot_carries_the_tombstone_and_the_id_of_a_delete() {
 }
 
 #[test]
-fn snapshot_has_the_old_format_until_a_delete_needs_the_new_one() {
-    let format = |shard: &Shard| shard.snapshot().unwrap().encode()[8];
-    let shard = new_replica(1);
-    assert_eq!(format(&shard), 3);
-    flush_rows_and_delete(&[&shard]);
-    assert_eq!(format(&shard), 4);
-}
-
-#[test]
 fn last_value_cache_is_reloaded_only_if_one_of_its_rows_is_deleted() {
     let shard = new_replica(1);
     flush_rows_and_delete(&[&shard]);

@@ -92,6 +92,11 @@ fn rows_scattered_over_all_days_are_merged_with_each_day() {
 fn scattered_timestamps_do_not_make_a_scan_open_all_days_at_once() {
     let disk = FaultInjectionFileSystem::new(1);
     let (shard, _) = shard_with_scattered_timestamps(&disk);
+    // The last flush opened every file to look for overlapping rows. A restart closes them.
+    shard.checkpoint().unwrap();
+    drop(shard);
+    let shard = open_on(&disk, 1).unwrap();
+
     let halfway = shard
         .files()
         .into_iter()
