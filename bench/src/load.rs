@@ -122,6 +122,7 @@ impl Requests {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
+
         let is_mqtt = matches!(self.protocol, Protocol::Mqtt);
         let next = Cell::new(0usize);
         let failed = Cell::new(0u64);
@@ -204,6 +205,7 @@ async fn read_response(stream: &mut TcpStream, response: &mut Vec<u8>) -> Result
         if response.starts_with(b"HTTP/1.1 204 ") && response.ends_with(b"\r\n\r\n") {
             return Ok(204);
         }
+
         let Some(headers_end) = response.windows(4).position(|w| w == b"\r\n\r\n") else {
             continue;
         };
@@ -212,6 +214,7 @@ async fn read_response(stream: &mut TcpStream, response: &mut Vec<u8>) -> Result
             .get(9..12)
             .context("truncated status line")?
             .parse()?;
+
         let length = headers
             .lines()
             .filter_map(|l| l.split_once(':'))
@@ -223,6 +226,7 @@ async fn read_response(stream: &mut TcpStream, response: &mut Vec<u8>) -> Result
                 bail!("the server closed the connection");
             }
         }
+
         if status != 204 {
             eprintln!(
                 "{}",

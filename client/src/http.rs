@@ -53,6 +53,7 @@ impl Client {
         } else {
             config_without_trust()
         };
+
         let builder = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
             .user_agent(concat!("alluvium/", env!("CARGO_PKG_VERSION")))
@@ -63,6 +64,7 @@ impl Client {
         // A server that applies backpressure may leave a request body unread for minutes.
         #[cfg(target_os = "linux")]
         let builder = builder.tcp_user_timeout(None);
+
         Ok(Client {
             http: builder
                 .build()
@@ -105,6 +107,7 @@ impl Client {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
+
         let response: Response<Body> = request
             .send()
             .await
@@ -114,6 +117,7 @@ impl Client {
         if status.is_success() {
             return Ok(response);
         }
+
         let retry_after = response
             .headers()
             .get(header::RETRY_AFTER)
@@ -169,12 +173,14 @@ impl Client {
             ("timeout", &timeout),
             ("consistency", consistency),
         ];
+
         // `te: trailers` makes the server send the statistics of a streamed result after its rows.
         let headers = [("content-type", "application/sql"), ("te", "trailers")];
         let request = self.send(Method::POST, "/sql", &parameters, &headers, sql.to_owned());
         let Some(timeout) = self.timeout else {
             return request.await;
         };
+
         let on_timeout = |_| {
             let reason =
                 "no response within the query timeout; the statement may still be executed"

@@ -37,6 +37,7 @@ pub(crate) fn normalize_base_url(url: &str) -> Result<String, Error> {
     let uri: Uri = with_scheme
         .parse()
         .map_err(|e| invalid_url(&format!("{e}")))?;
+
     let scheme = uri
         .scheme_str()
         .filter(|s| matches!(*s, "http" | "https"))
@@ -45,12 +46,14 @@ pub(crate) fn normalize_base_url(url: &str) -> Result<String, Error> {
         .authority()
         .filter(|a| !a.host().is_empty())
         .ok_or_else(|| invalid_url("missing host"))?;
+
     // The connector would ignore an invalid port and connect to port 80.
     if authority.port().is_none() && !authority.as_str().ends_with(authority.host()) {
         return Err(invalid_url(
             "the port must be an integer between 0 and 65535",
         ));
     }
+
     // Drop any user information, which reqwest would send as a second `Authorization` header.
     let address = authority.as_str().rsplit('@').next().unwrap_or_default();
     Ok(format!(

@@ -41,11 +41,13 @@ fn main() {
         .next()
         .unwrap_or(5.0);
     let duration = Duration::from_secs_f64(seconds);
+
     println!(
         "| load | path | requests/s | rows/s | CPU µs/request | CPU s/million rows | median ms | \
          99 % ms |"
     );
     println!("|---|---|--:|--:|--:|--:|--:|--:|");
+
     for rows in [1, 5_000] {
         for direct in [false, true] {
             let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -78,6 +80,7 @@ async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
     } else {
         WritePath::Raft(node.clone())
     });
+
     let next = Arc::new(AtomicU64::new(0));
     let started_at = Instant::now();
     let cpu = cpu_seconds();
@@ -106,12 +109,14 @@ async fn run(dir: &Path, rows: usize, direct: bool, duration: Duration) {
             })
         })
         .collect();
+
     let mut latencies = Vec::new();
     for writer in writers {
         latencies.extend(writer.await.expect("writer panicked"));
     }
     let elapsed = started_at.elapsed().as_secs_f64();
     let cpu = cpu_seconds() - cpu;
+
     latencies.sort_unstable();
     let requests = latencies.len() as f64;
     let quantile_ms =
@@ -134,6 +139,7 @@ async fn create_table(node: &Cluster) -> Arc<TableSchema> {
         .create_database("bench", None, None)
         .await
         .expect("create database");
+
     let mut columns = vec![NewColumn {
         name: "device_id".into(),
         field: None,
@@ -147,6 +153,7 @@ async fn create_table(node: &Cluster) -> Arc<TableSchema> {
         .add_columns("bench", vec![("phone".into(), columns)])
         .await
         .expect("create table");
+
     snapshot
         .catalog
         .database("bench")
@@ -171,6 +178,7 @@ fn shard_write(
             SeriesKey::new([Some(format!("phone-{writer}-{device}").as_str())]).as_bytes(),
         );
     }
+
     batch.row_series = (0..rows).map(|row| (row as u64 % devices) as u32).collect();
     batch.times = (0..rows).map(|row| NOW.0 + *time + row as i64).collect();
     *time += rows as i64;
@@ -183,6 +191,7 @@ fn shard_write(
             valid: None,
         });
     }
+
     let range_version = Epoch(1);
     ShardWrite {
         producer_id: 1,
@@ -241,6 +250,7 @@ impl DirectWriter {
             tier: None,
         })
         .expect("open shard");
+
         let (parts, receiver) = bounded::<(ShardWrite, oneshot::Sender<ApplyOutcome>)>(1_000);
         std::thread::spawn(move || {
             let mut index = 0;
@@ -253,6 +263,7 @@ impl DirectWriter {
                     bytes += next_write.0.batches[0].encoded_len_bound();
                     batch.push(next_write);
                 }
+
                 let (parts, ack_senders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
                 let entry = Entry::Write(parts);
                 let mut encoded = Vec::with_capacity(bytes + 128 * ack_senders.len());
@@ -263,6 +274,7 @@ impl DirectWriter {
                     index: LogIndex(index),
                     payload: &encoded,
                 };
+
                 let appended = wal.append(&[record]).expect("append to WAL");
                 let (done, synced) = bounded(1);
                 wal.sync_async(
@@ -273,6 +285,7 @@ impl DirectWriter {
                     synced.recv().expect("sync callback is called"),
                     "WAL sync failed"
                 );
+
                 let outcomes = shard.apply(Term(1), LogIndex(index), &entry);
                 index += 1;
                 for (ack_sender, outcome) in ack_senders.into_iter().zip(outcomes) {

@@ -61,6 +61,7 @@ impl Anchor {
                 persisted,
             };
         }
+
         let persisted =
             persisted.filter(|persisted| time.0.saturating_sub(persisted.0) > MAX_TRUSTED_GAP);
         if let Some(persisted) = persisted {
@@ -70,6 +71,7 @@ impl Anchor {
                  until it has caught up. If the clock is wrong, correct it and restart the node"
             );
         }
+
         Anchor {
             offset_ns,
             time,

@@ -204,6 +204,7 @@ impl Cluster {
     /// not flush memtables.
     pub async fn shutdown(&self) {
         self.transfer_leadership().await;
+
         let drained = join_all(
             self.services
                 .replicas
@@ -216,11 +217,13 @@ impl Cluster {
             // below.
             tracing::warn!("timed out draining writes; their outcome is unknown");
         }
+
         // The Raft runtime is taken only at the end, so that `drop` still cleans up if this future
         // is cancelled.
         if self.controllers.lock().is_empty() {
             return;
         }
+
         ShardMaintenance::stop(&self.services.replicas.maintenance_handles()).await;
         for slot in self.services.replicas.all() {
             let Ok(running) = &slot.state else { continue };
@@ -228,6 +231,7 @@ impl Cluster {
             running.replica.log().write_end_marker();
         }
         self.services.metadata.shutdown().await;
+
         // The runtime drops its tasks in the background. Wait for the controllers, so that they no
         // longer hold the replicas when the caller reopens the data directory.
         let mut controllers = std::mem::take(&mut *self.controllers.lock());

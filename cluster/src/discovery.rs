@@ -228,6 +228,7 @@ impl Discovery {
             .into_iter()
             .chain(others.iter().cloned())
             .collect();
+
         if self.cluster().is_some() {
             let without_address = NodeInfo {
                 rpc: String::new(),
@@ -238,12 +239,14 @@ impl Discovery {
                 cluster: self.cluster(),
             })
             .expect("in-memory serialization cannot fail");
+
             // The address may also lead to this very process.
             let is_duplicate = |node: &NodeInfo| {
                 node.id == self.local_node.id
                     && node.rpc != self.local_node.rpc
                     && !node.rpc.is_empty()
             };
+
             let mut responses = self.collect_hellos(addresses.iter(), &hello).await;
             let duplicates = responses
                 .iter()
@@ -254,6 +257,7 @@ impl Discovery {
                 .filter(|rpc| !addresses.contains(rpc))
                 .collect();
             responses.extend(self.collect_hellos(more_addresses.iter(), &hello).await);
+
             if let Some(duplicate) = responses
                 .iter()
                 .map(|response| &response.node)
@@ -269,6 +273,7 @@ impl Discovery {
                 return Err(Error::ClusterMismatch { reason });
             }
         }
+
         self.update_identity(|identity| {
             identity.rpc = Some(self.local_node.rpc.clone());
             Ok(())
@@ -396,6 +401,7 @@ impl Discovery {
     ) -> Result<DiscoveryOutcome> {
         let mut rounds = 0_u32;
         let mut warn_after = WARN_AFTER_ROUNDS;
+
         loop {
             let bootstrap_committed = self.bootstrap_committed.notified();
             let initial_voters = self.initial_voters();
@@ -409,6 +415,7 @@ impl Discovery {
             if !initial_voters.is_empty() && self.collect_promises(&initial_voters).await? {
                 return Ok(DiscoveryOutcome::Coordinator(initial_voters));
             }
+
             let previous_promise = self.current_promise();
             let (responses, failures) = self.exchange_hellos(join).await;
             if let Some(PromisedCluster {
@@ -429,6 +436,7 @@ impl Discovery {
                     nodes: Vec::new(),
                 })?;
             }
+
             let promised_to = self.current_promise().map(|promise| promise.cluster);
             let mut join_error = None;
             for response in &responses {
@@ -458,10 +466,12 @@ impl Discovery {
                     }
                 }
             }
+
             if let Some(initial_voters) = self.choose_initial_voters(&responses, bootstrap_expect) {
                 self.start_bootstrap(&initial_voters, new_cluster)?;
                 continue;
             }
+
             rounds += 1;
             if rounds >= warn_after {
                 warn_after *= 2;
@@ -479,6 +489,7 @@ impl Discovery {
                     "no cluster found yet: {reason}"
                 );
             }
+
             tokio::select! {
                 () = bootstrap_committed => {}
                 () = tokio::time::sleep(RETRY_DELAY) => {}
@@ -501,6 +512,7 @@ impl Discovery {
             .iter()
             .filter(|name| **name != self.local_node.rpc)
             .map(|name| self.send_hello(name, &hello));
+
         let mut responses = Vec::new();
         let mut failures = Vec::new();
         for response in join_all(requests).await.into_iter().flatten() {
@@ -515,6 +527,7 @@ impl Discovery {
                 Err(reason) => failures.push(reason),
             }
         }
+
         // A node's own report of its address is more recent than what others have cached, so apply
         // it last.
         let cached_nodes = responses.iter().flat_map(|response| &response.nodes);
@@ -533,6 +546,7 @@ impl Discovery {
             // the error.
             _ => vec![None],
         };
+
         join_all(addresses.into_iter().map(|address| async move {
             let class = ConnectionClass::Votes;
             let path = "/peer/v1/hello";
@@ -547,6 +561,7 @@ impl Discovery {
                     None => self.peers.call_address(name, class, path, hello).await,
                 }
             };
+
             let to_error = |reason: String| {
                 let node = address
                     .map_or_else(|| name.to_owned(), |address| format!("{name} ({address})"));
@@ -572,6 +587,7 @@ impl Discovery {
                 local_node,
             )
             .await?;
+
         let joined: JoinResponse = serde_json::from_slice(&body).map_err(|e| {
             Error::peer_failed(&response.node.name, format!("invalid response: {e}"))
         })?;
@@ -580,6 +596,7 @@ impl Discovery {
                 reason: format!("node {} changed its cluster", response.node.name),
             });
         }
+
         self.commit_bootstrap(&BootstrapPromise {
             cluster,
             nodes: Vec::new(),
@@ -637,6 +654,7 @@ impl Discovery {
             .iter()
             .filter(|node| node.id != self.local_node.id)
             .collect();
+
         let deadline = tokio::time::Instant::now() + PROMISES_TIMEOUT;
         let mut rounds = 0_u32;
         let mut waiting = others.clone();
@@ -672,18 +690,21 @@ impl Discovery {
                     }
                 }
             }
+
             waiting = remaining;
             if !waiting.is_empty() {
                 rounds += 1;
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
+
         self.commit_bootstrap(&promise)?;
         tracing::info!(
             nodes = initial_voters.len(),
             cluster = format!("{cluster:032x}"),
             "cluster bootstrap committed"
         );
+
         for node in others {
             // A node that misses this message learns of the commit in its next discovery round.
             let _ = self.send_bootstrap_message(node, "commit", &promise).await;
@@ -825,6 +846,7 @@ mod tests {
             .iter()
             .map(|listener| listener.local_addr().unwrap())
             .collect();
+
         let (shutdown_tx, shutdown_rx) = watch::channel(false);
         let mut nodes = Vec::new();
         for (listener, id) in listeners.into_iter().zip(1..) {
@@ -844,6 +866,7 @@ mod tests {
                 rpc: None,
                 is_rejoining: false,
             };
+
             let peers = PeerClient::new(
                 local_node.id,
                 PeerSecurity::default(),
@@ -859,6 +882,7 @@ mod tests {
                 assert_eq!(name, "storage:2559");
                 Box::pin(std::future::ready(Ok(all.clone())))
             });
+
             let histories = crate::disk_history::DiskHistories::open(
                 discovery.local_node.clone(),
                 false,
@@ -869,6 +893,7 @@ mod tests {
             )
             .unwrap();
             let handlers = PeerHandlers::new(discovery, histories, peers, disk_space);
+
             let server = PeerServer::new(PeerSecurity::default());
             server.set_handler(handlers.clone());
             let handler_server = server.clone();

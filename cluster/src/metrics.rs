@@ -80,6 +80,7 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         self.logs.register(registry);
         self.tier.register(registry);
+
         let r = registry;
         r.register(
             "alluvium_group_commit_writes",
@@ -125,6 +126,7 @@ impl Metrics {
             "Rows applied by this node's replicas",
             self.applied_rows.clone(),
         );
+
         r.register_with_unit(
             "alluvium_flush_duration",
             "Duration of memtable flushes",
@@ -146,6 +148,7 @@ impl Metrics {
             "Failed flushes",
             self.flush_failures.clone(),
         );
+
         r.register_with_unit(
             "alluvium_compaction_duration",
             "Duration of compactions",
@@ -167,6 +170,7 @@ impl Metrics {
             "Failed compactions",
             self.compaction_failures.clone(),
         );
+
         r.register_with_unit(
             "alluvium_view_refresh_duration",
             "Duration of refreshes of materialized views",
@@ -183,6 +187,7 @@ impl Metrics {
             "Failed background refreshes of materialized views",
             self.view_refresh_failures.clone(),
         );
+
         r.register(
             "alluvium_corrupt_files",
             "Corrupt files that have not been repaired yet",
@@ -198,6 +203,7 @@ impl Metrics {
             "Erasures in the cluster that are not complete",
             self.pending_erasures.clone(),
         );
+
         r.register(
             "alluvium_automatic_splits",
             "Splits that this node has started because of a shard's size or write rate",
@@ -209,6 +215,7 @@ impl Metrics {
             "Bytes of files that this node's new replicas have copied",
             self.move_received_bytes.clone(),
         );
+
         r.register(
             "alluvium_scrubbed_bytes",
             "Bytes read by the scrubber to detect corruption",

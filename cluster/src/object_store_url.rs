@@ -39,6 +39,7 @@ impl FromStr for ObjectStoreUrl {
                  s3://bucket/prefix"
             )
         };
+
         let url = Url::parse(text).map_err(|error| invalid(&error))?;
         let has_credentials = !url.username().is_empty() || url.password().is_some();
         if has_credentials || url.port().is_some() || url.query().is_some() {
@@ -49,6 +50,7 @@ impl FromStr for ObjectStoreUrl {
         if url.fragment().is_some() {
             return Err(invalid(&"a '#' must be written as %23"));
         }
+
         match (url.scheme(), url.host_str()) {
             ("file", None) if text.contains("://") => {}
             ("file", _) => return Err(invalid(&"the path is not absolute")),

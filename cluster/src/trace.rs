@@ -182,6 +182,7 @@ mod tests {
         assert_eq!(with_trace(None, async { current() }).await, None);
         assert_eq!(current(), None);
         assert_eq!(trace_id(&trace), Some("4bf92f3577b34da6a3ce929d0e0e4736"));
+
         for (flags, sampled) in [
             ("01", true),
             ("03", true),
@@ -195,6 +196,7 @@ mod tests {
             .unwrap();
             assert_eq!(is_sampled(&trace), sampled, "{flags}");
         }
+
         let zero = "0".repeat(32);
         for bad in [
             "",

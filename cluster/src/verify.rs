@@ -50,11 +50,13 @@ fn find_missing_files(
     let identity_path = data_dir.join("identity");
     let meta = data_dir.join("meta");
     let has_metadata = has_log(&**disk, &meta.join("wal"))?;
+
     if (has_metadata || !shards.is_empty()) && !path_exists(&**disk, &identity_path)? {
         let message = "file is missing: on startup this directory would be treated as a new node of a \
              different cluster";
         problems.push((identity_path.clone(), message.to_owned()));
     }
+
     // Corruption of this file is reported by `check_state_files`.
     let known_replicas = KnownReplicas::open(disk.clone(), data_dir)
         .map(|known_replicas| known_replicas.shards())
@@ -72,6 +74,7 @@ fn find_missing_files(
              are lost, so no data can be read";
         problems.push((meta.clone(), message.to_owned()));
     }
+
     if has_metadata
         && let Ok((machine, _)) = MetadataStateMachine::open(disk.clone(), meta.join("snapshot"))
         && let Err(Error::Storage(storage::Error::Corrupt {
@@ -82,6 +85,7 @@ fn find_missing_files(
     {
         problems.push((path, message));
     }
+
     let splitting: BTreeSet<u32> = shards
         .iter()
         .filter_map(|shard| shard.manifest.as_ref()?.split.as_ref().map(|s| s.child.0))
@@ -89,6 +93,7 @@ fn find_missing_files(
     for shard in &shards {
         shard.check(&**disk, splitting.contains(&shard.id), problems)?;
     }
+
     let mut expected: BTreeSet<ShardId> = known_replicas.into_iter().collect();
     // The replica list is exact, whereas the local metadata may be stale if this node has left the
     // metadata group. Use the metadata only if the list is missing.
@@ -103,6 +108,7 @@ fn find_missing_files(
             expected_shards(&stored.state, &identity).filter(|shard| !splitting.contains(&shard.0)),
         );
     }
+
     let has_dir = |shard: ShardId| shards.iter().any(|shard_dir| shard_dir.id == shard.0);
     for shard in expected.into_iter().filter(|shard| !has_dir(*shard)) {
         problems.push(missing_shard_problem(data_dir, shard));
@@ -125,6 +131,7 @@ pub fn find_shards_without_manifest(
     let before = known_replicas();
     let shards = ShardDirState::list(&**disk, data_dir)?;
     let after = known_replicas();
+
     let is_missing = |shard: &ShardId| {
         after.contains(shard) && !shards.iter().any(|shard_dir| shard_dir.id == shard.0)
     };
@@ -133,6 +140,7 @@ pub fn find_shards_without_manifest(
         .filter(is_missing)
         .map(|shard| missing_shard_problem(data_dir, shard))
         .collect();
+
     for shard in shards.iter().filter(|shard| !shard.manifest_exists) {
         let path = shard.dir.join("data").join(manifest::FILE_NAME);
         // Read the purge index first: the WAL only purges entries that a manifest already covers.
@@ -223,6 +231,7 @@ impl ShardDirState {
             {
                 continue;
             }
+
             let manifest_exists = path_exists(disk, &dir.join("data").join(manifest::FILE_NAME))?;
             let manifest = Manifest::load(disk, &dir.join("data")).ok().flatten();
             let has_log = has_log(disk, &dir.join("wal"))?;
@@ -248,6 +257,7 @@ impl ShardDirState {
         let log = self.dir.join("wal");
         let data = self.dir.join("data");
         let replica = self.dir.join("replica");
+
         if !self.has_log {
             let has_files = self.manifest_exists || path_exists(disk, &data.join("parquet"))?;
             if has_files && !is_splitting {
@@ -257,6 +267,7 @@ impl ShardDirState {
             }
             return Ok(());
         }
+
         if !path_exists(disk, &replica)? {
             problems.push((
                 replica,
@@ -265,6 +276,7 @@ impl ShardDirState {
                     .to_owned(),
             ));
         }
+
         let Some(purged) = last_purged_index(disk, &log) else {
             return Ok(());
         };
@@ -347,6 +359,7 @@ mod tests {
             moves: Default::default(),
             peers: None,
         };
+
         let node = Cluster::start(options).await.unwrap();
         node.catalog_service()
             .create_database("fleet", None, None)
@@ -354,6 +367,7 @@ mod tests {
             .unwrap();
         node.shutdown().await;
         drop(node);
+
         KnownReplicas::open(disk.clone(), &data_dir)
             .unwrap()
             .remove(ShardId(0))
@@ -362,6 +376,7 @@ mod tests {
             .unwrap();
         let problems = check_data_dir(&disk, &data_dir);
         assert!(problems.is_empty(), "{problems:?}");
+
         disk.remove(&data_dir.join("replicas")).unwrap();
         let problems = check_data_dir(&disk, &data_dir);
         assert!(

@@ -44,6 +44,7 @@ fn bodies_for_devices(devices: u32, lines: usize, count: usize) -> Vec<Vec<u8>> 
         duplicate_pct: 0.0,
         offline_pct: 0.0,
     });
+
     let body = |_| {
         let mut body = Vec::new();
         (0..lines).for_each(|_| {
@@ -68,6 +69,7 @@ fn schema(parser: &mut Parser, bodies: &[Vec<u8>]) -> Arc<DatabaseSchema> {
         view_names: Default::default(),
         tables: BTreeMap::new(),
     };
+
     for body in bodies {
         for (name, columns) in parser
             .parse(body, &options(None))
@@ -87,6 +89,7 @@ fn schema(parser: &mut Parser, bodies: &[Vec<u8>]) -> Arc<DatabaseSchema> {
             }
         }
     }
+
     Arc::new(schema)
 }
 
@@ -116,6 +119,7 @@ fn parse(bencher: Bencher<'_, '_>, mut parser: Parser, bodies: &[Vec<u8>], lines
             lines
         );
     }
+
     let next = Cell::new(0);
     let body = || {
         next.set((next.get() + 1) % bodies.len());
@@ -124,6 +128,7 @@ fn parse(bencher: Bencher<'_, '_>, mut parser: Parser, bodies: &[Vec<u8>], lines
             .expect("it was parsed before")
             .rows
     };
+
     bencher
         .counter(ItemsCount::new(lines))
         .counter(BytesCount::new(

@@ -30,17 +30,20 @@ fn main() {
         [_, lines, connections] => vec![(lines as usize, connections as usize)],
         _ => vec![(1, 64), (10, 64), (100, 1), (5_000, 2)],
     };
+
     println!(
         "| lines | connections | requests/s | rows/s | CPU µs/request | CPU s/million rows | \
          median ms | 99 % ms |"
     );
     println!("|--:|--:|--:|--:|--:|--:|--:|--:|");
+
     for (lines, connections) in loads {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
             .build()
             .expect("a runtime");
+
         // Use the target directory because the system temporary directory may be a tmpfs, where
         // fsync is free.
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
@@ -57,6 +60,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
     })
     .await
     .expect("the node starts");
+
     let options = IngestOptions {
         auto_create_databases: true,
         max_body_bytes: 32 << 20,
@@ -66,6 +70,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         producer_id: 1,
     };
     let ingest = Ingest::new(cluster.clone(), options);
+
     let request = WriteRequest {
         database: "bench",
         decoder: ingest::LineProtocolDecoder::Influx.shared(),
@@ -73,6 +78,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         accept_partial: true,
         idempotency_key: None,
     };
+
     // Generate up to a million rows and send them repeatedly. The cost of a write does not depend
     // on what is already stored.
     let bodies: Arc<Vec<Bytes>> = Arc::new(bodies(lines, (1_000_000 / lines).min(200_000)));
@@ -82,6 +88,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         .await
         .expect("failed to create the tables");
     drop(permit);
+
     let next = Arc::new(AtomicUsize::new(0));
     let started = Instant::now();
     let cpu = cpu_seconds();
@@ -112,12 +119,14 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
             })
         })
         .collect();
+
     let mut latencies = Vec::new();
     for writer in writers {
         latencies.extend(writer.await.expect("no panic"));
     }
     let elapsed = started.elapsed().as_secs_f64();
     let cpu = cpu_seconds() - cpu;
+
     latencies.sort_unstable();
     let requests = latencies.len() as f64;
     let quantile_ms =
@@ -131,6 +140,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         quantile_ms(0.5),
         quantile_ms(0.99),
     );
+
     cluster.shutdown().await;
 }
 
@@ -147,6 +157,7 @@ fn bodies(lines: usize, count: usize) -> Vec<Bytes> {
         duplicate_pct: 0.0,
         offline_pct: 0.0,
     });
+
     let body = |_| {
         let mut body = Vec::new();
         (0..lines).for_each(|_| {

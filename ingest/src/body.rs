@@ -144,6 +144,7 @@ async fn read_gzip(
         permit,
         limit_error: None,
     });
+
     let mut received = 0;
     let mut work_since_yield = 0;
     while let Some(chunk) = poll_fn(|cx| body.poll_chunk(cx)).await? {
@@ -151,6 +152,7 @@ async fn read_gzip(
         if received > limit {
             return Err(too_large_as_sent(limit));
         }
+
         for slice in chunk.chunks(INFLATE_CHUNK_BYTES) {
             let before = members.output_len();
             if let Err(error) = members.write_all(slice, received) {
@@ -164,6 +166,7 @@ async fn read_gzip(
             }
         }
     }
+
     if received == 0 {
         return Ok(Bytes::new());
     }
@@ -372,6 +375,7 @@ mod tests {
                 stage: "as sent"
             }
         ));
+
         let bomb = gzip(&vec![0; 10_000_000]);
         assert!(bomb.len() < 20_000);
         let admission = AdmissionController::new(1 << 30);
@@ -384,6 +388,7 @@ mod tests {
         )
         .await
         .unwrap_err();
+
         assert!(matches!(
             error,
             Error::BodyTooLarge {
@@ -423,11 +428,13 @@ mod tests {
                 "{members} members"
             );
         }
+
         let (rejected, polls) = read_counting_polls(&empty.repeat(50_000)).await;
         let expected = "could not read the body: gzip: more than 1000 members and one for every 256 bytes \
              (limit max_gzip_members, fixed)";
         assert_eq!(rejected.unwrap_err().to_string(), expected);
         assert!(polls >= 1);
+
         // Members with several lines each are large enough to stay within the limit.
         let mut text = Vec::new();
         let mut members = Vec::new();
@@ -444,6 +451,7 @@ mod tests {
             text.extend_from_slice(lines.as_bytes());
             members.extend(gzip(lines.as_bytes()));
         }
+
         let (read, polls) = read_counting_polls(&members).await;
         assert_eq!(read.unwrap(), text);
         assert!(

@@ -61,6 +61,7 @@ impl Metrics {
             Unit::Bytes,
             self.bytes.clone(),
         );
+
         registry.register(
             "alluvium_ingest_overloaded_requests",
             "Writes rejected because of backpressure: too many bytes in flight or queued, or a \

@@ -264,6 +264,7 @@ mod tests {
                 .table(TableId(id))
                 .map(|(database, table)| (&*database.name, &*table.name))
         }
+
         let mut original = catalog(&[("a", &[1, 2]), ("bb", &[3])]);
         assert_eq!(
             [1, 2, 3, 4].map(|id| names(&original, id)),
@@ -274,6 +275,7 @@ mod tests {
                 None
             ]
         );
+
         // Mutate in place: drop tables, reuse the name of one, and add a new one.
         original.databases = catalog(&[("a", &[2, 4]), ("bb", &[])]).databases;
         Arc::make_mut(original.databases.get_mut("a").unwrap())

@@ -182,6 +182,7 @@ impl<'a> Iterator for KeyTags<'a> {
                 let rest = &self.bytes[start..];
                 let mut unescaped: Option<Vec<u8>> = None;
                 let mut from = 0;
+
                 loop {
                     let Some(zero) = rest[from..].iter().position(|&b| b == 0).map(|p| p + from)
                     else {

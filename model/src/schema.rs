@@ -451,6 +451,7 @@ impl TableSchema {
                 Err(self.conflict(existing, new.field))
             };
         }
+
         validate_name("column", &new.name)?;
         if &*new.name == TIME_COLUMN {
             return Err(invalid_name(
@@ -465,6 +466,7 @@ impl TableSchema {
                 limit,
             });
         }
+
         let (id, kind) = match new.field {
             None if &*new.name == routing_tag => (ColumnId(0), ColumnKind::Tag { position: 0 }),
             None => {
@@ -474,6 +476,7 @@ impl TableSchema {
             }
             Some(field) => (self.allocate_id(), ColumnKind::Field(field)),
         };
+
         self.by_name.insert(new.name.clone(), self.columns.len());
         self.columns.push(Column {
             id,

@@ -66,9 +66,11 @@ impl TableSchema {
             table: self.name.clone(),
             reason,
         })?;
+
         if table == *self {
             return Ok(None);
         }
+
         table.version += 1;
         if !matches!(change, TableChange::Retention(_)) {
             table.min_version = table.version;

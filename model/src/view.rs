@@ -188,6 +188,7 @@ impl MaterializedView {
         (table.version, table.min_version) = (source.version, source.min_version);
         table.view_source = Some(source.clone());
         table.columns.extend(source.tags().into_iter().cloned());
+
         for state in &self.states {
             let field = state.field.and_then(|id| source.column_by_id(id));
             let kind = match (state.kind, field) {
@@ -204,6 +205,7 @@ impl MaterializedView {
                 large_value: None,
             });
         }
+
         table.index_names();
         Arc::new(table)
     }
@@ -228,6 +230,7 @@ impl TableSchema {
             view: definition.name.clone(),
             reason,
         };
+
         if self.views.len() >= MAX_VIEWS_PER_TABLE {
             return Err(invalid(format!(
                 "table '{}' already has {MAX_VIEWS_PER_TABLE} views; drop one first",
@@ -238,6 +241,7 @@ impl TableSchema {
             let reason = format!("it has more than {MAX_VIEW_COLUMNS} columns; split it in two");
             return Err(invalid(reason));
         }
+
         let mut needed: Vec<(StateKind, Option<ColumnId>)> = vec![(StateKind::Count, None)];
         for (name, output) in &definition.columns {
             validate_name("column", name)?;
@@ -258,10 +262,12 @@ impl TableSchema {
                 }
             }
         }
+
         if needed.len() > usize::from(u16::MAX - self.next_column) {
             let reason = format!("table '{}' has no column ids left; copy it", self.name);
             return Err(invalid(reason));
         }
+
         let states = needed.into_iter().map(|(kind, field)| StateColumn {
             id: self.allocate_id(),
             kind,

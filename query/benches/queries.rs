@@ -41,6 +41,7 @@ fn populated_node() -> &'static (Runtime, TestNode) {
             }
             node
         });
+
         (runtime, node)
     })
 }

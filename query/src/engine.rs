@@ -63,6 +63,7 @@ impl Engine {
         let startup_error = |action: &str, e: &dyn std::fmt::Display| Error::Internal {
             message: format!("failed to {action}: {e}"),
         };
+
         match std::fs::remove_dir_all(&options.spill_dir) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                 return Err(startup_error(
@@ -72,6 +73,7 @@ impl Engine {
             }
             _ => {}
         }
+
         let env = RuntimeEnvBuilder::new()
             .with_memory_pool(Arc::new(QueryMemoryPool::new(options.memory_bytes)))
             .with_disk_manager_builder(spill::disk_manager(&options))
@@ -79,6 +81,7 @@ impl Engine {
         // DataFusion registers the local file system by default. Queries must not reach the
         // server's files.
         env.deregister_object_store(ObjectStoreUrl::local_filesystem().as_ref())?;
+
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(options.threads)
             .max_blocking_threads(BLOCKING_THREADS)
@@ -89,6 +92,7 @@ impl Engine {
             .build()
             .map_err(|e| startup_error("start the query threads", &e))?;
         panic_guard::install_hook();
+
         let metrics = Metrics::default();
         let last_id = cluster
             .peers()
@@ -99,6 +103,7 @@ impl Engine {
             options.max_concurrent_per_token,
             metrics.clone(),
         );
+
         let system_tables = SystemTables {
             cluster: cluster.clone(),
             registry: registry.clone(),
@@ -107,6 +112,7 @@ impl Engine {
         let scan_resources = ScanResources::new(&options, metrics.page_cache.clone());
         let sessions = Arc::new(SessionCache::new(env.clone(), &options, scan_resources));
         let distributed = DistributedRuntime::new(cluster.clone(), sessions.clone(), env);
+
         let executor = Executor {
             cluster,
             options,
@@ -119,6 +125,7 @@ impl Engine {
             route_cache: RouteCache::default(),
         };
         let executor = Arc::new(executor);
+
         let listener = Arc::downgrade(&executor);
         executor.cluster.erasure_service().add_listener(listener);
         Ok(Arc::new(Engine {

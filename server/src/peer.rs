@@ -116,18 +116,21 @@ impl PeerListener {
             .thread_name("peers")
             .enable_all()
             .build()?;
+
         let queries = Arc::<PeerQueries>::default();
         let router = Arc::new(PeerRouter {
             peer_server: peer_server.clone(),
             queries: queries.clone(),
         });
         let tls = tls.map(|tls| Arc::new(move || tls.server()) as ServerTls);
+
         // The channel is closed only when the runtime shuts down.
         let (closing, closed) = watch::channel(false);
         let listener = {
             let _guard = runtime.enter();
             TcpListener::from_std(listener)?
         };
+
         let handler = move |request| {
             let router = router.clone();
             async move { router.handle(request).await }
@@ -144,6 +147,7 @@ impl PeerListener {
             )
             .await;
         });
+
         Ok(PeerListener {
             address,
             queries,

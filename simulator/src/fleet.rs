@@ -125,6 +125,7 @@ impl Fleet {
             options.devices > 0 && !options.kinds.is_empty(),
             "a fleet needs at least one device and one kind"
         );
+
         let mut rng = SmallRng::seed_from_u64(options.seed);
         let mut events = BinaryHeap::with_capacity(options.devices as usize);
         let mut time_overflowed = false;
@@ -151,6 +152,7 @@ impl Fleet {
                 }
             })
             .collect();
+
         let scheduled = u64::from(options.devices);
         Fleet {
             options,
@@ -190,6 +192,7 @@ impl Fleet {
                 out.extend_from_slice(&line.text);
                 return Some(line.point);
             }
+
             if !self.draining
                 && self
                     .options
@@ -198,6 +201,7 @@ impl Fleet {
             {
                 self.draining = true;
             }
+
             if self
                 .events
                 .peek()
@@ -205,6 +209,7 @@ impl Fleet {
             {
                 return None;
             }
+
             let Some(Reverse(ScheduledEvent { at, event, .. })) = self.events.pop() else {
                 self.drain_buffers()?;
                 continue;
@@ -247,6 +252,7 @@ impl Fleet {
         self.values.clear();
         self.values.resize(kind.fields().len(), Value::Missing);
         state.device.report(at, elapsed_s, &mut self.values);
+
         let time_ms = (at.saturating_add(state.device.skew_ns) / MS).max(state.last_time_ms + 1);
         let Some(time_ns) = time_ms.checked_mul(MS) else {
             self.time_overflowed = true;
@@ -289,6 +295,7 @@ impl Fleet {
             let deliver_at = at.saturating_add(self.rng.random_range(1_000..120_000) * MS);
             self.deliver_later(deliver_at, line);
         }
+
         if self.is_offline(index, at) {
             let state = &mut self.devices[index as usize];
             if state.buffered.len() == BUFFERED_LINES {
@@ -303,6 +310,7 @@ impl Fleet {
             });
             return None;
         }
+
         let state = &mut self.devices[index as usize];
         if !state.buffered.is_empty() {
             // The device is back online. Deliver its buffered lines before this one.
@@ -313,6 +321,7 @@ impl Fleet {
             });
             return None;
         }
+
         if self
             .rng
             .random_bool((self.options.late_pct / 100.0).clamp(0.0, 1.0))
@@ -325,6 +334,7 @@ impl Fleet {
             self.deliver_later(deliver_at, line);
             return None;
         }
+
         out.extend_from_slice(&self.text);
         Some(point)
     }
@@ -342,6 +352,7 @@ impl Fleet {
         if fraction == 0.0 {
             return false;
         }
+
         let elapsed = at.saturating_sub(self.options.start_ns);
         let storm = elapsed / STORM_INTERVAL_NS;
         let storm_ends = (at - elapsed % STORM_INTERVAL_NS).saturating_add(240_000 * MS);
@@ -349,12 +360,14 @@ impl Fleet {
         if at < state.offline_until_ns {
             return true;
         }
+
         let mut storm_rng =
             SmallRng::seed_from_u64(self.options.seed ^ (storm as u64) << 32 ^ u64::from(index));
         if storm > 0 && at < storm_ends && storm_rng.random_bool(STORM_FRACTION) {
             state.offline_until_ns = storm_ends;
             return true;
         }
+
         let disconnect_probability = fraction / (OFFLINE_INTERVALS * (1.0 - fraction));
         if self.rng.random_bool(disconnect_probability.min(1.0)) {
             let intervals = self.rng.random_range(1.0..2.0 * OFFLINE_INTERVALS);

@@ -86,10 +86,12 @@ pub(crate) fn write_fields(
         if *value == Value::Missing {
             continue;
         }
+
         out.push(if first { b' ' } else { b',' });
         first = false;
         out.extend_from_slice(spec.name.as_bytes());
         out.push(b'=');
+
         let cell = match (*value, spec.kind) {
             (Value::Fixed(scaled), FieldKind::Fixed(decimals)) => {
                 write_fixed(out, scaled, decimals);
@@ -122,6 +124,7 @@ pub(crate) fn write_fields(
         };
         hash = hash.wrapping_add(cell);
     }
+
     (!first).then_some(hash)
 }
 

@@ -66,6 +66,7 @@ impl Publisher {
                 }
             }
         };
+
         let to_failure = |reason: String| RequestFailure {
             reason,
             stage: FailureStage::Response,
@@ -74,6 +75,7 @@ impl Publisher {
         client
             .try_publish(topic, QoS::AtLeastOnce, false, body)
             .map_err(|error| to_failure(error.to_string()))?;
+
         let ack = loop {
             let event = tokio::time::timeout(RESPONSE_TIMEOUT, events.poll())
                 .await
@@ -84,6 +86,7 @@ impl Publisher {
             }
         };
         self.connection = Some((client, events));
+
         if ack.reason == PubAckReason::Success {
             return Ok(None);
         }
@@ -152,6 +155,7 @@ pub(crate) async fn with_http_urls(options: &SendOptions) -> Result<SendOptions,
     if mqtt_urls.is_empty() || !http.urls.is_empty() {
         return Ok(http);
     }
+
     for url in mqtt_urls {
         let (_client, mut events) = create_client(&url, options);
         let Ok(Event::Incoming(Packet::ConnAck(ack))) = events.poll().await else {
@@ -165,6 +169,7 @@ pub(crate) async fn with_http_urls(options: &SendOptions) -> Result<SendOptions,
             }
         }
     }
+
     if http.urls.is_empty() {
         let reason = "no MQTT server reported an HTTP port: add an HTTP URL to the server URLs";
         return Err(SendError::ReadBack(reason.to_owned()));

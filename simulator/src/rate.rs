@@ -58,6 +58,7 @@ mod tests {
                 ..options()
             })
         };
+
         for (batch, rate, lines) in [
             (5_000, None, 5_000),
             (5_000, Some(100.0), 10),
@@ -68,6 +69,7 @@ mod tests {
         ] {
             assert_eq!(limiter(batch, rate).batch_lines, lines, "{batch} {rate:?}");
         }
+
         let slow = limiter(5_000, Some(100.0));
         assert_eq!(
             (
@@ -84,6 +86,7 @@ mod tests {
         assert!(
             !slow.is_expired(slow.next_batch_due(190)) && slow.is_expired(slow.next_batch_due(200))
         );
+
         assert_eq!(
             limiter(5_000, None).next_batch_due(1_000_000),
             Duration::ZERO

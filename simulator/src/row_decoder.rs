@@ -50,6 +50,7 @@ impl<'de> Visitor<'de> for RowVisitor {
             time_ns: None,
             hash: 0,
         };
+
         while let Some(column) = map.next_key::<CowStr<'de>>()? {
             let column = &*column.0;
             let cell = match column {
@@ -105,6 +106,7 @@ impl<'de> Visitor<'de> for RowVisitor {
             };
             row.hash = row.hash.wrapping_add(cell);
         }
+
         Ok(row)
     }
 }

@@ -166,6 +166,7 @@ pub async fn run(
             .map(mqtt::to_uri)
             .collect::<Result<_, _>>()?
     };
+
     let connections = options.connections.max(1);
     let (batches, queue) = mpsc::channel::<Batch>(connections * 2);
     let started = Instant::now();
@@ -183,6 +184,7 @@ pub async fn run(
         was_reachable: AtomicBool::new(false),
         options,
     });
+
     let queue = Arc::new(AsyncMutex::new(queue));
     let senders: Vec<_> = (0..connections)
         .map(|sender_index| {
@@ -192,6 +194,7 @@ pub async fn run(
         })
         .collect();
     drop(queue);
+
     let generated = produce_batches(&run, Fleet::new(fleet), batches, started).await;
     let mut latencies = LatencyHistogram::default();
     let mut failure = generated
@@ -202,6 +205,7 @@ pub async fn run(
         latencies.merge(&sender_latencies);
         failure = result.err().or(failure);
     }
+
     let seconds = started.elapsed().as_secs_f64();
     let run = Arc::into_inner(run).expect("all senders have finished");
     let ledger = run.ledger.into_inner().expect("no sender panicked");
@@ -232,6 +236,7 @@ pub async fn run(
         rows_before: None,
         verdict: None,
     };
+
     Ok(RunOutcome {
         report,
         ledger,
@@ -259,6 +264,7 @@ async fn produce_batches(
                 fleet.finish();
             }
         }
+
         let mut body = Vec::with_capacity(limiter.batch_lines * 256);
         let mut lines: Vec<PointInfo> = Vec::with_capacity(limiter.batch_lines);
         while lines.len() < limiter.batch_lines {
@@ -273,6 +279,7 @@ async fn produce_batches(
                 has_time_overflowed: fleet.has_time_overflowed(),
             };
         }
+
         // Sleep only after filling the batch, so that the run does not wait for an empty one.
         tokio::time::sleep_until(started + due).await;
         let (start, end) = {
@@ -284,6 +291,7 @@ async fn produce_batches(
             (start, ledger.len())
         };
         generated += lines.len() as u64;
+
         if batches
             .send(Batch {
                 body: body.into(),
@@ -337,6 +345,7 @@ impl RunState {
         self.progress
             .bytes
             .fetch_add(batch.body.len() as u64, Relaxed);
+
         let mut delays = RETRY_BACKOFF.build();
         let first_attempt = Instant::now();
         // Whether an earlier attempt may have stored the batch.
@@ -347,6 +356,7 @@ impl RunState {
             let uri = &self.uris[server];
             sender.next_server += 1;
             attempts += 1;
+
             let sent_at = Instant::now();
             let result = match sender.publishers.get_mut(server) {
                 Some(publisher) => self.try_publish(publisher, batch, maybe_stored).await,
@@ -361,10 +371,12 @@ impl RunState {
                 latencies.record(sent_at.elapsed().as_micros() as u64);
                 return Ok(());
             };
+
             self.was_reachable
                 .fetch_or(failure.was_connected(), Relaxed);
             tracing::debug!(%uri, reason = failure.reason, "retrying batch");
             maybe_stored |= failure.was_connected();
+
             let stalled_for = self
                 .last_response
                 .lock()
@@ -378,6 +390,7 @@ impl RunState {
             if never_reachable || stalled_for > self.options.retry_timeout {
                 return Err(failure.into_fatal(uri, stalled_for.as_secs()));
             }
+
             self.progress.retries.fetch_add(1, Relaxed);
             let backoff = delays.next().expect("the backoff has no attempt limit");
             tokio::time::sleep(retry_after.unwrap_or(backoff).min(MAX_RETRY_AFTER)).await;
@@ -451,6 +464,7 @@ impl RunState {
         if let Some(token) = &self.options.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
+
         let to_failure = |reason: String| RequestFailure {
             reason,
             stage: FailureStage::Response,
@@ -463,6 +477,7 @@ impl RunState {
             .await
             .map_err(|_| to_failure("no response within 60 s".to_owned()))?
             .map_err(|e| RequestFailure::from_client_error(&e))?;
+
         let status = response.status();
         let retry_after = response
             .headers()
@@ -475,6 +490,7 @@ impl RunState {
             .await
             .map_err(|e| to_failure(e.to_string()))?
             .to_bytes();
+
         Ok(WriteResponse {
             status,
             retry_after,
@@ -495,6 +511,7 @@ impl RunState {
         } else {
             WriteOutcome::Rejected
         };
+
         match status.as_u16() {
             204 => {
                 self.record_outcome(batch.start, batch.end, WriteOutcome::Acknowledged);
@@ -514,6 +531,7 @@ impl RunState {
                 self.progress.rejected.fetch_add(lines, Relaxed);
             }
         }
+
         self.record_completion(lines);
         ResponseAction::Done
     }
@@ -540,6 +558,7 @@ impl RunState {
         } else {
             lines
         };
+
         self.record_outcome(
             batch.start,
             batch.start + known_lines,
@@ -548,6 +567,7 @@ impl RunState {
         for end in line_numbers.iter().map(|number| batch.start + number) {
             self.record_outcome(end - 1, end, WriteOutcome::Rejected);
         }
+
         let acknowledged = known_lines - line_numbers.len();
         self.progress
             .acknowledged

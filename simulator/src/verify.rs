@@ -35,6 +35,7 @@ pub async fn count_rows(options: &SendOptions, kinds: &[DeviceKind]) -> Result<u
         was_reachable: false,
         ..FailoverClient::new(options, IDLE_TIMEOUT)?
     };
+
     let mut rows = 0;
     for kind in distinct_kinds(kinds) {
         match servers
@@ -57,6 +58,7 @@ pub async fn count_rows(options: &SendOptions, kinds: &[DeviceKind]) -> Result<u
             Err(error) => return Err(error),
         }
     }
+
     Ok(rows)
 }
 
@@ -97,6 +99,7 @@ async fn compare(
         if !verifier.expects(kind) {
             continue;
         }
+
         let mut first_failure: Option<Instant> = None;
         loop {
             let response = servers.query(&format!("SELECT * FROM {kind}")).await?;
@@ -111,6 +114,7 @@ async fn compare(
             else {
                 break;
             };
+
             // A node that is killed truncates its responses. Truncation is detectable, so retry the
             // query.
             if first_failure.get_or_insert_with(Instant::now).elapsed()
@@ -124,6 +128,7 @@ async fn compare(
             progress.verified.fetch_sub(verifier.restart(kind), Relaxed);
         }
     }
+
     Ok(verifier.finish())
 }
 
@@ -146,11 +151,13 @@ async fn read_table(
         let Some(data) = frame.data_ref() else {
             continue;
         };
+
         buffer.extend_from_slice(data);
         let complete_len = buffer
             .iter()
             .rposition(|&b| b == b'\n')
             .map_or(0, |p| p + 1);
+
         let mut rows = 0;
         for line in buffer[..complete_len]
             .split(|&b| b == b'\n')
@@ -162,6 +169,7 @@ async fn read_table(
         progress.verified.fetch_add(rows, Relaxed);
         buffer.drain(..complete_len);
     }
+
     if !buffer.is_empty() {
         check_line(verifier, kind, &buffer).map_err(SendError::ReadBack)?;
     }
@@ -216,6 +224,7 @@ impl<'a> FailoverClient<'a> {
                 .uris
                 .get(self.current % self.uris.len().max(1))
                 .ok_or_else(|| SendError::ReadBack("no server URL specified".to_owned()))?;
+
             let mut request = Request::builder()
                 .method(Method::POST)
                 .uri(uri)
@@ -226,6 +235,7 @@ impl<'a> FailoverClient<'a> {
             let request = request
                 .body(Full::new(Bytes::from(sql.to_owned())))
                 .map_err(|e| SendError::ReadBack(e.to_string()))?;
+
             let attempt = async {
                 let response = self
                     .client
@@ -236,6 +246,7 @@ impl<'a> FailoverClient<'a> {
                 if status.is_success() {
                     return Ok(response.into_body());
                 }
+
                 let text = response
                     .into_body()
                     .collect()
@@ -251,6 +262,7 @@ impl<'a> FailoverClient<'a> {
                     status.is_server_error(),
                 ))
             };
+
             let (failure, is_retryable) =
                 match tokio::time::timeout(self.idle_timeout, attempt).await {
                     Ok(Ok(body)) => {
@@ -266,6 +278,7 @@ impl<'a> FailoverClient<'a> {
                         true,
                     ),
                 };
+
             attempts += 1;
             self.was_reachable |= failure.was_connected();
             let waited = started.elapsed();
@@ -280,6 +293,7 @@ impl<'a> FailoverClient<'a> {
                     }
                 });
             }
+
             self.current += 1;
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -328,6 +342,7 @@ mod tests {
                 rows * row.len()
             )
         };
+
         let urls = vec![
             server(String::new()).await,
             server(response(2)).await,
@@ -338,6 +353,7 @@ mod tests {
             retry_timeout: Duration::from_secs(60),
             ..options()
         };
+
         let mut ledger = Ledger::default();
         ledger.record(PointInfo {
             kind: DeviceKind::Phone,
@@ -345,6 +361,7 @@ mod tests {
             time_ns: 1,
             hash: cell_hash("device_id", b"phone-0"),
         });
+
         let servers = FailoverClient::new(&options, Duration::from_millis(100)).unwrap();
         let result = compare(
             servers,

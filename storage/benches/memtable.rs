@@ -86,6 +86,7 @@ fn latest_row_of_one_device(bencher: Bencher) {
     shard::entries(ROUNDS, 5)
         .iter()
         .for_each(|entry| fixture.apply(entry));
+
     let values = vec![Some("device-000000004711".to_owned())];
     let request = ScanRequest {
         tags: vec![TagFilter {
@@ -94,6 +95,7 @@ fn latest_row_of_one_device(bencher: Bencher) {
         }],
         ..shard::full_scan()
     };
+
     bencher.bench_local(|| {
         let latest = fixture
             .shard

@@ -55,6 +55,7 @@ impl WalFixture {
             max_segment_bytes: SEGMENT_BYTES,
         };
         let (wal, _) = Wal::open(options).expect("a new log");
+
         let (synced_tx, synced_rx) = mpsc::sync_channel(1);
         let payload = (0..payload).map(|i| (i * 31) as u8).collect();
         let mut log = WalFixture {
@@ -65,6 +66,7 @@ impl WalFixture {
             synced_rx,
             _dir: dir,
         };
+
         // Warm up until every segment is a recycled one.
         (0..4 * SEGMENT_BYTES / (1024 * 1024)).for_each(|_| log.append(&vec![7; 1024 * 1024]));
         log

@@ -69,6 +69,7 @@ pub fn flush(
                 elapsed = ?start.elapsed(),
                 "flushed"
             );
+
             truncate_bounds(&mut written);
             Ok(written)
         }
@@ -102,12 +103,14 @@ fn write_tables(
             range_version,
             profile: EncodingProfile::Fast,
         };
+
         let mut writer = DayPartitionedWriter::with_days(files, spec, &days_with_own_file(&days));
         for batch in rows {
             writer.write(&batch?)?;
         }
         writer.finish(written)?;
     }
+
     files.sync_dirs(written.iter())
 }
 
@@ -175,6 +178,7 @@ impl DayPartitionedWriter {
         let Some(&first) = times.first() else {
             return Ok(());
         };
+
         self.enforce_buffer_limit()?;
         let (min, max) = times
             .iter()
@@ -184,6 +188,7 @@ impl DayPartitionedWriter {
         if first_day == last_day {
             return self.writer_for_day(first_day)?.write(batch);
         }
+
         let days: Vec<i32> = times.iter().map(|&t| Timestamp(t).day()).collect();
         let own_file_days: Vec<i32> = self
             .day_writers
@@ -198,6 +203,7 @@ impl DayPartitionedWriter {
                 self.writer_for_day(day)?.write(&rows)?;
             }
         }
+
         if remaining > 0 {
             let rows = filter_rows(batch, |i| !self.day_writers.contains_key(&days[i]));
             let day = days

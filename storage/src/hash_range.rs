@@ -121,6 +121,7 @@ mod tests {
                 version: Epoch(5)
             }
         );
+
         let range = HashRange {
             start: 10,
             last: 20,
@@ -139,6 +140,7 @@ mod tests {
         ] {
             assert!(!invalid.applies_to(&range), "{invalid:?}");
         }
+
         assert!(
             Split {
                 version: Epoch(1),

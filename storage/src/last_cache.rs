@@ -81,6 +81,7 @@ impl TableLastCache {
         max_bytes: usize,
     ) -> Result<Option<TableLastCache>> {
         let columns = full_layout(table);
+
         let mut batches = Vec::new();
         let mut bytes = 0;
         let mut series = 0;
@@ -93,6 +94,7 @@ impl TableLastCache {
             }
             batches.push(batch);
         }
+
         let rows = concat_batches(&projected_schema(table, &columns), &batches)
             .expect("batches of one table have one schema");
         let tags = KeyColumns::for_table(table);
@@ -136,6 +138,7 @@ impl TableLastCache {
             .rows
             .column(0)
             .as_primitive::<TimestampNanosecondType>();
+
         let mut remaining = Vec::new();
         for (i, &time) in times.values().iter().enumerate() {
             let deleted = condition.times(self.keys.key(i));
@@ -145,10 +148,12 @@ impl TableLastCache {
                 return None;
             }
         }
+
         let rows = take_record_batch(&self.rows, &UInt32Array::from(remaining))
             .expect("indices are in range");
         // Release the strings of the deleted rows.
         let rows = copy_strings(&rows);
+
         Some(TableLastCache {
             columns: self.columns.clone(),
             keys: SeriesRuns::with_keys(&rows, self.tags),
@@ -199,6 +204,7 @@ impl TableLastCache {
         if let Err(error) = request.ensure_not_widened(has_floats) {
             return Box::new(std::iter::once(Err(error)));
         }
+
         let filter = KeyFilter::new(request);
         let start = *request.times.start();
         let times = self
@@ -216,12 +222,14 @@ impl TableLastCache {
             .filter(is_selected)
             .map(|i| i as u32)
             .collect();
+
         let rows = if selected.len() == self.keys.len() {
             self.rows.clone()
         } else {
             take_record_batch(&self.rows, &UInt32Array::from(selected))
                 .expect("indices are in range")
         };
+
         let schema = projected_schema(&request.table, &request.projection);
         // `None` marks a column added after the rows were cached. Its null arrays are allocated in
         // small batches.
@@ -238,6 +246,7 @@ impl TableLastCache {
                 * VALUE_BYTES) as u64,
             usize::MAX,
         );
+
         Box::new((0..rows.num_rows()).step_by(batch_size).map(move |start| {
             let len = batch_size.min(rows.num_rows() - start);
             let columns = column_indices

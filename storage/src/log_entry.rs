@@ -242,6 +242,7 @@ impl Entry {
         if let Entry::Write(writes) = self {
             return encode_writes(writes, encode_batch, out);
         }
+
         out.push(FORMAT);
         match self {
             Entry::Write(_) => unreachable!("handled above"),
@@ -352,6 +353,7 @@ impl Entry {
                 offset: 0,
             });
         }
+
         let [kind] = reader.take::<1>("entry kind")?;
         let entry = match kind {
             WRITE => Entry::Write(decode_writes(&mut reader)?),
@@ -404,6 +406,7 @@ impl Entry {
                 });
             }
         };
+
         reader.expect_end("end of entry")?;
         Ok(entry)
     }
@@ -444,6 +447,7 @@ fn decompress_edit(reader: &mut ByteReader<'_>) -> Result<Vec<u8>, DecodeError> 
     if bytes > MAX_DECOMPRESSED_BYTES {
         return Err(error);
     }
+
     // The declared length is untrusted, so do not preallocate. Read at most one byte more than
     // declared.
     let mut json = Vec::new();
@@ -453,6 +457,7 @@ fn decompress_edit(reader: &mut ByteReader<'_>) -> Result<Vec<u8>, DecodeError> 
         .take(bytes as u64 + 1)
         .read_to_end(&mut json)
         .map_err(|_| error.clone())?;
+
     if json.len() == bytes {
         Ok(json)
     } else {
@@ -512,6 +517,7 @@ fn decode_shard_write(reader: &mut ByteReader<'_>) -> Result<ShardWrite, DecodeE
             });
         }
     };
+
     let batches = u32::from_le_bytes(reader.take("batches")?);
     let mut write = ShardWrite {
         producer_id,
@@ -531,6 +537,7 @@ fn decode_shard_write(reader: &mut ByteReader<'_>) -> Result<ShardWrite, DecodeE
         reader.offset += len;
         write.batches.push(batch);
     }
+
     Ok(write)
 }
 
@@ -638,6 +645,7 @@ mod tests {
             outputs: Vec::new(),
             replica,
         };
+
         vec![
             write_entry(),
             chunk_entry(),
@@ -781,6 +789,7 @@ mod tests {
                 .map(|b| format!("{b:02x}"))
                 .collect::<String>()
         };
+
         assert_eq!(hex(&Entry::Seal), "0102");
         assert_eq!(
             hex(&Entry::Retention {
@@ -793,6 +802,7 @@ mod tests {
             hex(&Entry::DropTables(vec![TableId(3), TableId(5)])),
             "010d020000000300000005000000"
         );
+
         let split_bytes = "010809000000010000000000000000000000000100".to_owned()
             + "00ffffffffffffffff0200000000000000";
         assert_eq!(hex(&Entry::Split(split())), split_bytes);
@@ -801,6 +811,7 @@ mod tests {
             hex(&Entry::Range(split().upper())),
             "010a0000000000010000ffffffffffffffff0300000000000000"
         );
+
         let write = ShardWrite {
             producer_id: 1,
             sequence: 2,
@@ -811,6 +822,7 @@ mod tests {
         };
         let expected = "010101000000010000000000000000000000000000000200000000000000030000000000000004000000000000000100000000";
         assert_eq!(hex(&Entry::Write(vec![write.clone()])), expected);
+
         let chunk = WriteChunk {
             index: 2,
             count: 5,

@@ -370,6 +370,7 @@ impl Manifest {
         {
             return None;
         }
+
         match edit {
             ManifestEdit::Flush {
                 start,
@@ -382,6 +383,7 @@ impl Manifest {
                 if flushed != *start || flushed.is_some_and(|index| *end <= index) {
                     return None;
                 }
+
                 self.flushed = Some((*term, *end));
                 self.views.record_flush(files);
                 self.files
@@ -412,6 +414,7 @@ impl Manifest {
                     let lost = replace_files(&mut child.files, inputs, outputs);
                     child.views.record_rebuild(&lost);
                 }
+
                 let lost = replace_files(&mut self.files, inputs, outputs);
                 self.views.record_rebuild(&lost);
                 Some(lost)
@@ -428,6 +431,7 @@ impl Manifest {
                 {
                     return None;
                 }
+
                 let index = outputs.iter().filter_map(|f| f.deletes_applied).max();
                 self.min_last_values_index = self.min_last_values_index.max(index);
                 Some(replace_files(&mut self.files, inputs, outputs))
@@ -568,6 +572,7 @@ impl Manifest {
             witnesses.extend(witness.map(|(path, _)| (tombstone.index, path.clone())));
             witness.is_some()
         };
+
         let mut has_earlier = false;
         let min_index = &mut self.min_last_values_index;
         self.tombstones.retain(|tombstone| {
@@ -578,6 +583,7 @@ impl Manifest {
             }
             is_needed
         });
+
         if let Some(split) = &mut self.split {
             split.manifest.prune_tombstones(&mut BTreeMap::new());
         }
@@ -694,6 +700,7 @@ pub struct ManifestLocation {
 pub fn find_manifests(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<ManifestLocation>> {
     /// Maximum search depth. Exceeds the depth of a shard directory in a data directory.
     const MAX_DEPTH: usize = 4;
+
     let mut manifests = Vec::new();
     let mut level = vec![dir.to_owned()];
     for depth in 0..=MAX_DEPTH {
@@ -709,6 +716,7 @@ pub fn find_manifests(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<ManifestLoc
                 .iter()
                 .filter_map(|name| Some(current_dir.join(name.file_name()?)))
                 .collect();
+
             if entries
                 .iter()
                 .any(|path| path.file_name().is_some_and(|n| n == FILE_NAME))
@@ -724,6 +732,7 @@ pub fn find_manifests(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<ManifestLoc
         }
         level = next_level;
     }
+
     Ok(manifests)
 }
 
@@ -900,6 +909,7 @@ pub(crate) mod tests {
                 .apply_edit(&flush(Some(9), 12, vec![recent.clone()]))
                 .is_some()
         );
+
         assert!(
             manifest
                 .expire(&Cutoffs::for_database(DatabaseId(1), Timestamp(a.max_time)))
@@ -910,6 +920,7 @@ pub(crate) mod tests {
                 .expire(&Cutoffs::for_database(DatabaseId(2), Timestamp(i64::MAX)))
                 .is_empty()
         );
+
         assert_eq!(
             manifest.expire(&Cutoffs::for_database(
                 DatabaseId(1),
@@ -917,12 +928,14 @@ pub(crate) mod tests {
             )),
             [a.clone(), b]
         );
+
         assert!(
             manifest
                 .expire(&Cutoffs::for_database(DatabaseId(1), Timestamp(5)))
                 .is_empty()
         );
         assert_eq!(manifest.cutoffs.of(a.database, a.table).0, a.max_time + 1);
+
         // Dropped files are retained on disk, so they are not orphans.
         let paths = [
             a.path.as_str(),
@@ -1030,6 +1043,7 @@ pub(crate) mod tests {
                     new.apply_edit(&flush(Some(9), 12, vec![file("c", 1, 10..=12)]))
                         .is_some()
                 );
+
                 fs.fail_once(n, kind);
                 let saved = new.save(&fs, dir);
                 fs.clear_faults();
@@ -1038,9 +1052,11 @@ pub(crate) mod tests {
                     assert!(loaded == old || loaded == new, "I/O {n}");
                     assert!(saved.is_err() || loaded == new, "I/O {n}");
                 }
+
                 // The next save succeeds.
                 new.save(&fs, dir).unwrap();
                 assert_eq!(Manifest::load(&fs, dir).unwrap().unwrap(), new);
+
                 if saved.is_ok() {
                     finished = true;
                     break;

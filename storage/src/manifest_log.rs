@@ -60,6 +60,7 @@ impl ManifestUpdate {
         let dropped_files = std::mem::take(&mut source.dropped_files);
         let dropped_hours = std::mem::take(&mut source.dropped_hours);
         let mut manifest = source.clone();
+
         for path in &paths {
             if let Some(file) = files.get(path) {
                 manifest.files.insert(path.clone(), file.clone());
@@ -71,6 +72,7 @@ impl ManifestUpdate {
                 manifest.dropped_hours.insert(path.clone(), hours);
             }
         }
+
         source.files = files;
         source.dropped_files = dropped_files;
         source.dropped_hours = dropped_hours;
@@ -243,6 +245,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> Result<(Manifest, Option<Mani
         reason,
     };
     let has_marker_at = |offset: usize| bytes[offset..].starts_with(&marker(offset as u64));
+
     let checkpoint = frame::first(bytes);
     let mut manifest = Manifest::decode_checkpoint(path, checkpoint)?;
     let mut end = checkpoint.len();
@@ -253,6 +256,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> Result<(Manifest, Option<Mani
             Err(Error::Corrupt { .. }) => break,
             decoded => decoded?,
         };
+
         let record: Record = serde_json::from_slice(body)
             .map_err(|e| corrupt(end, format!("invalid JSON in a record: {e}")))?;
         record.manifest.validate_paths(path)?;
@@ -260,6 +264,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> Result<(Manifest, Option<Mani
         is_marked = has_marker_at(end + framed.len());
         end += framed.len() + if is_marked { MARKER_BYTES } else { 0 };
     }
+
     if (end..bytes.len()).any(has_marker_at) {
         return Err(corrupt(end, "a synced record is invalid".to_owned()));
     }
@@ -268,6 +273,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> Result<(Manifest, Option<Mani
         let bytes = bytes.len() - end;
         tracing::warn!(%path, bytes, "ignoring an incomplete record at the end of the manifest");
     }
+
     let log = (is_marked && end == bytes.len())
         .then(|| ManifestLog::ending_with(&manifest, end as u64, 2 * checkpoint.len() as u64));
     Ok((manifest, log))

@@ -230,12 +230,14 @@ impl PageCache {
             previous if previous == tick => 0,
             previous => previous,
         };
+
         let Some(bytes) = page.copy_bytes() else {
             return;
         };
         if slot.is_filled() || !self.reserve(bytes, previous_use) {
             return;
         }
+
         let mut entry = None;
         (self.run_uncharged)(&mut || {
             entry = Some(Box::new(CacheEntry {
@@ -244,6 +246,7 @@ impl PageCache {
                 usage: self.metrics.usage.clone(),
             }));
         });
+
         let mut queue = self.queue.lock();
         if std::mem::replace(&mut *slot.entry.lock(), entry).is_none() {
             queue.push_back((Arc::downgrade(slots), index));
@@ -268,6 +271,7 @@ impl PageCache {
             let Some(slots) = weak.upgrade() else {
                 continue;
             };
+
             if slots[index].last_used.load(Relaxed) < previous_use {
                 *slots[index].entry.lock() = None;
                 self.metrics.evictions.inc();
@@ -276,6 +280,7 @@ impl PageCache {
                 skipped += 1;
             }
         }
+
         self.metrics.usage.bytes.inc_by(bytes as i64);
         self.metrics.usage.pages.inc();
         true

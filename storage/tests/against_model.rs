@@ -117,6 +117,7 @@ fn initial_catalog() -> Catalog {
         view_names: Default::default(),
         tables: BTreeMap::new(),
     };
+
     // One table begins without the routing tag.
     for (id, name, first) in [(1, "phone", 0), (2, "watch", 1)] {
         let mut table = TableSchema::new(TableId(id), DATABASE, name.into());
@@ -141,6 +142,7 @@ fn initial_catalog() -> Catalog {
         }
         database.tables.insert(name.into(), Arc::new(table));
     }
+
     Catalog {
         version: 1,
         databases: [(database.name.clone(), Arc::new(database))].into(),
@@ -303,6 +305,7 @@ impl Harness {
             } else {
                 RetryWindow::Day
             };
+
             parts.push(ShardWrite {
                 producer_id: 5,
                 sequence: self.sequence,
@@ -315,6 +318,7 @@ impl Harness {
                 all.extend(rows.into_iter().map(|row| (batch.table, row)));
             }
         }
+
         for (table, (tags, time, row)) in all {
             self.model
                 .rows
@@ -324,6 +328,7 @@ impl Harness {
                 .or_default()
                 .extend(row);
         }
+
         let outcomes = self.propose(Entry::Write(parts.clone()));
         for (part, outcome) in parts.into_iter().zip(outcomes) {
             assert_eq!(
@@ -396,12 +401,14 @@ impl Harness {
         } else {
             *automatic_modes.choose(&mut self.rng).unwrap()
         };
+
         self.shard.load_last_cache(&self.catalog, &Arc::default());
         while let Some(edit) = self.shard.compact(&self.catalog, None, mode).unwrap() {
             if matches!(edit, ManifestEdit::LastValues { .. }) {
                 self.propose_last_values(edit);
                 continue;
             }
+
             let ManifestEdit::Compact { inputs, .. } = &edit else {
                 panic!("expected a compaction edit")
             };
@@ -412,6 +419,7 @@ impl Harness {
                 1 => self.delete(),
                 _ => {}
             }
+
             let still_live: Vec<String> = self.shard.files().into_iter().map(|f| f.path).collect();
             let ManifestEdit::Compact { inputs, .. } = &edit else {
                 panic!("expected a compaction edit")
@@ -423,12 +431,14 @@ impl Harness {
             };
             assert_eq!(self.propose(Entry::Manifest(edit)), [expected]);
         }
+
         let pending = self.shard.pending_tombstones();
         let flushed = self.shard.stats().flushed;
         assert!(
             !full || pending.iter().all(|t| Some(t.index) > flushed),
             "a full compaction applies every flushed delete"
         );
+
         let is_flushed = pending.is_empty() && !self.shard.has_unflushed(None);
         if full && self.model.cutoff.is_none() && is_flushed {
             let rows: usize = self.model.rows.values().map(BTreeMap::len).sum();
@@ -465,6 +475,7 @@ impl Harness {
         if self.splits == 2 {
             return;
         }
+
         self.splits += 1;
         let split = Split {
             child: ShardId(self.splits),
@@ -473,6 +484,7 @@ impl Harness {
             last: self.range.last,
             version: self.range.version,
         };
+
         let before_split = self.model.clone();
         assert_eq!(self.propose(Entry::Split(split)), [ApplyOutcome::Applied]);
         assert_eq!(
@@ -480,6 +492,7 @@ impl Harness {
             [ApplyOutcome::Ignored],
             "the range has already changed"
         );
+
         let index = LogIndex(self.log.len() as u64 - 2);
         self.range = split.lower();
         self.model = before_split.within(&split.lower());
@@ -488,6 +501,7 @@ impl Harness {
         for _ in 0..self.rng.random_range(0..4) {
             self.step_during_split();
         }
+
         assert!(self.shard.range() == split.lower());
         while self.shard.pending_split().is_none() {
             let edit = self
@@ -500,6 +514,7 @@ impl Harness {
         for _ in 0..self.rng.random_range(0..4) {
             self.step_during_split();
         }
+
         let pending_split = self
             .shard
             .pending_split()
@@ -512,6 +527,7 @@ impl Harness {
             ),
             (split.child, index, split.upper())
         );
+
         let dir = tempfile::tempdir_in(self.dir.path()).unwrap();
         self.shard
             .create_child_shard(
@@ -527,6 +543,7 @@ impl Harness {
             (Some((Term(0), index)), b"members".to_vec())
         );
         assert_eq!(child.range(), split.upper());
+
         assert_eq!(
             self.propose(Entry::SplitDone { child: split.child }),
             [ApplyOutcome::Applied]
@@ -535,6 +552,7 @@ impl Harness {
             self.propose(Entry::SplitDone { child: split.child }),
             [ApplyOutcome::Ignored]
         );
+
         // A file that one half compacts or drops remains readable in the other.
         let catalog = self.catalog.clone();
         self.compact();
@@ -543,6 +561,7 @@ impl Harness {
         for _ in 0..5 {
             self.check_view(&child.view(), &upper, &catalog);
         }
+
         child.load_last_cache(&catalog, &Arc::default());
         let mut next = index;
         while let Some(edit) = child.compact(&catalog, None, FULL).unwrap() {
@@ -555,6 +574,7 @@ impl Harness {
         for _ in 0..5 {
             self.check_view(&child.view(), &upper, &catalog);
         }
+
         assert_eq!(child.stats().tombstones, 0);
         if upper.cutoff.is_none() {
             let rows: usize = upper.rows.values().map(BTreeMap::len).sum();
@@ -595,6 +615,7 @@ impl Harness {
         let table = stale_batch.table;
         self.model.rows.remove(&table);
         self.propose(Entry::DropTables(vec![table]));
+
         let mut database = (**self.catalog.database("fleet").unwrap()).clone();
         let dropped = database
             .tables
@@ -604,6 +625,7 @@ impl Harness {
             .clone();
         let mut new = TableSchema::new(TableId(self.next_table), DATABASE, dropped.name.clone());
         self.next_table += 1;
+
         for column in dropped.columns() {
             let field = (!dropped.tags().iter().any(|tag| tag.id == column.id))
                 .then(|| field_type(column.kind));
@@ -617,10 +639,12 @@ impl Harness {
             )
             .unwrap();
         }
+
         database.tables.insert(new.name.clone(), Arc::new(new));
         self.catalog
             .databases
             .insert(database.name.clone(), Arc::new(database));
+
         self.sequence += 1;
         let part = ShardWrite {
             producer_id: 5,
@@ -733,6 +757,7 @@ impl Harness {
         let projection = (0..self.rng.random_range(0..8))
             .map(|_| *all.choose(&mut self.rng).unwrap())
             .collect();
+
         let times = match self.rng.random_range(0..3) {
             0 => i64::MIN..=i64::MAX,
             1 => {
@@ -741,6 +766,7 @@ impl Harness {
             }
             _ => self.any_time()..=self.any_time(),
         };
+
         let mut tags = Vec::new();
         for column in table.tags() {
             let position = position(&table, column.id).expect("a tag has a position");
@@ -754,6 +780,7 @@ impl Harness {
                 });
             }
         }
+
         ScanRequest {
             table,
             projection,
@@ -901,6 +928,7 @@ fn batch_of(
         batch.row_series.push(series_index as u32);
         batch.times.push(*time);
     }
+
     for &(id, kind) in fields {
         let mut values = Values::new(kind);
         let mut valid = Bitmap::default();
@@ -916,6 +944,7 @@ fn batch_of(
                 (values, Some(value)) => panic!("{value:?} in {values:?}"),
             }
         }
+
         match valid.count() {
             0 => {}
             n => batch.columns.push(FieldColumn {
@@ -925,6 +954,7 @@ fn batch_of(
             }),
         }
     }
+
     batch
 }
 
@@ -966,6 +996,7 @@ fn shard_matches_the_model() {
     let first = number("ALLUVIUM_SEED");
     let min_cases = if first.is_some() { 1 } else { CASES };
     let deadline = Instant::now() + Duration::from_secs(number("ALLUVIUM_SECONDS").unwrap_or(0));
+
     let mut queries = 0;
     let mut cache_hits = 0;
     let mut failed = Vec::new();
@@ -986,6 +1017,7 @@ fn shard_matches_the_model() {
             }
         }
     }
+
     println!("ran {cases} seeds and {queries} queries");
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
     // A third of the shards have no last-value cache, so this is not meaningful for a single seed.

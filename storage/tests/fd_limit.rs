@@ -22,6 +22,7 @@ fn wal_rolls_over_without_a_new_file_descriptor() {
         max_segment_bytes: SEGMENT_BYTES,
     };
     let (mut wal, _) = Wal::open(options).unwrap();
+
     let payload = [7; SEGMENT_BYTES as usize * 2 / 5];
     let mut append = |index| {
         wal.append(&[NewRecord {
@@ -33,8 +34,10 @@ fn wal_rolls_over_without_a_new_file_descriptor() {
         .unwrap();
         wal.sync()
     };
+
     // Two records fill a segment, and by then the next segment is already open.
     (1..=2).for_each(|index| append(index).unwrap());
+
     let before = getrlimit(Resource::Nofile);
     setrlimit(
         Resource::Nofile,
@@ -47,6 +50,7 @@ fn wal_rolls_over_without_a_new_file_descriptor() {
     let opened = File::open("/dev/null");
     let synced = append(3);
     setrlimit(Resource::Nofile, before).unwrap();
+
     assert!(
         opened.is_err(),
         "the file descriptor limit was not in effect"

@@ -132,6 +132,7 @@ fn check(args: &CheckArgs, argv: &[OsString]) -> anyhow::Result<()> {
         ))
         .into());
     }
+
     let loaded = config::load_file_only(args.file.as_deref().or(args.config.as_deref()))?;
     let Some(file) = &loaded.file else {
         return Err(ExitError::Usage(format!(
@@ -140,12 +141,14 @@ fn check(args: &CheckArgs, argv: &[OsString]) -> anyhow::Result<()> {
         ))
         .into());
     };
+
     // Seed nodes are often set in the service's environment, while the file is shared by all nodes.
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     if !is_set("ALLUVIUM_JOIN") && !is_set("ALLUVIUM_BOOTSTRAP_EXPECT") {
         super::serve::ensure_cluster_is_discoverable(&loaded.settings)?;
     }
     server::node::validate_config(&loaded)?;
+
     let set_count = loaded
         .effective
         .iter()

@@ -41,6 +41,7 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
         "{} is not an alluvium data directory: it contains none of 'shards', 'meta' and 'identity'",
         dir.display()
     );
+
     let _lock = DirLock::acquire_read_only(dir)?;
     let disk: Arc<dyn FileSystem> = Arc::new(LocalFileSystem);
     let mut checker = DataDirChecker {
@@ -49,6 +50,7 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
         counts: CheckCounts::default(),
     };
     checker.check_state_files(dir)?;
+
     let logs = list_wal_dirs(dir)?;
     let shards = manifest::find_manifests(&*checker.disk, dir)?;
     checker.bar = progress_bar(&logs, &shards);
@@ -59,6 +61,7 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
         checker.check_shard(shard)?;
     }
     checker.bar.finish_and_clear();
+
     let counts = checker.counts;
     let summary = format!(
         "checked WALs: {} ({} records), manifests: {}, Parquet files: {} ({} rows); {}",
@@ -74,6 +77,7 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
         }
     );
     print_line(io::stdout(), &summary)?;
+
     match counts.corrupt {
         0 => Ok(()),
         n => Err(ExitError::Failed(format!(
@@ -136,6 +140,7 @@ impl DataDirChecker {
             Ok(manifest) => manifest,
             Err(error) => return self.report_corruption(&shard.dir, &error),
         };
+
         let files = ParquetFiles::new(self.disk.clone(), shard.dir.clone(), ReplicaId(0));
         let tiered = manifest.files.values().filter(|f| f.is_tiered()).count();
         if tiered > 0 {
@@ -144,6 +149,7 @@ impl DataDirChecker {
                 format!("{tiered} files are in the object store and were not checked"),
             )?;
         }
+
         for file in manifest.files.values().filter(|f| !f.is_tiered()) {
             self.counts.files += 1;
             match files.verify(file) {
@@ -154,6 +160,7 @@ impl DataDirChecker {
             }
             self.bar.inc(file.bytes);
         }
+
         match files.list() {
             Ok(list) => {
                 let orphans = manifest.orphans(list.iter().map(String::as_str)).len();

@@ -96,6 +96,7 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
     if defaults_to_serve(argv.get(1).map(OsString::as_os_str)) {
         argv.insert(1.min(argv.len()), "serve".into());
     }
+
     let matches = server::config::ignore_empty_env(command_line()).try_get_matches_from(&argv);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
@@ -114,6 +115,7 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
             return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
         }
     };
+
     let result = match cli.command {
         Command::Serve(args) => serve::run(&args, &argv),
         Command::Demo(args) => client_runtime().and_then(|r| r.block_on(demo::run(args))),
@@ -142,6 +144,7 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
         Command::Config(args) => config::run(&args, &argv),
         Command::Completions(args) => completions::run(&args),
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => report_error(&error),
@@ -183,6 +186,7 @@ fn invalid_env_variable(error: &clap::Error, argv: &[OsString]) -> Option<EnvFla
     ) {
         return None;
     }
+
     let ContextValue::String(flag) = error.get(ContextKind::InvalidArg)? else {
         return None;
     };
@@ -195,6 +199,7 @@ fn invalid_env_variable(error: &clap::Error, argv: &[OsString]) -> Option<EnvFla
     if argv.iter().any(matches_flag) {
         return None;
     }
+
     let mut commands = vec![command_line()];
     while let Some(command) = commands.pop() {
         let variable = command
@@ -403,6 +408,7 @@ fn exit_code(error: &anyhow::Error) -> Option<u8> {
         {
             return Some(2);
         }
+
         match cause.downcast_ref::<client::Error>() {
             Some(
                 client::Error::Unreachable { .. } | client::Error::UntrustedCertificate { .. },
@@ -414,6 +420,7 @@ fn exit_code(error: &anyhow::Error) -> Option<u8> {
             ) => return Some(2),
             _ => {}
         }
+
         if cause
             .downcast_ref::<std::io::Error>()
             .is_some_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe)
@@ -421,6 +428,7 @@ fn exit_code(error: &anyhow::Error) -> Option<u8> {
             return None;
         }
     }
+
     Some(1)
 }
 
@@ -450,6 +458,7 @@ mod tests {
             source: Box::new(import::Error::MissingTable { format: "CSV" }),
         };
         let broken_pipe = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
+
         for (error, code) in [
             (anyhow::anyhow!("something"), Some(1)),
             (

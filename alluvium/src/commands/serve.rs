@@ -36,6 +36,7 @@ pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     exit_with_parent()?;
     server::os::sys::disable_huge_pages();
     server::os::sys::extend_purge_delay();
+
     let loaded = config::load(
         &super::command_line(),
         argv,
@@ -43,6 +44,7 @@ pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
         args.config.as_deref(),
     )?;
     ensure_cluster_is_discoverable(&loaded.settings)?;
+
     let runtime = server::net::runtime::build_runtime()?;
     let traces = {
         let _guard = runtime.enter();
@@ -57,10 +59,12 @@ pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
         tracing::warn!(%error, "trace export disabled");
         None
     });
+
     let result = runtime.block_on(serve(&loaded));
     if let Some(traces) = traces {
         traces.shutdown();
     }
+
     // Do not wait for the remaining tasks. They have had their grace period, and a hung disk must
     // not keep the process alive.
     runtime.shutdown_background();
@@ -145,6 +149,7 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
         startup_time,
         ..
     } = ready;
+
     let mut err = io::stderr().lock();
     // The node keeps running even if stderr is closed.
     let _ = match settings.log_format {
@@ -176,6 +181,7 @@ fn print_ready_banner(settings: &Settings, ready: &StartupInfo) {
             let mqtt = mqtt
                 .map(|address| format!("mqtt  {address}  MQTT 3.1.1 and 5, publish only\n  "))
                 .unwrap_or_default();
+
             writeln!(
                 err,
                 "alluvium {} · node {} · {shards} shards\n  \

@@ -196,6 +196,7 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         );
         return Err(ExitError::Usage(reason).into());
     }
+
     let fleet = FleetOptions {
         devices: args.devices,
         kinds: args.kinds.clone(),
@@ -209,6 +210,7 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         duplicate_pct: args.duplicate,
         offline_pct: args.offline,
     };
+
     if let Some(out) = args.out {
         let writer = LineFileWriter {
             duration: args.duration.map(|d| d.0),
@@ -218,6 +220,7 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         // Run on a blocking thread so that Ctrl-C is still handled.
         return tokio::task::spawn_blocking(move || writer.write(fleet, &out)).await?;
     }
+
     if args.gzip
         && args
             .url
@@ -227,6 +230,7 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         let reason = "MQTT messages cannot be compressed: remove --gzip".to_owned();
         return Err(ExitError::Usage(reason).into());
     }
+
     let send_options = SendOptions {
         urls: args.url.clone(),
         database: args.db.clone(),
@@ -239,6 +243,7 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         duration: args.duration.map(|d| d.0),
         retry_timeout: args.retry_timeout.0,
     };
+
     // A run may take hours, so check up front that the report file is writable.
     let file = args.report.map(ReportFile::open).transpose()?;
     let rows_before = if args.verify {
@@ -246,6 +251,7 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
     } else {
         None
     };
+
     let SimulationOutcome {
         mut report,
         mut simulation,
@@ -259,6 +265,7 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         }
     }
     let verification = report.verdict;
+
     // Print the summary even if saving the report fails.
     let save_result = file.map_or(Ok(()), |file| file.save(&report));
     print_line(io::stdout(), &format_summary(&report))?;
@@ -281,6 +288,7 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
     if let Some(rejection) = &report.first_rejection {
         print_line(io::stderr(), &format!("first rejection: {rejection}"))?;
     }
+
     if let Some(error) = abort_error {
         return Err(error);
     }
@@ -293,6 +301,7 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         .into());
     }
     save_result?;
+
     match (report.acknowledged, report.rejected, report.unknown) {
         (_, 0, 0) => Ok(()),
         (0, rejected, 0) => Err(ExitError::Failed(format!(
@@ -424,6 +433,7 @@ async fn run_simulation_allow_abort(
             )
         },
     );
+
     let result = simulator::run(fleet, send_options.clone(), progress.clone()).await;
     drop(updater);
     let RunOutcome {
@@ -431,6 +441,7 @@ async fn run_simulation_allow_abort(
         ledger,
         failure,
     } = result.map_err(map_send_error)?;
+
     Ok(SimulationOutcome {
         report,
         simulation: SimulationRun {
@@ -576,6 +587,7 @@ impl LineFileWriter {
                 File::create(out).with_context(|| format!("could not create {}", out.display()))?;
             Box::new(BufWriter::new(file))
         };
+
         let mut fleet = Fleet::new(fleet);
         let written = if self.gzip {
             let mut encoder = GzEncoder::new(&mut sink, Compression::fast());
@@ -587,6 +599,7 @@ impl LineFileWriter {
         written
             .and_then(|()| sink.flush())
             .with_context(|| format!("could not write {}", out.display()))?;
+
         if fleet.has_time_overflowed() {
             Err(map_send_error(SendError::TimeOverflow))
         } else {
@@ -599,12 +612,14 @@ impl LineFileWriter {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES + 4096);
         let mut generated = 0_u64;
         let mut last_flush = Duration::ZERO;
+
         loop {
             // Deadline for generating points. Buffered points follow after it, at the same rate.
             let end = self.duration.filter(|end| started.elapsed() < *end);
             if end.is_none() && self.duration.is_some() {
                 fleet.finish();
             }
+
             let has_more = fleet.next_line(&mut chunk).is_some();
             generated += u64::from(has_more);
             // Earliest time for the next line, relative to the start.
@@ -612,6 +627,7 @@ impl LineFileWriter {
                 Duration::from_secs_f64((generated as f64 / rate).min(MAX_DELAY_SECS))
             });
             let should_flush = due >= last_flush + FLUSH_INTERVAL;
+
             if chunk.len() >= CHUNK_BYTES || should_flush || !has_more {
                 sink.write_all(&chunk)?;
                 chunk.clear();
@@ -619,6 +635,7 @@ impl LineFileWriter {
             if !has_more {
                 return Ok(());
             }
+
             if should_flush {
                 sink.flush()?;
                 std::thread::sleep(

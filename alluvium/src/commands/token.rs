@@ -146,6 +146,7 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
     let request = serde_json::json!({"name": args.name, "permissions": args.permissions, "database": args.database});
     let response = client.post_json(TOKEN_API_PATH, &request).await?;
     let created_token: TokenResponse = serde_json::from_slice(&response)?;
+
     let scope = created_token
         .database
         .as_deref()
@@ -160,6 +161,7 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         created_token.format_permissions(),
         escape_control_chars(&scope)
     )?;
+
     writeln!(
         std::io::stdout(),
         "{}",
@@ -173,6 +175,7 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
             created_token.name
         ))
     })?;
+
     // The token has been created, so a failure of this lookup is ignored.
     if let Some(name) = &created_token.database
         && list_databases(&client)
@@ -210,6 +213,7 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
         out.write_all(&body)?;
         return Ok(writeln!(out)?);
     }
+
     let tokens: Vec<TokenResponse> = serde_json::from_slice(&body)?;
     let row = |token: &TokenResponse| {
         serde_json::json!({
@@ -228,6 +232,7 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
         ],
         ..OutputSchema::EMPTY
     };
+
     format::print(
         &mut out,
         format,
@@ -273,6 +278,7 @@ fn reset(args: &ResetArgs) -> anyhow::Result<()> {
     // Overwrite an unreadable reset file too, since it would prevent the node from starting.
     let replaced = tokens::read_reset_token(dir).ok().flatten();
     let secret = tokens::write_reset_token(dir, &args.name, now())?;
+
     let mut err = std::io::stderr();
     if let Some(earlier) = replaced {
         let name = escape_control_chars(&earlier.name);
@@ -283,6 +289,7 @@ fn reset(args: &ResetArgs) -> anyhow::Result<()> {
              longer valid"
         )?;
     }
+
     writeln!(
         err,
         "admin token {} will be created on the next start of this node; other tokens are \

@@ -64,6 +64,7 @@ impl TextChart {
             self.rows <= MAX_ROWS,
             "too many rows for a chart (more than {MAX_ROWS}); aggregate them with time_bucket()"
         );
+
         let is_time = |column: &&ArrayRef| {
             matches!(
                 column.data_type(),
@@ -82,6 +83,7 @@ impl TextChart {
             )?;
         let times = cast(times, &DataType::Timestamp(TimeUnit::Nanosecond, None))?;
         let times = times.as_primitive::<TimestampNanosecondType>();
+
         let options = FormatOptions::default().with_null("NULL");
         let labels = batch
             .columns()
@@ -89,6 +91,7 @@ impl TextChart {
             .filter(|column| !is_time(column) && !is_number(column))
             .map(|column| ArrayFormatter::try_new(column.as_ref(), &options))
             .collect::<Result<Vec<_>, _>>()?;
+
         let columns = batch.schema_ref().fields().iter().zip(batch.columns());
         for (field, column) in columns.filter(|(_, column)| is_number(column)) {
             let values = cast(column, &DataType::Float64)?;

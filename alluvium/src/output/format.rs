@@ -175,6 +175,7 @@ pub(crate) fn print(
         rows.iter().all(|row| columns.matches_row(row)),
         "{rows:?} do not match {columns:?}"
     );
+
     match format {
         OutputFormat::Table => {
             columns.to_table(rows).render(out, terminal_width())?;
@@ -208,6 +209,7 @@ pub(crate) fn print(
         }
         OutputFormat::LineProtocol => anyhow::bail!("only query results can be printed as lp"),
     }
+
     Ok(out.flush()?)
 }
 

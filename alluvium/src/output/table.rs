@@ -58,6 +58,7 @@ impl TextTable {
             .map(|f| f.name())
             .eq(["plan_type", "plan"]);
         let hidden_columns_hint = "use --format csv, or \\x in the shell";
+
         TextTable {
             names,
             right_aligned,
@@ -113,6 +114,7 @@ impl TextTable {
         if rows_to_keep == 0 {
             return Ok(());
         }
+
         let options = FormatOptions::new()
             .with_null(NULL)
             .with_timestamp_format(Some("%Y-%m-%dT%H:%M:%S%.fZ"))
@@ -132,6 +134,7 @@ impl TextTable {
                 escape_control_chars(&text)
             }
         };
+
         for row in 0..rows_to_keep {
             self.rows.push(
                 formatters
@@ -199,11 +202,13 @@ impl TextTable {
         if self.names.is_empty() {
             return Ok(Vec::new());
         }
+
         let columns = fit_columns(&self.column_widths(), &self.hide_first, width);
         let rule = |left: &str, middle: &str, right: &str| {
             let parts: Vec<String> = columns.iter().map(|c| "─".repeat(c.width + 2)).collect();
             format!("{left}{}{right}\n", parts.join(middle))
         };
+
         out.write_all(rule("┌", "┬", "┐").as_bytes())?;
         self.render_row(out, &columns, |i| &self.names[i])?;
         out.write_all(rule("├", "┼", "┤").as_bytes())?;
@@ -211,6 +216,7 @@ impl TextTable {
             self.render_row(out, &columns, |i| &row[i])?;
         }
         out.write_all(rule("└", "┴", "┘").as_bytes())?;
+
         let is_hidden = |column: usize| !columns.iter().any(|layout| layout.column == Some(column));
         Ok(self
             .names
@@ -312,6 +318,7 @@ fn fit_columns(natural: &[usize], hide_first: &[usize], width: Option<usize>) ->
     let Some(max_width) = width else {
         return layout;
     };
+
     narrow_widest(&mut layout, max_width);
     for column in hide_first {
         if layout_width(&layout) <= max_width {
@@ -324,6 +331,7 @@ fn fit_columns(natural: &[usize], hide_first: &[usize], width: Option<usize>) ->
             .for_each(|s| s.width = s.column.map_or(s.width, |i| natural[i]));
         narrow_widest(&mut layout, max_width);
     }
+
     let mut hidden_at = None;
     while layout.len() > 2
         && layout_width(&layout) + if hidden_at.is_some() { 4 } else { 0 } > max_width
@@ -341,6 +349,7 @@ fn fit_columns(natural: &[usize], hide_first: &[usize], width: Option<usize>) ->
             },
         );
     }
+
     while layout_width(&layout) > max_width {
         let Some(widest) = layout
             .iter_mut()
@@ -367,6 +376,7 @@ fn narrow_widest(layout: &mut [ColumnLayout], max_width: usize) {
         if widest <= PREFERRED_MIN_COLUMN_WIDTH {
             break;
         }
+
         let second = layout
             .iter()
             .map(|s| s.width)
@@ -379,6 +389,7 @@ fn narrow_widest(layout: &mut [ColumnLayout], max_width: usize) {
             .div_ceil(widest_count)
             .min(widest - second)
             .max(1);
+
         layout
             .iter_mut()
             .filter(|s| s.width == widest)

@@ -212,6 +212,7 @@ fn send_request(
          \r\n\
          {body}"
     );
+
     let mut stream = TcpStream::connect(address).expect("failed to connect");
     stream
         .set_read_timeout(Some(Duration::from_secs(30)))
@@ -219,6 +220,7 @@ fn send_request(
     stream
         .write_all(request.as_bytes())
         .expect("failed to send the request");
+
     let mut text = String::new();
     stream
         .read_to_string(&mut text)
@@ -283,6 +285,7 @@ fn every_route_requires_a_sufficient_token() {
     ];
     let other_db_token = create_token(&node, "elsewhere", "read,write,admin", Some("other"));
     let truncated = &global_admin[..global_admin.len() - 1];
+
     for (path, needs) in ROUTES {
         for method in METHODS {
             for token in [None, Some("wrong"), Some(truncated), Some("")] {
@@ -296,6 +299,7 @@ fn every_route_requires_a_sufficient_token() {
                     _ => assert_eq!(status, 401, "{method} {path} {token:?}: {text}"),
                 }
             }
+
             let status = send_request(&node, method, path, "", "", Some(&global_admin)).status;
             assert!(
                 ![401, 403].contains(&status),
@@ -312,6 +316,7 @@ fn every_route_requires_a_sufficient_token() {
             }
         }
     }
+
     for (method, path, query, body, required) in REQUESTS {
         let response = send_request(&node, method, path, query, body, Some(&other_db_token));
         assert_eq!(
@@ -319,6 +324,7 @@ fn every_route_requires_a_sufficient_token() {
             "{method} {path} {body} with a token of another database: {}",
             response.text
         );
+
         for (permission, token) in &tokens {
             let HttpResponse { status, text } =
                 send_request(&node, method, path, query, body, Some(token));
@@ -330,6 +336,7 @@ fn every_route_requires_a_sufficient_token() {
                 "{method} {path} {query} {body} with permission {permission}: {text}"
             );
         }
+
         let HttpResponse { status, text } =
             send_request(&node, method, path, query, body, Some(&global_admin));
         assert!(
@@ -337,6 +344,7 @@ fn every_route_requires_a_sufficient_token() {
             "{method} {path} {query} {body} as a global admin: {text}"
         );
     }
+
     // In tests/python, test_protocol_tokens.py checks the permissions of Flight calls, and
     // test_retention_clients.py those of single buckets. Every token may list the organization.
     let elsewhere = [FLIGHT_PATH_PREFIX, BUCKET_PATH_PREFIX, "/api/v2/orgs"];
@@ -366,6 +374,7 @@ fn database_token_cannot_see_other_databases() {
             Some(token),
         )
     };
+
     // Run the same SQL as an admin first: the cached plan must not be reused for the restricted
     // token.
     let cross_database_sql = "SELECT v FROM other.n";
@@ -374,12 +383,14 @@ fn database_token_cannot_see_other_databases() {
     let response = sql(cross_database_sql, &reader);
     assert_eq!(response.status, 400, "{}", response.text);
     assert_eq!(sql("SELECT v FROM m", &reader).status, 200);
+
     let has_database_hint = |token| {
         sql("SELECT v FROM n", token)
             .text
             .contains("database 'other' has a table of that name")
     };
     assert!(has_database_hint(ROOT) && !has_database_hint(&reader));
+
     for statement in [
         "SELECT * FROM latest(other.n)",
         "SELECT database FROM system.databases",
@@ -399,6 +410,7 @@ fn database_token_cannot_see_other_databases() {
             "{statement}: {body}"
         );
     }
+
     let list = send_request(
         &node,
         "GET",
@@ -412,6 +424,7 @@ fn database_token_cannot_see_other_databases() {
         "{}",
         list.text
     );
+
     let list = send_request(
         &node,
         "GET",
@@ -452,6 +465,7 @@ fn auth_errors_use_the_format_of_the_endpoint() {
     let dir = TempDir::new().expect("a temporary directory");
     let node = start(&dir);
     let reader = create_token(&node, "reader", "read", None);
+
     let questdb = send_request(&node, "POST", "/write", "", "m v=1", None);
     assert_eq!(questdb.status, 401);
     assert!(
@@ -460,6 +474,7 @@ fn auth_errors_use_the_format_of_the_endpoint() {
         questdb.text
     );
     assert_eq!(body_keys(&questdb), QUESTDB_KEYS);
+
     let v3 = send_request(
         &node,
         "POST",
@@ -475,6 +490,7 @@ fn auth_errors_use_the_format_of_the_endpoint() {
         "{}",
         v3.text
     );
+
     let v1 = send_request(
         &node,
         "POST",
@@ -484,6 +500,7 @@ fn auth_errors_use_the_format_of_the_endpoint() {
         None,
     );
     assert_eq!(v1.status, 204, "{}", v1.text);
+
     let v1 = send_request(
         &node,
         "POST",
@@ -523,6 +540,7 @@ fn forbidden_default_database_hints_at_db_flag() {
 fn every_error_includes_the_request_id() {
     let dir = TempDir::new().expect("a temporary directory");
     let node = start(&dir);
+
     for (method, path, query, body) in [
         ("POST", "/sql", "", "SELECT * FROM nowhere"),
         ("PUT", "/sql", "", "SELECT 1"),
@@ -531,6 +549,7 @@ fn every_error_includes_the_request_id() {
         ("POST", "/write", "", "m"),
     ] {
         let response = send_request(&node, method, path, query, body, Some(ROOT));
+
         let (headers, body) = response
             .text
             .split_once("\r\n\r\n")
@@ -545,6 +564,7 @@ fn every_error_includes_the_request_id() {
             response.status >= 400 && body["line"].is_u64(),
             "{method} {path}: {body}"
         );
+
         if path.contains("write") {
             let sql = format!(
                 "SELECT original_line FROM system.rejected_lines WHERE request_id = '{id}'"
@@ -579,6 +599,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
         "{}",
         node.log
     );
+
     let rejected = token(&node, &["create", "device", "--permissions", "write"]);
     assert!(
         rejected.code == 1
@@ -587,12 +608,14 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
                 .contains("at least one admin token for all databases is required"),
         "{rejected:#?}"
     );
+
     let secret = token(&node, &["create", "root", "--permissions", "admin"]).expect_success();
     let secret = secret.trim();
     assert!(
         secret.starts_with("alluvium_") && secret.len() == 73,
         "{secret}"
     );
+
     let rejected = node.run_client(&["sql", "SELECT 1"]);
     assert!(
         rejected.code == 1 && rejected.stderr.contains("access token"),
@@ -603,6 +626,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
             .expect_success(),
         "one\n1\n"
     );
+
     token(
         &node,
         &[
@@ -617,6 +641,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
         ],
     )
     .expect_success();
+
     let mut with_env = crate::common::alluvium(&[
         "token",
         "create",
@@ -636,12 +661,14 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
             .status
             .success()
     );
+
     let list = token(&node, &["list", "--token", secret]).expect_success();
     assert!(list.contains("\nmeter,write,cellar,20"), "{list}");
     assert!(
         list.starts_with("name,permissions,database,created\ngate,write,home,20"),
         "{list}"
     );
+
     token(&node, &["revoke", "gate", "--token", secret]).expect_success();
     let last = token(&node, &["revoke", "root", "--token", secret]);
     assert!(
@@ -652,6 +679,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
             && !last.stderr.contains("   "),
         "{last:#?}"
     );
+
     let running = run(&[
         "token",
         "reset",
@@ -662,6 +690,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
         running.code, 1,
         "the directory of a running node must not be modified: {running:#?}"
     );
+
     node.terminate();
     let nameless = run(&[
         "token",
@@ -672,6 +701,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
         dir.path().to_str().expect("a UTF-8 path"),
     ]);
     assert_eq!(nameless.code, 2, "{nameless:#?}");
+
     let reset = |name: &str| {
         run(&[
             "token",
@@ -682,6 +712,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
             dir.path().to_str().expect("a UTF-8 path"),
         ])
     };
+
     let settings = dir.path().join("settings.toml");
     std::fs::write(&settings, format!("data_dir = '{}'", dir.path().display())).expect("a file");
     let first = run(&[
@@ -696,6 +727,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
         first.code == 0 && !first.stderr.contains("replacing"),
         "{first:#?}"
     );
+
     let second = reset("root");
     assert!(
         second
@@ -703,6 +735,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
             .contains("replacing the pending reset of token spare from 20"),
         "{second:#?}"
     );
+
     let fresh = second.expect_success();
     let node = RunningNode::start(dir.path(), &[]);
     assert!(node.log.contains("auth  on"), "{}", node.log);
@@ -711,6 +744,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
             .expect_success(),
         "one\n1\n"
     );
+
     node.terminate();
     let node = RunningNode::start(dir.path(), &[]);
     assert_eq!(
@@ -829,6 +863,7 @@ fn repeated_writes_on_one_connection_are_each_authenticated() {
             TcpStream::connect(node.url.trim_start_matches("http://")).expect("a connection"),
         )
     };
+
     let status = |client: &mut BufReader<TcpStream>, secret: &str| {
         let request = format!(
             "POST /write?db=home HTTP/1.1\r\n\
@@ -838,6 +873,7 @@ fn repeated_writes_on_one_connection_are_each_authenticated() {
              \r\n\
              m v=1"
         );
+
         client
             .get_mut()
             .write_all(request.as_bytes())
@@ -849,11 +885,13 @@ fn repeated_writes_on_one_connection_are_each_authenticated() {
             .collect();
         headers[0][9..12].to_owned()
     };
+
     let mut early = connect();
     assert_eq!(
         [status(&mut early, "none"), status(&mut early, "none")],
         ["204"; 2]
     );
+
     let root = token(&node, &["create", "root", "--permissions", "admin"])
         .expect_success()
         .trim()
@@ -876,6 +914,7 @@ fn repeated_writes_on_one_connection_are_each_authenticated() {
         .trim()
         .to_owned()
     });
+
     let mut revoked = connect();
     let mut changing = connect();
     assert_eq!(
@@ -889,6 +928,7 @@ fn repeated_writes_on_one_connection_are_each_authenticated() {
         [status(&mut revoked, &writer), status(&mut revoked, &writer)],
         ["204"; 2]
     );
+
     token(&node, &["revoke", "write", "--token", &root]).expect_success();
     assert_eq!(status(&mut revoked, &writer), "401");
 }
@@ -1029,6 +1069,7 @@ fn non_loopback_listen_requires_a_token() {
         "--data-dir",
         data_dir.to_str().expect("a UTF-8 path"),
     ];
+
     let result = run(&start);
     assert_eq!(result.code, 2, "{result:#?}");
     for hint in [
@@ -1043,6 +1084,7 @@ fn non_loopback_listen_requires_a_token() {
         !data_dir.exists(),
         "a rejected startup must not create the data directory"
     );
+
     let named = alluvium(&start)
         .env("ALLUVIUM_ADMIN_TOKEN", format!("root:{ROOT}"))
         .output()
@@ -1051,6 +1093,7 @@ fn non_loopback_listen_requires_a_token() {
         String::from_utf8_lossy(&named.stderr).contains("':'"),
         "{named:?}"
     );
+
     let node = RunningNode::start(&data_dir, &["--admin-token", ROOT]);
     let value = node
         .run_client(&[
@@ -1105,6 +1148,7 @@ fn peer_routes_are_not_served_on_the_client_port() {
     let secret = "peers-0123456789abcdef0123456789abcdef";
     std::fs::write(&file, secret).expect("a file");
     let file = file.to_str().expect("a UTF-8 path");
+
     let extra_args = [
         "--admin-token",
         ROOT,
@@ -1116,6 +1160,7 @@ fn peer_routes_are_not_served_on_the_client_port() {
         "127.0.0.1:0",
     ];
     let node = RunningNode::start(&dir.path().join("data"), &extra_args);
+
     for path in [
         "/peer/v1/hello",
         "/peer/v1/join",
@@ -1145,6 +1190,7 @@ fn peer_routes_are_not_served_on_the_client_port() {
 fn routing_errors_use_the_standard_error_body() {
     let dir = TempDir::new().expect("a temporary directory");
     let node = start(&dir);
+
     for (method, path, query, status) in [
         ("GET", "/nothing", "", 404),
         ("POST", "/", "", 405),
@@ -1166,6 +1212,7 @@ fn routing_errors_use_the_standard_error_body() {
             "{method} {path}: {}",
             response.text
         );
+
         let body = response.text.rsplit("\r\n\r\n").next().expect("a body");
         for key in [
             "\"code\":",
@@ -1182,6 +1229,7 @@ fn routing_errors_use_the_standard_error_body() {
             );
         }
     }
+
     let questdb = send_request(&node, "PUT", "/write", "", "", Some(ROOT));
     assert_eq!(questdb.status, 405, "{}", questdb.text);
     assert_eq!(body_keys(&questdb), QUESTDB_KEYS);
@@ -1203,6 +1251,7 @@ fn log_names_the_kind_of_rejected_request() {
             "server::http::api_error=debug",
         ],
     );
+
     let rejected = [
         ("POST", "/write", "db=system", "write"),
         ("GET", "/query", "q=%zz", "query"),
@@ -1219,6 +1268,7 @@ fn log_names_the_kind_of_rejected_request() {
             "drop database request",
         ),
     ];
+
     for (method, path, query, _) in rejected {
         assert_eq!(
             send_request(&node, method, path, query, "", Some(ROOT)).status,
@@ -1226,6 +1276,7 @@ fn log_names_the_kind_of_rejected_request() {
             "{method} {path}"
         );
     }
+
     let (_, log) = node.terminate();
     for (.., operation) in rejected {
         assert_eq!(
@@ -1241,6 +1292,7 @@ fn database_token_sees_only_its_own_queries() {
     let dir = TempDir::new().expect("a temporary directory");
     let node = start(&dir);
     let token = create_token(&node, "reader", "read", Some("home"));
+
     assert_eq!(
         send_request(
             &node,
@@ -1253,6 +1305,7 @@ fn database_token_sees_only_its_own_queries() {
         .status,
         200
     );
+
     assert_eq!(
         send_request(
             &node,
@@ -1265,6 +1318,7 @@ fn database_token_sees_only_its_own_queries() {
         .status,
         200
     );
+
     let visible = send_request(
         &node,
         "POST",
@@ -1278,6 +1332,7 @@ fn database_token_sees_only_its_own_queries() {
         "{}",
         visible.text
     );
+
     let all = send_request(
         &node,
         "POST",
@@ -1291,6 +1346,7 @@ fn database_token_sees_only_its_own_queries() {
         "{}",
         all.text
     );
+
     // SQL issued on behalf of an InfluxQL statement is attributed to the same token.
     assert_eq!(
         send_request(
@@ -1304,6 +1360,7 @@ fn database_token_sees_only_its_own_queries() {
         .status,
         204
     );
+
     let values = send_request(
         &node,
         "GET",
@@ -1317,6 +1374,7 @@ fn database_token_sees_only_its_own_queries() {
         "{}",
         values.text
     );
+
     let visible = send_request(
         &node,
         "POST",
@@ -1326,6 +1384,7 @@ fn database_token_sees_only_its_own_queries() {
         Some(&token),
     );
     assert!(visible.text.contains("SELECT DISTINCT"), "{}", visible.text);
+
     assert_eq!(
         send_request(
             &node,
@@ -1338,6 +1397,7 @@ fn database_token_sees_only_its_own_queries() {
         .status,
         204
     );
+
     let successor = create_token(&node, "reader", "read", Some("home"));
     let visible = send_request(
         &node,

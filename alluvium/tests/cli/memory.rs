@@ -110,6 +110,7 @@ fn window_can_stream_more_than_the_memory_limit() {
 fn oversized_batch_or_plan_is_rejected_before_exhausting_memory() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
+
     let list =
         |n: usize, item: fn(usize) -> String| (0..n).map(item).collect::<Vec<_>>().join(", ");
     let fixed = list(60, |i| {
@@ -123,6 +124,7 @@ fn oversized_batch_or_plan_is_rejected_before_exhausting_memory() {
     let constants = list(5_000, |i| format!("repeat('x',{})", 131_000 - i));
     let first_long = "(SELECT value, repeat(substr(value::text, 1, 1), CASE WHEN value = 1 THEN 900000 ELSE 1 \
          END)::text AS s FROM generate_series(1, 8192))";
+
     for (sql, expected_error) in [
         (
             format!("SELECT {fixed} FROM generate_series(1, 8192)"),

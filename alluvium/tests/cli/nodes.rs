@@ -260,6 +260,7 @@ fn invalid_dev_cluster_is_rejected_before_startup() {
         "--data-dir",
         directory.to_str().expect("a UTF-8 path"),
     ];
+
     let result = run(&[&dev[..], &["--storage", "2", "--replicas", "3"]].concat());
     assert!(
         result.code == 2
@@ -268,6 +269,7 @@ fn invalid_dev_cluster_is_rejected_before_startup() {
                 .contains("not enough storage nodes (2) for 3 replicas"),
         "{result:#?}"
     );
+
     let result = run(&[&dev[..], &["--base-port", "65519"]].concat());
     assert!(
         result.code == 2
@@ -276,11 +278,13 @@ fn invalid_dev_cluster_is_rejected_before_startup() {
                 .contains("too high for 18 consecutive ports; the maximum is 65518"),
         "{result:#?}"
     );
+
     let result = run(&[&dev[..], &["--restart", "storage-1"]].concat());
     assert!(
         result.code == 3 && result.stderr.contains("start it first"),
         "{result:#?}"
     );
+
     let result = run(&[&dev[..], &["--restart", "storage-1", "--base-port", "4000"]].concat());
     assert_eq!(result.code, 2, "{result:#?}");
     assert!(!directory.exists());
@@ -302,10 +306,12 @@ fn node_unreachable_by_peers_fails_at_startup() {
         "--join",
         "203.0.113.7:2559",
     ];
+
     let mut serve = alluvium(&start)
         .stderr(Stdio::piped())
         .spawn()
         .expect("failed to run the binary");
+
     let mut startup_log = BufReader::new(serve.stderr.take().expect("piped"))
         .lines()
         .map(|line| line.expect("the log is UTF-8"));
@@ -339,6 +345,7 @@ fn node_without_join_or_bootstrap_fails_at_startup() {
             "--roles",
             roles,
         ];
+
         let mut serve = alluvium(&start)
             .stderr(Stdio::piped())
             .spawn()
@@ -347,6 +354,7 @@ fn node_without_join_or_bootstrap_fails_at_startup() {
         BufReader::new(serve.stderr.take().expect("piped"))
             .read_line(&mut first)
             .expect("the log is UTF-8");
+
         // If the check is missing, the node keeps searching and eventually logs a different line.
         if !first
             .contains("--join HOST:PORT to join a cluster, --bootstrap-expect 1 to bootstrap one")
@@ -360,6 +368,7 @@ fn node_without_join_or_bootstrap_fails_at_startup() {
         );
         assert!(!data_dir.exists());
     }
+
     let extra_args = ["--rpc-listen", "127.0.0.1:0", "--roles", "ingest,storage"];
     RunningNode::start(
         &data_dir,
@@ -378,6 +387,7 @@ fn node_waiting_for_its_cluster_responds_503() {
         .expect("an address")
         .port();
     let address = format!("127.0.0.1:{port}");
+
     let data_dir = dir.path().join("data");
     let extra_args = [
         "--rpc-listen",
@@ -394,10 +404,12 @@ fn node_waiting_for_its_cluster_responds_503() {
         "--data-dir",
         data_dir.to_str().expect("a UTF-8 path"),
     ];
+
     let mut serve = alluvium(&[&start[..], &extra_args].concat())
         .stderr(Stdio::null())
         .spawn()
         .expect("failed to run the binary");
+
     // Exit code 3 (unreachable) means that the node is not listening yet.
     let status = std::iter::repeat_with(|| run(&["cluster", "status", "--url", &address]))
         .find(|result| result.code != 3);
@@ -408,6 +420,7 @@ fn node_waiting_for_its_cluster_responds_503() {
     });
     serve.kill().expect("failed to signal the process");
     serve.wait().expect("failed to wait for completion");
+
     let status = status.expect("the iterator is infinite");
     assert!(
         status.code == 1
@@ -519,6 +532,7 @@ fn unknown_shard_and_invalid_split_point_are_reported() {
         assert_eq!(result.code, 1, "{arguments:?}: {result:#?}");
         result.stderr
     };
+
     for arguments in [
         &["split", "99"][..],
         &["recover", "--accept-loss", "99"],
@@ -530,12 +544,14 @@ fn unknown_shard_and_invalid_split_point_are_reported() {
             "{arguments:?}"
         );
     }
+
     let stderr = run_failing(&["recover", "--accept-loss", "metadata"]);
     assert!(
         stderr
             .contains("1 of the 1 nodes that hold the metadata are reachable, so no data is lost"),
         "{stderr}"
     );
+
     let stderr = run_failing(&["split", "1", "--at", "5"]);
     assert!(
         stderr.contains(
@@ -613,10 +629,12 @@ fn node_survives_more_connections_than_the_fd_limit() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let node = start_with_ulimit(limit, dir.path());
         node.write("m v=1 1\n");
+
         let address = node.url.trim_start_matches("http://");
         let connect = || TcpStream::connect(address).expect("a connection");
         let mut client = BufReader::new(connect());
         open_connection_count(&mut client);
+
         let others: Vec<TcpStream> = (0..160).map(|_| connect()).collect();
         let deadline = Instant::now() + Duration::from_secs(20);
         while open_connection_count(&mut client) < min_accepted {
@@ -626,6 +644,7 @@ fn node_survives_more_connections_than_the_fd_limit() {
                 open_connection_count(&mut client)
             );
         }
+
         let flush = "POST /sql HTTP/1.1\r\n\
              Host: localhost\r\n\
              Connection: close\r\n\
@@ -636,6 +655,7 @@ fn node_survives_more_connections_than_the_fd_limit() {
             .get_mut()
             .write_all(flush.as_bytes())
             .expect("failed to send the request");
+
         let mut response = String::new();
         client.read_to_string(&mut response).expect("a response");
         assert!(response.starts_with("HTTP/1.1 200 "), "{limit}: {response}");

@@ -94,6 +94,7 @@ fn fleet_data_is_intact_after_flush_and_compaction() {
         "--gzip",
         "--verify",
     ];
+
     let report = dir.path().join("report.json");
     let mut full_args = vec!["simulate", "--report", report.to_str().unwrap()];
     full_args.extend(arguments);
@@ -102,9 +103,11 @@ fn fleet_data_is_intact_after_flush_and_compaction() {
         out.ends_with("lost 0 · unexpected 0 · mismatched 0 · duplicated 0\n"),
         "{out}"
     );
+
     let report: serde_json::Value =
         serde_json::from_slice(&std::fs::read(&report).unwrap()).unwrap();
     assert_eq!(report["acknowledged"], 20_000);
+
     let count = |node: &RunningNode| {
         node.run_client(&[
             "sql",
@@ -162,8 +165,10 @@ fn failed_simulation_still_prints_its_summary() {
         .trim()
         .to_owned()
     };
+
     let admin = token("admin", "admin", "none");
     let device = token("device", "write", &admin);
+
     let result = node.run_client(&["simulate", "--points", "100", "--token", "wrong"]);
     assert!(
         result.code == 1
@@ -173,6 +178,7 @@ fn failed_simulation_still_prints_its_summary() {
             && result.stderr.contains("all 100 lines"),
         "{result:#?}"
     );
+
     // The token has write access only, so verification fails.
     let report = dir.path().join("report.json");
     let path = report.to_str().expect("a UTF-8 path");
@@ -192,6 +198,7 @@ fn failed_simulation_still_prints_its_summary() {
         json["acknowledged"] == 100 && json["verdict"].is_null(),
         "{json}"
     );
+
     let result = node.run_client(&[
         "simulate",
         "--points",
@@ -266,6 +273,7 @@ fn demo_removes_temporary_files_on_sigterm() {
         .stderr(Stdio::null())
         .spawn()
         .expect("failed to run the binary");
+
     let mut first = [0; 1];
     demo.stdout
         .as_mut()
@@ -278,6 +286,7 @@ fn demo_removes_temporary_files_on_sigterm() {
             .count(),
         1
     );
+
     let pid = rustix::process::Pid::from_child(&demo);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM)
         .expect("failed to signal the process");
@@ -427,6 +436,7 @@ fn interrupted_simulation_reports_acknowledged_points() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let node = RunningNode::start(&dir.path().join("data"), &[]);
     let report = dir.path().join("report.json");
+
     for (kind, signal) in [
         ("phone", rustix::process::Signal::INT),
         ("watch", rustix::process::Signal::TERM),
@@ -449,6 +459,7 @@ fn interrupted_simulation_reports_acknowledged_points() {
             .stderr(Stdio::piped())
             .spawn()
             .expect("failed to run the binary");
+
         let tables = format!(
             "SELECT count(*) AS n FROM information_schema.tables WHERE table_name = '{kind}'"
         );
@@ -458,11 +469,13 @@ fn interrupted_simulation_reports_acknowledged_points() {
             .expect_success()
             == "n\n0\n"
         {}
+
         rustix::process::kill_process(rustix::process::Pid::from_child(&simulate), signal)
             .expect("failed to signal the process");
         let output = simulate
             .wait_with_output()
             .expect("failed to wait for completion");
+
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
             output.status.code() == Some(130)

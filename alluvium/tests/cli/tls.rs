@@ -72,6 +72,7 @@ fn renewed_certificate_is_loaded_without_restart() {
         std::fs::copy(fixture_path(&format!("{name}.key")), &key).expect("a key");
         std::fs::copy(fixture_path(&format!("{name}.pem")), &cert).expect("a certificate");
     };
+
     install("node");
     let node = start(&[
         "--tls-cert",
@@ -80,11 +81,13 @@ fn renewed_certificate_is_loaded_without_restart() {
         key.to_str().expect("a UTF-8 path"),
     ]);
     let _guard = DirectoryGuard(node.data_dir.clone());
+
     assert!(node.url.starts_with("https://"), "{}", node.log);
     assert_eq!(
         run_query(&node.url, "authority.pem").expect_success(),
         "one\n1\n"
     );
+
     let untrusted = run_query(&node.url, "other-authority.pem");
     assert!(
         untrusted.code == 3
@@ -92,6 +95,7 @@ fn renewed_certificate_is_loaded_without_restart() {
             && untrusted.stderr.contains("--ca-file"),
         "{untrusted:#?}"
     );
+
     let plaintext = run(&[
         "sql",
         "SELECT 1",
@@ -99,6 +103,7 @@ fn renewed_certificate_is_loaded_without_restart() {
         &node.url.replace("https", "http"),
     ]);
     assert_ne!(plaintext.code, 0, "plaintext requests must be rejected");
+
     install("renewed");
     let reloaded = (0..MAX_ATTEMPTS).any(|_| run_query(&node.url, "other-authority.pem").code == 0);
     assert!(reloaded, "the renewed certificate was never loaded");
@@ -138,6 +143,7 @@ fn simulator_writes_and_verifies_over_tls() {
 fn unusable_certificates_are_reported() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let data_dir = dir.path().join("data");
+
     for (cert, key, expected_error) in [
         (
             fixture_path("nowhere.pem"),
@@ -188,6 +194,7 @@ fn nodes_with_a_common_ca_form_a_cluster() {
     ]
     .map(str::to_owned);
     let tls_args: Vec<&str> = tls_args.iter().map(String::as_str).collect();
+
     let first = start(
         &[
             &["--node-id", "storage", "--bootstrap-expect", "1"],
@@ -197,6 +204,7 @@ fn nodes_with_a_common_ca_form_a_cluster() {
     );
     let _first_guard = DirectoryGuard(first.data_dir.clone());
     let rpc = rpc_address(&first);
+
     let second = start(
         &[
             &["--node-id", "frontend", "--roles", "query", "--join", &rpc],
@@ -205,6 +213,7 @@ fn nodes_with_a_common_ca_form_a_cluster() {
         .concat(),
     );
     let _second_guard = DirectoryGuard(second.data_dir.clone());
+
     first.write("m,device_id=d v=1 1\n");
     assert_eq!(
         second
@@ -212,6 +221,7 @@ fn nodes_with_a_common_ca_form_a_cluster() {
             .expect_success(),
         "v\n1.0\n"
     );
+
     let nodes = second
         .run_client(&[
             "sql",
@@ -237,6 +247,7 @@ fn self_signed_certificate_works_unless_it_is_a_ca() {
         run_query(&good.url, "selfsigned.pem").expect_success(),
         "one\n1\n"
     );
+
     let bad = start(&[
         "--tls-cert",
         &fixture_path("selfsigned-authority.pem"),
@@ -244,6 +255,7 @@ fn self_signed_certificate_works_unless_it_is_a_ca() {
         &fixture_path("selfsigned-authority.key"),
     ]);
     let _bad_guard = DirectoryGuard(bad.data_dir.clone());
+
     let ca = fixture_path("selfsigned-authority.pem");
     let simulate = [
         "simulate",
@@ -256,6 +268,7 @@ fn self_signed_certificate_works_unless_it_is_a_ca() {
         "--retry-timeout",
         "1ms",
     ];
+
     for result in [
         run_query(&bad.url, "selfsigned-authority.pem"),
         run(&simulate),
@@ -297,6 +310,7 @@ fn log_identifies_which_certificate_was_rejected() {
         ]
         .map(|(flag, name)| format!("{flag}={}", fixture_path(&name)))
     };
+
     // The connecting side verifies the certificate first.
     for (trusted, owner) in [
         ("authority", "a peer's"),
@@ -313,6 +327,7 @@ fn log_identifies_which_certificate_was_rejected() {
             &authority,
         ]);
         let _guard = DirectoryGuard(first.data_dir.clone());
+
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut command = alluvium(&[
             "serve",
@@ -328,6 +343,7 @@ fn log_identifies_which_certificate_was_rejected() {
             .arg(dir.path())
             .args(tls_args("renewed", trusted));
         let mut second = RunningNode::spawn(command, dir.path());
+
         first.wait_for_log(&format!("{owner} --rpc-tls-cert was rejected"));
         if trusted != "authority" {
             second.wait_for_log("a peer's --rpc-tls-cert was rejected");

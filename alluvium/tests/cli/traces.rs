@@ -67,6 +67,7 @@ async fn serve_exports(
                 .expect("a complete export request")
                 .to_bytes();
             let _ = exports.try_send((path, body));
+
             let trailers = HeaderMap::from_iter([(
                 "grpc-status".parse().expect("a name"),
                 HeaderValue::from_static("0"),
@@ -84,6 +85,7 @@ async fn serve_exports(
             )
         }
     });
+
     // Connection errors are irrelevant to these tests.
     let _ = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
         .serve_connection(TokioIo::new(stream), service)
@@ -232,6 +234,7 @@ fn write_trace_extends_from_client_to_follower_sync() {
     let start = |name: &str, rpc: &str, extra_args: &[&str]| {
         start_member(dir.path(), &endpoint, name, rpc, &join, extra_args)
     };
+
     let storage = [
         "--roles",
         "storage",
@@ -253,6 +256,7 @@ fn write_trace_extends_from_client_to_follower_sync() {
             .collect()
     });
     let ingest = start("ingest", "127.0.0.1:0", &["--roles", "ingest"]);
+
     traced_write(&ingest.url);
     // Pending spans are exported at shutdown.
     let logs = nodes.into_iter().chain([ingest]).map(|node| {
@@ -261,6 +265,7 @@ fn write_trace_extends_from_client_to_follower_sync() {
         rest
     });
     let logs: Vec<String> = logs.collect();
+
     for span_prefix in ["INFO request{", "INFO peer request{"] {
         let is_logged = |line: &str| {
             line.contains(span_prefix)
@@ -272,6 +277,7 @@ fn write_trace_extends_from_client_to_follower_sync() {
             "{span_prefix}: {logs:?}"
         );
     }
+
     let spans = test_trace_spans(&exported);
     let of = |node: &str, name: &str| {
         spans
@@ -286,12 +292,14 @@ fn write_trace_extends_from_client_to_follower_sync() {
             .map(|(node, span)| format!("{node}: {}", span.name))
             .collect::<Vec<_>>()
     };
+
     // Expect spans for the client request, the leader's handling of it, and the WAL sync on each
     // replica.
     let [request] = of("ingest", "request")[..] else {
         panic!("{:?}", span_names())
     };
     assert_eq!(request.parent_span_id, CLIENT_SPAN_ID);
+
     let synced: Vec<(&str, &Span)> = names
         .iter()
         .flat_map(|name| of(name, "log sync").into_iter().map(|span| (*name, span)))
@@ -305,6 +313,7 @@ fn write_trace_extends_from_client_to_follower_sync() {
         .find(|span| span.span_id == first.parent_span_id);
     let leader_span = peer_request.unwrap_or_else(|| panic!("{:?}", span_names()));
     assert_eq!(leader_span.parent_span_id, request.span_id);
+
     for (_, sync) in &synced {
         assert_eq!(
             sync.parent_span_id,
@@ -330,6 +339,7 @@ fn distributed_query_shares_one_trace() {
     let start = |name: &str, rpc_listen: &str, extra_args: &[&str]| {
         start_member(dir.path(), &endpoint, name, rpc_listen, &rpc, extra_args)
     };
+
     let storage = start(
         "storage",
         &rpc,
@@ -343,13 +353,16 @@ fn distributed_query_shares_one_trace() {
         ],
     );
     let frontend = start("frontend", "127.0.0.1:0", &["--roles", "ingest,query"]);
+
     frontend.write("m v=1 1\n");
     let response = traced_post(&frontend.url, "/sql?format=csv", "SELECT v FROM m");
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+
     // Pending spans are exported at shutdown.
     assert!(frontend.terminate().0.success());
     let (status, log) = storage.terminate();
     assert!(status.success(), "{log}");
+
     let is_peer_request = |line: &str| {
         line.contains("INFO peer request{")
             && line.contains("/query/v1/run")
@@ -360,6 +373,7 @@ fn distributed_query_shares_one_trace() {
             .any(|line| is_peer_request(line) && line.contains(&trace_id_hex())),
         "{log}"
     );
+
     let spans = test_trace_spans(&exported);
     let has_span = |node: &str, name: &str| {
         spans
@@ -385,6 +399,7 @@ fn query_without_traceparent_has_one_trace_id_in_logs_and_spans() {
             "--log",
             "info,server::http::dispatch=debug,cluster::trace=debug",
         ];
+
         let start = |name: &str, rpc_listen: &str, extra_args: &[&str]| {
             start_member(
                 dir.path(),
@@ -395,6 +410,7 @@ fn query_without_traceparent_has_one_trace_id_in_logs_and_spans() {
                 &[extra_args, &log].concat(),
             )
         };
+
         let storage = start(
             "storage",
             &rpc,
@@ -408,10 +424,12 @@ fn query_without_traceparent_has_one_trace_id_in_logs_and_spans() {
             ],
         );
         let frontend = start("frontend", "127.0.0.1:0", &["--roles", "ingest,query"]);
+
         frontend.write("m v=1 1\n");
         frontend
             .run_client(&["sql", "SELECT v FROM m"])
             .expect_success();
+
         let logged_trace_id = |node: RunningNode, path: &str| {
             let (_, log) = node.terminate();
             let line = log.lines().find(|line| {
@@ -424,6 +442,7 @@ fn query_without_traceparent_has_one_trace_id_in_logs_and_spans() {
         };
         let trace = logged_trace_id(frontend, "/sql");
         assert_eq!(logged_trace_id(storage, "/query/v1/run"), trace);
+
         let spans = all_spans(&exported);
         let nodes: BTreeSet<&str> = spans
             .iter()
@@ -465,6 +484,7 @@ fn certificates() -> PathBuf {
 fn unusable_collector_does_not_prevent_startup() {
     let good = certificates().join("authority.pem");
     let good = good.as_path();
+
     for (endpoint, authority, protocol, expected_warning) in [
         ("https://127.0.0.1:1", good, "", None),
         (
@@ -483,6 +503,7 @@ fn unusable_collector_does_not_prevent_startup() {
     ] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let node = start_exporting_node(endpoint, authority, protocol, dir.path());
+
         let warning = node
             .log
             .lines()

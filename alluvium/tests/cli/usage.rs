@@ -136,6 +136,7 @@ fn config_show_reports_origin_of_each_value() {
         "shards = 3\nlog = \"debug\"\nquery_timeout = \"5s\"\n",
     )
     .unwrap();
+
     let mut show = alluvium(&[
         "config",
         "show",
@@ -148,6 +149,7 @@ fn config_show_reports_origin_of_each_value() {
     ]);
     let output = show.env("ALLUVIUM_SHARDS", "5").output().unwrap();
     let printed: Vec<serde_json::Value> = serde_json::from_slice(&output.stdout).unwrap();
+
     let value_and_origin = |key: &str| {
         let setting = printed.iter().find(|s| s["key"] == key).unwrap();
         (
@@ -155,6 +157,7 @@ fn config_show_reports_origin_of_each_value() {
             setting["origin"].as_str().unwrap().to_owned(),
         )
     };
+
     assert_eq!(
         value_and_origin("listen"),
         ("127.0.0.1:7".to_owned(), "flag".to_owned())
@@ -230,6 +233,7 @@ fn invalid_settings_fail_config_check_and_serve() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let file = dir.path().join("alluvium.toml");
     let path = file.to_str().expect("a UTF-8 path");
+
     for (contents, expected_error) in [
         ("listen = \"nonsense\"", "--listen"),
         ("listen = 1", "--listen"),
@@ -246,6 +250,7 @@ fn invalid_settings_fail_config_check_and_serve() {
             );
         }
     }
+
     std::fs::write(&file, "shards = 0").expect("a file");
     let overridden = alluvium(&["config", "check", path])
         .env("ALLUVIUM_SHARDS", "4")
@@ -256,6 +261,7 @@ fn invalid_settings_fail_config_check_and_serve() {
         overridden.status.code() == Some(2) && stderr.contains("--shards") && stderr.contains(path),
         "{stderr}"
     );
+
     let result = run(&["serve", "--listen", "nonsense"]);
     assert!(
         result.code == 2 && result.stderr.contains("such as 127.0.0.1:2558"),
@@ -269,6 +275,7 @@ fn config_check_validates_like_serve_and_ignores_environment() {
     let file = dir.path().join("alluvium.toml");
     let data_dir = dir.path().join("data");
     let path = file.to_str().expect("a UTF-8 path");
+
     for (contents, expected_error) in [
         ("admin_token = \"***\"", "consists only of asterisks"),
         ("admin_token = \"root:0123456789abcdef\"", "':'"),
@@ -290,6 +297,7 @@ fn config_check_validates_like_serve_and_ignores_environment() {
             );
         }
     }
+
     std::fs::write(
         &file,
         "listen = \"0.0.0.0:0\"\nadmin_token_file = \"/on/another/machine\"",
@@ -304,6 +312,7 @@ fn config_check_validates_like_serve_and_ignores_environment() {
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
+
     std::fs::write(
         &file,
         format!("roles = \"storage\"\nrpc_listen = \"0.0.0.0:0\"\ndata_dir = {data_dir:?}\n"),
@@ -327,6 +336,7 @@ fn errors_print_their_cause_once_in_readable_form() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let data_dir = dir.path().join("data");
     let data_dir = data_dir.to_str().expect("a UTF-8 path");
+
     for (code, arguments) in [
         (
             2,
@@ -355,6 +365,7 @@ fn errors_print_their_cause_once_in_readable_form() {
             "{result:#?}"
         );
     }
+
     let result = run(&[
         "simulate",
         "--url",

@@ -15,17 +15,20 @@ fn sql_supports_every_format_and_prints_footer_to_stderr() {
             "SELECT device_id, v FROM phone ORDER BY v;",
         ])
     };
+
     assert_eq!(
         node.run_client(&["sql", "SELECT device_id, v FROM phone ORDER BY v"])
             .expect_success(),
         "device_id,v\na,1.5\nb,2.5\n"
     );
+
     let rows: serde_json::Value = serde_json::from_str(&query("json").expect_success()).unwrap();
     assert_eq!(
         rows,
         serde_json::json!([{"device_id": "a", "v": 1.5}, {"device_id": "b", "v": 2.5}])
     );
     assert_eq!(query("jsonl").expect_success().lines().count(), 2);
+
     let table = query("table");
     assert!(table.stderr.starts_with("2 rows · "), "{table:#?}");
     assert_eq!(
@@ -37,6 +40,7 @@ fn sql_supports_every_format_and_prints_footer_to_stderr() {
          │ b         │ 2.5 │\n\
          └───────────┴─────┘\n"
     );
+
     let url = &node.url;
     for (format, magic) in [
         ("parquet", &b"PAR1"[..]),
@@ -316,6 +320,7 @@ fn exported_parquet_file_is_not_reported_as_corrupt() {
     let data = dir.path().join("data");
     let node = RunningNode::start(&data, &[]);
     node.write("phone,device_id=a v=1.5 1500000000\n");
+
     let file = dir.path().join("phone.parquet");
     let mut sql = alluvium(&[
         "sql",
@@ -330,6 +335,7 @@ fn exported_parquet_file_is_not_reported_as_corrupt() {
         .status()
         .expect("failed to run the binary");
     assert!(status.success());
+
     let stdout = run(&[
         "inspect",
         "parquet",
@@ -344,6 +350,7 @@ fn exported_parquet_file_is_not_reported_as_corrupt() {
         "{stdout}"
     );
     assert!(stdout.contains("no page checksums"), "{stdout}");
+
     let directory = run(&["inspect", "parquet", data.to_str().expect("a UTF-8 path")]);
     assert!(
         directory.code == 1
@@ -511,12 +518,14 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
     let node = RunningNode::start(&data, &["--node-id", "n1"]);
     node.write("phone,device_id=a v=1.5 1\n");
     let data = data.to_str().expect("a UTF-8 path");
+
     assert_eq!(
         run(&["inspect", "manifest", data, "--format", "json"]).expect_success(),
         "[]\n",
         "no files should exist before the first flush"
     );
     let no_files = run(&["inspect", "manifest", data]).expect_success();
+
     node.run_client(&["sql", "FLUSH"]).expect_success();
     let status = |extra_args: &[&str]| {
         run(&[&["cluster", "status", "--url", &node.url][..], extra_args].concat())
@@ -534,6 +543,7 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
         "{csv}"
     );
     assert_eq!(lines.len(), 2, "one table: {csv}");
+
     assert_eq!(
         status(&["--format", "table"])
             .expect_success()
@@ -541,6 +551,7 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
             .count(),
         2
     );
+
     let jsonl = status(&["--format", "jsonl"]).expect_success();
     let jsonl: Vec<serde_json::Value> = jsonl
         .lines()
@@ -560,6 +571,7 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
         (json["shards"].as_array().map(Vec::len), jsonl.len()),
         (Some(2), 3)
     );
+
     assert!(
         status(&["--format", "parquet"])
             .expect_success()
@@ -576,6 +588,7 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
         manifest.split_inclusive('\n').next(),
         Some(no_files.as_str())
     );
+
     let listed: Vec<serde_json::Value> = serde_json::from_str(
         &run(&["inspect", "manifest", data, "--format", "json"]).expect_success(),
     )
@@ -586,6 +599,7 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
             .expect_success()
             .starts_with("segment,first,last,records,marks,used_bytes,bytes,state,format,")
     );
+
     let columns = run(&["inspect", "parquet", file]);
     assert!(
         columns.stderr.contains("file matches its manifest entry"),
@@ -596,6 +610,7 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
             .expect_success()
             .starts_with("column,type,compressed_bytes,plain_bytes,nulls,encodings\n")
     );
+
     for subcommand in ["manifest", "wal", "parquet"] {
         let path = if subcommand == "parquet" { file } else { data };
         assert!(
@@ -620,6 +635,7 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
         listed.iter().any(|file| file["table"] == *table),
         "{listed:?}"
     );
+
     let shard = std::path::Path::new(data)
         .join("shards")
         .join(listed[0]["shard"].to_string());
@@ -637,6 +653,7 @@ fn commands_default_to_csv_when_piped_and_honor_format_flag() {
             .file_name()
             .expect("a name")
             .to_owned();
+
         let output = alluvium(&["inspect", subcommand])
             .arg(&name)
             .current_dir(&directory)
@@ -750,6 +767,7 @@ fn binary_formats_accept_only_one_statement() {
 fn interrupted_write_reports_unsent_lines() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let node = RunningNode::start(dir.path(), &[]);
+
     for (table, signal) in [
         ("a", rustix::process::Signal::INT),
         ("b", rustix::process::Signal::TERM),
@@ -760,6 +778,7 @@ fn interrupted_write_reports_unsent_lines() {
             .stderr(Stdio::piped())
             .spawn()
             .expect("failed to run the binary");
+
         // Keep stdin open so that the process waits for more input.
         let mut input = write.stdin.take().expect("piped");
         let lines = format!("{table} v=1 1\n{table} v=2 2\n{table} v=3");
@@ -772,11 +791,13 @@ fn interrupted_write_reports_unsent_lines() {
             != "n\n2\n"
         {}
         node.run_client(&["sql", "SELECT 1"]).expect_success();
+
         rustix::process::kill_process(rustix::process::Pid::from_child(&write), signal)
             .expect("failed to signal the process");
         let output = write
             .wait_with_output()
             .expect("failed to wait for completion");
+
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(130), "{stderr}");
         assert!(
@@ -820,6 +841,7 @@ fn aborted_write_distinguishes_rejected_from_unknown_outcome() {
     let stored = || b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n".to_vec();
     let rejected =
         b"HTTP/1.1 401 Unauthorized\r\nconnection: close\r\ncontent-length: 0\r\n\r\n".to_vec();
+
     for (last, in_flight, expected_message) in [
         (Vec::new(), true, "was not sent"),
         (rejected, false, "was not stored"),
@@ -837,6 +859,7 @@ fn aborted_write_distinguishes_rejected_from_unknown_outcome() {
             ],
             "m v=1 1\nm v=2 2\nm v=3 3\nm v=4 4\n",
         );
+
         assert!(
             result.code == 4
                 && result.stderr.contains("stored 2 lines")

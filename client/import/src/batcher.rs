@@ -77,6 +77,7 @@ impl LineBatcher {
         let mut lines = 0;
         let mut is_cut = false;
         let is_line_protocol = self.grammar == Grammar::LineProtocol;
+
         loop {
             while lines < self.max_lines as u64 && end < MAX_BATCH_BYTES && !is_cut {
                 let Some(line) = self.grammar.first_line(&self.buffer[end..], self.is_eof) else {
@@ -94,17 +95,20 @@ impl LineBatcher {
             if lines == self.max_lines as u64 || end >= MAX_BATCH_BYTES || is_cut || self.is_eof {
                 break;
             }
+
             let partial = u64::from(self.grammar.is_record(&self.buffer[end..]));
             self.buffered_lines.store(lines + partial, Relaxed);
             if lines > 0 && deadline.is_none() {
                 deadline = Some(Instant::now() + MAX_BATCH_DELAY);
             }
+
             let Some(chunk) = self.next_chunk(deadline)? else {
                 break;
             };
             self.is_eof = chunk.is_empty();
             self.buffer.extend(chunk);
         }
+
         self.buffered_lines.store(0, Relaxed);
         let first_line = self.next_line;
         let text = self.take_prefix(end);

@@ -25,6 +25,7 @@ pub(crate) async fn fetch_table(client: &Client, table: &str) -> Result<Existing
          WHERE database = '{database}' AND \"table\" = '{table}' UNION ALL \
          SELECT routing_tag, 'routing', '' FROM system.databases WHERE database = '{database}'"
     );
+
     let mut existing = ExistingTable::default();
     let response = match client.sql(&sql, "json").await {
         Err(client::Error::Rejected(response))
@@ -34,6 +35,7 @@ pub(crate) async fn fetch_table(client: &Client, table: &str) -> Result<Existing
         }
         response => response?,
     };
+
     let rows: Vec<SchemaRow> = serde_json::from_slice(&client::read_body(response).await?)?;
     for row in rows {
         let mut types = (1..).map_while(ColumnType::from_u8);

@@ -34,6 +34,7 @@ impl Grammar {
         if text.is_empty() {
             return None;
         }
+
         let first_newline = || text.iter().position(|byte| *byte == b'\n');
         let end = match self {
             Grammar::LineProtocol => find_line_protocol_end(text),
@@ -42,6 +43,7 @@ impl Grammar {
                 first_newline().map_or(LineEnd::EndOfInput, |at| LineEnd::At(at + 1))
             }
         };
+
         let (length, is_unterminated) = match end {
             LineEnd::At(length) if length <= MAX_LINE_BYTES => (length, false),
             // The last line does not need a trailing newline.
@@ -123,6 +125,7 @@ fn find_csv_end(text: &[u8], delimiter: u8) -> LineEnd {
         }
         offset += 1;
     }
+
     if is_quoted {
         LineEnd::InString
     } else {
@@ -140,6 +143,7 @@ fn find_line_protocol_end(text: &[u8]) -> LineEnd {
         QuotedString,
         Timestamp,
     }
+
     let mut state = ScanState::LineStart;
     let mut offset = 0;
     while offset < text.len() {
@@ -174,6 +178,7 @@ fn find_line_protocol_end(text: &[u8]) -> LineEnd {
         }
         offset += 1;
     }
+
     if state == ScanState::QuotedString {
         LineEnd::InString
     } else {

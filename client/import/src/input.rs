@@ -153,6 +153,7 @@ fn detect(head: &[u8], name: &str) -> Format {
     if matches!(head, [b'P', b'A', b'R', b'1', 0..0x20, ..]) || extension == Some("parquet") {
         return Format::Parquet;
     }
+
     let head = String::from_utf8_lossy(head);
     let is_annotation = |line: &str| {
         line.split([',', ' '])
@@ -166,6 +167,7 @@ fn detect(head: &[u8], name: &str) -> Format {
     if head.lines().any(is_annotation) {
         return Format::AnnotatedCsv;
     }
+
     let line = head.lines().next_back().unwrap_or_default().trim_start();
     let (count, delimiter) = [b'\t', b';', b',']
         .into_iter()

@@ -19,6 +19,7 @@ pub(crate) fn read_lines(input: Box<dyn Read + Send>, context: &ReadContext) -> 
     let target = target(context)?;
     let mut batches = context.batcher(input, Grammar::JsonLines);
     let mut keys = context.infers_tags().then(KeyCheck::default);
+
     while let Some(batch) = batches.next_batch()? {
         let mut body = Vec::with_capacity(batch.text.len());
         let mut positions = Vec::new();
@@ -27,6 +28,7 @@ pub(crate) fn read_lines(input: Box<dyn Read + Send>, context: &ReadContext) -> 
             if line.is_empty() {
                 continue;
             }
+
             // The server's record numbers match the lines only if each line is exactly one object.
             match serde_json::from_slice::<IgnoredAny>(line) {
                 Ok(_) if line.starts_with(b"{") => {
@@ -47,6 +49,7 @@ pub(crate) fn read_lines(input: Box<dyn Read + Send>, context: &ReadContext) -> 
                 }
             }
         }
+
         if !positions.is_empty() {
             context.emit(Item::Batch(Batch {
                 target: target.clone(),

@@ -124,6 +124,7 @@ impl Sample<'_> {
                 .filter(|c| self.contents[*c] == Content::Tag)
                 .collect();
         }
+
         let cells = |column: usize| {
             self.rows
                 .iter()
@@ -137,6 +138,7 @@ impl Sample<'_> {
             .iter()
             .filter_map(|row| candidates.iter().rposition(|column| row[*column].is_some()));
         let mut tags: Vec<usize> = candidates[..last_values.min().unwrap_or(0)].to_vec();
+
         let can_be_tag = |column: usize| {
             matches!(self.contents[column], Content::Text | Content::Other)
                 && is_valid_name(&self.names[column])
@@ -148,12 +150,14 @@ impl Sample<'_> {
                 .take_while(|column| can_be_tag(**column))
                 .count(),
         );
+
         let is_text = |column: &&usize| self.contents[**column] == Content::Text;
         let mut count = tags.iter().take_while(is_text).count();
         // A column without values may be a numeric field, unless a tag follows it.
         while count > 0 && cells(tags[count - 1]).next().is_none() {
             count -= 1;
         }
+
         if let Some(time) = time {
             let counts: Vec<usize> = (count..=tags.len()).collect();
             let first_unique = counts.partition_point(|count| {
@@ -162,6 +166,7 @@ impl Sample<'_> {
             });
             count = counts.get(first_unique).copied().unwrap_or(count);
         }
+
         tags.truncate(count);
         tags
     }

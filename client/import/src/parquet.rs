@@ -42,6 +42,7 @@ pub(crate) fn read(
 ) -> Result<()> {
     let annotated = guard(|| Ok(ArrowReaderMetadata::load(file, ArrowReaderOptions::new())?))
         .map_err(|error| Error::invalid_input(format!("invalid Parquet file: {error}")))?;
+
     // The writer's Arrow schema may ask for string views or dictionaries. Their buffers are shared
     // between batches, and would be sent whole with each one.
     let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
@@ -63,6 +64,7 @@ pub(crate) fn read(
                 .with_row_groups(vec![index])
                 .with_batch_size(batch_rows)
                 .build()?;
+
         while position < end {
             let next = guard(|| match reader.next() {
                 Some(rows) => Ok(rows?),
@@ -138,6 +140,7 @@ fn check_keys(
     let Some(time) = rows.column_by_name(&target.time_column) else {
         return Ok(());
     };
+
     let encode = |columns: &[ArrayRef]| -> Result<Rows> {
         let fields = columns
             .iter()
@@ -151,6 +154,7 @@ fn check_keys(
     let key_columns: Vec<ArrayRef> = tags.chain([time]).cloned().collect();
     let key_rows = encode(&key_columns)?;
     let whole_rows = encode(rows.columns())?;
+
     for index in (0..rows.num_rows()).filter(|index| time.is_valid(*index)) {
         let key = key_rows.row(index);
         let row = whole_rows.row(index);
@@ -170,6 +174,7 @@ fn choose_target(
     let mut contents = Vec::new();
     let mut rows: Vec<Row> = vec![Vec::new(); batch.num_rows().min(SAMPLE_ROWS)];
     let options = FormatOptions::default();
+
     for (field, column) in annotated.fields().iter().zip(batch.columns()) {
         let role = field.metadata().get(INFLUXDB_ROLE_KEY).map(String::as_str);
         names.push(field.name().clone());
@@ -181,6 +186,7 @@ fn choose_target(
             DataType::Timestamp(..) | DataType::Date32 => Content::Timestamp,
             _ => Content::Other,
         });
+
         let nulls = column.logical_nulls();
         let values = ArrayFormatter::try_new(column, &options)?;
         for (index, row) in rows.iter_mut().enumerate() {
@@ -196,6 +202,7 @@ fn choose_target(
         rows: &rows,
     };
     let layout = sample.layout(context)?;
+
     Ok(Target {
         format: BodyFormat::Arrow,
         database: context.database.clone(),

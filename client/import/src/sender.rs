@@ -151,6 +151,7 @@ impl Sender {
             body,
             success,
         } = request;
+
         let started = Instant::now();
         let mut delays = RETRY_BACKOFF.build();
         // Whether any attempt may have stored the lines. A later rejection does not rule that out.

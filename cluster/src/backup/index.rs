@@ -90,6 +90,7 @@ impl BackupIndex {
         struct MetadataHeader {
             version: ClusterVersion,
         }
+
         let invalid = |error: serde_json::Error| {
             Error::InvalidRequest(format!("invalid backup index: {error}"))
         };

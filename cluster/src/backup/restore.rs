@@ -102,6 +102,7 @@ impl RestoreTarget {
             state: NodeState::Active,
             is_removed: false,
         };
+
         for name in REBUILT_DIRS {
             let dir = self.dir.join(name);
             FS.remove_dir_all(&dir).map_err(io_error("remove", &dir))?;
@@ -113,6 +114,7 @@ impl RestoreTarget {
             StateFileKind::Replicas,
             b"{}",
         )?;
+
         let known_replicas = KnownReplicas::open(Arc::new(LocalFileSystem), &self.dir)?;
         for shard in index.shards {
             let id = shard.shard;
@@ -120,6 +122,7 @@ impl RestoreTarget {
             self.create_shard(shard, &node, replica)?;
             known_replicas.insert(id, replica)?;
         }
+
         let state = index.metadata.into_restored(cluster, node.clone());
         let summary = RestoreSummary {
             paused_databases: state.paused_databases(),
@@ -135,6 +138,7 @@ impl RestoreTarget {
         let dir = self.dir.join("shards").join(shard.shard.to_string());
         let data_dir = dir.join("data");
         create_dir_durably(FS, &data_dir, &self.dir)?;
+
         let mut new_dirs = BTreeSet::new();
         for meta in shard.manifest.files.values() {
             let from = self.download_path(&shard.file(meta));
@@ -149,6 +153,7 @@ impl RestoreTarget {
         for path in &new_dirs {
             FS.sync_dir(path).map_err(io_error("sync", path))?;
         }
+
         let mut manifest = shard.manifest;
         let (term, flushed) = manifest.flushed.unwrap_or_default();
         let last = log_id(term, flushed);
@@ -186,6 +191,7 @@ impl RestoreTarget {
         }
         FS.sync_dir(&downloads)
             .map_err(io_error("sync", &downloads))?;
+
         let identity = Identity {
             cluster: Some(cluster),
             node: node.id,

@@ -112,11 +112,13 @@ impl BackupService {
                 "the backup is not running: start a new one".to_owned(),
             ));
         };
+
         let mut snapshots = Vec::new();
         for shard in self.metadata.shards() {
             snapshots.push(self.snapshot_on_leader(id, shard));
         }
         let shards = try_join_all(snapshots).await?;
+
         // Read the metadata last, so that it has the schema of every row in the snapshots.
         self.metadata.refresh().await?;
         let mut metadata = ClusterState::clone(&self.metadata.state());
@@ -161,6 +163,7 @@ impl BackupService {
         let running = slot.running()?;
         let replica = &running.replica;
         let store = running.replica.store().clone();
+
         let acknowledged = replica.read().await?.applied();
         running.maintenance.flush(None).await?;
         // A flush without rows seals nothing, and so leaves out entries of other kinds.
@@ -168,6 +171,7 @@ impl BackupService {
             replica.propose(Entry::Seal).await?;
             running.maintenance.flush(None).await?;
         }
+
         wait_for_compactions(replica).await?;
         let snapshot = run_blocking(move || Ok(store.snapshot()?)).await?;
         if snapshot.flushed().map(|(_, index)| index) < acknowledged {
@@ -175,6 +179,7 @@ impl BackupService {
                 "shard {shard} has not flushed all acknowledged writes yet; retry the backup"
             )));
         }
+
         let manifest = snapshot.to_portable();
         let key = (id.to_owned(), shard);
         self.leases

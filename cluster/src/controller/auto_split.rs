@@ -32,6 +32,7 @@ impl AutoSplitController {
         if options.bytes == 0 && options.rows_per_second == 0 {
             return;
         }
+
         let mut previous = Loads::new();
         let mut previous_at = Instant::now();
         loop {
@@ -41,11 +42,13 @@ impl AutoSplitController {
                 self.context.metrics.postponed_splits.set(0);
                 continue;
             }
+
             let current = self.collect_loads().await;
             let at = Instant::now();
             let state = self.metadata.state().clone();
             let candidates = plan_splits(&options, &state, &previous, &current, at - previous_at);
             self.report_obstacles(&candidates);
+
             for candidate in candidates.iter().filter(|c| c.obstacle.is_none()) {
                 if let Err(error) = self.start_split(&state, candidate).await {
                     let shard = candidate.shard;
@@ -87,6 +90,7 @@ impl AutoSplitController {
         else {
             return Ok(());
         };
+
         // The version makes the command fail if the shard was split after it was measured.
         let command = Command::StartSplit {
             shard,

@@ -188,6 +188,7 @@ impl Balancer {
             ))
         }))
         .await;
+
         let incarnation_sum = new_nodes
             .iter()
             .filter_map(|node| self.metadata.node(*node))
@@ -198,6 +199,7 @@ impl Balancer {
             new_nodes: new_nodes.to_vec(),
             incarnation_sum,
         };
+
         let now = Instant::now();
         let before = balancer_state
             .moves
@@ -207,6 +209,7 @@ impl Balancer {
             .moves
             .entry(report.shard)
             .or_insert(before.unwrap_or_else(|| MoveProgress::new(attempt, now)));
+
         for (node, progress) in responses.into_iter().flatten() {
             tracker.record(node, progress, report.progress, now);
         }
@@ -236,9 +239,11 @@ impl Balancer {
                 return Ok(());
             }
         }
+
         let Some(liveness) = self.probe_nodes(&state, balancer_state).await? else {
             return Ok(());
         };
+
         if let Some(member) = self.metadata.local_replica() {
             let voters: BTreeSet<NodeId> = member.raft.voter_ids().map(NodeId).collect();
             let mut candidates = liveness.candidates.clone();
@@ -261,6 +266,7 @@ impl Balancer {
                 })
             })?;
         }
+
         let Some(active_moves) = self.check_moves(&state, balancer_state, &liveness).await? else {
             return Ok(());
         };
@@ -295,6 +301,7 @@ impl Balancer {
                 .map(|node| async move { (node, self.probe_node(node).await) }),
         )
         .await;
+
         let record_spares = |(node, liveness): (NodeId, Option<Liveness>)| {
             let (cordoned, spare_shards) =
                 liveness.map(|l| (l.is_cordoned, l.spare_shards)).unzip();
@@ -304,6 +311,7 @@ impl Balancer {
             (node, cordoned)
         };
         let responses: Vec<_> = responses.into_iter().map(record_spares).collect();
+
         let at = Instant::now();
         balancer_state.record_probe_round(at);
         for &(node, cordoned) in &responses {
@@ -319,6 +327,7 @@ impl Balancer {
                 balancer_state.last_reachable.entry(node).or_insert(at);
             }
         }
+
         let mut state_changed = false;
         // Update all probed nodes now. In a large cluster, their next probe is a long time away.
         for (node, cordoned) in responses {
@@ -344,6 +353,7 @@ impl Balancer {
             } else {
                 continue;
             };
+
             self.metadata
                 .propose(Command::SetNodeState {
                     node,
@@ -356,6 +366,7 @@ impl Balancer {
         if state_changed {
             return Ok(None);
         }
+
         let reachable: BTreeSet<NodeId> = state
             .nodes
             .keys()
@@ -372,6 +383,7 @@ impl Balancer {
                 reachable.contains(node) && balancer_state.last_reachable.contains_key(node)
             })
             .collect();
+
         Ok(Some(NodeLiveness {
             at,
             reachable,
@@ -437,6 +449,7 @@ impl Balancer {
             movable: state.placements.keys().copied().collect(),
             slots: MoveSlots::new(self.context.options.moves.max_per_node),
         };
+
         // A shard moves only after a probe. Those are wasted if no shard would move anyway.
         let batch_size = match Self::plan_move(state, balancer_state, liveness, &active_moves) {
             Some(_) => PROBE_BATCH_SIZE,
@@ -447,11 +460,13 @@ impl Balancer {
         let shards = balancer_state
             .schedule
             .next_shards(state, moving, batch_size);
+
         for report in self.collect_leader_reports(&shards, liveness).await {
             let shard = report.shard;
             let voters = &report.voters;
             let placement = &state.placements[&shard];
             active_moves.slots.set_leader(shard, report.leader);
+
             // A shard without a reachable quorum cannot move and must not block other shards.
             if !voters.is_empty()
                 && voters
@@ -462,6 +477,7 @@ impl Balancer {
             {
                 continue;
             }
+
             if voters.iter().collect::<BTreeSet<_>>() == placement.replicas.iter().collect() {
                 balancer_state.moves.remove(&shard);
                 active_moves.movable.insert(shard);
@@ -482,6 +498,7 @@ impl Balancer {
                 }
                 continue;
             }
+
             let new_nodes: Vec<NodeId> = placement
                 .replicas
                 .iter()
@@ -495,17 +512,20 @@ impl Balancer {
                     .slots
                     .occupy(shard, voters, &placement.replicas, is_repair);
             }
+
             if placement.replicas.iter().any(is_departing) {
                 // One of the target nodes has to be replaced as well.
                 active_moves.movable.insert(shard);
                 continue;
             }
+
             let Some(stalled_nodes) = self
                 .find_stalled_nodes(balancer_state, liveness, &report, &new_nodes)
                 .await
             else {
                 continue;
             };
+
             // Probe the leader again, since the move may have just completed.
             if !voters.is_empty()
                 && !stalled_nodes.is_empty()
@@ -519,6 +539,7 @@ impl Balancer {
                     ?stalled_nodes,
                     "replica move stalled; reverting placement and avoiding the stalled nodes"
                 );
+
                 balancer_state.moves.remove(&shard);
                 balancer_state
                     .last_stalled
@@ -536,6 +557,7 @@ impl Balancer {
                 return Ok(None);
             }
         }
+
         Ok(Some(active_moves))
     }
 
@@ -554,15 +576,18 @@ impl Balancer {
             else {
                 break;
             };
+
             let from = state.placements[&shard].replicas.clone();
             let is_repair = placement_policy::is_repair(&from, &to, &state.nodes);
             if !active_moves.slots.admits(shard, &from, &to, is_repair) {
                 break;
             }
+
             tracing::info!(%shard, replicas = ?to, "moving replicas");
             active_moves.slots.occupy(shard, &from, &to, is_repair);
             active_moves.movable.remove(&shard);
             let adds_replica = to.iter().any(|node| !from.contains(node));
+
             let command = Command::SetPlacement {
                 shard,
                 expected: from,
@@ -600,6 +625,7 @@ impl Balancer {
                 &active_moves.slots,
             )
         };
+
         let plan = |candidates: &[NodeId]| {
             let change = plan_among(&active_moves.movable, candidates)?;
             // When rebalancing, prefer a shard whose files the destination still has.
@@ -619,6 +645,7 @@ impl Balancer {
                 .filter(|_| !is_repair(&change))
                 .or(Some(change))
         };
+
         // Prefer waiting for a node that just missed a probe over using an avoided node, where an
         // attempt takes minutes.
         let is_recently_unreachable = |node: &NodeId| {
@@ -633,6 +660,7 @@ impl Balancer {
             .iter()
             .any(is_recently_unreachable);
         let is_urgent = |change: &(ShardId, Vec<NodeId>)| is_repair(change) && !node_may_return;
+
         placement_policy::plan_avoiding(
             &liveness.candidates,
             &balancer_state.avoided_nodes(&liveness.candidates),

@@ -106,6 +106,7 @@ impl FailureDetector {
     pub(crate) async fn run(self) {
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         let mut history: BTreeMap<NodeId, ProbeHistory> = BTreeMap::new();
         let mut leaders = Vec::new();
         for poll in 0u64.. {
@@ -115,6 +116,7 @@ impl FailureDetector {
                 leaders = self.followed_leaders();
                 history.retain(|node, _| leaders.contains(node));
             }
+
             let probes = leaders
                 .clone()
                 .into_iter()

@@ -35,6 +35,7 @@ pub(crate) async fn run_gossip(
     let mut exchanged_at = None;
     let mut cursor = context.node_id().0 as usize;
     let is_due = |at: Option<Instant>, interval| at.is_none_or(|at| at.elapsed() >= interval);
+
     loop {
         let now_appended = context.syncer.metrics().appended_records();
         let advance = now_appended != appended && is_due(advanced_at, ADVANCE_INTERVAL);
@@ -44,6 +45,7 @@ pub(crate) async fn run_gossip(
         if let Err(error) = histories.save(advance).await {
             tracing::debug!(%error, "failed to save disk history");
         }
+
         if advance || is_due(exchanged_at, IDLE_INTERVAL) {
             exchanged_at = Some(Instant::now());
             let peers = live_storage_nodes(&context, &metadata, &histories);
@@ -81,6 +83,7 @@ fn live_storage_nodes(
                 .is_some_and(|node| !node.is_removed && !state.is_replaced(node.id))
         });
     }
+
     let mut nodes = histories.storage_nodes();
     nodes.extend(
         state
@@ -96,6 +99,7 @@ fn live_storage_nodes(
                 .get(node)
                 .is_none_or(|node| node.state != NodeState::Gone)
     });
+
     nodes.sort_unstable();
     nodes.dedup();
     nodes

@@ -76,10 +76,12 @@ impl HeartbeatSender {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         evict_replicated_entries(&metrics, log);
+
         let needs_refresh =
             metrics.state.is_leader() && should_refresh_raft_lease(&metrics, log, now);
         let has_expired = raft_ack_age(&metrics).is_none_or(|age| age >= LEADER_LEASE);
         (log.lease()).record_lease_missing(needs_refresh && has_expired, now);
+
         if metrics.running_state.is_err() || log.is_stopped() {
             return true;
         }
@@ -87,6 +89,7 @@ impl HeartbeatSender {
             let lease_end = log.lease().granted_until(log.vote());
             return lease_end.is_none_or(|end| now >= end + election_timeout(shard, metrics.id));
         }
+
         // A leader that cannot do its work stays silent, so that it is replaced.
         if !log.is_busy()
             && !log.lease().has_transferred(metrics.current_term)
@@ -140,6 +143,7 @@ fn add_heartbeats(
             .lease()
             .quorum_ack_age(metrics)
             .is_some_and(|age| age < LEADER_LEASE);
+
     for (node, matched) in metrics.replication.iter().flatten() {
         if *node != metrics.id
             && let Some(member) = metrics.membership_config.get_node(node)

@@ -78,6 +78,7 @@ impl MembershipController {
         let mut ticker = tokio::time::interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut controller_state = MembershipState::default();
+
         loop {
             ticker.tick().await;
             if self.metadata.state().is_removed(self.context.node_id()) {
@@ -92,6 +93,7 @@ impl MembershipController {
         "another node took the name {} while this one was unreachable: to use this data \
                      directory again, stop that node first", self.context.local_node.name));
             }
+
             self.track_lag();
             self.reconcile_shards(&mut controller_state).await;
             self.update_registration().await;
@@ -110,6 +112,7 @@ impl MembershipController {
         if self.replicas.led_groups().is_empty() {
             return;
         }
+
         let candidates: BTreeSet<u64> = self
             .probe
             .eligible_leaders()
@@ -117,6 +120,7 @@ impl MembershipController {
             .into_iter()
             .map(|node| node.0)
             .collect();
+
         let shards = self.replicas.running().into_iter().map(|replica| {
             let candidates = &candidates;
             async move { group::transfer_leadership(replica.raft(), candidates).await }
@@ -148,6 +152,7 @@ impl MembershipController {
         self.context
             .watchdog
             .set_dispensable(storage_nodes.min(state.replication as usize) >= 3);
+
         // Probe all nodes once, concurrently. Otherwise an unresponsive node would delay every
         // shard.
         let should_step_down = self.node_health.should_step_down();
@@ -156,6 +161,7 @@ impl MembershipController {
         } else {
             BTreeSet::new()
         };
+
         for slot in self.replicas.all() {
             let Ok(running) = &slot.state else { continue };
             let shard = slot.shard;
@@ -167,6 +173,7 @@ impl MembershipController {
                     .record_leader(shard, replica.leader());
                 continue;
             }
+
             // A stopped replica serves no requests, and while it is the leader its followers cannot
             // either.
             if replica.stop_reason().is_some() || !replica.is_in_membership() {
@@ -174,6 +181,7 @@ impl MembershipController {
                 group::transfer_leadership(replica.raft(), &BTreeSet::new()).await;
                 continue;
             }
+
             let check_all = controller_state
                 .polls
                 .is_multiple_of(POLLS_PER_REPLICA_ID_CHECK)
@@ -185,6 +193,7 @@ impl MembershipController {
             let Some(placement) = state.placements.get(&shard) else {
                 continue;
             };
+
             let raft = replica.raft();
             let group = GroupId::Shard(shard);
             let step = async {
@@ -204,6 +213,7 @@ impl MembershipController {
                         return Ok(());
                     }
                 }
+
                 let Ok(_membership_guard) = replica.reconfig_lock().try_lock() else {
                     return Ok(());
                 };
@@ -214,6 +224,7 @@ impl MembershipController {
                 {
                     return Ok(());
                 }
+
                 let preferred_leader = placement.replicas.first().filter(|preferred_leader| {
                     leader_since.elapsed()
                         >= controller_state
@@ -235,6 +246,7 @@ impl MembershipController {
                 }
                 Ok(())
             };
+
             let timed_out = || Err(Error::NoLeader { shard });
             let step = tokio::time::timeout(STEP_TIMEOUT, step)
                 .await
@@ -276,6 +288,7 @@ impl MembershipController {
         if membership.get_joint_config().len() > 1 {
             return Ok(false);
         }
+
         for &node in target_nodes
             .iter()
             .filter(|node| **node != local_id && (check_all || !voters.contains(&node.0)))
@@ -283,11 +296,13 @@ impl MembershipController {
             let Some(member) = membership.get_node(&node.0) else {
                 continue;
             };
+
             // Only the expected replica confirms node heartbeats.
             let confirmed_at = (replica.log().lease()).confirmed_at(metrics.current_term, node.0);
             if confirmed_at.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
                 continue;
             }
+
             // An unreachable member may still have the expected replica.
             let Some(replica_id) = self.probe_replica_id(group, node).await else {
                 continue;
@@ -295,6 +310,7 @@ impl MembershipController {
             if replica_id == member.replica {
                 continue;
             }
+
             let remaining_voters: BTreeSet<u64> =
                 voters.iter().copied().filter(|id| *id != node.0).collect();
             if !remaining_voters
@@ -303,6 +319,7 @@ impl MembershipController {
             {
                 continue;
             }
+
             // The remaining voters must commit this change and all later entries.
             let reachable = join_all(
                 remaining_voters
@@ -313,6 +330,7 @@ impl MembershipController {
             if reachable.contains(&false) {
                 continue;
             }
+
             tracing::warn!(
                 %group,
                 node = member.name,
@@ -323,6 +341,7 @@ impl MembershipController {
             } else {
                 ChangeMembers::RemoveNodes(BTreeSet::from([node.0]))
             };
+
             let to_error = |reason: String| Error::Stopped {
                 component: Component::Other(format!("membership change of group {group}")),
                 reason,
@@ -354,12 +373,14 @@ impl MembershipController {
             component: Component::Other(format!("{component} of group {group}")),
             reason,
         };
+
         let metrics = raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership().clone();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         let members: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
         let target_ids: BTreeSet<u64> = target_nodes.iter().map(|node| node.0).collect();
         let is_joint = membership.get_joint_config().len() > 1;
+
         // Complete an earlier change that stopped in joint consensus. In that state no voters are
         // reported, so a stalled move would never be reverted.
         if is_joint && !target_ids.is_subset(&voters) {
@@ -371,6 +392,7 @@ impl MembershipController {
                 .map(|_| None)
                 .map_err(|e| to_error("membership change", e.to_string()));
         }
+
         if let Some(&new_node) = target_nodes.iter().find(|node| !members.contains(&node.0)) {
             let Some(info) = state.nodes.get(&new_node) else {
                 return Ok(None);
@@ -382,6 +404,7 @@ impl MembershipController {
             else {
                 return Ok(None);
             };
+
             let member = GroupMember {
                 name: info.name.clone(),
                 replica,
@@ -394,6 +417,7 @@ impl MembershipController {
                 .map_err(|e| to_error("learner addition", e.to_string()))?;
             return Ok(None);
         }
+
         // The leader remains a voter until it has transferred leadership.
         let next_voters: BTreeSet<u64> = target_ids
             .iter()
@@ -414,6 +438,7 @@ impl MembershipController {
                 && !is_joint
                 && voters.len() == 2
                 && next_voters.len() > 2;
+
             if ready
                 && can_remove_voters
                 && (!grows_from_two || self.voters_have_expected_replicas(group, &membership).await)
@@ -427,6 +452,7 @@ impl MembershipController {
                 return Ok(None);
             }
         }
+
         // Skip this in joint consensus: any change would end it, possibly removing the leader.
         if let Some(obsolete_member) = members
             .iter()
@@ -441,6 +467,7 @@ impl MembershipController {
             .map_err(|e| to_error("member removal", e.to_string()))?;
             return Ok(None);
         }
+
         // A departing leader transfers to any target node, even if the preferred leader is not
         // eligible.
         self.transfer_to_first_eligible(
@@ -475,6 +502,7 @@ impl MembershipController {
                 .voter_ids()
                 .any(|voter| voter == node.0)
         };
+
         for &to in nodes.iter().filter(|node| {
             **node != self.context.node_id() && is_voter(**node) && is_caught_up(&metrics, node.0)
         }) {
@@ -489,6 +517,7 @@ impl MembershipController {
                 if !(is_confirmed || (raft.is_leader() && lease::renew(raft).await)) {
                     break;
                 }
+
                 // After a transfer this node is no longer the leader, even if no successor is
                 // elected.
                 if self.node_health.cannot_vote()
@@ -498,6 +527,7 @@ impl MembershipController {
                 {
                     break;
                 }
+
                 tracing::info!(%group, node = %to, "transferring leadership");
                 let to_error = |reason: String| Error::Stopped {
                     component: Component::Other(format!("leadership transfer of group {group}")),

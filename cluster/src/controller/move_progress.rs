@@ -126,6 +126,7 @@ mod tests {
             complete_index: None,
             received_bytes: received,
         };
+
         assert_eq!(
             stalled_after_a_minute(|second| [complete(second + 5), complete(second), nothing]),
             Some(vec![2]),

@@ -42,6 +42,7 @@ impl ReadinessController {
         node_health: Arc<NodeHealth>,
     ) -> ReadinessController {
         node_health.set_unready_reason(Some("starting".to_owned()));
+
         let snapshot = metadata.snapshot();
         let state = &snapshot.state;
         let local_node = &context.local_node;
@@ -50,6 +51,7 @@ impl ReadinessController {
             .map(|node| node.id)
             .filter(|_| local_node.roles.storage)
             .collect();
+
         let mut pending: Vec<ShardId> = predecessors
             .iter()
             .chain([&local_node.id])
@@ -57,6 +59,7 @@ impl ReadinessController {
             .collect();
         pending.sort_unstable();
         pending.dedup();
+
         ReadinessController {
             context,
             metadata,
@@ -83,6 +86,7 @@ impl ReadinessController {
             .copied()
             .filter(|shard| !self.is_shard_ready(*shard))
             .collect();
+
         let reason = if !self.pending.is_empty() {
             let listed: Vec<String> = self
                 .pending
@@ -101,6 +105,7 @@ impl ReadinessController {
         } else {
             None
         };
+
         let is_ready = reason.is_none();
         self.node_health.set_unready_reason(reason);
         is_ready

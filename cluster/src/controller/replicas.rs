@@ -74,6 +74,7 @@ impl ReplicaController {
             {
                 continue;
             }
+
             rebuilt_at.insert(shard, Instant::now());
             match self.set_aside_replica(slot).await {
                 Ok(()) => tracing::warn!(
@@ -126,11 +127,13 @@ impl ReplicaController {
             {
                 continue;
             }
+
             tracing::info!(shard = %slot.shard, "replica removed from this node");
             let was_away = slot
                 .replica()
                 .is_ok_and(|replica| !self.replicas.has_caught_up(replica));
             self.replicas.begin_close(slot.shard);
+
             // Stopping a compaction may take long, and must not delay the reconciliation of other
             // shards.
             let controller = self.clone();
@@ -143,6 +146,7 @@ impl ReplicaController {
                     .ok()
                     .map(|running| running.replica.store().clone());
                 drop(slot);
+
                 // Queries may run for long, so do not keep the other replicas alive meanwhile.
                 let weak = Arc::downgrade(&controller);
                 drop(controller);
@@ -187,6 +191,7 @@ impl ReplicaController {
         let Some(placement) = state.placements.get(&shard) else {
             return false;
         };
+
         let is_assigned = placement.replicas.contains(&me);
         let last_term = slot
             .state
@@ -203,6 +208,7 @@ impl ReplicaController {
         {
             return false;
         }
+
         let term = self
             .replicas
             .running_replica(shard)
@@ -245,6 +251,7 @@ async fn delete_when_unused(
         {
             last_move_at = Instant::now();
         }
+
         let is_assigned = controller
             .metadata
             .replicas(shard)
@@ -255,6 +262,7 @@ async fn delete_when_unused(
             && context.local_node.roles.storage
             && state.erasures.due_on(context.node_id()).next().is_none()
             && !state.draining().any(|node| node == context.node_id());
+
         if is_assigned || !(may_move_back || store.as_ref().is_some_and(|store| store.is_in_use()))
         {
             let removed = run_blocking(move || {
@@ -270,6 +278,7 @@ async fn delete_when_unused(
             }
             return;
         }
+
         drop(controller);
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -91,10 +91,12 @@ impl RetentionController {
         {
             return Ok(());
         }
+
         let now = self.quorum_time().await?;
         if !is_time_persisted {
             self.metadata.propose(Command::RecordTime { now }).await?;
         }
+
         // Refresh after reading the time, so that a retention applies only if it was still in
         // effect then. A node that was paused may know a retention that was lifted long ago, and
         // may still consider itself the leader.
@@ -109,6 +111,7 @@ impl RetentionController {
         let commands: Vec<Command> = advancing
             .flat_map(|database| advance_commands(database, &state.cutoffs, now))
             .collect();
+
         // Concurrent proposals are batched into one or two entries.
         try_join_all(
             commands
@@ -116,6 +119,7 @@ impl RetentionController {
                 .map(|command| self.metadata.propose(command)),
         )
         .await?;
+
         let cutoffs = self.metadata.state().cutoffs.clone();
         let updates = cutoffs.updates_for(&propagated);
         // A stopped shard receives the cutoffs when it restarts.
@@ -133,6 +137,7 @@ impl RetentionController {
                 Ok(())
             }
         });
+
         match join_all(proposals)
             .await
             .into_iter()
@@ -159,12 +164,14 @@ impl RetentionController {
         let Some(peers) = &self.context.peers else {
             return Ok(self.local_time());
         };
+
         let nodes = self
             .metadata
             .nodes()
             .into_iter()
             .filter(|node| node.roles.storage && node.state != NodeState::Gone);
         let storage: Vec<NodeId> = nodes.map(|node| node.id).collect();
+
         let clocks = join_all(storage.iter().map(|&node| async move {
             if node == peers.me() {
                 return Some(self.local_time());
@@ -185,6 +192,7 @@ impl RetentionController {
                 .ok()
                 .map(Timestamp)
         }));
+
         let clocks: Vec<Timestamp> = clocks.await.into_iter().flatten().collect();
         let responses = clocks.len();
         quorum_reached_time(clocks, storage.len()).ok_or_else(|| {

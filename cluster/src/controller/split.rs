@@ -149,6 +149,7 @@ impl SplitController {
             .filter(|replica| replica.store().is_splitting())
             .collect();
         self.restore_lost_splits(&running, &state).await;
+
         let map = self.metadata.shard_map();
         let has_stale_range = |r: &Arc<Replica>| {
             map.range_of_shard(r.shard())
@@ -162,6 +163,7 @@ impl SplitController {
         {
             return IDLE_POLL_INTERVAL;
         }
+
         let mut failed = false;
         for replica in &splitting {
             if let Some(split) = replica
@@ -178,6 +180,7 @@ impl SplitController {
                 failed = true;
             }
         }
+
         let steps = running
             .iter()
             .filter(|replica| replica.raft().is_leader())
@@ -199,6 +202,7 @@ impl SplitController {
                 }
             });
         failed |= futures::future::join_all(steps).await.contains(&true);
+
         if failed {
             RETRY_DELAY
         } else {
@@ -263,6 +267,7 @@ impl SplitController {
         let disk = &self.context.options.fs;
         let map = self.metadata.shard_map();
         let is_unknown = |shard: &ShardId| map.range_of_shard(*shard).is_none();
+
         let mut parts: Vec<(ShardId, HashRange)> = replica
             .store()
             .pending_split()
@@ -281,6 +286,7 @@ impl SplitController {
                 );
             }
         }
+
         parts.retain(|(shard, _)| is_unknown(shard));
         find_first_split(range, replica.store().range(), &parts)
     }
@@ -290,6 +296,7 @@ impl SplitController {
         let shard = replica.shard();
         let store = replica.store();
         let map = self.metadata.shard_map();
+
         // Finish the previous split first, since the next one cannot start before that.
         if let Some(split) = store.pending_split()
             && map.range_of_shard(split.child).is_some()
@@ -298,6 +305,7 @@ impl SplitController {
                 .propose(Entry::SplitDone { child: split.child })
                 .await?;
         }
+
         if let Some(range) = map.range_of_shard(shard)
             && range.version > store.range().version
         {
@@ -316,6 +324,7 @@ impl SplitController {
                 tracing::warn!(%shard, "restored the range of a replica that had lost a split");
             }
         }
+
         if let Some(pending_split) = state.splits.get(&shard) {
             return self.split_and_flush(replica, pending_split, state).await;
         }
@@ -327,6 +336,7 @@ impl SplitController {
             else {
                 return Ok(());
             };
+
             // Once this leader has committed an entry of its own, a quorum has the child's initial
             // state.
             replica.read().await?;
@@ -358,6 +368,7 @@ impl SplitController {
                 .into_iter()
                 .flat_map(|p| p.replicas.iter().copied())
                 .collect();
+
             let matches_placement = move |replica: &Replica| {
                 replica
                     .committed_voters()
@@ -371,6 +382,7 @@ impl SplitController {
             let Ok(split_guard) = replica.split_lock().clone().try_lock_owned() else {
                 return Ok(());
             };
+
             let maintenance = self.replicas.require(shard)?.running()?.maintenance.clone();
             let PendingSplit {
                 child,
@@ -386,6 +398,7 @@ impl SplitController {
                 last,
                 version,
             };
+
             let task_replica = replica.clone();
             // Use a separate task. If this step timed out and were cancelled, the next one would
             // flush the rows written since, and the split might never be proposed.
@@ -400,6 +413,7 @@ impl SplitController {
                     _ => Ok(None),
                 }
             });
+
             let Some(outcome) = outcome.await.unwrap_or(Err(Error::ShuttingDown))? else {
                 return Ok(());
             };
@@ -408,6 +422,7 @@ impl SplitController {
                 return Ok(());
             }
         }
+
         self.flush_split(replica).await
     }
 
@@ -440,6 +455,7 @@ impl SplitController {
         {
             return Ok(());
         }
+
         let context = self.context.clone();
         let child = split.child;
         let store = parent.store().clone();
@@ -459,6 +475,7 @@ impl SplitController {
             load_or_create_replica_id(&**disk, &dir, child, replica).map(|_| ())
         });
         bootstrap.await?;
+
         let opened = self
             .replicas
             .open_shard(child, Placement::default())
@@ -488,6 +505,7 @@ impl SplitController {
             .last()
             .cloned()
             .unwrap_or_default();
+
         let group = GroupId::Shard(split.child);
         let nodes: BTreeMap<u64, GroupMember> = (parent_membership.membership().nodes())
             .filter(|(id, _)| voters.contains(id))
@@ -501,6 +519,7 @@ impl SplitController {
                 )
             })
             .collect();
+
         let membership =
             Membership::new(vec![voters], nodes).map_err(|e| to_error(std::io::Error::other(e)))?;
         Ok(encode_membership(
@@ -536,6 +555,7 @@ mod tests {
                 },
             )
         };
+
         let current = part(0, 0, 9, 10).1;
         let parts = [
             part(1, 50, 69, 9),
@@ -543,6 +563,7 @@ mod tests {
             part(3, 30, 49, 9),
             part(4, 10, 29, 10),
         ];
+
         assert_eq!(
             find_first_split(&original(0, 0, 99, 7), current, &parts),
             Some((ShardId(1), 50))
@@ -559,6 +580,7 @@ mod tests {
             find_first_split(&original(1, 50, 99, 8), parts[0].1, &parts),
             Some((ShardId(2), 70))
         );
+
         // A manifest may predate the split of its shard, as for shard 1 and for shard 3 (the parent
         // of shard 5).
         let older = [
@@ -572,6 +594,7 @@ mod tests {
             find_first_split(&original(0, 0, 99, 7), current, &older),
             Some((ShardId(1), 50))
         );
+
         // One of the parts is only on other nodes.
         for local_parts in [&parts[1..], &parts[..3]] {
             assert_eq!(

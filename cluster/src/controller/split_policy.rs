@@ -88,6 +88,7 @@ pub(super) fn plan_splits(
     let Some(map) = &state.shards else {
         return Vec::new();
     };
+
     let loads: Vec<ShardLoad> = (map.ranges.iter())
         .map(|range| {
             shard_load(
@@ -123,6 +124,7 @@ pub(super) fn plan_splits(
             started += 1;
         }
     }
+
     candidates
         .into_iter()
         .map(|(_, candidate)| candidate)
@@ -196,6 +198,7 @@ fn find_candidates<'a>(
     let neighbors = |i: usize| {
         (i.checked_sub(1).into_iter()).chain(Some(i + 1).filter(|next| *next < ranges.len()))
     };
+
     // The first split of a shard shows whether its load can be divided.
     let is_divisible = |i: usize, measure: usize| {
         ranges[i].start < ranges[i].last
@@ -203,9 +206,11 @@ fn find_candidates<'a>(
                 || neighbors(i)
                     .any(|other| density(other, measure) * MAX_SKEW >= density(i, measure)))
     };
+
     let peak_usage = |i: usize| usage(i).into_iter().fold(0.0, f64::max);
     let mut exceeding: Vec<usize> = (0..ranges.len()).filter(|&i| peak_usage(i) > 1.0).collect();
     exceeding.sort_by(|&a, &b| peak_usage(b).total_cmp(&peak_usage(a)));
+
     let to_candidate = |i: usize| {
         let would_help = (0..2).any(|measure| usage(i)[measure] > 1.0 && is_divisible(i, measure));
         let obstacle = if neighbors(i).any(|other| loads[other].has_shared_files) {
@@ -448,6 +453,7 @@ mod tests {
             change(&mut current);
             plan(&OPTIONS, &state, &current)[0].1
         };
+
         let not_ready = Some(Obstacle::ReplicaNotReady);
         assert_eq!(obstacle_after(|_| {}), None);
         assert_eq!(
@@ -466,6 +472,7 @@ mod tests {
             obstacle_after(|loads| loads.get_mut(&NodeId(3)).unwrap().free_bytes = 1_999),
             Some(Obstacle::LowDiskSpace)
         );
+
         let full = SplitOptions {
             max_shards_per_node: 1,
             ..OPTIONS

@@ -51,11 +51,13 @@ impl UpgradeController {
                 )
             }
         });
+
         // An unreachable node yields `None`, which is less than any version.
         let common = join_all(probes).await.into_iter().min().flatten();
         let Some(version) = common.filter(|version| *version > self.metadata.version()) else {
             return Ok(());
         };
+
         let command = Command::SetVersion {
             version,
             incarnations,

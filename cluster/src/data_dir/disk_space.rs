@@ -123,6 +123,7 @@ impl DiskSpaceMonitor {
                 }
             }
         }
+
         self.cached_free_bytes.load(Ordering::Relaxed)
     }
 

@@ -118,6 +118,7 @@ impl Identity {
                 is_rejoining: false,
             },
         };
+
         if !(has_peers || identity.bootstrap_committed && identity.cluster.is_some()) {
             return Err(Error::ClusterMismatch {
                 reason: format!(
@@ -127,11 +128,13 @@ impl Identity {
                 ),
             });
         }
+
         // In a cluster, a new name takes effect only after the metadata group has accepted it.
         if identity.name != name && (!has_peers || identity.cluster.is_none()) {
             tracing::info!(old_name = identity.name, new_name = name, "node renamed");
             identity.name = name.to_owned();
         }
+
         identity.incarnation += 1;
         match identity.save(disk, dir) {
             // Only peers use the incarnation, so a standalone node can start on a full disk and
@@ -203,6 +206,7 @@ pub(crate) fn load_or_create_replica_id(
         )?;
         return Ok(new_id);
     };
+
     let corrupt = |message: String| storage::Error::Corrupt {
         path: path.clone(),
         offset: 0,
@@ -214,6 +218,7 @@ pub(crate) fn load_or_create_replica_id(
     let shard_bytes = rest
         .first_chunk()
         .ok_or_else(|| corrupt("invalid shard id".to_owned()))?;
+
     let stored_shard = ShardId(u32::from_le_bytes(*shard_bytes));
     if stored_shard != shard {
         return Err(corrupt(format!(

@@ -40,11 +40,13 @@ pub(crate) fn complete_set_aside(fs: &dyn FileSystem, dir: &Path) -> io::Result<
     if !fs.list(dir)?.contains(&marker) {
         return Ok(());
     }
+
     fs.create_dir_all(&target.join("wal"))?;
     fs.sync_dir(dir)?;
     for (from, to) in existing_moves(fs, dir)? {
         fs.rename(&from, &to)?;
     }
+
     for changed in [
         target.join("wal"),
         target,
@@ -57,6 +59,7 @@ pub(crate) fn complete_set_aside(fs: &dyn FileSystem, dir: &Path) -> io::Result<
             synced => synced?,
         }
     }
+
     fs.remove(&marker)?;
     fs.sync_dir(dir)
 }

@@ -51,6 +51,7 @@ pub(crate) fn save(
     bytes.extend_from_slice(&(payload.len() as u64).to_le_bytes());
     bytes.extend_from_slice(payload);
     bytes.extend_from_slice(&xxh3_64(&bytes).to_le_bytes());
+
     let temp_path = path.with_extension("new");
     let io = |operation: &'static str| {
         move |source: io::Error| StorageError::io(operation, path, source)
@@ -59,6 +60,7 @@ pub(crate) fn save(
     if path_exists(disk, &temp_path)? {
         disk.remove(&temp_path).map_err(io("remove"))?;
     }
+
     let write = || -> io::Result<()> {
         let mut file = disk.create(&temp_path)?;
         file.write_all(&bytes)?;
@@ -69,6 +71,7 @@ pub(crate) fn save(
         let _ = disk.remove(&temp_path);
         return Err(StorageError::io("write", path, error).into());
     }
+
     disk.rename(&temp_path, path).map_err(io("rename"))?;
     sync_parent_dir(disk, path)
 }
@@ -101,6 +104,7 @@ pub(crate) fn load(
     if !path_exists(disk, path)? {
         return Ok(None);
     }
+
     let bytes = disk
         .read(path)
         .map_err(|e| StorageError::io("read", path, e))?;
@@ -112,6 +116,7 @@ pub(crate) fn load(
     if bytes.len() < HEADER_BYTES + CHECKSUM_BYTES || &bytes[..8] != MAGIC {
         return Err(corrupt(0, "invalid magic bytes: not an alluvium state file").into());
     }
+
     // Verify length and checksum first, because the version of a corrupt file is meaningless. All
     // future formats must keep both at these offsets.
     let end = bytes.len() - CHECKSUM_BYTES;
@@ -123,6 +128,7 @@ pub(crate) fn load(
     if u64::from_le_bytes(bytes[end..].try_into().expect("eight bytes")) != xxh3_64(&bytes[..end]) {
         return Err(corrupt(end, "checksum mismatch").into());
     }
+
     let read_u32 = |offset: usize| {
         u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
     };
@@ -145,6 +151,7 @@ pub(crate) fn load(
     if read_u32(8) != kind as u32 {
         return Err(corrupt(8, "unexpected state file kind").into());
     }
+
     Ok(Some(bytes[HEADER_BYTES..end].to_vec()))
 }
 
@@ -162,6 +169,7 @@ pub(crate) fn check_state_files(
             StateFileKind::Metadata,
         ),
     ];
+
     match disk.list(&data_dir.join("shards")) {
         Ok(shards) => {
             let shards = shards
@@ -174,6 +182,7 @@ pub(crate) fn check_state_files(
             StorageError::io("list", data_dir.join("shards"), e).into(),
         )),
     }
+
     corrupt_files.extend(
         files
             .into_iter()

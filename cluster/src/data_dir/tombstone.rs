@@ -81,6 +81,7 @@ mod tests {
             file.write_all(b"rows").unwrap();
             file.sync().unwrap();
         }
+
         let mut interruptions = 0;
         for n in 1.. {
             let fs = populated.kill();
@@ -92,6 +93,7 @@ mod tests {
                 assert!(fs.files().is_empty());
                 break;
             }
+
             interruptions += 1;
             let remaining = fs.files().len();
             assert!(
@@ -99,6 +101,7 @@ mod tests {
                 "{:?} would be mistaken for a replica",
                 fs.files()
             );
+
             // The next start resumes the deletion.
             write_tombstone(&fs, dir)
                 .and_then(|()| delete_replica_dir(&fs, dir))

@@ -152,9 +152,11 @@ impl DiskHistories {
                 .start_run(run_id);
             file.save(&*fs, &path)?;
         }
+
         for (node, address) in &file.addresses {
             peers.set_address(*node, address);
         }
+
         let histories = Arc::new(DiskHistories {
             local_node,
             has_storage,
@@ -345,11 +347,13 @@ impl DiskHistories {
                 .extend(received.histories.remove_entry(&peer));
             return true;
         }
+
         let has_room = file.addresses.len() < file.histories.len() + MAX_WITNESS_ADDRESSES;
         if received.has_storage || has_room || file.addresses.contains_key(&peer) {
             state.is_dirty |=
                 file.addresses.insert(peer, received.address.clone()) != Some(received.address);
         }
+
         let conflict = received
             .histories
             .iter()
@@ -371,6 +375,7 @@ impl DiskHistories {
             state.is_dirty |= !std::mem::replace(&mut file.is_rolled_back, true);
             return false;
         }
+
         if !received.has_storage {
             return true;
         }
@@ -390,6 +395,7 @@ impl DiskHistories {
             }
             return false;
         }
+
         state.conflicts.remove(&peer);
         for (node, theirs) in received.histories {
             if file
@@ -401,6 +407,7 @@ impl DiskHistories {
                 state.is_dirty = true;
             }
         }
+
         let current_run = file.histories[&me].current_run();
         state.is_dirty |= std::mem::replace(&mut file.accepted_run, current_run) != current_run;
         true
@@ -419,6 +426,7 @@ impl DiskHistories {
                 own.advance_generation();
             }
         };
+
         let mut file = {
             let mut state = self.state.lock();
             if !self.has_storage || !(std::mem::take(&mut state.is_dirty) || advance) {
@@ -426,10 +434,12 @@ impl DiskHistories {
             }
             state.file.clone()
         };
+
         advance_own(&mut file);
         let fs = self.fs.clone();
         let path = self.path.clone();
         let saved = run_blocking(move || file.save(&*fs, &path)).await;
+
         let mut state = self.state.lock();
         match saved {
             Ok(()) => advance_own(&mut state.file),

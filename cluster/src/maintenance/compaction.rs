@@ -58,6 +58,7 @@ impl MaintenanceContext {
         let mut pending_edit = None;
         let mut refresh_schedule = RefreshSchedule::default();
         let mut tiering_backoff: Option<TieringBackoff> = None;
+
         let flushed = || {
             self.replica
                 .store()
@@ -70,6 +71,7 @@ impl MaintenanceContext {
             checkpoint_index: flushed(),
             idle_index: None,
         };
+
         while let Some(waiters) = self
             .wait_for_requests(
                 &mut requests,
@@ -81,6 +83,7 @@ impl MaintenanceContext {
         {
             let elapsed = std::mem::replace(&mut last_scrub, Instant::now()).elapsed();
             scrub = self.scrub(scrub, elapsed).await;
+
             let mut has_failed = false;
             if !self.replica.raft().is_leader() {
                 pending_edit = None;
@@ -88,6 +91,7 @@ impl MaintenanceContext {
                 backoff = None;
                 continue;
             }
+
             for Waiter { table, result_tx } in waiters {
                 let upto = flushed();
                 // Refresh first: the files of a table that this node does not know yet would be
@@ -105,6 +109,7 @@ impl MaintenanceContext {
                         .compact(table, mode, &mut pending_edit, || !result_tx.is_closed())
                         .await;
                 }
+
                 if let Err(error) = &result {
                     backoff = Some(self.record_failure(MaintenanceJob::Compact, error, backoff));
                     has_failed = true;
@@ -115,6 +120,7 @@ impl MaintenanceContext {
                 }
                 let _ = result_tx.send(result);
             }
+
             // Interrupt background compaction as soon as a request arrives.
             if let Err(error) = self
                 .compact(
@@ -129,6 +135,7 @@ impl MaintenanceContext {
             } else if !has_failed {
                 backoff = None;
             }
+
             self.refresh_views_in_background(&mut refresh_schedule, &mut pending_edit)
                 .await;
             if (tiering_backoff.as_ref()).is_none_or(TieringBackoff::has_elapsed) {
@@ -175,10 +182,12 @@ impl MaintenanceContext {
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
+
             self.replica.store().enable_last_values();
             if !is_tiling_disabled() {
                 self.replica.store().set_tiling(TilingPolicy::Auto);
             }
+
             let started = Instant::now();
             let build = move |store: &Shard, catalog: &Catalog| store.compact(catalog, table, mode);
             let edit = match self
@@ -188,6 +197,7 @@ impl MaintenanceContext {
                 Err(_) if self.is_stopping() => return Err(Error::ShuttingDown),
                 edit => edit?,
             };
+
             let Some(edit) = edit else { return Ok(()) };
             let size = edit_size(&edit);
             if self.propose_edit(edit, pending_edit).await? == ApplyOutcome::Ignored {
@@ -196,6 +206,7 @@ impl MaintenanceContext {
                     "discarding compaction: an input file was removed"
                 );
             }
+
             let metrics = self.replica.metrics();
             metrics
                 .compaction_seconds

@@ -259,6 +259,7 @@ impl FlushAndRepairWorker {
         if self.context.peers.is_none() {
             return;
         }
+
         let group = self.context.replica.name();
         let leader = self
             .context
@@ -268,6 +269,7 @@ impl FlushAndRepairWorker {
         if self.logged_leader == leader {
             return;
         }
+
         self.logged_leader = leader;
         let state = self.context.metadata.state();
         match leader {
@@ -299,6 +301,7 @@ impl FlushAndRepairWorker {
         {
             return;
         }
+
         let caught_up = if is_behind() {
             self.context.catch_up(&mut self.pending_rebuild).await
         } else {
@@ -307,6 +310,7 @@ impl FlushAndRepairWorker {
         // A replica that has its leader's files must accept entries regardless of memory use,
         // because those entries put the files into effect.
         self.context.replica.set_missing_files(caught_up.is_err());
+
         let group = self.context.replica.name();
         match caught_up {
             Ok(MissingData::Nothing | MissingData::Entries) => {}
@@ -318,6 +322,7 @@ impl FlushAndRepairWorker {
                 tracing::warn!(group, %error, "failed to fetch missing files; will retry")
             }
         }
+
         let previous = self.fetch_backoff.take();
         self.fetch_backoff = is_behind().then(|| {
             let mut delays = previous.map(|previous| previous.delays).unwrap_or_default();
@@ -362,6 +367,7 @@ impl FlushAndRepairWorker {
         }
         let since = *self.unflushed_since.get_or_insert_with(Instant::now);
         self.log_bytes_at_seal = log_bytes.min(self.log_bytes_at_seal);
+
         let inputs = SealInputs {
             is_requested: waiters
                 .iter()
@@ -373,6 +379,7 @@ impl FlushAndRepairWorker {
             seal_log_bytes: self.context.seal_log_bytes,
             is_blocked: self.backoff.is_some() || self.fetch_backoff.is_some(),
         };
+
         let is_due = is_seal_due(&inputs);
         if is_due && inputs.is_log_long() {
             self.log_bytes_at_seal = log_bytes;
@@ -436,10 +443,12 @@ impl MaintenanceContext {
             condition: "has the files that this replica is missing".to_owned(),
             reason,
         };
+
         // The files may be on the local disk, which was unreadable when the edit was applied.
         if self.with_store(catch_up_locally).await? == CatchUpResult::Complete {
             return Ok(MissingData::Nothing);
         }
+
         // No other replica that had the files remains. The rest of the log is applied first, since
         // it may provide them.
         if group::leader_term(self.replica.raft()).is_some() && self.replica.log().is_sole_voter() {
@@ -448,6 +457,7 @@ impl MaintenanceContext {
                 .await
                 .map(|()| MissingData::Nothing);
         }
+
         let Some(peers) = &self.peers else {
             return Err(no_quorum("they cannot be read locally".to_owned()));
         };
@@ -460,6 +470,7 @@ impl MaintenanceContext {
             .voter_ids()
             .map(NodeId)
             .filter(|node| *node != peers.me() && Some(*node) != leader);
+
         let mut last_error = None;
         let mut has_leader_files = false;
         for node in leader.into_iter().chain(members) {
@@ -476,6 +487,7 @@ impl MaintenanceContext {
                 Err(error) => last_error = Some(error),
             }
         }
+
         if has_leader_files {
             return Ok(MissingData::Files);
         }
@@ -531,6 +543,7 @@ impl MaintenanceContext {
         if seal {
             self.propose(Entry::Seal).await?;
         }
+
         let mut flushed = false;
         loop {
             let started = Instant::now();
@@ -542,6 +555,7 @@ impl MaintenanceContext {
                 &edit,
                 Err(Error::Storage(storage::Error::DiskFull { .. }))
             ));
+
             let Some(edit) = edit? else { break };
             let size = edit_size(&edit);
             if self.propose_edit(edit, pending_edit).await? == ApplyOutcome::Ignored {
@@ -554,6 +568,7 @@ impl MaintenanceContext {
                 );
                 break;
             }
+
             let metrics = self.replica.metrics();
             metrics
                 .flush_seconds
@@ -580,6 +595,7 @@ impl MaintenanceContext {
         else {
             return;
         };
+
         let raft = self.replica.raft();
         if raft
             .metrics()
@@ -590,6 +606,7 @@ impl MaintenanceContext {
         {
             return;
         }
+
         let result = async {
             raft.trigger().snapshot().await.map_err(|e| e.to_string())?;
             let covers = |m: &openraft::RaftMetrics<crate::raft::group::TypeConfig>| {
@@ -690,6 +707,7 @@ mod tests {
             log_bytes: 100,
             ..quiet
         };
+
         for (inputs, is_due) in [
             (quiet, false),
             (

@@ -166,6 +166,7 @@ impl ShardMaintenance {
             .map_or(DEFAULT_RETAINED_LOG_BYTES, |peer_options| {
                 peer_options.retained_log_bytes
             });
+
         let (stop, stopping) = watch::channel(None);
         let cancelled = replica.store().closing().clone();
         let context = || MaintenanceContext {
@@ -177,6 +178,7 @@ impl ShardMaintenance {
             seal_log_bytes: (SEAL_LOG_FACTOR * options.flush_bytes as u64).max(retained_log_bytes),
             made_progress: AtomicBool::new(false),
         };
+
         let compact = Worker::start(&replica, |requests| context().run_compaction_loop(requests));
         let flush = Worker::start(&replica, |requests| {
             FlushAndRepairWorker::new(context(), compact.requests.clone()).run(requests)
@@ -346,6 +348,7 @@ impl MaintenanceContext {
                 }
             })
             .await;
+
         match proposed {
             Ok(_) => self.made_progress.store(true, Ordering::Relaxed),
             Err(_) => *pending_edit = Some(edit),
@@ -420,10 +423,12 @@ impl MaintenanceContext {
         ) {
             return Backoff::after_failure(error, None, Instant::now());
         }
+
         match job {
             MaintenanceJob::Flush => self.replica.metrics().flush_failures.inc(),
             MaintenanceJob::Compact => self.replica.metrics().compaction_failures.inc(),
         };
+
         let previous = if self.made_progress.swap(false, Ordering::Relaxed) {
             None
         } else {
@@ -437,6 +442,7 @@ impl MaintenanceContext {
             backoff.saturate();
             return backoff;
         }
+
         tracing::warn!(
             group = self.replica.name(),
             %error,

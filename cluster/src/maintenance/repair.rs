@@ -103,6 +103,7 @@ async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
         {
             return;
         }
+
         let mut all_replaced = true;
         for file in &corrupt {
             let replaced = match &peers {
@@ -115,6 +116,7 @@ async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
         replica
             .store()
             .set_repairs_expected(all_replaced && peers.is_some());
+
         if !all_replaced {
             tokio::time::sleep(if replica.disk_space().is_unreliable() {
                 STORE_RETRY_DELAY
@@ -124,6 +126,7 @@ async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
             .await;
             return;
         }
+
         if !corrupt.is_empty() {
             deadline = Instant::now() + POLL_DURATION;
         }

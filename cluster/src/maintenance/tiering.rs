@@ -46,6 +46,7 @@ impl MaintenanceContext {
                 Err(error) => break error,
             }
         };
+
         let mut delays = previous.map_or_else(
             || RetryDelays::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
             |previous| previous.delays,
@@ -59,6 +60,7 @@ impl MaintenanceContext {
                 "failed to move file to object store; will retry"
             );
         }
+
         Some(TieringBackoff {
             delays,
             next_attempt: Instant::now() + delay,
@@ -72,11 +74,13 @@ impl MaintenanceContext {
         let Some(file) = store.next_file_to_tier(&self.catalog()) else {
             return Ok(false);
         };
+
         self.replica.ensure_running()?;
         if !self.metadata.state().has_used_tier {
             let recorded = self.wait_for(self.metadata.propose(Command::RecordTierUse));
             (recorded.await?).into_result("the use of the object store was not recorded", None)?;
         }
+
         let path = file.path.clone();
         let bytes = file.bytes;
         let upload = self.wait_for(async {
@@ -86,12 +90,14 @@ impl MaintenanceContext {
             run_with_priority(name, ThreadPriority::Background, upload).await
         });
         let upload = upload.await?;
+
         // An edit that fails is not proposed again, because a sweep may delete its object.
         let outcome = self.propose_edit(upload.edit().clone(), &mut None).await?;
         drop(upload);
         if outcome != ApplyOutcome::Applied {
             return Ok(false);
         }
+
         let group = self.replica.name();
         tracing::info!(group, path, bytes, "moved file to object store");
         self.with_store(storage::Shard::checkpoint).await?;

@@ -76,6 +76,7 @@ impl MaintenanceContext {
         if schedule.paused_until.is_some_and(|until| started < until) {
             return;
         }
+
         if schedule.queue.is_empty() {
             schedule.queue = self.views_to_refresh(None);
         }
@@ -96,6 +97,7 @@ impl MaintenanceContext {
                 }
             }
         }
+
         let pause = (started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
         schedule.paused_until = Some(Instant::now() + pause);
     }
@@ -127,6 +129,7 @@ impl MaintenanceContext {
         let Some(edit) = built.await? else {
             return Ok(None);
         };
+
         let next = match &edit {
             ManifestEdit::Refresh(refresh)
                 if refresh.view == view && *refresh.times.start() == from =>
@@ -138,6 +141,7 @@ impl MaintenanceContext {
         };
         let rows = edit_size(&edit).rows;
         self.propose_edit(edit, pending_edit).await?;
+
         let metrics = self.replica.metrics();
         metrics.view_refresh_rows.inc_by(rows);
         let seconds = started.elapsed().as_secs_f64();

@@ -77,6 +77,7 @@ impl MetadataClient {
         if next_index <= after {
             return Ok(None);
         }
+
         let cached = encoded
             .as_ref()
             .filter(|(index, _)| *index == next_index)
@@ -110,6 +111,7 @@ impl MetadataClient {
             self.subscribe().wait_for(|&next_index| next_index > after),
         )
         .await;
+
         // Include the encoding time in the reported age.
         let age = self.age().ok_or_else(too_old)?;
         let started = Instant::now();

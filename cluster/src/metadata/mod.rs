@@ -188,6 +188,7 @@ impl MetadataClient {
         if self.peers.is_some() {
             self.refresh().await?;
         }
+
         let same_name = self
             .state()
             .namesakes(node)
@@ -207,6 +208,7 @@ impl MetadataClient {
                 return Err(Error::ClusterMismatch { reason });
             }
         }
+
         Ok(())
     }
 
@@ -300,6 +302,7 @@ impl MetadataClient {
                 }
                 pending.commands.drain(..count).unzip()
             };
+
             match self.propose_batch(commands).await {
                 Ok(results) => {
                     for (result_tx, result) in senders.into_iter().zip(results) {
@@ -345,6 +348,7 @@ impl MetadataClient {
                 }
             })
             .await?;
+
         self.wait_for_index(response.next_index).await?;
         Ok(response.results)
     }
@@ -372,6 +376,7 @@ impl MetadataClient {
         } else {
             LOG_SLACK_BYTES
         };
+
         let proposal = Proposal::metadata(commands);
         if let Err(error) = member.log.reserve(proposal.bytes().len() + slack) {
             // On a follower, redirect the caller instead of reporting that the local disk is full.
@@ -381,6 +386,7 @@ impl MetadataClient {
                 self.not_leader_error(None)
             });
         }
+
         match member.raft.client_write(proposal).await {
             Ok(response) => match response.data {
                 ApplyResponse::Metadata(results) => Ok(ProposeResponse {
@@ -441,6 +447,7 @@ impl MetadataClient {
                         }
                     }
                 };
+
                 // A hung or partitioned leader must not use up the entire deadline.
                 let timed_out = |_| {
                     Err(Error::peer_failed(
@@ -453,6 +460,7 @@ impl MetadataClient {
                     .unwrap_or_else(timed_out)
             })
             .await?;
+
         self.wait_for_index(next_index).await
     }
 
@@ -580,6 +588,7 @@ impl MetadataClient {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         let mut attempt = 0;
         let mut hinted = None;
+
         loop {
             // Try a different node on every other attempt, since the presumed leader may be out of
             // date.
@@ -609,11 +618,13 @@ impl MetadataClient {
                     unreachable!("a standalone node is always a member of the metadata group")
                 }
             };
+
             attempt += 1;
             let target = match location {
                 MetadataLeaderLocation::Remote(_, node) => Some(node),
                 MetadataLeaderLocation::Local(_) => None,
             };
+
             // Box the future. Inlining it into every caller would exceed the compiler's type
             // nesting limit.
             let error = match tokio::time::timeout_at(deadline, Box::pin(request(location))).await {
@@ -642,6 +653,7 @@ impl MetadataClient {
                     reason: "request timed out".to_owned(),
                 },
             };
+
             {
                 let mut cached = self.leader.lock();
                 if cached.map(|cached| cached.node) == target
@@ -657,6 +669,7 @@ impl MetadataClient {
             if let Error::NotMetadataLeader { leader } = error {
                 hinted = Some(leader);
             }
+
             if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(match error {
                     Error::NoMetadataLeader { reason } => Error::NoMetadataLeader { reason },
@@ -709,6 +722,7 @@ impl MetadataClient {
 
     async fn poll_all_nodes(&self) {
         let Some(peers) = &self.peers else { return };
+
         let state = self.state().clone();
         // A node responds once it has newer state than this, or after `watch::LONG_POLL_TIMEOUT`,
         // which exceeds the timeout here.
@@ -716,6 +730,7 @@ impl MetadataClient {
             "/peer/v1/metadata/after/{}",
             self.published.next_index().saturating_sub(1)
         );
+
         let others = state.nodes.values().filter(|node| {
             node.id != peers.me() && node.state != NodeState::Gone && !node.is_removed
         });
@@ -739,6 +754,7 @@ impl MetadataClient {
                 .unwrap_or(false);
             (!is_caught_up).then_some(node.name.as_str())
         });
+
         let behind: Vec<&str> = join_all(checks).await.into_iter().flatten().collect();
         if !behind.is_empty() {
             tracing::warn!(

@@ -191,6 +191,7 @@ impl MetadataStateMachine {
             snapshot_meta: None,
             published: published.clone(),
         };
+
         if let Some(payload) =
             state_file::load_and_sync(&*machine.fs, &machine.path, StateFileKind::Metadata)?
         {
@@ -210,6 +211,7 @@ impl MetadataStateMachine {
     pub(crate) fn read_offline(fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<OfflineMetadata> {
         let (mut machine, _) = MetadataStateMachine::open(fs.clone(), dir.join("snapshot"))?;
         let log = wal::inspect(&**fs, &dir.join("wal"))?;
+
         let saved = machine.next_index();
         let mut next_index = saved;
         for record in log
@@ -226,6 +228,7 @@ impl MetadataStateMachine {
                 index: record.index.0,
                 source,
             };
+
             match record.kind {
                 NORMAL => Command::decode(&record.payload)
                     .map_err(bad_entry)?
@@ -239,6 +242,7 @@ impl MetadataStateMachine {
             }
             next_index = record.index.0 + 1;
         }
+
         Ok(OfflineMetadata {
             state: machine.state,
             membership: machine.membership,
@@ -357,6 +361,7 @@ impl RaftStateMachine<TypeConfig> for MetadataStateMachine {
                     ApplyResponse::Empty
                 }
             };
+
             self.applied = Some(entry.log_id);
             // Publish before responding, so that the proposer sees its own change.
             self.published.publish_entry(

@@ -81,11 +81,13 @@ pub(crate) async fn run_watch(
         if is_leader {
             tokio::time::sleep(LONG_POLL_TIMEOUT).await;
         }
+
         let members = metadata.candidate_members(&peers);
         if members.is_empty() {
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
+
         let member = members[round % members.len()];
         if is_leader {
             // Rotate through the peers, since some of them may have been removed as well.
@@ -95,6 +97,7 @@ pub(crate) async fn run_watch(
             }
             continue;
         }
+
         let path = format!("/peer/v1/metadata/after/{}", published.next_index());
         let response = tokio::time::timeout(
             LONG_POLL_TIMEOUT * 2,
@@ -109,6 +112,7 @@ pub(crate) async fn run_watch(
             Ok(Err(error)) => Err(error),
             Err(_) => Err(Error::peer_failed(member, "request timed out")),
         };
+
         match delta {
             Ok(Ok(delta)) => published.apply_delta(delta),
             failed => {
@@ -299,11 +303,13 @@ mod tests {
                     .iter()
                     .for_each(|command| drop(state.apply(command)));
                 member.publish_entry(Arc::new(state.clone()), index, &commands);
+
                 third.publish(
                     Arc::new(decode_snapshot(&source).await.state.after_load()),
                     index + 1,
                 );
                 assert_eq!(**third.state.load(), state, "seed {seed}, entry {index}");
+
                 for (watcher, source) in [(&first, &source), (&second, &relay)] {
                     if watcher.next_index() == source.published.next_index() || rng.random_bool(0.7)
                     {
@@ -333,6 +339,7 @@ mod tests {
             retention_ns: None,
         });
         member.publish_entry(Arc::new(state.clone()), 1, &[]);
+
         let mut index = 2;
         while member.commands_since(2).is_some() {
             let columns = (0..400)
@@ -351,6 +358,7 @@ mod tests {
             member.publish_entry(Arc::new(state.clone()), index, &[command]);
             index += 1;
         }
+
         // The loop above may have taken long enough for the state to become stale.
         let refresh = || *member.confirmed_at.lock() = Some(Instant::now());
         refresh();
@@ -361,6 +369,7 @@ mod tests {
             (watcher.next_index(), &**watcher.state.load()),
             (index, &state)
         );
+
         // Later changes are sent as deltas again, including by the watcher.
         member.publish_entry(Arc::new(state), index, &[]);
         refresh();

@@ -119,6 +119,7 @@ pub(crate) fn encode_append_request(request: &AppendEntriesRequest<TypeConfig>) 
             .iter()
             .map(|entry| trace_bytes(entry).len())
             .sum::<usize>();
+
     let mut chunks = Vec::new();
     let mut buffer = BytesMut::with_capacity(128);
     buffer.put_u32_le(length as u32);
@@ -126,6 +127,7 @@ pub(crate) fn encode_append_request(request: &AppendEntriesRequest<TypeConfig>) 
     put_log_id(&mut buffer, request.prev_log_id.as_ref());
     put_log_id(&mut buffer, request.leader_commit.as_ref());
     buffer.put_u32_le(request.entries.len() as u32);
+
     for (entry, (kind, payload)) in request.entries.iter().zip(payloads) {
         buffer.put_u8(kind);
         buffer.put_u64_le(entry.log_id.leader_id.term);
@@ -141,6 +143,7 @@ pub(crate) fn encode_append_request(request: &AppendEntriesRequest<TypeConfig>) 
             chunks.push(payload);
         }
     }
+
     if !buffer.is_empty() {
         chunks.push(buffer.freeze());
     }
@@ -171,6 +174,7 @@ pub(crate) fn take_append_request(
         bytes.reserve(4 + length - bytes.len());
         return Ok(None);
     }
+
     bytes.advance(4);
     let mut message = bytes.split_to(length).freeze();
     let vote = take_vote(&mut message)?;
@@ -178,6 +182,7 @@ pub(crate) fn take_append_request(
     let leader_commit = take_log_id(&mut message)?;
     ensure_remaining(&message, 4, "entry count")?;
     let count = message.get_u32_le() as usize;
+
     let mut entries: Vec<RaftEntry> =
         Vec::with_capacity(count.min(message.remaining() / ENTRY_HEADER_BYTES));
     for _ in 0..count {
@@ -190,6 +195,7 @@ pub(crate) fn take_append_request(
         ensure_remaining(&message, trace, "trace")?;
         let trace = message.split_to(trace);
         ensure_remaining(&message, length, "payload")?;
+
         let record = Record {
             kind: record_kind,
             term: Term(term),
@@ -206,6 +212,7 @@ pub(crate) fn take_append_request(
         }
         entries.push(entry);
     }
+
     if message.has_remaining() {
         return Err(invalid("trailing bytes in append request"));
     }

@@ -318,6 +318,7 @@ where
         component: Component::Other(name.to_owned()),
         reason,
     };
+
     let config = Config {
         cluster_name: name.to_owned(),
         heartbeat_interval: HEARTBEAT_MS,
@@ -343,6 +344,7 @@ where
         allow_log_reversion: Some(true),
         ..Config::default()
     };
+
     let raft_log = log.log();
     let local_member = network.local.clone();
     let is_standalone = network.peers.is_none();
@@ -354,6 +356,7 @@ where
         config.heartbeat_interval = ELECTION_MAX_MS;
     }
     let config = Arc::new(config);
+
     let (applied, _) = state_machine
         .applied_state()
         .await
@@ -370,6 +373,7 @@ where
             .await
             .map_err(|e| stopped_error(e.to_string()))?;
     }
+
     let raft = Raft::new(node, config, network, log, state_machine)
         .await
         .map_err(|e| stopped_error(e.to_string()))?;
@@ -383,6 +387,7 @@ where
             .is_ok(),
         "a network belongs to a single member"
     );
+
     let initialized = raft
         .is_initialized()
         .await
@@ -391,6 +396,7 @@ where
     raft_log.record_membership(&membership(&raft));
     let is_in_membership = raft_log.is_in_membership(&membership(&raft));
     let mut is_sole_voter = initialized && is_in_membership && raft.voter_ids().eq([node]);
+
     match bootstrap {
         BootstrapMode::Initialize(members) if !initialized => {
             is_sole_voter = members.len() == 1;
@@ -409,6 +415,7 @@ where
         }
         _ => {}
     }
+
     if is_sole_voter {
         raft.wait(None)
             .metrics(
@@ -423,6 +430,7 @@ where
         // Without peers, the leader never changes and sends no heartbeats.
         raft.runtime_config().tick(!is_standalone);
     }
+
     if is_in_membership {
         raft.runtime_config().elect(true)
     } else {
@@ -503,6 +511,7 @@ pub(crate) async fn bootstrap_after_timeout<SM>(
             break;
         }
     }
+
     let vote = Vote::new_committed(
         raft.metrics().borrow_watched().current_term + 1,
         PLACEHOLDER_NODE_ID,
@@ -512,6 +521,7 @@ pub(crate) async fn bootstrap_after_timeout<SM>(
         initial_voters,
     )
     .expect("every voter is a member");
+
     if let Err(reason) =
         inject_membership(&raft, vote, None, log_id(Term(0), LogIndex(0)), membership).await
     {

@@ -50,10 +50,12 @@ impl LagTracker {
         let heartbeats = metrics.heartbeat.as_ref()?;
         let now = Instant::now();
         let last = metrics.last_log_index.unwrap_or(0);
+
         let (term, records) = &mut *self.0.lock();
         let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
         records.retain(|voter, _| *term == metrics.current_term && voters.contains(voter));
         *term = metrics.current_term;
+
         let observe_voter = |voter: u64| {
             let record = records.entry(voter).or_insert(VoterRecord {
                 last_contact: now,
@@ -68,6 +70,7 @@ impl LagTracker {
             if matched >= record.target {
                 (record.target, record.target_set_at) = (last, now);
             }
+
             let responded_at = match heartbeats.get(&voter).copied().flatten() {
                 _ if voter == metrics.id => Some(now),
                 at => {
@@ -78,6 +81,7 @@ impl LagTracker {
             record.last_contact = record
                 .last_contact
                 .max(responded_at.unwrap_or(record.last_contact));
+
             let last_contact = now.saturating_duration_since(record.last_contact);
             VoterLag {
                 node: NodeId(voter),
@@ -87,6 +91,7 @@ impl LagTracker {
                 is_lagging: now - record.target_set_at > HEALTH_TIMEOUT,
             }
         };
+
         Some(voters.into_iter().map(observe_voter).collect())
     }
 }

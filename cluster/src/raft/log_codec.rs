@@ -87,6 +87,7 @@ pub(crate) fn decode_membership(bytes: &[u8]) -> io::Result<StoredMembership> {
             ));
         }
     };
+
     let nodes: BTreeMap<u64, GroupMember> = parsed
         .nodes
         .into_iter()
@@ -101,6 +102,7 @@ pub(crate) fn decode_membership(bytes: &[u8]) -> io::Result<StoredMembership> {
             )
         })
         .collect();
+
     let membership = if parsed.configs.is_empty() {
         Membership::default()
     } else {

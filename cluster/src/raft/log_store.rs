@@ -258,11 +258,13 @@ impl LogStore {
                 reason: message,
             })
         };
+
         let (mut wal, opened) = Wal::open(options)?;
         let hard_state = match &opened.hard_state {
             None => HardState::default(),
             Some(bytes) => HardState::decode(bytes).map_err(|e| corrupt(e.to_string()))?,
         };
+
         // A purge removes only entire segments, so the log may retain purged records, but must
         // never miss later ones.
         if let Some((_, first)) = opened.first {
@@ -280,6 +282,7 @@ impl LogStore {
                 "truncated unsynced log tail"
             );
         }
+
         // Complete a purge that a crash interrupted. A purge past the end empties the log, so that
         // the next entry can be appended.
         if let Some(purged) = &hard_state.purged {
@@ -289,6 +292,7 @@ impl LogStore {
             opened.last.map(|(term, index)| log_id(term, index)),
             hard_state.purged,
         );
+
         let reader = wal.reader();
         let space = wal.space();
         let cache = Mutex::new(EntryCache {
@@ -519,6 +523,7 @@ impl RaftLog {
         if start >= end {
             return Ok(Vec::new());
         }
+
         {
             let mut cache = self.cache.lock();
             // A sole voter reads entries only to apply them in order, so earlier entries are
@@ -531,6 +536,7 @@ impl RaftLog {
                 return Ok(entries);
             }
         }
+
         // Reading and decoding megabytes must not block the thread's other tasks, such as other
         // groups' heartbeats.
         run_blocking_in_place(|| {
@@ -676,12 +682,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 payload,
             })
             .collect();
+
         let traced = entries
             .iter()
             .find_map(|entry| Some((entry_trace(entry)?, entry.log_id.index)));
         let span = traced.map_or_else(Span::none, |(trace, index)| {
             trace::log_sync_span(trace, self.log.name(), index)
         });
+
         let mut wal = self.log.wal.lock();
         // A follower that is catching up may receive entries faster than its disk can write them.
         let appended = if wal.append_may_block(&records) {
@@ -690,6 +698,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             wal.append(&records)
         };
         let appended = appended.map_err(|e| self.log.report_failure(e))?;
+
         {
             let mut cache = self.log.cache.lock();
             for entry in entries {
@@ -699,11 +708,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 cache.push(entry);
             }
         }
+
         #[cfg(feature = "planted-bugs")]
         if storage::planted_bugs::Bug::AckBeforeSync.is_planted() {
             callback.io_completed(Ok(()));
             return Ok(());
         }
+
         let failure_reporter = self.log.failure_reporter.clone();
         wal.sync_async(
             appended,
@@ -841,6 +852,7 @@ mod tests {
                 Bytes::new(),
                 Entry::Write(vec![write; writes]),
             );
+
             let mut cache = EntryCache::default();
             for index in 0..100 {
                 cache.push(RaftEntry {
@@ -848,12 +860,14 @@ mod tests {
                     payload: EntryPayload::Normal(proposal.clone()),
                 });
             }
+
             let cached_count = cache.entries.len();
             cache.evict_from(99);
             cache.evict_before(99);
             assert_eq!(cache.overhead, 0);
             cached_count
         };
+
         let tenth = CACHE_OVERHEAD_BYTES / 10 / (size_of::<ShardWrite>() + size_of::<PointBatch>());
         assert_eq!(
             [1, tenth, 11 * tenth].map(cached_count),

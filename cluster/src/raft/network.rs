@@ -208,6 +208,7 @@ impl MemberNetwork {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let mut left_behind = self.wait_until_left_behind();
+
         // Do not read megabytes of log for every attempt to reach a follower that is down.
         if self.has_failed {
             let ping = self.call_on_log_link("ping", Vec::new());
@@ -222,6 +223,7 @@ impl MemberNetwork {
             }
             self.has_failed = false;
         }
+
         let session = (self, AppendPipeline::new(requests), left_behind);
         let responses = stream::try_unfold(
             session,
@@ -239,6 +241,7 @@ impl MemberNetwork {
                 })
             },
         );
+
         Ok(responses.boxed())
     }
 
@@ -247,6 +250,7 @@ impl MemberNetwork {
         let Some(local) = self.local.get() else {
             return std::future::pending().boxed();
         };
+
         let metrics = local.metrics.clone();
         let mut purge_target = local.purge_target.clone();
         let target = self.target.0;
@@ -259,6 +263,7 @@ impl MemberNetwork {
                 .and_then(|all| *all.get(&target)?)
                 .map_or(0, |id| id.index)
         };
+
         async move {
             while purge_target.changed().await.is_ok() {
                 let upto = *purge_target.borrow_and_update();
@@ -304,6 +309,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         if (self.local.get()).is_some_and(|local| local.lease.should_stay_silent()) {
             return Err(unreachable("this leader cannot renew its lease"));
         }
+
         // Followers derive their staleness from the commit index in heartbeats
         // (`replica::staleness`). A leader does not know the full commit index until it has
         // committed an entry of its own term, so omit it until then. The replication stream still
@@ -314,6 +320,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         if !(is_commit_index_current && self.has_valid_lease()) {
             rpc.leader_commit = None;
         }
+
         let response = self
             .call(
                 "append",
@@ -339,6 +346,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         if self.is_heartbeat_client {
             return stream_append_sequential(self, input, option);
         }
+
         #[cfg(feature = "planted-bugs")]
         if storage::planted_bugs::Bug::AckBeforeQuorum.is_planted()
             && self.group != GroupId::Metadata
@@ -357,9 +365,11 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
             };
             return std::future::ready(Ok(input.map(acknowledge).boxed())).boxed();
         }
+
         if self.uses_link() {
             return self.replicate_over_link(input).boxed();
         }
+
         async move {
             // hyper keeps sending a request body after its response is dropped, which would steal
             // entries from the next stream.
@@ -369,6 +379,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
             });
             let body = StreamBody::new(chunks).boxed_unsync();
             let request = Request::post(self.path("stream")).body(body).map_err(unreachable)?;
+
             let opened = async {
                 let mut left_behind = self.wait_until_left_behind();
                 let response = tokio::select! {
@@ -381,6 +392,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
                 }
                 Ok(response_stream(response.into_body(), left_behind).inspect(move |_| _ = &response_guard).boxed())
             };
+
             match opened.await {
                 // Without a delay, openraft retries a thousand times per second per group while a
                 // node is down or opening its shards.
@@ -428,10 +440,12 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         let to_streaming_error = |reason: String| {
             StreamingError::Unreachable(Unreachable::new(&AnyError::error(reason)))
         };
+
         let peers = self
             .peers
             .clone()
             .ok_or_else(|| to_streaming_error("this node has no peers".to_owned()))?;
+
         let body = codec::encode_snapshot(&vote, &snapshot);
         // No timeout: the receiver fetches the snapshot's files before it responds, which can take
         // arbitrarily long. Keep-alive pings detect a dead connection.
@@ -443,6 +457,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
             }
             response
         };
+
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             response = call => {
@@ -539,6 +554,7 @@ mod tests {
                 ReplicaId(2),
             )
         };
+
         assert_eq!(
             [
                 required(&[&[1, 2]]),
@@ -547,6 +563,7 @@ mod tests {
             ],
             [None; 3]
         );
+
         // Node 3 may be missing entries that 1 and 2 committed, and could win with the vote of a
         // wiped node 2.
         for larger in [
@@ -556,12 +573,14 @@ mod tests {
         ] {
             assert_eq!(larger, Some(ReplicaId(2)));
         }
+
         // Node 1 may be missing entries that 2 committed alone, because 1 does not know yet that it
         // was removed.
         assert_eq!(
             [required(&[&[2]]), required(&[&[1, 2], &[2]])],
             [Some(ReplicaId(2)); 2]
         );
+
         assert_eq!(
             required(&[&[1, 3]]),
             Some(ReplicaId(2)),
@@ -577,6 +596,7 @@ mod tests {
             replica: ReplicaId(1),
             rpc: listener.local_addr().unwrap().to_string(),
         };
+
         // The handler holds on to the request and never ends its response.
         let handler = |request: Request<Incoming>| async {
             let nothing =
@@ -592,6 +612,7 @@ mod tests {
             handler,
             closed,
         ));
+
         let peers = PeerClient::new(
             NodeId(1),
             PeerSecurity::default(),
@@ -616,6 +637,7 @@ mod tests {
                 .await
                 .unwrap(),
         );
+
         tokio::time::timeout(timeout, entries.closed())
             .await
             .expect("the entry stream must be dropped");

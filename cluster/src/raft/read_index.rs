@@ -87,6 +87,7 @@ impl LeadershipChecker {
         let Some(term) = leader_term(raft) else {
             return false;
         };
+
         let me = *raft.node_id();
         let membership = raft
             .metrics()
@@ -95,6 +96,7 @@ impl LeadershipChecker {
             .membership()
             .clone();
         let configs = membership.get_joint_config();
+
         let leader_vote = Vote::new_committed(term, me);
         let mut confirmed = BTreeSet::new();
         if log
@@ -103,12 +105,14 @@ impl LeadershipChecker {
         {
             confirmed.insert(me);
         }
+
         let others: BTreeSet<u64> = configs
             .iter()
             .flatten()
             .copied()
             .filter(|id| *id != me)
             .collect();
+
         let query_vote = |id| {
             let replica = membership.get_node(&id).and_then(|member| {
                 required_replica(self.group, &membership, NodeId(id), member.replica)
@@ -124,6 +128,7 @@ impl LeadershipChecker {
                 (vote == Some(leader_vote)).then_some(id)
             }
         };
+
         // Only one voter is known to respond quickly, so query all of them in a larger group or
         // during a membership change.
         let needed = if configs.len() == 1 && configs[0].len() <= 3 {
@@ -131,11 +136,13 @@ impl LeadershipChecker {
         } else {
             others.len()
         };
+
         let last_responder = self.last_responder.load(Ordering::Relaxed);
         let mut others: Vec<u64> = others.into_iter().collect();
         others.sort_by_key(|id| *id != last_responder);
         let mut deferred = others.split_off(needed.min(others.len()));
         let mut responses: FuturesUnordered<_> = others.into_iter().map(query_vote).collect();
+
         let wait_for_quorum = async {
             let mut hedge_timer = std::pin::pin!(tokio::time::sleep(HEDGE_DELAY));
             while !is_quorum(configs, &confirmed) {
@@ -155,6 +162,7 @@ impl LeadershipChecker {
             }
             true
         };
+
         tokio::time::timeout(CONFIRM_TIMEOUT, wait_for_quorum)
             .await
             .unwrap_or(false)

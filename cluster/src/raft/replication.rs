@@ -64,6 +64,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
                 Some(request) = OptionFuture::from(next_request) => request,
                 else => return Ok(None),
             };
+
             match request {
                 Some(request) if self.filter.should_send(&request) => {
                     let chunks = codec::encode_append_request(&request);

@@ -92,6 +92,7 @@ impl UnsafeRecovery {
                 total: 1,
             });
         };
+
         let state = self.metadata.state().clone();
         let known = peers
             .known_nodes()
@@ -110,6 +111,7 @@ impl UnsafeRecovery {
         .flatten()
         .chain([(peers.me(), local_member_status(&self.metadata))])
         .collect();
+
         let choice = assess_quorum(&statuses, &[]);
         if choice.has_quorum {
             return Err(Error::QuorumNotLost {
@@ -118,6 +120,7 @@ impl UnsafeRecovery {
                 total: choice.voters.len(),
             });
         }
+
         let node = choice.survivor.ok_or_else(|| Error::NoMetadataLeader {
             reason: "no reachable node is a member of the metadata group".to_owned(),
         })?;
@@ -126,6 +129,7 @@ impl UnsafeRecovery {
             .difference(&choice.surviving_voters)
             .copied()
             .collect();
+
         let ensure_lost_are_down = async {
             for &node in &lost {
                 if self.is_reachable_with_retries(node).await {
@@ -139,6 +143,7 @@ impl UnsafeRecovery {
             Ok(())
         };
         abort_on_pause(PAUSE_THRESHOLD, ensure_lost_are_down).await?;
+
         let names = node_names(&state, &lost);
         let name = node_names(&state, &[node]).concat();
         tracing::warn!(lost = ?names, node = name, "removing lost members of the metadata group");
@@ -153,6 +158,7 @@ impl UnsafeRecovery {
             )
             .await?
         };
+
         self.metadata.set_cached_leader(node);
         self.metadata.refresh().await?;
         Ok(RecoveredMetadata {
@@ -258,6 +264,7 @@ pub(crate) async fn recover_local_member(
         component: Component::Other(log.name().to_owned()),
         reason,
     };
+
     let (mut state, next_index) = latest_reachable_state(metadata).await;
     let end = log.last().map_or(0, |last| last.index + 1);
     for entry in log
@@ -272,17 +279,20 @@ pub(crate) async fn recover_local_member(
                 .for_each(|command| drop(state.apply(command)));
         }
     }
+
     if state.cluster.is_none() {
         return Err(failed(
             "no committed metadata is available on this node".to_owned(),
         ));
     }
+
     let next_index = next_index.max(end);
     let member = group::GroupMember {
         name: me.name.clone(),
         replica: log.replica(),
         rpc: me.rpc.clone(),
     };
+
     let install = |vote: Vote, membership| async move {
         let response = raft
             .install_full_snapshot(
@@ -300,6 +310,7 @@ pub(crate) async fn recover_local_member(
             )))
         }
     };
+
     force_single_voter(raft, log, member, Term::default(), install).await?;
     Ok(next_index.saturating_sub(1))
 }
@@ -364,6 +375,7 @@ pub async fn recover_metadata_offline(
     data_dir: &Path,
 ) -> Result<RecoveredMetadata> {
     let dir = data_dir.join("meta");
+
     let identity = Identity::read(&*fs, data_dir)?;
     let offline = MetadataStateMachine::read_offline(&fs, &dir)?;
     let (Some(identity), Some(cluster)) = (identity, offline.state.cluster) else {
@@ -375,6 +387,7 @@ pub async fn recover_metadata_offline(
         }
         .into());
     };
+
     let me = identity.node;
     let lost: Vec<NodeId> = offline
         .membership
@@ -389,6 +402,7 @@ pub async fn recover_metadata_offline(
             total: 1,
         });
     }
+
     let shards = find_shards_without_quorum(&offline.state, |node| !lost.contains(node));
     let lost_names = node_names(&offline.state, &lost);
     let entry = offline.next_index.saturating_sub(1);
@@ -419,10 +433,12 @@ pub async fn recover_metadata_offline(
         (me.0, replica),
         health,
     )?;
+
     let failed = |reason: String| Error::Stopped {
         component: Component::Other(METADATA_GROUP_NAME.to_owned()),
         reason,
     };
+
     // Opening the log has completed any operation that a crash interrupted.
     if let Some(last) = log
         .log()
@@ -436,6 +452,7 @@ pub async fn recover_metadata_offline(
         );
         return Err(failed(reason));
     }
+
     let vote_term = log
         .read_vote()
         .await
@@ -443,6 +460,7 @@ pub async fn recover_metadata_offline(
         .map_or(0, |vote| vote.leader_id.term);
     let last = log.log().last().map_or(0, |last| last.leader_id.term);
     let vote = Vote::new_committed(vote_term.max(last) + 1, PLACEHOLDER_NODE_ID);
+
     let rpc = offline
         .state
         .nodes
@@ -459,6 +477,7 @@ pub async fn recover_metadata_offline(
         BTreeMap::from([(me.0, member)]),
     )
     .map_err(|e| failed(e.to_string()))?;
+
     // Save the vote first, so that the snapshot's term never exceeds it. After a crash between the
     // two steps, the command is run again.
     log.log()
@@ -471,5 +490,6 @@ pub async fn recover_metadata_offline(
         StateFileKind::Metadata,
         &snapshot.snapshot,
     )?;
+
     Ok(recovered)
 }

@@ -110,12 +110,14 @@ impl UnsafeRecovery {
             .map_err(add_metadata_recovery_hint)?;
         let state = self.metadata.state().clone();
         let no_such_shard = || Error::ShardNotFound { shard };
+
         // The child of a running split has no placement yet. It is on the same nodes as its parent.
         let splitting = state.splits.iter().find(|(_, split)| split.child == shard);
         let placement = state
             .placements
             .get(splitting.map_or(&shard, |(parent, _)| parent))
             .ok_or_else(no_such_shard)?;
+
         let (hash_start, hash_last) = match splitting {
             Some((_, split)) => (split.at, split.last),
             None => self
@@ -125,6 +127,7 @@ impl UnsafeRecovery {
                 .map(|range| (range.start, range.last))
                 .ok_or_else(no_such_shard)?,
         };
+
         let storage_nodes = state.replica_holders();
         let possible_holders = state
             .nodes
@@ -140,12 +143,14 @@ impl UnsafeRecovery {
                 self.probe_shard_on_node(node, shard, split_from).await?,
             ))
         });
+
         let mut statuses = BTreeMap::new();
         let mut pending_bootstrap = None;
         for (node, (status, parent_shard)) in join_all(probes).await.into_iter().flatten() {
             statuses.insert(node, status);
             pending_bootstrap = pending_bootstrap.or(parent_shard.map(|parent| (node, parent)));
         }
+
         let placed_shard = splitting.map_or(shard, |(parent, _)| *parent);
         let placed: Vec<NodeId> = placement
             .replicas
@@ -161,6 +166,7 @@ impl UnsafeRecovery {
                 total: assessment.voters.len(),
             });
         }
+
         // A replica that was offline may have a stale membership, so include the current placement.
         let lost: BTreeSet<NodeId> = assessment
             .voters
@@ -170,6 +176,7 @@ impl UnsafeRecovery {
             .copied()
             .collect();
         let survivor = longest_log(&statuses, &assessment);
+
         let name = |id: &NodeId| {
             state
                 .nodes
@@ -183,6 +190,7 @@ impl UnsafeRecovery {
                 node: name(&node),
             });
         }
+
         let unresponsive = state
             .nodes
             .values()
@@ -191,6 +199,7 @@ impl UnsafeRecovery {
         let unresponsive: BTreeSet<NodeId> = unresponsive
             .filter(|node| storage_nodes.contains(node) || lost.contains(node))
             .collect();
+
         let remove_lost_nodes = async {
             // A response may be late, and a node that is still opening its replica reports nothing.
             // Removal is permanent, so probe again.
@@ -203,6 +212,7 @@ impl UnsafeRecovery {
                      was removed; retry, or stop the node if it never does";
                 return Err(Error::peer_failed(name(&node), reason));
             }
+
             let node = match survivor {
                 Some(node) => node,
                 None => {
@@ -220,6 +230,7 @@ impl UnsafeRecovery {
                         .ok_or(Error::NoLeader { shard })?
                 }
             };
+
             tracing::warn!(%shard, lost = ?lost.iter().map(name).collect::<Vec<_>>(), node = name(&node), "removing lost replicas");
             for &node in unresponsive.intersection(&lost) {
                 self.metadata
@@ -230,6 +241,7 @@ impl UnsafeRecovery {
             Ok(node)
         };
         let node = abort_on_pause(PAUSE_THRESHOLD, remove_lost_nodes).await?;
+
         if splitting.is_none() && placement.replicas != [node] {
             self.metadata
                 .set_placement(
@@ -241,6 +253,7 @@ impl UnsafeRecovery {
                 .await
                 .map_err(add_metadata_recovery_hint)?;
         }
+
         // No reachable node may know of an earlier recovery. However, a replica from that time can
         // only have been left behind by a move, and moves are counted.
         let min_term = Term(
@@ -254,8 +267,10 @@ impl UnsafeRecovery {
             .values()
             .map(|status| status.term)
             .fold(min_term, Term::max);
+
         let log_end = self.recover_on_node(shard, node, max_term).await?;
         self.router.set_cached_leader(shard, Some(node));
+
         Ok(ShardRecoveryReport {
             shard: shard.0,
             hash_start,
@@ -282,6 +297,7 @@ impl UnsafeRecovery {
                     .replica_status_with_timeout(shard, node, PROBE_TIMEOUT)
             })
         };
+
         // Probe the parent first: the rows move from parent to child, possibly between the two
         // probes.
         let parent_has_rows = match split_from {
@@ -295,6 +311,7 @@ impl UnsafeRecovery {
             }
             None => false,
         };
+
         let status = probe(shard).await?;
         let can_bootstrap = parent_has_rows
             && status.replica.is_none()
@@ -359,6 +376,7 @@ impl UnsafeRecovery {
                 }
                 _ => self.recover_local_replica(shard, max_term).await,
             };
+
             match response {
                 Ok(log_end) => {
                     let invalid_response =
@@ -376,6 +394,7 @@ impl UnsafeRecovery {
                     )
                 }
             }
+
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
@@ -396,15 +415,18 @@ impl UnsafeRecovery {
             rpc: local_node.rpc.clone(),
         };
         let log_end = replica.force_single_voter(member, max_term).await?;
+
         // Rewrite the files that no replica has any more now, since the next maintenance poll may
         // be a while away.
         if replica.read().await.is_ok() && replica.store().stats().edits_behind > 0 {
             let maintenance = slot.running()?.maintenance.clone();
             tokio::spawn(async move { maintenance.flush(None).await }); // Failures are logged and retried by the flush itself.
         }
+
         let map = self.metadata.shard_map();
         let local_range = replica.store().range();
         let range = map.range_of_shard(shard);
+
         // The split controller restores splits that the metadata has lost, provided that the other
         // half is on this node.
         let metadata_lost_split = range.is_some_and(|range| range.version < local_range.version)
@@ -421,6 +443,7 @@ impl UnsafeRecovery {
                  shard is unavailable until a node with both halves leads it"
             );
         }
+
         // A split remains in effect even if this replica has lost it or restarted empty after it.
         if let Some(range) = range.filter(|range| range.version > local_range.version) {
             replica
@@ -431,6 +454,7 @@ impl UnsafeRecovery {
                 }))
                 .await?;
         }
+
         Ok(serde_json::to_vec(&log_end)
             .expect("in-memory serialization cannot fail")
             .into())
@@ -466,6 +490,7 @@ pub(crate) fn assess_quorum(
 ) -> QuorumAssessment {
     // A replica that never joined a group has no log entries.
     let last_log_id = |node: &NodeId| statuses.get(node).and_then(|a| a.last_log_id);
+
     let most_recent = statuses
         .values()
         .filter(|a| a.last_log_id.is_some() && !a.voter_sets.is_empty())
@@ -474,18 +499,21 @@ pub(crate) fn assess_quorum(
         || vec![placed.iter().copied().collect()],
         |a| a.voter_sets.clone(),
     );
+
     let voters: BTreeSet<NodeId> = sets.iter().flatten().copied().collect();
     let surviving_voters: BTreeSet<NodeId> = voters
         .iter()
         .filter(|node| last_log_id(node).is_some())
         .copied()
         .collect();
+
     let is_named =
         |node: &NodeId| surviving_voters.contains(node) && statuses[node].is_in_membership;
     let survivor = surviving_voters
         .iter()
         .copied()
         .max_by_key(|node| (last_log_id(node), is_named(node)));
+
     let has_replica = |node: &NodeId| statuses.get(node).is_some_and(|a| a.replica.is_some());
     let can_vote = |node: &&NodeId| {
         is_named(node) || (has_replica(node) && may_vote_after_wipe(&sets, **node))
@@ -493,6 +521,7 @@ pub(crate) fn assess_quorum(
     let is_quorum =
         |voters: &BTreeSet<NodeId>| voters.iter().filter(can_vote).count() * 2 > voters.len();
     let has_quorum = surviving_voters.iter().any(is_named) && sets.iter().all(is_quorum);
+
     QuorumAssessment {
         voters,
         surviving_voters,
@@ -534,6 +563,7 @@ where
         component: Component::Other(log.name().to_owned()),
         reason,
     };
+
     raft.runtime_config().elect(true);
     if !(raft.voter_ids().eq([id]) && log.is_in_membership(&group::membership(raft))) {
         let term = min_term
@@ -553,6 +583,7 @@ where
         // since, because this member is not the leader yet.
         log.record_membership(&single_voter);
     }
+
     let elected = raft
         .wait(Some(RECOVERY_TIMEOUT))
         .metrics(
@@ -577,6 +608,7 @@ impl Replica {
             index: last.index,
             arrived_ns: self.log().last_write_arrival().map(|at: Timestamp| at.0),
         });
+
         let inject_membership = |vote: Vote, single_voter| async move {
             if let Some(last) = last {
                 let store = self.store().clone();
@@ -593,6 +625,7 @@ impl Replica {
                 reason,
             })
         };
+
         let generation = max_term.max(self.term()).0 / TERMS_PER_GENERATION + 1;
         force_single_voter(
             raft,
@@ -652,6 +685,7 @@ mod tests {
                 &placed,
             )
         };
+
         let none = status(None, &[]);
         assert_eq!(
             assess(&[(4, none.clone())]),
@@ -662,16 +696,19 @@ mod tests {
                 survivor: None
             }
         );
+
         let one = status(Some((2, 9)), &[1, 2, 3]);
         assert_eq!(
             assess(&[(2, one.clone()), (4, none.clone())]).survivor,
             Some(NodeId(2))
         );
+
         let ahead = status(Some((3, 7)), &[1, 2, 3]);
         assert_eq!(
             assess(&[(2, one.clone()), (3, ahead)]).survivor,
             Some(NodeId(3))
         );
+
         // The membership in the log takes precedence over the placement in the metadata.
         let elsewhere = assess(&[(5, status(Some((1, 1)), &[5, 6, 7]))]);
         assert_eq!(
@@ -683,8 +720,10 @@ mod tests {
                 survivor: Some(NodeId(5))
             }
         );
+
         // A node with an empty disk is not a survivor.
         assert_eq!(assess(&[(1, none)]).surviving_voters, ids(&[]));
+
         // Neither follower can become the leader, because the membership records different replica
         // ids for their nodes.
         let unnamed = ReplicaStatus {

@@ -29,16 +29,19 @@ impl Replica {
     /// Waits briefly if flushes are behind, so that a burst is throttled before it is rejected.
     pub(super) async fn wait_for_memory(&self) -> Result<()> {
         self.parts.disk_space.ensure_reserve()?;
+
         let limit = self.parts.progress.memory.limit();
         let is_full = || self.memtables_exceed(limit);
         if !is_full() {
             return Ok(());
         }
+
         // Since the last entry, the replica's share may have shrunk or it may have become leader. A
         // failed flush still observes its backoff.
         if self.should_seal() {
             self.parts.progress.wake_maintenance();
         }
+
         let freed = async {
             loop {
                 let freed = self.parts.progress.memory_freed.notified();
@@ -48,6 +51,7 @@ impl Replica {
                 freed.await;
             }
         };
+
         // Waiting does not help if flushes fail because the disk is full.
         self.ensure_flushes_have_space()?;
         // Fetching missed files can also free memory, without a notification.
@@ -58,6 +62,7 @@ impl Replica {
         {
             return Ok(());
         }
+
         self.parts.metrics.writes_rejected.inc();
         self.ensure_flushes_have_space()?;
         Err(Error::Overloaded {

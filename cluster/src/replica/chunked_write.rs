@@ -34,6 +34,7 @@ pub(crate) fn split_into_chunks(write: ShardWrite) -> Vec<WriteChunk> {
             batches.push_front(batch.slice(0, middle));
             continue;
         }
+
         if lists.is_empty() || remaining < bytes {
             lists.push(Vec::new());
             remaining = MAX_WRITE_BYTES - WRITE_OVERHEAD_BYTES;
@@ -44,6 +45,7 @@ pub(crate) fn split_into_chunks(write: ShardWrite) -> Vec<WriteChunk> {
             .expect("a list was just pushed")
             .push(batch);
     }
+
     let count = lists.len() as u32;
     let chunk = |(number, batches)| WriteChunk {
         index: number,

@@ -100,6 +100,7 @@ pub(crate) async fn replicate_files(
     let Some(peers) = peers.filter(|_| members.len() > 1 && !files.is_empty()) else {
         return Ok(());
     };
+
     let body = Bytes::from(serde_json::to_vec(files).expect("serializing to memory cannot fail"));
     let path = format!("/peer/v1/shards/{}/fetch", replica.shard());
     let others = members.iter().filter(|node| **node != peers.me());
@@ -115,6 +116,7 @@ pub(crate) async fn replicate_files(
             }
         })
         .collect();
+
     let quorum = voters.len() / 2 + 1;
     let mut acks = 1;
     let mut deadline = Instant::now()
@@ -124,6 +126,7 @@ pub(crate) async fn replicate_files(
             QUORUM_TIMEOUT
         };
     let mut last_failure = "some replicas are still fetching them".to_owned();
+
     loop {
         match tokio::time::timeout_at(deadline, fetching.next()).await {
             Ok(Some((node, Ok(_)))) => {
@@ -136,6 +139,7 @@ pub(crate) async fn replicate_files(
             Ok(None) | Err(_) => break,
         }
     }
+
     if acks >= quorum {
         Ok(())
     } else {
@@ -170,11 +174,13 @@ pub(crate) async fn fetch_missing_files(
         .await
         .map_err(timed_out)??;
     let snapshot = decode_snapshot(streamed::receive(from, response).await?).await?;
+
     let pace = Pace::for_catch_up(replica);
     fetch(replica, peers, from, snapshot.files(), pace).await?;
     if snapshot.flushed().map(|(_, index)| index) > replica.store().stats().applied {
         return Ok(MissingData::Entries);
     }
+
     let mut requested: Vec<FileMeta> = Vec::new();
     loop {
         let store = replica.store().clone();
@@ -317,12 +323,14 @@ async fn receive(
         Pace::Unthrottled => (path, ConnectionClass::Files),
         Pace::Throttled => (format!("{path}?{THROTTLED_QUERY}"), ConnectionClass::Moves),
     };
+
     let request = Request::post(path)
         .body(full_body(file.path.clone()))
         .expect("internal paths are valid URIs");
     let response = tokio::time::timeout(IDLE_TIMEOUT, peers.send(from, class, request))
         .await
         .map_err(timed_out)??;
+
     if !response.status().is_success() {
         crate::rpc::client::read_response(&from.to_string(), response).await?;
         return Err(Error::peer_failed(
@@ -330,6 +338,7 @@ async fn receive(
             format!("failed to fetch file {}", file.path),
         ));
     }
+
     let store = replica.store().clone();
     let mut body = response.into_body();
     let bandwidth = replica.parts.move_bandwidth.clone();
@@ -352,10 +361,12 @@ async fn receive(
                     run_blocking(move || Ok(receiver.write(&data).map(|()| receiver)?)).await?;
             }
         }
+
         run_blocking(move || Ok(receiver.finish()?)).await?;
         transfer.complete();
         Ok(())
     });
+
     download.await.unwrap_or(Err(Error::ShuttingDown))
 }
 
@@ -411,6 +422,7 @@ pub(crate) fn handle_get_file(replica: &Replica, path: &str, pace: Pace) -> Resu
         Pace::Unthrottled => CHUNK_BYTES,
         Pace::Throttled => bandwidth.send.chunk_bytes(CHUNK_BYTES),
     };
+
     let chunks = stream::try_unfold(
         (file, bandwidth, 0_u64),
         move |(file, bandwidth, offset)| async move {
@@ -427,5 +439,6 @@ pub(crate) fn handle_get_file(replica: &Replica, path: &str, pace: Pace) -> Resu
             )
         },
     );
+
     Ok(StreamBody::new(chunks).boxed_unsync())
 }

@@ -81,10 +81,12 @@ impl Replica {
             self.ensure_leadership().await?;
             return Ok(LinearizableRead::from_confirmed(self.view()));
         };
+
         let view = self.view();
         if self.log().is_sole_voter() {
             return Ok(LinearizableRead::from_confirmed(view));
         }
+
         let replica = self.clone();
         let task = self.runtime().spawn(async move {
             if !replica
@@ -102,6 +104,7 @@ impl Replica {
                 Err(replica.not_leader_error())
             }
         });
+
         let confirmation = task
             .map(|result| result.unwrap_or(Err(Error::ShuttingDown)).map_err(Arc::new))
             .boxed()

@@ -112,6 +112,7 @@ impl ShardStateMachine {
     fn apply_one(&mut self, entry: &RaftEntry) -> io::Result<ApplyResponse> {
         let term = Term(entry.log_id.leader_id.term);
         let index = LogIndex(entry.log_id.index);
+
         let response = match &entry.payload {
             EntryPayload::Normal(proposal) => match proposal.content() {
                 ProposalContent::Shard(entry) => {
@@ -132,11 +133,13 @@ impl ShardStateMachine {
                     } else {
                         apply()
                     };
+
                     if matches!(entry, Entry::Manifest(_)) {
                         self.progress
                             .last_manifest_index
                             .store(index.0, Ordering::Release);
                     }
+
                     let stored = outcomes.iter().map(|outcome| {
                         if let ApplyOutcome::Stored { rows } = outcome {
                             u64::from(*rows)
@@ -149,6 +152,7 @@ impl ShardStateMachine {
                     self.progress
                         .replica_rows
                         .fetch_add(rows, Ordering::Relaxed);
+
                     self.notify_applied(entry, &outcomes);
                     ApplyResponse::Shard(outcomes)
                 }
@@ -169,6 +173,7 @@ impl ShardStateMachine {
                 ApplyResponse::Empty
             }
         };
+
         self.applied = Some(entry.log_id);
         Ok(response)
     }
@@ -395,6 +400,7 @@ mod tests {
             .worker_threads(1)
             .build()
             .unwrap();
+
         let replay = async move {
             let mut log = open_log(&fs);
             let written = proposal();
@@ -406,6 +412,7 @@ mod tests {
                 log.append([entry], IOFlushed::noop()).await.unwrap();
             }
             drop(log);
+
             let options = ShardOptions {
                 fs: Arc::new(fs.clone()),
                 dir: "data".into(),
@@ -416,6 +423,7 @@ mod tests {
                 tier: None,
             };
             let shard = Arc::new(Shard::open(options).unwrap());
+
             let progress = ApplyProgress::new(
                 WriteBufferManager::new(1 << 30, 1 << 30, Default::default()).allocate_share(),
                 Counter::default(),
@@ -436,6 +444,7 @@ mod tests {
                     tokio::task::yield_now().await;
                 }
             });
+
             // Bytes applied since the other task last ran, and the maximum of that value.
             let mut seen = 0;
             let mut since = 0;
@@ -451,11 +460,13 @@ mod tests {
                 (seen, max_bytes) = (now, max_bytes.max(since));
                 (entry, None)
             });
+
             state_machine.apply(Box::pin(entries)).await.unwrap();
             other.abort();
             assert_eq!(shard.stats().applied, Some(LogIndex(ENTRIES - 1)));
             (max_bytes, ENTRIES as usize * written.bytes().len())
         };
+
         let (max_bytes, total_bytes) = runtime.block_on(runtime.spawn(replay)).unwrap();
         assert!(
             total_bytes > 20 * YIELD_INTERVAL_BYTES,

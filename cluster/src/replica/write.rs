@@ -57,12 +57,14 @@ impl Replica {
             .await
             .map_err(|error| self.error_or_redirect(error))?;
         self.renew_lease().await;
+
         // Use the leader's clock. There are many routing nodes, and one of them always has a wrong
         // clock.
         let write = ShardWrite {
             arrived_at: (self.parts.clock)(),
             ..write
         };
+
         let bytes = encoded_size(&write);
         if bytes <= MAX_WRITE_BYTES {
             let (pending, result_rx) =
@@ -71,6 +73,7 @@ impl Replica {
             form_group_when_ready(guard).await;
             return Ok(result_rx);
         }
+
         // Box this cold path to keep the write future small.
         let applied = Box::pin(self.write_chunked(write)).await?;
         let (result_tx, result_rx) = oneshot::channel();
@@ -88,9 +91,11 @@ impl Replica {
         });
         let (pending, receivers): (Vec<PendingWrite>, Vec<ResultReceiver>) = queued.unzip();
         let bytes = pending.iter().map(|chunk| chunk.bytes).sum();
+
         // Enqueue all chunks or none.
         let guard = self.enqueue(pending, bytes)?;
         form_group_when_ready(guard).await;
+
         for receiver in receivers {
             let applied = self.resolve_result(receiver.await)?;
             match applied.outcome {
@@ -108,6 +113,7 @@ impl Replica {
                 _ => return Ok(applied),
             }
         }
+
         unreachable!("the last chunk always has a final outcome")
     }
 
@@ -144,6 +150,7 @@ impl Replica {
             .metadata
             .version()
             .ensure_at_least(ClusterVersion::required_by_entry(&entry))?;
+
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
         if bytes.len() > MAX_PAYLOAD_BYTES {
@@ -157,6 +164,7 @@ impl Replica {
                 limit: MAX_PAYLOAD_BYTES as u64,
             });
         }
+
         let _exclusive = if entry.aborts_chunked_write() {
             Some(self.chunked_write_lock.write().await)
         } else {
@@ -167,6 +175,7 @@ impl Replica {
             .reserve(bytes.len() + WRITE_OVERHEAD_BYTES)
             .map_err(|error| self.error_or_redirect(error))?;
         self.renew_lease().await;
+
         let stopped_error = |reason: String| Error::Stopped {
             component: Component::Shard(self.shard()),
             reason,

@@ -122,11 +122,13 @@ impl Replica {
                     limit: self.parts.max_queued_bytes as u64,
                 });
             }
+
             queue.bytes += total;
             queue.pending.extend(pending);
             self.parts.metrics.queued_bytes.inc_by(total as i64);
             !std::mem::replace(&mut queue.is_forming, true)
         };
+
         Ok(is_first.then(|| FormGroupGuard {
             replica: self.clone(),
         }))
@@ -181,6 +183,7 @@ impl Replica {
             group.reject(&error);
             return None;
         }
+
         let mut encoded = Vec::with_capacity(group.bytes + WRITE_OVERHEAD_BYTES);
         entry.encode_packed(&mut encoded);
         self.parts.metrics.group_bytes.observe(encoded.len() as f64);
@@ -189,6 +192,7 @@ impl Replica {
         let callback = ResponseCallback::new(move |result: ClientWriteResult<TypeConfig>| {
             group.complete(result)
         });
+
         // Unconstrained, so that a caller that has exhausted its cooperative scheduling budget does
         // not delay the rest of the group.
         let mut send = Box::pin(tokio::task::unconstrained(async move {
@@ -207,6 +211,7 @@ impl Replica {
             .metrics
             .group_writes
             .observe(pending.len() as f64);
+
         let mut writes = Vec::with_capacity(pending.len());
         let mut senders = Vec::with_capacity(pending.len());
         let mut chunk = None;
@@ -225,6 +230,7 @@ impl Replica {
                 WritePayload::Chunk(single) => chunk = Some(single),
             }
         }
+
         let group = InFlightGroup {
             replica: self.clone(),
             bytes,
@@ -333,6 +339,7 @@ impl InFlightGroup {
             .metrics
             .propose_seconds
             .observe(self.oldest.elapsed().as_secs_f64());
+
         match result {
             Ok(response) => match response.data {
                 ApplyResponse::Shard(outcomes) => {
@@ -350,6 +357,7 @@ impl InFlightGroup {
                 }
             }
         }
+
         // Wake the callers before the next group is proposed, which takes time.
         self.completion_guards.clear();
     }
@@ -372,6 +380,7 @@ impl Drop for InFlightGroup {
             let reason = reason.unwrap_or_else(|| "the Raft core has stopped".to_owned());
             replica.parts.health.stop(&replica.parts.name, reason);
         }
+
         replica.parts.metrics.queued_bytes.dec_by(self.bytes as i64);
         let is_forming = {
             let mut queue = replica.queue.lock();
@@ -386,6 +395,7 @@ impl Drop for InFlightGroup {
             }
             queue.is_forming
         };
+
         if is_forming {
             replica.slot_freed.notify_one()
         } else {

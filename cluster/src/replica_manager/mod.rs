@@ -226,6 +226,7 @@ impl ReplicaManager {
         let me = self.context.node_id();
         let is_closed =
             |shard: ShardId| self.get(shard).is_none() && !self.closing.lock().contains(&shard);
+
         // The child of a running split has no placement yet, but may have been created before this
         // node stopped.
         let split_children = state
@@ -233,6 +234,7 @@ impl ReplicaManager {
             .values()
             .map(|pending| pending.child)
             .filter(|shard| is_closed(*shard) && self.context.has_replica_of(*shard));
+
         // List one directory instead of one for every shard of the cluster.
         let options = &self.context.options;
         let dirs = LazyLock::new(|| options.fs.list(&options.data_dir.join("shards")).ok());
@@ -243,6 +245,7 @@ impl ReplicaManager {
                 .is_none_or(|dirs| dirs.binary_search(&dir).is_ok())
                 && self.context.has_replica_of(shard)
         };
+
         let missing: Vec<(ShardId, Placement)> = (state.placements.iter())
             .filter(|(shard, _)| is_closed(**shard))
             // A replica that is assigned elsewhere remains a member until its group removes it,
@@ -259,10 +262,12 @@ impl ReplicaManager {
             .map(|(shard, placement)| (*shard, placement.clone()))
             .chain(split_children.map(|shard| (shard, Placement::default())))
             .collect();
+
         if self.context.peers.is_none() && !state.catalog.databases.is_empty() {
             self.context
                 .assume_shards_known(missing.iter().map(|(shard, _)| *shard));
         }
+
         let opening = missing.into_iter().map(|(shard, placement)| {
             let manager = self.clone();
             let opening = self

@@ -49,6 +49,7 @@ impl ReplicaManager {
         let name = group.name();
         let node = self.context.local_node.id;
         let is_initial_voter = placement.initial_voters.contains(&node);
+
         let context = self.context.clone();
         let is_dir_missing = run_blocking(move || {
             let dir = context.shard_dir(shard);
@@ -57,6 +58,7 @@ impl ReplicaManager {
             context.is_dir_missing(shard)
         })
         .await?;
+
         if is_dir_missing && self.context.options.peers.is_none() {
             let message =
                 "shard directory is missing: restore it, since there is no other copy of its rows"
@@ -73,6 +75,7 @@ impl ReplicaManager {
                 "replica is missing or was set aside; creating a new, empty replica"
             );
         }
+
         let is_bootstrapped =
             is_dir_missing || placement.has_moved || placement.split_from.is_some();
         let new_id = if is_initial_voter && !is_dir_missing {
@@ -87,11 +90,13 @@ impl ReplicaManager {
         } else {
             new_id
         };
+
         let health = Arc::new(GroupHealth::default());
         let manager = self.clone();
         let group_health = health.clone();
         let (log, store, replica) =
             run_blocking(move || manager.open_dir(shard, new_id, group_health)).await?;
+
         let progress = Arc::new(ApplyProgress::new(
             self.write_buffer_manager.allocate_share(),
             self.context.metrics.applied_rows.clone(),
@@ -102,6 +107,7 @@ impl ReplicaManager {
             progress.clone(),
             health.clone(),
         )?;
+
         let raft_log = log.log();
         let state = self.metadata.state().clone();
         let voter_nodes = placement
@@ -109,6 +115,7 @@ impl ReplicaManager {
             .iter()
             .filter_map(|id| state.nodes.get(id).cloned());
         let initial_voters = self.context.initial_members(group, voter_nodes);
+
         // A replica that replaces a lost one never bootstraps the group, even after a restart.
         let is_initial_voter =
             is_initial_voter && replica == self.context.initial_replica_id(group, node);
@@ -118,17 +125,20 @@ impl ReplicaManager {
         } else {
             BootstrapMode::Join
         };
+
         if matches!(bootstrap, BootstrapMode::Initialize(_)) && raft_log.last().is_none() {
             // On a full disk, fail here and retry later. Inside openraft the error would be fatal
             // for the group.
             raft_log.reserve(BOOTSTRAP_BYTES)?;
         }
+
         let network = GroupNetwork {
             group,
             peers: self.context.peers.clone(),
             local: Arc::default(),
         };
         let raft = group::start(&name, node.0, bootstrap, log, state_machine, network).await?;
+
         if raft_log.is_sole_voter()
             && store.stats().applied >= raft_log.last().map(|last| LogIndex(last.index))
         {
@@ -138,6 +148,7 @@ impl ReplicaManager {
         if let Some(groups) = &self.groups {
             groups.register(group, GroupHandle::Shard(raft.clone()), raft_log.clone());
         }
+
         if is_initial_voter && !is_bootstrapped {
             self.context.runtime.spawn(group::bootstrap_after_timeout(
                 raft.clone(),
@@ -146,6 +157,7 @@ impl ReplicaManager {
                 BOOTSTRAP_TIMEOUT,
             ));
         }
+
         let failure = group::wait_for_failure(raft.clone());
         let group_health = health.clone();
         self.context.runtime.spawn(async move {
@@ -153,6 +165,7 @@ impl ReplicaManager {
                 group_health.stop(&group.name(), format!("the Raft task failed: {error}"));
             }
         });
+
         let replica = Replica::new(ReplicaParts {
             shard,
             name,
@@ -171,6 +184,7 @@ impl ReplicaManager {
             max_queued_bytes: self.context.options.max_queued_bytes,
             move_bandwidth: self.move_bandwidth.clone(),
         });
+
         let maintenance = ShardMaintenance::start(
             replica.clone(),
             self.metadata.clone(),
@@ -181,6 +195,7 @@ impl ReplicaManager {
         progress
             .flush_waker
             .get_or_init(|| maintenance.flush_waker());
+
         Ok(RunningReplica {
             replica,
             maintenance,
@@ -198,12 +213,14 @@ impl ReplicaManager {
         let group = GroupId::Shard(shard);
         let options = &self.context.options;
         let dir = self.context.shard_dir(shard);
+
         if tombstone::is_tombstoned(&*options.fs, &dir)
             .map_err(|e| storage::Error::io("list", dir.clone(), e))?
         {
             tombstone::delete_replica_dir(&*options.fs, &dir)
                 .map_err(|e| storage::Error::io("remove", dir.clone(), e))?;
         }
+
         create_dir_durably(&*options.fs, &dir, &options.data_dir)?;
         let replica = load_or_create_replica_id(&*options.fs, &dir, shard, new_id)?;
         if self.context.known_replicas.contains(shard, replica)
@@ -217,6 +234,7 @@ impl ReplicaManager {
             }
             .into());
         }
+
         let (first, max) = SHARD_SEGMENT_BYTES;
         let segment_bytes =
             (options.flush_bytes as u64 / SEGMENTS_PER_FLUSH).clamp(MIN_SEGMENT_LIMIT_BYTES, max);
@@ -227,6 +245,7 @@ impl ReplicaManager {
                 segment_bytes.next_multiple_of(storage::fs::BLOCK_BYTES as u64),
             ),
         );
+
         let store = Shard::open(ShardOptions {
             fs: options.fs.clone(),
             dir: dir.join("data"),
@@ -236,6 +255,7 @@ impl ReplicaManager {
             compaction_budget: self.compaction_budget.clone(),
             tier: self.context.tier.clone(),
         })?;
+
         let health_handles = HealthHandles {
             group: health,
             node: self.context.health.clone(),
@@ -247,8 +267,10 @@ impl ReplicaManager {
             (self.context.local_node.id.0, replica),
             health_handles,
         )?;
+
         // A new replica may have the files of an earlier one, and deletes those that it does not need.
         store.set_recovered_log_end(LogIndex(log.log().last().map_or(0, |last| last.index)));
+
         let flushed = store.flushed().0.map(|(_, index)| index.0);
         if let Some(purged) = log.log().purged_index()
             && flushed.is_none_or(|flushed| flushed < purged)
@@ -265,6 +287,7 @@ impl ReplicaManager {
             }
             .into());
         }
+
         self.context.known_replicas.insert(shard, replica)?;
         Ok((log, Arc::new(store), replica))
     }

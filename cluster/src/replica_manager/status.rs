@@ -71,6 +71,7 @@ impl ReplicaManager {
                 is_dir_missing: false,
             });
         }
+
         let stop_reason = self.get(shard).and_then(|slot| slot.stop_reason());
         let context = self.context.clone();
         if stop_reason.is_none() && run_blocking(move || Ok(context.has_replica_of(shard))).await? {
@@ -78,6 +79,7 @@ impl ReplicaManager {
                 "the replica of shard {shard} is not open yet"
             )));
         }
+
         Ok(ReplicaStatus {
             stop_reason,
             is_dir_missing: self.context.known_replicas.get(shard).is_some(),

@@ -108,6 +108,7 @@ impl ShardRouter {
     /// highest term.
     pub(crate) async fn discover_leader(&self, shard: ShardId) -> Option<NodeId> {
         let peers = self.context.peers.as_ref()?;
+
         // A moving shard is led from its old placement until the new replica has caught up.
         let mut holders: BTreeSet<NodeId> = self.metadata.replicas(shard).into_iter().collect();
         holders.extend(self.metadata.state().operations.possible_holders(shard));
@@ -118,6 +119,7 @@ impl ShardRouter {
                     .replica_status_with_timeout(shard, node, LEADER_LOOKUP_TIMEOUT)
             })
             .collect();
+
         let mut latest = None::<ReplicaStatus>;
         let mut deadline = Instant::now() + LEADER_LOOKUP_TIMEOUT;
         // Once a leader has been named, do not wait long for unresponsive nodes.
@@ -133,6 +135,7 @@ impl ShardRouter {
             }
             deadline = deadline.min(Instant::now() + NEWER_LEADER_GRACE);
         }
+
         let leader = latest?.leader;
         self.set_cached_leader(shard, leader);
         leader
@@ -192,6 +195,7 @@ impl ShardRouter {
             )
             .await;
         }
+
         let (completion_guard, all_completed) = oneshot::channel();
         let completion_guard = Arc::new(completion_guard);
         let submit = |(shard, shard_write)| {
@@ -202,9 +206,11 @@ impl ShardRouter {
                 Ok::<_, Error>((replica, receiver))
             }
         };
+
         let submitted = join_all(shard_writes.into_iter().map(submit)).await;
         drop(completion_guard);
         let _ = all_completed.await;
+
         let results = submitted.into_iter().map(|submitted| {
             let (replica, mut receiver) = submitted?;
             replica.resolve_result(receiver.try_recv())
@@ -219,6 +225,7 @@ impl ShardRouter {
     ) -> Result<ApplyResult> {
         // A partitioned leader may never complete the write.
         let deadline = Instant::now() + LEADER_TIMEOUT;
+
         // The write is encoded only for a remote leader, and at most once.
         let write = &shard_write;
         let encoded = &OnceLock::new();
@@ -235,6 +242,7 @@ impl ShardRouter {
                 }
             }
         };
+
         let outcome = self
             .with_leader(shard, |location| {
                 with_deadline(shard, deadline, attempt(location))
@@ -285,6 +293,7 @@ impl ShardRouter {
         let mut queue = None;
         // A stopped replica is replaced as leader by another one, if the shard has any.
         let has_others = self.context.peers.is_some() && self.metadata.replicas(shard).len() > 1;
+
         let result = loop {
             let error = match self.locate_leader(shard, has_others).await {
                 Ok(location) => {
@@ -303,12 +312,14 @@ impl ShardRouter {
                 }
                 Err(error) => error,
             };
+
             if matches!(
                 error,
                 Error::NotLeader { .. } | Error::PeerFailed { .. } | Error::OutcomeUnknown { .. }
             ) {
                 maybe_stored = Some(error.duplicate());
             }
+
             let next_attempt = queue
                 .get_or_insert_with(|| self.retry_queues.join(shard))
                 .wait_for_retry(&self.context.metrics.leaderless_requests);
@@ -322,6 +333,7 @@ impl ShardRouter {
                 return Err(maybe_stored.unwrap_or(error));
             }
         };
+
         if let Some(queue) = queue {
             queue.notify_leader_found();
         }

@@ -95,6 +95,7 @@ impl PeerProbe {
         let mut others: BTreeSet<NodeId> = self.metadata.replicas(shard).into_iter().collect();
         others.extend(self.metadata.state().operations.possible_holders(shard));
         others.remove(&node);
+
         let probes = others
             .into_iter()
             .map(|other| async move { Some((other, self.replica_status(shard, other).await?)) });
@@ -106,6 +107,7 @@ impl PeerProbe {
                     .progress
                     .is_some_and(|progress| progress.complete_index.is_some())
         });
+
         let is_quorum = |voters: &BTreeSet<NodeId>| {
             voters
                 .iter()

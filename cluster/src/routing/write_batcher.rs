@@ -78,6 +78,7 @@ impl ShardRouter {
             .entry((shard, node))
             .or_default()
             .clone();
+
         let (result_tx, outcome) = oneshot::channel();
         let message = {
             let mut queue = batcher.queue.lock();
@@ -90,6 +91,7 @@ impl ShardRouter {
                     limit: self.context.options.max_queued_bytes as u64,
                 });
             }
+
             queue.bytes += entry.len();
             queue.pending.push_back(PendingForward {
                 entry,
@@ -98,12 +100,14 @@ impl ShardRouter {
             });
             queue.next_message()
         };
+
         if let Some(message) = message {
             self.context.runtime.spawn(
                 self.clone()
                     .send_write_batches(shard, node, batcher, message),
             );
         }
+
         outcome.await.unwrap_or(Err(Error::ShuttingDown))
     }
 
@@ -219,6 +223,7 @@ fn encode_message(message: &[PendingForward]) -> Bytes {
 fn decode_message(mut body: Bytes, catalog: &Catalog) -> Result<Vec<ShardWrite>> {
     let invalid =
         |detail: &str| Error::peer_failed("a peer", format!("invalid forwarded write: {detail}"));
+
     let mut writes = Vec::new();
     while body.has_remaining() {
         if body.remaining() < 4 {
@@ -228,6 +233,7 @@ fn decode_message(mut body: Bytes, catalog: &Catalog) -> Result<Vec<ShardWrite>>
         if body.remaining() < length {
             return Err(invalid("truncated message"));
         }
+
         match Entry::decode(&body.split_to(length)).map_err(|e| invalid(&e.to_string()))? {
             Entry::Write(decoded) if decoded.len() == 1 => {
                 // Rows that do not match their table's schema would stop the shard on every
@@ -243,6 +249,7 @@ fn decode_message(mut body: Bytes, catalog: &Catalog) -> Result<Vec<ShardWrite>>
             _ => return Err(invalid("entry is not a single shard write")),
         }
     }
+
     Ok(writes)
 }
 

@@ -394,6 +394,7 @@ impl PeerClient {
             .or_default()
             .clone();
         let mut sender = self.get_sender(&slot, endpoint, class).await?;
+
         let scheme = if self.security.tls.is_some() {
             "https"
         } else {
@@ -406,6 +407,7 @@ impl PeerClient {
             .path_and_query(path)
             .build();
         *request.uri_mut() = uri.map_err(|e| Error::unreachable(endpoint, e))?;
+
         let headers = request.headers_mut();
         headers.insert(
             NODE_HEADER,
@@ -426,6 +428,7 @@ impl PeerClient {
             value.set_sensitive(true);
             headers.insert(header::AUTHORIZATION, value);
         }
+
         let response = sender
             .send_request(request)
             .await
@@ -434,6 +437,7 @@ impl PeerClient {
                 cause: classify(&e),
                 reason: root_cause(&e),
             })?;
+
         if class.is_misdirected(response.status()) {
             slot.reconnect();
         }
@@ -584,6 +588,7 @@ impl PeerClient {
         {
             return Ok(open.clone());
         }
+
         *sender = None;
         let name = endpoint.to_string();
         // Do not retry if another attempt failed while this caller waited: with an unresponsive
@@ -594,6 +599,7 @@ impl PeerClient {
                 "a concurrent connection attempt failed",
             ));
         }
+
         // Connect in a separate task. Heartbeats time out after 100 ms, and a slower connection
         // attempt must survive for the next one.
         let slot = slot.clone();
@@ -620,6 +626,7 @@ impl PeerClient {
                     ),
                 )),
             };
+
             let counter = if opened.is_ok() {
                 &slot.opened
             } else {
@@ -632,6 +639,7 @@ impl PeerClient {
                 .map(|open| (open.clone(), Instant::now()));
             opened
         });
+
         connecting.await.unwrap_or(Err(Error::ShuttingDown))
     }
 }
@@ -689,6 +697,7 @@ where
         .handshake(io)
         .await
         .map_err(io::Error::other)?;
+
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             tracing::debug!(peer = %endpoint, %error, "peer connection failed");
@@ -705,6 +714,7 @@ pub(crate) async fn read_response(address: &str, response: Response<Incoming>) -
         cause,
         reason,
     };
+
     let body = read_to_end(response.into_body(), MAX_RESPONSE_BYTES)
         .await
         .map_err(|e| failed(classify(&e), e.to_string()))?;

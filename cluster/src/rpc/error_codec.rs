@@ -171,12 +171,14 @@ mod tests {
             resource: "shard 3".to_owned(),
             limit: 9,
         };
+
         for error in [&range, &full, &busy] {
             assert_eq!(
                 (round_trip(error).to_string(), round_trip(error).kind()),
                 (error.to_string(), error.kind())
             );
         }
+
         assert!(
             matches!(round_trip(&range), Error::Unavailable(_)),
             "{:?}",
@@ -192,6 +194,7 @@ mod tests {
             "{:?}",
             round_trip(&busy)
         );
+
         let splitting = round_trip(&storage::Error::Splitting { shard: ShardId(3) }.into());
         assert!(
             matches!(splitting, Error::Storage(storage::Error::Splitting { .. })),

@@ -67,6 +67,7 @@ pub async fn serve<F, Fut>(
         limit: max_unauthenticated as usize,
         connections: VecDeque::new(),
     };
+
     loop {
         let accepted = tokio::select! {
             biased;
@@ -76,6 +77,7 @@ pub async fn serve<F, Fut>(
                 listener.accept().await.map(|(stream, peer)| (permit, stream, peer))
             } => accepted,
         };
+
         match accepted {
             Ok((permit, stream, peer)) => {
                 let handler = handler.clone();
@@ -88,6 +90,7 @@ pub async fn serve<F, Fut>(
                     is_authenticated: is_authenticated.clone(),
                 };
                 let connection_guard = server.track_connection();
+
                 let task = tokio::spawn(async move {
                     let result = tokio::select! {
                         _ = closed.wait_for(|closed| *closed) => Ok(()),
@@ -251,6 +254,7 @@ mod tests {
             handler,
             closed,
         ));
+
         let peers = PeerClient::new(
             NodeId(1),
             security,
@@ -271,10 +275,12 @@ mod tests {
         for _ in 0..3 {
             silent.push(TcpStream::connect(address).await.unwrap());
         }
+
         // The connection must close before its handshake timeout, with either EOF or an error.
         let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT / 2, silent[0].read(&mut [0]))
             .await
             .expect("the oldest unauthenticated connection is closed");
+
         peers
             .call(node, ConnectionClass::Files, "/", "")
             .await

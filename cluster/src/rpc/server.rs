@@ -146,6 +146,7 @@ impl PeerServer {
             );
             return Err(status_response(StatusCode::UNAUTHORIZED, WRONG_SECRET));
         }
+
         let number = |name| header_str(name).and_then(|number| number.parse::<u32>().ok());
         let peer_oldest = number(FORMAT_HEADER).unwrap_or(0);
         let peer_latest = number(MAX_FORMAT_HEADER).unwrap_or(0);
@@ -163,6 +164,7 @@ impl PeerServer {
             );
             return Err(status_response(StatusCode::BAD_REQUEST, message));
         }
+
         let Some(node) = header_str(NODE_HEADER)
             .and_then(|n| n.parse().ok())
             .map(NodeId)
@@ -172,6 +174,7 @@ impl PeerServer {
                 "missing or invalid sender node id",
             ));
         };
+
         let me = self.handler.get().map(|handler| handler.node_id());
         if let (Some(me), Some(target)) = (
             me,
@@ -186,6 +189,7 @@ impl PeerServer {
                 format!("this is node {me}, not node {target}"),
             ));
         }
+
         let peer_cluster =
             header_str(CLUSTER_HEADER).and_then(|c| u128::from_str_radix(c, 16).ok());
         let own_cluster = self.handler.get().and_then(|handler| handler.cluster_id());

@@ -37,6 +37,7 @@ pub(crate) fn classify(error: &(dyn std::error::Error + 'static)) -> TransportFa
             _ => TransportFailure::Other,
         };
     }
+
     if let Some(error) = error.downcast_ref::<h2::Error>() {
         return match (error.reason(), error.get_io()) {
             // A TLS record was read as an HTTP/2 frame.
@@ -45,6 +46,7 @@ pub(crate) fn classify(error: &(dyn std::error::Error + 'static)) -> TransportFa
             _ => TransportFailure::Other,
         };
     }
+
     let cause = match error.downcast_ref::<io::Error>() {
         Some(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             return TransportFailure::ConnectionRefused;
@@ -171,6 +173,7 @@ mod tests {
             secret: Some(secret.into()),
             tls: None,
         };
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let server = PeerServer::new(security("of the cluster"));
@@ -181,6 +184,7 @@ mod tests {
         };
         let (closing, closed) = watch::channel(false);
         let serving = tokio::spawn(listener::serve(listener, None, server, 10, handler, closed));
+
         let call = async || {
             let peers = PeerClient::new(
                 NodeId(1),
@@ -193,6 +197,7 @@ mod tests {
                 .await
                 .unwrap_err()
         };
+
         let failure = call().await;
         let message = describe_with_hint(&failure);
         assert!(
@@ -205,6 +210,7 @@ mod tests {
             is_peer_response(&failure) && !is_peer_down(&failure),
             "{failure}"
         );
+
         closing.send(true).unwrap();
         serving.await.unwrap();
         let failure = call().await;

@@ -81,12 +81,14 @@ impl PeerHandlers {
         let Some((first, last)) = entries.first().zip(entries.last()).filter(|_| bytes > 0) else {
             return Ok(());
         };
+
         let log_end = member.log.last();
         let total = bytes
             + member
                 .admitted
                 .lock()
                 .bytes_between(log_end, first.log_id.index);
+
         let admitted = match group {
             GroupId::Metadata => member.log.reserve(total + LOG_SLACK_BYTES),
             GroupId::Shard(shard) => {
@@ -103,6 +105,7 @@ impl PeerHandlers {
         };
         admitted
             .inspect_err(|error| tracing::debug!(%group, %error, "rejected entries from leader"))?;
+
         member.admitted.lock().push(last.log_id, bytes);
         Ok(())
     }
@@ -174,6 +177,7 @@ impl PeerHandlers {
                 .await?;
         }
         metadata.register(node).await?;
+
         let not_bootstrapped = || Error::NoMetadataLeader {
             reason: "the cluster is not bootstrapped yet".to_owned(),
         };

@@ -39,6 +39,7 @@ fn confirm(
     let (GroupHandle::Shard(raft), log) = (&member.handle, &member.log) else {
         return false;
     };
+
     let vote = Vote::new_committed(heartbeat.term, leader.0);
     let (is_running, local_commit) = {
         let metrics = raft.metrics();
@@ -53,6 +54,7 @@ fn confirm(
     if !(is_healthy && has_log && log.replica() == heartbeat.replica && log.vote() == Some(vote)) {
         return false;
     }
+
     let now = Instant::now();
     log.lease().grant(vote, now);
     let is_current = log.lease().record_arrival(now) && heartbeat.is_commit_current;
@@ -60,6 +62,7 @@ fn confirm(
     member
         .staleness
         .record_heartbeat(current_commit.map(|id| id.index));
+
     if local_commit < heartbeat.commit {
         let request = AppendEntriesRequest {
             vote,
@@ -73,5 +76,6 @@ fn confirm(
             let _ = raft.append_entries(request).await;
         });
     }
+
     true
 }

@@ -103,6 +103,7 @@ pub(crate) async fn route(
     let group = recipient.group;
     let handle = &recipient.member.handle;
     let malformed = |e: io::Error| malformed_request(peer, e);
+
     match method {
         "stream" => {
             let admission = handlers.clone();
@@ -116,11 +117,13 @@ pub(crate) async fn route(
                 rejected_flag.store(!is_admitted, Ordering::Relaxed);
                 std::future::ready(is_admitted)
             });
+
             // Send an explicit rejection. If the stream simply ended, the leader would treat it as
             // still open and retain its entire log for this member.
             let rejection = stream::once(async move { is_rejected.load(Ordering::Relaxed) });
             let rejection =
                 rejection.filter_map(|rejected| std::future::ready(rejected.then_some(None)));
+
             let responses = handle
                 .stream_append(appends)
                 .chain(rejection)
@@ -151,6 +154,7 @@ pub(crate) async fn route(
                     .disk_space
                     .ensure_space_for(2 * snapshot.snapshot.len() as u64)?,
             }
+
             let response = handle
                 .install(vote, snapshot)
                 .await
@@ -177,6 +181,7 @@ pub(crate) async fn call(
     let member = &recipient.member;
     let malformed = |e: io::Error| malformed_request(peer, e);
     let stopped = |reason: String| stopped_error(group, reason);
+
     match method {
         // An `append` is a heartbeat, and a `replicate` is part of the log (`raft::replication`).
         "append" | "replicate" => {
@@ -186,6 +191,7 @@ pub(crate) async fn call(
             let previous = request.prev_log_id;
             let last = request.entries.last().map(|e| e.log_id).or(previous);
             handlers.admit_entries(group, member, &request.entries)?;
+
             let committed = request.leader_commit.as_ref().map(|id| id.index);
             let response = member.handle.append(request).await.map_err(stopped)?;
             // Only a heartbeat vouches for its commit index. That of a deposed leader is stale.
@@ -195,6 +201,7 @@ pub(crate) async fn call(
             {
                 member.staleness.record_heartbeat(committed);
             }
+
             let mut bytes = BytesMut::with_capacity(codec::APPEND_RESPONSE_BYTES);
             codec::put_append_response(
                 &mut bytes,

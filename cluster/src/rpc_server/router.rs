@@ -106,6 +106,7 @@ async fn route(
             "unknown peer endpoint",
         ));
     };
+
     let segments: Vec<&str> = path.splitn(4, '/').collect();
     let pace = Pace::from_query(request.uri().query());
     let body = request.into_body();
@@ -228,6 +229,7 @@ async fn route_shard(
     let body = read_body(peer, body).await?;
     let replica = || services.replicas.require(shard)?.replica().cloned();
     let run_job = |job| services.maintenance.handle_job(shard, job, &body);
+
     match method {
         "write" => ok_response(services.router.handle_write(shard, body).await?),
         "delete" => json_response(&services.router.handle_delete(shard, body).await?),

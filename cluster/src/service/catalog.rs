@@ -92,6 +92,7 @@ impl CatalogService {
                 name: database.to_owned(),
             });
         };
+
         let missing = missing_columns(schema, &tables);
         if missing.is_empty() {
             return Ok(AddColumnsResult {
@@ -99,6 +100,7 @@ impl CatalogService {
                 rejected: Vec::new(),
             });
         }
+
         let mut rejected = Vec::new();
         for result in self
             .metadata
@@ -110,6 +112,7 @@ impl CatalogService {
                 other => other.into_result(database, None)?,
             }
         }
+
         Ok(AddColumnsResult {
             catalog: self.metadata.catalog(),
             rejected,
@@ -138,6 +141,7 @@ impl CatalogService {
             .ok_or_else(|| Error::DatabaseNotFound {
                 name: database.to_owned(),
             })?;
+
         if schema.tables.contains_key(table) {
             return Ok(false);
         }
@@ -146,6 +150,7 @@ impl CatalogService {
                 "table '{table}' has no columns: add a tag or a field"
             )));
         }
+
         // Validate first, because `add_columns` commits the valid columns of an invalid list.
         let mut draft = TableSchema::new(TableId(0), schema.id, table.into());
         for column in &columns {
@@ -153,6 +158,7 @@ impl CatalogService {
                 .add(column, &schema.routing_tag, self.column_limit())
                 .map_err(Error::Schema)?;
         }
+
         let added = self
             .add_columns(database, vec![(table.into(), columns)])
             .await?;
@@ -167,6 +173,7 @@ impl CatalogService {
         };
         let result = self.metadata.propose(command).await?;
         result.into_result(database, None)?;
+
         // A node without the order would assign the values of an `INSERT` to other columns.
         self.metadata.wait_for_propagation().await;
         Ok(true)
@@ -190,6 +197,7 @@ impl CatalogService {
         if options.is_empty() {
             return Ok(());
         }
+
         let enables_tier =
             |option: &DatabaseOption| matches!(option, DatabaseOption::TierAfter(Some(_)));
         let lacks_store = self.context.local_node.roles.storage && self.context.tier.is_none();
@@ -199,6 +207,7 @@ impl CatalogService {
                  store: start every storage node with --object-store URL"
             )));
         }
+
         let command = Command::SetDatabaseOptions {
             database: database.into(),
             options: options.to_vec(),
@@ -207,6 +216,7 @@ impl CatalogService {
             .propose(command)
             .await?
             .into_result(database, None)?;
+
         // A node with the old options would accept points that the new ones reject.
         self.metadata.wait_for_propagation().await;
         Ok(())

@@ -62,11 +62,13 @@ impl ErasureService {
                 limit: MAX_PENDING_ERASURES,
             });
         }
+
         let erasures = self.metadata.state().erasures.clone();
         let recorded = (erasures.all()).find(|job| job.request.request_id == request_id);
         let id = recorded.map(|job| job.id).ok_or_else(|| {
             Error::Unavailable("the erasure is not listed in system.erasures: retry".to_owned())
         })?;
+
         let deleted = self.wait_until(id, |job| job.is_deleted);
         match tokio::time::timeout(DELETE_TIMEOUT, deleted).await {
             Ok(result) => result.map(|()| id),
@@ -113,11 +115,13 @@ impl ErasureService {
                 "too many devices in one erasure (limit {MAX_DEVICES}): use several statements"
             )));
         }
+
         let catalog = self.metadata.catalog();
         let Some(database) = catalog.database(database) else {
             let name = database.to_owned();
             return Err(Error::DatabaseNotFound { name });
         };
+
         let hashes: Vec<u64> = devices
             .iter()
             .map(|device| routing_hash_of_tag(database.id, device))
@@ -128,6 +132,7 @@ impl ErasureService {
             let is_owned = |hash: &u64| (range.start..=range.last).contains(hash);
             range.version == Epoch(1) && !hashes.iter().any(is_owned)
         });
+
         let next_id = || self.context.id_generator.lock().next_id();
         // A node that restarts with the same seed must not repeat a request id.
         let request_id = next_id() ^ u128::from(self.context.local_node.incarnation);

@@ -109,6 +109,7 @@ impl PlacementService {
         let range = map
             .range_of_shard(shard)
             .ok_or(Error::ShardNotFound { shard })?;
+
         let at = at.unwrap_or(range.midpoint());
         if at <= range.start || at > range.last {
             return Err(Error::InvalidSplitPoint {
@@ -118,6 +119,7 @@ impl PlacementService {
                 last: range.last,
             });
         }
+
         let requested_at = self.context.now();
         match self
             .metadata

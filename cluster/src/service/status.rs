@@ -107,6 +107,7 @@ impl StatusService {
     pub fn shard_status(&self) -> Vec<ShardStatus> {
         let state = self.metadata.state().clone();
         let name = |node: NodeId| state.display_name(node);
+
         // Do not report an open failure for a replica that is assigned elsewhere.
         let is_assigned = |shard: ShardId| {
             state
@@ -114,6 +115,7 @@ impl StatusService {
                 .get(&shard)
                 .is_some_and(|placement| placement.replicas.contains(&self.context.node_id()))
         };
+
         let status = |range: &ShardRange| {
             let mut status = ShardStatus {
                 shard: range.shard,
@@ -136,6 +138,7 @@ impl StatusService {
                 idempotency_window_seconds: 0,
                 tombstones: 0,
             };
+
             match self
                 .replicas
                 .get(range.shard)
@@ -154,6 +157,7 @@ impl StatusService {
                     if status.stopped.is_some() || replica.is_partitioned() {
                         status.leader = None;
                     }
+
                     status.stalled.extend(
                         replica
                             .stall_reason()
@@ -165,6 +169,7 @@ impl StatusService {
                         .map(|lags| Replication::of_shard(&state, range.shard, &lags));
                     status.idempotency_window_seconds =
                         replica.store().idempotency_window().as_secs();
+
                     status.term = replica.term();
                     status.applied = stats.applied;
                     status.durable = replica.log().durable_index();
@@ -175,6 +180,7 @@ impl StatusService {
             }
             status
         };
+
         self.metadata
             .shard_map()
             .ranges
@@ -191,6 +197,7 @@ impl StatusService {
             .get(&shard)
             .map(|placement| placement.replicas.clone())
             .unwrap_or_default();
+
         let slot = self.replicas.get(shard);
         let voters = slot.and_then(|slot| {
             Some(
@@ -209,6 +216,7 @@ impl StatusService {
                 .running(OperationKind::Move, shard)
                 .map_or(placed, |operation| operation.from.clone());
         }
+
         voters.sort_by_key(|node| {
             placed
                 .iter()
@@ -296,6 +304,7 @@ impl StatusService {
         let Some(peers) = &self.context.peers else {
             return own;
         };
+
         let holders = self.metadata.state().replica_holders();
         let others = self.metadata.nodes().into_iter().filter(|node| {
             holders.contains(&node.id) && node.id != peers.me() && node.state != NodeState::Gone
@@ -316,8 +325,10 @@ impl StatusService {
                 ))
             }
         });
+
         let mut reports = vec![(self.context.local_node.name.clone(), own)];
         reports.extend(join_all(calls).await.into_iter().flatten());
+
         let mut shards = self.shard_status();
         let mut files = Vec::new();
         for status in &mut shards {
@@ -339,6 +350,7 @@ impl StatusService {
                     .filter(|report| applied(report).is_some())
                     .max_by_key(applied)
             };
+
             let stopped: Vec<(&String, String)> = reports
                 .iter()
                 .filter_map(|(name, stats)| Some((name, status_in(stats)?.stopped?)))
@@ -348,6 +360,7 @@ impl StatusService {
                 .filter_map(|(_, stats)| status_in(stats))
                 .flat_map(|status| status.stalled)
                 .collect();
+
             if let Some((_, best)) = reports.iter().find(is_leader).or_else(most_advanced) {
                 files.extend(
                     best.files
@@ -365,6 +378,7 @@ impl StatusService {
                     ..status_in(best).expect("the node was selected by this shard's status")
                 };
             }
+
             if let Some(replication) = &mut status.replication {
                 for (name, _) in &stopped {
                     replication.report_problem(name, VoterProblem::Stopped);
@@ -377,6 +391,7 @@ impl StatusService {
             status.stopped = (!stopped.is_empty()).then(|| stopped.join("; "));
             status.stalled = stalled;
         }
+
         let epoch = reports
             .iter()
             .map(|(_, stats)| stats.epoch)
@@ -392,6 +407,7 @@ impl StatusService {
             health.unready.extend(stats.health.unready);
             health.diverged.extend(stats.health.diverged);
         }
+
         NodeStats {
             shards,
             files,
@@ -426,6 +442,7 @@ impl StatusService {
         // Read in this order: a node that leads a shard has all of its files a moment later, and it
         // learns a map before it discards any rows because of it.
         let shards = self.shard_status();
+
         let store_of = |slot: &Arc<ReplicaSlot>| {
             let range = map.range_of_shard(slot.shard)?;
             let running = slot.state.as_ref().ok()?;
@@ -442,6 +459,7 @@ impl StatusService {
             ))
         };
         let stores: Vec<_> = self.replicas.all().iter().filter_map(store_of).collect();
+
         let catalog = self.metadata.catalog();
         let files = run_blocking(move || {
             let mut files = Vec::new();
@@ -456,6 +474,7 @@ impl StatusService {
             Ok(files)
         })
         .await?;
+
         Ok(NodeStats {
             shards,
             files,

@@ -143,6 +143,7 @@ impl MetadataStartup {
                 snapshot.next_index,
             );
         }
+
         let metadata = MetadataClient::new(
             member,
             self.context.peers.clone(),
@@ -162,6 +163,7 @@ impl MetadataStartup {
                 handlers.peers().clone(),
             ));
         }
+
         Ok(metadata)
     }
 
@@ -178,6 +180,7 @@ impl MetadataStartup {
         if !self.context.local_node.roles.storage && !has_log {
             return Ok(None);
         }
+
         // A standalone node has shards from its first startup on.
         let had_metadata = self.context.known_replicas.has_replicas()
             || self
@@ -197,6 +200,7 @@ impl MetadataStartup {
             }
             .into());
         }
+
         create_dir_durably(
             &*self.context.options.fs,
             &dir,
@@ -219,18 +223,21 @@ impl MetadataStartup {
                 ),
                 failure_sinks,
             )?;
+
             let (state_machine, published) =
                 MetadataStateMachine::open(context.options.fs.clone(), dir.join("snapshot"))?;
             state_machine.ensure_no_gap(log.log().purged_index())?;
             Ok((log, (state_machine, published)))
         })
         .await?;
+
         // Set the flag after the log is created and before it holds a vote. A crash in between
         // leaves a log that no peer relies on.
         if let Some(handlers) = &self.peer_handlers {
             let handlers = handlers.clone();
             run_blocking(move || handlers.discovery.record_metadata_log()).await?;
         }
+
         let bootstrap_mode = if initial_voters.is_empty() {
             BootstrapMode::Join
         } else {
@@ -239,6 +246,7 @@ impl MetadataStartup {
                     .initial_members(GroupId::Metadata, initial_voters.iter().cloned()),
             )
         };
+
         let group_log = log.log();
         let network = GroupNetwork {
             group: GroupId::Metadata,
@@ -254,6 +262,7 @@ impl MetadataStartup {
             network,
         )
         .await?;
+
         if let Some(handlers) = &self.peer_handlers {
             handlers.groups.register(
                 GroupId::Metadata,
@@ -265,6 +274,7 @@ impl MetadataStartup {
             raft.clone(),
             self.context.health.clone(),
         ));
+
         let leadership = LeadershipChecker::new(GroupId::Metadata, self.context.peers.clone());
         Ok(Some((
             metadata::MetadataReplica {
@@ -289,6 +299,7 @@ impl MetadataStartup {
         else {
             return Ok(());
         };
+
         // Apply an address from the metadata only when it changes. Until then, the address that a
         // node reports itself is more recent.
         let mut committed_addresses: HashMap<NodeId, String> = HashMap::new();
@@ -296,11 +307,13 @@ impl MetadataStartup {
             handlers.peers().set_address(node.id, &node.rpc);
             committed_addresses.insert(node.id, node.rpc.clone());
         }
+
         // The `join` addresses were already checked before anything was opened.
         handlers
             .discovery
             .ensure_not_duplicate(&self.known_storage_addresses(metadata, &peer_options.join))
             .await?;
+
         let join = &peer_options.join;
         let local_id = self.context.local_node.id;
         let deadline = Instant::now() + CLUSTER_MISMATCH_TIMEOUT;
@@ -326,6 +339,7 @@ impl MetadataStartup {
                 Some(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
+
         if responses
             .iter()
             .flat_map(|response| &response.nodes)
@@ -335,6 +349,7 @@ impl MetadataStartup {
                 reason: metadata::removed_node_message(&self.context.local_node.name),
             });
         }
+
         tokio::spawn(track_addresses(
             handlers.clone(),
             metadata.clone(),
@@ -391,6 +406,7 @@ impl MetadataStartup {
                 }
                 continue;
             }
+
             let shards = ShardMap::even(self.context.options.shards);
             let replication = self
                 .context
@@ -404,6 +420,7 @@ impl MetadataStartup {
                 .map(|node| node.max_cluster_version)
                 .min()
                 .expect("there are initial voters");
+
             let command = Command::Bootstrap {
                 version,
                 cluster: self.context.cluster_id,
@@ -420,6 +437,7 @@ impl MetadataStartup {
                 }
             }
         }
+
         if let Some(handlers) = self
             .peer_handlers
             .as_ref()
@@ -439,6 +457,7 @@ impl MetadataStartup {
         else {
             return;
         };
+
         let peers = handlers.peers();
         let mut addresses = peer_options.join.clone();
         addresses.extend(
@@ -449,6 +468,7 @@ impl MetadataStartup {
                 .filter(|address| !peer_options.join.contains(address)),
         );
         addresses.truncate(MAX_PROBED_PEERS);
+
         let (responses, failures) = handlers.discovery.exchange_hellos(&addresses).await;
         let any_reachable = responses.iter().any(|response| response.node.roles.storage)
             || failures.iter().any(is_peer_response);
@@ -488,10 +508,12 @@ impl MetadataStartup {
         else {
             return metadata.register(self.context.local_node.clone()).await;
         };
+
         // Only a node with an empty directory may replace the node that has its name. This one may
         // have been renamed by mistake.
         metadata.refresh().await?;
         let state = metadata.state().clone();
+
         let is_needed = |node: &NodeInfo| {
             node.state == NodeState::Active
                 || state
@@ -506,6 +528,7 @@ impl MetadataStartup {
                 && !node.is_removed
                 && is_needed(node)
         };
+
         if let (Some(local_node), Some(other)) = (
             state.nodes.get(&self.context.local_node.id),
             state.nodes.values().find(has_name),
@@ -519,6 +542,7 @@ impl MetadataStartup {
             );
             return Err(Error::ClusterMismatch { reason });
         }
+
         metadata.register(self.context.local_node.clone()).await?;
         run_blocking(move || handlers.discovery.record_name()).await
     }
@@ -579,6 +603,7 @@ async fn track_addresses(
     let mut metadata_changes = metadata.subscribe();
     let mut was_disconnected = false;
     let max_version = handlers.discovery.local_node().max_cluster_version;
+
     loop {
         handlers
             .peers()
@@ -592,11 +617,13 @@ async fn track_addresses(
                 handlers.peers().set_address(node.id, &node.rpc);
             }
         }
+
         if metadata.state().cluster.is_none() {
             exchange_hellos(&handlers, &metadata, &join).await;
             let _ = tokio::time::timeout(RETRY_DELAY * 5, metadata_changes.changed()).await;
             continue;
         }
+
         let _ = tokio::time::timeout(REDISCOVERY_INTERVAL, metadata_changes.changed()).await;
         // All storage nodes may have new addresses, and they do not know this node until
         // they have elected a leader.

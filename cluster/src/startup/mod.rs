@@ -130,11 +130,13 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<(Arc<Servic
     let mut node = LocalNode::load(options)?;
     let (peer_handlers, discovery_outcome) = node.discover_cluster(runtimes).await?;
     let context = Arc::new(node.into_context(peer_handlers.as_deref(), runtime)?);
+
     let metadata_startup = MetadataStartup {
         context: context.clone(),
         peer_handlers: peer_handlers.clone(),
     };
     let metadata = metadata_startup.run(discovery_outcome).await?;
+
     let mut controllers = JoinSet::new();
     // Opening many replicas takes a while, and the first ones already take part in their groups.
     if let Some(handlers) = &peer_handlers {
@@ -142,12 +144,14 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<(Arc<Servic
         let peers = handlers.peers().clone();
         controllers.spawn(HeartbeatSender { groups, peers }.run());
     }
+
     let services = open_replicas(context, metadata, peer_handlers.as_deref()).await;
     services::spawn_controllers(&services, &mut controllers);
     wait_until_serving(&services, &mut controllers).await?;
     controllers.spawn(services.retention.clone().run());
     controllers.spawn(services.sweeper.clone().run());
     controllers.spawn(services.erasures.controller.clone().run());
+
     let node = &services.context.local_node;
     tracing::info!(
     node = node.name,
@@ -179,6 +183,7 @@ impl LocalNode {
         if let Some(monitored_fs) = &monitored_fs {
             options.fs = monitored_fs.clone();
         }
+
         let fs = &options.fs;
         let dir = &options.data_dir;
         let mut id_generator = IdGenerator::new(options.seed);
@@ -187,6 +192,7 @@ impl LocalNode {
         let mut identity =
             Identity::load_or_create(&**fs, dir, &options.node, has_peers, &mut id_generator)?;
         rejoin::complete_rejoin(&**fs, dir, &mut identity)?;
+
         Ok(LocalNode {
             info: local_node_info(&options, &identity),
             disk_space: Arc::new(DiskSpaceMonitor::new(
@@ -211,6 +217,7 @@ impl LocalNode {
         let Some(options) = &self.options.peers else {
             return Ok((None, DiscoveryOutcome::AlreadyMember));
         };
+
         let peers = PeerClient::new(
             self.info.id,
             options.server.security().clone(),
@@ -218,6 +225,7 @@ impl LocalNode {
             runtimes,
         );
         peers.set_versions(ClusterVersion::OLDEST, self.info.max_cluster_version);
+
         let discovery = Discovery::new(
             self.info.clone(),
             self.identity.clone(),
@@ -233,6 +241,7 @@ impl LocalNode {
             peers.clone(),
             self.id_generator.next_id() as u64,
         )?;
+
         let stored_addresses = peers
             .known_nodes()
             .into_iter()
@@ -240,6 +249,7 @@ impl LocalNode {
         let addresses: Vec<String> = stored_addresses.chain(options.join.clone()).collect();
         let handlers = PeerHandlers::new(discovery, histories, peers, self.disk_space.clone());
         options.server.set_handler(handlers.clone());
+
         let discovery = &handlers.discovery;
         discovery.ensure_not_duplicate(&addresses).await?;
         let outcome = discovery
@@ -258,11 +268,13 @@ impl LocalNode {
             Syncer::start()
         };
         let metrics = Metrics::new(syncer.metrics().clone());
+
         let cluster_id = handlers
             .map_or(self.identity.cluster, |handlers| {
                 handlers.discovery.cluster()
             })
             .expect("node belongs to a cluster after discovery");
+
         let health = Arc::new(Health::new());
         let watchdog = DiskWatchdog::new(
             dir.clone(),
@@ -274,6 +286,7 @@ impl LocalNode {
                 .spawn(monitored_fs)
                 .map_err(|e| storage::Error::io("start threads for", dir, e))?;
         }
+
         Ok(NodeContext {
             tier: crate::tier::open(&self.options, cluster_id, metrics.tier.clone())?,
             known_replicas: KnownReplicas::open(self.options.fs.clone(), dir)?,
@@ -335,6 +348,7 @@ async fn wait_until_serving(services: &Services, controllers: &mut JoinSet<()>) 
         }
         return Ok(());
     }
+
     match services.retention.advance(None).await {
         // Start even if the disk is full, so that existing data can be read.
         Err(error) if error.kind() == ErrorKind::Unavailable => {

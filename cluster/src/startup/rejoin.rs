@@ -46,6 +46,7 @@ pub(super) async fn rejoin(
     reason: &str,
 ) -> Error {
     handlers.histories.fence();
+
     let mut next_warning = Instant::now();
     let held_shards = loop {
         match request_replacement(handlers.peers()).await {
@@ -61,11 +62,13 @@ pub(super) async fn rejoin(
             }
             Err(_) => {}
         }
+
         tokio::time::sleep(RETRY_DELAY).await;
         if let Some(options) = &context.options.peers {
             handlers.discovery.exchange_hellos(&options.join).await;
         }
     };
+
     tracing::warn!("rejoining as a new node because {reason}");
     let context = context.clone();
     let handlers = handlers.clone();
@@ -81,6 +84,7 @@ pub(super) async fn rejoin(
             .discovery
             .record_successor(context.id_generator.lock().next_node_id())
     });
+
     recorded.await.err().unwrap_or(Error::RestartRequired {
         reason: reason.to_owned(),
     })

@@ -56,6 +56,7 @@ pub(super) fn build(
         replicas.clone(),
         router.clone(),
     ));
+
     let node_health = Arc::new(NodeHealth::new(context.clone()));
     let membership = Arc::new(MembershipController {
         context: context.clone(),
@@ -69,6 +70,7 @@ pub(super) fn build(
         metadata: metadata.clone(),
         replicas: replicas.clone(),
     });
+
     let retention = Arc::new(RetentionController::new(
         context.clone(),
         metadata.clone(),
@@ -85,6 +87,7 @@ pub(super) fn build(
         cleared_through: Default::default(),
         purged: Default::default(),
     });
+
     Services {
         erasures: ErasureService {
             context: context.clone(),
@@ -164,18 +167,21 @@ pub(super) fn spawn_controllers(services: &Services, tasks: &mut JoinSet<()>) {
     };
     tasks.spawn(Arc::new(replica_controller).run());
     tasks.spawn(services.splits.clone().run());
+
     let upgrade = UpgradeController {
         context: services.context.clone(),
         metadata: services.metadata.clone(),
         probe: services.probe.clone(),
     };
     tasks.spawn(upgrade.run());
+
     let auto_splits = AutoSplitController {
         context: services.context.clone(),
         metadata: services.metadata.clone(),
         probe: services.probe.clone(),
     };
     tasks.spawn(auto_splits.run());
+
     if let Some(peers) = &services.context.peers {
         let balancer = Balancer {
             context: services.context.clone(),
@@ -190,6 +196,7 @@ pub(super) fn spawn_controllers(services: &Services, tasks: &mut JoinSet<()>) {
             replicas: services.replicas.clone(),
             peers: peers.clone(),
         };
+
         tasks.spawn(services.membership.clone().run());
         let context = services.context.clone();
         tasks.spawn(async move {

@@ -21,6 +21,7 @@ impl ClusterState {
             Ok(None) => return CommandResult::Done,
             Err(error) => return CommandResult::Schema(error),
         };
+
         let is_taken =
             |name: &str| database.tables.contains_key(name) || database.view(name).is_some();
         if table.name != old.name && is_taken(&table.name) {
@@ -29,11 +30,13 @@ impl ClusterState {
                 reason: format!("table '{}' already exists; choose another name", table.name),
             });
         }
+
         if table.retention.is_some() {
             // From now on, the database's cutoff advances without this table.
             let cutoff = self.cutoffs.of(table.database, id);
             Arc::make_mut(&mut self.cutoffs).advance(table.database, Some(id), cutoff);
         }
+
         self.schema_bytes = self.schema_bytes + table_size(&table) - table_size(&old);
         let tables = &mut self.database_mut(&database_name).tables;
         tables.remove(&old.name);

@@ -123,6 +123,7 @@ impl ClusterState {
         let ranges = self.shards.iter().flat_map(|map| &map.ranges);
         let placements = ranges.map(|range| (range.shard, placement.clone()));
         self.placements = Arc::new(placements.collect());
+
         self.cluster = Some(cluster);
         self.nodes = Arc::new(BTreeMap::from([(node.id, node)]));
         self.splits = Arc::default();
@@ -132,6 +133,7 @@ impl ClusterState {
         Arc::make_mut(&mut self.erasures).restart();
         // The age of the backup is not downtime that the retention clock must catch up on.
         self.persisted_time = None;
+
         let expiring = self.catalog.databases.values().filter(|database| {
             database.retention_ns.is_some()
                 || database.tables.values().any(|table| {

@@ -205,6 +205,7 @@ impl ClusterState {
         if !is_applicable {
             return CommandResult::PreconditionFailed;
         }
+
         let erasures = Arc::make_mut(&mut self.erasures);
         match command {
             ErasureCommand::Request(request) => return erasures.request(request),

@@ -477,6 +477,7 @@ impl ClusterState {
         if self.is_removed(node.id) || node.max_cluster_version < self.version {
             return CommandResult::PreconditionFailed;
         }
+
         let nodes = Arc::make_mut(&mut self.nodes);
         for other in nodes
             .values_mut()
@@ -484,6 +485,7 @@ impl ClusterState {
         {
             other.state = NodeState::Gone;
         }
+
         let state = match nodes.get(&node.id) {
             // A node marked as dead was only unreachable, and becomes active again.
             Some(info) if info.state != NodeState::Gone => info.state,

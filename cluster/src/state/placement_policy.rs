@@ -72,6 +72,7 @@ pub(crate) fn initial_placements(
     if storage_nodes.is_empty() {
         return BTreeMap::new();
     }
+
     let place = |(i, shard): (usize, ShardId)| {
         let mut order = storage_nodes.to_vec();
         order.rotate_left(i % storage_nodes.len());
@@ -86,6 +87,7 @@ pub(crate) fn initial_placements(
             },
         )
     };
+
     shards
         .ranges
         .iter()
@@ -152,6 +154,7 @@ impl Planner<'_> {
                 .copied()
                 .filter(|node| is_departing(self.nodes, node))
         };
+
         if let Some(from) = departing().next() {
             if let Some(to) = self.destination(replicas, Some(from)) {
                 return Some(replaced(replicas, from, to));
@@ -166,11 +169,13 @@ impl Planner<'_> {
                 .filter(may_hold)
                 .count()
                 .clamp(1, self.replication);
+
             let dropped = departing().min_by_key(|node| may_return(self.nodes, node))?;
             let is_surplus = replicas.len() > self.replication;
             let has_left = replicas.len() > min_replicas && !may_return(self.nodes, &dropped);
             return (is_surplus || has_left).then(|| without(replicas, dropped));
         }
+
         if replicas.len() < self.replication.min(self.candidates.len()) {
             return Some([replicas, &[self.destination(replicas, None)?]].concat());
         }
@@ -285,6 +290,7 @@ pub(crate) fn next_change(
             *replica_counts.entry(*node).or_default() += 1;
         }
     }
+
     let planner = Planner {
         nodes,
         candidates,
@@ -296,6 +302,7 @@ pub(crate) fn next_change(
         .iter()
         .filter(|(shard, _)| movable.contains(shard))
         .collect();
+
     let repair = planner.prefer_admitted(placements, |planner| {
         planner.first_change(&shards, |from| planner.repair(from))
     });
@@ -365,6 +372,7 @@ pub(crate) fn metadata_voters(
         3..=4 => 3,
         _ => 5,
     };
+
     let mut chosen: Vec<NodeId> = voters
         .iter()
         .copied()
@@ -377,6 +385,7 @@ pub(crate) fn metadata_voters(
         candidates,
         target_count.max(voters.len().min(5)),
     );
+
     if let Some(&crowded) = chosen
         .iter()
         .max_by_key(|node| zone_neighbors(nodes, **node, &chosen))
@@ -390,6 +399,7 @@ pub(crate) fn metadata_voters(
             chosen = replaced(&chosen, crowded, to);
         }
     }
+
     let unreplaced = voters.len().min(5).saturating_sub(chosen.len());
     chosen.extend(
         voters
@@ -416,6 +426,7 @@ fn next_leader_change(
     for leader in placements.values().filter_map(|p| p.replicas.first()) {
         *leader_counts.entry(*leader).or_default() += 1;
     }
+
     for &(&shard, placement) in least_recently_moved {
         let Some(leader) = placement.replicas.first() else {
             continue;
@@ -427,6 +438,7 @@ fn next_leader_change(
         else {
             continue;
         };
+
         if leader_counts[leader] >= leader_counts[&placement.replicas[best_index]] + 2 {
             let mut replicas = placement.replicas.clone();
             replicas.swap(0, best_index);
@@ -583,6 +595,7 @@ mod tests {
             (ShardId(0), placement(&[2, 1, 3])),
             (ShardId(1), placement(&[2, 3, 1])),
         ]);
+
         let mut history = OperationHistory::default();
         let shard = ShardId(0);
         let at = None;
@@ -600,6 +613,7 @@ mod tests {
             started: at,
             finished: at,
         });
+
         let all = placements.keys().copied().collect();
         let (shard, replicas) = next_change(
             &placements,
@@ -626,6 +640,7 @@ mod tests {
             (ShardId(1), placement(&[2, 3, 1])),
         ]);
         let all = placements.keys().copied().collect();
+
         let chosen = |nodes: &BTreeMap<_, _>, candidates: &[u64], avoided: &[u64]| {
             let plan = |candidates: &[NodeId]| {
                 next_change(
@@ -643,8 +658,10 @@ mod tests {
             })
             .map(|(_, to)| to)
         };
+
         assert!(chosen(&nodes, &[1, 2, 3, 4, 5], &[]).is_some_and(|to| to.contains(&NodeId(5))));
         assert_eq!(chosen(&nodes, &[1, 2, 3, 4, 5], &[5]), None);
+
         nodes.get_mut(&NodeId(4)).unwrap().state = NodeState::Gone;
         // Node 5 is the least loaded, so it would be retried forever unless it is avoided.
         for (avoided, to) in [

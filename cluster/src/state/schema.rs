@@ -42,6 +42,7 @@ impl ClusterState {
                 }
             };
         }
+
         let routing_tag = routing_tag
             .cloned()
             .unwrap_or_else(|| DEFAULT_ROUTING_TAG.into());
@@ -55,6 +56,7 @@ impl ClusterState {
                 limit: MAX_DATABASES,
             });
         }
+
         let id = DatabaseId(self.next_database);
         self.next_database += 1;
         let database = DatabaseSchema {
@@ -86,12 +88,14 @@ impl ClusterState {
                 rejected: Vec::new(),
             };
         }
+
         let id = current.id;
         let routing_tag = current.routing_tag.clone();
         let mut rejected = Vec::new();
         let mut next_table = self.next_table;
         let mut schema_bytes = self.schema_bytes;
         let schema = self.database_mut(database);
+
         for (name, columns) in tables {
             let count = schema.tables.len();
             if !schema.tables.contains_key(name) {
@@ -110,6 +114,7 @@ impl ClusterState {
                     continue;
                 }
             }
+
             let existing = schema.tables.get(name);
             let mut table = existing.map_or_else(
                 || TableSchema::new(TableId(next_table), id, name.clone()),
@@ -126,6 +131,7 @@ impl ClusterState {
                     }
                 }
             }
+
             // Lines with a conflict are rejected, and the columns of the other lines are requested
             // again. Columns that occur only in rejected lines are therefore never created.
             if changed && !conflicts {
@@ -140,6 +146,7 @@ impl ClusterState {
                 schema.tables.insert(name.clone(), Arc::new(table));
             }
         }
+
         (self.next_table, self.schema_bytes) = (next_table, schema_bytes);
         self.catalog_mut().next_table = next_table;
         CommandResult::ColumnsAdded { rejected }
@@ -221,6 +228,7 @@ impl ClusterState {
                 }
             }
         }
+
         let dropped = self
             .database_mut(database)
             .tables

@@ -79,6 +79,7 @@ impl ClusterState {
             }
             _ => return CommandResult::PreconditionFailed,
         }
+
         let added = replicas.iter().filter(|node| !expected.contains(node));
         self.reset_erasure_confirmations(added.copied());
         let from = expected.to_vec();
@@ -137,6 +138,7 @@ impl ClusterState {
         if range.version != version || at <= range.start || at > range.last {
             return CommandResult::PreconditionFailed;
         }
+
         let start = range.start;
         let last = range.last;
         let child = child.unwrap_or_else(|| ShardId(self.next_shard_id()));
@@ -150,6 +152,7 @@ impl ClusterState {
                 version,
             },
         );
+
         let to = self
             .placements
             .get(&shard)
@@ -186,12 +189,14 @@ impl ClusterState {
         else {
             return CommandResult::Done;
         };
+
         Arc::make_mut(&mut self.splits).remove(&shard);
         let map = self
             .shards
             .as_mut()
             .expect("the parent shard is in the shard map");
         Arc::make_mut(map).split(shard, child, pending.at);
+
         let mut replicas = self
             .placements
             .get(&shard)
@@ -201,6 +206,7 @@ impl ClusterState {
             // Prefer a different leader for the child, so that the split spreads the load.
             replicas.rotate_left(1);
         }
+
         // The parent is being moved, so both halves stay on the old nodes until the new replicas
         // have caught up.
         let old_holders: Vec<NodeId> = self.operations.possible_holders(shard).collect();
@@ -220,6 +226,7 @@ impl ClusterState {
                 finished: None,
             });
         }
+
         let split_from = Some((shard, Epoch(pending.version.0 + 1)));
         Arc::make_mut(&mut self.placements).insert(
             child,

@@ -152,17 +152,20 @@ fn invalid_and_reserved_names_are_rejected() {
             "{bad:?}"
         );
     }
+
     let tag = Command::CreateDatabase {
         name: "d".into(),
         routing_tag: Some("time".into()),
         retention_ns: None,
     };
     assert!(matches!(state.apply(&tag), CommandResult::Schema(_)));
+
     create(&mut state, "d");
     assert_eq!(
         rejected(add(&mut state, "a\u{1}b", &[("v", None)])).len(),
         1
     );
+
     assert_eq!(
         state.apply(&Command::DropDatabase {
             name: "none".into(),
@@ -207,6 +210,7 @@ fn table_limit_is_enforced() {
 fn schema_size_limit_is_enforced() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
+
     for name in ["", &"\"".repeat(251)] {
         let names: Vec<String> = (0..1_000).map(|i| format!("{i:04}{name}")).collect();
         let columns: Vec<(&str, Option<ColumnType>)> =
@@ -220,6 +224,7 @@ fn schema_size_limit_is_enforced() {
             state.schema_bytes
         );
     }
+
     let new: &[_] = &[("v", Some(ColumnType::F64))];
     // Pretend that other tables have used up the limit.
     state.schema_bytes += MAX_SCHEMA_BYTES;
@@ -233,8 +238,10 @@ fn schema_size_limit_is_enforced() {
         [],
         "the column already exists"
     );
+
     state.schema_bytes -= MAX_SCHEMA_BYTES;
     assert_eq!(rejected(add(&mut state, "new", new)), []);
+
     state.apply(&Command::DropTable {
         database: "d".into(),
         table: "t".into(),
@@ -245,6 +252,7 @@ fn schema_size_limit_is_enforced() {
         state,
         "the incremental size must equal the recomputed size"
     );
+
     state.apply(&Command::DropDatabase {
         name: "d".into(),
         request_id: 2,
@@ -278,6 +286,7 @@ fn table_lookup_by_id_is_current_after_every_command() {
     let mut state = ClusterState::default();
     create(&mut state, "d");
     let v: &[_] = &[("v", Some(ColumnType::F64))];
+
     let names = |state: &ClusterState| {
         [1, 2, 3].map(|id| {
             state
@@ -286,6 +295,7 @@ fn table_lookup_by_id_is_current_after_every_command() {
                 .map(|(_, table)| table.name.to_string())
         })
     };
+
     let expect = |state: &ClusterState, expected: [Option<&str>; 3]| {
         let saved = serde_json::to_vec(&state.catalog).unwrap();
         let decoded = ClusterState {
@@ -296,10 +306,12 @@ fn table_lookup_by_id_is_current_after_every_command() {
             assert_eq!(names(state), expected.map(|name| name.map(str::to_owned)));
         }
     };
+
     add(&mut state, "a", v);
     expect(&state, [Some("a"), None, None]);
     add(&mut state, "b", v);
     expect(&state, [Some("a"), Some("b"), None]);
+
     state.apply(&Command::DropTable {
         database: "d".into(),
         table: "a".into(),
@@ -307,6 +319,7 @@ fn table_lookup_by_id_is_current_after_every_command() {
     });
     add(&mut state, "a", v);
     expect(&state, [None, Some("b"), Some("a")]);
+
     state.apply(&Command::DropDatabase {
         name: "d".into(),
         request_id: 2,
@@ -370,6 +383,7 @@ fn last_admin_token_is_protected_and_token_count_is_limited() {
     let revoke = |state: &mut ClusterState, name: &str| {
         state.apply(&Command::RevokeToken { name: name.into() })
     };
+
     let root = token("root", Permission::Admin);
     let device = token("device", Permission::Write);
     assert_eq!(create(&mut state, &root), CommandResult::Done);
@@ -379,10 +393,12 @@ fn last_admin_token_is_protected_and_token_count_is_limited() {
         create(&mut state, &token("root", Permission::Read)),
         CommandResult::TokenExists
     );
+
     assert_eq!(revoke(&mut state, "root"), CommandResult::LastAdminToken);
     assert_eq!(revoke(&mut state, "device"), CommandResult::Done);
     assert_eq!(revoke(&mut state, "device"), CommandResult::Done);
     assert_eq!(revoke(&mut state, "root"), CommandResult::LastAdminToken);
+
     let replacement = Token {
         hash: TokenHash::from_secret("new"),
         ..root
@@ -394,6 +410,7 @@ fn last_admin_token_is_protected_and_token_count_is_limited() {
         CommandResult::Done
     );
     assert_eq!(*state.tokens["root"], replacement);
+
     for index in state.tokens.len()..MAX_TOKENS {
         assert_eq!(
             create(&mut state, &token(&index.to_string(), Permission::Read)),
@@ -481,9 +498,11 @@ fn shard_map_changes_when_the_split_completes() {
         version: Epoch(version),
         requested_at: Timestamp(5),
     };
+
     for invalid in [split(range.start, 1), split(at, 2)] {
         assert_eq!(state.apply(&invalid), CommandResult::PreconditionFailed);
     }
+
     assert_eq!(
         state.apply(&split(at, 1)),
         CommandResult::SplitStarted { child: ShardId(2) }
@@ -499,6 +518,7 @@ fn shard_map_changes_when_the_split_completes() {
         "only one split at a time"
     );
     assert_eq!(state.shards.as_ref().unwrap().ranges.len(), 2);
+
     let complete = Command::CompleteSplit {
         shard: ShardId(1),
         child: ShardId(2),
@@ -508,6 +528,7 @@ fn shard_map_changes_when_the_split_completes() {
         (state.apply(&complete), state.apply(&complete)),
         (CommandResult::Done, CommandResult::Done)
     );
+
     let map = state.shards.as_ref().unwrap();
     assert_eq!(
         (
@@ -521,6 +542,7 @@ fn shard_map_changes_when_the_split_completes() {
         state.placements[&ShardId(2)].split_from,
         Some((ShardId(1), Epoch(2)))
     );
+
     let operation = &state.operations.operations()[0];
     assert_eq!(
         (
@@ -536,6 +558,7 @@ fn shard_map_changes_when_the_split_completes() {
             Some(Timestamp(9))
         )
     );
+
     let json = serde_json::to_vec(&state).unwrap();
     assert_eq!(
         serde_json::from_slice::<ClusterState>(&json).unwrap(),
@@ -580,11 +603,13 @@ fn commands_and_state_round_trip() {
             name: "none".into(),
         },
     ];
+
     let decoded = Command::decode(&Command::encode(&commands)).unwrap();
     assert_eq!(decoded, commands);
     decoded.iter().for_each(|c| {
         state.apply(c);
     });
+
     let json = serde_json::to_vec(&state).unwrap();
     assert_eq!(
         serde_json::from_slice::<ClusterState>(&json)
@@ -615,6 +640,7 @@ fn ids_lost_in_recovery_are_never_reused() {
             .collect();
         (databases.map(|d| d.id).collect::<Vec<_>>(), tables, columns)
     };
+
     let field: &[_] = &[("v", Some(ColumnType::F64))];
     let grow = |state: &mut ClusterState, name: &str| {
         create(state, name);
@@ -627,11 +653,13 @@ fn ids_lost_in_recovery_are_never_reused() {
             requested_at: Timestamp(1),
         })
     };
+
     let mut state = ClusterState::default();
     state.apply(&bootstrap(1, 2));
     create(&mut state, "d");
     add(&mut state, "t", field);
     let before = ids(&state);
+
     let mut lost = state.clone();
     let CommandResult::SplitStarted { child: lost_child } = grow(&mut lost, "lost") else {
         panic!("the split must start")
@@ -648,10 +676,12 @@ fn ids_lost_in_recovery_are_never_reused() {
         state.catalog.is_dropped(TableId(before.1[0].0 + 1)),
         "rows of lost tables are dropped"
     );
+
     let CommandResult::SplitStarted { child } = grow(&mut state, "new") else {
         panic!("the split must start")
     };
     assert_ne!(child, lost_child);
+
     let new = ids(&state);
     let lost = ids(&lost);
     assert!(

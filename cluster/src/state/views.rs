@@ -30,11 +30,13 @@ impl ClusterState {
                 limit: MAX_SCHEMA_BYTES,
             });
         }
+
         let database = database.name.clone();
         let mut table = TableSchema::clone(old);
         if let Err(error) = table.add_view(TableId(self.next_table), view.clone()) {
             return CommandResult::Schema(error);
         }
+
         self.next_table += 1;
         let next_table = self.next_table;
         self.catalog_mut().next_table = next_table;

@@ -36,6 +36,7 @@ pub(crate) fn open(
         (options.fs.remove_dir_all(&cache_dir))
             .map_err(|e| storage::Error::io("remove", &cache_dir, e))?;
     }
+
     let Some(tier) = &options.tier else {
         return Ok(None);
     };
@@ -46,6 +47,7 @@ pub(crate) fn open(
             tier.url
         ))
     })?;
+
     tracing::info!(%url, "object store configured");
     Ok(Some(Tier::new(TierConfig {
         client: Box::new(client),

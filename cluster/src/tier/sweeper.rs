@@ -111,6 +111,7 @@ impl ObjectSweeper {
         if self.store.is_none() {
             return;
         }
+
         let new_delays = || RetryDelays::new(POLL_INTERVAL, MAX_RETRY_DELAY);
         let mut next_full_sweep = Instant::now();
         let mut delays = new_delays();
@@ -122,6 +123,7 @@ impl ObjectSweeper {
                     next_full_sweep = Instant::now() + FULL_SWEEP_INTERVAL;
                 }
             }
+
             let delay = match result {
                 Ok(()) => {
                     delays = new_delays();
@@ -181,6 +183,7 @@ impl ObjectSweeper {
             }
             return Ok(());
         };
+
         store.ensure_exists().await?;
         let mut listing = store.client.list(None).chunks(BATCH_KEYS);
         loop {
@@ -188,6 +191,7 @@ impl ObjectSweeper {
             let Some(objects) = next.map_err(|e| self.store_error(store, "list", e))? else {
                 break;
             };
+
             let mut keys = Vec::with_capacity(objects.len());
             for object in objects {
                 let object = object.map_err(|e| self.store_error(store, "list", e))?;
@@ -196,6 +200,7 @@ impl ObjectSweeper {
             keys.retain(|key| is_tiered_file(key));
             self.sweep(store, keys).await?;
         }
+
         match store.url.directory() {
             Some(directory) => self.sweep_partial_files(store, directory).await,
             None => Ok(()),

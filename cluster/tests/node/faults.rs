@@ -18,6 +18,7 @@ async fn no_io_failure_loses_acknowledged_rows_or_invents_rows() {
         let (node, table) = start_with_table(&disk).await;
         let before = disk.io_count();
         disk.fail_once(n, ErrorKind::Other);
+
         let mut acknowledged = Rows::new();
         let mut attempted = Rows::new();
         for i in 0..3 {
@@ -34,10 +35,12 @@ async fn no_io_failure_loses_acknowledged_rows_or_invents_rows() {
                 let _ = node.maintenance_service().flush(None).await;
             }
         }
+
         let fault_fired = disk.io_count() - before >= n;
         disk.clear_faults();
         let crashed_disk = disk.power_loss(n);
         drop(node);
+
         // A failed WAL sync leaves gaps that only another replica could fill, so startup may fail.
         // It must never succeed with data missing.
         if let Ok(node) = Cluster::start(options(&crashed_disk)).await
@@ -62,11 +65,13 @@ async fn no_io_failure_loses_acknowledged_rows_or_invents_rows() {
                 "I/O {n}: all writes succeeded but the node does not start"
             );
         }
+
         if !fault_fired {
             break;
         }
         injected += 1;
     }
+
     assert!(injected > 10, "only {injected} faults were injected");
 }
 
@@ -80,11 +85,13 @@ async fn flush_succeeds_on_retry_after_a_transient_io_error() {
             .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
             .await
             .unwrap();
+
         let before = disk.io_count();
         disk.fail_once(n, ErrorKind::Other);
         let flushed = node.maintenance_service().flush(None).await;
         let fault_fired = disk.io_count() - before >= n;
         disk.clear_faults();
+
         if let Err(error) = flushed
             && error.to_string().contains("/shards/0/data")
         {
@@ -103,10 +110,12 @@ async fn flush_succeeds_on_retry_after_a_transient_io_error() {
             );
             retried += 1;
         }
+
         if !fault_fired {
             break;
         }
     }
+
     assert!(retried > 5, "only {retried} file faults were injected");
 }
 
@@ -122,6 +131,7 @@ async fn failed_wal_sync_stops_the_node_and_is_never_retried() {
             .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
             .await
             .unwrap();
+
         disk.fail_once(n, ErrorKind::Other);
         let Err(error) = node
             .router()
@@ -133,6 +143,7 @@ async fn failed_wal_sync_stops_the_node_and_is_never_retried() {
         let Some(reason) = node.wait_for_fatal_error().now_or_never() else {
             continue;
         };
+
         stopped += 1;
         assert!(
             matches!(error, Error::OutcomeUnknown { .. }),
@@ -140,6 +151,7 @@ async fn failed_wal_sync_stops_the_node_and_is_never_retried() {
         );
         assert!(reason.contains("could not sync"), "{reason}");
         assert!(node.status_service().shard_status()[0].stopped.is_some());
+
         let rejected = node
             .router()
             .write(SHARD, shard_write(&table, 3, "d", &[(3, 3.0)]))
@@ -151,6 +163,7 @@ async fn failed_wal_sync_stops_the_node_and_is_never_retried() {
             "the shard stays stopped after the disk recovers"
         );
     }
+
     assert!(stopped > 0, "no sync failure was injected");
 }
 
@@ -165,6 +178,7 @@ async fn transient_read_error_at_startup_is_repaired_without_a_restart() {
             .write(SHARD, shard_write(&table, 1, "d", &[(1, 1.0)]))
             .await
             .unwrap();
+
         if let Some(free_bytes) = free_bytes {
             disk.set_capacity(
                 disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>() + free_bytes,
@@ -174,10 +188,12 @@ async fn transient_read_error_at_startup_is_repaired_without_a_restart() {
         assert_eq!(result.is_err(), free_bytes.is_some(), "{result:?}");
         (disk.kill(), node.status_service().files()[0].1.bytes)
     };
+
     let (_, bytes) = flush_and_crash(None).await;
     // Leave space for the data file but not for the manifest.
     let (crashed, _) = flush_and_crash(Some(bytes)).await;
     crashed.set_capacity(u64::MAX);
+
     let mut started = 0;
     for n in 1.. {
         let disk = crashed.kill();
@@ -185,6 +201,7 @@ async fn transient_read_error_at_startup_is_repaired_without_a_restart() {
         let node = Cluster::start(options(&disk)).await;
         let fault_fired = disk.io_count() >= n;
         disk.clear_faults();
+
         if let Ok(node) = node
             && node.status_service().shard_status()[0].stopped.is_none()
         {
@@ -199,10 +216,12 @@ async fn transient_read_error_at_startup_is_repaired_without_a_restart() {
                 "I/O {n}"
             );
         }
+
         if !fault_fired {
             break;
         }
     }
+
     assert!(started > 1, "no startup survived a read error");
 }
 
@@ -221,6 +240,7 @@ async fn corrupt_shard_is_isolated_and_reports_the_reason() {
     }
     node.shutdown().await;
     drop(node);
+
     let replica = PathBuf::from("/data/shards/1/replica");
     disk.flip_bit(&replica, 30, 3);
     let node = Cluster::start(two_shards).await.unwrap();
@@ -235,6 +255,7 @@ async fn corrupt_shard_is_isolated_and_reports_the_reason() {
         "{:?}",
         status[1].stopped
     );
+
     node.router()
         .write(ShardId(0), shard_write(&table, 2, "d", &[(2, 2.0)]))
         .await
@@ -245,6 +266,7 @@ async fn corrupt_shard_is_isolated_and_reports_the_reason() {
             .await,
         Err(Error::Stopped { .. })
     ));
+
     assert!(
         matches!(
             node.router().read(ShardId(1)).await,

@@ -56,6 +56,7 @@ async fn full_disk_rejects_writes_serves_reads_and_recovers() {
     let disk = FaultInjectionFileSystem::new(2);
     let (node, table) = start_with_table(&disk).await;
     disk.set_capacity(used_bytes(&disk) + (36 << 20));
+
     let points: Vec<(i64, f64)> = (0..10_000).map(|i| (i, (i as f64).sin())).collect();
     let mut written = 0;
     let rejection = loop {
@@ -72,6 +73,7 @@ async fn full_disk_rejects_writes_serves_reads_and_recovers() {
         }
         assert!(written < 1_000, "the disk never filled up");
     };
+
     assert_eq!(
         rejection.kind(),
         model::ErrorKind::Unavailable,
@@ -85,6 +87,7 @@ async fn full_disk_rejects_writes_serves_reads_and_recovers() {
         read_rows(&node, &table).await.len() as u64,
         written * 10_000
     );
+
     disk.set_capacity(u64::MAX);
     write_when_space_is_available(&node, shard_write(&table, written, "late", &points)).await;
     assert_eq!(
@@ -127,6 +130,7 @@ async fn pooled_segments_are_deleted_when_space_is_low() {
     })
     .await
     .unwrap();
+
     fill_wal(&node, &table, 14 << 20).await;
     node.maintenance_service().flush(None).await.unwrap();
     let is_pooled_segment = |path: &PathBuf| {
@@ -140,6 +144,7 @@ async fn pooled_segments_are_deleted_when_space_is_low() {
             >= 2
     })
     .await;
+
     // Slightly less than the reserve.
     disk.set_capacity(used_bytes(&disk) + (30 << 20));
     let pool_is_trimmed = || {
@@ -203,6 +208,7 @@ async fn node_with_a_full_metadata_log_starts_and_serves_reads() {
         .set_retention(DATABASE, Some(Timestamp::DAY))
         .await
         .unwrap();
+
     disk.set_capacity(used_bytes(&disk));
     let columns = |n: u32| {
         (0..100)
@@ -221,6 +227,7 @@ async fn node_with_a_full_metadata_log_starts_and_serves_reads() {
     {
         n += 1;
     }
+
     while node
         .catalog_service()
         .create_database(&format!("d{n}"), None, None)
@@ -229,6 +236,7 @@ async fn node_with_a_full_metadata_log_starts_and_serves_reads() {
     {
         n += 1;
     }
+
     node.shutdown().await;
     drop(node);
     let later = ClusterOptions {

@@ -127,6 +127,7 @@ async fn read_rows(node: &Cluster, table: &Arc<TableSchema>) -> Rows {
             cancelled: Arc::default(),
             page_cache: None,
         };
+
         for batch in view.scan(&request).unwrap() {
             let batch = batch.unwrap();
             let devices = batch.column(0).as_string_view();
@@ -141,6 +142,7 @@ async fn read_rows(node: &Cluster, table: &Arc<TableSchema>) -> Rows {
             }
         }
     }
+
     rows
 }
 

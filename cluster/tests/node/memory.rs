@@ -30,6 +30,7 @@ async fn node_memtable_budget_triggers_flushes_before_the_shard_limit() {
     };
     let node = Cluster::start(options).await.unwrap();
     let table = create_table(&node).await;
+
     let mut peak_bytes = 0;
     let writes = 240;
     for sequence in 0..writes {
@@ -44,6 +45,7 @@ async fn node_memtable_budget_triggers_flushes_before_the_shard_limit() {
         }
         peak_bytes = peak_bytes.max(memtable_bytes(&node));
     }
+
     // The last write that a shard accepts may exceed its share of the budget.
     assert!(
         (NODE_BUDGET_BYTES / 8..NODE_BUDGET_BYTES + NODE_BUDGET_BYTES / 4).contains(&peak_bytes),

@@ -50,6 +50,7 @@ async fn full_compaction_terminates_under_continuous_writes() {
         .write(SHARD, shard_write(&table, 1, "d", &points))
         .await
         .unwrap();
+
     let flushing = tokio::spawn({
         let node = node.clone();
         let table = table.clone();
@@ -66,12 +67,14 @@ async fn full_compaction_terminates_under_continuous_writes() {
             }
         }
     });
+
     tokio::time::timeout(TIMEOUT, node.maintenance_service().compact(None))
         .await
         .expect("compaction terminates")
         .unwrap();
     assert!(!flushing.is_finished());
     flushing.abort();
+
     let original_rows = read_rows(&node, &table)
         .await
         .into_keys()
@@ -119,6 +122,7 @@ async fn chunked_write_is_atomic() {
     let disk = FaultInjectionFileSystem::new(3);
     let (node, table) = start_with_table(&disk).await;
     let points: Vec<(i64, f64)> = (0..400_000).map(|i| (i, i as f64)).collect();
+
     let request = ScanRequest {
         table: table.clone(),
         projection: Vec::new(),
@@ -135,6 +139,7 @@ async fn chunked_write_is_atomic() {
             .map(|batch| batch.unwrap().num_rows())
             .sum::<usize>()
     };
+
     let writing = tokio::spawn({
         let node = node.clone();
         let large = shard_write(&table, 1, "d", &points);
@@ -147,6 +152,7 @@ async fn chunked_write_is_atomic() {
                 .clone()
         }
     });
+
     // Each drop would abort a chunked write whose chunks it interrupted.
     let dropping = tokio::spawn({
         let node = node.clone();
@@ -167,6 +173,7 @@ async fn chunked_write_is_atomic() {
             }
         }
     });
+
     let mut crash_images = Vec::new();
     while !writing.is_finished() {
         let visible = count(node.router().read(SHARD).await.unwrap());
@@ -176,6 +183,7 @@ async fn chunked_write_is_atomic() {
         }
     }
     dropping.abort();
+
     assert_eq!(
         writing.await.unwrap(),
         cluster::ApplyOutcome::Stored {
@@ -186,6 +194,7 @@ async fn chunked_write_is_atomic() {
         count(node.router().read(SHARD).await.unwrap()),
         points.len()
     );
+
     for disk in crash_images {
         let visible = count(start(&disk).await.router().read(SHARD).await.unwrap());
         assert!(

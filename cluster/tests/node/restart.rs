@@ -200,6 +200,7 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
         .await
         .unwrap();
     node.maintenance_service().flush(None).await.unwrap();
+
     let week = 7 * Timestamp::DAY;
     node.catalog_service()
         .set_retention(DATABASE, Some(week))
@@ -210,6 +211,7 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
         .await
         .unwrap();
     node.shutdown().await;
+
     let ahead = ClusterOptions {
         clock: Arc::new(|| Timestamp(NOW.0 + 400 * Timestamp::DAY)),
         ..options(&disk)
@@ -221,6 +223,7 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
         .await
         .unwrap();
     node.shutdown().await;
+
     let node = start(&disk).await;
     assert_eq!(
         read_rows(&node, &table).await,
@@ -282,12 +285,14 @@ async fn missing_directory_is_reported_and_not_recreated() {
             .unwrap();
         node.shutdown().await;
         drop(node);
+
         disk.remove_dir_all(&options(&disk).data_dir.join(removed_path))
             .unwrap();
         if remove_replica_list {
             disk.remove(&options(&disk).data_dir.join("replicas"))
                 .unwrap();
         }
+
         let node = start(&disk).await;
         let Err(error) = node.router().read(SHARD).await else {
             panic!("the shard must not serve reads")
@@ -301,12 +306,14 @@ async fn missing_directory_is_reported_and_not_recreated() {
                 .is_err()
         );
     }
+
     let disk = FaultInjectionFileSystem::new(8);
     let (node, _) = start_with_table(&disk).await;
     node.shutdown().await;
     drop(node);
     disk.remove_dir_all(&options(&disk).data_dir.join("meta"))
         .unwrap();
+
     let Err(error) = Cluster::start(options(&disk)).await else {
         panic!("a node without its metadata must not start")
     };
@@ -329,6 +336,7 @@ async fn directory_of_another_shard_is_rejected() {
         .await
         .unwrap()
     };
+
     let swap = || {
         for (from, to) in [("0", "aside"), ("1", "0"), ("aside", "1")] {
             let [from, to] = [from, to].map(|name| PathBuf::from("/data/shards").join(name));
@@ -339,6 +347,7 @@ async fn directory_of_another_shard_is_rejected() {
             }
         }
     };
+
     start().await.shutdown().await;
     swap();
     let node = start().await;
@@ -349,6 +358,7 @@ async fn directory_of_another_shard_is_rejected() {
         error.to_string().contains("directory belongs to shard 1"),
         "{error}"
     );
+
     node.shutdown().await;
     drop(node);
     swap();

@@ -21,6 +21,7 @@ async fn concurrent_conflicting_column_types_have_one_winner() {
         .create_database(DATABASE, None, None)
         .await
         .unwrap();
+
     let add_columns = |kind| {
         node.catalog_service().add_columns(
             DATABASE,
@@ -33,6 +34,7 @@ async fn concurrent_conflicting_column_types_have_one_winner() {
     let (a, b) = tokio::join!(add_columns(ColumnType::F64), add_columns(ColumnType::I64));
     let a = a.unwrap();
     let b = b.unwrap();
+
     let winning_kind = table(&node).column("v").unwrap().kind;
     let (winner, loser) = if winning_kind == ColumnKind::Field(ColumnType::F64) {
         (a, b)
@@ -85,6 +87,7 @@ async fn catalog_survives_restarts_and_log_purging() {
         .create_database(DATABASE, Some("host"), Some(5))
         .await
         .unwrap();
+
     for round in 0..3 {
         for i in 0..700 {
             let name = format!("c{}", (round * 700 + i) % 990);
@@ -97,11 +100,13 @@ async fn catalog_survives_restarts_and_log_purging() {
                 .await
                 .unwrap();
         }
+
         let before = node.catalog();
         node.shutdown().await;
         node = start(&disk).await;
         assert_eq!(node.catalog(), before);
     }
+
     let has_snapshot = disk
         .files()
         .into_iter()
@@ -121,6 +126,7 @@ async fn catalog_survives_restarts_and_log_purging() {
         matches!(&problems[..], [(path, message)] if *path == snapshot && message.contains("snapshot is missing")),
         "{problems:?}"
     );
+
     let Err(error) = Cluster::start(options(&disk)).await else {
         panic!("the node must not start without the purged entries")
     };
@@ -141,6 +147,7 @@ async fn unknown_and_reserved_names_are_rejected() {
         .await
         .unwrap_err();
     assert_eq!(unknown.to_string(), "database not found: \"nowhere\"");
+
     for name in ["system", "information_schema"] {
         let rejection = node
             .catalog_service()
@@ -153,6 +160,7 @@ async fn unknown_and_reserved_names_are_rejected() {
         ));
         assert_eq!(rejection.kind(), ErrorKind::InvalidRequest);
     }
+
     node.catalog_service()
         .create_database(DATABASE, None, None)
         .await
@@ -163,6 +171,7 @@ async fn unknown_and_reserved_names_are_rejected() {
         .await
         .unwrap_err();
     assert!(matches!(other, Error::DatabaseExists { .. }));
+
     assert!(matches!(
         node.catalog_service().drop_table(DATABASE, "none").await,
         Err(Error::TableNotFound { .. })
@@ -186,6 +195,7 @@ async fn recreated_table_has_no_rows_of_the_dropped_one() {
         .write(SHARD, shard_write(&old, 2, "d", &[(2, 2.0)]))
         .await
         .unwrap();
+
     node.catalog_service()
         .drop_table(DATABASE, TABLE)
         .await
@@ -200,6 +210,7 @@ async fn recreated_table_has_no_rows_of_the_dropped_one() {
         &cluster::ApplyOutcome::TableDropped
     );
     assert!(node.catalog().database(DATABASE).unwrap().tables.is_empty());
+
     let request = ScanRequest {
         table: old.clone(),
         projection: Vec::new(),
@@ -224,6 +235,7 @@ async fn recreated_table_has_no_rows_of_the_dropped_one() {
         ),
         "{rejection:?}"
     );
+
     let columns = vec![
         NewColumn {
             name: "device_id".into(),
@@ -235,6 +247,7 @@ async fn recreated_table_has_no_rows_of_the_dropped_one() {
         .add_columns(DATABASE, vec![(TABLE.into(), columns)])
         .await
         .unwrap();
+
     let new = table(&node);
     assert_ne!(new.id, old.id);
     assert!(read_rows(&node, &new).await.is_empty());
@@ -252,6 +265,7 @@ async fn dropping_a_database_does_not_take_one_entry_per_table() {
         .create_database(DATABASE, None, None)
         .await
         .unwrap();
+
     let columns = vec![
         NewColumn {
             name: "device_id".into(),
@@ -266,6 +280,7 @@ async fn dropping_a_database_does_not_take_one_entry_per_table() {
         .add_columns(DATABASE, new)
         .await
         .unwrap();
+
     let tables: Vec<Arc<TableSchema>> = node
         .catalog()
         .database(DATABASE)
@@ -285,6 +300,7 @@ async fn dropping_a_database_does_not_take_one_entry_per_table() {
             ..write_for(&tables[0])
         }
     };
+
     node.router()
         .write(SHARD, write_to_all_tables(1))
         .await
@@ -299,6 +315,7 @@ async fn dropping_a_database_does_not_take_one_entry_per_table() {
         (before.rows_in_memory, node.status_service().files().len()),
         (TABLES as u64, TABLES)
     );
+
     node.catalog_service()
         .drop_database(DATABASE)
         .await
@@ -353,6 +370,7 @@ async fn tokens_can_be_created_and_revoked_and_survive_a_restart() {
     let disk = FaultInjectionFileSystem::new(6);
     let mut node = start(&disk).await;
     assert!(!node.token_service().has_tokens());
+
     let root = Token::admin(
         "root",
         TokenHash::from_secret("secret of root"),
@@ -366,6 +384,7 @@ async fn tokens_can_be_created_and_revoked_and_survive_a_restart() {
             Timestamp(8),
         )
     };
+
     node.token_service()
         .create_token(root.clone())
         .await
@@ -374,6 +393,7 @@ async fn tokens_can_be_created_and_revoked_and_survive_a_restart() {
         .create_token(device.clone())
         .await
         .unwrap();
+
     for name in ["", "a\nb", &"x".repeat(256)] {
         let bad = Token {
             name: name.into(),
@@ -387,6 +407,7 @@ async fn tokens_can_be_created_and_revoked_and_survive_a_restart() {
             "{name:?}"
         );
     }
+
     node.shutdown().await;
     node = start(&disk).await;
     assert!(node.token_service().has_tokens());
@@ -402,6 +423,7 @@ async fn tokens_can_be_created_and_revoked_and_survive_a_restart() {
             .authorize(&TokenHash::from_secret("secret of dev"))
             .is_none()
     );
+
     node.token_service().revoke_token("device").await.unwrap();
     assert!(
         node.token_service()
@@ -416,6 +438,7 @@ async fn tokens_can_be_created_and_revoked_and_survive_a_restart() {
         node.token_service().revoke_token("root").await,
         Err(Error::AdminTokenRequired)
     ));
+
     node.token_service()
         .reset_token(Token {
             hash: TokenHash::from_secret("new"),
@@ -479,6 +502,7 @@ async fn first_alteration_of_a_column_is_final_and_durable() {
         .add_columns(DATABASE, vec![(TABLE.into(), columns)])
         .await
         .unwrap();
+
     let large = Alteration::RecordLargeValue(u64::MAX.into());
     for (column, alteration) in [
         ("a", Alteration::WidenToFloat),
@@ -493,6 +517,7 @@ async fn first_alteration_of_a_column_is_final_and_durable() {
         };
         service.alter_columns(DATABASE, &[change]).await.unwrap();
     }
+
     let killed = disk.kill();
     drop(node);
     let table = table(&*start(&killed).await);

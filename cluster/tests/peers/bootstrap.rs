@@ -74,6 +74,7 @@ async fn token_changes_take_effect_on_all_nodes_before_returning() {
         .create_token(Token::admin("root", TokenHash::from_secret("root"), NOW))
         .await
         .unwrap();
+
     let hash = TokenHash::from_secret("gate");
     let token = Token {
         name: "gate".into(),
@@ -87,6 +88,7 @@ async fn token_changes_take_effect_on_all_nodes_before_returning() {
             .filter(|&i| cluster.node(i).token_service().authorize(&hash).is_some())
             .count()
     };
+
     for round in 0..40 {
         cluster
             .node(round % 4)
@@ -103,6 +105,7 @@ async fn token_changes_take_effect_on_all_nodes_before_returning() {
             .unwrap();
         assert_eq!(accepting_nodes(&cluster), 0, "round {round}");
     }
+
     // An unreachable node must not block the change for long.
     cluster.kill(2);
     cluster
@@ -148,6 +151,7 @@ async fn node_that_lost_its_metadata_log_does_not_start_without_a_quorum_of_othe
             .is_err(),
         "the node must have no shard"
     );
+
     let other = (follower + 1) % 3;
     cluster.kill(other);
     cluster.kill(follower);
@@ -157,6 +161,7 @@ async fn node_that_lost_its_metadata_log_does_not_start_without_a_quorum_of_othe
         .disk
         .remove_dir_all(&PathBuf::from("/data/meta"))
         .unwrap();
+
     let Err(error) = Cluster::start(cluster.options(follower, None)).await else {
         panic!("the node could vote against entries that it has acknowledged")
     };
@@ -166,6 +171,7 @@ async fn node_that_lost_its_metadata_log_does_not_start_without_a_quorum_of_othe
             .contains("the metadata (databases, schemas, shard placement) is missing"),
         "{error}"
     );
+
     cluster.hosts[follower].disk = intact;
     cluster.start(&[follower, other], None).await;
 }
@@ -183,9 +189,11 @@ async fn node_names_are_unique_and_a_replaced_node_can_return() {
             error.to_string()
         }
     };
+
     cluster.hosts[3].name = "n2".to_owned();
     let error = start_error(&cluster).await;
     assert!(error.contains("node n2 is already running"), "{error}");
+
     // A node loses its disk and is replaced, and then the old disk reappears.
     cluster.kill(2);
     let old = std::mem::replace(
@@ -194,10 +202,12 @@ async fn node_names_are_unique_and_a_replaced_node_can_return() {
     );
     cluster.start(&[2], None).await;
     let new = cluster.node(2).node_id();
+
     cluster.hosts[3].name = "n3".to_owned();
     cluster.hosts[3].disk = old;
     let error = start_error(&cluster).await;
     assert!(error.contains("node n3 is already running"), "{error}");
+
     cluster.kill(2);
     cluster.hosts[3].disk = cluster.hosts[3].disk.kill();
     cluster.start(&[3], None).await;
@@ -219,6 +229,7 @@ async fn node_names_are_unique_and_a_replaced_node_can_return() {
 async fn copy_of_a_running_node_does_not_start() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
+
     cluster.hosts[3].disk = cluster.hosts[2].disk.kill();
     let Err(error) = Cluster::start(cluster.options(3, None)).await else {
         panic!("two processes would share one node id")
@@ -230,11 +241,13 @@ async fn copy_of_a_running_node_does_not_start() {
         )),
         "{error}"
     );
+
     // After a move, the copy is the same node.
     cluster.kill(2);
     let moved = cluster.hosts[2].disk.kill();
     cluster.hosts[3].disk = moved;
     cluster.start(&[3], None).await;
+
     // Its old machine boots again, with and without join addresses.
     for has_join in [true, false] {
         let mut options = cluster.options(2, None);
@@ -257,9 +270,11 @@ async fn renamed_node_does_not_replace_a_stopped_node() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
     let stopped = cluster.node(1).node_id();
+
     cluster.kill(1);
     cluster.kill(2);
     cluster.hosts[2].name = "n2".to_owned();
+
     // Try twice, since a supervisor would restart the node.
     for _ in 0..2 {
         let options = cluster.options(2, None);
@@ -274,6 +289,7 @@ async fn renamed_node_does_not_replace_a_stopped_node() {
         shutdown_tx.send_replace(true);
         cluster.hosts[2].disk = cluster.hosts[2].disk.kill();
     }
+
     cluster.hosts[2].name = "new".to_owned();
     cluster.start(&[1, 2], None).await;
     assert!(!cluster.node(1).metadata().node(stopped).unwrap().is_removed);

@@ -154,6 +154,7 @@ async fn file_corrupt_on_all_replicas_fails_its_reads_but_not_writes() {
     for host in &cluster.hosts {
         host.disk.flip_bit(&file_path(&file), 20, 3);
     }
+
     let node = cluster.node(leader);
     let error = node
         .maintenance_service()
@@ -161,16 +162,19 @@ async fn file_corrupt_on_all_replicas_fails_its_reads_but_not_writes() {
         .await
         .expect_err("compaction reads the corrupt file");
     assert!(error.to_string().contains(&file.path), "{error}");
+
     let permanent_error = || async {
         read_local(node, &table)
             .err()
             .filter(|error| error.kind() == ErrorKind::Internal)
     };
     wait_for("the repair from peers to fail", permanent_error).await;
+
     write_points(node, &table, 1, 0..40, &mut rows).await;
     node.maintenance_service().flush(None).await.unwrap();
     assert_eq!(node.status_service().shard_status()[0].stopped, None);
     assert_eq!(cluster.wait_for_leader(SHARD).await, leader);
+
     // Scans that do not need the corrupt file are unaffected.
     let view = node.router().read(SHARD).await.unwrap();
     let request = ScanRequest {

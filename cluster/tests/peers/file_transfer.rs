@@ -55,6 +55,7 @@ async fn follower_that_cannot_fetch_files_applies_backpressure() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
+
     let leader = cluster.wait_for_leader(SHARD).await;
     let full = (leader + 1) % 3;
     let used: u64 = cluster.hosts[full]
@@ -64,6 +65,7 @@ async fn follower_that_cannot_fetch_files_applies_backpressure() {
         .map(|(_, bytes)| bytes)
         .sum();
     cluster.hosts[full].disk.set_capacity(used);
+
     let node = cluster.node(leader);
     for round in 0.. {
         assert!(round < 40, "the follower never applied backpressure");
@@ -80,6 +82,7 @@ async fn follower_that_cannot_fetch_files_applies_backpressure() {
                 .into_iter()
                 .map(|(time, celsius)| (("phone-1".to_owned(), NOW.0 + time), celsius)),
         );
+
         node.maintenance_service().flush(None).await.unwrap();
         if scan_rows(
             &cluster.node(full).router().read_stale(SHARD).unwrap().0,
@@ -92,6 +95,7 @@ async fn follower_that_cannot_fetch_files_applies_backpressure() {
             break;
         }
     }
+
     cluster.hosts[full].disk.set_capacity(u64::MAX);
     wait_for_rows(cluster.node(full), &table, &rows).await;
 }
@@ -105,10 +109,12 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
+
     let leader = cluster.wait_for_leader(SHARD).await;
     let lagging = (leader + 1) % 3;
     let other = (leader + 2) % 3;
     let node = cluster.node(leader).clone();
+
     cluster
         .blocked_downloads
         .send_modify(|blocked| _ = blocked.insert(cluster.node(lagging).node_id().to_string()));
@@ -128,11 +134,13 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
         );
         node.maintenance_service().flush(None).await.unwrap();
     }
+
     let applied = |node: &Cluster| node.status_service().shard_status()[0].applied;
     wait_for("the follower to apply all entries", || async {
         (applied(cluster.node(lagging)) == applied(&node)).then_some(())
     })
     .await;
+
     cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
     cluster.heal();
     // Allow more than two attempts at both peers, so that the first attempt has certainly finished.
@@ -140,11 +148,13 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
         (cluster.file_requests_to_fail.load(Relaxed) < usize::MAX - 5).then_some(())
     })
     .await;
+
     cluster.file_requests_to_fail.store(0, Relaxed);
     wait_for("a compaction", || async {
         node.maintenance_service().compact(None).await.ok()
     })
     .await;
+
     // A file is not deleted while it is being sent.
     cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
     cluster.heal();
@@ -155,9 +165,11 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
         (has_only_compacted_file(leader) && has_only_compacted_file(other)).then_some(())
     })
     .await;
+
     cluster.kill(other);
     cluster.blocked_downloads.send_modify(HashSet::clear);
     cluster.file_requests_to_fail.store(0, Relaxed);
+
     let request = shard_write(&node, &table, 2, "phone-2", &[(0, 0.5)]).1;
     let writes = || async {
         tokio::time::timeout(
@@ -180,6 +192,7 @@ async fn leader_with_missing_files_steps_down() {
     // Among members with equal logs, leadership is transferred to the one with the highest id.
     let lagging = (0..3).max_by_key(|&i| id(i)).unwrap();
     let [first, other] = [1, 2].map(|i| (lagging + i) % 3);
+
     let place = async |order: [usize; 3]| {
         wait_for("the placement change", || async {
             cluster
@@ -195,11 +208,13 @@ async fn leader_with_missing_files_steps_down() {
         })
         .await
     };
+
     place([first, other, lagging]).await;
     wait_for("the preferred leader to be elected", || async {
         (cluster.wait_for_leader(SHARD).await == first).then_some(())
     })
     .await;
+
     cluster
         .blocked_downloads
         .send_modify(|blocked| _ = blocked.insert(id(lagging).to_string()));
@@ -209,12 +224,14 @@ async fn leader_with_missing_files_steps_down() {
         .flush(None)
         .await
         .unwrap();
+
     place([lagging, other, first]).await;
     let applied = |i: usize| cluster.node(i).status_service().shard_status()[0].applied;
     wait_for("the follower to apply all entries", || async {
         (applied(lagging) == applied(first)).then_some(())
     })
     .await;
+
     wait_for("a new leader", || async {
         cluster.node(first).transfer_leadership().await;
         (cluster.wait_for_leader(SHARD).await == other).then_some(())
@@ -264,6 +281,7 @@ async fn flush_completes_across_a_leader_change() {
     for round in 2..8 {
         let leader = cluster.wait_for_leader(SHARD).await;
         write_points(&nodes[leader], &table, round, 0..10, &mut rows).await;
+
         let flushes = (0..3).map(|i| {
             let nodes = &nodes;
             let table = table.id;
@@ -289,6 +307,7 @@ async fn flush_completes_across_a_leader_change() {
                 );
             }
         });
+
         tokio::join!(
             nodes[leader].transfer_leadership(),
             futures::future::join_all(flushes)
@@ -304,6 +323,7 @@ async fn table_flush_includes_entries_not_yet_applied() {
     let table = cluster.create_table().await;
     let other = cluster.create_table_named("watch").await;
     let node = cluster.node(0).clone();
+
     let points: Vec<(i64, f64)> = (0..30_000).map(|time| (time, 0.5)).collect();
     for (sequence, table) in [&other, &other, &other, &table].into_iter().enumerate() {
         node.router()
@@ -314,17 +334,20 @@ async fn table_flush_includes_entries_not_yet_applied() {
             .await
             .unwrap();
     }
+
     drop(node);
     for i in 0..3 {
         cluster.kill(i);
     }
     cluster.start(&[0, 1, 2], None).await;
+
     let leader = cluster.node(cluster.wait_for_leader(SHARD).await);
     leader
         .maintenance_service()
         .flush(Some(table.id))
         .await
         .unwrap();
+
     let files = leader.status_service().files();
     let rows: u64 = files
         .iter()
@@ -345,6 +368,7 @@ async fn files_that_no_quorum_fetched_are_reused_on_retry() {
                 node.maintenance_service().flush(None).await
             }
         };
+
         cluster.file_requests_to_fail.store(usize::MAX, Relaxed);
         let (leader, created) = loop {
             let leader = cluster.wait_for_leader(SHARD).await;
@@ -355,6 +379,7 @@ async fn files_that_no_quorum_fetched_are_reused_on_retry() {
                     .expect_err("no follower can fetch files");
                 assert!(error.to_string().contains("no quorum"), "{error}");
             }
+
             // A new leader would write its own files.
             if cluster.wait_for_leader(SHARD).await == leader {
                 break (
@@ -368,6 +393,7 @@ async fn files_that_no_quorum_fetched_are_reused_on_retry() {
             }
         };
         assert_eq!(created.len(), 1, "{created:?}");
+
         cluster.file_requests_to_fail.store(0, Relaxed);
         run_job(cluster.node(leader).clone()).await.unwrap();
         assert_eq!(cluster.live_files(leader).len(), files);

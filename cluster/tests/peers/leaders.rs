@@ -266,6 +266,7 @@ async fn reads_are_linearizable_during_leadership_transfers() {
     let shard = ShardId(0);
     let table = cluster.create_table().await;
     let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
+
     let acknowledged = watch::Sender::new(0);
     let reads_done = AtomicUsize::new(0);
     let writing = async {
@@ -273,6 +274,7 @@ async fn reads_are_linearizable_during_leadership_transfers() {
         for round in 0..ROUNDS {
             write_points(&nodes[round as usize % 3], &table, round, 0..1, &mut rows).await;
             acknowledged.send_replace(rows.len());
+
             // Make sure that each round is read, and change the leader every few rounds.
             let reads_before = reads_done.load(Relaxed);
             wait_for("a read", || async {
@@ -287,6 +289,7 @@ async fn reads_are_linearizable_during_leadership_transfers() {
         }
         acknowledged.send_replace(usize::MAX);
     };
+
     let reading = nodes.iter().map(|node| async {
         loop {
             let before = *acknowledged.borrow();
@@ -306,6 +309,7 @@ async fn reads_are_linearizable_during_leadership_transfers() {
             }
         }
     });
+
     tokio::join!(writing, futures::future::join_all(reading));
 }
 
@@ -318,6 +322,7 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let leader = cluster.wait_for_leader(ShardId(0)).await;
     let full = (leader + 1) % 3;
     let used: u64 = cluster.hosts[full]
@@ -327,6 +332,7 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
         .map(|(_, bytes)| bytes)
         .sum();
     cluster.hosts[full].disk.set_capacity(used);
+
     // Write more than the follower's preallocated WAL segments can hold.
     let mut round = 1;
     let node = cluster.node(leader).clone();
@@ -342,6 +348,7 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
         )
         .len()
     };
+
     loop {
         for _ in 0..20 {
             write_points(&node, &table, round, 0..400, &mut rows).await;
@@ -354,6 +361,7 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
         assert!(round < 10_000, "the follower's disk never filled up");
     }
     assert_eq!(cluster.read_rows(&table).await.len(), rows.len());
+
     let stalled = async || {
         node.status_service()
             .cluster_shard_stats()
@@ -391,17 +399,20 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
             .into_iter()
             .map(|(time, celsius)| (("phone-x".to_owned(), NOW.0 + time), celsius)),
     );
+
     let wal_bytes = || node.status_service().shard_status()[0].wal_bytes;
     wait_for("the leader to purge its WAL", || async {
         (wal_bytes() < 7 << 20).then_some(())
     })
     .await;
+
     cluster.hosts[full].disk.set_capacity(u64::MAX);
     wait_for_rows(cluster.node(full), &table, &rows).await;
     wait_for("the stall to clear", || async {
         stalled().await.is_empty().then_some(())
     })
     .await;
+
     write_points(&node, &table, round, 0..40, &mut rows).await;
     wait_for_rows(cluster.node(full), &table, &rows).await;
 }
@@ -414,6 +425,7 @@ async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
     let mut rows = Rows::new();
     let shard = ShardId(0);
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let preferred = (0..3)
         .find(|&i| cluster.node(i).node_id() == cluster.node(i).metadata().replicas(shard)[0])
         .unwrap();
@@ -424,12 +436,14 @@ async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
         preferred_is_leader().await.then_some(())
     })
     .await;
+
     let stall = cluster.hosts[preferred].sync_gate.close();
     let flush = tokio::spawn(async move { node.maintenance_service().flush(None).await });
     wait_for("a new leader", || async {
         (!preferred_is_leader().await).then_some(())
     })
     .await;
+
     write_points(other, &table, 1, 0..40, &mut rows).await;
     wait_for("a flush by the new leader", || async {
         tokio::time::timeout(
@@ -441,6 +455,7 @@ async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
         .ok()
     })
     .await;
+
     drop(stall);
     flush.await.unwrap().unwrap();
     wait_for("the preferred leader to be re-elected", || async {
@@ -458,6 +473,7 @@ async fn leader_without_inbound_connectivity_steps_down() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     let shard = ShardId(0);
+
     let firewalled = cluster.wait_for_leader(shard).await;
     cluster.hosts[firewalled]
         .running
@@ -466,6 +482,7 @@ async fn leader_without_inbound_connectivity_steps_down() {
         .shutdown_tx
         .send(true)
         .unwrap();
+
     let firewalled_id = cluster.node(firewalled).node_id();
     let other = cluster.node((firewalled + 1) % 3);
     wait_for("a new leader", || async {
@@ -483,6 +500,7 @@ async fn leader_without_inbound_connectivity_steps_down() {
             .ok()
     })
     .await;
+
     write_points(other, &table, 0, 0..40, &mut rows).await;
     wait_for_rows(other, &table, &rows).await;
 }
@@ -649,11 +667,13 @@ async fn concurrent_requests_for_a_file_download_it_once() {
     cluster.start(&[0, 1, 2], Some(3)).await;
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
+
     let leader = cluster.wait_for_leader(ShardId(0)).await;
     let slow = (leader + 1) % 3;
     cluster
         .blocked_downloads
         .send_replace(HashSet::from([cluster.node(slow).node_id().to_string()]));
+
     for round in 0..2 {
         write_points(cluster.node(0), &table, round, 0..40, &mut rows).await;
         cluster
@@ -663,6 +683,7 @@ async fn concurrent_requests_for_a_file_download_it_once() {
             .await
             .unwrap();
     }
+
     let files = cluster.hosts[slow].disk.files();
     let incoming = files
         .iter()
@@ -670,6 +691,7 @@ async fn concurrent_requests_for_a_file_download_it_once() {
         .count();
     cluster.blocked_downloads.send_replace(HashSet::new());
     assert_eq!(incoming, 2, "{files:?}");
+
     wait_for("the slow follower to have both files", || async {
         (cluster.node(slow).status_service().files()
             == cluster.node(leader).status_service().files())
@@ -698,11 +720,13 @@ async fn member_behind_the_purged_log_catches_up_from_files() {
     let shard = ShardId(0);
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let offline = (0..3)
         .find(|i| Some(cluster.node(*i).node_id()) != cluster.node(0).router().leader(shard))
         .unwrap();
     cluster.kill(offline);
     let online = (offline + 1) % 3;
+
     for round in 1..4 {
         write_points(cluster.node(online), &table, round, 0..40, &mut rows).await;
         cluster
@@ -712,6 +736,7 @@ async fn member_behind_the_purged_log_catches_up_from_files() {
             .await
             .unwrap();
     }
+
     cluster
         .node(online)
         .maintenance_service()
@@ -719,6 +744,7 @@ async fn member_behind_the_purged_log_catches_up_from_files() {
         .await
         .unwrap();
     write_points(cluster.node(online), &table, 9, 0..40, &mut rows).await;
+
     cluster.start(&[offline], None).await;
     let node = cluster.node(offline).clone();
     wait_for("the member to catch up", || async {
@@ -881,6 +907,7 @@ async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
         // The follower would not vote for a candidate that is missing one of its entries.
         wait_for_rows(cluster.node(i), &table, &rows).await;
     }
+
     let old = cluster.wait_for_leader(shard).await;
     let new = (old + 1) % 3;
     let follower = (old + 2) % 3;
@@ -890,6 +917,7 @@ async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
         (at_follower.router().leader(shard) == Some(at_new.node_id())).then_some(())
     })
     .await;
+
     // The old leader does not have this entry, so it cannot be re-elected.
     write_points(&at_new, &table, 0, 0..1, &mut rows).await;
     let age = || at_follower.router().read_stale(shard).unwrap().1;
@@ -900,6 +928,7 @@ async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
         age().filter(|age| *age < written.elapsed())
     })
     .await;
+
     cluster.set_connectivity(|_, _| false);
     let before = wait_for("heartbeats to stop", || async {
         age().filter(|age| *age > Duration::from_millis(500))
@@ -912,6 +941,7 @@ async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
         (at_old.router().leader(shard) != Some(at_old.node_id())).then_some(())
     })
     .await;
+
     let elapsed = since.elapsed();
     assert!(
         age().unwrap() >= before + elapsed,

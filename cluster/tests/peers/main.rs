@@ -138,6 +138,7 @@ impl TestCluster {
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
             .with_test_writer()
             .try_init();
+
         let host = |(i, roles): (usize, &&str)| {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             listener.set_nonblocking(true).unwrap();
@@ -153,6 +154,7 @@ impl TestCluster {
                 running: None,
             }
         };
+
         TestCluster {
             hosts: roles.iter().enumerate().map(host).collect(),
             shards,
@@ -184,6 +186,7 @@ impl TestCluster {
             should_panic: host.should_panic.clone(),
             listing_threads,
         };
+
         ClusterOptions {
             node: host.name.clone(),
             data_dir: PathBuf::from("/data"),
@@ -261,6 +264,7 @@ impl TestCluster {
     fn listen(&self, i: usize, server: Arc<PeerServer>) -> watch::Sender<bool> {
         let listener = TcpListener::from_std(self.hosts[i].listener.try_clone().unwrap()).unwrap();
         let (shutdown_tx, shutdown_rx) = watch::channel(false);
+
         let cut_links = self.cut_links.clone();
         let file_requests_to_fail = self.file_requests_to_fail.clone();
         let blocked_downloads = self.blocked_downloads.clone();
@@ -269,6 +273,7 @@ impl TestCluster {
         let authenticator = server.clone();
         let download_delay = self.download_delay;
         let status_probes = self.status_probes.clone();
+
         let handler = move |request: http::Request<hyper::body::Incoming>| {
             let server = server.clone();
             let cut_links = cut_links.clone();
@@ -278,6 +283,7 @@ impl TestCluster {
             status_probes.fetch_add(usize::from(is_status_probe), Relaxed);
             let should_drop = drop_status_probes.load(Relaxed) && is_status_probe;
             let mut delayed_links = delayed_links.subscribe();
+
             async move {
                 let sender = request
                     .headers()
@@ -289,6 +295,7 @@ impl TestCluster {
                     // Drop the request silently.
                     return std::future::pending().await;
                 }
+
                 delayed_links
                     .wait_for(|delayed_links| !delayed_links.contains(&(sender.clone(), i)))
                     .await
@@ -296,6 +303,7 @@ impl TestCluster {
                 if !request.uri().path().ends_with("/file") {
                     return server.handle(request).await;
                 }
+
                 if file_requests_to_fail
                     .fetch_update(Relaxed, Relaxed, |remaining| remaining.checked_sub(1))
                     .is_ok()
@@ -305,6 +313,7 @@ impl TestCluster {
                         .body(full_body("not now"))
                         .unwrap();
                 }
+
                 let delay_body = |body| async move {
                     blocked
                         .wait_for(|blocked| !blocked.contains(&sender))
@@ -318,6 +327,7 @@ impl TestCluster {
                 })
             }
         };
+
         tokio::spawn(listener::serve(
             listener,
             None,
@@ -441,6 +451,7 @@ impl TestCluster {
         let offline = (leader + 1) % self.hosts.len();
         self.kill(offline);
         let node = self.node(leader).clone();
+
         // Write duplicates, which have no effect, until the entries no longer fit in the log cache.
         let points: Vec<(i64, f64)> = (0..20_000)
             .map(|time| (time, (time as f64).sin()))
@@ -454,11 +465,13 @@ impl TestCluster {
                 .await
                 .expect("a quorum is available");
         }
+
         self.prevent_rebuild(leader, shard);
         let disk = &self.hosts[leader].disk;
         let (path, offset) =
             find_in_wal(disk, shard, b"rotten-0").expect("the first write is in the WAL");
         disk.flip_bit(&path, offset, 3);
+
         self.start(&[offline], None).await;
         let reason = wait_for("the leader to detect the corruption", || async {
             node.status_service()
@@ -660,6 +673,7 @@ async fn write_points(
             }
         }
     });
+
     futures::future::join_all(writes).await;
     rows.extend(devices.map(|device| ((format!("phone-{device}"), NOW.0 + round), device as f64)));
 }

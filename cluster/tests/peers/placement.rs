@@ -17,6 +17,7 @@ async fn one_node_grows_into_three() {
         .flush(None)
         .await
         .unwrap();
+
     cluster.start(&[1, 2], None).await;
     write_points(cluster.node(1), &table, 1, 0..40, &mut rows).await;
     let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
@@ -37,6 +38,7 @@ async fn one_node_grows_into_three() {
         },
     )
     .await;
+
     assert_eq!(cluster.read_rows(&table).await, rows);
     for node in &nodes {
         wait_for_rows(node, &table, &rows).await;
@@ -50,6 +52,7 @@ async fn shards_move_off_a_draining_node_during_writes() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let drained = cluster.node(0).node_id();
     cluster
         .node(1)
@@ -57,6 +60,7 @@ async fn shards_move_off_a_draining_node_during_writes() {
         .set_node_state(drained, cluster::NodeState::Draining)
         .await
         .unwrap();
+
     let mut round = 1;
     loop {
         write_points(cluster.node(1), &table, round, 0..40, &mut rows).await;
@@ -72,6 +76,7 @@ async fn shards_move_off_a_draining_node_during_writes() {
         }
         assert!(round < 10_000, "the drain never finished");
     }
+
     assert!(cluster.node(1).metadata().shards().iter().all(|shard| {
         !cluster
             .node(1)
@@ -110,6 +115,7 @@ async fn departing_member_serves_after_a_restart_until_it_is_removed() {
         || async { (!cluster.node(0).metadata().replicas(shard).contains(&ids[0])).then_some(()) },
     )
     .await;
+
     for i in 0..3 {
         cluster.kill(i);
         cluster.hosts[i].disk = cluster.hosts[i].disk.power_loss(i as u64);
@@ -118,6 +124,7 @@ async fn departing_member_serves_after_a_restart_until_it_is_removed() {
     cluster.start(&[0, 1], None).await;
     write_points(cluster.node(1), &table, 1, 0..40, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
+
     cluster.start(&[2, 3], None).await;
     wait_for("the move to finish", || async {
         let moved = cluster
@@ -131,6 +138,7 @@ async fn departing_member_serves_after_a_restart_until_it_is_removed() {
         (moved && cluster.node(0).router().read_stale(shard).is_err()).then_some(())
     })
     .await;
+
     write_points(cluster.node(2), &table, 2, 0..40, &mut rows).await;
     for i in 1..4 {
         wait_for_rows(cluster.node(i), &table, &rows).await;
@@ -148,6 +156,7 @@ async fn shard_moved_back_to_its_initial_node_is_not_bootstrapped_again() {
     let shard = ShardId(0);
     let ids = [cluster.node(0).node_id(), cluster.node(1).node_id()];
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     for (round, (from, to)) in [(0, 1), (1, 0), (0, 1), (1, 0)].into_iter().enumerate() {
         cluster
             .node(0)
@@ -155,6 +164,7 @@ async fn shard_moved_back_to_its_initial_node_is_not_bootstrapped_again() {
             .set_placement(shard, vec![ids[from]], vec![ids[to]])
             .await
             .unwrap();
+
         // Whichever node receives the requests, acknowledged writes survive and no leader is
         // missing rows.
         let mut attempts = 0;
@@ -176,6 +186,7 @@ async fn shard_moved_back_to_its_initial_node_is_not_bootstrapped_again() {
                     rows.len()
                 );
             }
+
             attempts += 1;
             assert!(attempts < 10_000, "the move never finished");
         }
@@ -192,6 +203,7 @@ async fn running_query_completes_after_its_shard_moves_away() {
     cluster.start(&[1], None).await;
     let shard = ShardId(0);
     let table = cluster.create_table().await;
+
     let node = cluster.node(0);
     node.router()
         .write(
@@ -208,6 +220,7 @@ async fn running_query_completes_after_its_shard_moves_away() {
         .await
         .unwrap();
     node.maintenance_service().flush(None).await.unwrap();
+
     let view = node.router().read(shard).await.unwrap();
     let time_ranges = view
         .time_ranges(&full_scan(&table), ScanDirection::Newest)
@@ -227,6 +240,7 @@ async fn running_query_completes_after_its_shard_moves_away() {
         .set_placement(shard, vec![node.node_id()], vec![cluster.node(1).node_id()])
         .await
         .unwrap();
+
     let shard_files = || -> Vec<PathBuf> {
         let files = cluster.hosts[0]
             .disk
@@ -243,6 +257,7 @@ async fn running_query_completes_after_its_shard_moves_away() {
     })
     .await;
     assert_eq!(rows_in(&view, 1).expect("the files still exist"), 1);
+
     drop(view);
     wait_for("the replica's files to be removed", || async {
         shard_files().is_empty().then_some(())
@@ -261,6 +276,7 @@ async fn replica_is_removed_only_after_its_replacement_has_all_files() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     cluster
         .node(0)
         .placement_service()
@@ -272,6 +288,7 @@ async fn replica_is_removed_only_after_its_replacement_has_all_files() {
         .await
         .unwrap();
     wait_for_rows(cluster.node(1), &table, &rows).await;
+
     cluster.file_requests_to_fail.store(8, Relaxed);
     write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
     // While both replicas vote, the flush waits for the other one to fetch its files.
@@ -288,6 +305,7 @@ async fn replica_is_removed_only_after_its_replacement_has_all_files() {
             .then_some(())
     })
     .await;
+
     write_points(cluster.node(1), &table, 2, 0..40, &mut rows).await;
     cluster
         .node(1)
@@ -307,12 +325,14 @@ async fn departing_leader_transfers_to_the_first_complete_replica() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let leader = wait_for("the preferred leader to be elected", || async {
         let leader = cluster.wait_for_leader(shard).await;
         (cluster.node(leader).metadata().replicas(shard)[0] == cluster.node(leader).node_id())
             .then_some(leader)
     })
     .await;
+
     let ids: Vec<_> = (0..4).map(|i| cluster.node(i).node_id()).collect();
     let original = cluster.node(leader).metadata().replicas(shard);
     let remaining: Vec<_> = original
@@ -325,6 +345,7 @@ async fn departing_leader_transfers_to_the_first_complete_replica() {
         .copied()
         .find(|id| !original.contains(id))
         .unwrap();
+
     let full = &cluster.hosts[ids.iter().position(|id| *id == remaining[0]).unwrap()].disk;
     full.set_capacity(full.files().iter().map(|(_, bytes)| bytes).sum());
     cluster
@@ -333,6 +354,7 @@ async fn departing_leader_transfers_to_the_first_complete_replica() {
         .flush(None)
         .await
         .unwrap();
+
     cluster
         .node(leader)
         .placement_service()
@@ -357,11 +379,13 @@ async fn status_reports_actual_replicas_not_the_target_placement() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.replicas = Some(1);
     cluster.start(&[0, 1, 2, 3], Some(4)).await;
+
     let shard = ShardId(0);
     let holder = cluster.wait_for_leader(shard).await;
     let [offline, other] = [1, 2].map(|i| (holder + i) % 4);
     let from = cluster.node(holder).node_id();
     let to = cluster.node(offline).node_id();
+
     cluster.kill(offline);
     wait_for("the move to be committed", || async {
         cluster
@@ -378,6 +402,7 @@ async fn status_reports_actual_replicas_not_the_target_placement() {
             .then_some(())
     })
     .await;
+
     let holders = [cluster.hosts[holder].name.clone()];
     assert_eq!(
         cluster
@@ -399,6 +424,7 @@ async fn status_reports_actual_replicas_not_the_target_placement() {
             .replicas,
         holders
     );
+
     // The holder is temporarily unresponsive.
     assert_eq!(
         cluster.node(other).status_service().shard_status()[0].replicas,
@@ -414,6 +440,7 @@ async fn storage_node_marked_dead_rejoins_when_it_returns() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let offline = cluster.node(3).node_id();
     cluster.kill(3);
     let state = |cluster: &TestCluster| {
@@ -427,6 +454,7 @@ async fn storage_node_marked_dead_rejoins_when_it_returns() {
         (state(&cluster) == Some(cluster::NodeState::Gone)).then_some(())
     })
     .await;
+
     wait_for("its replicas to be rebuilt elsewhere", || async {
         cluster
             .node(0)
@@ -444,11 +472,13 @@ async fn storage_node_marked_dead_rejoins_when_it_returns() {
     })
     .await;
     write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
+
     cluster.start(&[3], None).await;
     wait_for("the node to become active again", || async {
         (state(&cluster) == Some(cluster::NodeState::Active)).then_some(())
     })
     .await;
+
     // Its peers accept its messages again, so it can lead a shard.
     let shard = cluster.node(0).metadata().shards()[0];
     let original = cluster.node(0).metadata().replicas(shard);
@@ -475,6 +505,7 @@ async fn storage_node_marked_dead_rejoins_when_it_returns() {
         .then_some(())
     })
     .await;
+
     write_points(cluster.node(1), &table, 2, 0..40, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
 }
@@ -510,10 +541,12 @@ async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let disk = &cluster.hosts[4].disk;
     disk.set_capacity(3 << 20);
     disk.fail_file_creation("/data/shards".as_ref(), std::io::ErrorKind::StorageFull);
     cluster.start(&[4], None).await;
+
     let small = cluster.node(4).node_id();
     let nodes = [0, 1, 2].map(|i| cluster.node(i).clone());
     for &shard in &nodes[0].metadata().shards()[..2] {
@@ -534,6 +567,7 @@ async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
         })
         .await;
     }
+
     cluster.kill(3);
     let alive_ids = nodes.each_ref().map(|node| node.node_id());
     wait_for("the dead node's replicas to be rebuilt", || async {
@@ -552,6 +586,7 @@ async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
             .then_some(())
     })
     .await;
+
     write_points(&nodes[0], &table, 1, 0..40, &mut rows).await;
     for node in &nodes {
         wait_for_rows(node, &table, &rows).await;
@@ -562,6 +597,7 @@ async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
 async fn replicas_of_a_dead_node_avoid_a_full_disk() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.start(&[0, 1, 2, 3], Some(4)).await;
+
     // This node has the lowest id, so it would be chosen among equally loaded nodes.
     cluster.hosts[4].disk.set_capacity(3 << 20);
     cluster.start(&[4], None).await;
@@ -574,6 +610,7 @@ async fn replicas_of_a_dead_node_avoid_a_full_disk() {
             .iter()
             .all(|other| small <= other.id)
     );
+
     wait_for("the node to respond to a liveness probe", || async {
         node.metadata()
             .voters()
@@ -583,6 +620,7 @@ async fn replicas_of_a_dead_node_avoid_a_full_disk() {
             .then_some(())
     })
     .await;
+
     let dead = (0..4)
         .find(|&i| node.metadata().replicas(shard).last() == Some(&cluster.node(i).node_id()))
         .unwrap();
@@ -595,6 +633,7 @@ async fn replicas_of_a_dead_node_avoid_a_full_disk() {
             .ok()
     })
     .await;
+
     wait_for("a new placement", || async {
         (!node.metadata().replicas(shard).contains(&dead_id)).then_some(())
     })
@@ -684,12 +723,14 @@ async fn nodes_that_lose_the_storage_role_release_their_replicas() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     for i in [0, 1] {
         cluster.kill(i);
         cluster.hosts[i].roles = "query".parse().unwrap();
     }
     cluster.start(&[0, 1], None).await;
     write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
+
     wait_for("the nodes to release their replicas and votes", || async {
         let has_replicas = |i: usize| {
             cluster
@@ -708,6 +749,7 @@ async fn nodes_that_lose_the_storage_role_release_their_replicas() {
         (!has_replicas(0) && !has_replicas(1) && voter_count == Some(2)).then_some(())
     })
     .await;
+
     // The cluster no longer depends on them.
     cluster.kill(0);
     cluster.kill(1);
@@ -728,6 +770,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..200, &mut rows).await;
+
     let ids: Vec<_> = (0..7).map(|i| cluster.node(i).node_id()).collect();
     let placed = |cluster: &TestCluster, shard| {
         cluster
@@ -738,6 +781,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
             .map(|id| ids.iter().position(|i| i == id).unwrap())
             .collect::<Vec<_>>()
     };
+
     let shards = cluster.node(0).metadata().shards();
     let error = cluster
         .node(0)
@@ -767,6 +811,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
                 <= 2
         })
         .expect("one of seven");
+
     let dead = placed(&cluster, lost);
     let alive = (0..7).find(|i| !dead.contains(i)).unwrap();
     let survivors_of = |cluster: &TestCluster, shard| {
@@ -781,6 +826,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
         .filter(|s| survivors_of(&cluster, *s).len() == 1)
         .collect();
     assert!(!minority.is_empty());
+
     for &shard in &minority {
         let survivor = cluster.node(survivors_of(&cluster, shard)[0]).clone();
         let all = wait_for("a read on the leader", || async {
@@ -801,6 +847,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
         })
         .await;
     }
+
     for &i in &dead {
         cluster.kill(i);
     }
@@ -809,6 +856,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
         node.metadata().refresh().await.ok()
     })
     .await;
+
     let range = |shard| {
         node.shard_map()
             .ranges
@@ -817,6 +865,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
             .cloned()
             .unwrap()
     };
+
     for shard in minority.iter().copied().chain([lost]) {
         let survivors = survivors_of(&cluster, shard);
         let recovered = node.recovery().recover_shard(shard).await.unwrap();
@@ -831,6 +880,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
             assert_eq!(recovered.log_end.unwrap().arrived_ns, Some(NOW.0));
         }
     }
+
     // Only the rows of the shard without a surviving replica are lost.
     let database = node.catalog().database(DATABASE).unwrap().id;
     rows.retain(|(device, _), _| {
@@ -841,6 +891,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
     });
     assert!(rows.len() < 200 && rows.len() > 100);
     assert_eq!(cluster.read_rows(&table).await, rows);
+
     write_points(&node, &table, 1, 0..200, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
     wait_for("three voters for every shard", || async {
@@ -897,12 +948,14 @@ async fn recovery_does_not_remove_a_replica_that_is_still_opening() {
     let shard = ShardId(0);
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let holder_ids = cluster.node(0).metadata().replicas(shard);
     let other = (0..3)
         .find(|i| !holder_ids.contains(&cluster.node(*i).node_id()))
         .expect("one of the three nodes has no replica");
     let holders = [(other + 1) % 3, (other + 2) % 3];
     let client = cluster.node(other).clone();
+
     for i in holders {
         cluster.kill(i);
     }
@@ -932,6 +985,7 @@ async fn recovery_does_not_remove_a_replica_that_is_still_opening() {
         drop(gate_guard);
         recovered
     });
+
     let error = recovered.expect_err("both replicas are intact");
     assert!(
         matches!(&error, cluster::Error::PeerFailed { node, .. } if names.contains(node)),
@@ -956,6 +1010,7 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
         .flush(None)
         .await
         .unwrap();
+
     let from = cluster.wait_for_leader(shard).await;
     let to = (from + 1) % 3;
     let client = cluster.node((from + 2) % 3).clone();
@@ -963,6 +1018,7 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
     cluster
         .blocked_downloads
         .send_replace(HashSet::from([destination.to_string()]));
+
     client
         .placement_service()
         .set_placement(shard, vec![source], vec![destination])
@@ -976,11 +1032,13 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
             .then_some(())
     })
     .await;
+
     cluster.kill(from);
     wait_for("a new metadata leader", || async {
         client.metadata().refresh().await.ok()
     })
     .await;
+
     let recovered = client.recovery().recover_shard(shard).await.unwrap();
     assert_eq!(
         (recovered.node, recovered.log_end),
@@ -990,6 +1048,7 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
         client.metadata().node(source).unwrap().is_removed,
         "the old node could otherwise return with a diverged replica"
     );
+
     let mut rows = Rows::new();
     write_points(&client, &table, 1, 0..40, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
@@ -1003,6 +1062,7 @@ async fn recovered_replica_serves_no_partial_data() {
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
     let table = cluster.create_table().await;
     let shard = ShardId(0);
+
     let dead: Vec<usize> = (0..5)
         .filter(|i| {
             cluster
@@ -1015,6 +1075,7 @@ async fn recovered_replica_serves_no_partial_data() {
     let node = cluster
         .node((0..5).find(|i| !dead.contains(i)).unwrap())
         .clone();
+
     let points: Vec<(i64, f64)> = (0..30_000).map(|time| (time, 0.5)).collect();
     for device in 0..10 {
         let (_, request) = shard_write(&node, &table, device, &format!("phone-{device}"), &points);
@@ -1023,6 +1084,7 @@ async fn recovered_replica_serves_no_partial_data() {
             node.maintenance_service().flush(None).await.unwrap();
         }
     }
+
     let survivor = cluster.wait_for_leader(shard).await;
     for &i in &dead {
         cluster.kill(i);
@@ -1036,6 +1098,7 @@ async fn recovered_replica_serves_no_partial_data() {
     let restarted = [survivor];
     let ((), recovered) = tokio::join!(cluster.start(&restarted, None), recovered);
     assert_eq!(recovered.lost.len(), 2);
+
     let (stale, age) = cluster.node(survivor).router().read_stale(shard).unwrap();
     let view = cluster.node(survivor).router().read(shard).await.unwrap();
     assert_eq!(scan_rows(&view, &table).len(), 300_000);
@@ -1054,6 +1117,7 @@ async fn wiped_replica_rejoins_with_a_new_id() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     for round in 1..3 {
         let leader = cluster.wait_for_leader(ShardId(0)).await;
         let victim = if round == 1 { leader } else { (leader + 1) % 3 };
@@ -1064,6 +1128,7 @@ async fn wiped_replica_rejoins_with_a_new_id() {
             .remove_dir_all(&PathBuf::from("/data/shards/0"))
             .unwrap();
         write_points(cluster.node(others[0]), &table, 2 * round, 0..40, &mut rows).await;
+
         // Restart twice: the second startup must not mistake the new replica for the old one
         // either.
         cluster.start(&[victim], None).await;
@@ -1074,6 +1139,7 @@ async fn wiped_replica_rejoins_with_a_new_id() {
             (scan_rows(&node.router().read_stale(ShardId(0)).ok()?.0, &table) == rows).then_some(())
         })
         .await;
+
         let client = cluster.node(others[0]).clone();
         let id = node.node_id();
         wait_for("the replica to become a voter under its new id", || async {
@@ -1096,6 +1162,7 @@ async fn wiped_replica_rejoins_with_a_new_id() {
         })
         .await;
         drop((client, node));
+
         // With one of the other nodes down, no write is acknowledged without the new replica.
         cluster.kill(others[0]);
         write_points(
@@ -1120,11 +1187,13 @@ async fn wiped_replica_does_not_acknowledge_for_its_predecessor() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let old = cluster.wait_for_leader(ShardId(0)).await;
     let wiped = (old + 1) % 3;
     let offline = (old + 2) % 3;
     cluster.partition(&[&[old], &[wiped, offline]]);
     write_points(cluster.node(offline), &table, 1, 0..40, &mut rows).await;
+
     cluster.kill(offline);
     cluster.kill(wiped);
     cluster.hosts[wiped]
@@ -1133,6 +1202,7 @@ async fn wiped_replica_does_not_acknowledge_for_its_predecessor() {
         .unwrap();
     cluster.heal();
     cluster.start(&[wiped], None).await;
+
     let (range, lost) = shard_write(cluster.node(old), &table, 9, "device-1", &[(9, 9.0)]);
     for victim in [old, wiped] {
         let node = cluster.node(victim).clone();
@@ -1149,6 +1219,7 @@ async fn wiped_replica_does_not_acknowledge_for_its_predecessor() {
             );
         }
     }
+
     cluster.start(&[offline], None).await;
     write_points(cluster.node(offline), &table, 2, 0..40, &mut rows).await;
     let actual = cluster.read_rows(&table).await;
@@ -1203,6 +1274,7 @@ async fn drop_succeeds_with_an_unreachable_shard_and_reaches_it_later() {
         .flush(None)
         .await
         .unwrap();
+
     let dead = cluster.wait_for_leader(ShardId(0)).await;
     assert!(!cluster.node(dead).status_service().files().is_empty());
     cluster.kill(dead);
@@ -1213,6 +1285,7 @@ async fn drop_succeeds_with_an_unreachable_shard_and_reaches_it_later() {
         .drop_database(DATABASE)
         .await
         .expect("drop commits");
+
     cluster.start(&[dead], None).await;
     wait_for("the rows to be deleted", || async {
         cluster
@@ -1235,6 +1308,7 @@ async fn shard_that_missed_a_drop_rejects_writes_to_the_table() {
         cluster.create_table_named(TABLE).await,
         cluster.create_table_named("watch").await,
     ];
+
     let dead = cluster.wait_for_leader(ShardId(0)).await;
     let alive = (dead + 1) % 3;
     let requests = tables.each_ref().map(|table| {
@@ -1252,6 +1326,7 @@ async fn shard_that_missed_a_drop_rejects_writes_to_the_table() {
             .expect("some device maps to this shard")
             .1
     });
+
     cluster.kill(dead);
     cluster
         .node(alive)
@@ -1259,6 +1334,7 @@ async fn shard_that_missed_a_drop_rejects_writes_to_the_table() {
         .drop_database(DATABASE)
         .await
         .expect("drop commits");
+
     cluster.start(&[dead], None).await;
     cluster
         .node(dead)
@@ -1266,6 +1342,7 @@ async fn shard_that_missed_a_drop_rejects_writes_to_the_table() {
         .refresh()
         .await
         .expect("metadata has a leader");
+
     for (sender, request) in [alive, dead].into_iter().zip(requests) {
         assert_eq!(
             *cluster

@@ -61,6 +61,7 @@ async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
         ),
         "{error}"
     );
+
     cluster.kill(1);
     let (range, lost) = shard_write(&survivor, &table, 9_999, "phone-1", &[(9, 9.0)]);
     let (proposed, written) = tokio::join!(
@@ -88,6 +89,7 @@ async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
                 .is_some()
         );
     }
+
     // The write that the survivor received but could not commit may have been stored after all.
     let actual = cluster.read_rows(&table).await;
     assert!(
@@ -95,6 +97,7 @@ async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
             .all(|(row, value)| actual.get(row) == Some(value))
             && actual.len() <= rows.len() + 1
     );
+
     rows = actual;
     write_points(&survivor, &table, 2, 0..40, &mut rows).await;
     let fresh = add_table(&survivor, "meter").await.unwrap();
@@ -119,6 +122,7 @@ async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
         .await;
     }
     write_points(cluster.node(4), &table, 3, 0..40, &mut rows).await;
+
     // The cluster no longer depends on the survivor.
     drop(survivor);
     cluster.kill(0);
@@ -148,12 +152,14 @@ async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() 
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
     let table = cluster.create_table().await;
+
     cluster.partition(&[&[0, 3], &[1, 2]]);
     let other_side = cluster.node(1).clone();
     wait_for("the other side to commit a change", || async {
         add_table(&other_side, "lost").await.ok()
     })
     .await;
+
     let survivor = cluster.node(0).clone();
     let ingest = cluster.node(3).clone();
     let recovered = wait_for("the other side to be unreachable", || async {
@@ -161,12 +167,14 @@ async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() 
     })
     .await;
     assert_eq!(recovered.lost, ["n2", "n3"]);
+
     // The node may still be waiting for a response from the other side.
     let survivor_table = wait_for("a table to be created on this side", || async {
         add_table(&ingest, "kept").await.ok()
     })
     .await;
     assert!(survivor_table.id.0 > table.id.0 + 1_000);
+
     cluster.heal();
     for i in [1, 2] {
         let reason = tokio::time::timeout(TIMEOUT, cluster.node(i).wait_for_fatal_error())
@@ -174,6 +182,7 @@ async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() 
             .expect("the node learns that it was removed");
         assert!(reason.contains("was removed from the cluster"), "{reason}");
     }
+
     for node in [&survivor, &ingest] {
         node.metadata().refresh().await.unwrap();
         let catalog = node.catalog();
@@ -194,10 +203,12 @@ async fn offline_recovery_lets_a_stopped_node_start_without_peers() {
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
     wait_for_rows(cluster.node(0), &table, &rows).await;
+
     for i in 0..3 {
         cluster.kill(i);
     }
     cluster.hosts[0].disk = cluster.hosts[0].disk.power_loss(7);
+
     let data_dir = PathBuf::from("/data");
     let recovered =
         cluster::recover_metadata_offline(Arc::new(cluster.hosts[0].disk.clone()), &data_dir)
@@ -207,6 +218,7 @@ async fn offline_recovery_lets_a_stopped_node_start_without_peers() {
         (&recovered.lost[..], &recovered.shards[..]),
         (&["n2".to_owned(), "n3".to_owned()][..], &[0][..])
     );
+
     let second_attempt =
         cluster::recover_metadata_offline(Arc::new(cluster.hosts[0].disk.clone()), &data_dir)
             .await
@@ -215,6 +227,7 @@ async fn offline_recovery_lets_a_stopped_node_start_without_peers() {
         matches!(second_attempt, cluster::Error::QuorumNotLost { .. }),
         "{second_attempt}"
     );
+
     cluster.start(&[0], None).await;
     let node = cluster.node(0).clone();
     assert!(
@@ -238,6 +251,7 @@ async fn recovery_of_a_starting_member_uses_newer_metadata_from_other_nodes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
     cluster.create_table().await;
+
     cluster.kill(0);
     let ingest = cluster.node(3).clone();
     let tag = wait_for("the other members to commit a change", || async {
@@ -255,6 +269,7 @@ async fn recovery_of_a_starting_member_uses_newer_metadata_from_other_nodes() {
             .cloned()
     })
     .await;
+
     for i in [1, 2] {
         cluster.kill(i);
     }
@@ -263,6 +278,7 @@ async fn recovery_of_a_starting_member_uses_newer_metadata_from_other_nodes() {
         ingest.recovery().recover_metadata().await.ok()
     });
     let (recovered, ()) = tokio::join!(recovering, cluster.start(&[0], None));
+
     assert_eq!(
         (&recovered.lost[..], &*recovered.node),
         (&["n2".to_owned(), "n3".to_owned()][..], "n1")
@@ -309,6 +325,7 @@ async fn splits_lost_by_the_metadata_are_restored() {
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let before = cluster.hosts[0].disk.kill();
     let mut children = Vec::new();
     for shard in [0, 1, 0] {
@@ -327,12 +344,14 @@ async fn splits_lost_by_the_metadata_are_restored() {
     assert_eq!(children, [1, 2, 3].map(ShardId));
     write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
     wait_for_rows(cluster.node(0), &table, &rows).await;
+
     for i in 0..3 {
         cluster.kill(i);
     }
     let node = cluster.restart_with_old_metadata(&before).await;
     assert_eq!(node.metadata().shards(), [ShardId(0)]);
     node.recovery().recover_shard(ShardId(0)).await.unwrap();
+
     for child in children {
         wait_for("the split to be restored", || async {
             let is_split = node
@@ -349,6 +368,7 @@ async fn splits_lost_by_the_metadata_are_restored() {
         })
         .await;
     }
+
     assert_eq!(cluster.read_rows(&table).await, rows);
     write_points(&node, &table, 2, 0..40, &mut rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
@@ -457,6 +477,7 @@ async fn start_with_lagging_replica() -> (TestCluster, Arc<TableSchema>, Rows, u
         .flush(None)
         .await
         .unwrap();
+
     let leader = cluster.wait_for_leader(shard).await;
     let replicas = cluster.node(0).metadata().replicas(shard);
     let followers: Vec<usize> = (0..5)
@@ -464,6 +485,7 @@ async fn start_with_lagging_replica() -> (TestCluster, Arc<TableSchema>, Rows, u
         .collect();
     let lagging = followers[0];
     wait_for_rows(cluster.node(lagging), &table, &rows).await;
+
     let used: u64 = cluster.hosts[lagging]
         .disk
         .files()
@@ -478,6 +500,7 @@ async fn start_with_lagging_replica() -> (TestCluster, Arc<TableSchema>, Rows, u
         .flush(None)
         .await
         .unwrap();
+
     let applied = |i: usize| cluster.node(i).status_service().shard_status()[0].applied;
     wait_for("the manifest edit to be applied", || async {
         (applied(lagging) >= applied(leader)).then_some(())
@@ -490,6 +513,7 @@ async fn start_with_lagging_replica() -> (TestCluster, Arc<TableSchema>, Rows, u
         ),
         (2, 1)
     );
+
     (cluster, table, rows, lagging, [leader, followers[1]])
 }
 
@@ -505,6 +529,7 @@ async fn recovered_replica_rewrites_files_lost_with_its_peers() {
         node.metadata().refresh().await.ok()
     })
     .await;
+
     assert!(
         node.recovery()
             .recover_shard(ShardId(0))
@@ -517,6 +542,7 @@ async fn recovered_replica_rewrites_files_lost_with_its_peers() {
         (node.status_service().files().len() == 2).then_some(())
     })
     .await;
+
     write_points(&node, &table, 2, 0..40, &mut rows).await;
     node.maintenance_service().flush(None).await.unwrap();
     assert_eq!(
@@ -538,6 +564,7 @@ async fn replica_with_missing_files_recovers_both_halves_of_a_split() {
         start_with_lagging_replica().await;
     let shard = ShardId(0);
     let node = cluster.node(lagging).clone();
+
     cluster.kill(other);
     let child = wait_for("the split to be committed", || async {
         node.placement_service().split_shard(shard, None).await.ok()
@@ -547,17 +574,20 @@ async fn replica_with_missing_files_recovers_both_halves_of_a_split() {
         (node.router().read_stale(shard).ok()?.0.range_version() == model::Epoch(2)).then_some(())
     })
     .await;
+
     cluster.kill(leader);
     cluster.hosts[lagging].disk.set_capacity(u64::MAX);
     wait_for("a new metadata leader", || async {
         node.metadata().refresh().await.ok()
     })
     .await;
+
     let error = node.recovery().recover_shard(child).await.unwrap_err();
     assert!(
         matches!(error, cluster::Error::SplitIncomplete { parent, .. } if parent == shard),
         "{error}"
     );
+
     assert!(
         node.recovery()
             .recover_shard(shard)
@@ -574,6 +604,7 @@ async fn replica_with_missing_files_recovers_both_halves_of_a_split() {
         .log_end
         .is_some()
     );
+
     wait_for("the child shard to appear in every shard map", || async {
         let mut running = cluster
             .hosts
@@ -598,17 +629,20 @@ async fn requested_split_completes_after_its_shard_is_recovered() {
     let shard = ShardId(0);
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let replicas = cluster.node(0).metadata().replicas(shard);
     let holders: Vec<usize> = (0..5)
         .filter(|i| replicas.contains(&cluster.node(*i).node_id()))
         .collect();
     let node = cluster.node(holders[0]).clone();
     wait_for_rows(&node, &table, &rows).await;
+
     holders[1..].iter().for_each(|i| cluster.kill(*i));
     let child = wait_for("the split to be committed", || async {
         node.placement_service().split_shard(shard, None).await.ok()
     })
     .await;
+
     assert!(matches!(
         node.recovery().recover_shard(child).await,
         Err(cluster::Error::SplitIncomplete { .. })
@@ -621,6 +655,7 @@ async fn requested_split_completes_after_its_shard_is_recovered() {
             .log_end
             .is_some()
     );
+
     wait_for("the child shard to appear in every shard map", || async {
         let recovered = node.recovery().recover_shard(child).await;
         assert!(
@@ -676,16 +711,19 @@ async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
     let table = cluster.create_table().await;
     let shard = ShardId(0);
     let mut rows = Rows::new();
+
     let ids: Vec<_> = (0..7).map(|i| cluster.node(i).node_id()).collect();
     let (holders, others) = holders_and_others(&cluster, shard);
     let [removed, stays, survivor] = [holders[0], holders[1], holders[2]];
     let [added, client] = [others[0], others[1]];
     write_points(cluster.node(client), &table, 0, 0..40, &mut rows).await;
     wait_for_rows(cluster.node(survivor), &table, &rows).await;
+
     cluster.kill(survivor);
     let mut with_lost_rows = rows.clone();
     write_points(cluster.node(client), &table, 1, 0..40, &mut with_lost_rows).await;
     wait_for_rows(cluster.node(removed), &table, &with_lost_rows).await;
+
     let old_disk = cluster.hosts[removed].disk.kill();
     move_to(
         &cluster,
@@ -705,6 +743,7 @@ async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
         (!has_shard_files()).then_some(())
     })
     .await;
+
     cluster.kill(stays);
     cluster.kill(added);
     cluster.start(&[survivor], None).await;
@@ -718,6 +757,7 @@ async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
         [removed, stays, added].map(|i| node.metadata().node(ids[i]).unwrap().is_removed),
         [false, true, true]
     );
+
     write_points(&node, &table, 2, 0..40, &mut rows).await;
     let excludes_lost_nodes = |voters: std::collections::BTreeSet<_>| {
         (!voters.contains(&ids[stays]) && !voters.contains(&ids[added])).then_some(())
@@ -727,6 +767,7 @@ async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
         || async { excludes_lost_nodes(node.metadata().voters().await.ok()?) },
     )
     .await;
+
     // Simulate that the node has been down since before it could delete its replica.
     cluster.kill(removed);
     wait_for("the placement change", || async {
@@ -740,10 +781,12 @@ async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
             .ok()
     })
     .await;
+
     let history = std::path::Path::new("/data/history");
     old_disk.set_bytes(history, cluster.hosts[removed].disk.bytes(history));
     cluster.hosts[removed].disk = old_disk;
     cluster.start(&[removed], None).await;
+
     write_points(&node, &table, 3, 0..40, &mut rows).await;
     wait_for_rows(cluster.node(removed), &table, &rows).await;
     assert_eq!(cluster.read_rows(&table).await, rows);
@@ -758,10 +801,12 @@ async fn caught_up_learner_survives_recovery() {
     let shard = ShardId(0);
     let mut rows = Rows::new();
     write_points(cluster.node(0), &table, 0, 0..40, &mut rows).await;
+
     let (holders, others) = holders_and_others(&cluster, shard);
     let leader = cluster.wait_for_leader(shard).await;
     let node = cluster.node(others[0]).clone();
     let offline = others[1];
+
     // No learner is promoted until all learners have caught up.
     let to = [leader, others[0], offline].map(|i| cluster.node(i).node_id());
     cluster.kill(offline);
@@ -772,6 +817,7 @@ async fn caught_up_learner_survives_recovery() {
             .ok()
     })
     .await;
+
     let applied = cluster.node(leader).status_service().shard_status()[0].applied;
     wait_for("the learner to catch up", || async {
         node.status_service()
@@ -781,6 +827,7 @@ async fn caught_up_learner_survives_recovery() {
             .then_some(())
     })
     .await;
+
     holders.iter().for_each(|i| cluster.kill(*i));
     cluster.start(&[offline], None).await;
     let recovered = wait_for("the shard to be recovered", || async {
@@ -799,10 +846,12 @@ async fn new_node_is_not_reported_as_leader_in_place_of_its_namesake() {
     let table = cluster.create_table().await;
     let shard = ShardId(0);
     write_points(cluster.node(0), &table, 0, 0..40, &mut Rows::new()).await;
+
     let leader = cluster.wait_for_leader(shard).await;
     let follower = (leader + 1) % 3;
     let survivor = cluster.node(follower).clone();
     wait_for_rows(&survivor, &table, &cluster.read_rows(&table).await).await;
+
     let dead = [leader, (leader + 2) % 3];
     for i in dead {
         cluster.kill(i);
@@ -810,6 +859,7 @@ async fn new_node_is_not_reported_as_leader_in_place_of_its_namesake() {
     }
     survivor.recovery().recover_metadata().await.unwrap();
     cluster.start(&dead, None).await;
+
     for node in [&survivor, cluster.node(leader)] {
         let status = node
             .status_service()

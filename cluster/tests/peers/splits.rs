@@ -61,6 +61,7 @@ enum KillPoint {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_splits_under_writes_survive_a_power_loss() {
     let (mut cluster, table, mut rows) = three_nodes_with_one_shard().await;
+
     let mut round = 2;
     for (shard, expected) in [(0, 1), (1, 2)] {
         let child = cluster
@@ -70,6 +71,7 @@ async fn two_splits_under_writes_survive_a_power_loss() {
             .await
             .unwrap();
         assert_eq!(child, ShardId(expected));
+
         while cluster.node(2).shard_map().range_of_shard(child).is_none() {
             write_points(cluster.node(2), &table, round, 0..40, &mut rows).await;
             round += 1;
@@ -79,6 +81,7 @@ async fn two_splits_under_writes_survive_a_power_loss() {
         round += 1;
         cluster.wait_for_split(ShardId(shard), child).await;
     }
+
     let map = cluster.node(0).shard_map();
     assert_eq!(
         map.ranges
@@ -88,6 +91,7 @@ async fn two_splits_under_writes_survive_a_power_loss() {
         [(0, 2), (1, 3), (2, 3)]
     );
     assert_eq!(cluster.read_rows(&table).await, rows);
+
     wait_for("a compaction of all shards", || async {
         cluster
             .node(0)
@@ -98,6 +102,7 @@ async fn two_splits_under_writes_survive_a_power_loss() {
     })
     .await;
     assert_eq!(cluster.read_rows(&table).await, rows);
+
     let files: u64 = cluster
         .node(0)
         .status_service()
@@ -112,6 +117,7 @@ async fn two_splits_under_writes_survive_a_power_loss() {
         rows.len() as u64,
         "after a compaction, each row must be stored only in its own shard"
     );
+
     for i in 0..3 {
         cluster.kill(i);
         cluster.hosts[i].disk = cluster.hosts[i].disk.power_loss(i as u64);
@@ -161,12 +167,14 @@ async fn compaction_during_a_split_keeps_each_row_once() {
                 .await
                 .unwrap();
         }
+
         let child = cluster
             .node(1)
             .placement_service()
             .split_shard(ShardId(shard), None)
             .await
             .unwrap();
+
         // Compact repeatedly, from before the first step of the split until after its last.
         wait_for("a compaction that started after the split", || async {
             let is_split = cluster
@@ -180,6 +188,7 @@ async fn compaction_during_a_split_keeps_each_row_once() {
                 .compact(None)
                 .await
                 .unwrap();
+
             let files = cluster
                 .node(host)
                 .status_service()
@@ -194,6 +203,7 @@ async fn compaction_during_a_split_keeps_each_row_once() {
             is_split.then_some(())
         })
         .await;
+
         cluster.wait_for_split(ShardId(shard), child).await;
     }
     assert_eq!(cluster.read_rows(&table).await, rows);
@@ -209,12 +219,14 @@ async fn split_survives_leader_failure_and_the_restarted_node_gets_both_halves()
         let shard = ShardId(0);
         let leader = cluster.wait_for_leader(shard).await;
         let other = (leader + 1) % 3;
+
         let child = cluster
             .node(other)
             .placement_service()
             .split_shard(shard, None)
             .await
             .unwrap();
+
         if kill_point == KillPoint::Applied {
             let range_is_split = || async {
                 (cluster
@@ -229,10 +241,12 @@ async fn split_survives_leader_failure_and_the_restarted_node_gets_both_halves()
             };
             wait_for("the leader to have split its range", range_is_split).await;
         }
+
         cluster.kill(leader);
         cluster.hosts[leader].disk = cluster.hosts[leader].disk.power_loss(seed as u64);
         write_points(cluster.node(other), &table, 2, 0..40, &mut rows).await;
         cluster.wait_for_split(shard, child).await;
+
         wait_for("a compaction of both halves", || async {
             cluster
                 .node(other)
@@ -242,12 +256,14 @@ async fn split_survives_leader_failure_and_the_restarted_node_gets_both_halves()
                 .ok()
         })
         .await;
+
         write_points(cluster.node(other), &table, 3, 0..40, &mut rows).await;
         assert_eq!(
             cluster.read_rows(&table).await,
             rows,
             "leader killed at {kill_point:?}"
         );
+
         cluster.start(&[leader], None).await;
         cluster.wait_for_split(shard, child).await;
         wait_for_rows(cluster.node(leader), &table, &rows).await;
@@ -325,10 +341,12 @@ async fn flush_covers_a_shard_missing_from_a_stale_shard_map() {
     cluster.start(&[1], None).await;
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
+
     let storage = cluster.node(0).clone();
     let query_node = cluster.node(1).clone();
     let delayed_links = cluster.delayed_links.clone();
     delayed_links.send_replace(HashSet::from([(query_node.node_id().to_string(), 0)]));
+
     let child = storage
         .placement_service()
         .split_shard(ShardId(0), None)
@@ -338,8 +356,10 @@ async fn flush_covers_a_shard_missing_from_a_stale_shard_map() {
         storage.shard_map().range_of_shard(child).cloned()
     })
     .await;
+
     write_points(&storage, &table, 0, 0..40, &mut rows).await;
     assert!(query_node.shard_map().range_of_shard(child).is_none());
+
     let (flushed, ()) = tokio::join!(query_node.maintenance_service().flush(None), async {
         drop(delayed_links.send_replace(HashSet::new()))
     });
@@ -362,6 +382,7 @@ async fn split_succeeds_during_a_replica_move() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.replicas = Some(2);
     cluster.start(&[0, 1, 2], Some(3)).await;
+
     let shard = ShardId(0);
     let table = cluster.create_table().await;
     let mut rows = Rows::new();
@@ -372,9 +393,11 @@ async fn split_succeeds_during_a_replica_move() {
         .flush(None)
         .await
         .unwrap();
+
     let leader = cluster.wait_for_leader(shard).await;
     let original = cluster.node(0).metadata().replicas(shard);
     let has_replica = |i: &usize| original.contains(&cluster.node(*i).node_id());
+
     let source = (0..3)
         .find(|i| *i != leader && has_replica(i))
         .expect("two nodes have a replica");
@@ -383,6 +406,7 @@ async fn split_succeeds_during_a_replica_move() {
         .expect("one node has no replica");
     let [leader_id, source_id, destination_id] =
         [leader, source, destination].map(|i| cluster.node(i).node_id());
+
     let blocked = cluster.blocked_downloads.clone();
     blocked.send_replace(HashSet::from([destination_id.to_string()]));
     cluster
@@ -391,6 +415,7 @@ async fn split_succeeds_during_a_replica_move() {
         .set_placement(shard, original.clone(), vec![leader_id, destination_id])
         .await
         .unwrap();
+
     wait_for("a file transfer to start", || async {
         let files = cluster.hosts[destination].disk.files();
         files
@@ -405,6 +430,7 @@ async fn split_succeeds_during_a_replica_move() {
     let leader_node = cluster.node(leader).clone();
     let source_node = cluster.node(source).clone();
     let task_blocked = blocked.clone();
+
     let blocker = tokio::spawn(async move {
         while leader_node
             .router()
@@ -416,6 +442,7 @@ async fn split_succeeds_during_a_replica_move() {
         {
             tokio::task::yield_now().await;
         }
+
         if source_node.router().read_stale(shard).is_ok() {
             task_blocked.send_replace(HashSet::from([source_id.to_string()]));
             wait_for("the source replica to be removed", || async {
@@ -429,16 +456,19 @@ async fn split_succeeds_during_a_replica_move() {
         }
         task_blocked.send_replace(HashSet::new());
     });
+
     let child = cluster
         .node(destination)
         .placement_service()
         .split_shard(shard, None)
         .await
         .unwrap();
+
     for round in 1..20 {
         write_points(cluster.node(destination), &table, round, 0..40, &mut rows).await;
     }
     blocked.send_replace(HashSet::new());
+
     wait_for("the child shard to appear in the shard map", || async {
         cluster
             .node(destination)
@@ -447,6 +477,7 @@ async fn split_succeeds_during_a_replica_move() {
             .cloned()
     })
     .await;
+
     write_points(cluster.node(destination), &table, 20, 0..40, &mut rows).await;
     blocker.await.unwrap();
     assert_eq!(cluster.read_rows(&table).await, rows);
@@ -515,6 +546,7 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
         } else {
             (cluster.wait_for_leader(shard).await + 1) % 3
         };
+
         if !while_serving {
             cluster.kill(corrupt);
             cluster.hosts[corrupt]
@@ -523,6 +555,7 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
             cluster.prevent_rebuild(corrupt, shard);
             cluster.start(&[corrupt], None).await;
         }
+
         let child = cluster
             .node(corrupt)
             .placement_service()
@@ -537,8 +570,10 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
                 .cloned()
         })
         .await;
+
         write_points(cluster.node(corrupt), &table, 2, 0..40, &mut rows).await;
         assert_eq!(cluster.read_rows(&table).await, rows);
+
         let status = cluster.node(corrupt).status_service().shard_status();
         assert!(
             status[0]
@@ -547,6 +582,7 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
                 .is_some_and(|reason| reason.contains("corruption in")),
             "{status:?}"
         );
+
         wait_for(
             "the child shard on the node with the corrupt replica",
             || async {
@@ -573,12 +609,14 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_during_a_split_see_each_row_exactly_once() {
     let (cluster, table, rows) = three_nodes_with_one_shard().await;
+
     let child = cluster
         .node(0)
         .placement_service()
         .split_shard(ShardId(0), None)
         .await
         .unwrap();
+
     let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
     let mut reads = 0;
     let mut reads_after_split = 0;
@@ -596,6 +634,7 @@ async fn reads_during_a_split_see_each_row_exactly_once() {
                 .find(|view| view.range_version() == range.version);
             shard_rows.extend(view.map(|view| scan_rows(&view, &table)));
         }
+
         reads += 1;
         assert!(reads < 10_000, "the split never finished");
         if shard_rows.len() == map.ranges.len() {

@@ -62,12 +62,14 @@ fn check_framing(mut rest: &[u8]) -> Result<(), &'static str> {
                 .then_some(())
                 .ok_or("it continues after its end marker");
         }
+
         let message = root_as_message(metadata).map_err(|_| "a message is malformed")?;
         let data_bytes = message.bodyLength() as u64;
         rest = usize::try_from(data_bytes)
             .ok()
             .and_then(|bytes| after.get(bytes..))
             .ok_or(TRUNCATED)?;
+
         let dictionary = message.header_as_dictionary_batch();
         if dictionary.is_some_and(|dictionary| dictionary.isDelta()) {
             return Err("delta dictionaries are not supported");
@@ -81,6 +83,7 @@ fn check_framing(mut rest: &[u8]) -> Result<(), &'static str> {
         if batch.compression().is_some() {
             return Err("its buffers are compressed; use Content-Encoding: gzip instead");
         }
+
         let mut total = 0u64;
         for buffer in batch.buffers().into_iter().flatten() {
             let offset = buffer.offset() as u64;
@@ -91,6 +94,7 @@ fn check_framing(mut rest: &[u8]) -> Result<(), &'static str> {
             }
         }
     }
+
     Ok(())
 }
 

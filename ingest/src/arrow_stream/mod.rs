@@ -102,6 +102,7 @@ impl Layout {
     ) -> Result<Layout, Error> {
         let mut tags: HashSet<&str> = sink.implied_tags(&decoder.table).into_iter().collect();
         tags.extend(decoder.tag_columns.iter().map(String::as_str));
+
         let mut names = decoder.table.clone();
         let mut columns = Vec::new();
         let mut seen: HashSet<&str> = HashSet::new();
@@ -119,6 +120,7 @@ impl Layout {
                     "column '{name:.255}' occurs twice: rename one of them"
                 )));
             }
+
             let role = if name == decoder.time_column {
                 Role::Time(sink.options().precision)
             } else if tags.contains(name) {
@@ -131,6 +133,7 @@ impl Layout {
             names.push_str(name);
             columns.push((span, role));
         }
+
         Ok(Layout {
             names,
             table: Span::new(0, decoder.table.len()),
@@ -216,6 +219,7 @@ impl Layout {
                 }
                 Cells::Str(array) => Value::Str(record.copy(array.value(row))),
             };
+
             match (*role, value) {
                 (Role::Field, _) => record.fields.push((*name, value)),
                 (Role::Tag | Role::Time(_), Value::Str(text)) if text.bytes() == 0 => {}
@@ -227,6 +231,7 @@ impl Layout {
                 _ => unreachable!("tags are cast to text, and times to text or integers"),
             }
         }
+
         Ok(())
     }
 

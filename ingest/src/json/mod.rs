@@ -138,6 +138,7 @@ impl<'a> Flattener<'a> {
             roles.insert(name.as_str(), Role::Constant(value.as_str()));
         }
         roles.insert(decoder.time_key.as_str(), Role::Time);
+
         Flattener {
             decoder,
             roles,
@@ -184,6 +185,7 @@ impl<'a> Flattener<'a> {
         let text = self.text_of(raw)?;
         let record = sink.begin_record();
         self.add_constants(record);
+
         self.names.clear();
         for Member { key, value, depth } in members {
             self.prefix_ends.truncate(*depth);
@@ -202,6 +204,7 @@ impl<'a> Flattener<'a> {
                 self.add_member(record, text, name, value)?;
             }
         }
+
         self.check_generated_names(record, text)?;
         sink.append(text, number)
     }

@@ -54,6 +54,7 @@ impl<'a> Records<'a> {
                 )
             });
         }
+
         let scanned = match self.position {
             Position::AfterElement => {
                 Err("invalid JSON: expected ',' or ']' before the record".to_owned())
@@ -65,6 +66,7 @@ impl<'a> Records<'a> {
         } else {
             Position::Sequence
         };
+
         let (len, result) = match scanned {
             Ok(token) if token.kind == Kind::Object => (token.range.end, Ok(())),
             Ok(_) => self.skip_record(rest, "expected a JSON object".to_owned()),

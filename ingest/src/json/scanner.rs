@@ -98,6 +98,7 @@ impl Scanner<'_> {
         if self.consume_symbol(b'}') {
             return Ok(Kind::Object);
         }
+
         loop {
             if self.peek() != Some(b'"') {
                 return Err("expected a key in double quotes");
@@ -110,6 +111,7 @@ impl Scanner<'_> {
             if !self.consume_symbol(b':') {
                 return Err("expected ':'");
             }
+
             let is_listed = is_listed && self.at <= self.max_bytes;
             if is_listed && self.peek() == Some(b'{') {
                 let value = Token {
@@ -124,6 +126,7 @@ impl Scanner<'_> {
                     self.members.push(Member { key, value, depth });
                 }
             }
+
             if !self.consume_symbol(b',') {
                 return self
                     .consume_symbol(b'}')
@@ -157,6 +160,7 @@ impl Scanner<'_> {
             let rest = &self.bytes[self.at..];
             let is_special = |b: &u8| matches!(b, b'"' | b'\\' | 0..0x20);
             self.at += rest.iter().position(is_special).unwrap_or(rest.len());
+
             match self.bytes[self.at..] {
                 [b'"', ..] => {
                     self.at += 1;

@@ -73,6 +73,7 @@ fn invalid_record_does_not_affect_its_neighbours() {
         vec!["m v=1.0 1".to_owned(), "m v=3.0 3".to_owned()],
         vec![2],
     );
+
     for bad in [
         r#"{"v":nan}"#,
         r#"{"v":01}"#,
@@ -95,6 +96,7 @@ fn invalid_record_does_not_affect_its_neighbours() {
         );
         assert_eq!(write(format!("[{first},{bad},{last}]")), expected, "{bad}");
     }
+
     for truncated in [
         r#"{"v":"#,
         r#"{"v":"a"#,
@@ -107,6 +109,7 @@ fn invalid_record_does_not_affect_its_neighbours() {
             "{truncated}"
         );
     }
+
     assert_eq!(
         write(
             [

@@ -24,12 +24,14 @@ impl Parser {
                 .is_some_and(|schema| schema.options.strict_schema),
             has_untyped_numbers: self.record.has_untyped_numbers,
         };
+
         let table = self
             .tables
             .find(self.record.text(source, self.record.table));
         if let Some(bound) = table.and_then(|table| self.bind_existing(source, table, rules)) {
             return Ok(Some(bound));
         }
+
         self.resolve_conflicts(source, table, rules, options)?;
         let bound = table.and_then(|table| self.bind_existing(source, table, rules));
         debug_assert!(
@@ -56,6 +58,7 @@ impl Parser {
         self.bound_fields.clear();
         let table = self.tables.get(table_index);
         let record = &self.record;
+
         for &(name, value) in &record.tags {
             let index = name
                 .column
@@ -70,6 +73,7 @@ impl Parser {
             }
             self.tags.push((position, value));
         }
+
         for &(name, value) in &record.fields {
             let index = name
                 .column
@@ -85,6 +89,7 @@ impl Parser {
             }
             self.bound_fields.push((index as u32, value));
         }
+
         Some(table_index)
     }
 
@@ -107,6 +112,7 @@ impl Parser {
             new_columns,
             alterations,
         } = rules.resolve(&self.record, source, current)?;
+
         if !new_columns.is_empty() {
             self.check_schema_limits(name, current, new_columns.len(), options)?;
         }
@@ -120,6 +126,7 @@ impl Parser {
                 draft.alter(column, *alteration);
             }
         }
+
         for (index, generated) in renames {
             let span = self.record.copy(&generated);
             match index.checked_sub(self.record.tags.len()) {
@@ -145,6 +152,7 @@ impl Parser {
             }
             .into());
         }
+
         if table.is_none() {
             match options.schema {
                 Some(database) => database.validate_new_table(name)?,
@@ -156,6 +164,7 @@ impl Parser {
                 return Err(SchemaError::TooManyTables { database, limit }.into());
             }
         }
+
         let limit = options.limits.columns_per_table;
         if table.map_or(0, |table| table.columns().len()) + new_columns <= limit {
             Ok(())

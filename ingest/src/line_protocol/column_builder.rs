@@ -164,6 +164,7 @@ impl BatchBuilder {
             }
             finished
         };
+
         let batch = (rows > 0).then(|| PointBatch {
             table,
             schema_version,
@@ -173,6 +174,7 @@ impl BatchBuilder {
             times: map_numbers(&self.times, |time| time),
             columns: self.columns[..used].iter_mut().map(finish_column).collect(),
         });
+
         self.keys.clear();
         self.key_ends.clear();
         self.row_series.clear();
@@ -232,6 +234,7 @@ impl ColumnBuilder {
         if self.bits.len() != rows {
             self.resize(rows);
         }
+
         let bits = &self.bits;
         let values = match self.kind {
             ColumnType::F64 => Values::F64(map_numbers(bits, f64::from_bits)),
@@ -243,6 +246,7 @@ impl ColumnBuilder {
                 ends: bits.iter().map(|&end| end as u32).collect(),
             }),
         };
+
         let valid = (!self.null_ranges.is_empty()).then(|| {
             let mut valid = Bitmap::filled(rows, true);
             self.null_ranges
@@ -251,6 +255,7 @@ impl ColumnBuilder {
                 .for_each(|row| valid.set(row as usize, false));
             valid
         });
+
         self.bits.clear();
         FieldColumn {
             id: self.id,

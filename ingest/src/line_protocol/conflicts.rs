@@ -65,6 +65,7 @@ impl ConflictRules {
     ) -> Result<Resolution, LineError> {
         let table_name = record.text(source, record.table);
         let existing = |name: &str| table.and_then(|table| table.column(name));
+
         let tags = record
             .tags
             .iter()
@@ -75,12 +76,14 @@ impl ConflictRules {
             .map(|&(name, value)| (record.text(source, name), Some(value)));
         let columns: Vec<(&str, Option<Value>)> = tags.chain(fields).collect();
         let names: HashSet<&str> = columns.iter().map(|(name, _)| *name).collect();
+
         let mut tag_names: HashSet<&str> = HashSet::new();
         let mut resolution = Resolution::default();
         for (index, &(name, value)) in columns.iter().enumerate() {
             if value.is_none() && !tag_names.insert(name) {
                 return Err(LineError::parse(format!("duplicate tag '{name}'")));
             }
+
             let is_taken = match existing(name) {
                 Some(column) => matches!(column.kind, ColumnKind::Tag { .. }) != value.is_none(),
                 None => value.is_some() && (name == TIME_COLUMN || tag_names.contains(name)),
@@ -95,6 +98,7 @@ impl ConflictRules {
                 resolution.renames.push((index, generated.clone()));
                 stored_name = Cow::Owned(generated);
             }
+
             let name = &*stored_name;
             let requested = value.map(|value| self.type_of(value));
             let alteration = match (existing(name), value) {
@@ -125,6 +129,7 @@ impl ConflictRules {
                 .alterations
                 .extend(alteration.map(|alteration| (name.to_owned(), alteration)));
         }
+
         Ok(resolution)
     }
 
@@ -196,6 +201,7 @@ impl ConflictRules {
             }
             (None, None) => String::new(),
         };
+
         let fits_float = self.convert(value, ColumnType::F64).is_some();
         let remedy = if fits_float && existing.is_integer() {
             format!("ALTER COLUMN {} TYPE DOUBLE", sql_name(name))
@@ -206,6 +212,7 @@ impl ConflictRules {
             }
             format!("RENAME COLUMN {} TO {}", sql_name(name), sql_name(&unused))
         };
+
         let table = &*schema.name;
         conflict(format!(
             "input field \"{name}\" on measurement \"{table}\" is type {}, already exists as type \

@@ -47,6 +47,7 @@ fn parse_reference(body: &str) -> Vec<Option<String>> {
                 .collect();
             tags.sort();
             let tags: String = tags.iter().map(|tag| format!(",{tag}")).collect();
+
             let mut fields: Vec<(String, String)> = Vec::new();
             for (name, value) in &line.field_set {
                 let value = match value {
@@ -61,6 +62,7 @@ fn parse_reference(body: &str) -> Vec<Option<String>> {
             }
             let mut fields: Vec<String> = fields.iter().map(|(k, v)| format!("{k}={v}")).collect();
             fields.sort();
+
             Some(format!(
                 "{}{tags} {} {}",
                 line.series.measurement,

@@ -59,6 +59,7 @@ impl Parser {
             }
             series => (series, line.table, line.routing_hash),
         };
+
         let table = self.tables.get(table_index);
         let shard_index = options.shard_index(routing_hash);
         let buffer = table.buffer_of(shard_index);
@@ -73,11 +74,13 @@ impl Parser {
             at += 1 + digits;
             explicit_time = Some(options.precision.to_timestamp(i64::try_from(raw).ok()?)?);
         }
+
         let end = match bytes.get(at) {
             None | Some(b'\n') => at,
             Some(b'\r') if matches!(bytes.get(at + 1), None | Some(b'\n')) => at + 1,
             _ => return None,
         };
+
         let cells = table.cells_for_row(
             buffer,
             table.count_new_columns(buffer, &self.raw_cells),
@@ -87,6 +90,7 @@ impl Parser {
         if end - start > options.limits.line_bytes {
             return None;
         }
+
         let time = match explicit_time {
             Some(time) => time,
             None => self.generate_timestamp(line_number, options),
@@ -94,6 +98,7 @@ impl Parser {
         if cutoff.is_some_and(|cutoff| time < cutoff) || options.exceeds_future_limit(time) {
             return None;
         }
+
         self.available_cells = self.available_cells.checked_sub(cells)?;
         let slot = match buffer.filter(|&buffer| {
             self.tables.get(table_index).buffers[buffer].builder.rows() < MAX_ROWS
@@ -104,6 +109,7 @@ impl Parser {
                 .unwrap_or_else(|| self.add_series_to(buffer, series, table_index, options)),
             None => self.series_slot(series, table_index, options),
         };
+
         append(
             self.tables.get(table_index),
             slot,
@@ -139,6 +145,7 @@ impl Parser {
         } = &mut self.lookahead;
         lines.clear();
         (*next, *scanned_until) = (0, start);
+
         for _ in 0..LOOKAHEAD_LINES {
             let line = *scanned_until;
             // Skip the line if it has no space, if its first space is escaped, or if it starts with
@@ -147,6 +154,7 @@ impl Parser {
                 *scanned_until = bytes.len();
                 break;
             };
+
             let series_end = line + len;
             if len > 0 && bytes[series_end] == b' ' && bytes[series_end - 1] != b'\\' {
                 lines.push(LookaheadLine::new(line, series_end));
@@ -154,6 +162,7 @@ impl Parser {
             *scanned_until = memchr::memchr(b'\n', &bytes[series_end..])
                 .map_or(bytes.len(), |rest| series_end + rest + 1);
         }
+
         self.series.find_all(bytes, lines);
     }
 }
@@ -187,6 +196,7 @@ fn scan_fields(
     let bytes = text.as_bytes();
     let mut column = table.first_field;
     cells.clear();
+
     loop {
         let matcher = match table.matchers.get(column as usize) {
             Some(matcher) if matcher.matches(bytes, at) => matcher,
@@ -200,6 +210,7 @@ fn scan_fields(
                 &table.matchers[column as usize]
             }
         };
+
         let (bits, end) = scan_value(bytes, at + usize::from(matcher.len), matcher)?;
         cells.push(RawCell { column, bits });
         if bytes.get(end) != Some(&b',') {
@@ -258,6 +269,7 @@ fn scan_value(bytes: &[u8], at: usize, field: &FieldMatcher) -> Option<(u64, usi
             if ((letter == b't') | (letter == b'f')) & ((token >> 8) as u8 <= b',') {
                 return Some((u64::from(letter == b't'), at + 1));
             }
+
             let is_token = |name: &[u8]| token & low_bytes_mask(name.len()) == load_word(name, 0);
             let (value, len) = match token as u8 {
                 b't' if is_token(b"true") => (1, 4),

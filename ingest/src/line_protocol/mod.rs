@@ -401,6 +401,7 @@ impl Parser {
         if matches!(raw.get(blanks), None | Some(b'#')) {
             return false;
         }
+
         let trailing = raw.iter().rev().take_while(|&&b| is_blank(b)).count();
         let trimmed = start + blanks..start + raw.len() - trailing;
         let result = if raw.len() > options.limits.line_bytes {
@@ -423,6 +424,7 @@ impl Parser {
                 ))),
             }
         };
+
         if let Err(mut error) = result {
             // A string without its closing quote ends at the next quote, which may be many lines
             // later.

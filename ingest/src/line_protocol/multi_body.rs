@@ -73,6 +73,7 @@ impl Parser {
             "coalesced bodies of {} bytes exceed the maximum body size",
             text.len()
         );
+
         // Appended rows cannot be removed. If a body fails after its first row, parse everything
         // again without the failed bodies.
         loop {
@@ -98,6 +99,7 @@ impl Parser {
                 }
                 accepted.push(outcome);
             }
+
             self.schema_changes.drain_into(&mut ParsedBody::default());
             let parsed = self.finish();
             if self.body_error.take().is_some() {
@@ -106,6 +108,7 @@ impl Parser {
                     ..ParsedBodies::default()
                 };
             }
+
             if parsed.rows
                 == accepted
                     .iter()
@@ -163,6 +166,7 @@ impl Parser {
         // string. Hide the later bodies from it.
         let bytes = &text.as_bytes()[..range.end];
         let syntax = Syntax::new(dialect, &bytes[range.start..]);
+
         let mut at = range.start;
         let mut line_number = 1;
         while at < range.end && self.body_error.is_none() {
@@ -172,6 +176,7 @@ impl Parser {
             } else {
                 self.try_fast_path(text, at, line_number, options)
             };
+
             let (end, is_point) = match fast_path_end {
                 Some(end) => (end, true),
                 None => {
@@ -188,6 +193,7 @@ impl Parser {
                     (end, is_point)
                 }
             };
+
             if is_point {
                 shard_indexes.push(self.last_shard_index?);
             }

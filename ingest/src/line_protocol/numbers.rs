@@ -41,6 +41,7 @@ pub(crate) fn parse_float(token: &[u8]) -> Result<f64, NumberError> {
     if integer_digits + fraction.len() == 0 {
         return Err(Malformed);
     }
+
     if let [b'e' | b'E', after @ ..] = rest {
         let after = match after {
             [b'+' | b'-', after @ ..] => after,
@@ -61,6 +62,7 @@ pub(crate) fn parse_float(token: &[u8]) -> Result<f64, NumberError> {
         let value = mantissa as f64 / POWERS[fraction.len()];
         return Ok(if negative { -value } else { value });
     }
+
     let value: f64 = fast_float2::parse(token).map_err(|_| Malformed)?;
     if value.is_finite() {
         Ok(value)
@@ -197,6 +199,7 @@ fn scan_short_float(window: &[u8; 16]) -> Option<(f64, usize)> {
     if integer_digits == 0 || count > 8 {
         return None;
     }
+
     // Remove the byte after the integer digits by shifting the following ones down. If it is not a
     // decimal point, it must be the delimiter.
     let before = ((non_digits & non_digits.wrapping_neg()) >> 7).wrapping_sub(1);
@@ -206,6 +209,7 @@ fn scan_short_float(window: &[u8; 16]) -> Option<(f64, usize)> {
     if (non_digit_mask(digits) != 0) | (has_point != (fraction_digits > 0)) {
         return None;
     }
+
     let value = eight_digits(digits) as f64 / POWERS[fraction_digits];
     Some((f64::from_bits(value.to_bits() | (sign as u64) << 63), len))
 }
@@ -242,6 +246,7 @@ pub(super) fn scan_integer(bytes: &[u8], at: usize) -> Option<(i64, usize)> {
     let w = load_word(bytes, at);
     let len = delimiter_mask(w).trailing_zeros() as usize / 8;
     let negative = w as u8 == b'-';
+
     let (value, end) = if len < 8 {
         let count = len
             .checked_sub(1 + usize::from(negative))
@@ -259,6 +264,7 @@ pub(super) fn scan_integer(bytes: &[u8], at: usize) -> Option<(i64, usize)> {
         }
         (value, from + count + 1)
     };
+
     let sign = -i64::from(negative);
     Some(((value as i64 ^ sign) - sign, end))
 }
@@ -318,6 +324,7 @@ mod tests {
             assert_eq!(parse_float(text.as_bytes()), Ok(value), "{text}");
         }
         assert!(parse_float(b"-0").unwrap().is_sign_negative());
+
         for text in [
             "", "-", "+1", ".", "-.", ".e3", "1e", "1e+", "1e1.5", "--1", "1-", "0x10", "1_000",
             "nan", "NaN", "inf", "-inf", "Infinity", "1f", "1,5", "1 ", "١",

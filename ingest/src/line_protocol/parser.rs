@@ -103,6 +103,7 @@ fn line_end(body: &[u8], start: usize) -> usize {
     if rest.get(at) == Some(&b'#') {
         return start + first_newline(at);
     }
+
     let newline = first_newline(at);
     // Skip the table and tags, up to the first unescaped space.
     loop {
@@ -116,6 +117,7 @@ fn line_end(body: &[u8], start: usize) -> usize {
             }
         }
     }
+
     // In the fields, look for `="` or the newline, whichever comes first.
     let mut newline = newline;
     loop {
@@ -224,6 +226,7 @@ impl Record {
         if at == bytes.len() {
             return syntax_error(at, "no field: expected ' field=value'");
         }
+
         loop {
             let (name, end) = self.parse_name(line, at, NameKind::FieldName, syntax)?;
             let (value, end) = self.parse_value(line, end + 1, syntax)?;
@@ -246,6 +249,7 @@ impl Record {
         if at == bytes.len() {
             return Ok(series_len);
         }
+
         let end = bytes[at..]
             .iter()
             .position(|&b| b == b' ')
@@ -268,6 +272,7 @@ impl Record {
                 );
             }
         }
+
         let after = skip_spaces(bytes, end);
         if after < bytes.len() {
             return syntax_error(after, "unexpected text after the time");
@@ -288,6 +293,7 @@ impl Record {
         let mut at = start;
         let mut copied = None;
         let mut from = start;
+
         let delimiter = loop {
             match bytes.get(at) {
                 None => break None,
@@ -318,6 +324,7 @@ impl Record {
                 Some(_) => at += 1,
             }
         };
+
         let empty = at == start;
         match (kind, delimiter) {
             (NameKind::Table, _) if empty => return syntax_error(at, "empty table name"),
@@ -349,6 +356,7 @@ impl Record {
             }
             (NameKind::Table | NameKind::TagValue, _) => {}
         }
+
         Ok((self.finish_span(line, copied, from, at), at))
     }
 
@@ -375,6 +383,7 @@ impl Record {
         if bytes.get(start) == Some(&b'"') {
             return self.parse_string(line, start + 1, syntax);
         }
+
         let end = bytes[start..]
             .iter()
             .position(|&b| b == b',' || b == b' ')
@@ -404,6 +413,7 @@ impl Record {
                 );
             }
         };
+
         match parsed {
             Ok(value) => Ok((value, end)),
             Err(NumberError::Malformed) => syntax_error(
@@ -436,6 +446,7 @@ impl Record {
                 format!("unterminated string{note}: no closing quote"),
             );
         };
+
         let end = last_quote(bytes, quote).unwrap_or(quote);
         let mut copied = None;
         let mut from = start;
@@ -452,6 +463,7 @@ impl Record {
                 at += 1;
             }
         }
+
         Ok((
             Value::Str(self.finish_span(line, copied, from, end)),
             end + 1,

@@ -50,6 +50,7 @@ impl Parser {
                 ))
             })?,
         };
+
         let table = options
             .table_cutoffs
             .and(options.schema)
@@ -75,6 +76,7 @@ impl Parser {
                 depends_on_schema: true,
             });
         }
+
         if self.record.time.is_some() && options.exceeds_future_limit(time) {
             let reason = format!(
                 "time {} (ns since the Unix epoch) is beyond the future_limit of its database: \
@@ -86,6 +88,7 @@ impl Parser {
                 ..LineError::limit(reason)
             });
         }
+
         Ok(time)
     }
 
@@ -180,6 +183,7 @@ impl Parser {
         if let Some(series) = hashed_text.and_then(|(text, hash)| self.series.find(text, hash)) {
             return series;
         }
+
         self.key.clear();
         self.tags.sort_unstable_by_key(|(position, _)| *position);
         let mut position = 0;
@@ -189,6 +193,7 @@ impl Parser {
             write_key_component(&mut self.key, self.record.text(source, value).as_bytes());
             position = tag + 1;
         }
+
         let database = self.tables.get(table).schema.database;
         match hashed_text {
             Some((text, hash)) => self.series.add(
@@ -220,6 +225,7 @@ impl Parser {
             ..
         } = self.tables.get(table);
         let buffer = &mut parts[buffer];
+
         for &(column, value) in &self.bound_fields {
             let cell = match value {
                 Value::F64(v) => Cell::Bits(v.to_bits()),
@@ -231,6 +237,7 @@ impl Parser {
             let slot = buffer.slot(columns, column as usize);
             buffer.builder.put(slot, cell);
         }
+
         buffer
             .builder
             .end_row(series_index, time.0, self.bound_fields.len());

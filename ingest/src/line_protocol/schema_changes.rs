@@ -62,6 +62,7 @@ impl SchemaChanges {
     pub(super) fn drain_into(&mut self, parsed: &mut ParsedBody) {
         self.by_name.clear();
         self.new_tables = 0;
+
         for DraftTable { committed, schema } in self.tables.drain(..) {
             let committed = committed.as_ref().map_or(&[][..], |table| table.columns());
             let mut new_columns = Vec::new();
@@ -70,6 +71,7 @@ impl SchemaChanges {
                 if before == Some(column) {
                     continue;
                 }
+
                 if before.is_none() {
                     let field = match column.kind {
                         ColumnKind::Tag { .. } => None,
@@ -80,6 +82,7 @@ impl SchemaChanges {
                         field,
                     });
                 }
+
                 let alteration = match column.large_value {
                     Some(LargeValue::Recorded(value)) => Alteration::RecordLargeValue(value),
                     None if before.is_some() => Alteration::WidenToFloat,
@@ -91,6 +94,7 @@ impl SchemaChanges {
                     alteration,
                 });
             }
+
             if !new_columns.is_empty() {
                 parsed
                     .schema_changes

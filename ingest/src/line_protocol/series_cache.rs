@@ -151,6 +151,7 @@ impl SeriesCache {
         if self.bypass_lines.is_some() {
             return;
         }
+
         for line in lines.iter_mut() {
             line.hash = keyed_hash(&body[line.start..=line.series_end]);
         }
@@ -160,6 +161,7 @@ impl SeriesCache {
                 self.hits += 1;
             }
         }
+
         for line in lines
             .iter_mut()
             .filter(|line| line.series != LookaheadLine::UNKNOWN)
@@ -167,6 +169,7 @@ impl SeriesCache {
             line.table = self.table(line.series);
             line.routing_hash = self.routing_hash(line.series);
         }
+
         let hits = || {
             lines
                 .iter()
@@ -176,6 +179,7 @@ impl SeriesCache {
             self.bytes[line.text as usize..].get(..line.series_end - line.start)
         }));
         prefetch(hits().map(|line| self.key(line.series)));
+
         for line in lines
             .iter_mut()
             .filter(|line| line.series != LookaheadLine::UNKNOWN)
@@ -226,6 +230,7 @@ impl SeriesCache {
         if let Some(lines) = &mut self.bypass_lines {
             *lines = lines.saturating_sub(1);
         }
+
         let key_hash = keyed_hash(key);
         let existing = self.by_key.find(key_hash, |&i| {
             let entry = &self.entries[i as usize];
@@ -233,6 +238,7 @@ impl SeriesCache {
         });
         let existing = existing.copied();
         self.hits += usize::from(existing.is_some());
+
         let series = existing.unwrap_or_else(|| {
             let series = self.entries.len() as u32;
             self.entries.push(SeriesEntry {
@@ -251,6 +257,7 @@ impl SeriesCache {
                 .insert_unique(key_hash, series, |&i| entries[i as usize].key_hash);
             series
         });
+
         assert!(
             u32::try_from(self.bytes.len()).is_ok(),
             "the texts and keys of one body fit in 4 GiB"

@@ -37,9 +37,11 @@ impl Parser {
         if series_text[0] == b'#' || series_text.len() > MAX_SERIES_KEY_BYTES / 2 {
             return None;
         }
+
         let mut end = find_delimiter(bytes, line.start);
         let table_index = self.tables.find(&text[line.start..end])?;
         let table = self.tables.get(table_index);
+
         self.raw_tags.clear();
         while bytes[end] == b',' {
             let (position, start) = match table.tag_predictions.get(self.raw_tags.len()) {
@@ -72,11 +74,13 @@ impl Parser {
             self.key.extend_from_slice(&[0, 0]);
             next = position + 1;
         }
+
         // Leave keys with many absent tags to the general parser, which caches them only for
         // accepted lines and charges them to the cell budget.
         if self.key.len() > series_text.len() {
             return None;
         }
+
         let routing = routing_hash(table.schema.database, &self.key);
         let cache = &mut self.series;
         let series = cache.add(series_text, line.hash, table_index, &self.key, routing);

@@ -58,6 +58,7 @@ impl FieldMatcher {
         let mut len = 0;
         let mut kind = ColumnType::F64;
         let name = column.name.as_bytes();
+
         if let ColumnKind::Field(field) = column.kind
             && name.len() < 24
             && !name
@@ -72,6 +73,7 @@ impl FieldMatcher {
             ];
             (len, kind) = (text.len() as u8, field);
         }
+
         let masks =
             [0, 8, 16].map(|before| low_bytes_mask(usize::from(len).saturating_sub(before)));
         FieldMatcher {
@@ -329,6 +331,7 @@ impl TableCache {
             }
             _ => false,
         };
+
         if !is_compatible {
             self.tables.clear();
             self.retained_bytes = 0;
@@ -358,6 +361,7 @@ impl TableCache {
             used,
             ..
         } = &mut self.tables[i];
+
         let mut rows = 0;
         for ShardBuffer {
             shard_index,
@@ -375,6 +379,7 @@ impl TableCache {
                         shard_index: *shard_index,
                     }),
             );
+
             self.retained_bytes -= std::mem::replace(retained_bytes, builder.allocated_bytes());
             if self.retained_bytes + *retained_bytes > MAX_RETAINED_BYTES {
                 (*builder, *retained_bytes) = (BatchBuilder::default(), 0);
@@ -382,6 +387,7 @@ impl TableCache {
             }
             self.retained_bytes += *retained_bytes;
         }
+
         rows
     }
 

@@ -151,6 +151,7 @@ impl TestDatabase {
                 .find(|t| t.id == batch.table)
                 .expect("the table exists");
             assert_eq!(batch.schema_version, table.version);
+
             let shard_index_of = |i| {
                 self.map
                     .as_ref()
@@ -160,9 +161,11 @@ impl TestDatabase {
                 (0..batch.series()).all(|i| shard_index_of(i) == *shard_index as usize),
                 "a batch must belong to one shard"
             );
+
             let mut bytes = Vec::new();
             batch.encode(&mut bytes);
             assert_eq!(PointBatch::decode(&bytes), Ok((batch.clone(), bytes.len())));
+
             let tag_columns = table.tags();
             for row in 0..batch.rows() {
                 let values: Vec<_> = KeyTags::new(batch.key(batch.row_series[row] as usize))
@@ -180,6 +183,7 @@ impl TestDatabase {
                     .filter_map(|(name, value)| value.map(|v| format!("{name}={v}")))
                     .collect();
                 tags.sort();
+
                 let mut fields: Vec<String> = Vec::new();
                 for column in &batch.columns {
                     if column.is_valid(row) {
@@ -191,6 +195,7 @@ impl TestDatabase {
                     }
                 }
                 fields.sort();
+
                 let series = std::iter::once(table.name.to_string())
                     .chain(tags)
                     .collect::<Vec<_>>()
@@ -202,6 +207,7 @@ impl TestDatabase {
                 ));
             }
         }
+
         rows
     }
 }
@@ -704,8 +710,10 @@ fn limit_errors_name_their_setting() {
     let name = "n".repeat(256);
     let open = format!("m f=\"abc\n{}", "m f=2 5\n".repeat(5));
     let body = format!("{long}\nm,t=a f=1,g=2 1\nm h=1 2\nm f=2 2\nn f=1 3\no f=1 4\n{open}");
+
     let parsed = database.parse(&mut Parser::new(), body.as_bytes());
     assert_eq!(parsed.rows, 3);
+
     let reported: Vec<_> = parsed
         .rejected
         .iter()
@@ -737,6 +745,7 @@ fn limit_errors_name_their_setting() {
             ),
         ]
     );
+
     for body in [
         format!("{name} f=1 1"),
         format!("m,{name}=1 f=1 1"),
@@ -787,12 +796,14 @@ fn sparse_body_cannot_fill_memory_with_nulls() {
     let body: String = (0..20_000).map(line).collect();
     let expected = database.parse(&mut Parser::new(), body.as_bytes());
     assert_eq!((expected.rows, expected.rejected_count), (20_000, 0));
+
     let cells: usize = expected
         .batches
         .iter()
         .map(|b| b.batch.rows() * b.batch.columns.len())
         .sum();
     assert!(cells < 150 * expected.rows, "{cells} values");
+
     for shard_index in 0..2 {
         let batches = expected
             .batches
@@ -803,6 +814,7 @@ fn sparse_body_cannot_fill_memory_with_nulls() {
             "rows must stay in line order"
         );
     }
+
     for mut parser in [Parser::new(), Parser::without_fast_path()] {
         for _ in 0..2 {
             assert_eq!(
@@ -854,6 +866,7 @@ fn cells_beyond_the_unmetered_amount_are_charged_to_admission() {
     let mut parser = Parser::new();
     let columns: String = (0..1000).map(|i| format!("m c{i}=1 1\n")).collect();
     let few = database.parse(&mut parser, columns.as_bytes());
+
     let fields = |i: usize| {
         (0..20)
             .map(|f| format!("c{}=1", (i * 20 + f) % 1000))
@@ -863,6 +876,7 @@ fn cells_beyond_the_unmetered_amount_are_charged_to_admission() {
     let sparse: String = (0..LINES).map(|i| format!("m {} 1\n", fields(i))).collect();
     let expected = database.parse(&mut parser, sparse.as_bytes());
     assert_eq!((expected.rows, expected.rejected_count), (LINES, 0));
+
     for mut parser in [parser, Parser::without_fast_path()] {
         let admission = AdmissionController::new(200_000);
         let permit = admission.admit(0).unwrap();
@@ -883,6 +897,7 @@ fn cells_beyond_the_unmetered_amount_are_charged_to_admission() {
             0,
             "the first million cells are not charged"
         );
+
         // A body that is alone in flight is admitted regardless of its size.
         for _ in 0..2 {
             assert_eq!(
@@ -905,8 +920,10 @@ fn cells_beyond_the_unmetered_amount_are_charged_to_admission() {
                 admission.in_flight()
             );
         }
+
         drop(permit);
         assert_eq!(admission.in_flight(), 0);
+
         let other = admission.admit(0).unwrap();
         other.reserve(1).unwrap();
         let permit = admission.admit(0).unwrap();
@@ -923,6 +940,7 @@ fn cells_beyond_the_unmetered_amount_are_charged_to_admission() {
             matches!(rejected, Error::Overloaded { limit: 200_000 }),
             "{rejected}"
         );
+
         assert_eq!(
             parser
                 .parse(
@@ -982,6 +1000,7 @@ fn oversized_series_key_is_rejected_on_both_paths() {
         ..LineLimits::default()
     };
     let nuls = "\0".repeat(max_value_len / 2);
+
     for (tag, rows) in [
         ("x".repeat(max_value_len), 1),
         ("x".repeat(max_value_len + 1), 0),
@@ -1001,6 +1020,7 @@ fn oversized_series_key_is_rejected_on_both_paths() {
                     },
                 )
                 .unwrap();
+
             assert_eq!(
                 (parsed.rows, parsed.rejected_count),
                 (1 + 2 * rows, 2 - 2 * rows)
@@ -1054,6 +1074,7 @@ fn schema_changes_list_only_missing_tables_and_columns() {
         .parse(body, &database.options())
         .unwrap()
         .schema_changes;
+
     let column = |name: &str, field| NewColumn {
         name: name.into(),
         field,
@@ -1072,8 +1093,10 @@ fn schema_changes_list_only_missing_tables_and_columns() {
             ("n".into(), vec![column("f", Some(ColumnType::I64))]),
         ]
     );
+
     database.apply_schema_changes(&changes);
     assert_eq!(parser.parse(body, &database.options()).unwrap().rows, 3);
+
     let changes = parser
         .parse(
             b"m,device_id=d f=1 1\nm,device_id=d,site=n f=1 1\n",

@@ -183,12 +183,14 @@ impl Ingest {
         let Some(database) = self.cluster.catalog().database(&database).cloned() else {
             return bodies.into_iter().for_each(|body| body.complete(None));
         };
+
         let map = self.cluster.shard_map();
         let ParsedBodies {
             batches,
             accepted,
             shard_indexes,
         } = self.parse_group(&database, &map, &bodies);
+
         let mut proposed = Vec::with_capacity(bodies.len());
         for (body, accepted) in bodies.into_iter().zip(accepted) {
             match accepted {
@@ -203,6 +205,7 @@ impl Ingest {
         if proposed.is_empty() {
             return;
         }
+
         self.metrics.coalesced_bodies.observe(proposed.len() as f64);
         let write = |shard_write| {
             let (in_flight, (shard, shard_write)) =
@@ -217,6 +220,7 @@ impl Ingest {
                 }
             }
         };
+
         let shard_writes = partition_by_shard(batches, &map, database.id, &RowFilter::All)
             .into_iter()
             .map(write)
@@ -239,6 +243,7 @@ impl Ingest {
                 arrival: body.arrival,
             })
             .collect();
+
         let table_cutoffs = self.cluster.metadata().table_cutoffs(database);
         let mut options = self.parse_options(
             bodies[0].precision,
@@ -250,6 +255,7 @@ impl Ingest {
             },
         );
         options.table_cutoffs = table_cutoffs.as_deref();
+
         let mut parser = self.parsers.acquire(database.id);
         let parsed = parser.parse_bodies(&bodies, &options);
         self.parsers.release(database.id, parser);
@@ -277,6 +283,7 @@ async fn complete_bodies(
         };
         let shard_index = response.shard_index;
         responses.push(response);
+
         let is_complete = |body: &mut ProposedBody| {
             body.pending_rows -= shard_indexes[body.accepted.rows.clone()]
                 .iter()
@@ -284,6 +291,7 @@ async fn complete_bodies(
                 .count();
             body.pending_rows == 0
         };
+
         for ProposedBody { body, accepted, .. } in proposed.extract_if(.., is_complete) {
             let own = responses.iter().filter(|response| {
                 shard_indexes[accepted.rows.clone()].contains(&response.shard_index)

@@ -71,12 +71,14 @@ impl Ingest {
         self.metrics.bytes.inc_by(body.len() as u64);
         let started = Instant::now();
         let arrived_at = (self.options.clock)();
+
         let coalesced = if self.can_coalesce(&body, request.idempotency_key) {
             self.write_coalesced(request, body.clone(), arrived_at, permit)
                 .await?
         } else {
             None
         };
+
         let summary = match coalesced {
             Some(CoalescedOutcome {
                 stale: Ok(stale),
@@ -100,6 +102,7 @@ impl Ingest {
                 summary?
             }
         };
+
         self.metrics.observe_write_duration(started.elapsed());
         self.metrics.lines.inc_by(summary.lines);
         Ok(summary)
@@ -162,10 +165,12 @@ impl Ingest {
             permit,
         };
         let mut dedup = IdempotencyTracker::new(request, body);
+
         let mut target = match self.resolve_target(write, coalesced).await? {
             ControlFlow::Continue(target) => target,
             ControlFlow::Break(rejected) => return Ok(rejected),
         };
+
         for _ in 0..MAX_ROUTING_ATTEMPTS {
             let map = self.cluster.shard_map();
             let parsed = self
@@ -175,6 +180,7 @@ impl Ingest {
             if summary.has_rejected_lines() && !request.accept_partial {
                 return target.reject(summary);
             }
+
             let shard_writes = target.partition(parsed.batches, &map);
             let stale = self
                 .replicate(shard_writes, &target, &mut dedup, arrived_at)
@@ -182,6 +188,7 @@ impl Ingest {
             if stale.is_empty() {
                 return Ok(summary.into_stored());
             }
+
             // A shard was split or a table dropped: refresh, then retry those ranges only.
             dedup.finish_attempt(&stale);
             self.retarget(&mut target, &stale).await?;
@@ -208,10 +215,12 @@ impl Ingest {
             let target = self.resume_target(&stale?, database).await?;
             return Ok(ControlFlow::Continue(target));
         }
+
         let name = write.request.database;
         if let Some(database) = self.cluster.catalog().database(name) {
             return Ok(ControlFlow::Continue(WriteTarget::new(database.clone())));
         }
+
         // Box this cold path to keep the write future small.
         if let Some(rejected) = Box::pin(self.validate_before_auto_create(write)).await? {
             return Ok(ControlFlow::Break(rejected));

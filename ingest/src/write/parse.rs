@@ -71,6 +71,7 @@ impl Ingest {
         let body = write.body.clone();
         let arrival = write.arrival;
         let decoder = write.request.decoder.clone();
+
         // Move the permit into the task, so that it is held until parsing ends even if the request
         // is cancelled.
         let task_permit = write.permit.take();
@@ -85,6 +86,7 @@ impl Ingest {
             );
             (parsed, task_permit)
         });
+
         let (parsed, task_permit) = parsing.await.expect("the parser does not panic");
         *write.permit = task_permit;
         parsed

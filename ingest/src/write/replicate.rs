@@ -45,6 +45,7 @@ impl Ingest {
                 shard: shard_write.range.shard,
             });
         }
+
         if target.needs_all_rows() {
             dedup.reset();
         }
@@ -52,6 +53,7 @@ impl Ingest {
             let dedup_id = dedup.assign(target.database().id, &shard_write.range);
             self.prepare_shard_write(shard_write, dedup_id, arrived_at)
         };
+
         // Fast path for the common case of a single shard.
         if shard_writes.len() == 1 {
             let (in_flight, (shard, shard_write)) = prepare(shard_writes.remove(0));
@@ -60,6 +62,7 @@ impl Ingest {
                 self.cluster.router().write(shard, shard_write).await,
             )]);
         }
+
         let (in_flight, shard_writes): (Vec<InFlightWrite>, Vec<_>) =
             shard_writes.into_iter().map(prepare).unzip();
         collect_results(
@@ -86,6 +89,7 @@ impl Ingest {
                 RetryWindow::Recent,
             ),
         };
+
         let expected_rows: usize =
             dedup_id.map_or(0, |_| batches.iter().map(|batch| batch.rows()).sum());
         let shard_write = ShardWrite {
@@ -96,6 +100,7 @@ impl Ingest {
             retry_window,
             batches,
         };
+
         let shard = range.shard;
         (
             InFlightWrite {
@@ -136,6 +141,7 @@ pub(super) fn collect_results(
                 }
             },
         };
+
         if worst
             .as_ref()
             .is_none_or(|w| w.kind() != ErrorKind::Unavailable)
@@ -143,6 +149,7 @@ pub(super) fn collect_results(
             worst = Some(error);
         }
     }
+
     let first_stale = stale.ranges().next().map(|range| range.shard);
     match (worst, first_stale) {
         // Prefer the retryable error while some rows are not stored, because the client drops the

@@ -37,6 +37,7 @@ impl Ingest {
             // has been dropped on another node.
             Box::pin(self.cluster.metadata().refresh()).await?;
             let latest = self.get_or_create_database(&target.database().name).await?;
+
             let before = SchemaState {
                 database: target.database(),
                 is_catalog_full: was_full,
@@ -52,11 +53,13 @@ impl Ingest {
                 parsed = self.parse(write, target.database(), map).await?;
             }
         }
+
         for _ in 0..MAX_SCHEMA_UPDATE_ATTEMPTS {
             let is_rejected = parsed.rejected_count > 0 && !write.request.accept_partial;
             if !parsed.needs_schema_change() || is_rejected {
                 return Ok(parsed);
             }
+
             // Changes that cannot be made are rejected line by line in the next parse, when the
             // catalog shows the conflict.
             let name = &target.database().name;
@@ -67,6 +70,7 @@ impl Ingest {
                 Err(cluster::Error::DatabaseNotFound { .. }) => None,
                 Err(error) => return Err(error.into()),
             };
+
             let latest = match committed {
                 Some(database) => database,
                 None => {
@@ -77,6 +81,7 @@ impl Ingest {
             target.set_database(latest);
             parsed = self.parse(write, target.database(), map).await?;
         }
+
         Err(Error::SchemaChanging {
             database: target.database().name.to_string(),
         })
@@ -107,6 +112,7 @@ impl Ingest {
         if !self.can_auto_create(request.database) {
             return Ok(None);
         }
+
         let empty = DatabaseSchema {
             id: NO_DATABASE,
             name: request.database.into(),
@@ -116,11 +122,13 @@ impl Ingest {
             view_names: Default::default(),
             tables: BTreeMap::new(),
         };
+
         if self.cluster.metadata().has_full_schema() {
             // A full catalog rejects every line, and the local copy may not reflect that space was
             // freed.
             Box::pin(self.cluster.metadata().refresh()).await?;
         }
+
         let parsed = self
             .parse(write, &Arc::new(empty), &self.cluster.shard_map())
             .await?;
@@ -215,12 +223,14 @@ mod tests {
                 tables: BTreeMap::new(),
             })
         };
+
         let old = database(1);
         let new = database(2);
         let state = |database, is_catalog_full| SchemaState {
             database,
             is_catalog_full,
         };
+
         let cases = [
             (state(&old, true), state(&old, false), true),
             (state(&old, true), state(&old, true), false),

@@ -152,6 +152,7 @@ impl Ingest {
                 shard: stale.moved[0].shard,
             });
         }
+
         let newest_table = database
             .tables
             .values()

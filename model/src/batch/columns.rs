@@ -114,6 +114,7 @@ impl Bitmap {
             if n < 64 {
                 bits &= (1 << n) - 1;
             }
+
             if free_bits == 64 {
                 self.words.push(bits);
             } else {

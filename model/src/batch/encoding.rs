@@ -48,6 +48,7 @@ impl PointBatch {
         let rows = self.rows();
         debug_assert!(rows > 0 && rows <= MAX_ROWS && self.row_series.len() == rows);
         out.reserve(self.encoded_len_bound());
+
         let identity = self.series() == rows
             && self
                 .row_series
@@ -60,6 +61,7 @@ impl PointBatch {
             n if n <= 1 << 16 => 2,
             _ => 4,
         };
+
         let (min, max) = self
             .times
             .iter()
@@ -70,6 +72,7 @@ impl PointBatch {
             8
         };
         let split_keys = may_pack.then(|| SplitKeys::from_batch(self)).flatten();
+
         put_u32(out, self.table.0);
         put_u32(out, self.schema_version);
         put_u32(out, rows as u32);
@@ -77,6 +80,7 @@ impl PointBatch {
         out.extend_from_slice(&(self.columns.len() as u16).to_le_bytes());
         out.push(series_width | flag_if(split_keys.is_some(), PACKED_KEYS));
         out.push(time_width);
+
         put_u32(out, self.keys.len() as u32);
         match split_keys {
             Some(split_keys) => split_keys.encode(out),
@@ -85,12 +89,14 @@ impl PointBatch {
                 out.extend_from_slice(&self.keys);
             }
         }
+
         match series_width {
             0 => {}
             1 => put_fixed(out, &self.row_series, |s| [s as u8]),
             2 => put_fixed(out, &self.row_series, |s| (s as u16).to_le_bytes()),
             _ => put_fixed(out, &self.row_series, |s| s.to_le_bytes()),
         }
+
         out.extend_from_slice(&min.to_le_bytes());
         if time_width == 4 {
             put_fixed(out, &self.times, |t| {
@@ -101,6 +107,7 @@ impl PointBatch {
                 (t.wrapping_sub(min) as u64).to_le_bytes()
             });
         }
+
         for column in &self.columns {
             debug_assert_eq!(column.values.len(), rows);
             out.extend_from_slice(&column.id.0.to_le_bytes());
@@ -117,6 +124,7 @@ impl PointBatch {
                 debug_assert_eq!(valid.len(), rows);
                 put_fixed(out, valid.words(), u64::to_le_bytes);
             }
+
             match &column.values {
                 Values::F64(v) => match decimals {
                     Some(decimals) => decimals.encode(out),
@@ -162,6 +170,7 @@ impl PointBatch {
         if rows == 0 || rows > MAX_ROWS || series == 0 || series > rows {
             return Err(r.error("row count"));
         }
+
         let key_bytes = r.u32("key bytes")? as usize;
         let (keys, key_ends) = if series_width & PACKED_KEYS != 0 {
             SplitKeys::decode(&mut r, series, key_bytes)?
@@ -173,6 +182,7 @@ impl PointBatch {
         {
             return Err(r.error("key ends"));
         }
+
         let row_series: Numbers<u32> = match series_width & !PACKED_KEYS {
             0 if series == rows => (0..rows as u32).collect(),
             1 => collect_numbers::<1, _>(r.take(rows, "row series")?, |series| series as u32),
@@ -183,6 +193,7 @@ impl PointBatch {
         if row_series.iter().any(|&s| s as usize >= series) {
             return Err(r.error("row series"));
         }
+
         let min = r.u64("time")? as i64;
         let time = |delta: u64| min.wrapping_add(delta.cast_signed());
         let times = match time_width {
@@ -190,6 +201,7 @@ impl PointBatch {
             8 => collect_numbers::<8, _>(r.take(rows * 8, "times")?, time),
             _ => return Err(r.error("time width")),
         };
+
         let mut batch = PointBatch {
             table,
             schema_version,
@@ -296,10 +308,12 @@ impl<'a> Reader<'a> {
         if flags & !(HAS_NULLS | flag_if(kind == ColumnType::F64, PACKED_FLOATS)) != 0 {
             return Err(self.error("column flags"));
         }
+
         let valid = match flags & HAS_NULLS {
             0 => None,
             _ => Some(self.bitmap(rows, "validity")?),
         };
+
         let values = match kind {
             ColumnType::F64 if flags & PACKED_FLOATS != 0 => {
                 Values::F64(Decimals::decode(self, rows)?)
@@ -327,6 +341,7 @@ impl<'a> Reader<'a> {
                 })
             }
         };
+
         Ok(FieldColumn { id, values, valid })
     }
 }

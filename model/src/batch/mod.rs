@@ -118,6 +118,7 @@ impl PointBatch {
         for series in 0..self.series() {
             KeyTags::new(self.key(series)).try_for_each(|tag| tag.map(|_| ()))?;
         }
+
         let matches_schema = |column: &FieldColumn| {
             let actual = column.values.kind();
             match table.column_by_id(column.id).map(|existing| existing.kind) {
@@ -133,6 +134,7 @@ impl PointBatch {
                 Some(ColumnKind::Field(expected)) => actual == expected,
             }
         };
+
         if self.columns.iter().all(matches_schema) {
             Ok(())
         } else {
@@ -168,6 +170,7 @@ impl PointBatch {
         let mut parts: Vec<(u32, PointBatch, Vec<u32>)> = Vec::new();
         let mut part_of_owner = HashMap::new();
         let mut assignments = vec![(UNASSIGNED, UNASSIGNED); self.series()];
+
         for (row, &series) in self.row_series.iter().enumerate() {
             let (part_index, series_index) = &mut assignments[series as usize];
             if *part_index == UNASSIGNED {
@@ -184,10 +187,12 @@ impl PointBatch {
                     .1
                     .push_series(self.key(series as usize));
             }
+
             let (_, part, rows) = &mut parts[*part_index as usize];
             part.row_series.push(*series_index);
             rows.push(row as u32);
         }
+
         parts
             .into_iter()
             .filter_map(|(owner, part, rows)| {
@@ -200,6 +205,7 @@ impl PointBatch {
         if rows.is_empty() {
             return None;
         }
+
         part.times = rows.iter().map(|&r| self.times[r as usize]).collect();
         for column in &self.columns {
             let valid = column.valid.as_ref().map(|v| {
@@ -211,6 +217,7 @@ impl PointBatch {
             if present == 0 {
                 continue;
             }
+
             let mut values = Values::new(column.values.kind());
             values.extend_from(&column.values, rows);
             part.columns.push(FieldColumn {
@@ -219,6 +226,7 @@ impl PointBatch {
                 valid: valid.filter(|_| present < rows.len()),
             });
         }
+
         Some(part)
     }
 }

@@ -108,6 +108,7 @@ impl<'a> SplitKeys<'a> {
         if series < MIN_ITEMS || batch.keys.len() > series * MAX_MEAN_KEY_BYTES {
             return None;
         }
+
         let mut split = SplitKeys {
             prefixes: Vec::with_capacity(series),
             suffix_indexes: Vec::with_capacity(series),
@@ -118,6 +119,7 @@ impl<'a> SplitKeys<'a> {
         let slot_count = (4 * series).next_power_of_two().min(MAX_SUFFIX_SLOTS);
         let mut slots = vec![u32::MAX; slot_count];
         let mut saved_bytes = 0;
+
         for i in 0..series {
             let (prefix, suffix) = split_key(batch.key(i));
             let slot = &mut slots[xxh3_64(suffix) as usize & (slot_count - 1)];
@@ -130,6 +132,7 @@ impl<'a> SplitKeys<'a> {
             split.prefixes.push(prefix);
             split.suffix_indexes.push(*slot);
         }
+
         // At most three integers per key replace one, and their headers take 31 bytes.
         (saved_bytes > 2 * size_of::<u32>() * series + 31).then_some(split)
     }

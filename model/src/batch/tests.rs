@@ -50,6 +50,7 @@ fn any_batch() -> impl Strategy<Value = PointBatch> {
             prop::collection::vec(any::<i64>(), rows),
             prop::collection::vec(0i64..1_000_000, rows)
         ];
+
         (
             times,
             prop::collection::vec(0..series as u32, rows),
@@ -60,6 +61,7 @@ fn any_batch() -> impl Strategy<Value = PointBatch> {
                 if series == rows {
                     row_series = (0..rows as u32).collect();
                 }
+
                 for s in 0..series {
                     let device = format!("device-{s}");
                     let model = "model".repeat(1 + s % 3);
@@ -71,6 +73,7 @@ fn any_batch() -> impl Strategy<Value = PointBatch> {
                     ];
                     batch.push_series(SeriesKey::new(tags).as_bytes());
                 }
+
                 batch.times = times.into();
                 batch.row_series = row_series.into();
                 for (i, (values, valid)) in columns.into_iter().enumerate() {
@@ -85,6 +88,7 @@ fn any_batch() -> impl Strategy<Value = PointBatch> {
                         valid,
                     });
                 }
+
                 batch
             })
     })
@@ -237,6 +241,7 @@ fn validation_rejects_bad_keys_and_column_types() {
             10,
         )
         .unwrap();
+
     let mut batch = PointBatch::new(TableId(3), 2);
     batch.push_series(SeriesKey::new([Some("p1")]).as_bytes());
     (batch.row_series, batch.times) = (vec![0].into(), vec![1].into());
@@ -252,13 +257,16 @@ fn validation_rejects_bad_keys_and_column_types() {
         valid: None,
     });
     assert_eq!(batch.validate(&table), Ok(()));
+
     let mut truncated = batch.clone();
     truncated.keys.pop();
     truncated.key_ends = vec![truncated.keys.len() as u32].into();
     assert!(truncated.validate(&table).is_err());
+
     batch.columns[0].values = Values::I64([1].into_iter().collect());
     batch.schema_version = table.version;
     assert!(batch.validate(&table).is_err());
+
     // The column may have been widened since the batch was parsed.
     batch.schema_version = table.version - 1;
     assert_eq!(batch.validate(&table), Ok(()));

@@ -95,6 +95,7 @@ fn predicate(table: &TableSchema, expr: &Expr) -> Result<String> {
         }
         _ => return Err(invalid_condition(expr)),
     };
+
     let (left, right, neutral) = match (operator, right) {
         (Operator::And, _) => (conjunct(table, left)?, conjunct(table, right)?, TRUE),
         (Operator::Or, _) => (predicate(table, left)?, predicate(table, right)?, FALSE),
@@ -110,6 +111,7 @@ fn predicate(table: &TableSchema, expr: &Expr) -> Result<String> {
             ));
         }
     };
+
     let is_constant = |sql: &str| sql == TRUE || sql == FALSE;
     Ok(
         if left == neutral || (is_constant(&right) && right != neutral) {
@@ -159,6 +161,7 @@ fn operand(table: &TableSchema, expr: &Expr) -> Result<Operand> {
             .filter(|(_, kind)| kind.is_numeric())
             .map(|(sql, _)| sql))
     };
+
     let computed = match expr {
         Expr::Literal(value) => return Ok(Operand::Constant(value.clone())),
         Expr::Duration(ns) => return Ok(Operand::Constant(Value::Integer(*ns))),
@@ -187,6 +190,7 @@ fn operand(table: &TableSchema, expr: &Expr) -> Result<Operand> {
         }
         _ => return Err(invalid_condition(expr)),
     };
+
     Ok(match computed {
         Some(sql) => Operand::Sql(sql, Kind::Float),
         None => Operand::Constant(Value::Null),

@@ -74,9 +74,11 @@ impl Context {
             Some(requested) => requested.min(limits.max_timeout),
             None => limits.default_timeout,
         };
+
         // Only the SQL queries are registered, so the request itself needs no id.
         let cancellation = QueryCancellation::timeout(0, timeout);
         let account = MemoryAccount::current_or_new(engine.memory_pool(), &cancellation);
+
         let (sender, receiver) = mpsc::channel(RESULT_CHANNEL_CAPACITY);
         let work = Box::pin(work(self, Output(sender)));
         let task = async move {
@@ -87,6 +89,7 @@ impl Context {
             }
         };
         let task = trace::with_trace(trace::current(), task.in_current_span());
+
         let running = RunningTask {
             receiver,
             task: AbortOnDrop(engine.handle().spawn(task)),

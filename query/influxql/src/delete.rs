@@ -72,8 +72,10 @@ pub async fn delete_by_predicate(
             policy: String::new(),
         },
     };
+
     let sources = [Measurement::all()];
     authorize(&context, "DELETE", &sources)?;
+
     let range = TimeRange {
         start: parse_time("start", start)?,
         end: parse_time("stop", stop)?,
@@ -106,6 +108,7 @@ pub async fn delete_by_predicate(
             }
         }
     }
+
     delete_rows(&context, &tables, condition.as_ref(), range).await
 }
 
@@ -165,6 +168,7 @@ fn check_keys(tables: &[Table], expr: &Expr, is_negated: bool) -> Result<()> {
                      would match every row; check the name"
                 )));
             }
+
             if matches!(qualifier, Some(Qualifier::Kind(Kind::Tag)))
                 && columns.any(|column| matches!(column.kind, ColumnKind::Field(_)))
             {

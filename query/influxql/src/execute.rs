@@ -41,6 +41,7 @@ pub(crate) fn prepare(
              shards: use SQL",
         ));
     }
+
     // The generated SQL has no parameters, so that its plan can be cached.
     let parameters = std::mem::take(&mut options.parameters).into_iter();
     let parameters: BTreeMap<String, Value> = parameters
@@ -48,6 +49,7 @@ pub(crate) fn prepare(
         .collect();
     let statements = syntax::parse(text, &parameters)
         .map_err(|reason| Error::sql(format!("error parsing query: {reason}")))?;
+
     let context = Context {
         engine: engine.clone(),
         options,
@@ -182,6 +184,7 @@ pub(crate) async fn start(
             Listing::default()
         }
     };
+
     Ok(StatementResult {
         shape: Arc::new(listing.shape),
         listed: listing.series.into_iter(),

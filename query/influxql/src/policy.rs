@@ -82,6 +82,7 @@ pub(crate) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result
         let name = policy.database.clone();
         return Err(Error::DatabaseNotFound { name });
     };
+
     let was_default =
         default_policy_of(cluster, &policy.database).as_deref() == Some(name.as_str());
     let alters_default = was_default && matches!(policy.action, PolicyAction::SetDuration(_));
@@ -93,6 +94,7 @@ pub(crate) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result
             target.clone_from(&policy.database);
         }
     }
+
     let previous = retention_of(cluster, &target);
     let retention_ns = match (policy.action, previous) {
         (PolicyAction::Create(requested), None) => {
@@ -113,6 +115,7 @@ pub(crate) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result
         }
         (PolicyAction::Create(_) | PolicyAction::KeepDuration, Some(existing)) => existing,
     };
+
     if policy.is_default {
         set_default_policy(cluster, &policy.database, name).await?;
     }
@@ -120,6 +123,7 @@ pub(crate) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result
     if !is_default || target == policy.database || retention_ns == default_retention {
         return Ok(());
     }
+
     // A database with another retention than its default policy holds rows of an earlier one.
     let may_shorten = alters_default && previous == Some(default_retention);
     if !may_shorten && retention_ns.unwrap_or(i64::MAX) < default_retention.unwrap_or(i64::MAX) {
@@ -130,6 +134,7 @@ pub(crate) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result
         );
         return Ok(());
     }
+
     let service = cluster.catalog_service();
     service
         .set_retention(&policy.database, retention_ns)

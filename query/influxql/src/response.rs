@@ -226,6 +226,7 @@ impl ResponseWriter {
         let has_tags = !key.tags.is_empty();
         encoder
             .open_map(2 + usize::from(has_name) + usize::from(has_tags) + usize::from(is_partial));
+
         if has_name {
             encoder.key("name");
             encoder.string(&key.measurement);
@@ -239,6 +240,7 @@ impl ResponseWriter {
             }
             encoder.close_map();
         }
+
         encoder.key("columns");
         encoder.open_array(usize::from(shape.time.is_some()) + shape.columns.len());
         if let Some(name) = &shape.time {
@@ -249,6 +251,7 @@ impl ResponseWriter {
             .iter()
             .for_each(|column| encoder.string(&column.name));
         encoder.close_array();
+
         self.rows.move_to("values", encoder);
         close_entry(encoder, is_partial);
     }

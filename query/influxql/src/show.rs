@@ -108,6 +108,7 @@ impl<'a> ShowExecutor<'a> {
                 Value::Boolean(is_default),
             ]
         };
+
         let mut rows = Vec::new();
         if let Some(own) = catalog.database(database) {
             rows.push(row("autogen", own.retention_ns, true));
@@ -121,11 +122,13 @@ impl<'a> ShowExecutor<'a> {
                 rows.push(row(policy, other.retention_ns, false));
             }
         }
+
         if rows.is_empty() && database != DEFAULT_DATABASE {
             let name = database.to_owned();
             return Err(Error::DatabaseNotFound { name });
         }
         self.charge_rows(rows.len())?;
+
         let columns = [
             "name",
             "duration",
@@ -153,6 +156,7 @@ impl<'a> ShowExecutor<'a> {
             ShowKind::TagValues(_) => Listing::new(&["key", "value"]),
             ShowKind::FieldKeys => Listing::new(&["fieldKey", "fieldType"]),
         };
+
         let mut measurements = Vec::new();
         for table in self.context.scope.tables(catalog, &show.sources)? {
             check_current()?;
@@ -170,6 +174,7 @@ impl<'a> ShowExecutor<'a> {
                 measurements.push(vec![Value::string(&table.schema.name)]);
             }
         }
+
         listing.push("measurements", measurements, show.page);
         Ok(listing)
     }
@@ -186,6 +191,7 @@ impl<'a> ShowExecutor<'a> {
             _ => table.schema.tags(),
         };
         columns.sort_by(|left, right| left.name.cmp(&right.name));
+
         // Fetch one row more than the budget allows, to detect overflow.
         let max_rows = show.page.end().min(self.remaining_rows + 1);
         let mut rows = Vec::new();
@@ -193,6 +199,7 @@ impl<'a> ShowExecutor<'a> {
             if rows.len() >= max_rows {
                 break;
             }
+
             let key = Value::string(&column.name);
             let quoted = quote_identifier(&column.name);
             let with_tag = [filters, &[format!("{quoted} IS NOT NULL")]].concat();
@@ -215,6 +222,7 @@ impl<'a> ShowExecutor<'a> {
                 ShowKind::TagValues(_) | ShowKind::Measurements => {}
             }
         }
+
         Ok(rows)
     }
 

@@ -161,12 +161,14 @@ impl TableCursor {
     async fn open(context: &Context, statement: &Statement) -> Result<TableCursor> {
         let mut shows = ShowExecutor::new(context);
         let result = start(context, statement, &mut shows).await?;
+
         let mut fields = Vec::new();
         let mut origins = Vec::new();
         let mut add = |name: &str, data_type: DataType, origin: Origin| {
             fields.push(Field::new(name, data_type, true));
             origins.push(origin);
         };
+
         let shape = &result.shape;
         if matches!(statement, Statement::ShowDatabases) {
             add("iox::database", DataType::Utf8, Origin::Value(0));
@@ -190,6 +192,7 @@ impl TableCursor {
                 add(&column.name, data_type(column.kind), Origin::Value(index));
             }
         }
+
         Ok(TableCursor {
             result,
             schema: Arc::new(Schema::new(fields)),
@@ -225,6 +228,7 @@ impl TableCursor {
                 break;
             }
         }
+
         let mut arrays = Vec::with_capacity(columns.len());
         for (field, values) in self.schema.fields().iter().zip(&columns) {
             arrays.push(to_array(field.data_type(), values));
@@ -247,6 +251,7 @@ fn to_array(data_type: &DataType, values: &[Value]) -> ArrayRef {
     let values = values.iter();
     let integer = |value: &Value| value.as_i128().or_else(|| Some(value.as_f64()? as i128));
     let signed = |value: &Value| i64::try_from(integer(value)?).ok();
+
     match data_type {
         DataType::Float64 => Arc::new(values.map(Value::as_f64).collect::<Float64Array>()),
         DataType::Int64 => Arc::new(values.map(signed).collect::<Int64Array>()),

@@ -71,6 +71,7 @@ pub(super) fn bind_rows(
         parameters: BTreeMap::new(),
         dialect: statement.dialect,
     };
+
     let mut value_bytes = 0;
     for (row, values) in rows.iter().enumerate() {
         let values: &[Value] = values.as_ref();
@@ -79,6 +80,7 @@ pub(super) fn bind_rows(
                 "missing value for parameter ${name}: bind one value to each parameter"
             )));
         }
+
         bound.sql.push_str(if row == 0 { "" } else { "," });
         let mut copied = start;
         for placeholder in &statement.placeholders {
@@ -96,11 +98,13 @@ pub(super) fn bind_rows(
                 return Err(too_many_bytes(max_bytes));
             }
         }
+
         bound.sql.push_str(&statement.sql[copied..]);
         if bound.sql.len() > max_bytes {
             return Err(too_many_bytes(max_bytes));
         }
     }
+
     Ok(bound)
 }
 
@@ -140,6 +144,7 @@ impl Bound {
             Value::Timestamp(text) => (text, "TIMESTAMP"),
             Value::Interval(text) => (text, "INTERVAL"),
         };
+
         self.sql.push_str(" CAST(");
         let bytes = self.push_parameter(Parameter::Text(text.clone()), name, placeholder);
         self.sql.push_str(&format!(" AS {sql_type})"));

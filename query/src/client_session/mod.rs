@@ -167,6 +167,7 @@ impl Session {
         self.refresh_catalog().await?;
         let catalog = self.engine.catalog();
         let alias = compat::database_alias(self.options.dialect);
+
         let mut listings = Vec::new();
         for (name, database) in &catalog.databases {
             let name = match alias {
@@ -188,6 +189,7 @@ impl Session {
                 });
             }
         }
+
         Ok(listings)
     }
 
@@ -244,6 +246,7 @@ impl Session {
             .cloned()
             .partition(|field| field.metadata().contains_key(PARAMETER_KEY));
         results.collect().await?;
+
         let inferred: BTreeMap<&str, &DataType> = inferred
             .iter()
             .map(|field| (field.name().trim_start_matches('$'), field.data_type()))
@@ -259,6 +262,7 @@ impl Session {
                     None => DataType::Utf8,
                 })
             });
+
         Ok(Description {
             parameters: parameters.collect(),
             columns: Arc::new(Schema::new(columns)),
@@ -345,6 +349,7 @@ impl Session {
             };
             stream::iter(pieces)
         });
+
         let mut items = encode(pieces.boxed());
         let (sender, receiver) = mpsc::channel(OFFLOAD_CHANNEL_CAPACITY);
         let task = AbortOnDrop(self.engine.handle().spawn(async move {
@@ -354,6 +359,7 @@ impl Session {
                 }
             }
         }));
+
         stream::unfold(Some((receiver, task)), |state| async move {
             let (mut receiver, mut task) = state?;
             if let Some(item) = receiver.recv().await {

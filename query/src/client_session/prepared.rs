@@ -139,9 +139,11 @@ pub(super) fn split(
     if sql.len() > max_bytes {
         return Err(too_many_bytes(max_bytes));
     }
+
     let tokens = Tokenizer::new(&AlluviumDialect::default(), sql).tokenize_with_location();
     let mut tokens = tokens.map_err(|e| Error::sql_at(e.message, e.location))?;
     tokens.retain(|token| !matches!(token.token, Token::Whitespace(_)));
+
     let mut cursor = OffsetCursor {
         rest: sql.chars(),
         location: (1, 1),
@@ -159,6 +161,7 @@ pub(super) fn split(
             check_limit(statements.len(), MAX_STATEMENTS, "statements")?;
         }
     }
+
     Ok(statements)
 }
 
@@ -198,10 +201,12 @@ fn prepare(
             ..PreparedStatement::default()
         });
     }
+
     let first_byte = cursor.advance(tokens[0].span.start);
     let start = Some(cursor.characters);
     let (parameter_names, indexes) = number_parameters(tokens)?;
     let mut indexes = indexes.into_iter();
+
     let mut placeholders = Vec::new();
     let mut values_start = None;
     let first_row = find_first_row(tokens);
@@ -211,6 +216,7 @@ fn prepare(
         if Some(position) == first_row {
             values_start = Some(cursor.advance(token.span.start) - first_byte);
         }
+
         match &token.token {
             Token::LParen => enclosing.push(is_in_condition),
             Token::RParen => is_in_condition = enclosing.pop().unwrap_or_default(),
@@ -227,6 +233,7 @@ fn prepare(
                 if sql[bytes.clone()] != **text {
                     return Err(Error::sql(format!("parameter {text} is inside a comment")));
                 }
+
                 let before = &tokens[..position];
                 let after = &tokens[position + 1..];
                 let cast_type = cast_type(before, after);
@@ -243,6 +250,7 @@ fn prepare(
             _ => {}
         }
     }
+
     let end_byte = cursor.advance(tokens[tokens.len() - 1].span.end);
     Ok(PreparedStatement {
         sql: sql[first_byte..end_byte].to_owned(),
@@ -293,6 +301,7 @@ fn number_parameters(tokens: &[TokenWithSpan]) -> Result<(Vec<String>, Vec<usize
             });
         }
     }
+
     let as_index = |name: &String| name.parse::<usize>().ok()?.checked_sub(1);
     let numbered: Option<Vec<usize>> = written.iter().map(as_index).collect();
     let count = numbered.iter().flatten().max().map_or(0, |last| last + 1);
@@ -303,6 +312,7 @@ fn number_parameters(tokens: &[TokenWithSpan]) -> Result<(Vec<String>, Vec<usize
             indexes,
         ));
     }
+
     let mut names = Vec::new();
     let mut indexes = Vec::new();
     let mut positions = HashMap::new();

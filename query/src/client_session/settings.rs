@@ -84,11 +84,13 @@ impl Session {
             let simplify = |text: &str| text.to_ascii_lowercase().replace([' ', '-'], "");
             return Ok(value.is_none_or(|value| simplify(fixed).starts_with(&simplify(value))));
         }
+
         let default = self.default_settings.get(&name).cloned();
         let Some(value) = value.map(str::to_owned).or(default) else {
             Arc::make_mut(&mut self.options.settings).remove(&name);
             return Ok(true);
         };
+
         let settings = &self.options.settings;
         let is_full = settings.len() >= MAX_SETTINGS && !settings.contains_key(&name);
         if is_full || name.len() + value.len() > MAX_SETTING_BYTES {
@@ -97,6 +99,7 @@ impl Session {
                  a shorter value, or RESET ALL"
             )));
         }
+
         let invalid = |expected: &str| {
             Error::sql(format!(
                 "invalid value '{value}' for {name}: expected {expected}"
@@ -113,6 +116,7 @@ impl Session {
             ("consistency", _) => return Err(invalid("linearizable or stale")),
             _ => {}
         }
+
         Arc::make_mut(&mut self.options.settings).insert(name, value);
         Ok(true)
     }

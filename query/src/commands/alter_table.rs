@@ -41,6 +41,7 @@ pub(crate) enum Action {
 pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<AlterTable> {
     let if_exists = cursor.consume_keywords(&["IF", "EXISTS"]);
     let name = cursor.parse_table_name()?;
+
     let action = if cursor.consume_keyword("DROP") {
         cursor.consume_keyword("COLUMN");
         let if_exists = cursor.consume_keywords(&["IF", "EXISTS"]);
@@ -67,6 +68,7 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<AlterTable> {
             "DROP COLUMN, RENAME COLUMN, RENAME TO, ALTER COLUMN or SET (writes add new columns)",
         ));
     };
+
     Ok(AlterTable {
         name,
         if_exists,

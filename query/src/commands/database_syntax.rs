@@ -54,6 +54,7 @@ pub(super) fn parse_settings(
     if is_parenthesized {
         cursor.expect_token(&Token::RParen)?;
     }
+
     Ok(settings)
 }
 

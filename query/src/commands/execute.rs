@@ -59,6 +59,7 @@ pub(crate) async fn execute_command(
                     )))
                 };
             }
+
             match cluster
                 .catalog_service()
                 .create_database(&name, routing_tag.as_deref(), retention_ns)
@@ -111,12 +112,14 @@ pub(crate) async fn execute_command(
                     name.table
                 )));
             }
+
             match lookup {
                 Err(e) if if_exists && e.is_not_found() => {
                     return Ok(format!("table {} does not exist", name.table));
                 }
                 lookup => lookup?,
             };
+
             cluster
                 .catalog_service()
                 .drop_table(table_database, &name.table)
@@ -135,6 +138,7 @@ pub(crate) async fn execute_command(
                 catalog.set_retention(&database, retention_ns).await?;
                 materialize(cluster, &database, |_, _| true).await;
             }
+
             Ok(if options.is_empty() {
                 format!("set retention of database {database}")
             } else {
@@ -157,6 +161,7 @@ pub(crate) async fn execute_command(
                     )))
                 };
             };
+
             cluster.catalog_service().drop_view(id).await?;
             Ok(format!("dropped materialized view {}", name.table))
         }
@@ -183,6 +188,7 @@ async fn alter_table(cluster: &Cluster, database: &str, statement: AlterTable) -
         if_exists,
         action,
     } = statement;
+
     // Another node may just have given one of the names to another table or column.
     cluster.metadata().refresh().await?;
     let database = find_database(cluster, name.database.as_deref().unwrap_or(database)).await?;
@@ -200,6 +206,7 @@ async fn alter_table(cluster: &Cluster, database: &str, statement: AlterTable) -
     let Some(change) = action.resolve(table)? else {
         return Ok(format!("table {} has no such column", name.table));
     };
+
     let is_retention = matches!(change, TableChange::Retention(_));
     cluster.catalog_service().alter_table(table, change).await?;
     if is_retention {
@@ -223,6 +230,7 @@ pub(crate) async fn create_table(
         }
         lookup => lookup?,
     };
+
     let mut stored = Vec::new();
     let mut time_position = 0;
     for column in columns::declare(columns, &schema.routing_tag)? {
@@ -237,6 +245,7 @@ pub(crate) async fn create_table(
         let name = column.name.into();
         stored.push(NewColumn { name, field });
     }
+
     Ok(catalog
         .create_table(database, table, stored, time_position)
         .await?)

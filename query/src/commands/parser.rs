@@ -239,6 +239,7 @@ pub(crate) fn parse(
     let Some(first) = cursor.next_word() else {
         return Ok(None);
     };
+
     let command = match first.as_str() {
         "FLUSH" => Command::Flush {
             table: cursor.parse_optional_table()?,
@@ -338,6 +339,7 @@ pub(crate) fn parse(
             } else {
                 database.to_owned()
             };
+
             let sql = match target_database.as_str() {
                 SYSTEM | INFORMATION_SCHEMA => {
                     format!(
@@ -365,6 +367,7 @@ pub(crate) fn parse(
             let name = cursor.parse_table_name()?;
             let target_database = name.database.unwrap_or_else(|| database.to_owned());
             let table = quote_string(&name.table);
+
             let sql = match target_database.as_str() {
                 // `information_schema` does not list its own columns.
                 INFORMATION_SCHEMA => format!(
@@ -423,6 +426,7 @@ pub(crate) fn parse(
         }
         _ => return Ok(None),
     };
+
     cursor.expect_end()?;
     Ok(Some(command))
 }
@@ -731,6 +735,7 @@ mod tests {
             "/* c",
             "-- c\n",
         ];
+
         let mut state = 1u64;
         let mut random_below = |n: usize| {
             state = state
@@ -738,6 +743,7 @@ mod tests {
                 .wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize % n
         };
+
         let mut commands = 0;
         let mut rejected = 0;
         for _ in 0..50_000 {
@@ -749,6 +755,7 @@ mod tests {
                 rejected += 1;
                 continue;
             };
+
             match parse(&tokens, "it's \"mine\"", None) {
                 Ok(Some(Command::Show { sql, .. })) => {
                     assert!(
@@ -765,6 +772,7 @@ mod tests {
                 }
             }
         }
+
         assert!(
             commands > 100 && rejected > 1_000,
             "{commands} commands, {rejected} rejected"

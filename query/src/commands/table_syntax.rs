@@ -115,6 +115,7 @@ fn parse_column(cursor: &mut TokenCursor<'_>) -> Result<ColumnDef> {
     let Some(start) = cursor.tokens.get(cursor.position).map(|t| t.span.start) else {
         return Err(cursor.expected_error("a column type"));
     };
+
     let mut words = Vec::new();
     while let Some(word) = cursor.next_word() {
         words.push(word);
@@ -126,6 +127,7 @@ fn parse_column(cursor: &mut TokenCursor<'_>) -> Result<ColumnDef> {
             cursor.expect_token(&Token::RParen)?;
         }
     }
+
     let declared = words.join(" ");
     let role = match declared.strip_suffix(" NOT NULL") {
         // No other column could enforce it.
@@ -139,6 +141,7 @@ fn parse_column(cursor: &mut TokenCursor<'_>) -> Result<ColumnDef> {
         );
         return Err(Error::sql_at(message, start));
     };
+
     Ok(ColumnDef { name, role })
 }
 

@@ -23,6 +23,7 @@ pub(super) fn parse_create_view(cursor: &mut TokenCursor<'_>) -> Result<CreateVi
     cursor.expect_keyword("VIEW")?;
     let if_not_exists = cursor.parse_if_not_exists()?;
     let name = cursor.parse_table_name()?;
+
     let mut retention_ns = None;
     if cursor.consume_keyword("WITH") {
         cursor.expect_token(&Token::LParen)?;
@@ -32,10 +33,12 @@ pub(super) fn parse_create_view(cursor: &mut TokenCursor<'_>) -> Result<CreateVi
         retention_ns = parse_limit(cursor)?;
         cursor.expect_token(&Token::RParen)?;
     }
+
     cursor.expect_keyword("AS")?;
     if !is_at_query(cursor) {
         return Err(cursor.expected_error("SELECT"));
     }
+
     let query_start = cursor.tokens[cursor.position].span.start;
     cursor.position = cursor.tokens.len();
     Ok(CreateView {

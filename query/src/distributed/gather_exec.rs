@@ -52,6 +52,7 @@ pub(crate) fn with_one_partition_per_node(staged: &Plan, nodes: usize) -> Result
     if !has_single_stage(staged, nodes)? {
         return Ok(None);
     }
+
     let mut is_eligible = false;
     let rewritten = staged.clone().transform_up_dyn(|operator| {
         let gathered = match operator.children()[..] {
@@ -86,6 +87,7 @@ pub(crate) fn with_one_partition_per_node(staged: &Plan, nodes: usize) -> Result
         };
         Ok(Transformed::yes(gathered))
     })?;
+
     Ok(is_eligible.then_some(rewritten.data))
 }
 
@@ -99,6 +101,7 @@ fn has_single_stage(staged: &Plan, nodes: usize) -> Result<bool> {
         is_eligible &= !operator.is::<ShardScanExec>()
             && !operator.is::<DistributedLeafExec>()
             && !operator.is::<RecursiveQueryExec>();
+
         let Some(boundary) = operator.as_network_boundary() else {
             return Ok(TreeNodeRecursion::Continue);
         };
@@ -114,6 +117,7 @@ fn has_single_stage(staged: &Plan, nodes: usize) -> Result<bool> {
         };
         Ok(TreeNodeRecursion::Jump)
     })?;
+
     Ok(stages == 1 && is_eligible)
 }
 
@@ -153,12 +157,14 @@ pub(crate) fn with_gather_exec(
     if !staged.is::<DistributedExec>() {
         return Ok(staged);
     }
+
     let root = staged.children()[0]
         .clone()
         .transform_down_dyn(|operator| {
             if !operator.is_network_boundary() {
                 return Ok(Transformed::no(operator));
             }
+
             // Serialize the tasks before any of them runs: the local task updates dynamic filters that
             // they all share.
             let task = |(task_index, &node): (usize, &NodeId)| {
@@ -181,6 +187,7 @@ pub(crate) fn with_gather_exec(
                 properties: operator.properties().clone(),
             }) as Plan))
         })?;
+
     Ok(root.data)
 }
 

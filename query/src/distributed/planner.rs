@@ -97,6 +97,7 @@ pub(crate) async fn distribute_plan(
         split_into_stages(runtime, query_ctx, session.clone(), plan.clone()).await?;
     let mut validation =
         ensure_serializable(&staged, &state).and_then(|()| ensure_no_remote_windows(&staged));
+
     if validation.is_ok() {
         match (ensure_no_ordered_shuffle(&staged), logical) {
             (Ok(()), _) => {
@@ -109,6 +110,7 @@ pub(crate) async fn distribute_plan(
                 let declared = query_ctx.declares_order.swap(false, Ordering::Relaxed);
                 let unordered = session.create_physical_plan(logical).await;
                 query_ctx.declares_order.store(declared, Ordering::Relaxed);
+
                 let (staged, state) =
                     self::split_into_stages(runtime, query_ctx, session.clone(), unordered?)
                         .await?;
@@ -121,6 +123,7 @@ pub(crate) async fn distribute_plan(
             }
         }
     }
+
     if let Err(e) = validation {
         tracing::debug!(error = %e, "plan cannot be distributed; reading shards remotely");
     }
@@ -160,12 +163,14 @@ async fn split_into_stages(
         .into();
     let local_node = query_ctx.placement().local_node();
     let tasks = nodes.len();
+
     let desired_task_count = move |event: DesiredTaskCountEvent<'_>| {
         event
             .plan
             .is::<ShardScanExec>()
             .then(|| Ok(DesiredTaskCountEventResponse::desired(tasks)))
     };
+
     let pin_scans = {
         let nodes = nodes.clone();
         let query_ctx = query_ctx.clone();
@@ -177,6 +182,7 @@ async fn split_into_stages(
             )
         }
     };
+
     let route_tasks = {
         let nodes = nodes.clone();
         move |event: RouteTasksEvent<'_>| {
@@ -189,6 +195,7 @@ async fn split_into_stages(
             )))
         }
     };
+
     let local = runtime
         .worker
         .to_local_worker_context(worker_url(local_node));
@@ -212,6 +219,7 @@ async fn split_into_stages(
         .with_distributed_children_isolator_unions(false)?
         .with_distributed_worker_connection_buffer_budget_bytes(CONNECTION_BUFFER_BYTES)?
         .with_distributed_local_worker_context(local);
+
     if tasks <= MAX_NODES_WITHOUT_SHUFFLE || plan.exists_dyn(is_window)? {
         // Divide the task count by this factor after each operator that reduces cardinality, such
         // as a filter or a partial aggregate.
@@ -219,6 +227,7 @@ async fn split_into_stages(
             planning.with_distributed_cardinality_effect_task_scale_factor(tasks.max(1) as f64)?;
     }
     let planning = planning.build();
+
     runtime.remote_contexts.register_local(query_ctx);
     // The planner ignores the logical plan and returns the prebuilt physical plan.
     let logical = LogicalPlanBuilder::empty(false).build()?;
@@ -370,6 +379,7 @@ fn pin_scan(
         .copied()
         .filter(|shard| query_ctx.placement().node_of(*shard).is_some())
         .collect();
+
     let task_of = |index: usize, shard: ShardId| {
         if tasks == nodes.len() {
             query_ctx
@@ -381,11 +391,13 @@ fn pin_scan(
             index % tasks
         }
     };
+
     let mut shards: Vec<Vec<ShardId>> = vec![Vec::new(); tasks];
     readable
         .iter()
         .enumerate()
         .for_each(|(index, shard)| shards[task_of(index, *shard)].push(*shard));
+
     // At least two partitions; see `ensure_no_ordered_shuffle`.
     let partitions = shards.iter().map(Vec::len).max().unwrap_or(0).max(2);
     let variant = |shards: Vec<ShardId>| {
@@ -403,6 +415,7 @@ fn pin_scan(
         Arc::new(ShardScanExec::new(scan_config, query_ctx.cluster.clone()))
             as Arc<dyn ExecutionPlan>
     };
+
     let mut variants: Vec<Arc<dyn ExecutionPlan>> = shards.into_iter().map(variant).collect();
     match variants.len() {
         1 => Ok(variants.swap_remove(0)),
@@ -448,6 +461,7 @@ pub(super) fn new_worker(
         async move {
             let to_wire_error =
                 |e: Error| DataFusionError::Execution(WireError::from_error(&e).encode());
+
             let query_headers =
                 QueryHeaders::from_headers(&context.headers).map_err(to_wire_error)?;
             let query_ctx = remote_contexts
@@ -463,6 +477,7 @@ pub(super) fn new_worker(
             )
         }
     };
+
     Worker::from_session_builder(session).with_runtime_env(env)
 }
 
@@ -505,9 +520,11 @@ pub(crate) async fn explain_distributed(
     let Some(explain_exec) = local_plan.downcast_ref::<ExplainExec>() else {
         return Ok(local_plan);
     };
+
     let plan = session.create_physical_plan(&explain.plan).await?;
     let shards = scanned_shards(&plan);
     query_ctx.resolve_placement(&shards).await;
+
     let text = match query_ctx.placement().execution_mode(&shards) {
         ExecutionMode::Local => return Ok(local_plan),
         ExecutionMode::Forward(node) => {
@@ -530,6 +547,7 @@ pub(crate) async fn explain_distributed(
             display_plan_ascii(plan.as_ref(), false)
         }
     };
+
     let mut plans = explain_exec.stringified_plans().to_vec();
     plans.retain(|plan| plan.plan_type != PlanType::FinalPhysicalPlan);
     plans.push(StringifiedPlan::new(PlanType::FinalPhysicalPlan, text));
@@ -553,6 +571,7 @@ pub(crate) async fn collect_remote_stats(plan: Arc<dyn ExecutionPlan>, query_ctx
     let Ok(Ok(plan)) = tokio::time::timeout(timeout, with_metrics).await else {
         return;
     };
+
     let mut rows = 0;
     let mut lag = 0;
     let result = plan.apply_dyn(|operator| {
@@ -568,6 +587,7 @@ pub(crate) async fn collect_remote_stats(plan: Arc<dyn ExecutionPlan>, query_ctx
         Ok(TreeNodeRecursion::Continue)
     });
     result.expect("the visitor is infallible");
+
     query_ctx
         .stats
         .rows_scanned

@@ -50,6 +50,7 @@ impl RemoteContexts {
         query_headers: QueryHeaders,
     ) -> Result<Arc<QueryContext>> {
         query_headers.wait_for_catalog(&self.cluster).await?;
+
         let mut contexts = self.contexts.lock();
         if let Some(query_ctx) = contexts
             .get(&query_headers.attempt_id)
@@ -57,6 +58,7 @@ impl RemoteContexts {
         {
             return Ok(query_ctx);
         }
+
         let local_node = self.cluster.node_id();
         if query_headers.pinned_nodes.contains(&local_node) {
             // New read views would contain rows that the attempt's earlier scans did not see.
@@ -66,12 +68,14 @@ impl RemoteContexts {
                 &"a connection broke and the query's read views on it were released",
             ));
         }
+
         contexts.retain(|_, query_ctx| query_ctx.strong_count() > 0);
         if contexts.len() >= MAX_CONTEXTS {
             return Err(Error::TooManyQueries {
                 limit: MAX_CONTEXTS,
             });
         }
+
         let query_ctx = Arc::new(query_headers.to_context(&self.cluster));
         contexts.insert(query_headers.attempt_id, Arc::downgrade(&query_ctx));
         Ok(query_ctx)

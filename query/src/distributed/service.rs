@@ -151,6 +151,7 @@ impl PeerService {
             }
             _ => {}
         }
+
         let this = self.clone();
         let handler = async move {
             if request.uri().path().starts_with(WORKER_SERVICE_PREFIX) {
@@ -161,6 +162,7 @@ impl PeerService {
                     .unwrap_or_else(|e| error_response(&e))
             }
         };
+
         // Run the handler on the query runtime, so that the tasks it spawns run there too. It is
         // aborted if the peer disconnects.
         let mut handler = AbortOnDrop(self.runtime.spawn(handler.in_current_span()));
@@ -185,6 +187,7 @@ impl PeerService {
                     });
             }
         };
+
         let attempt_id = QueryHeaders::from_headers(request.headers())
             .ok()
             .map(|query_headers| query_headers.attempt_id);
@@ -268,6 +271,7 @@ impl PeerService {
         query_headers
             .wait_for_catalog(&self.distributed.cluster)
             .await?;
+
         let options = RunOptions {
             parameters: statement.parameters,
             ..query_headers.run_options()
@@ -281,6 +285,7 @@ impl PeerService {
                 query_headers.now,
             )
             .await?;
+
         let schema = results.schema().clone();
         let query_ctx = results.query_ctx().clone();
         let batches = futures::stream::unfold(results, async |mut results| {
@@ -305,12 +310,14 @@ impl PeerService {
             query_ctx: query_ctx.clone(),
         }
         .decode(&task, &context)?;
+
         if query_ctx.consistency == Consistency::Stale {
             for scan_config in stage::scan_configs(&task) {
                 acquire_read_views(&query_ctx, &scan_config).await?;
             }
         }
         let task = stage::prepare(task, &query_ctx, context.memory_pool())?;
+
         // Subqueries of the same attempt may already have scanned rows on this node.
         let rows_scanned_before = stream_stats(&query_ctx).rows_scanned;
         let task_stats = move |query_ctx: &QueryContext| {
@@ -320,6 +327,7 @@ impl PeerService {
                 ..total
             }
         };
+
         let panic_check =
             futures::stream::poll_fn(move |_| Poll::Ready(panic_guard.check().err().map(Err)));
         let rows = Box::pin(
@@ -338,6 +346,7 @@ impl PeerService {
             )
             .await?,
         );
+
         let initial_stats = task_stats(&query_ctx);
         response
             .headers_mut()
@@ -367,9 +376,11 @@ impl PeerService {
                 reason: format!("scan of shard {shard} was sent to a node other than {node}"),
             });
         }
+
         if guard.query_ctx.consistency == Consistency::Stale {
             acquire_read_views(&guard.query_ctx, &scan_config).await?;
         }
+
         let lag_ms = guard.query_ctx.lag_ms();
         let scan = ShardScanExec::new(scan_config, self.distributed.cluster.clone());
         let schema = scan.config().schema.clone();
@@ -379,6 +390,7 @@ impl PeerService {
                 .sessions
                 .execution_context(&guard.query_ctx),
         )?;
+
         let final_stats = move || stream_stats(&guard.query_ctx);
         let mut response = Response::new(batch_stream::streaming_body(
             &self.runtime,

@@ -56,6 +56,7 @@ impl From<DataFusionError> for Error {
         if let Some(own_error) = find_own_error(&e) {
             return own_error;
         }
+
         if may_be_remote(&e) {
             let text = e.to_string();
             // An error from a remote node, however DataFusion has wrapped it.
@@ -70,6 +71,7 @@ impl From<DataFusionError> for Error {
                 };
             }
         }
+
         let sql_error = |message: String| Error::Sql {
             position: error_position(&e),
             cause: sql_error_cause(e.find_root(), &message),
@@ -83,6 +85,7 @@ impl From<DataFusionError> for Error {
                         .to_owned(),
             };
         }
+
         // Functions that compile patterns report regex errors as text, in any error variant.
         if let Some((_, details)) = e.to_string().split_once("regex parse error:") {
             let reason = details
@@ -99,6 +102,7 @@ impl From<DataFusionError> for Error {
                 "the regular expression is too large: reduce its repetition counts".to_owned(),
             );
         }
+
         match e.find_root() {
             DataFusionError::ResourcesExhausted(message) => Error::MemoryLimitExceeded {
                 message: first_line(message),
@@ -239,6 +243,7 @@ fn find_own_error(e: &DataFusionError) -> Option<Error> {
         if let Some(sql_error) = error.downcast_ref::<sql::Error>() {
             return Some(sql_error.clone().into());
         }
+
         next = match error.downcast_ref::<DataFusionError>() {
             Some(DataFusionError::External(inner)) => Some(inner.as_ref()),
             Some(DataFusionError::Shared(inner)) => Some(inner.as_ref()),

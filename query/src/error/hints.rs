@@ -101,6 +101,7 @@ fn argument_mismatch_hint(line: &str) -> Option<String> {
              arguments, or cast them"
         ));
     }
+
     let (function, rest) = line.strip_prefix("Function '")?.split_once("' ")?;
     if let Some(reason) = rest.strip_prefix("user-defined coercion failed with: ") {
         let reason = strip_error_prefixes(reason.split(". No function matches").next()?);
@@ -110,6 +111,7 @@ fn argument_mismatch_hint(line: &str) -> Option<String> {
             format!("{function}: {reason}")
         });
     }
+
     let reasons = rest.strip_prefix("failed to match any signature, errors: ")?;
     Some(
         match parse_mismatch(reasons, "' requires ", ", but received ", &[" (DataType"]) {

@@ -21,6 +21,7 @@ pub(super) fn table_not_found(qualified_name: &str, catalog: &Catalog) -> String
     let qualified_name = strip_qualifier(CATALOG, qualified_name)
         .filter(|rest| rest.contains('.'))
         .unwrap_or(qualified_name);
+
     let databases = || catalog.databases.values().rev();
     let hint = if let Some(table) = strip_qualifier(SYSTEM, qualified_name) {
         suggest_or_list(table, &SYSTEM_TABLES, "tables")
@@ -36,6 +37,7 @@ pub(super) fn table_not_found(qualified_name: &str, catalog: &Catalog) -> String
             "use SHOW DATABASES and SHOW TABLES to list the available names".to_owned()
         })
     };
+
     format!("table '{qualified_name}' not found: {hint}")
 }
 
@@ -66,6 +68,7 @@ pub(super) fn column_error(error: &SchemaError) -> Option<String> {
                     column.name.clone()
                 }
             };
+
             let mut columns: Vec<String> = valid_fields.iter().map(display_name).collect();
             columns.sort_unstable();
             columns.dedup();

@@ -191,6 +191,7 @@ mod tests {
                 "{e:?}"
             );
         }
+
         assert_eq!(WireError::find("nothing here"), None);
     }
 }

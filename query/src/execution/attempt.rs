@@ -49,6 +49,7 @@ impl QueryExecution {
             // The coordinator chose this node. If its replica is too stale, the read reports that.
             ExecutionScope::Local => Duration::MAX,
         };
+
         let params = ContextParams {
             database: self.database.clone(),
             attempt_id: format!(
@@ -133,11 +134,13 @@ impl QueryExecution {
                 statement: command.name().to_owned(),
             });
         }
+
         let access = &self.options.access;
         let only_database = access.only_database();
         let (permission, database) =
             command.required_permission(&self.database, only_database.map(|name| &**name));
         access.check(permission, database)?;
+
         if let Command::Insert(insert) = &command {
             return self.run_insert(query_ctx, insert, tokens).boxed().await;
         }
@@ -150,10 +153,12 @@ impl QueryExecution {
         if let Command::Erase(erase) = &command {
             return self.run_erase(erase).boxed().await;
         }
+
         if self.options.describe_only {
             let outcome = CommandOutcome::Message(String::new());
             return Ok(describe_command(&outcome, Vec::new()));
         }
+
         self.side_effects.set(Progress::Started);
         let cluster = &self.executor.cluster;
         let registry = &self.executor.registry;
@@ -173,12 +178,14 @@ impl QueryExecution {
         if self.options.describe_only {
             return Box::pin(self.describe(query_ctx, sql)).await;
         }
+
         let cache_key = self.cache_key(query_ctx, sql, tokens);
         let plan = self.plan_query(query_ctx, sql, cache_key.as_ref()).await?;
         let shards = scanned_shards(&plan.physical);
         let mode = self.execution_mode(query_ctx, &shards).await?;
         let target = forward_target(query_ctx, &plan, mode);
         self.record_route(query_ctx, cache_key, &shards, target.is_some());
+
         match target {
             Some(node) => {
                 self.forward_statement(query_ctx, node, ConnectionClass::Plans, sql)
@@ -227,6 +234,7 @@ impl QueryExecution {
         {
             return Ok(());
         }
+
         let unavailable = |e| Error::Unavailable {
             reason: format!("{e}; use consistency=stale to list this node's cached catalog"),
         };
@@ -237,6 +245,7 @@ impl QueryExecution {
             .await
             .map_err(unavailable)?;
         self.has_refreshed.store(true, Ordering::Relaxed);
+
         if query_ctx.cluster.catalog().version > query_ctx.catalog.version {
             Err(Error::StaleSchema {
                 message:

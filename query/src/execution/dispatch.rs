@@ -36,6 +36,7 @@ impl QueryExecution {
                 PartialResults::Reject => return Err(cluster::Error::NoLeader { shard }.into()),
             }
         }
+
         let mode = placement.execution_mode(shards);
         match (self.execution_scope, mode) {
             (ExecutionScope::Cluster, _) | (_, ExecutionMode::Local) => Ok(mode),
@@ -77,12 +78,14 @@ impl QueryExecution {
                     PlanPurpose::Execute,
                 ))
                 .await?;
+
                 let context = session.task_ctx();
                 let plan = batch_limits::apply_batch_limits(
                     plan,
                     query_ctx.batch_rows,
                     context.memory_pool(),
                 )?;
+
                 query_ctx.expect_remote_lag();
                 shards
                     .iter()

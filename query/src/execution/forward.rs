@@ -50,6 +50,7 @@ impl QueryExecution {
         {
             return None;
         }
+
         let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes).ok()?;
         let access = &self.options.access;
         let (fingerprint, values) = Fingerprint::from_statement(
@@ -66,6 +67,7 @@ impl QueryExecution {
         {
             return None;
         }
+
         let query_ctx =
             Arc::new(self.new_context(permit, FORWARD_ATTEMPT, &Exclusions::default(), BATCH_ROWS));
         let guard = ContextGuard(query_ctx.clone());
@@ -79,6 +81,7 @@ impl QueryExecution {
                 .await?;
             StartedQuery::buffer_first_rows(guard, rows).await.map(Some)
         };
+
         let forwarded = runner
             .run(permit, forwarded)
             .await

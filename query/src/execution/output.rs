@@ -118,6 +118,7 @@ impl StartedQuery {
         let mut buffered_rows = 0;
         let mut buffered_bytes = 0;
         let schema = output.stream.schema();
+
         while buffered.len() < 2
             || (buffered_rows <= BATCH_ROWS && buffered_bytes <= MAX_BUFFERED_BYTES)
         {
@@ -129,12 +130,14 @@ impl StartedQuery {
             buffered_bytes += batch.get_array_memory_size();
             buffered.push_back(batch);
         }
+
         let first = buffered.pop_front();
         let is_complete = buffered.is_empty();
         output.stream = Box::pin(RecordBatchStreamAdapter::new(
             schema,
             stream::iter(buffered).map(Ok).chain(output.stream),
         ));
+
         Ok(StartedQuery {
             query_ctx,
             output,
@@ -166,6 +169,7 @@ impl StartedQuery {
             first,
             ..
         } = self;
+
         let runner = CancellableRunner(permit.cancellation.clone());
         let mut killed = permit.killed.clone();
         if header_sender
@@ -178,6 +182,7 @@ impl StartedQuery {
         {
             return;
         }
+
         let stats = permit.stats.clone();
         let mut next = first;
         let failure = loop {
@@ -187,6 +192,7 @@ impl StartedQuery {
             stats
                 .rows_returned
                 .fetch_add(batch.num_rows() as u64, Ordering::Relaxed);
+
             match runner
                 .run(&mut permit, sender.send(ResultMessage::Rows(batch)))
                 .await
@@ -195,6 +201,7 @@ impl StartedQuery {
                 Ok(Err(_)) => return,
                 Err(e) => break Some(e),
             }
+
             match runner.run(&mut permit, output.stream.next()).await {
                 Ok(batch) => match batch.transpose() {
                     Ok(batch) => next = batch,
@@ -203,10 +210,12 @@ impl StartedQuery {
                 Err(e) => break Some(e),
             }
         };
+
         drop(output.stream);
         if let (None, Some(plan)) = (&failure, output.distributed_plan) {
             collect_remote_stats(plan, &query_ctx).await;
         }
+
         // Release the read views now, so that a slow client pins no files or memtables.
         query_ctx.release();
         let last = match failure {
@@ -220,6 +229,7 @@ impl StartedQuery {
                 ResultMessage::Failed(e)
             }
         };
+
         // The client may have disconnected or stopped reading. In that case its result stream
         // reports the error by itself.
         tokio::select! {
@@ -266,6 +276,7 @@ pub(super) fn with_affected_shards(query_ctx: &QueryContext, e: Error) -> Error 
     else {
         return e;
     };
+
     let placement = query_ctx.placement();
     let shards: Vec<String> = placement
         .nodes()
@@ -273,6 +284,7 @@ pub(super) fn with_affected_shards(query_ctx: &QueryContext, e: Error) -> Error 
         .filter(|(_, n)| **n == node)
         .map(|(shard, _)| shard.to_string())
         .collect();
+
     if shards.is_empty() {
         Error::NodeLost {
             node: Some(node),

@@ -103,6 +103,7 @@ impl QueryExecution {
                 has_inlined_subqueries: false,
             });
         }
+
         let session = self.new_session(query_ctx);
         let (logical, mut physical, has_inlined_subqueries) =
             Box::pin(self.plan(query_ctx, &session, sql)).await?;
@@ -110,6 +111,7 @@ impl QueryExecution {
         {
             cache.insert(query_ctx, fingerprint, values, &logical, &physical);
         }
+
         if let LogicalPlan::Explain(explain) = &logical
             && !query_ctx.placement().is_standalone()
         {
@@ -119,6 +121,7 @@ impl QueryExecution {
             ))
             .await?;
         }
+
         Ok(PlannedQuery {
             physical,
             logical: Some(logical),
@@ -314,6 +317,7 @@ impl QueryExecution {
         // Two rows are enough to detect that there is more than one.
         let plan = LogicalPlanBuilder::from(plan).limit(0, Some(2))?.build()?;
         let physical_plan = session.create_physical_plan(&plan).await?;
+
         let shards = scanned_shards(&physical_plan);
         let mode = self.execution_mode(query_ctx, &shards).await?;
         if mode == ExecutionMode::Distributed {
@@ -326,6 +330,7 @@ impl QueryExecution {
                 .filter(|node| *node != placement.local_node());
             try_join_all(others.map(|node| client::pin_context(query_ctx, node))).await?;
         }
+
         let mut output = self
             .run_plan(
                 query_ctx,
@@ -336,6 +341,7 @@ impl QueryExecution {
                 mode,
             )
             .await?;
+
         let mut value = ScalarValue::try_from(output.stream.schema().field(0).data_type())?;
         let mut count = 0;
         while let Some(batch) = output.stream.try_next().await? {
@@ -350,6 +356,7 @@ impl QueryExecution {
                 value = ScalarValue::try_from_array(batch.column(0), 0)?;
             }
         }
+
         drop(output.stream);
         if let Some(plan) = output.distributed_plan {
             collect_remote_stats(plan, query_ctx).await;
@@ -399,6 +406,7 @@ fn sort_keys(plan: &LogicalPlan) -> Result<BTreeSet<String>> {
         }
         Ok(TreeNodeRecursion::Continue)
     })?;
+
     Ok(names)
 }
 
@@ -446,6 +454,7 @@ fn parse_with(
         .build()?
         .parse_statements()
         .map_err(|e| Error::from(e).with_eof_position(sql))?;
+
     match (statements.pop_front(), statements.is_empty()) {
         (Some(mut statement), true) => {
             if let Some(ast) = sql_statement(&mut statement) {
@@ -495,6 +504,7 @@ mod tests {
                 .join(", ")
         };
         let session = datafusion::prelude::SessionContext::new().state();
+
         for many in [
             format!("SELECT 1 FROM {}", tables(200)),
             format!(
@@ -520,6 +530,7 @@ mod tests {
                 "{many}"
             );
         }
+
         let columns = (0..500)
             .map(|i| format!("c{i}"))
             .collect::<Vec<_>>()

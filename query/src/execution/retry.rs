@@ -59,6 +59,7 @@ impl QueryExecution {
         // Count each kind of failure separately, so that a moved shard does not use up the retries
         // for a lost node.
         let mut failures_by_kind: HashMap<Discriminant<Error>, FailureHistory> = HashMap::new();
+
         for attempt in 0.. {
             let (query_ctx, e) = match previous_failure.take() {
                 Some(failure) => failure,
@@ -80,10 +81,12 @@ impl QueryExecution {
                     }
                 }
             };
+
             // A second attempt could apply a change twice, or read the rows that the first wrote.
             if self.side_effects.get() != Progress::Unchanged {
                 return Err(with_affected_shards(&query_ctx, e));
             }
+
             if let Error::RowTooWide { row_bytes } = &e
                 && let Some(smaller_batch_rows) =
                     batch_limits::reduced_batch_rows(*row_bytes, batch_rows)
@@ -96,6 +99,7 @@ impl QueryExecution {
                 (batch_rows, batch_reductions) = (smaller_batch_rows, batch_reductions + 1);
                 continue;
             }
+
             // Each excluded node or shard is progress and earns another attempt.
             let extra_attempts =
                 (exclusions.nodes.len() + exclusions.shards.len()) as u32 + batch_reductions;
@@ -105,6 +109,7 @@ impl QueryExecution {
                     count: 0,
                     since: Instant::now(),
                 });
+
             let is_retryable = failures.allows_retry(&e, extra_attempts)
                 && self.execution_scope == ExecutionScope::Cluster;
             let should_retry = is_retryable
@@ -115,6 +120,7 @@ impl QueryExecution {
                     )
                     .await??;
             failures.count += 1;
+
             if let Error::ReplicaTooStale { shard, reason } = &e {
                 stale_replica.get_or_insert((*shard, reason.clone()));
             }
@@ -126,6 +132,7 @@ impl QueryExecution {
                     |(shard, reason)| Error::ReplicaTooStale { shard, reason },
                 ));
             }
+
             tracing::info!(error = %e, "retrying query");
             self.executor.metrics.retries.inc();
         }
@@ -157,6 +164,7 @@ impl QueryExecution {
                     .cloned()
                     .into_iter()
                     .collect();
+
                 let timeout = if self.options.consistency == Consistency::Stale {
                     STALE_SPLIT_WAIT_TIMEOUT
                 } else {
@@ -235,6 +243,7 @@ impl QueryExecution {
                     .filter(|(_, n)| *n == node)
                     .map(|(shard, _)| *shard)
                     .collect();
+
                 // Any other replica is acceptable, or skipping the shard.
                 if self.options.consistency == Consistency::Stale
                     || self.options.partial == PartialResults::Allow
@@ -245,6 +254,7 @@ impl QueryExecution {
                         .for_each(|shard| cluster.router().set_cached_leader(*shard, None));
                     return Ok(exclusions.nodes.insert(*node));
                 }
+
                 self.wait_for_leaders(
                     &shards,
                     Some(*node),
@@ -288,6 +298,7 @@ impl QueryExecution {
                 }
             }
         };
+
         tokio::time::timeout_at(deadline.into(), all_have_leaders)
             .await
             .is_ok()

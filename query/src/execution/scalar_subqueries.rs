@@ -56,6 +56,7 @@ impl SubqueryResults {
         if self.is_empty() {
             return Ok(plan);
         }
+
         let bytes = Cell::new(0);
         let inline_value = |e: Expr| {
             let Expr::ScalarSubquery(subquery) = &e else {
@@ -84,11 +85,13 @@ impl SubqueryResults {
                 },
             )
         };
+
         let plan = plan.transform_down_with_subqueries_dyn(|node| {
             rewrite_node_exprs(node, |expression| {
                 expression.transform_down_dyn(inline_value)
             })
         })?;
+
         // A literal's nullability may differ from that of the subquery it replaces.
         let plan = plan.data.transform_up_with_subqueries_dyn(|node| {
             Ok(Transformed::yes(node.recompute_schema()?))

@@ -150,6 +150,7 @@ async fn encode_large(
         receiver,
         _writer: writer,
     };
+
     let mut first = Vec::new();
     loop {
         match rest.recv().await {
@@ -191,6 +192,7 @@ async fn encode_results(
             _ = wait_for_cancellation(&query_ctx.cancellation, &mut killed) => false,
         }
     };
+
     let mut buffer = Vec::new();
     let mut has_started = false;
     let last = 'rows: loop {
@@ -209,6 +211,7 @@ async fn encode_results(
                 Err(e) => break Chunk::Failed(e),
             },
         };
+
         for rows in batch_limits::split_batch(batch) {
             match encoder.encode_batch(&rows) {
                 Ok(bytes) => buffer.extend(bytes),
@@ -221,5 +224,6 @@ async fn encode_results(
             }
         }
     };
+
     send(last).await; // The client may have disconnected.
 }

@@ -179,6 +179,7 @@ impl SessionCache {
             .with_information_schema(true)
             .with_extension(self.scan_resources.clone())
             .with_target_partitions(self.partitions);
+
         let options = config.options_mut();
         options.sql_parser.enable_ident_normalization = false;
         options.sql_parser.collect_spans = true;
@@ -201,12 +202,14 @@ impl SessionCache {
         options.optimizer.enable_topk_aggregation = false;
         // `SELECT DISTINCT … LIMIT 2` fails if a later rule finds that its input is ordered.
         options.optimizer.enable_distinct_aggregation_soft_limit = false;
+
         spill::configure(options, self.memory_bytes);
         if optimizations == Optimizations::Off {
             options.optimizer.enable_dynamic_filter_pushdown = false;
             options.optimizer.enable_sort_pushdown = false;
             options.optimizer.repartition_aggregations = false;
         }
+
         let mut state = SessionStateBuilder::new()
             .with_config(config)
             .with_runtime_env(self.env.clone())
@@ -231,6 +234,7 @@ impl SessionCache {
                 optimizations,
             )))
             .build();
+
         functions::register(&mut state);
         gap_fill::register(&mut state);
         asof_join::register(&mut state);

@@ -102,11 +102,13 @@ pub(crate) async fn response_body(
             break false;
         }
     };
+
     let rows = Box::pin(stream::iter(buffered).chain(rows));
     let mut encoder = BatchEncoder::new(schema, rows, final_stats, !is_small)?;
     if !is_small {
         return Ok(encoder.spawn(runtime));
     }
+
     let mut encoded = Vec::new();
     let trailers = loop {
         encoded.extend_from_slice(&encoder.encode_next().await);
@@ -114,6 +116,7 @@ pub(crate) async fn response_body(
             break trailers;
         }
     };
+
     let frames = [Frame::data(Bytes::from(encoded)), Frame::trailers(trailers)];
     Ok(StreamBody::new(stream::iter(frames.map(Ok::<_, io::Error>))).boxed_unsync())
 }
@@ -274,6 +277,7 @@ impl BatchDecoder {
                 return Ok(decoded);
             }
         }
+
         match self.body.frame().await {
             Some(Ok(frame)) => match frame.into_data() {
                 Ok(bytes) => self.buffer = Buffer::from(bytes),
@@ -298,6 +302,7 @@ impl BatchDecoder {
                 return Err(self.node_lost_error("its response was truncated"));
             }
         }
+
         Ok(None)
     }
 

@@ -95,6 +95,7 @@ async fn post(
         .cluster
         .peers()
         .ok_or_else(|| node_lost_error(&query_ctx.cluster, node, &"this node is standalone"))?;
+
     let mut request = Request::post(path)
         .body(full_body(body))
         .expect("RPC paths are valid URIs");
@@ -106,6 +107,7 @@ async fn post(
     if response.status() == StatusCode::OK {
         return Ok(response);
     }
+
     let status = response.status();
     let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
@@ -113,6 +115,7 @@ async fn post(
     let body = body
         .map_err(|e| node_lost_error(&query_ctx.cluster, node, &e))?
         .to_bytes();
+
     match serde_json::from_slice::<WireError>(&body) {
         Ok(wire_error) => Err(match wire_error.into_error() {
             Error::NodeLost { node: None, reason } => {

@@ -84,6 +84,7 @@ impl QueryHeaders {
                     .expect("percent-encoded text is a valid header value"),
             );
         };
+
         put(QUERY, &self.attempt_id);
         put(DATABASE, &self.database);
         put(
@@ -107,6 +108,7 @@ impl QueryHeaders {
         put(CATALOG, &self.catalog_version.to_string());
         put(NOW, &self.now.0.to_string());
         put(BATCH_ROWS, &self.batch_rows.to_string());
+
         if !self.pinned_nodes.is_empty() {
             put(
                 PINNED_NODES,
@@ -121,6 +123,7 @@ impl QueryHeaders {
         if let Some(trace) = &self.trace {
             headers.insert(trace::TRACEPARENT, trace.clone());
         }
+
         headers
     }
 
@@ -134,6 +137,7 @@ impl QueryHeaders {
         };
         let number =
             |name: &HeaderName| text(name)?.parse::<i64>().map_err(|_| invalid_header(name));
+
         Ok(QueryHeaders {
             attempt_id: text(&QUERY)?.into(),
             trace: headers.get(trace::TRACEPARENT).cloned(),

@@ -90,6 +90,7 @@ impl Metrics {
             "Queries served from the plan cache",
             self.plan_cache_hits.clone(),
         );
+
         self.page_cache.register(registry);
         registry.register_collector(Box::new(MemoryUsageCollector));
     }

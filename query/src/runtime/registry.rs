@@ -186,10 +186,12 @@ impl QueryRegistry {
         } else {
             0
         };
+
         let mut state = self.state.lock();
         if state.running.len() >= self.limit.saturating_add(extra_slots) {
             return Err(Error::TooManyQueries { limit: self.limit });
         }
+
         let token_query_count = || {
             state
                 .running
@@ -205,6 +207,7 @@ impl QueryRegistry {
                 limit: self.limit_per_token,
             });
         }
+
         state.last_id += 1;
         let id = state.last_id;
         let stats = Arc::new(QueryStats::default());
@@ -220,6 +223,7 @@ impl QueryRegistry {
             cancellation: cancellation.clone(),
             kill,
         };
+
         state.running.insert(id, entry);
         self.metrics.running.inc();
         Ok(QueryPermit {
@@ -345,6 +349,7 @@ impl Drop for QueryPermit {
         let Some(entry) = state.running.remove(&self.id) else {
             return;
         };
+
         entry.cancellation.abandon();
         let was_killed = *entry.kill.borrow();
         let (final_state, error) = match self.outcome.take() {
@@ -357,6 +362,7 @@ impl Drop for QueryPermit {
             None => ("abandoned", None),
         };
         let info = entry.to_info(self.id, final_state, error);
+
         let metrics = &self.registry.metrics;
         metrics.running.dec();
         metrics.duration.observe(info.elapsed.as_secs_f64());
@@ -365,6 +371,7 @@ impl Drop for QueryPermit {
         if info.error.is_some() {
             metrics.failed.inc();
         }
+
         if state.finished.len() == HISTORY_LEN {
             state.finished.pop_front();
         }

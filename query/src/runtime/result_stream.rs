@@ -85,6 +85,7 @@ impl ResultStream {
         if self.finished {
             return None;
         }
+
         let message = tokio::select! {
             biased;
             message = self.receiver.recv() => message,
@@ -102,6 +103,7 @@ impl ResultStream {
             }
             None => {}
         }
+
         self.finished = true;
         let cancellation = &self.query_ctx.cancellation;
         Some(Err(if *self.killed.borrow() {

@@ -171,6 +171,7 @@ impl ScanSpec {
                 self.name, self.schema_version
             ),
         };
+
         let mut table = table
             .ok_or_else(|| stale_schema("but the reading node does not know the table"))?
             .clone();
@@ -189,6 +190,7 @@ impl ScanSpec {
                 table.version
             )));
         }
+
         let is_widened = |id: &ColumnId| {
             table
                 .column_by_id(*id)
@@ -197,11 +199,13 @@ impl ScanSpec {
         if self.integer_columns.iter().any(is_widened) {
             return Err(stale_schema("but a column has since been widened to float"));
         }
+
         // A field that only this node knows is not projected. The shard itself checks that no row
         // has it.
         if table.version > self.schema_version {
             Arc::make_mut(&mut table).version = self.schema_version;
         }
+
         let projection: Vec<ScanColumn> = self
             .columns
             .into_iter()
@@ -213,6 +217,7 @@ impl ScanSpec {
                 self.name
             ),
         })?;
+
         let is_tag = |id: &ColumnId| {
             table
                 .column_by_id(*id)
@@ -223,6 +228,7 @@ impl ScanSpec {
                 message: format!("invalid scan from peer: unknown tag of table {}", self.name),
             });
         }
+
         let is_projected_field =
             |id: &ColumnId| !is_tag(id) && projection.contains(&ScanColumn::Column(*id));
         let is_valid_summary = |statistics: &[Statistic]| {
@@ -238,6 +244,7 @@ impl ScanSpec {
                 ),
             });
         }
+
         let schema = match &self.summary {
             Some(statistics) => summary_schema(&table, statistics),
             None => schema,
@@ -247,6 +254,7 @@ impl ScanSpec {
                 message: "invalid scan from peer: more shards than partitions".to_owned(),
             });
         }
+
         Ok(ScanConfig {
             name: self.name,
             kind: match (self.latest, self.at_least_latest) {
@@ -352,6 +360,7 @@ impl PhysicalExtensionCodec for PlanCodec {
         if let [input] = inputs {
             return Ok(Arc::new(ResetPropertiesExec::new(input.clone())));
         }
+
         let decode_error = |e: &dyn std::fmt::Display| {
             DataFusionError::Internal(format!("failed to decode a scan in a peer's plan: {e}"))
         };
@@ -360,6 +369,7 @@ impl PhysicalExtensionCodec for PlanCodec {
         let scan_config = spec
             .resolve(&self.query_ctx, DynamicTimeFilter::default())
             .map_err(|e| self.query_ctx.wrap_error(e))?;
+
         let schema: &Schema = &scan_config.schema;
         let decode = PhysicalPlanDecodeContext::new(context, self);
         let dynamic_filters = proto
@@ -367,6 +377,7 @@ impl PhysicalExtensionCodec for PlanCodec {
             .iter()
             .map(|filter| converter.proto_to_physical_expr(filter, schema, &decode));
         let time_filter = DynamicTimeFilter::new(dynamic_filters.collect::<Result<Vec<_>>>()?);
+
         Ok(Arc::new(ShardScanExec::new(
             ScanConfig {
                 time_filter,
@@ -392,6 +403,7 @@ impl PhysicalExtensionCodec for PlanCodec {
                 operator.name()
             )));
         };
+
         let spec =
             serde_json::to_vec(&ScanSpec::from_config(scan.config())).expect("writing to memory");
         let dynamic_filters = scan
@@ -400,6 +412,7 @@ impl PhysicalExtensionCodec for PlanCodec {
             .filters()
             .iter()
             .map(|filter| converter.physical_expr_to_proto(filter, self));
+
         ScanProto {
             spec,
             dynamic_filters: dynamic_filters.collect::<Result<_>>()?,

@@ -136,6 +136,7 @@ impl ShardScanExec {
                 _ => None,
             });
         }
+
         let config = ScanConfig {
             name,
             kind,
@@ -159,6 +160,7 @@ impl ShardScanExec {
             time_filter: DynamicTimeFilter::default(),
         };
         let scan = ShardScanExec::new(config, query_ctx.cluster.clone());
+
         let is_sorted_by_tag = scan
             .properties
             .output_ordering()
@@ -166,6 +168,7 @@ impl ShardScanExec {
             .is_some_and(|tag| query_ctx.sort_keys.lock().contains(tag.name()));
         let is_worth_merging = decoders <= MAX_DECODERS_FOR_SORT
             && (is_sorted_by_tag || !query_ctx.optimizations.enables("unordered_groups"));
+
         // An ordered scan merges all sources at once; an unordered one reads them one at a time.
         Ok(if !is_worth_merging && !scan.can_read_by_day() {
             ShardScanExec::new(
@@ -186,6 +189,7 @@ impl ShardScanExec {
             config.shards.len() <= config.partitions,
             "each shard has a partition"
         );
+
         let mut equivalence = if config.ordered && config.time_order.is_none() {
             EquivalenceProperties::new_with_orderings(
                 config.schema.clone(),
@@ -197,6 +201,7 @@ impl ShardScanExec {
         equivalence
             .add_constants(constant_tags(&config))
             .expect("the constants are columns of the scan");
+
         let partitioning = Partitioning::UnknownPartitioning(config.partitions);
         let properties = PlanProperties::new(
             equivalence,
@@ -370,6 +375,7 @@ impl ShardScanExec {
                     .or_else(|| self.cluster.router().leader(*shard))
             })
             .collect();
+
         let name = |node: NodeId| {
             self.cluster
                 .metadata()
@@ -381,6 +387,7 @@ impl ShardScanExec {
             .map(|node| node.map_or_else(|| "unknown".to_owned(), name))
             .collect();
         names.sort();
+
         format!(
             "{} of {} shards, nodes=[{}]",
             self.config.shards.len(),
@@ -439,6 +446,7 @@ fn storage_ordering(request: &ScanRequest, schema: &SchemaRef) -> Option<Vec<Phy
         })
         .map(|c| ScanColumn::Column(c.id))
         .chain([ScanColumn::Time]);
+
     let options = SortOptions {
         descending: false,
         nulls_first: true,
@@ -572,6 +580,7 @@ impl ExecutionPlan for ShardScanExec {
         let Some(&shard) = self.config.shards.get(partition) else {
             return Ok(Box::pin(EmptyRecordBatchStream::new(schema)));
         };
+
         let baseline = BaselineMetrics::new(&self.metrics, partition);
         let scanned = MetricBuilder::new(&self.metrics).counter(ROWS_SCANNED, partition);
         let limiter = OutputLimiter {
@@ -580,6 +589,7 @@ impl ExecutionPlan for ShardScanExec {
             baseline,
             scanned,
         };
+
         let node = self
             .config
             .nodes
@@ -628,6 +638,7 @@ impl ExecutionPlan for ShardScanExec {
             }
             None => return Err(query_ctx.wrap_error(cluster::Error::NoLeader { shard }.into())),
         };
+
         Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))
     }
 }
@@ -701,6 +712,7 @@ impl DisplayAs for ShardScanExec {
             .iter()
             .map(|c| c.name().clone())
             .collect();
+
         write!(
             f,
             "ShardScanExec: table={}, {kind}, shards=[{}] ({})",
@@ -709,6 +721,7 @@ impl DisplayAs for ShardScanExec {
             self.describe_placement()
         )?;
         write!(f, ", columns=[{}]", names.join(", "))?;
+
         let start = *self.config.request.times.start();
         let last = *self.config.request.times.end();
         if (start, last) != (i64::MIN, i64::MAX) {
@@ -719,6 +732,7 @@ impl DisplayAs for ShardScanExec {
                 format_time_bound(last)
             )?;
         }
+
         for tag in &self.config.request.tags {
             write!(
                 f,
@@ -731,6 +745,7 @@ impl DisplayAs for ShardScanExec {
             let name = column.map_or("?", |column| &column.name);
             write!(f, ", {name} in {:?}..={:?}", field.min, field.max)?;
         }
+
         match self.time_ordered_params().map(|(direction, ..)| direction) {
             Some(ScanDirection::Newest) => write!(f, ", newest first")?,
             Some(ScanDirection::Oldest) => write!(f, ", oldest first")?,

@@ -87,11 +87,13 @@ impl LocalScan {
             .await
             .map_err(|e| self.query_ctx.wrap_error(e))?;
         self.lag.set(self.query_ctx.lag_ms().unwrap_or(0) as usize);
+
         let stopped = Arc::new(AtomicBool::new(false));
         let iterator_bytes = shard_read
             .as_ref()
             .map_or(0, |shard_read| self.estimate_memory(&shard_read.view));
         self.reserve(iterator_bytes).await?;
+
         let first_pull = shard_read.as_ref().map(|shard_read| {
             let view = shard_read.view.clone();
             let kind = self.kind;
@@ -105,6 +107,7 @@ impl LocalScan {
             let time_order = self.time_order.clone();
             let short_batch_rows = self.short_batch_threshold();
             let summary = self.summary.clone();
+
             on_blocking_thread(move || {
                 let opened = match &summary {
                     Some(statistics) => view.summarize(&request, statistics).map(|rows| vec![rows]),
@@ -122,6 +125,7 @@ impl LocalScan {
                 }
             })
         });
+
         let state = LocalScanState {
             scan: self,
             unconfirmed: shard_read,
@@ -178,6 +182,7 @@ impl LocalScan {
                 ranges.into_iter().map(range_bytes).max().unwrap_or(0)
             }
         };
+
         match self.kind {
             ScanKind::All => scan_bytes(),
             ScanKind::Buckets(scope) => view.estimate_bucket_scan_bytes(&self.request, scope),
@@ -335,6 +340,7 @@ impl LocalScanState {
                     .map_err(|e| self.scan.query_ctx.wrap_error(e.into()))?;
                 return Ok(Some(self.scan.limiter.emit(batch)));
             }
+
             if let Some(rows) = self.paused.take() {
                 self.start_pull(rows, 1);
             }
@@ -342,6 +348,7 @@ impl LocalScanState {
                 break;
             };
             let pulled = pulled.map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?;
+
             let ready_bytes: usize = pulled
                 .batches
                 .iter()
@@ -361,6 +368,7 @@ impl LocalScanState {
                     .try_resize(bytes)
                     .map_err(|e| self.scan.query_ctx.wrap_error(e.into())),
             };
+
             let failure = match pulled.status {
                 _ if reserved.is_err() => reserved.err(),
                 PullStatus::End => None,
@@ -382,6 +390,7 @@ impl LocalScanState {
                     self.start_pull(rows, BATCHES_PER_PULL);
                 }
             }
+
             if let Some(shard_read) = self.unconfirmed.take()
                 && !self
                     .scan
@@ -392,11 +401,13 @@ impl LocalScanState {
             {
                 break;
             }
+
             self.ready = pulled.batches;
             if let Some(e) = failure {
                 return Err(e);
             }
         }
+
         self.scan.memory.free();
         self.scan.limiter.baseline.done();
         Ok(None)

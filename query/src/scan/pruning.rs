@@ -83,6 +83,7 @@ impl ScanBounds {
         if self.is_empty() {
             return Vec::new();
         }
+
         let Some(values) = table
             .column(&database.routing_tag)
             .and_then(|c| self.tags.get(&c.id))
@@ -98,6 +99,7 @@ impl ScanBounds {
         else {
             return shards;
         };
+
         let owners: BTreeSet<ShardId> = values
             .into_iter()
             .map(|v| {
@@ -271,6 +273,7 @@ fn comparison_bounds(
         // here.
         return (op == Operator::Eq).then(|| ScanBounds::from_time_range(1, 0));
     }
+
     if let Some(column) = as_tag_column(column, table) {
         return match op {
             Operator::Eq => Some(ScanBounds::from_tag_values(
@@ -280,6 +283,7 @@ fn comparison_bounds(
             _ => None,
         };
     }
+
     let precision = time_precision(column)?;
     let timestamp = timestamp_ns(value)?;
     // At a coarser precision, a value stands for timestamps up to one unit away, in either
@@ -568,6 +572,7 @@ mod tests {
             view_names: Default::default(),
             tables: Default::default(),
         };
+
         let map = ShardMap::even(8);
         let all: Vec<ShardId> = (0..8).map(ShardId).collect();
         let shards = |filter: Expr| {
@@ -578,12 +583,14 @@ mod tests {
                 all.clone(),
             )
         };
+
         for device in ["a", "b", "pump-17", "é"] {
             let owner = map
                 .range_of(point::routing_hash_of_tag(database.id, device))
                 .shard;
             assert_eq!(shards(col("device_id").eq(lit(device))), [owner]);
         }
+
         assert_eq!(
             shards(col("device_id").is_null()),
             all,
@@ -595,6 +602,7 @@ mod tests {
         );
         assert_eq!(shards(col("os").eq(lit("a"))), all);
         assert_eq!(shards(col("time").gt(at(5))), all);
+
         assert!(
             shards(
                 col("device_id")

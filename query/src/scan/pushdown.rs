@@ -84,6 +84,7 @@ fn comparison_range(
         (ColumnType::Bool, ScalarValue::Boolean(Some(value))) => integer(i128::from(*value)),
         _ => return None,
     };
+
     let range = match op {
         Operator::Eq => (equal, equal),
         Operator::Lt => (f64::NEG_INFINITY, below),

@@ -134,6 +134,7 @@ impl ShardedTable {
         Box::pin(async move {
             let query_ctx = QueryContext::from_config(state.config())?;
             let bounds = self.bounds(&query_ctx, filters);
+
             let all_shards = query_ctx
                 .shard_map
                 .ranges
@@ -146,6 +147,7 @@ impl ShardedTable {
                 &query_ctx.shard_map,
                 all_shards,
             );
+
             let columns = all_columns(&self.table);
             let projection: Vec<usize> = projection
                 .cloned()
@@ -154,6 +156,7 @@ impl ShardedTable {
             if shards.is_empty() {
                 return Ok(Arc::new(EmptyExec::new(schema)) as Arc<dyn ExecutionPlan>);
             }
+
             let projection: Vec<ScanColumn> = projection.iter().map(|&i| columns[i]).collect();
             let filters_fields =
                 self.kind == ScanKind::All && query_ctx.optimizations.enables("field_filters");
@@ -164,6 +167,7 @@ impl ShardedTable {
                     filters_fields && projection.contains(&ScanColumn::Column(field.column))
                 })
                 .collect();
+
             let request = ScanRequest {
                 table: self.table.clone(),
                 projection,
@@ -182,6 +186,7 @@ impl ShardedTable {
                 cancelled: Arc::default(),
                 page_cache: None,
             };
+
             let name = format!("{}.{}", self.database.name, self.table.name);
             let scan =
                 ShardScanExec::plan(&query_ctx, name, self.kind, request, schema, shards).await?;

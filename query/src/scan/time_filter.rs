@@ -71,6 +71,7 @@ fn filter_bounds(filter: &Arc<dyn PhysicalExpr>, column: usize) -> TimeBounds {
         e.downcast_ref::<Column>()
             .is_some_and(|c| c.index() == column)
     };
+
     if let Some(binary) = filter.downcast_ref::<BinaryExpr>() {
         let left = binary.left();
         let right = binary.right();
@@ -86,6 +87,7 @@ fn filter_bounds(filter: &Arc<dyn PhysicalExpr>, column: usize) -> TimeBounds {
             _ => ALL,
         };
     }
+
     if let Some(literal) = filter.downcast_ref::<Literal>()
         && *literal.value() == ScalarValue::Boolean(Some(false))
     {
@@ -134,6 +136,7 @@ mod tests {
         let time = || col("time", &schema).unwrap();
         let at = |t: i64| lit(ScalarValue::TimestampNanosecond(Some(t), None));
         let compare = |op, t| binary(time(), op, at(t), &schema).unwrap();
+
         let cases: Vec<(Arc<dyn PhysicalExpr>, TimeBounds)> = vec![
             (lit(true), ALL),
             (lit(false), NONE),
@@ -180,6 +183,7 @@ mod tests {
                 ALL,
             ),
         ];
+
         for (filter, expected) in cases {
             assert_eq!(filter_bounds(&filter, 0), expected, "{filter}");
             assert_eq!(

@@ -98,11 +98,13 @@ async fn cpu_bound_query_times_out_without_blocking_others() {
                 node.try_query(busy, options).await.map(drop)
             })
         });
+
         assert_eq!(node.query("SELECT 1 AS one").await, "one\n1\n");
         assert!(
             !tasks.iter().any(|tasks| tasks.is_finished()),
             "{busy}: the short query waited for the busy ones"
         );
+
         for task in tasks {
             let task = task.await.unwrap();
             assert!(
@@ -116,6 +118,7 @@ async fn cpu_bound_query_times_out_without_blocking_others() {
             started.elapsed()
         );
     }
+
     node.cluster.shutdown().await;
 }
 
@@ -129,11 +132,13 @@ async fn cpu_bound_query_can_be_killed_or_dropped() {
         )
         .await
     };
+
     for kill in [true, false] {
         let query_task = tokio::spawn({
             let node = node.clone();
             async move { node.try_query(BUSY[0], RunOptions::default()).await }
         });
+
         let started = Instant::now();
         let id = loop {
             match in_flight().await.trim_start_matches("query_id\n").trim() {
@@ -141,6 +146,7 @@ async fn cpu_bound_query_can_be_killed_or_dropped() {
                 id => break id.to_owned(),
             }
         };
+
         let cancelled_at = Instant::now();
         if kill {
             node.query(&format!("KILL QUERY {id}")).await;
@@ -151,6 +157,7 @@ async fn cpu_bound_query_can_be_killed_or_dropped() {
         } else {
             query_task.abort()
         }
+
         while in_flight().await != "query_id\n" {
             assert!(
                 cancelled_at.elapsed() < TIMEOUT,
@@ -159,6 +166,7 @@ async fn cpu_bound_query_can_be_killed_or_dropped() {
             );
         }
     }
+
     node.cluster.shutdown().await;
 }
 
@@ -225,6 +233,7 @@ async fn oversized_expression_lists_are_rejected() {
             .collect::<Vec<_>>()
             .join(", ")
     };
+
     for sql in [
         format!("SELECT {} FROM generate_series(1, 1)", list(5_000)),
         format!(
@@ -254,6 +263,7 @@ async fn oversized_expression_lists_are_rejected() {
             "{sql:.80}: {e:?}"
         );
     }
+
     assert_eq!(
         node.query(&format!(
             "SELECT cardinality([{}]) AS n",
@@ -305,6 +315,7 @@ async fn query_over_the_concurrency_limit_is_rejected() {
     });
     let id = wait_for_running(&node, |ids| ids != "query_id\n").await;
     let id = id.trim_start_matches("query_id\n").trim();
+
     let open_result = node
         .engine
         .run(
@@ -318,12 +329,14 @@ async fn query_over_the_concurrency_limit_is_rejected() {
         node.try_query("SELECT 1", RunOptions::default()).await,
         Err(Error::TooManyQueries { limit: 2 })
     ));
+
     // Statements that can free a slot are still admitted.
     assert!(node.query("SHOW QUERIES").await.contains(ENDLESS));
     assert_eq!(
         node.query(&format!("kill query {id};")).await,
         format!("result\nkilled query {id}\n")
     );
+
     drop(open_result);
     query_task.abort();
     let started = Instant::now();
@@ -370,6 +383,7 @@ async fn ordered_array_agg_of_nested_values_reports_its_actual_size() {
             .collect::<String>(),
     )
     .await;
+
     for (list, probes, expected) in [
         (
             "array_agg([v, 0] ORDER BY time)",
@@ -408,6 +422,7 @@ async fn ordered_array_agg_of_nested_values_reports_its_actual_size() {
             );
         }
     }
+
     let both = "SELECT array_agg([v] ORDER BY time)[1][1] AS up, array_agg([v] ORDER BY time \
          DESC)[1][1] AS down FROM phone";
     assert_eq!(node.query(both).await, "up,down\n1,30000\n");
@@ -544,6 +559,7 @@ async fn strings_that_bypass_a_window_rejoin_their_rows() {
         text("value"),
         text("value % 10")
     );
+
     for (function, condition) in [
         (
             "lead(value, 10000, 0) OVER (ORDER BY value)",
@@ -573,6 +589,7 @@ async fn strings_that_bypass_a_window_rejoin_their_rows() {
         );
         assert_eq!(node.query(&sql).await, "n\n30000\n", "{function}");
     }
+
     node.cluster.shutdown().await;
 }
 
@@ -664,6 +681,7 @@ async fn function_output_size_is_limited() {
     let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=3,n=2000000000i,note=\"ab\" 1000")
         .await;
+
     for sql in [
         "SELECT repeat('x', 2147483647)",
         "SELECT lpad('x', 2147483647)",
@@ -698,6 +716,7 @@ async fn function_output_size_is_limited() {
             "{sql}: {e:?}"
         );
     }
+
     // The size doubles with each CTE.
     for doubling in [
         "array_concat(x, x)",
@@ -723,6 +742,7 @@ async fn function_output_size_is_limited() {
             "{sql}: {e:?}"
         );
     }
+
     for sql in [
         "SELECT range(0, 400000000)",
         "SELECT generate_series(0, 400000000)",
@@ -736,6 +756,7 @@ async fn function_output_size_is_limited() {
             .unwrap_err();
         assert!(matches!(e, Error::Sql { .. }), "{sql}: {e:?}");
     }
+
     let replaced = "SELECT replace(note, 'b', 'cc') AS r, replace(note, '', '-') AS e, regexp_replace(note, \
          '(a|b)', '<\\1>', 'g') AS m, concat(note, 1, NULL) AS c, concat_ws('-', note, device_id) \
          AS w FROM phone";
@@ -743,6 +764,7 @@ async fn function_output_size_is_limited() {
         node.query(replaced).await,
         "r,e,m,c,w\nacc,ab,<a><b>,ab1,ab-p1\n"
     );
+
     // The worst-case estimate is not used when the exact size can be computed.
     node.write(
         &(0..8_192)
@@ -754,12 +776,14 @@ async fn function_output_size_is_limited() {
     let commas = "SELECT sum(length(replace(note, ',', '12345678901234567890'))) AS n, \
          sum(length(concat(note, note, '!'))) AS m FROM long";
     assert_eq!(node.query(commas).await, "n,m\n3276800,6561792\n");
+
     let lists = "SELECT array_to_string([note, 'c'] || 'd', '-') AS a, note || device_id || 1 AS t, note \
          || NULL IS NULL AS n, array_to_string(array_replace([1, 2], 2, 3), ',') AS r FROM phone";
     assert_eq!(
         node.query(lists).await,
         "a,t,n,r\nab-c-d,abp11,true,\"1,3\"\n"
     );
+
     let devices = (0..20_000)
         .map(|i| format!("'p{i}'"))
         .collect::<Vec<_>>()
@@ -771,12 +795,14 @@ async fn function_output_size_is_limited() {
         .await,
         "n\n1\n"
     );
+
     let small =
         "SELECT repeat(note, 2) AS r, lpad(note, 4) AS l, rpad(note, 4, 'x') AS p FROM phone";
     assert_eq!(node.query(small).await, "r,l,p\nabab,  ab,abxx\n");
     let less = "SELECT rpad(note, -1, note) AS r, lpad(note, -n, 'x') AS l, lpad('ab', -9) AS c, \
          levenshtein(note, 'b') AS d FROM phone";
     assert_eq!(node.query(less).await, "r,l,c,d\n\"\",\"\",\"\",1\n");
+
     let expensive = "SELECT levenshtein(repeat(note, 50000), repeat('b', 100000)) FROM phone";
     assert!(matches!(
         node.try_query(expensive, RunOptions::default()).await,
@@ -838,6 +864,7 @@ async fn repeating_a_large_value_uses_little_memory() {
     let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=1 1\nphone,device_id=p2 v=2 2")
         .await;
+
     let list =
         "SELECT 1 AS k, array_agg(value) AS x, max(value) AS m FROM generate_series(1, 50000)";
     let text = "SELECT string_agg('0123456789', '') AS x FROM generate_series(1, 40000)";
@@ -847,12 +874,14 @@ async fn repeating_a_large_value_uses_little_memory() {
     let first_long = format!(
         "(SELECT value, repeat('x', CASE WHEN value = 1 THEN 400000 ELSE 1 END) AS s FROM {series})"
     );
+
     node.write(
         &(0..1_500)
             .map(|i| format!("long,device_id=p1 note=\"{}\" {i}\n", "x".repeat(1_000)))
             .collect::<String>(),
     )
     .await;
+
     let joined = |order: &str| {
         format!(
             "SELECT max(length(x)) AS n FROM (SELECT string_agg(note, ',') OVER ({order}) AS x \
@@ -863,6 +892,7 @@ async fn repeating_a_large_value_uses_little_memory() {
         timeout: Some(Duration::from_secs(600)),
         ..RunOptions::default()
     };
+
     for (sql, expected) in [
         (
             format!("SELECT sum(cardinality(x)) AS n FROM ({list}) CROSS JOIN {series}"),
@@ -923,6 +953,7 @@ async fn repeating_a_large_value_uses_little_memory() {
         );
         assert!(peak_rss() < 3 << 29, "{sql}: {} bytes", peak_rss());
     }
+
     for sql in [
         // `UNNEST` of one list and these window functions emit all their output in one batch.
         format!("SELECT sum(cardinality(x)) FROM (SELECT x, unnest(x) AS v FROM ({list}))"),
@@ -949,6 +980,7 @@ async fn repeating_a_large_value_uses_little_memory() {
         );
         assert!(peak_rss() < 3 << 29, "{sql}: {} bytes", peak_rss());
     }
+
     // Values of ordinary size are unaffected.
     for (sql, expected) in [
         (
@@ -976,6 +1008,7 @@ async fn repeating_a_large_value_uses_little_memory() {
     ] {
         assert_eq!(node.query(sql).await, expected, "{sql}");
     }
+
     node.cluster.shutdown().await;
 }
 

@@ -28,6 +28,7 @@ async fn explain_shows_shards_nodes_and_pruning() {
         all.contains("shards=[0, 1, 2] (3 of 3 shards, nodes=[n1])"),
         "{all}"
     );
+
     let one = explain(
         &node,
         "EXPLAIN SELECT v FROM phone WHERE device_id = 'p7' AND time >= \
@@ -40,6 +41,7 @@ async fn explain_shows_shards_nodes_and_pruning() {
         one.contains("time=1970-01-01T00:00:00.000005Z..=end"),
         "{one}"
     );
+
     let off = RunOptions {
         optimizations: Optimizations::Off,
         ..RunOptions::default()
@@ -52,6 +54,7 @@ async fn explain_shows_shards_nodes_and_pruning() {
         off.contains("(3 of 3 shards") && !off.contains("device_id in ("),
         "{off}"
     );
+
     let analyzed = explain(
         &node,
         "EXPLAIN ANALYZE SELECT v FROM phone WHERE device_id = 'p7'",
@@ -106,6 +109,7 @@ async fn days_are_merged_only_if_series_order_is_declared() {
         |_| {},
     )
     .await;
+
     let day = 86_400_000_000_000i64;
     for d in 0..2 {
         node.write(
@@ -116,6 +120,7 @@ async fn days_are_merged_only_if_series_order_is_declared() {
         .await;
     }
     node.query("COMPACT").await;
+
     for (sql, expected) in [
         ("SELECT time, v FROM phone", [5_000, 5_000]),
         ("SELECT time, device_id, v FROM phone", [5_000, 5_000]),
@@ -135,6 +140,7 @@ async fn days_are_merged_only_if_series_order_is_declared() {
         }
         assert_eq!(batches, expected, "{sql}");
     }
+
     node.cluster.shutdown().await;
 }
 
@@ -150,6 +156,7 @@ async fn wide_tables_merge_days_only_if_series_order_is_required() {
         |_| {},
     )
     .await;
+
     let fields = (0..200)
         .map(|i| format!("f{i}=1"))
         .collect::<Vec<_>>()
@@ -166,6 +173,7 @@ async fn wide_tables_merge_days_only_if_series_order_is_required() {
     };
     node.write(&(0..6).map(day).collect::<String>()).await;
     node.query("COMPACT").await;
+
     for (sql, devices) in [
         ("SELECT device_id, f1 FROM w", "abababababab"),
         ("SELECT * FROM w", "abababababab"),
@@ -182,6 +190,7 @@ async fn wide_tables_merge_days_only_if_series_order_is_required() {
             "{sql}"
         );
     }
+
     for sql in [
         "SELECT * FROM w ORDER BY device_id NULLS FIRST",
         "SELECT *, device_id AS d FROM w ORDER BY d NULLS FIRST",
@@ -235,6 +244,7 @@ async fn run_aggregation_applies_directly_above_a_scan() {
             "{sql}\n{plan}"
         );
     }
+
     node.cluster.shutdown().await;
 }
 
@@ -430,6 +440,7 @@ async fn latest_rows_are_found_without_a_full_scan() {
             node.query("FLUSH").await;
         }
     }
+
     for (sql, max_rows) in [
         ("SELECT time, v FROM phone ORDER BY time DESC LIMIT 3", 300),
         (
@@ -477,6 +488,7 @@ async fn latest_rows_are_found_without_a_full_scan() {
         }
         let scanned = optimized.summary().rows_scanned;
         let rows = String::from_utf8(query::Format::Csv.write(&schema, &rows).unwrap()).unwrap();
+
         let unoptimized = node
             .try_query(
                 sql,
@@ -487,6 +499,7 @@ async fn latest_rows_are_found_without_a_full_scan() {
             )
             .await
             .unwrap();
+
         assert_eq!(rows, unoptimized, "{sql}");
         assert!(
             scanned <= max_rows,
@@ -494,6 +507,7 @@ async fn latest_rows_are_found_without_a_full_scan() {
             explain(&node, &format!("EXPLAIN ANALYZE {sql}")).await
         );
     }
+
     let explained = explain(
         &node,
         "EXPLAIN SELECT v FROM phone ORDER BY time DESC LIMIT 3",
@@ -599,6 +613,7 @@ async fn last_value_cache_is_used_only_if_older_rows_cannot_matter() {
             "{sql}\n{plan}"
         );
     }
+
     node.cluster.shutdown().await;
 }
 
@@ -614,6 +629,7 @@ async fn scan_below_an_inner_limit_is_not_reversed() {
         |_| {},
     )
     .await;
+
     let hour = 3_600_000_000_000i64;
     node.write(
         &(0..100)
@@ -621,6 +637,7 @@ async fn scan_below_an_inner_limit_is_not_reversed() {
             .collect::<String>(),
     )
     .await;
+
     for (sql, rows) in [
         (
             "SELECT v FROM (SELECT * FROM weather ORDER BY time LIMIT 5) ORDER BY time DESC \
@@ -644,6 +661,7 @@ async fn scan_below_an_inner_limit_is_not_reversed() {
             explain(&node, &format!("EXPLAIN {sql}")).await
         );
     }
+
     node.cluster.shutdown().await;
 }
 
@@ -691,6 +709,7 @@ async fn cached_plan_generalizes_over_devices_and_time_ranges() {
             .collect::<String>(),
     )
     .await;
+
     let value_dependent = [
         "SELECT v FROM phone WHERE device_id = '{device}' AND time >= '{first}' AND time >= \
          '1970-01-01T12:00:00Z'",
@@ -701,6 +720,7 @@ async fn cached_plan_generalizes_over_devices_and_time_ranges() {
         .map(|template| (template, 4))
         .into_iter()
         .chain(value_dependent.map(|template| (template, 0)));
+
     for (template, expected_hits) in templates {
         let before = plan_cache_hits(&node);
         for i in 0..6 {
@@ -709,6 +729,7 @@ async fn cached_plan_generalizes_over_devices_and_time_ranges() {
         }
         assert_eq!(plan_cache_hits(&node) - before, expected_hits, "{template}");
     }
+
     // The first two time ranges are empty.
     let before = plan_cache_hits(&node);
     for (first, last) in [(9, 9), (20, 5), (5, 20)] {
@@ -719,6 +740,7 @@ async fn cached_plan_generalizes_over_devices_and_time_ranges() {
         .await;
     }
     assert_eq!(plan_cache_hits(&node) - before, 1);
+
     let before = plan_cache_hits(&node);
     for hour in 20..26 {
         node.now.store((hour * HOUR) as i64, Ordering::Relaxed);
@@ -730,6 +752,7 @@ async fn cached_plan_generalizes_over_devices_and_time_ranges() {
         .await;
     }
     assert_eq!(plan_cache_hits(&node) - before, 4);
+
     // Same query shape, but with an interval of half a second.
     assert_matches_unoptimized(
         &node,
@@ -737,6 +760,7 @@ async fn cached_plan_generalizes_over_devices_and_time_ranges() {
          ORDER BY time",
     )
     .await;
+
     // Plans for a doubled zero interval must not be reused for a doubled three-hour interval.
     for (now, hours) in [(20, 0), (21, 0), (22, 3)] {
         node.now.store((now * HOUR) as i64, Ordering::Relaxed);
@@ -749,6 +773,7 @@ async fn cached_plan_generalizes_over_devices_and_time_ranges() {
         )
         .await;
     }
+
     let tasks = (0..3).map(|task| {
         let node = node.clone();
         tokio::spawn(async move {
@@ -771,6 +796,7 @@ async fn cached_plan_generalizes_over_devices_and_time_ranges() {
     for task in tasks.collect::<Vec<_>>() {
         task.await.unwrap();
     }
+
     node.cluster.shutdown().await;
 }
 
@@ -835,11 +861,13 @@ async fn cached_plan_is_reused_only_if_independent_of_the_device() {
         "phone,device_id=o'brien,os=a v=7 1\nphone,device_id=p%,os=b v=8 1\nphone,os=p1 v=9 1",
     )
     .await;
+
     let off = || RunOptions {
         optimizations: Optimizations::Off,
         ..RunOptions::default()
     };
     let devices = ["p1", "p2", "p3", "p29", "o''brien", "p%", "absent", "", "a"];
+
     for (template, is_cached) in [
         ("SELECT * FROM latest(phone) WHERE device_id = '{}'", true),
         (
@@ -897,12 +925,14 @@ async fn cached_plan_is_reused_only_if_independent_of_the_device() {
                 "{sql}"
             );
         }
+
         let hits = plan_cache_hits(&node) - before;
         assert!(
             if is_cached { hits >= 5 } else { hits == 0 },
             "{template}: {hits}"
         );
     }
+
     node.cluster.shutdown().await;
 }
 

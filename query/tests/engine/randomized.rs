@@ -98,6 +98,7 @@ async fn optimized_and_unoptimized_plans_agree_after_every_step() {
         let mut param_rng = TestRng(seed + 2);
         node.write("phone,device_id=p0,os=a v=0,n=0i,s=\"x\" 0")
             .await;
+
         for step in 0..6 {
             let points: Vec<String> = (0..1 + rng.below(30)).map(|_| rng.point()).collect();
             node.write(&points.join("\n")).await;
@@ -106,6 +107,7 @@ async fn optimized_and_unoptimized_plans_agree_after_every_step() {
                 2 => drop(node.query("COMPACT").await),
                 _ => {}
             }
+
             let device_queries = SINGLE_DEVICE_TEMPLATES.map(|template| {
                 render_query(
                     template,
@@ -126,12 +128,14 @@ async fn optimized_and_unoptimized_plans_agree_after_every_step() {
                 let unoptimized = node.try_query(sql, unoptimized).await.unwrap();
                 assert_eq!(optimized, unoptimized, "seed {seed}, step {step}: {sql}");
             }
+
             assert_eq!(
                 node.query(LATEST).await,
                 node.query(LATEST_IN_SQL).await,
                 "seed {seed}, step {step}"
             );
         }
+
         node.cluster.shutdown().await;
     }
 }

@@ -19,9 +19,11 @@ async fn expect_error(node: &TestNode, sql: &str) -> Error {
 async fn statements_cannot_write_or_access_server_files() {
     let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=1 1000").await;
+
     let canary = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(canary.path(), "a,b\n1,2\n").unwrap();
     let path = canary.path().to_str().unwrap();
+
     for sql in [
         format!("COPY phone TO '{path}'"),
         format!("COPY (SELECT 1) TO '{path}.csv' STORED AS CSV"),
@@ -71,6 +73,7 @@ async fn statements_cannot_write_or_access_server_files() {
         let e = expect_error(&node, &sql).await;
         assert_eq!(e.kind(), model::ErrorKind::InvalidRequest, "{sql}: {e}");
     }
+
     assert_eq!(
         std::fs::read_to_string(canary.path()).unwrap(),
         "a,b\n1,2\n"
@@ -82,10 +85,12 @@ async fn statements_cannot_write_or_access_server_files() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deep_and_huge_statements_are_rejected_without_a_crash() {
     let node = TestNode::start_with(|o| o.max_sql_bytes = 2 << 20).await;
+
     let doubled = (1..40)
         .map(|i| format!("c{i} AS (SELECT a.x FROM c{0} a, c{0} b)", i - 1))
         .collect::<Vec<_>>()
         .join(", ");
+
     // The column type grows with each CTE.
     let nested = |value: &str| {
         let ctes: Vec<String> = (1..40)
@@ -96,6 +101,7 @@ async fn deep_and_huge_statements_are_rejected_without_a_crash() {
             ctes.join(", ")
         )
     };
+
     for sql in [
         nested("struct(x, x)"),
         nested("(x, x)"),
@@ -202,6 +208,7 @@ async fn deep_and_huge_statements_are_rejected_without_a_crash() {
             started.elapsed()
         );
     }
+
     // The same limit applies to a type passed as a parameter.
     let nested = query::Parameter::Text(format!(
         "{}Int64{}",
@@ -219,11 +226,13 @@ async fn deep_and_huge_statements_are_rejected_without_a_crash() {
             .kind(),
         model::ErrorKind::InvalidRequest
     );
+
     assert_eq!(
         node.query("SELECT arrow_cast('7', 'Int8') + arrow_try_cast('x', 'Int8') IS NULL AS n")
             .await,
         "n\ntrue\n"
     );
+
     // Long but flat statements are accepted.
     let ids = (0..10_000)
         .map(|i| format!("'p{i}'"))
@@ -237,6 +246,7 @@ async fn deep_and_huge_statements_are_rejected_without_a_crash() {
         .await,
         "n\n1\n"
     );
+
     let or = (0..100)
         .map(|i| format!("device_id = 'p{i}'"))
         .collect::<Vec<_>>()
@@ -292,6 +302,7 @@ async fn error_reports_line_and_column() {
 async fn read_only_mode_rejects_commands() {
     let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=1 1000").await;
+
     for sql in [
         "FLUSH",
         "COMPACT",
@@ -316,6 +327,7 @@ async fn read_only_mode_rejects_commands() {
             "{sql}"
         );
     }
+
     assert_eq!(node.query("SHOW DATABASES").await, "database\ndefault\n");
     assert_eq!(
         node.query("SELECT count(*) AS n FROM phone").await,
@@ -383,6 +395,7 @@ async fn total_size_of_scalar_subquery_values_is_limited() {
 async fn excessive_expression_expansion_is_rejected() {
     let node = TestNode::start().await;
     node.write("t,device_id=a v=1 1").await;
+
     let doubled = |times: usize, end: &str| {
         let queries: String = (0..times)
             .map(|i| format!(", c{} AS (SELECT x + x AS x FROM c{i})", i + 1))
@@ -396,6 +409,7 @@ async fn excessive_expression_expansion_is_rejected() {
             .collect::<Vec<_>>()
             .join(", ")
     };
+
     for sql in [
         doubled(20, "WHERE x > 0"),
         doubled(20, "ORDER BY x"),
@@ -423,6 +437,7 @@ async fn excessive_expression_expansion_is_rejected() {
         let e = expect_error(&node, &sql).await;
         assert!(matches!(e, Error::TooLarge { .. }), "{}: {e}", &sql[..60]);
     }
+
     assert_eq!(
         node.query(&doubled(8, "WHERE x > 0 ORDER BY x")).await,
         "x\n256.0\n"

@@ -38,11 +38,13 @@ fn parse_script(script: &str) -> Vec<(usize, Directive)> {
         if header.is_empty() || header.starts_with('#') {
             continue;
         }
+
         let mut body = Vec::new();
         while let Some((_, line)) = lines.next_if(|(_, l)| !l.is_empty()) {
             body.push(line);
         }
         let body = body.join("\n");
+
         let directive = match header.split_once(' ').unwrap_or((header, "")) {
             ("write", "") => Directive::Write(body),
             ("query", "") => {
@@ -63,6 +65,7 @@ fn parse_script(script: &str) -> Vec<(usize, Directive)> {
         };
         directives.push((index + 1, directive));
     }
+
     directives
 }
 
@@ -95,11 +98,13 @@ async fn write_in_state(node: &TestNode, lines: &str, state: StorageState) {
 async fn run_script(name: &str, script: &str, state: StorageState) -> Vec<String> {
     let node = TestNode::start().await;
     let mut failures = Vec::new();
+
     for (line, directive) in parse_script(script) {
         if let Directive::Write(lines) = &directive {
             write_in_state(&node, lines, state).await;
             continue;
         }
+
         for optimizations in [Optimizations::On, Optimizations::Off] {
             let location = format!("{name}:{line} ({state:?}, shortcuts {optimizations:?})");
             let options = RunOptions {
@@ -129,6 +134,7 @@ async fn run_script(name: &str, script: &str, state: StorageState) -> Vec<String
             }
         }
     }
+
     node.cluster.shutdown().await;
     failures
 }

@@ -241,6 +241,7 @@ const EXTENSION_QUERIES: [(&str, &str); 5] = [
 fn lines() -> String {
     const MINUTE: i64 = 60_000_000_000;
     const START: i64 = 1_767_225_600_000_000_000;
+
     let mut lines = Vec::new();
     for i in 0..1_440_i64 {
         let host = i % 12;
@@ -258,6 +259,7 @@ fn lines() -> String {
             (i * 7) % 1_000 + host,
         ));
     }
+
     for i in 0..900_i64 {
         let truck = i % 9;
         let minute = i / 9;
@@ -265,6 +267,7 @@ fn lines() -> String {
         if truck == 4 && (20..40).contains(&minute) {
             continue;
         }
+
         let timestamp = START + minute * MINUTE + truck * 1_000_000;
         let test_cluster = ["South", "North", "West"][(truck % 3) as usize];
         let driver = if truck == 8 {
@@ -277,6 +280,7 @@ fn lines() -> String {
         } else {
             format!("velocity={},", (minute / 10 + truck) % 4 * 8)
         };
+
         lines.push(format!(
             "readings,device_id=truck_{truck},fleet={test_cluster}{driver} \
              {velocity}latitude={},longitude={},fuel_consumption={} {timestamp}",
@@ -284,6 +288,7 @@ fn lines() -> String {
             ((i * 7) % 180) as f64 / 4.0,
             (i % 40) as f64 / 2.0,
         ));
+
         if truck < 7 && minute % 5 == 0 {
             lines.push(format!(
                 "diagnostics,device_id=truck_{truck},fleet={test_cluster},model={} \
@@ -295,6 +300,7 @@ fn lines() -> String {
             ));
         }
     }
+
     for i in 0..300_i64 {
         let timestamp = START + i * 30_000_000_000;
         let symbol = ["BTC-USD", "ETH-USD", "SOL-USD"][(i % 3) as usize];
@@ -305,6 +311,7 @@ fn lines() -> String {
             (i % 8 + 1) as f64 / 8.0
         ));
     }
+
     lines.join("\n")
 }
 
@@ -357,6 +364,7 @@ async fn compare(node: &TestNode, context: &SessionContext, location: &str) -> V
                 continue;
             }
         };
+
         for optimizations in [Optimizations::On, Optimizations::Off] {
             match node
                 .try_query(
@@ -376,6 +384,7 @@ async fn compare(node: &TestNode, context: &SessionContext, location: &str) -> V
             }
         }
     }
+
     mismatches
 }
 

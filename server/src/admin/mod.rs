@@ -168,6 +168,7 @@ impl ClusterStatus {
             .map(String::as_str)
             .collect();
         unresponsive.sort_unstable();
+
         let replicas = shard.replicas.len();
         if replicas > 0 && (replicas - unresponsive.len()) * 2 <= replicas {
             let verb_phrase = if unresponsive.len() == 1 {
@@ -180,6 +181,7 @@ impl ClusterStatus {
                 unresponsive.join(" ")
             ));
         }
+
         let writable = shard
             .replicas
             .iter()
@@ -189,6 +191,7 @@ impl ClusterStatus {
         if let Some(stalls) = shard.describe_stalls().filter(|_| writable * 2 <= replicas) {
             return Some(format!("no writable quorum: {stalls}"));
         }
+
         match (&shard.leader, &shard.unresponsive_leader) {
             (None, Some(leader)) => Some(format!("no leader: {leader} is unresponsive")),
             (None, None) => Some("no leader".to_owned()),
@@ -246,6 +249,7 @@ impl ClusterStatus {
             .iter()
             .find(|s| s.shard == shard)
             .ok_or_else(|| format!("shard {shard} not found"))?;
+
         let target = self.storage_node(to)?;
         if target.state != "active" {
             return Err(format!(
@@ -258,6 +262,7 @@ impl ClusterStatus {
                 "cannot move a shard to node '{to}': it is unresponsive"
             ));
         }
+
         let mut placement = shard.placement.clone();
         if let Some(index) = placement.iter().position(|name| name == to) {
             if let Some(from) = from.filter(|from| *from != to) {
@@ -269,6 +274,7 @@ impl ClusterStatus {
             placement[..=index].rotate_right(1);
             return Ok(placement);
         }
+
         // During a move, the current leader may no longer be in the placement.
         let leader = shard
             .leader
@@ -277,6 +283,7 @@ impl ClusterStatus {
         let source = from
             .or(leader.or(placement.first()).map(String::as_str))
             .unwrap_or_default();
+
         let index = placement
             .iter()
             .position(|name| name == source)
@@ -295,6 +302,7 @@ impl ClusterStatus {
                     )
                 }
             })?;
+
         placement[index] = to.to_owned();
         Ok(placement)
     }
@@ -310,6 +318,7 @@ impl ClusterStatus {
         } else {
             self.storage_node(name)?
         };
+
         let others = self
             .nodes
             .iter()
@@ -317,6 +326,7 @@ impl ClusterStatus {
                 n.name != node.name && n.state == "active" && n.is_responsive && n.is_storage()
             })
             .count();
+
         let max_replicas = self
             .shards
             .iter()
@@ -329,6 +339,7 @@ impl ClusterStatus {
         } else {
             max_replicas.min(1)
         };
+
         if others >= required {
             Ok(())
         } else {
@@ -431,6 +442,7 @@ mod tests {
                     .unwrap_or_default(),
             )
         };
+
         let a = || Some("a".to_owned());
         assert_eq!(evaluate(&mut status, &[]), (a(), String::new()));
         assert_eq!(evaluate(&mut status, &["c", "d"]), (a(), String::new()));
@@ -446,6 +458,7 @@ mod tests {
             )
         );
         assert_eq!(evaluate(&mut status, &["a", "b", "c"]).0, None);
+
         status.shards[0].replicas = vec!["a".to_owned(), "b".to_owned()];
         assert_eq!(
             evaluate(&mut status, &["b"]),
@@ -454,6 +467,7 @@ mod tests {
                 "no quorum: of 2 replicas, b is unresponsive".to_owned()
             )
         );
+
         status.shards[0].leader = None;
         status.shards[0].replicas.clear();
         status.shards[0].unresponsive_leader = None;
@@ -461,11 +475,13 @@ mod tests {
             status.unavailable_reason(&status.shards[0]).as_deref(),
             Some("no leader")
         );
+
         status.shards[0].stopped = Some("b: corrupt".to_owned());
         assert_eq!(
             status.unavailable_reason(&status.shards[0]).as_deref(),
             Some("no leader; stopped: b: corrupt")
         );
+
         status.shards[0].leader = a();
         assert_eq!(
             status.unavailable_reason(&status.shards[0]),

@@ -68,6 +68,7 @@ impl TokenManager {
         if let Some(database) = &database {
             validate_database_name(database)?;
         }
+
         self.reauthorize(caller).await?;
         let secret = generate_secret();
         let token = Token {
@@ -77,6 +78,7 @@ impl TokenManager {
             database: database.map(Into::into),
             created: (self.clock)(),
         };
+
         // The first token enables authentication, so an admin token must exist to create further
         // ones.
         if !token.is_admin_of_all()
@@ -85,6 +87,7 @@ impl TokenManager {
         {
             return Err(cluster::Error::AdminTokenRequired.into());
         }
+
         self.cluster
             .token_service()
             .create_token(token.clone())

@@ -114,6 +114,7 @@ pub fn load_admin_token(config: &LoadedConfig, now: Timestamp) -> Result<Option<
         .filter(|_| inline_secret.is_none() || !token_source.overrides(file_source));
     let inline_secret =
         inline_secret.filter(|_| file.is_none() || !file_source.overrides(token_source));
+
     let (secret, from) = match (inline_secret, file) {
         (None, None) => return Ok(None),
         (Some(secret), None) => (secret.to_owned(), describe_source(token_source)),
@@ -129,6 +130,7 @@ pub fn load_admin_token(config: &LoadedConfig, now: Timestamp) -> Result<Option<
             (text.trim().to_owned(), path.display().to_string())
         }
     };
+
     validate_secret(&secret, &from)?;
     warn_if_weak(&secret, &format!("the admin token in {from}"));
     Ok(Some(Token::admin(
@@ -193,6 +195,7 @@ pub fn write_reset_token(data_dir: &Path, name: &str, now: Timestamp) -> Result<
     let path = data_dir.join(RESET_FILE);
     let temp_path = path.with_extension("new");
     let text = serde_json::to_vec(&token).expect("a token serializes to JSON");
+
     let write_atomically = || {
         let mut file = std::fs::OpenOptions::new()
             .write(true)
@@ -206,6 +209,7 @@ pub fn write_reset_token(data_dir: &Path, name: &str, now: Timestamp) -> Result<
         // Sync before the secret is printed. A crash must not bring back the replaced token either.
         sync_dir(data_dir)
     };
+
     write_atomically().map_err(|source| Error::File {
         operation: "write",
         path: path.clone(),
@@ -293,6 +297,7 @@ pub async fn commit_reset_token(
             }
         }
     }
+
     local_token.is_committed.store(true, Ordering::Release);
     match std::fs::remove_file(data_dir.join(RESET_FILE)).and_then(|()| sync_dir(&data_dir)) {
         Ok(()) => tracing::info!(
@@ -349,6 +354,7 @@ mod tests {
         let from_file = "of-the-file-that-is-named";
         std::fs::write(&path, format!("{from_file}\n")).unwrap();
         let file = || SettingSource::File("alluvium.toml".into());
+
         for (token_source, file_source, expected) in [
             (file(), SettingSource::Flag, Some(from_file)),
             (SettingSource::Flag, file(), Some(inline)),
@@ -371,6 +377,7 @@ mod tests {
                     _ => {}
                 }
             }
+
             let token = load_admin_token(&config, Timestamp(1)).ok().flatten();
             let hash = expected.map(TokenHash::from_secret);
             assert_eq!(

@@ -56,6 +56,7 @@ pub(super) fn parse_file(
         let Some(key) = keys.iter().find(|key| key.id == name) else {
             return Err(unknown_key_message(&name, keys));
         };
+
         let to_scalar = |value| {
             scalar_to_string(value).map_err(|kind| {
                 format!(
@@ -74,6 +75,7 @@ pub(super) fn parse_file(
         };
         values.insert(name, value);
     }
+
     Ok(values)
 }
 

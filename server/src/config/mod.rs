@@ -211,6 +211,7 @@ fn merge_sources(
             source,
         });
     }
+
     let matches = parse_matches(command, &argv, subcommand_path).map_err(|e| match &file {
         Some(path) if !from_file.is_empty() => Error(format!("in {}: {e}", path.display())),
         _ => e,
@@ -227,6 +228,7 @@ fn merge_sources(
             setting.value = "***".to_owned();
         }
     }
+
     let settings = Settings::from_arg_matches(&matches).map_err(|e| Error(first_error_line(&e)))?;
     settings.validate().map_err(Error)?;
     Ok(LoadedConfig {
@@ -382,9 +384,11 @@ mod tests {
             let error = load_with(args, None).unwrap_err().to_string();
             assert!(error.contains(expected), "{args:?}: {error}");
         }
+
         let loaded = load_with(&["--join", "a:1, b:2", "--roles", "ingest,query"], None).unwrap();
         assert_eq!(loaded.settings.join.0, ["a:1", "b:2"]);
         assert!(loaded.settings.is_clustered());
+
         let listed = load_with(
             &[],
             Some("join = [\"a:1\", \"b:2\"]\nroles = [\"ingest\", \"query\"]"),
@@ -394,6 +398,7 @@ mod tests {
             (&listed.settings.join, listed.settings.roles),
             (&loaded.settings.join, loaded.settings.roles)
         );
+
         let error = load_with(&[], Some("listen = [\"a:1\"]"))
             .unwrap_err()
             .to_string();

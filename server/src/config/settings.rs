@@ -630,6 +630,7 @@ impl Settings {
                 ));
             }
         }
+
         if self.split_interval.0.as_secs() == 0 {
             return Err(
                 "split_interval must be at least 1s; to switch automatic splits off, set \
@@ -637,6 +638,7 @@ impl Settings {
                     .to_owned(),
             );
         }
+
         if let Some(expected) = self.bootstrap_expect.0 {
             if !self.roles.storage {
                 return Err(format!(
@@ -652,6 +654,7 @@ impl Settings {
                 ));
             }
         }
+
         if !self.roles.storage && self.join.0.is_empty() {
             return Err(format!(
                 "a node with roles {} stores no data; it requires join to discover the storage \
@@ -659,6 +662,7 @@ impl Settings {
                 self.roles
             ));
         }
+
         Ok(())
     }
 

@@ -86,6 +86,7 @@ fn sql_info() -> Result<SqlInfoData, FlightError> {
         SqlInfo::FlightSqlServerTransaction,
         SqlSupportedTransaction::None as i32,
     );
+
     info.append(SqlInfo::SqlIdentifierQuoteChar, "\"");
     info.append(SqlInfo::SqlSearchStringEscape, "\\");
     info.append(SqlInfo::SqlExtraNameCharacters, "");
@@ -94,6 +95,7 @@ fn sql_info() -> Result<SqlInfoData, FlightError> {
     info.append(SqlInfo::SqlProcedureTerm, "procedure");
     info.append(SqlInfo::SqlCatalogAtStart, true);
     info.append(SqlInfo::SqlDdlTable, true);
+
     // The specification has no value for case-sensitive names.
     for name in [SqlInfo::SqlIdentifierCase, SqlInfo::SqlQuotedIdentifierCase] {
         info.append(
@@ -101,6 +103,7 @@ fn sql_info() -> Result<SqlInfoData, FlightError> {
             SqlSupportedCaseSensitivity::SqlCaseSensitivityUnknown as i32,
         );
     }
+
     for name in [
         SqlInfo::FlightSqlServerReadOnly,
         SqlInfo::FlightSqlServerSubstrait,
@@ -111,6 +114,7 @@ fn sql_info() -> Result<SqlInfoData, FlightError> {
     ] {
         info.append(name, false);
     }
+
     // The JDBC driver fails if these are missing.
     for name in [
         SqlInfo::SqlKeywords,
@@ -121,6 +125,7 @@ fn sql_info() -> Result<SqlInfoData, FlightError> {
     ] {
         info.append(name, Vec::<String>::new());
     }
+
     info.build()
 }
 

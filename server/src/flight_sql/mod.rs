@@ -266,12 +266,14 @@ impl Flight {
                 .as_ref()
                 .map(|descriptor| descriptor.cmd.clone())
                 .unwrap_or_default();
+
             let Ok(mut statement) = decode_request(&command, &caller)? else {
                 return Err(Status::unimplemented(
                     "DoPut supports only Flight SQL statements: use INSERT, or send line protocol to \
                  /write",
                 ));
             };
+
             let batches = parameters::receive(first, messages).await?;
             let result = match decode_command(&command)? {
                 Command::CommandPreparedStatementQuery(_) => {
@@ -286,6 +288,7 @@ impl Flight {
                     DoPutUpdateResult { record_count }.encode_to_vec()
                 }
             };
+
             Ok(respond_with(vec![PutResult {
                 app_metadata: result.into(),
             }]))
@@ -304,6 +307,7 @@ impl Flight {
                 CLOSE_PREPARED_STATEMENT => return Ok(respond_with(Vec::new())),
                 other => return Err(unsupported(other)),
             }
+
             let Command::ActionCreatePreparedStatementRequest(create) =
                 decode_command(&action.body)?
             else {
@@ -311,6 +315,7 @@ impl Flight {
                     "malformed action: expected an ActionCreatePreparedStatementRequest",
                 ));
             };
+
             let statement = Statement::new(&caller, create.query);
             let (parameters, columns) = statement.describe(&caller).await?;
             let result = ActionCreatePreparedStatementResult {

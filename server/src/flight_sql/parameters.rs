@@ -36,6 +36,7 @@ pub(super) async fn receive(
             "invalid parameters: send plain Arrow batches, without compression or dictionaries",
         )
     };
+
     let mut messages = vec![first];
     let mut bytes = 0;
     while let Some(message) = rest.message().await? {
@@ -47,10 +48,12 @@ pub(super) async fn receive(
         }
         messages.push(message);
     }
+
     messages.retain(|message| !message.data_header.is_empty());
     if !messages.iter().all(is_plain) {
         return Err(invalid());
     }
+
     let batches =
         FlightRecordBatchStream::new_from_flight_data(stream::iter(messages.into_iter().map(Ok)));
     // Arrow's reader panics if a buffer lies outside the message.
@@ -61,6 +64,7 @@ pub(super) async fn receive(
         .ok()
         .and_then(|batches| batches.ok())
         .ok_or_else(invalid)?;
+
     batches.retain(|batch| batch.num_columns() > 0);
     Ok(batches)
 }
@@ -130,6 +134,7 @@ fn to_values(column: &ArrayRef, used_bytes: &mut usize) -> Result<Vec<Value>, Ar
             "the parameters exceed {MAX_VALUES_BYTES} bytes: bind fewer or shorter values"
         )));
     }
+
     let null = || Value::Plain(Parameter::Null);
     let plain = |value: Option<Parameter>| value.map_or_else(null, Value::Plain);
     let texts =
@@ -141,6 +146,7 @@ fn to_values(column: &ArrayRef, used_bytes: &mut usize) -> Result<Vec<Value>, Ar
                 .map(|text| text.map_or_else(null, |text| to_value(text.to_owned())));
             Ok(values.collect())
         };
+
     let mut values = Vec::new();
     match column.data_type() {
         DataType::Boolean => values.extend(
@@ -198,5 +204,6 @@ fn to_values(column: &ArrayRef, used_bytes: &mut usize) -> Result<Vec<Value>, Ar
             )));
         }
     }
+
     Ok(values)
 }

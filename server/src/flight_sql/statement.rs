@@ -125,12 +125,14 @@ impl Statement {
         if self.is_influxql() {
             return Ok((Schema::empty(), self.columns(caller).await?));
         }
+
         let session = caller.session(self.database(caller));
         let prepared = session.prepare(&self.sql_query).map_err(query_status)?;
         let description = session
             .describe(&prepared, &[])
             .await
             .map_err(query_status)?;
+
         let parameters: Vec<Field> = prepared
             .parameter_names()
             .iter()
@@ -208,10 +210,12 @@ impl Statement {
             while results.try_next().await.map_err(query_status)?.is_some() {}
             return Ok(0);
         };
+
         if batches.is_empty() {
             let outcome = self.run_if_command(caller).await?.outcome;
             return Ok(outcome.and_then(|outcome| outcome.rows()).unwrap_or(0));
         }
+
         let mut affected = 0;
         for batch in batches {
             check_value_count(&prepared, batch.num_columns())?;
@@ -269,6 +273,7 @@ impl Statement {
 
     fn named_values(&self) -> Result<BTreeMap<String, Parameter>> {
         use serde_json::Value as Json;
+
         let mut values = BTreeMap::new();
         for (name, value) in self.params.iter().flatten() {
             let parameter = match value {
@@ -282,6 +287,7 @@ impl Statement {
                     .or(number.as_f64().map(Parameter::Float)),
                 Json::Array(_) | Json::Object(_) => None,
             };
+
             let invalid = || {
                 Status::invalid_argument(format!(
                     "invalid value for parameter '{name}': expected a string, number, boolean \
@@ -290,6 +296,7 @@ impl Statement {
             };
             values.insert(name.clone(), parameter.ok_or_else(invalid)?);
         }
+
         Ok(values)
     }
 }

@@ -96,6 +96,7 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
         refreshed,
         voters
     );
+
     let node_name = |node: &NodeId| cluster.metadata().display_name(*node);
     let metadata_voters = voters
         .ok()
@@ -106,6 +107,7 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
         Ok(Err(error)) => Some(error.to_string()),
         Err(_) => Some("the metadata group has no leader with a quorum".to_owned()),
     };
+
     let mut nodes: Vec<NodeStatus> = infos
         .iter()
         .zip(responsive)
@@ -123,6 +125,7 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
         })
         .collect();
     nodes.sort_by(|a, b| (a.state == "gone", &a.name).cmp(&(b.state == "gone", &b.name)));
+
     let shards = shards
         .into_iter()
         .map(|s| ShardStatus {
@@ -145,6 +148,7 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
             replication: s.replication,
         })
         .collect();
+
     let mut status = ClusterStatus {
         cluster: format!("{:032x}", cluster.cluster_id()),
         nodes,
@@ -187,6 +191,7 @@ async fn move_shard(
         let placement = status
             .plan_move(params.shard, &params.to, params.from.as_deref())
             .map_err(AdminError::bad_request)?;
+
         let shard = ShardId(params.shard);
         let ids = placement
             .iter()
@@ -200,6 +205,7 @@ async fn move_shard(
             serde_json::json!({"placed": placement, "leads_already": status.is_stable_leader(&params.to, params.shard)}),
         )
     };
+
     match operation.await {
         Ok(body) => (StatusCode::ACCEPTED, Json(body)).into_response(),
         Err(error) => error.into_response_with_id(id),
@@ -234,6 +240,7 @@ async fn drain(
         let params: DrainRequest = read_json(request).await?;
         let node = find_node_id(&cluster, &params.node)?;
         let placement = cluster.placement_service();
+
         if params.stop {
             return Ok(placement.set_node_state(node, NodeState::Active).await?);
         }
@@ -244,6 +251,7 @@ async fn drain(
         {
             return Ok(placement.remove_node(node).await?);
         }
+
         loop {
             let already_draining = cluster.metadata().draining_nodes();
             collect_status(&cluster)
@@ -251,6 +259,7 @@ async fn drain(
                 .check_can_drain(&params.node)
                 .map_err(AdminError::bad_request)?;
             let result = placement.drain_node(node, already_draining.clone()).await;
+
             // If a concurrent drain was committed first, repeat the capacity check without that
             // node.
             let is_outdated = matches!(result, Err(cluster::Error::PreconditionFailed { .. }));
@@ -266,6 +275,7 @@ async fn drain(
             }
         }
     };
+
     match operation.await {
         Ok(()) => StatusCode::ACCEPTED.into_response(),
         Err(error) => error.into_response_with_id(id),
@@ -312,6 +322,7 @@ async fn split(
                 .await?,
         )
     };
+
     match split.await {
         Ok(child) => (
             StatusCode::ACCEPTED,
@@ -337,6 +348,7 @@ async fn transfer_leadership(
         Ok(params) => params,
         Err(error) => return error.into_response_with_id(id),
     };
+
     let timeout = Duration::from_millis(params.timeout_ms).min(MAX_TRANSFER_TIMEOUT);
     let in_time = tokio::time::timeout(timeout, cluster.transfer_leadership())
         .await
@@ -345,6 +357,7 @@ async fn transfer_leadership(
     if still_leading.is_empty() {
         return StatusCode::NO_CONTENT.into_response();
     }
+
     let reason = if in_time {
         "no other node could take over"
     } else {

@@ -138,6 +138,7 @@ pub(super) fn api_error_response(
     id: RequestId,
 ) -> Response {
     let (status, code) = status_and_code(error);
+
     let level = log_level(error);
     let suppressed = match level {
         Level::ERROR => ERROR_LIMITER.try_acquire(Instant::now()),
@@ -158,6 +159,7 @@ pub(super) fn api_error_response(
         }
         _ => tracing::debug!(request_id = %id, %error, "{operation} rejected"),
     }
+
     let message = error.to_string();
     let mut response = json_response(status, request_error_body(dialect, code, &message, id));
     set_error_header(response.headers_mut(), dialect, &message);
@@ -242,6 +244,7 @@ mod tests {
         let subject = "shard 1".to_owned();
         let reason = "disk full".to_owned();
         let cluster = |error: cluster::Error| ApiError::from(error);
+
         for (error, overload, level) in [
             (Error::Overloaded { limit: 1 }.into(), true, Level::DEBUG),
             (

@@ -86,10 +86,12 @@ impl Authenticator {
         if count > 1 || !has_host {
             return Err(RequestRejection::InvalidHostCount { count });
         }
+
         let auth_disabled = self.tokens.is_auth_disabled();
         if auth_disabled {
             self.hosts.check(request)?;
         }
+
         let Some((_, requirement)) = route.map(|route| ROUTES[route]) else {
             return Err(RequestRejection::NotFound {
                 path: path.to_owned(),
@@ -98,6 +100,7 @@ impl Authenticator {
         if auth_disabled || requirement == AuthRequirement::Public {
             return Ok(Access::Everything);
         }
+
         let secret = extract_token(
             request.headers(),
             path,
@@ -164,9 +167,11 @@ mod tests {
             Some("T1"),
             "Latin-1 username"
         );
+
         for value in ["T1", "Digest T1", "Basic T1", "Basic YW55", ""] {
             assert_eq!(token_from_header(value), None, "{value}");
         }
+
         let none = HeaderMap::new();
         for path in ["/write", "/query"] {
             assert_eq!(
@@ -176,6 +181,7 @@ mod tests {
             assert_eq!(extract_token(&none, path, "db=d&u=any&p="), None);
         }
         assert_eq!(extract_token(&none, "/sql", "p=T1"), None);
+
         let mut headers = HeaderMap::new();
         headers.insert(
             header::AUTHORIZATION,

@@ -140,6 +140,7 @@ impl HttpBody for RateCheckedBody {
                     self.credential = None;
                     return Poll::Ready(Some(Err(rejection.into())));
                 }
+
                 if let Some(Ok(frame)) = &frame {
                     let bytes = frame.data_ref().map_or(0, Bytes::len);
                     self.received += bytes;
@@ -289,6 +290,7 @@ impl HttpBody for TrackedResponseBody {
             has_failed,
             half_close_timer,
         } = &mut *self;
+
         let Some(chunk_tracker) = chunk_tracker else {
             let frame = match Pin::new(body).poll_frame(cx) {
                 Poll::Ready(frame) => frame,
@@ -305,10 +307,12 @@ impl HttpBody for TrackedResponseBody {
                 }
                 Poll::Pending => return Poll::Pending,
             };
+
             *half_close_timer = None;
             *has_failed = matches!(frame, Some(Err(_)));
             return Poll::Ready(frame);
         };
+
         chunk_tracker.mark_consumed();
         if remainder.is_empty() {
             match ready!(Pin::new(body).poll_frame(cx)) {
@@ -319,6 +323,7 @@ impl HttpBody for TrackedResponseBody {
                 end => return Poll::Ready(end),
             }
         }
+
         chunk_tracker.mark_pending();
         let chunk = remainder.split_to(remainder.len().min(HTTP2_SEND_BUFFER_BYTES));
         Poll::Ready(Some(Ok(Frame::data(chunk))))

@@ -155,9 +155,11 @@ pub(super) async fn get_or_update_bucket(
         let message = format!("bucket not found: {requested}; list the IDs at /api/v2/buckets");
         return error_response(StatusCode::NOT_FOUND, &message, id);
     };
+
     if request.method() != Method::PATCH {
         return respond(StatusCode::OK, Ok(database), id);
     }
+
     let updated = async {
         access.check(Permission::Admin, Some(&*database.name))?;
         let bucket = BucketRequest::read(&api, request).await?;
@@ -167,11 +169,13 @@ pub(super) async fn get_or_update_bucket(
             let hint = "a bucket cannot be renamed";
             return Err(ApiError::invalid_parameter("name", name, hint));
         }
+
         if bucket.retention_rules.is_some() {
             let service = api.cluster.catalog_service();
             let retention_ns = bucket.retention_ns()?;
             service.set_retention(&database.name, retention_ns).await?;
         }
+
         let catalog = api.cluster.catalog();
         Ok::<_, ApiError>(
             catalog
@@ -180,6 +184,7 @@ pub(super) async fn get_or_update_bucket(
                 .clone(),
         )
     };
+
     respond(StatusCode::OK, updated.await, id)
 }
 

@@ -89,6 +89,7 @@ impl StaticFile {
             (header::ETAG, etag),
             (header::VARY, "accept-encoding"),
         ];
+
         let accepts_gzip = header_str(request, &header::ACCEPT_ENCODING)
             .split(',')
             .any(|coding| coding.trim() == "gzip");

@@ -83,6 +83,7 @@ pub(super) async fn create_database(
         access.check(Permission::Write, Some(&definition.db))?;
         validate_database_name(&definition.db).map_err(ApiError::InvalidDatabaseName)?;
         let retention_ns = definition.retention_ns()?;
+
         match api.cluster.catalog().database(&definition.db) {
             Some(existing) => Err(cluster::Error::DatabaseExists {
                 name: definition.db,
@@ -96,6 +97,7 @@ pub(super) async fn create_database(
             ),
         }
     };
+
     match created.await {
         Ok(_) => StatusCode::OK.into_response(),
         Err(error) => api_error_response("create database request", Dialect::InfluxV3, &error, id),

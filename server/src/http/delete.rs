@@ -70,12 +70,14 @@ async fn read_request(
     };
     let [name, id] =
         ["bucket", "bucketID"].map(|parameter| query_parameter(request.uri().query(), parameter));
+
     let bytes = read_small(&mut request.into_body(), api.ingest.admission()).await?;
     let body = serde_json::from_slice(&bytes).map_err(|error| {
         ApiError::Ingest(ingest::Error::InvalidBody {
             reason: format!("{error}; expected JSON with start, stop and predicate"),
         })
     })?;
+
     let database = match (name.is_empty(), id.is_empty()) {
         (false, _) => bucket_database(&name).to_owned(),
         (true, false) => {
@@ -89,5 +91,6 @@ async fn read_request(
             return Err(ApiError::invalid_parameter("bucket", "", hint));
         }
     };
+
     Ok((database, body, options))
 }

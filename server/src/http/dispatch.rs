@@ -45,12 +45,14 @@ impl HttpServices {
         let is_http10 = request.version() == Version::HTTP_10;
         let is_write = write::is_write(request.method(), uri.path());
         let route = routes::find(uri.path());
+
         let mut tracker = self
             .metrics
             .track_request(route, guard.clone(), Instant::now());
         let id = self.request_ids.next();
         let (span, traceparent) = request_span(&request, is_write, id);
         let is_sampled = is_sampled(&request);
+
         // Pin the future first: `select!` moves its arguments, and this one is several kilobytes.
         let mut dispatching = pin!(
             trace::with_trace(
@@ -67,10 +69,12 @@ impl HttpServices {
             // read the result.
             () = tracker.guard().wait_half_close_timeout(), if !is_write => Err((StatusCode::REQUEST_TIMEOUT, HALF_CLOSED_MESSAGE.to_owned())),
         };
+
         let mut response = result.unwrap_or_else(|(status, message)| {
             error_response_in_dialect(status, dialect_for_uri(&uri), &message, id)
         });
         add_common_headers(&mut response, id);
+
         // If an `Expect` request fails, `100 Continue` may never have been sent. The next bytes
         // could then be either its body or a new request, so close the connection.
         let should_close =
@@ -87,6 +91,7 @@ impl HttpServices {
         if is_http10 && response.body().size_hint().exact().is_none() {
             tracker.guard().mark_close_delimited();
         }
+
         let status = response.status().as_u16();
         tracker.set_status(status);
         log_completion(&span, is_sampled, status);
@@ -109,6 +114,7 @@ impl HttpServices {
             Some(limit) => Err(RequestRejection::TooManyConnections { limit }),
             None => self.authenticator.authenticate(&request, route),
         };
+
         match auth_result {
             Err(rejection) => {
                 let response = if grpc::is_grpc(request.headers()) {
@@ -133,6 +139,7 @@ impl HttpServices {
                     RateCheckedBody::new(body, body_timeouts, guard)
                         .with_revalidation(&self.authenticator, credential.clone())
                 });
+
                 let response = if is_write {
                     write::write(&self.ingest, request, access, id).await
                 } else {
@@ -145,6 +152,7 @@ impl HttpServices {
                     let mut request = Request::from_parts(parts, body);
                     request.extensions_mut().insert::<Access>(access);
                     request.extensions_mut().insert(id);
+
                     let mut response = self
                         .router
                         .clone()
@@ -158,6 +166,7 @@ impl HttpServices {
                     }
                     response
                 };
+
                 // If the credential is revoked mid-body, the handler sees only a failed read.
                 // Report the authentication error instead.
                 let may_be_revoked = matches!(

@@ -132,6 +132,7 @@ pub(super) fn rejected_lines_body(
         _ if summary.stored => PARTIAL_WRITE.into(),
         _ => NOTHING_STORED.into(),
     };
+
     let data = summary
         .rejected
         .iter()
@@ -141,6 +142,7 @@ pub(super) fn rejected_lines_body(
             error_message: &line.reason,
         })
         .collect();
+
     let error_body = ErrorBody {
         code: "invalid",
         message: &message,
@@ -204,6 +206,7 @@ fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
     } else {
         "partial write: "
     };
+
     let reason = &first.reason;
     let dropped = summary.rejected_count;
     match first.kind {

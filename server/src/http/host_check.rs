@@ -59,6 +59,7 @@ impl HostAllowlist {
         } else {
             self.check_fetch_site(headers)?;
         }
+
         // HTTP/2 carries the host in the URI. An absolute URI in HTTP/1.1 overrides the header (RFC
         // 9112, section 3.2.2). HTTP/1.0 may omit the host, but browsers do not use HTTP/1.0.
         let host = || {

@@ -42,17 +42,20 @@ pub(super) async fn handle_query(
         accept if accept.starts_with(Encoding::MessagePack.media_type()) => Encoding::MessagePack,
         _ => Encoding::Json,
     };
+
     let reject = |error: ApiError| api_error_response("query", Dialect::InfluxV1, &error, id);
     let form = match read_form(&api.ingest, &parts, body).await {
         Ok(form) => form,
         Err(error) => return reject(error),
     };
+
     let error = match run_query(&api, &parts, &form, encoding).await {
         Ok(response) => return response,
         Err(HandlerError::Query(Error::Forbidden(error))) => return reject(error.into()),
         Err(HandlerError::Query(Error::Cluster(error))) => return reject(error.into()),
         Err(error) => error,
     };
+
     let (message, mut response) = match error {
         HandlerError::Request(RequestError(_, message))
         | HandlerError::Query(Error::Sql { message, .. }) => {
@@ -64,6 +67,7 @@ pub(super) async fn handle_query(
             HandlerError::Query(error).into_response(id.as_str()),
         ),
     };
+
     error_body::set_error_header(response.headers_mut(), Dialect::InfluxV1, &message);
     if encoding == Encoding::MessagePack {
         *response.body_mut() = Body::from(encoding.error_body(&message));

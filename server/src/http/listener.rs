@@ -78,6 +78,7 @@ pub async fn serve(
         .timer(TokioTimer::new())
         .header_read_timeout(None)
         .half_close(true);
+
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -88,6 +89,7 @@ pub async fn serve(
         .max_header_list_size(HTTP2_MAX_HEADER_BYTES)
         .keep_alive_interval(HTTP2_PING_INTERVAL);
     let builder = Arc::new(builder);
+
     let handshakes = Arc::new(HandshakeLimiter::new());
     let slots = Arc::new(Semaphore::new(limits.connections as usize));
     // At the connection limit, shorten the idle timeout to free up slots.
@@ -97,6 +99,7 @@ pub async fn serve(
     };
     let mut overflow =
         OverflowSlots::new(MAX_OVERFLOW_CONNECTIONS.min(limits.connections / 10 + 1));
+
     let deadline = loop {
         let accepted = tokio::select! {
             biased;
@@ -110,6 +113,7 @@ pub async fn serve(
                 Ok::<_, io::Error>((permit, exceeded_limit, stream, peer))
             } => accepted,
         };
+
         match accepted {
             Ok((permit, exceeded_limit, stream, peer)) => {
                 let state = Arc::new(ConnectionState::new(Instant::now()));
@@ -124,6 +128,7 @@ pub async fn serve(
                     handshakes: handshakes.clone(),
                     shutdown: shutdown.clone(),
                 };
+
                 let task = tokio::spawn(async move {
                     match exceeded_limit {
                         None => connection.serve(stream, peer).await,
@@ -148,6 +153,7 @@ pub async fn serve(
             }
         }
     };
+
     drop(listener);
     services.ingest.drain();
     let mut all_closed = pin!(slots.acquire_many(limits.connections));
@@ -225,10 +231,12 @@ impl Connection {
             self.services.clone()
         )));
         let mut check = pin!(tokio::time::sleep_until(state.first_check_at(&self.limits)));
+
         // Create this future once, since the loop is polled twice per request.
         let mut shutdown = self.shutdown.clone();
         let mut shutdown_signal = pin!(wait_for_shutdown(&mut shutdown));
         let mut deadline = None;
+
         loop {
             tokio::select! {
                 biased;
@@ -296,6 +304,7 @@ impl Connection {
                 builder = Cow::Owned(builder.into_owned().http1_only());
             }
         }
+
         let service = service_fn(|mut request: Request<Incoming>| {
             if let Some(drain_permit) = drain_permit.lock().take() {
                 request.extensions_mut().insert(drain_permit);
@@ -322,6 +331,7 @@ impl Connection {
                 )
             }
         });
+
         // Boxed, because device connections stay on the fast path and never need this large future.
         let mut served = Box::pin(builder.serve_connection(socket, service));
         // Poll hyper first, so that the pushed-back request is in flight before graceful shutdown

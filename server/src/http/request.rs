@@ -55,6 +55,7 @@ pub(super) fn check_encoding(pairs: &[u8]) -> Result<(), ApiError> {
     if pairs.is_ascii() && !pairs.contains(&b'%') {
         return Ok(());
     }
+
     let raw = pairs.split(|b| *b == b'&').filter(|pair| !pair.is_empty());
     for (raw, (name, _)) in raw.zip(form_urlencoded::parse(pairs)) {
         let Some(name) = ["db", "bucket", "rp", "q"]
@@ -63,6 +64,7 @@ pub(super) fn check_encoding(pairs: &[u8]) -> Result<(), ApiError> {
         else {
             continue;
         };
+
         let value = raw
             .iter()
             .position(|b| *b == b'=')
@@ -75,6 +77,7 @@ pub(super) fn check_encoding(pairs: &[u8]) -> Result<(), ApiError> {
             ));
         }
     }
+
     Ok(())
 }
 

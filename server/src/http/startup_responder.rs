@@ -42,6 +42,7 @@ pub(crate) async fn respond_unavailable(
     ids: RequestIdGenerator,
 ) -> Infallible {
     tokio::time::sleep(INITIAL_DELAY).await;
+
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let ids = Arc::new(ids);
     loop {

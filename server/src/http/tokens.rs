@@ -72,6 +72,7 @@ async fn create(
         Ok(body) => body,
         Err(error) => return bad_request(format!("could not read the request body: {error}")),
     };
+
     let params: CreateTokenRequest = match serde_json::from_slice(&body) {
         Ok(params) => params,
         Err(error) => {
@@ -81,6 +82,7 @@ async fn create(
             ));
         }
     };
+
     match manager
         .create(&access, params.name, params.permissions, params.database)
         .await

@@ -152,6 +152,7 @@ impl Codec {
             let message = "the first packet, and no other, must be CONNECT";
             return Err(MqttError::new(Reason::ProtocolError, message));
         }
+
         let Some(last) = rest.iter().take(4).position(|byte| byte & 0x80 == 0) else {
             return if rest.len() < 4 {
                 Ok(None)
@@ -162,6 +163,7 @@ impl Codec {
         let digits = rest[..=last].iter().rev();
         let body_bytes = digits.fold(0, |sum, byte| (sum << 7) | usize::from(byte & 0x7f));
         let size = 2 + last + body_bytes;
+
         let (limit, name) = if self.is_accepted {
             (self.max_packet_bytes, "setting max_body_bytes")
         } else {
@@ -174,6 +176,7 @@ impl Codec {
             );
             return Err(MqttError::new(Reason::PacketTooLarge, message));
         }
+
         Ok(Some(size))
     }
 
@@ -189,6 +192,7 @@ impl Codec {
                 self.inner = VersionedCodec::V5(v5::Codec::default());
             }
         }
+
         let request = match &mut self.inner {
             VersionedCodec::V3(codec) => {
                 let (packet, _) = codec.decode(input)?.ok_or(DecodeError::InvalidLength)?;
@@ -204,6 +208,7 @@ impl Codec {
                 from_v5(packet)
             }
         };
+
         let message = "unexpected MQTT packet: this port only receives published messages";
         let unexpected = || MqttError::new(Reason::ProtocolError, message);
         request.map(Some).ok_or_else(unexpected)

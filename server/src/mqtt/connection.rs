@@ -69,6 +69,7 @@ async fn log_in(services: &Services, stream: TcpStream) -> Option<Connection<'_>
     let max_packet_bytes = options.ingest.max_body_bytes().min(MAX_PACKET_BYTES);
     let mut transport = Transport::new(socket, max_packet_bytes as usize);
     let id = services.next_connection_id.fetch_add(1, Relaxed);
+
     let accepted = match transport.wait_for_request(&options.ingest).await {
         Ok(true) => accept_client(services, &mut transport, id),
         Ok(false) => return None,
@@ -129,6 +130,7 @@ fn accept_client<'a>(
     else {
         return Err(MqttError::new(Reason::ProtocolError, "expected CONNECT"));
     };
+
     let credential = match password.filter(|_| !options.verifier.is_auth_disabled()) {
         Some(secret) => {
             Credential::Token(TokenHash::from_secret(&String::from_utf8_lossy(&secret)))
@@ -139,6 +141,7 @@ fn accept_client<'a>(
         let message = "authentication failed: use a valid access token as the password";
         return Err(MqttError::new(Reason::BadCredentials, message));
     }
+
     let slot = services.client_slots.try_acquire().map_err(|_| {
         let limit = options.max_connections;
         let message = format!(
@@ -146,9 +149,11 @@ fn accept_client<'a>(
         );
         MqttError::new(Reason::ServerBusy, message)
     })?;
+
     // A client may be silent for one and a half times its keep-alive (MQTT 5, section 3.1.2.10).
     let idle_timeout = Duration::from_millis(u64::from(keep_alive_secs) * 1_500);
     transport.idle_timeout = (keep_alive_secs > 0).then_some(idle_timeout);
+
     let assigned = client_id
         .is_empty()
         .then(|| format!("auto-{connection_id}"));
@@ -187,6 +192,7 @@ impl Connection<'_> {
             if !matches!(&request, Ok(Some(Request::Publish(next))) if can_join(&batch, next)) {
                 self.store(std::mem::take(&mut batch)).await?;
             }
+
             let response = match request.inspect_err(|error| self.record_invalid_packet(error))? {
                 None => return Ok(true),
                 // The codec rejects a second CONNECT.
@@ -212,15 +218,18 @@ impl Connection<'_> {
         if batch.is_empty() {
             return Ok(());
         }
+
         let services = self.services;
         let client_id = self.client_id.as_str();
         let id = self.id;
         let receipts = &services.receipts;
         let metrics = &services.options.metrics;
+
         metrics.messages.inc_by(batch.len() as u64);
         let writer = message_writer(services, &self.credential, client_id).inspect_err(|_| {
             metrics.rejected_messages.inc_by(batch.len() as u64);
         })?;
+
         let mut new_messages: Vec<&Publish> = Vec::with_capacity(batch.len());
         let mut is_new = Vec::with_capacity(batch.len());
         for message in &batch {
@@ -228,6 +237,7 @@ impl Connection<'_> {
             new_messages.extend((!is_repeated).then_some(message));
             is_new.push(!is_repeated);
         }
+
         let mut outcomes = writer.write_all(&new_messages).await.into_iter();
         let mut result = Ok(());
         for (message, is_new) in batch.iter().zip(is_new) {

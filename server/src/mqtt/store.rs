@@ -71,6 +71,7 @@ impl MessageWriter<'_> {
             let error = MqttError::new(Reason::NotAuthorized, error.to_string());
             return vec![Outcome::Rejected(error); count];
         }
+
         let route = match route {
             Ok(route) => route,
             Err(message) => {
@@ -84,6 +85,7 @@ impl MessageWriter<'_> {
         if route.accepts_bare_values {
             payloads = payloads.iter().map(wrap_bare_value).collect();
         }
+
         let ingest = &self.options.ingest;
         let mut bodies = Bodies::new(payloads);
         let mut outcomes = Vec::with_capacity(count);
@@ -114,9 +116,11 @@ impl MessageWriter<'_> {
                     reason
                 }
             };
+
             let error = MqttError::new(Reason::InvalidPayload, rejection);
             outcomes.push(Outcome::Rejected(error));
         }
+
         outcomes
     }
 
@@ -135,6 +139,7 @@ impl MessageWriter<'_> {
             accept_partial,
             idempotency_key: None,
         };
+
         let mut backoff = Backoff::default();
         loop {
             let mut permit = backoff.admit(ingest, body.len()).await?;
@@ -142,6 +147,7 @@ impl MessageWriter<'_> {
                 Ok(summary) => return Ok(summary),
                 Err(error) => error,
             };
+
             // A body that waits for a shard stays charged. Bodies that wait for admission must
             // not, or they would wait for each other.
             if matches!(error, ingest::Error::Overloaded { .. }) {
@@ -159,6 +165,7 @@ impl MessageWriter<'_> {
                 ..JsonDecoder::new(table)
             })
         };
+
         let levels: Vec<&str> = topic.splitn(5, '/').collect();
         let (database, decoder) = match levels[..] {
             ["alluvium", database] => (database, LineProtocolDecoder::Influx.shared().clone()),
@@ -187,6 +194,7 @@ impl MessageWriter<'_> {
                 });
             }
         };
+
         validate_database_name(database).map_err(|error| error.to_string())?;
         Ok(Route {
             database,

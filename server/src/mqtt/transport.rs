@@ -71,11 +71,13 @@ impl Transport {
                 }
                 _ => {}
             }
+
             let now = Instant::now();
             if packet_deadline.is_none() && !self.input.is_empty() {
                 packet_deadline = Some(now + PACKET_TIMEOUT);
             }
             let idle_deadline = self.idle_timeout.map(|idle_timeout| now + idle_timeout);
+
             let read = match packet_deadline.into_iter().chain(idle_deadline).min() {
                 Some(deadline) => timeout_at(deadline, self.read()).await.map_err(|_| {
                     let message = "timed out waiting for a packet: send one within the keep-alive";

@@ -41,6 +41,7 @@ pub(crate) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
             Some(_) = connections.join_next() => continue,
             accepted = accept => accepted,
         };
+
         match accepted {
             Ok((stream, _)) => {
                 connections.spawn(serve(stream, permit, shutdown.clone()));
@@ -51,6 +52,7 @@ pub(crate) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
             }
         }
     };
+
     drop(listener);
     let all_closed = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout_at(deadline, all_closed).await.is_err() {

@@ -229,10 +229,12 @@ impl ConnectionState {
                 deadline => ConnectionAction::CheckAt(deadline),
             };
         }
+
         let next_check = now + limits.header_timeout.min(limits.write_timeout);
         if self.requests.load(Relaxed) > 0 {
             return ConnectionAction::CheckAt(next_check);
         }
+
         // Control frames on an established HTTP/2 connection (SETTINGS, PING) do not start the
         // header timeout.
         if let Some(since) = self
@@ -244,6 +246,7 @@ impl ConnectionState {
                 deadline => ConnectionAction::CheckAt(deadline),
             };
         }
+
         match self
             .to_instant(&self.idle_since)
             .expect("`idle_since` is always set")

@@ -159,6 +159,7 @@ impl ReloadableTls {
                 }
                 Err(_) => {}
             }
+
             let validity_problem = validity_error(&self.current_cert.lock(), clock());
             if let Some(reason) = validity_problem
                 .as_ref()
@@ -168,6 +169,7 @@ impl ReloadableTls {
                      system clock");
             }
             last_validity_error = validity_problem;
+
             tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
         }
     }
@@ -258,6 +260,7 @@ fn build_server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, Error> {
         path: files.cert.clone(),
         reason: e.to_string(),
     };
+
     let config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| invalid_certificate(&e))?;
@@ -270,6 +273,7 @@ fn build_server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, Error> {
             config.with_client_cert_verifier(verifier.map_err(|e| invalid_certificate(&e))?)
         }
     };
+
     let mut config = config
         .with_single_cert(
             load_certificates(&files.cert)?,
@@ -283,6 +287,7 @@ fn build_server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, Error> {
             ),
             reason => invalid_certificate(&reason),
         })?;
+
     config.alpn_protocols = match files.ca {
         None => vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()],
         Some(_) => vec![b"h2".to_vec()],
@@ -298,9 +303,11 @@ fn build_peer_client_config(files: &TlsFiles) -> Result<Option<Arc<ClientConfig>
         path: files.cert.clone(),
         reason: e.to_string(),
     };
+
     let inner = WebPkiServerVerifier::builder_with_provider(load_root_store(path)?, provider())
         .build()
         .map_err(|e| invalid_certificate(&e))?;
+
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| invalid_certificate(&e))?;
@@ -313,6 +320,7 @@ fn build_peer_client_config(files: &TlsFiles) -> Result<Option<Arc<ClientConfig>
             load_private_key(&files.key)?,
         )
         .map_err(|e| invalid_certificate(&e))?;
+
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Some(Arc::new(config)))
 }

@@ -71,6 +71,7 @@ pub(super) fn may_have_tokens(settings: &Settings) -> bool {
 /// may be on another host.
 pub fn validate_config(config: &LoadedConfig) -> Result<(), Error> {
     tokens::validate_admin_token(config)?;
+
     let settings = &config.settings;
     // Secrets are often supplied through the environment instead of the configuration file.
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
@@ -79,6 +80,7 @@ pub fn validate_config(config: &LoadedConfig) -> Result<(), Error> {
         || is_set("ALLUVIUM_ADMIN_TOKEN")
         || is_set("ALLUVIUM_ADMIN_TOKEN_FILE")
         || may_have_tokens(settings);
+
     if let Ok(address) = settings.listen.parse::<SocketAddr>() {
         check_client_address(settings, address, has_token)?;
     }
@@ -89,6 +91,7 @@ pub fn validate_config(config: &LoadedConfig) -> Result<(), Error> {
         let address = listen.0.as_deref().and_then(|listen| listen.parse().ok());
         check_optional_address(flag, address, has_token)?;
     }
+
     if let Ok(address) = settings.rpc_listen.parse::<SocketAddr>()
         && data_dir::has_peers(settings)
     {
@@ -97,5 +100,6 @@ pub fn validate_config(config: &LoadedConfig) -> Result<(), Error> {
             has_secret || is_set("ALLUVIUM_CLUSTER_SECRET_FILE") || is_set("ALLUVIUM_RPC_CA");
         check_peer_address(settings, address, is_secured)?;
     }
+
     Ok(())
 }

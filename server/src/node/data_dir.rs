@@ -66,6 +66,7 @@ pub(super) fn write_node_file(
 ) -> Result<(), Error> {
     let [rpc, pg, mqtt] = [rpc, pg, mqtt].map(|address| address.map(|address| address.to_string()));
     let content = serde_json::json!({"node_id": node_id, "pid": std::process::id(), "http": http.to_string(), "rpc": rpc, "pg": pg, "mqtt": mqtt});
+
     let temp_path = path.with_extension("json.new");
     let result = File::create(&temp_path)
         .and_then(|mut file| writeln!(file, "{content}"))

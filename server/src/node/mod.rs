@@ -124,6 +124,7 @@ impl Node {
         } else {
             0
         };
+
         let pg_listen = settings.pg_listen.0.as_deref();
         let pg_requested = pg_listen.map_or(0, |_| settings.pg_max_connections);
         let mqtt_listen = settings.mqtt_listen.0.as_deref();
@@ -135,10 +136,12 @@ impl Node {
         });
         let [max_connections, pg_max_connections, mqtt_max_connections] =
             connections.split_clients(requested);
+
         let address = ports::resolve_listen_address("listen", &settings.listen).await?;
         let admin_token = tokens::load_admin_token(config, now())?;
         let pg_port = OptionalPort::resolve("pg-listen", pg_listen).await?;
         let mqtt_port = OptionalPort::resolve("mqtt-listen", mqtt_listen).await?;
+
         let check_addresses = |has_token: bool| {
             bind_check::check_client_address(settings, address, has_token)?;
             pg_port.check(has_token)?;
@@ -146,11 +149,13 @@ impl Node {
         };
         check_addresses(admin_token.is_some() || bind_check::may_have_tokens(settings))?;
         let tls = ports::load_client_tls(settings)?;
+
         let is_new = data_dir::create_data_dir(&settings.data_dir)?;
         let is_in_use = |error: &storage::Error| matches!(error, storage::Error::InUse { .. });
         let lock = retry_while_in_use(is_in_use, || DirLock::acquire(&settings.data_dir)).await?;
         let node_file = settings.data_dir.join("node.json");
         data_dir::remove_if_exists(&node_file)?;
+
         let (listener, http) = ports::bind_client_port("listen", &settings.listen, address).await?;
         let (pg_listener, postgres) = pg_port.bind().await?.unzip();
         let (mqtt_listener, mqtt) = mqtt_port.bind().await?.unzip();
@@ -162,6 +167,7 @@ impl Node {
         } else {
             (None, None)
         };
+
         let rpc = peer_options
             .as_ref()
             .map(|peer_options| peer_options.rpc.clone());
@@ -185,6 +191,7 @@ impl Node {
         if has_peers {
             data_dir::write_peers_marker(&settings.data_dir)?;
         }
+
         let reset = tokens::read_reset_token(&settings.data_dir)?;
         if let Err(error) = check_addresses(
             admin_token.is_some() || reset.is_some() || cluster.token_service().has_tokens(),
@@ -192,6 +199,7 @@ impl Node {
             cluster.shutdown().await;
             return Err(error);
         }
+
         let mut local_tokens: Vec<LocalToken> =
             admin_token.into_iter().map(LocalToken::new).collect();
         if let Some(token) = reset {
@@ -209,9 +217,11 @@ impl Node {
                 local_tokens.push(token);
             }
         }
+
         let needs_token = !local_tokens.is_empty() || cluster.token_service().has_tokens();
         let shards = cluster.metadata().shards().len();
         let url = format!("{}://{http}", if tls.is_some() { "https" } else { "http" });
+
         let (shutdown_tx, shutdown_rx) = watch::channel(None);
         let endpoint = ClientEndpoint {
             listener,
@@ -226,6 +236,7 @@ impl Node {
             tls,
             local_tokens,
         };
+
         let (ingest, accept_loop) = services::start_services(
             config,
             cluster.clone(),
@@ -243,6 +254,7 @@ impl Node {
             postgres,
             mqtt,
         )?;
+
         let free_bytes = disk.free_bytes(&settings.data_dir).ok();
         let startup_info = StartupInfo {
             http,
@@ -255,6 +267,7 @@ impl Node {
             free_bytes,
             startup_time: started.elapsed(),
         };
+
         Ok(Node {
             startup_info,
             cluster,
@@ -284,6 +297,7 @@ impl Node {
     pub async fn stop(self) {
         let drain_timeout = self.drain_timeout.min(MAX_DRAIN_TIMEOUT);
         let deadline = tokio::time::Instant::now() + drain_timeout;
+
         // Transfer leadership while still serving, so that requests can be forwarded to the new
         // leaders.
         if tokio::time::timeout(
@@ -295,11 +309,13 @@ impl Node {
         {
             tracing::warn!("leadership transfer timed out; remaining shards will hold an election");
         }
+
         self.ingest.drain();
         let _ = self.shutdown_tx.send(Some(deadline));
         if let Err(error) = self.accept_loop.await {
             tracing::error!(%error, "accept loop failed");
         }
+
         let query_deadline = deadline - CLOSE_RESERVE.min(drain_timeout / 3);
         if let Some(peers) = &self.peers
             && tokio::time::timeout_at(query_deadline, peers.wait_for_queries())
@@ -308,6 +324,7 @@ impl Node {
         {
             tracing::warn!("timed out waiting for peer queries; they will be retried or fail");
         }
+
         // Close the WALs cleanly even if some requests are still running.
         let deadline = deadline.max(tokio::time::Instant::now() + MIN_CLOSE_TIME);
         if tokio::time::timeout_at(deadline, self.cluster.shutdown())
@@ -321,6 +338,7 @@ impl Node {
             // Leave `node.json` behind, as after a kill, because the disk may be hung.
             return;
         }
+
         drop(self.peers);
         if let Err(error) = std::fs::remove_file(&self.node_file) {
             tracing::warn!(%error, "failed to remove node.json");

@@ -39,6 +39,7 @@ pub(super) async fn resolve_listen_address(
         listen: listen.to_owned(),
         reason,
     };
+
     let addresses: Vec<SocketAddr> = tokio::net::lookup_host(listen)
         .await
         .map_err(invalid_address)?
@@ -153,6 +154,7 @@ pub(super) async fn start_peer_listener(
         .as_deref()
         .map(read_secret)
         .transpose()?;
+
     let tls = match (
         &settings.rpc_tls_cert.0,
         &settings.rpc_tls_key.0,
@@ -169,6 +171,7 @@ pub(super) async fn start_peer_listener(
         }
         _ => None,
     };
+
     bind_check::check_peer_address(settings, address, secret.is_some() || tls.is_some())?;
     if address.ip().is_loopback()
         && settings.rpc_advertise.0.is_none()
@@ -179,6 +182,7 @@ pub(super) async fn start_peer_listener(
             rpc: address,
         });
     }
+
     let bind_error = |reason| Error::Listen {
         flag: "rpc-listen",
         listen: listen.clone(),
@@ -187,6 +191,7 @@ pub(super) async fn start_peer_listener(
     let listener = retry_while_in_use(is_addr_in_use, || bind_listener(address)?.into_std())
         .await
         .map_err(bind_error)?;
+
     let peer_server = PeerServer::new(PeerSecurity {
         secret,
         tls: tls.as_ref().and_then(|tls| tls.client()),

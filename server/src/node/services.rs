@@ -68,6 +68,7 @@ pub(super) fn start_services(
             producer_id: u128::from(seed()) << 64 | u128::from(seed()),
         },
     );
+
     let options = QueryOptions {
         memory_bytes: settings.query_memory_bytes.0 as usize,
         page_cache_bytes: settings.page_cache_bytes.0 as usize,
@@ -85,6 +86,7 @@ pub(super) fn start_services(
         })),
         ..QueryOptions::new(settings.data_dir.join("spill"), clock.clone())
     };
+
     let history = IngestHistory::default();
     tokio::spawn(history.clone().record(ingest.clone(), shutdown.clone()));
     let sources = system_sources(
@@ -119,6 +121,7 @@ pub(super) fn start_services(
                 .is_ok_and(|bound| bound.ip().is_loopback());
         TokenVerifier::new(cluster.clone(), endpoint.local_tokens.clone(), is_loopback)
     };
+
     let serve_mqtt = endpoint.mqtt_listener.map(|listener| {
         let templates = settings.mqtt_topic.iter();
         let options = MqttOptions {
@@ -135,6 +138,7 @@ pub(super) fn start_services(
         };
         mqtt::serve(listener, options, shutdown.clone())
     });
+
     let serve_postgres = endpoint.pg_listener.map(|listener| {
         let options = PostgresOptions {
             engine: engine.clone(),
@@ -156,6 +160,7 @@ pub(super) fn start_services(
         registry,
         endpoint.advertised_http.clone(),
     );
+
     let hosts = HostAllowlist::new(
         [&settings.listen, &settings.node_id]
             .into_iter()
@@ -166,12 +171,14 @@ pub(super) fn start_services(
         connections: endpoint.max_connections,
         ..ConnectionLimits::default()
     };
+
     let authenticator = Arc::new(Authenticator::new(
         cluster,
         endpoint.local_tokens,
         hosts,
         endpoint.http.ip().is_loopback(),
     ));
+
     let admission = AdmissionController::new(settings.max_in_flight_bytes.0);
     let services = HttpServices {
         ingest: ingest.clone(),
@@ -182,6 +189,7 @@ pub(super) fn start_services(
         metrics: listen_metrics,
         request_ids: RequestIdGenerator::new(seed()),
     };
+
     let serve_http = serve(endpoint.listener, services, limits, shutdown);
     let accept_loops = tokio::spawn(async move {
         tokio::join!(
@@ -210,6 +218,7 @@ fn system_sources(
             origin: s.source.to_string(),
         })
         .collect();
+
     let this_node = query::NodeRow {
         node_id: config.settings.node_id.clone(),
         roles: config.settings.roles.to_string(),
@@ -220,6 +229,7 @@ fn system_sources(
         state: "ready".to_owned(),
         started,
     };
+
     let rejected_lines = move || {
         let lines = ingest
             .rejected_lines()
@@ -234,6 +244,7 @@ fn system_sources(
             });
         lines.collect()
     };
+
     SystemSources {
         settings: Box::new(move || settings.clone()),
         rejected_lines: Box::new(rejected_lines),

@@ -44,6 +44,7 @@ pub(crate) fn allocate_connection_budget(requested: ConnectionBudget) -> Connect
             current
         }
     };
+
     let budget = fit_to_limit(limit, requested);
     if budget.clients < requested.clients {
         tracing::warn!(

@@ -80,6 +80,7 @@ mod tests {
                     .to_owned()
             })
         };
+
         let service = ("/proc/self/cgroup", "0::/system.slice/alluvium.service\n");
         let no_limit = (
             "/sys/fs/cgroup/system.slice/alluvium.service/memory.max",
@@ -101,6 +102,7 @@ mod tests {
             ]),
             600
         );
+
         let cgroup_v1 = (
             "/proc/self/cgroup",
             "5:cpu,cpuacct:/docker/1f\n4:memory:/docker/1f\n",
@@ -122,6 +124,7 @@ mod tests {
             ]),
             1_024_000
         );
+
         assert_eq!(memory_bytes_with(|_| String::new()), ASSUMED_MEMORY_BYTES);
     }
 }

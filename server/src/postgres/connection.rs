@@ -82,6 +82,7 @@ impl Connection {
                 .send(ParameterStatus::new(name.to_owned(), value))?;
         }
         self.send_ready().await?;
+
         let cancel_handle = self.session.cancel_handle();
         // After an error in the extended protocol, messages are ignored up to the next Sync.
         let mut is_idle = true;
@@ -95,18 +96,21 @@ impl Connection {
                 }
                 request = reader.next() => request?,
             };
+
             match request {
                 Request::Terminate => return Ok(()),
                 Request::Sync => is_skipping = false,
                 _ if is_skipping => continue,
                 _ => {}
             }
+
             is_idle = matches!(request, Request::Query(_) | Request::Sync);
             let outcome = tokio::select! {
                 biased;
                 outcome = cancel_handle.run(self.handle(request)) => outcome,
                 () = reader.closed() => return Ok(()),
             };
+
             let cancelled =
                 || PgError::new(QUERY_CANCELED, "canceling statement due to user request");
             if let Err(error) = outcome.unwrap_or_else(|| Err(cancelled())) {
@@ -117,6 +121,7 @@ impl Connection {
                 self.writer.send(error.into_response())?;
                 is_skipping = !is_idle;
             }
+
             if is_idle {
                 self.send_ready().await?;
             } else if is_skipping || self.writer.is_full() {
@@ -154,6 +159,7 @@ impl Connection {
         if statements.is_empty() {
             return self.writer.send(EmptyQueryResponse::new());
         }
+
         for statement in &statements {
             let bound = self.session.bind(statement, &[])?;
             if statement.kind().returns_rows() {
@@ -167,6 +173,7 @@ impl Connection {
             } else {
                 self.execute_without_rows(statement, &bound).await?;
             }
+
             if self.writer.is_full() {
                 self.writer.flush().await?;
             }

@@ -156,6 +156,7 @@ impl Connection {
         if is_local && self.transaction.is_none() {
             return Ok(());
         }
+
         let previous = self.session.setting(name).map(str::to_owned);
         if !self.session.set(name, value)? {
             let message = format!(
@@ -166,6 +167,7 @@ impl Connection {
                 "WARNING", "01000", &message,
             )));
         }
+
         if let Some(transaction) = &mut self.transaction {
             let replaced = &mut transaction.replaced_settings;
             if !is_local {

@@ -124,6 +124,7 @@ impl From<Error> for PgError {
                 ErrorKind::Internal => INTERNAL_ERROR,
             },
         };
+
         let mut message = error.to_string();
         // The engine's message names the HTTP parameter.
         if let cause @ Error::DeadlineExceeded { timeout } = error.root_cause() {

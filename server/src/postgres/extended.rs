@@ -103,12 +103,14 @@ impl Connection {
                 format!("prepared statement \"{name}\" already exists"),
             ));
         }
+
         let prepared = self.session.prepare(sql)?;
         let mut declared_types: Vec<Option<Type>> = type_oids
             .iter()
             .map(|&oid| Type::from_oid(oid).filter(|declared| *declared != Type::UNKNOWN))
             .collect();
         declared_types.resize(type_oids.len().max(prepared.parameter_names().len()), None);
+
         let size_bytes = name.len() + prepared.size_bytes() + size_of_val(&declared_types[..]);
         let used_bytes: usize = self.statements.values().map(|other| other.size_bytes).sum();
         let is_full = self.statements.len() >= MAX_STATEMENTS
@@ -122,6 +124,7 @@ impl Connection {
                 ),
             ));
         }
+
         let statement = Statement {
             prepared,
             declared_types,
@@ -141,6 +144,7 @@ impl Connection {
                 format!("portal \"{}\" already exists", bind.portal),
             ));
         }
+
         self.portals.remove(&bind.portal);
         if self.portals.len() >= MAX_PORTALS {
             return Err(PgError::new(
@@ -148,6 +152,7 @@ impl Connection {
                 format!("too many open portals, the limit is {MAX_PORTALS}: close some"),
             ));
         }
+
         let given = bind.parameters.len();
         let expected = statement.declared_types.len();
         if given != expected {
@@ -155,6 +160,7 @@ impl Connection {
                 "Bind message has {given} parameters, but the statement has {expected}"
             )));
         }
+
         let mut inferred = Vec::new();
         if statement.parameter_types.get().is_none()
             && statement.declared_types.contains(&None)
@@ -170,6 +176,7 @@ impl Connection {
                 Err(error) => return Err(error.into()),
             }
         }
+
         let types = statement.resolve_types(&inferred);
         let is_binary = bind.parameter_formats.expand(given)?;
         let mut values = Vec::with_capacity(given);
@@ -181,6 +188,7 @@ impl Connection {
                 is_binary[position],
             )?);
         }
+
         let bound = self.session.bind(&statement.prepared, &values)?;
         let portal = Portal {
             statement,
@@ -210,6 +218,7 @@ impl Connection {
         let description = description
             .transpose()
             .map_err(|error| PgError::in_statement(error, &statement.prepared))?;
+
         let inferred = description
             .as_ref()
             .map(|description| &description.parameters[..]);
@@ -217,6 +226,7 @@ impl Connection {
         self.writer.send(ParameterDescription::new(
             types.iter().map(Type::oid).collect(),
         ))?;
+
         let Some(description) = description.filter(|_| statement.is_query()) else {
             return self.writer.send(NoData::new());
         };

@@ -144,6 +144,7 @@ fn split_array(text: &str) -> Option<Vec<Option<String>>> {
     if inner.trim().is_empty() {
         return Some(elements);
     }
+
     let mut element = String::new();
     let mut in_quotes = false;
     let mut was_quoted = false;
@@ -169,6 +170,7 @@ fn split_array(text: &str) -> Option<Vec<Option<String>>> {
             other => element.push(other),
         }
     }
+
     (!in_quotes && element.is_empty()).then_some(elements)
 }
 
@@ -202,6 +204,7 @@ fn from_binary(mut bytes: Bytes, pg_type: &Type) -> Option<Value> {
         }
         _ => return None,
     };
+
     bytes.is_empty().then_some(value)
 }
 

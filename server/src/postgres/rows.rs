@@ -117,6 +117,7 @@ impl Rows {
                 self.batch = cast_batch(&batch?, self.batch.schema_ref())?;
                 self.next_row = 0;
             }
+
             for (position, column) in self.batch.columns().iter().enumerate() {
                 let field = self.batch.schema_ref().field(position);
                 encode_cell(
@@ -127,6 +128,7 @@ impl Rows {
                     &self.fields[position],
                 )?;
             }
+
             self.next_row += 1;
             writer.send(encoder.take_row())?;
             if writer.is_full() {
@@ -135,6 +137,7 @@ impl Rows {
                 tokio::task::yield_now().await;
             }
         }
+
         writer.send(PortalSuspended::new())
     }
 }

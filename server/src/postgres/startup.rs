@@ -85,6 +85,7 @@ impl<'a> Registration<'a> {
                 ),
             )
         })?;
+
         let mut rng = services.cancel_keys.rng.lock();
         let key: CancelKey = (rng.random_range(1..i32::MAX), rng.random());
         services
@@ -93,6 +94,7 @@ impl<'a> Registration<'a> {
             .lock()
             .insert(key, session.cancel_handle());
         services.options.metrics.connections.inc();
+
         Ok(Registration {
             services,
             key,
@@ -136,6 +138,7 @@ pub(super) async fn serve_connection(
     else {
         return;
     };
+
     let (mut reader, mut writer) = wire::split(socket, MAX_STARTUP_BYTES);
     let login = async { log_in(&services, packet?, is_encrypted, &mut reader, &mut writer).await };
     let timed_out = || {
@@ -154,6 +157,7 @@ pub(super) async fn serve_connection(
             return writer.close_with(error).await;
         }
     };
+
     drop(startup_slot);
     reader.max_message_bytes = services.options.engine.max_sql_bytes() + MESSAGE_SLACK_BYTES;
     Connection::new(services.clone(), session, credential, writer)
@@ -165,6 +169,7 @@ async fn negotiate(services: &Services, mut stream: TcpStream) -> io::Result<Sta
     stream.set_nodelay(true)?;
     let mut first_byte = [0];
     stream.peek(&mut first_byte).await?;
+
     let mut wants_tls = first_byte[0] == TLS_HANDSHAKE;
     let tls = loop {
         if let Some(tls) = services.options.tls.as_ref().filter(|_| wants_tls) {
@@ -176,6 +181,7 @@ async fn negotiate(services: &Services, mut stream: TcpStream) -> io::Result<Sta
             .as_ref()
             .ok()
             .and_then(|body| body.clone().try_get_u32().ok());
+
         if !matches!(code, Some(SSL_REQUEST | GSS_REQUEST)) {
             return Ok(StartupConnection {
                 socket: Box::new(stream),
@@ -186,6 +192,7 @@ async fn negotiate(services: &Services, mut stream: TcpStream) -> io::Result<Sta
         wants_tls = code == Some(SSL_REQUEST) && services.options.tls.is_some();
         stream.write_u8(if wants_tls { b'S' } else { b'N' }).await?;
     };
+
     let mut config = (*tls.server()).clone();
     config.alpn_protocols = vec![b"postgresql".to_vec()];
     let mut stream = services
@@ -229,6 +236,7 @@ async fn log_in<'a>(
         }
         return Ok(None);
     }
+
     let parameters = read_parameters(version, packet, writer)?;
     if services.options.tls.is_some() && !is_encrypted {
         return Err(PgError::new(
@@ -236,6 +244,7 @@ async fn log_in<'a>(
             "this server requires TLS: connect with sslmode=require or stricter",
         ));
     }
+
     let credential = if services.options.verifier.is_auth_disabled() {
         Credential::Anonymous
     } else {
@@ -248,6 +257,7 @@ async fn log_in<'a>(
             _ => return Err(PgError::protocol("expected a password message")),
         }
     };
+
     let session = open_session(services, &credential, &parameters).await?;
     let registration = Registration::new(services, &session)?;
     let (process_id, secret) = registration.key;
@@ -270,6 +280,7 @@ fn read_parameters(
             format!("unsupported protocol version {major}.{minor}: use 3.0"),
         ));
     }
+
     let mut parameters = BTreeMap::new();
     let mut extensions = Vec::new();
     loop {
@@ -284,6 +295,7 @@ fn read_parameters(
             parameters.insert(name, value);
         }
     }
+
     if version != PROTOCOL_3_0 || !extensions.is_empty() {
         writer.send(NegotiateProtocolVersion::new(
             PROTOCOL_3_0 as i32,
@@ -310,6 +322,7 @@ async fn open_session(
                 ),
             )
         })?;
+
     let open = |database: &str| {
         Session::new(
             services.options.engine.clone(),
@@ -318,6 +331,7 @@ async fn open_session(
             Dialect::Postgres,
         )
     };
+
     let requested = parameters
         .get("database")
         .map(String::as_str)
@@ -335,6 +349,7 @@ async fn open_session(
         );
         session.check_database().await?;
     }
+
     for (name, value) in parameters {
         match name.as_str() {
             "user" | "database" | "replication" => {}
@@ -355,6 +370,7 @@ async fn open_session(
             }
         }
     }
+
     session.keep_settings_as_defaults();
     Ok(session)
 }

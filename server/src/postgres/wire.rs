@@ -247,6 +247,7 @@ impl Reader {
         let Some(&[kind, a, b, c, d]) = self.buffer.first_chunk::<HEADER_BYTES>() else {
             return Ok(None);
         };
+
         let length = u32::from_be_bytes([a, b, c, d]) as usize;
         if !b"pQPBDECHSXFdcf".contains(&kind) || length < HEADER_BYTES - 1 {
             return Err(PgError::protocol(format!(
@@ -263,6 +264,7 @@ impl Reader {
                 ),
             ));
         }
+
         if self.buffer.len() <= length {
             return Ok(None);
         }

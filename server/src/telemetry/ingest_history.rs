@@ -37,6 +37,7 @@ impl IngestHistory {
         let mut previous = Totals::read(&registry);
         let mut previous_at = Instant::now();
         let mut time = 0;
+
         loop {
             // Rounding to the nearest multiple tolerates a timer that fires slightly early.
             let now = ingest.now().0;
@@ -45,6 +46,7 @@ impl IngestHistory {
                 () = tokio::time::sleep(Duration::from_nanos((next - now).unsigned_abs())) => {}
                 _ = shutdown.changed() => return,
             }
+
             // A clock that stands still or was set back must not produce duplicate times.
             if next <= time {
                 continue;
@@ -53,6 +55,7 @@ impl IngestHistory {
             let totals = Totals::read(&registry);
             let sample = totals.since(&previous, previous_at.elapsed(), Timestamp(time));
             (previous, previous_at) = (totals, Instant::now());
+
             let mut samples = self.0.lock();
             if samples.len() == MAX_SAMPLES {
                 samples.pop_front();
@@ -77,6 +80,7 @@ impl Totals {
         let mut text = String::new();
         // Writing to a `String` cannot fail.
         let _ = prometheus_client::encoding::text::encode(&mut text, registry);
+
         let mut totals = Totals::default();
         let samples = text.lines().filter_map(|line| {
             let (name, value) = line.strip_prefix("alluvium_ingest_")?.rsplit_once(' ')?;

@@ -61,6 +61,7 @@ pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
         |reason: &str| format!("{reason}; expected a filter such as info or info,storage=debug");
     // Leading whitespace would be parsed as part of a directive.
     let parts: Vec<&str> = text.split(',').map(str::trim).collect();
+
     // A bare word that is not a level is parsed as a target and disables all other logs, so a typo
     // such as `warning` would hide all errors. An empty directive has the same effect: it parses as
     // a level but is omitted from the filter.
@@ -73,6 +74,7 @@ pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
             "'{part}' is not a log level (off, error, warn, info, debug, trace)"
         )));
     }
+
     // openraft logs every election step at info level, and alluvium logs the relevant events
     // itself. It also logs errors for requests and heartbeat responses that reach a stopped group,
     // although the caller is notified and retries elsewhere. h2 warns about every call that was
@@ -92,6 +94,7 @@ pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
         .filter(|(name, _)| !text.contains(name))
         .map(|(_, directives)| directives)
         .collect();
+
     EnvFilter::try_new(format!("{quiet}{}", parts.join(",")))
         .map_err(|e| invalid_filter(&e.to_string()))
 }
@@ -167,6 +170,7 @@ async fn metrics(State(registry): State<Arc<Registry>>, headers: HeaderMap) -> i
 fn to_prometheus_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = None;
+
     for line in open_metrics.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             help = rest.split_once(' ');
@@ -189,6 +193,7 @@ fn to_prometheus_text(open_metrics: &str) -> String {
             text.push('\n');
         }
     }
+
     text
 }
 
@@ -207,6 +212,7 @@ impl Collector for ProcessCollector {
                 bytes as i64,
             )?;
         }
+
         if let Some(seconds) = cpu_seconds() {
             let counter = ConstCounter::new(seconds);
             let metric = encoder.encode_descriptor(
@@ -217,6 +223,7 @@ impl Collector for ProcessCollector {
             )?;
             counter.encode(metric)?;
         }
+
         if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
             // Exclude the descriptor used for the listing itself.
             encode_gauge(

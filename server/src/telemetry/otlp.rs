@@ -84,11 +84,13 @@ impl TraceExporter {
         {
             return Err(Error::Protocol { protocol });
         }
+
         let mut exporter = SpanExporter::builder().with_tonic();
         if !endpoint.starts_with("http://") {
             exporter = exporter.with_tls_config(collector_tls_config()?);
         }
         let exporter = exporter.build()?;
+
         // `OTEL_SERVICE_NAME` overrides the default service name.
         let resource = match std::env::var_os("OTEL_SERVICE_NAME") {
             Some(_) => Resource::builder().build(),

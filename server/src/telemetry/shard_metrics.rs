@@ -64,6 +64,7 @@ impl Collector for ShardMetrics {
         let node_name = &self.cluster.this_node().name;
         let mut statuses = self.cluster.status_service().shard_status();
         statuses.retain(|status| status.applied.is_some() || status.stopped.is_some());
+
         let label = |status: &ShardStatus| ("shard", status.shard.to_string());
         let per_shard = |value: &dyn Fn(&ShardStatus) -> Option<u64>| -> Vec<Sample> {
             statuses
@@ -75,6 +76,7 @@ impl Collector for ShardMetrics {
         let per_open_shard = |value: &dyn Fn(&ShardStatus) -> u64| {
             per_shard(&|status| status.applied.map(|_| value(status)))
         };
+
         let per_voter = |value: &dyn Fn(&VoterStatus) -> f64| -> Vec<Sample> {
             let voters = statuses
                 .iter()
@@ -90,6 +92,7 @@ impl Collector for ShardMetrics {
                 })
                 .collect()
         };
+
         let health = self.cluster.status_service().local_health();
         let unlabeled =
             |value: Option<u64>| Vec::from_iter(value.map(|value| (Vec::new(), value as f64)));
@@ -97,6 +100,7 @@ impl Collector for ShardMetrics {
         let backups_in =
             |state: BackupState| backups.iter().filter(move |b| b.progress.state == state);
         let last_backup = backups_in(BackupState::Complete).next_back();
+
         let families = [
             (
                 "alluvium_shard_stopped",
@@ -198,6 +202,7 @@ impl Collector for ShardMetrics {
                 unlabeled(Some(self.cluster.metadata().version().get().into())),
             ),
         ];
+
         families
             .into_iter()
             .try_for_each(|(name, help, samples)| encode_gauges(&mut encoder, name, help, samples))

@@ -66,6 +66,7 @@ impl FromStr for TopicTemplate {
             .ok_or("expected TEMPLATE=DB.TABLE, such as tele/{device_id}/SENSOR=home.tasmota")?;
         validate_database_name(database).map_err(|error| error.to_string())?;
         validate_name("table", table).map_err(|error| error.to_string())?;
+
         let mut names = vec![TIME_COLUMN];
         let levels = pattern.strip_suffix("/#").unwrap_or(pattern).split('/');
         for level in levels.filter(|level| *level != "+" && pattern != "#") {
@@ -76,6 +77,7 @@ impl FromStr for TopicTemplate {
                      level, and # must be the last level"
                 ));
             }
+
             let Some(name) = name else { continue };
             validate_name("tag", name).map_err(|error| error.to_string())?;
             if names.contains(&name) {
@@ -83,6 +85,7 @@ impl FromStr for TopicTemplate {
             }
             names.push(name);
         }
+
         Ok(TopicTemplate {
             pattern: pattern.to_owned(),
             database: database.to_owned(),

@@ -20,6 +20,7 @@ async fn every_route_has_an_access_rule() {
     ))
     .await
     .expect("the node starts");
+
     let options = IngestOptions {
         auto_create_databases: true,
         max_body_bytes: 1 << 20,
@@ -30,6 +31,7 @@ async fn every_route_has_an_access_rule() {
     };
     let ingest = Ingest::new(cluster.clone(), options);
     let engine = crate::start_engine(&cluster, dir.path(), clock.clone());
+
     let router = server::http::router(
         ingest,
         engine,
@@ -39,6 +41,7 @@ async fn every_route_has_an_access_rule() {
         server::telemetry::registry(),
         String::new(),
     );
+
     let debug_output = format!("{router:?}");
     // The `Debug` output of an axum router lists its paths in quotes.
     let paths: Vec<&str> = debug_output
@@ -49,6 +52,7 @@ async fn every_route_has_an_access_rule() {
         paths.contains(&"/sql") && paths.contains(&"/metrics"),
         "the Debug format of axum's router has changed: {debug_output}"
     );
+
     for path in paths {
         assert!(
             find(path).is_some(),

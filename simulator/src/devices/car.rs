@@ -101,6 +101,7 @@ impl DeviceBehavior for Car {
                 .clamp(-9_000_000, 9_000_000);
             self.lon = (self.lon + (metres as f64 * 1.2 * angle.sin()) as i64)
                 .clamp(-18_000_000, 18_000_000);
+
             self.charge = (self.charge - rng.random_range(0..=1)).max(0);
             random_walk(&mut self.temp, 9, 150, 1_100, rng);
             if self.trip_reports_left == 0 {
@@ -113,6 +114,7 @@ impl DeviceBehavior for Car {
                 self.speed = 150;
             }
         }
+
         values.copy_from_slice(&[
             Value::Fixed(self.speed),
             Value::Int(self.heading),

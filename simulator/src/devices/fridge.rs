@@ -65,12 +65,14 @@ impl DeviceBehavior for Fridge {
         let is_meal_time = [7.5, 12.5, 19.0].iter().any(|m| (now.hour - m).abs() < 1.0);
         self.is_open = rng.random_bool(if is_meal_time { 0.15 } else { 0.01 });
         self.open_count += i64::from(self.is_open);
+
         let minutes = (now.elapsed_s / 60.0).min(30.0);
         self.inside += if self.is_open { 0.9 } else { 0.04 } * minutes
             - if self.compressor { 0.12 * minutes } else { 0.0 };
         self.freezer += 0.02 * minutes - if self.compressor { 0.06 * minutes } else { 0.0 };
         self.inside = self.inside.clamp(1.0, 22.0);
         self.freezer = self.freezer.clamp(-24.0, 0.0);
+
         self.compressor = if self.compressor {
             self.inside > 3.5
         } else {
@@ -81,6 +83,7 @@ impl DeviceBehavior for Fridge {
         } else {
             21
         };
+
         values.copy_from_slice(&[
             Value::Fixed((self.inside * 100.0).round() as i64),
             Value::Fixed((self.freezer * 100.0).round() as i64),

@@ -162,6 +162,7 @@ impl Device {
             kind.table()
         )
         .into_bytes();
+
         let tags = [
             ("device_id", id.as_str()),
             ("model", model),
@@ -171,6 +172,7 @@ impl Device {
         let tags_hash = tags.iter().fold(0u64, |sum, (name, value)| {
             sum.wrapping_add(crate::line::cell_hash(name, value.as_bytes()))
         });
+
         // One device in ten has a clock skew of up to two seconds.
         let skew_ns = if rng.random_bool(0.1) {
             rng.random_range(-2_000..=2_000) * 1_000_000

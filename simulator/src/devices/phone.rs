@@ -107,11 +107,13 @@ impl DeviceBehavior for Phone {
         if now.hour < 0.2 {
             self.steps = 0;
         }
+
         self.screen = if awake {
             rng.random_bool(0.3)
         } else {
             rng.random_bool(0.01)
         };
+
         self.charging = if self.charging {
             self.battery < 10_000.0 || now.is_night()
         } else {
@@ -121,6 +123,7 @@ impl DeviceBehavior for Phone {
         let gain = 0.9 * now.elapsed_s;
         let change = if self.charging { gain } else { -drain };
         self.battery = (self.battery + change * 2.0).clamp(0.0, 10_000.0);
+
         random_walk(
             &mut self.load,
             if self.screen { 600 } else { 80 },
@@ -131,6 +134,7 @@ impl DeviceBehavior for Phone {
         random_walk(&mut self.temp, 12, 2_000, 5_500, rng);
         random_walk(&mut self.memory, 40, 150, 8_000, rng);
         random_walk(&mut self.signal, 2, -120, -50, rng);
+
         // At night the phone is indoors and sometimes has no position.
         let has_position = awake || rng.random_bool(0.9);
         values.copy_from_slice(&[

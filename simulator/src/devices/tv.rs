@@ -75,11 +75,13 @@ impl DeviceBehavior for Tv {
             values[0] = Value::Bool(false);
             return;
         }
+
         if rng.random_bool(0.05) {
             self.source = rng.random_range(0..SOURCES.len());
         }
         self.volume = (self.volume + rng.random_range(-1..=1)).clamp(0, 100);
         self.dropped += i64::from(rng.random_bool(0.02));
+
         values.copy_from_slice(&[
             Value::Bool(true),
             Value::Text(SOURCES[self.source]),

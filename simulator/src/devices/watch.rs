@@ -98,6 +98,7 @@ impl DeviceBehavior for Watch {
         } else if !now.is_night() && rng.random_bool(0.002) {
             self.workout_reports_left = rng.random_range(30..=400);
         }
+
         let resting_rate = if now.is_night() { 52 } else { 68 };
         let target_rate = if self.workout_reports_left > 0 {
             145
@@ -106,6 +107,7 @@ impl DeviceBehavior for Watch {
         };
         self.heart =
             (self.heart + (target_rate - self.heart) / 8 + rng.random_range(-2..=2)).clamp(38, 205);
+
         if now.hour < 0.2 {
             self.steps = 0;
             self.calories = 0;
@@ -114,6 +116,7 @@ impl DeviceBehavior for Watch {
             self.steps += rng.random_range(2..=26);
         }
         self.calories += self.heart * 2 / 3;
+
         self.charging = if self.charging {
             self.battery < 10_000.0
         } else {
@@ -121,6 +124,7 @@ impl DeviceBehavior for Watch {
         };
         let change = now.elapsed_s * if self.charging { 1.4 } else { -0.1 };
         self.battery = (self.battery + change).clamp(0.0, 10_000.0);
+
         random_walk(&mut self.spo2, 8, 9_000, 10_000, rng);
         random_walk(&mut self.skin, 4, 2_900, 3_800, rng);
         random_walk(&mut self.hrv, 60, 1_000, 15_000, rng);
@@ -132,6 +136,7 @@ impl DeviceBehavior for Watch {
             400_000,
             rng,
         );
+
         // A charging watch is not worn and measures no pulse.
         let worn = !self.charging;
         values.copy_from_slice(&[

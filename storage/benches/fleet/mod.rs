@@ -66,6 +66,7 @@ impl Fleet {
         let schema = arrow_schema(&table());
         let start = i64::from(DAY) * model::Timestamp::DAY
             + (part * rows_per_device) as i64 * 10_000_000_000;
+
         let mut batches = Vec::new();
         let mut rows = RowBuffer::default();
         for device in 0..DEVICES {
@@ -80,12 +81,14 @@ impl Fleet {
                 rows.times
                     .push(start + row as i64 * 10_000_000_000 + jitter);
                 rows.devices.push(device);
+
                 for ((walk, (_, scale)), column) in
                     floats.iter_mut().zip(FLOATS).zip(&mut rows.floats)
                 {
                     *walk += rng.random_range(-12..=12);
                     column.push(*walk as f64 / scale);
                 }
+
                 ints[0] += rng.random_range(0..15);
                 ints[1] = (ints[1] + rng.random_range(-2..=2)).clamp(50, 180);
                 ints[2] = (ints[2] + rng.random_range(-1..=1)).clamp(-110, -50);
@@ -95,11 +98,13 @@ impl Fleet {
                     .for_each(|(column, value)| column.push(value));
                 charging ^= rng.random_bool(0.01);
                 rows.charging.push(charging);
+
                 if rows.times.len() == BATCH_ROWS {
                     batches.push(std::mem::take(&mut rows).batch(&schema));
                 }
             }
         }
+
         if !rows.times.is_empty() {
             batches.push(rows.batch(&schema));
         }
@@ -127,6 +132,7 @@ impl RowBuffer {
                 self.devices.iter().map(|&d| value_for(d)),
             ))
         };
+
         let mut columns: Vec<ArrayRef> = vec![
             Arc::new(TimestampNanosecondArray::from(self.times)),
             tag_column(&|d| format!("device-{d:012}")),
@@ -145,6 +151,7 @@ impl RowBuffer {
                 .map(|c| Arc::new(Int64Array::from(c)) as ArrayRef),
         );
         columns.push(Arc::new(BooleanArray::from(self.charging)));
+
         RecordBatch::try_new(schema.clone(), columns).expect("the columns match the schema")
     }
 }

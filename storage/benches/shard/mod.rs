@@ -39,6 +39,7 @@ pub(crate) fn table() -> Arc<TableSchema> {
             )
             .expect("a new column")
     };
+
     for tag in ["device_id", "model", "os", "region"] {
         add(tag, None);
     }
@@ -56,6 +57,7 @@ pub(crate) fn table() -> Arc<TableSchema> {
         add(name, Some(ColumnType::I64));
     }
     add("charging", Some(ColumnType::Bool));
+
     Arc::new(table)
 }
 
@@ -94,6 +96,7 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
             SeriesKey::new(tags.iter().map(|t| Some(t.as_str())))
         })
         .collect();
+
     // Shuffle the devices. In name order, a sorted read would access memory sequentially, which is
     // unrealistic.
     let mut arrival_order: Vec<usize> = (0..DEVICES).collect();
@@ -108,6 +111,7 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
             })
         })
         .collect();
+
     static SEQUENCE: AtomicU64 = AtomicU64::new(0);
     rows.chunks(BATCH_ROWS)
         .map(|rows| {
@@ -117,6 +121,7 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
                 batch.row_series.push(series);
                 batch.times.push(time);
             }
+
             for column in table.fields() {
                 let n = rows.len();
                 let values = match column.kind {
@@ -140,6 +145,7 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
                     valid: None,
                 });
             }
+
             Entry::Write(vec![ShardWrite {
                 producer_id: 1,
                 sequence: SEQUENCE.fetch_add(1, Ordering::Relaxed),

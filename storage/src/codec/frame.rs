@@ -57,6 +57,7 @@ pub(crate) fn decode<'a>(kind: FrameKind, path: &Path, bytes: &'a [u8]) -> Resul
         offset: offset as u64,
         reason,
     };
+
     if bytes.len() < HEADER_BYTES {
         return Err(corrupt(bytes.len(), "truncated header".to_owned()));
     }
@@ -64,6 +65,7 @@ pub(crate) fn decode<'a>(kind: FrameKind, path: &Path, bytes: &'a [u8]) -> Resul
     if &header[..8] != kind.magic {
         return Err(corrupt(0, format!("bad magic number: not {}", kind.name)));
     }
+
     let length = u64::from_le_bytes(header[16..24].try_into().expect("eight bytes"));
     if length != body.len() as u64 {
         return Err(corrupt(
@@ -74,6 +76,7 @@ pub(crate) fn decode<'a>(kind: FrameKind, path: &Path, bytes: &'a [u8]) -> Resul
     if checksum(&header[..24], body).to_le_bytes() != header[24..] {
         return Err(corrupt(24, "checksum mismatch".to_owned()));
     }
+
     let format = u32::from_le_bytes(header[8..12].try_into().expect("four bytes"));
     if format < kind.format {
         return Err(Error::OlderFormat {
@@ -89,6 +92,7 @@ pub(crate) fn decode<'a>(kind: FrameKind, path: &Path, bytes: &'a [u8]) -> Resul
             supported: kind.format,
         });
     }
+
     Ok(body)
 }
 

@@ -82,11 +82,13 @@ pub fn compact(
         files.remove(outputs.iter().map(|f| f.path.as_str()));
         return Err(error);
     }
+
     record_deletes_applied(&mut outputs, &plan.inputs, tombstones);
     // A file that precedes an output also precedes the inputs from which it has rows.
     let overlaps = plan.inputs.iter().map(|file| file.overlap);
     let overlap = overlaps.fold(Overlap::Disjoint, Overlap::union);
     outputs.iter_mut().for_each(|file| file.overlap = overlap);
+
     let (rows, bytes) = outputs
         .iter()
         .fold((0, 0), |(rows, bytes), f| (rows + f.rows, bytes + f.bytes));
@@ -101,6 +103,7 @@ pub fn compact(
         ?elapsed,
         "compacted"
     );
+
     let inputs = plan.inputs.iter().map(|f| f.path.clone()).collect();
     Ok(ManifestEdit::Compact {
         inputs,
@@ -137,6 +140,7 @@ fn write_outputs(
         &plan.inputs[..]
     };
     let table = &file_schema_for(table, &files.columns(inputs_to_read)?);
+
     let (from, to) = plan.log_range();
     let range_version = criteria.range.version;
     let new_file = FileSpec {
@@ -149,6 +153,7 @@ fn write_outputs(
         range_version,
         profile: EncodingProfile::Compact,
     };
+
     match &plan.action {
         CompactionAction::Expire => Ok(()),
         CompactionAction::Merge(day) => {
@@ -164,6 +169,7 @@ fn write_outputs(
             {
                 merge_into(files, plan, new_file.clone(), days, days, criteria, outputs)?;
             }
+
             if shared_file_days.is_empty() {
                 Ok(())
             } else {
@@ -237,11 +243,13 @@ fn merge_into(
         .saturating_mul(Timestamp::DAY)
         .saturating_add(Timestamp::DAY - 1);
     let has_gaps = last - first >= days.len() as i64;
+
     let table = new_file.table.clone();
     let request = ScanRequest {
         times: cutoff.0.max(start)..=end,
         ..full_scan_request(files, &table)
     };
+
     let sources = plan.inputs.iter().map(|meta| {
         let deleted = TombstoneFilter::for_file(criteria.tombstones, meta);
         let rows = deleted.apply(&table, files.scan(meta, &request)?);
@@ -252,6 +260,7 @@ fn merge_into(
         })
     });
     let sources = sources.collect::<Result<Vec<BatchIter>>>()?;
+
     let mut writer = DayPartitionedWriter::with_days(files, new_file, separate_days);
     for batch in merge::merge(
         &table,

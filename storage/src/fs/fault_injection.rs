@@ -157,6 +157,7 @@ impl FaultInjectionFileSystem {
                 apply(&mut names, change);
             }
         }
+
         let mut files = BTreeMap::new();
         for &id in names.values() {
             let survival_rate = [0.0, 0.1, 0.5, 0.9, 1.0][rng.random_range(0..5)];
@@ -165,6 +166,7 @@ impl FaultInjectionFileSystem {
                 content_after_power_loss(&state.files[&id], survival_rate, &mut rng),
             );
         }
+
         let next_file = state.next_file;
         FaultInjectionFileSystem {
             state: Arc::new(Mutex::new(FsState {
@@ -427,6 +429,7 @@ impl FsState {
             .range(offset / SECTOR_BYTES..(offset + len).div_ceil(SECTOR_BYTES))
             .copied()
             .collect();
+
         if content.durable.len() < content.current.len() && failed.is_none() {
             content.durable.resize(content.current.len(), 0);
         }
@@ -440,6 +443,7 @@ impl FsState {
                 content.durable[start..end].copy_from_slice(&content.current[start..end]);
             }
         }
+
         failed.map_or(Ok(()), Err)
     }
 
@@ -661,6 +665,7 @@ impl FileSystem for FaultInjectionFileSystem {
                 id
             }
         };
+
         Ok(Arc::new(FaultInjectionSegment {
             state: self.state.clone(),
             id,

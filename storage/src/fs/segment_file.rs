@@ -204,6 +204,7 @@ impl Mapping {
         {
             return Ok(());
         }
+
         let pages = range.start - range.start % BLOCK_BYTES
             ..range.end.next_multiple_of(BLOCK_BYTES).min(self.map.len());
         if let Err(error) = self
@@ -222,6 +223,7 @@ impl Mapping {
                 _ => return Err(error),
             }
         }
+
         self.resident = if self.resident.is_empty() {
             pages.clone()
         } else {

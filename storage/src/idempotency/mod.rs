@@ -179,6 +179,7 @@ impl IdempotencyTable {
         if bytes.is_empty() {
             return Ok(table);
         }
+
         let mut reader = ByteReader::new(bytes);
         let [format] = reader.take("idempotency table format")?;
         if format != FORMAT {
@@ -187,11 +188,13 @@ impl IdempotencyTable {
                 offset: 0,
             });
         }
+
         let count = u32::from_le_bytes(reader.take("producer count")?);
         let mut producers = Vec::with_capacity((count as usize).min(bytes.len() / 16));
         for _ in 0..count {
             producers.push(u128::from_le_bytes(reader.take("producer id")?));
         }
+
         for window in [&mut table.recent, &mut table.day] {
             window.last_arrival = i64::from_le_bytes(reader.take("last arrival")?);
             let mut previous = DedupRecord::default();
@@ -202,6 +205,7 @@ impl IdempotencyTable {
                 previous = record;
             }
         }
+
         reader.expect_end("end of idempotency table")?;
         Ok(table)
     }
@@ -218,12 +222,14 @@ impl IdempotencySnapshot {
                 list.len() as u32 - 1
             });
         }
+
         let count: usize = self.windows.iter().map(|(_, records)| records.count).sum();
         let mut out = Vec::with_capacity(32 + list.len() * 16 + count * 8);
         out.push(FORMAT);
         out.extend_from_slice(&(list.len() as u32).to_le_bytes());
         list.iter()
             .for_each(|producer_id| out.extend_from_slice(&producer_id.to_le_bytes()));
+
         for (last, records) in &self.windows {
             out.extend_from_slice(&last.to_le_bytes());
             out.extend_from_slice(&(records.count as u32).to_le_bytes());
@@ -483,14 +489,17 @@ mod tests {
             sequences
                 .for_each(|sequence| table.insert(&write(1, sequence, 0, RetryWindow::Recent), 1));
         };
+
         let full = RECENT_MAX_COUNT as u64;
         store(&mut table, 0..full - 5);
         let captured = table.snapshot();
         let saved = table.snapshot().encode();
+
         // The last of these evict the oldest records of the snapshot.
         store(&mut table, full - 5..full + 5);
         assert!(table.lookup(&write(1, 0, 0, RetryWindow::Recent)).is_none());
         assert!(captured.encode() == saved);
+
         let restored = IdempotencyTable::decode(&saved).unwrap();
         assert_eq!(restored.len(), RECENT_MAX_COUNT - 5);
         assert_eq!(
@@ -502,6 +511,7 @@ mod tests {
                 .lookup(&write(1, full - 5, 0, RetryWindow::Recent))
                 .is_none()
         );
+
         let previous = &captured.windows[0].1.blocks;
         let now = &table.recent.records.blocks;
         let copied = previous

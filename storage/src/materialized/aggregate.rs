@@ -66,6 +66,7 @@ pub(crate) fn aggregate_buckets(
         let index = input.iter().position(|candidate| *candidate == column);
         index.expect("the source request has the field of every projected state")
     };
+
     let states = projected_states(request, view).into_iter();
     let aggregator = BucketAggregator {
         width: view.definition.width_ns,
@@ -73,6 +74,7 @@ pub(crate) fn aggregate_buckets(
         states: states.map(|s| (s.kind, index_of(s.field))).collect(),
         schema: projected_schema(&request.table, &request.projection),
     };
+
     let mut open_bucket: Option<RecordBatch> = None;
     Box::new(std::iter::from_fn(move || {
         loop {
@@ -85,6 +87,7 @@ pub(crate) fn aggregate_buckets(
                     return Some(Err(error));
                 }
             };
+
             let buckets = aggregator.combine_runs(&match open_bucket.take() {
                 Some(open) => concat_batches(&aggregator.schema, [&open, &batch])
                     .expect("both batches have the state's schema"),
@@ -169,6 +172,7 @@ fn convert_values(
     const UNIT: i64 = SUM_HIGH_UNIT as i64;
     let signed = || values.as_primitive::<Int64Type>();
     let unsigned = || values.as_primitive::<UInt64Type>();
+
     match (kind, values.data_type()) {
         (StateKind::Count, _) => Arc::new(match values.nulls() {
             Some(valid) => Int64Array::from_iter_values(valid.iter().map(i64::from)),

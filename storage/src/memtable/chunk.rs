@@ -89,6 +89,7 @@ impl Chunk {
                 valid: None,
             }
         };
+
         Chunk {
             series: Vec::with_capacity(CHUNK_ROWS),
             times: Vec::with_capacity(CHUNK_ROWS),
@@ -135,6 +136,7 @@ impl Chunk {
                 .iter()
                 .map(|&s| series_ids[s as usize]),
         );
+
         let times = &batch.times[start..end];
         self.times.extend_from_slice(times);
         (self.min_time, self.max_time) = times
@@ -143,6 +145,7 @@ impl Chunk {
                 (min.min(t), max.max(t))
             });
         self.bytes += (end - start) * (size_of::<u32>() + size_of::<i64>());
+
         for (i, from) in batch.columns.iter().enumerate() {
             // Batches of one table usually have the same columns in the same order.
             let index = match self.columns.get(i) {
@@ -161,6 +164,7 @@ impl Chunk {
                         self.columns.len() - 1
                     }),
             };
+
             let column = &mut self.columns[index];
             self.padding += rows_before - column.values.len();
             self.bytes += pad(column, rows_before);

@@ -86,6 +86,7 @@ impl Memtable {
         });
         self.existing_ids.clear();
         series_index::lookup_many(lookups, &mut self.existing_ids);
+
         let tables = Arc::make_mut(&mut self.tables);
         let mut existing_ids = self.existing_ids.iter();
         for batch in batches {
@@ -95,6 +96,7 @@ impl Memtable {
             });
             let table = Arc::make_mut(table);
             let before = table.bytes;
+
             let index = self.series.entry(batch.table).or_default();
             self.series_ids.clear();
             let keys = (0..batch.series()).map(|i| batch.key(i));
@@ -102,6 +104,7 @@ impl Memtable {
             for key in index.assign_ids(&mut table.keys, series, &mut self.series_ids) {
                 table.count_new_series(key);
             }
+
             table.append(batch, &self.series_ids);
             self.rows += batch.rows();
             self.bytes += table.bytes - before;
@@ -180,6 +183,7 @@ impl TableRows {
             .map(|column| column.valid.as_ref().map_or(batch.rows(), Bitmap::count))
             .sum();
         let values_per_row = values.div_ceil(batch.rows().max(1));
+
         let mut start = 0;
         while start < batch.rows() {
             let chunk = self.open_chunk(batch, batch.rows() - start, values_per_row);
@@ -191,6 +195,7 @@ impl TableRows {
                 start..end,
                 (end - start) * values_per_row,
             );
+
             self.bytes += chunk.bytes() - before;
             self.rows += end - start;
             start = end;

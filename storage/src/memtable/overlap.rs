@@ -38,6 +38,7 @@ impl TableRows {
         if check.has_duplicates || check.checked_rows >= self.rows {
             return check.has_duplicates;
         }
+
         check.newest.resize(self.series, i64::MIN);
         // The time range of the rows that arrived out of order. Only they can repeat another row.
         let mut first = i64::MAX;
@@ -53,6 +54,7 @@ impl TableRows {
                 }
             }
         }
+
         if first <= last {
             let request = ScanRequest {
                 times: first..=last,
@@ -66,6 +68,7 @@ impl TableRows {
                 .count();
             check.has_duplicates = self.sorted(&request).len() < versions;
         }
+
         check.checked_rows = self.rows;
         check.has_duplicates
     }

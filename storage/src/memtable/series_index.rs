@@ -150,6 +150,7 @@ pub(super) fn lookup_many<'a>(
                 .take(LOOKUP_BATCH_SIZE)
                 .map(|lookup| (lookup, hash_key(lookup.0))),
         );
+
         let start = results.len();
         results.extend(batch.iter().map(|&((_, table), hash)| {
             let slot = table
@@ -159,6 +160,7 @@ pub(super) fn lookup_many<'a>(
                 id: slot.map(|&(_, id)| id),
             }
         }));
+
         let mut candidate_keys: [&[u8]; LOOKUP_BATCH_SIZE] = [&[]; LOOKUP_BATCH_SIZE];
         for ((&((_, table), _), result), candidate_key) in
             batch.iter().zip(&results[start..]).zip(&mut candidate_keys)
@@ -168,11 +170,13 @@ pub(super) fn lookup_many<'a>(
                 .map_or(&[], |((_, blocks), id)| key(blocks, id));
         }
         prefetch(candidate_keys[..batch.len()].iter().copied());
+
         for ((&((bytes, _), _), result), candidate_key) in
             batch.iter().zip(&mut results[start..]).zip(candidate_keys)
         {
             result.id = result.id.filter(|_| candidate_key == bytes);
         }
+
         if batch.len() < LOOKUP_BATCH_SIZE {
             return;
         }

@@ -205,9 +205,11 @@ fn absent_tags_do_not_inflate_batch_size() {
         )
         .unwrap();
     }
+
     let mut memtable = Memtable::default();
     let device = |id: usize| format!("a device with the long name {id:05}");
     (0..3_000).for_each(|id| memtable.insert(&[&batch(&device(id), 0..1)]));
+
     let request = ScanRequest::full_table(&Arc::new(wide), CHUNK_ROWS);
     let mut devices = 0;
     for batch in memtable.snapshot()[&TableId(1)]
@@ -303,9 +305,11 @@ fn few_series_fast_path_matches_the_general_path() {
             )]);
         }
     }
+
     let snapshot = memtable.snapshot();
     let read = |request: &ScanRequest| read(snapshot[&TableId(1)].sorted(request).read(request));
     let everything = read(&request(1000));
+
     for count in 0..=9 {
         for times in [i64::MIN..=i64::MAX, 100..=300, 900..=999] {
             let filter = device_filter(count);
@@ -314,6 +318,7 @@ fn few_series_fast_path_matches_the_general_path() {
                 times: times.clone(),
                 ..request(1000)
             };
+
             let is_match =
                 |row: &&Row| filter.values.contains(&Some(row.0.clone())) && times.contains(&row.1);
             let expected = everything.iter().filter(is_match);

@@ -93,6 +93,7 @@ impl UnsortedScan {
             }
             values.finish()
         };
+
         let tag_of = |column: &ScanColumn| match *column {
             ScanColumn::Column(id) => match self.request.table.column_by_id(id)?.kind {
                 ColumnKind::Tag { position } => Some(values_of(position)),
@@ -100,6 +101,7 @@ impl UnsortedScan {
             },
             ScanColumn::Time => None,
         };
+
         SeriesColumns {
             is_selected,
             tags: self.request.projection.iter().map(tag_of).collect(),
@@ -114,6 +116,7 @@ impl UnsortedScan {
         if count == 0 {
             return None;
         }
+
         let filter = (count < rows.len()).then(|| {
             let passes = BooleanArray::new(passes, None);
             FilterBuilder::new(&passes).optimize().build()
@@ -124,6 +127,7 @@ impl UnsortedScan {
                 .expect("the filter has one bit per row"),
             None => values,
         };
+
         let mut series_ids: Option<ArrayRef> = None;
         let mut columns = Vec::with_capacity(series.tags.len());
         for (i, column) in self.request.projection.iter().enumerate() {
@@ -147,6 +151,7 @@ impl UnsortedScan {
             };
             columns.push(compact_strings(values));
         }
+
         let options = RecordBatchOptions::new().with_row_count(Some(count));
         let batch = RecordBatch::try_new_with_options(self.schema.clone(), columns, &options);
         Some(batch.expect("the columns match the schema"))
@@ -186,6 +191,7 @@ fn field_array(chunk: &Chunk, id: ColumnId, rows: Range<usize>, data_type: &Data
     let Some(column) = chunk.column(id).filter(|c| rows.start < c.values.len()) else {
         return new_null_array(data_type, rows.len());
     };
+
     // The rows after the end of the column are null.
     let len = rows.len();
     let stored = rows.start..rows.end.min(column.values.len());
@@ -195,6 +201,7 @@ fn field_array(chunk: &Chunk, id: ColumnId, rows: Range<usize>, data_type: &Data
         None => None,
     };
     let nulls = nulls.map(NullBuffer::new).filter(|n| n.null_count() > 0);
+
     let array: ArrayRef = match &column.values {
         Values::F64(values) => copy_numbers::<Float64Type>(values, stored, len, nulls),
         Values::I64(values) => copy_numbers::<Int64Type>(values, stored, len, nulls),

@@ -143,6 +143,7 @@ impl MergeBatchBuilder {
         if self.rows == 0 {
             return None;
         }
+
         let columns: Vec<ArrayRef> = match &self.ranges[..] {
             [range] if range.older.is_empty() => {
                 let source = &self.batches[range.batch_index as usize];
@@ -162,9 +163,11 @@ impl MergeBatchBuilder {
                 .collect(),
             _ => self.gather_columns(),
         };
+
         let rows = RecordBatchOptions::new().with_row_count(Some(self.rows));
         let batch = RecordBatch::try_new_with_options(self.schema.clone(), columns, &rows)
             .expect("all sources have the layout's columns");
+
         self.batches.clear();
         self.retained_bytes = 0;
         self.ranges.clear();
@@ -206,6 +209,7 @@ impl MergeBatchBuilder {
                     .map(|row| (range.batch_index as usize, row as usize)),
             );
         }
+
         (self.column_indices.iter())
             .map(|&column| {
                 let arrays: Vec<&dyn Array> = self

@@ -236,6 +236,7 @@ impl MergeIterator {
             }
             self.active.push(i);
         }
+
         match self.active[..] {
             [] => Ok(false),
             [only] => {
@@ -250,6 +251,7 @@ impl MergeIterator {
                         .end(current.runs.last_before(next, current.run)),
                     None => current.rows(),
                 };
+
                 let n = (until - current.position).min(self.output.remaining_rows());
                 self.output.push(&current.batch, current.position, n);
                 self.advance(only, n)?;
@@ -286,6 +288,7 @@ impl MergeIterator {
                     bound = Some(bound.map_or(time, |b| b.min(time)));
                 }
             }
+
             let run_ended = if ties == 1 {
                 let current = self.cursors[first]
                     .current
@@ -312,6 +315,7 @@ impl MergeIterator {
                         run_ended |= current.position + 1 == current.run_end();
                     }
                 }
+
                 for k in 0..self.active.len() {
                     let i = self.active[k];
                     let current = self.cursors[i]
@@ -324,6 +328,7 @@ impl MergeIterator {
                 }
                 run_ended
             };
+
             if run_ended || self.output.remaining_rows() == 0 {
                 return Ok(());
             }

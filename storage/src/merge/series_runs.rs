@@ -115,6 +115,7 @@ pub fn string_changes(strings: &StringViewArray) -> BooleanBuffer {
                 || view as u32 <= MAX_INLINE_BYTES
                 || strings.value(row) != strings.value(row + 1))
     };
+
     let words = (0..pairs).step_by(u16::BITS as usize).map(|start| {
         let end = pairs.min(start + u16::BITS as usize);
         // Most blocks lie within a run, which one `memcmp` finds.
@@ -125,6 +126,7 @@ pub fn string_changes(strings: &StringViewArray) -> BooleanBuffer {
         bits.fold(0, |word, bit| word << 1 | bit).to_le()
     });
     let changes = BooleanBuffer::new(Buffer::from_vec(words.collect::<Vec<u16>>()), 0, pairs);
+
     let Some(nulls) = strings.nulls().filter(|_| pairs > 0) else {
         return changes;
     };

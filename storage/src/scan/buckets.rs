@@ -106,6 +106,7 @@ impl ReadView {
                 progress.map_or(cutoff, |progress| progress.frozen_before),
             ),
         };
+
         let stored = match progress {
             Some(progress) if self.edits_behind == 0 => {
                 let dirty = [progress.dirty(), self.unflushed_buckets(progress)];
@@ -125,6 +126,7 @@ impl ReadView {
             }
             _ => TimeSet::default(),
         };
+
         Ok(BucketPlan {
             view: ReadView {
                 cutoffs: self.views.removal_cutoffs(&self.cutoffs),

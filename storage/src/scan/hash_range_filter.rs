@@ -45,12 +45,14 @@ impl HashRangeFilter {
                     .contains(routing_hash(self.database, runs.key(run)))
             })
             .collect();
+
         if keep.iter().all(|keep| *keep) {
             return (batch.num_rows() > 0).then_some(batch);
         }
         if keep.iter().all(|keep| !keep) {
             return None;
         }
+
         let mut run = 0;
         let bits = BooleanBuffer::collect_bool(batch.num_rows(), |row| {
             while row >= runs.end(run) {

@@ -126,6 +126,7 @@ impl ReadView {
                 newest: Some(stored.schema_version),
             });
         }
+
         let keys = ScanRequest {
             projection: layout(table, []),
             ..request.clone()
@@ -133,6 +134,7 @@ impl ReadView {
         let Some(series) = self.series_with_deleted_row(stored, &keys)? else {
             return Ok(None);
         };
+
         // The stored rows have all their versions merged, so they must win over these files.
         let mut files = self.files_with_previous_rows(stored.to, keys, series)?;
         files.push(stored.clone());
@@ -153,6 +155,7 @@ impl ReadView {
         if deletes.is_empty() {
             return Ok(Some(series));
         }
+
         let tags = KeyColumns::for_table(&keys.table);
         let start = *keys.times.start();
         for batch in source.read(&self.parquet, keys)? {
@@ -169,6 +172,7 @@ impl ReadView {
                 return Ok(None);
             }
         }
+
         Ok(Some(series))
     }
 
@@ -183,10 +187,12 @@ impl ReadView {
         if series.is_empty() {
             return Ok(Vec::new());
         }
+
         restrict_to_devices(&mut keys, series.keys());
         let files = self.matching_files(&keys).filter(|file| file.to <= covered);
         let mut files: Vec<(usize, &Arc<FileMeta>)> = files.enumerate().collect();
         files.sort_by_key(|(_, file)| Reverse(file.max_time));
+
         let tags = KeyColumns::for_table(&keys.table);
         let mut found = Vec::new();
         for (order, file) in files {
@@ -194,6 +200,7 @@ impl ReadView {
             if series.is_empty() {
                 break;
             }
+
             let mut has_latest = false;
             for batch in self.file_source(file, &keys).read(&self.parquet, &keys)? {
                 let batch = batch?;
@@ -211,6 +218,7 @@ impl ReadView {
                 found.push((order, file.clone()));
             }
         }
+
         found.sort_by_key(|(order, _)| *order);
         Ok(found.into_iter().map(|(_, file)| file).collect())
     }

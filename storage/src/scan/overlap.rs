@@ -71,6 +71,7 @@ impl ReadView {
         if request.times.is_empty() {
             return Vec::new();
         }
+
         let table = &request.table;
         let start = *request.times.start();
         let end = *request.times.end();
@@ -80,6 +81,7 @@ impl ReadView {
             sources.push(SourceRef::File(file.clone()));
             spans.push((file.min_time.max(start), file.max_time.min(end)));
         }
+
         for (index, memtable) in self.memtables.iter().enumerate() {
             if let Some(rows) = memtable.tables.get(&table.id)
                 && rows.may_match(request)
@@ -89,6 +91,7 @@ impl ReadView {
                 spans.push((first.max(start), last.min(end)));
             }
         }
+
         let labels = label_groups(&spans, |source| match &sources[source] {
             SourceRef::File(file) => file.overlap,
             SourceRef::Memtable(index) => self.memtable_overlap(*index, table),
@@ -97,6 +100,7 @@ impl ReadView {
         for (label, source) in labels.into_iter().zip(sources) {
             groups.entry(label).or_default().push(source);
         }
+
         let group = |sources: Vec<SourceRef>| SourceGroup {
             is_unique: match &sources[..] {
                 [SourceRef::File(_)] => true,
@@ -169,10 +173,12 @@ impl ReadView {
             let (Some(&first), Some(&last)) = (times.clone().min(), times.max()) else {
                 return known;
             };
+
             let assumed = known.union(Overlap::Within(first, last));
             if assumed == known || Some(first) <= last_expired {
                 return assumed;
             }
+
             let request = ScanRequest {
                 projection: layout(table, []),
                 times: first..=last,
@@ -183,6 +189,7 @@ impl ReadView {
             if !self.is_lookup_affordable(&request, rows) {
                 return assumed;
             }
+
             match self.look_up(index, &request, candidates) {
                 Ok(found) => known.union(found),
                 Err(error) => {
@@ -220,6 +227,7 @@ impl ReadView {
             .map(|rows| rows.time_range().1)
             .max()
             .max(last_expired);
+
         // After a later delete or split, the cache lacks rows that are still visible to an older
         // view, to the child shard or in a backup.
         let memtable = &self.memtables[index];
@@ -232,6 +240,7 @@ impl ReadView {
                 .map_or(in_files, |cache| cache.newest_time(key))
                 .max(elsewhere)
         };
+
         match in_files.max(elsewhere) {
             Some(max_limit) => rows.times_up_to(first_row, max_limit, limit_of),
             None => Candidates::new(),
@@ -264,6 +273,7 @@ impl ReadView {
         candidates
             .values_mut()
             .for_each(|times| times.sort_unstable());
+
         let files = self
             .matching_files(request)
             .map(|file| self.parquet.scan(file, request));
@@ -271,6 +281,7 @@ impl ReadView {
             .older_memtable_rows(index, request.table.id)
             .filter(|rows| rows.may_match(request))
             .map(|rows| Ok(rows.sorted(request).read(request)));
+
         let tags = KeyColumns::for_table(&request.table);
         let mut overlap = Overlap::Disjoint;
         for source in files.chain(memtables) {
@@ -293,6 +304,7 @@ impl ReadView {
                 }
             }
         }
+
         Ok(overlap)
     }
 }

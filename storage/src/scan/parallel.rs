@@ -48,6 +48,7 @@ impl ReadView {
         if request.selects_devices() {
             return Ok(vec![self.scan_by_time(request)?]);
         }
+
         let view = Arc::new(self.clone());
         let request = self.prepare_request(request)?;
         let streams = tasks_for(self.estimate_rows(&request), &request, options.max_streams);
@@ -55,11 +56,13 @@ impl ReadView {
             max_streams: streams,
             ..options
         };
+
         let request = Arc::new(request);
         let mut tasks = VecDeque::new();
         for group in self.independent_groups(&request) {
             tasks.extend(divide_group(&view, group, &request, options)?);
         }
+
         let streams = streams.min(tasks.len()).max(1);
         let tasks = Arc::new(Mutex::new(tasks));
         let stream = |_| {
@@ -117,6 +120,7 @@ fn divide_group(
         1 => 1,
         streams => streams * TASKS_PER_STREAM,
     };
+
     let mut tasks: Vec<ScanTask> = Vec::new();
     if let [SourceRef::File(file)] = &group.sources[..] {
         let count = tasks_for(file.rows, request, max_tasks);
@@ -148,5 +152,6 @@ fn divide_group(
         let request = request.clone();
         tasks.push(Box::new(move || view.read_source_group(&group, &request)));
     }
+
     Ok(tasks)
 }

@@ -167,6 +167,7 @@ impl ReadView {
     fn split_by_file_count(&self, request: &ScanRequest) -> Vec<RangeInclusive<i64>> {
         let limit = (MAX_DECODERS_PER_RANGE / merge_request(request).projection.len())
             .min(MAX_FILES_PER_RANGE);
+
         // A file of merged days may begin before the request, where no range must start.
         let first_day = Timestamp(*request.times.start()).day();
         let mut days: Vec<i32> = self
@@ -175,6 +176,7 @@ impl ReadView {
             .map(|file| file.first_day().max(first_day))
             .collect();
         days.sort_unstable();
+
         let mut ranges = Vec::new();
         let mut start = *request.times.start();
         let mut files = 0;
@@ -187,6 +189,7 @@ impl ReadView {
             }
             files += same_day.len();
         }
+
         ranges.push(start..=*request.times.end());
         ranges
     }
@@ -247,10 +250,12 @@ impl ReadView {
         if !self.has_cached_latest(request.table.id) && !request.selects_devices() {
             self.latest_readers.lock().insert(request.table.id);
         }
+
         let input_request = merge_request(&request);
         let Some(mut sources) = self.flushed_latest_sources(&input_request)? else {
             return Ok(None);
         };
+
         for memtable in &self.memtables {
             if let Some(rows) = memtable
                 .tables
@@ -272,6 +277,7 @@ impl ReadView {
                 sources.push(source.read(&self.parquet, &input_request)?);
             }
         }
+
         let merged = merge(
             &input_request.table,
             &input_request.projection,
@@ -279,6 +285,7 @@ impl ReadView {
             sources,
             input_request.batch_rows,
         );
+
         let column_indices = projection_indices(&input_request.projection, &request.projection);
         let newest = last_cache::last_row_per_series(&input_request.table, merged);
         let batches = newest.map(move |batch| {
@@ -345,11 +352,13 @@ impl ReadView {
         let Ok(request) = self.prepare_request(request) else {
             return 0;
         };
+
         let width = row_bytes(&merge_request(&request));
         let mut files: Vec<&Arc<FileMeta>> = self.matching_files(&request).collect();
         files.sort_by(|a, b| a.min_key.cmp(&b.min_key));
         let mut group: Vec<usize> = Vec::new();
         let mut group_end: &[u8] = &[];
+
         let merge_bytes = |group: &[usize]| {
             // `scan_by_time` may merge fewer sources at once, in larger batches.
             let limit = merge_input_rows(request.batch_rows, group.len())
@@ -361,6 +370,7 @@ impl ReadView {
                 .min(limit)
                 .saturating_mul(width)
         };
+
         let mut largest = 0;
         for file in files {
             if *file.min_key > *group_end {
@@ -370,6 +380,7 @@ impl ReadView {
             group.push(file.rows as usize);
             group_end = group_end.max(&file.max_key);
         }
+
         let in_memory = self
             .memtable_rows(request.table.id)
             .filter(|rows| rows.may_match(&request));
@@ -418,6 +429,7 @@ impl ReadView {
             .map(|rows| rows.schema_version());
         let fence = self.schema_fences.min_version(table.id);
         let newest = in_files.chain(in_memory).fold(fence, u32::max);
+
         let is_dropped = self.dropped_tables.contains_key(&table.id.0);
         if is_dropped || newest > table.version {
             let newest = (!is_dropped).then_some(newest);
@@ -427,6 +439,7 @@ impl ReadView {
                 newest,
             });
         }
+
         let mut request = request.clone();
         let cutoff = self.cutoffs.of(table.database, table.id).0;
         request.times = cutoff.max(*request.times.start())..=*request.times.end();
@@ -469,6 +482,7 @@ impl ReadView {
         if request.times.is_empty() {
             return Vec::new();
         }
+
         let files = self.matching_files(request);
         let mut sources: Vec<ScanSource> = files.map(|f| self.file_source(f, request)).collect();
         for memtable in &self.memtables {
@@ -487,6 +501,7 @@ impl ReadView {
                 }
             }
         }
+
         sources
     }
 }

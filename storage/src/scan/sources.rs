@@ -126,6 +126,7 @@ pub(super) fn group_overlapping<T: Ord>(
         .map(|(order, source)| (range(&source), (order, source)))
         .collect();
     by_range.sort_by(|(a, _), (b, _)| a.cmp(b));
+
     let mut groups: Vec<Vec<(usize, ScanSource)>> = Vec::new();
     let mut group_end: Option<T> = None;
     for ((min, max), source) in by_range {
@@ -135,6 +136,7 @@ pub(super) fn group_overlapping<T: Ord>(
         group_end = group_end.max(Some(max));
         groups.last_mut().expect("pushed above").push(source);
     }
+
     groups
         .into_iter()
         .map(|mut group| {
@@ -167,6 +169,7 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
             Ok(first) if first.num_rows() < batch_rows / 2 => first,
             other => return Some(other),
         };
+
         let mut count = first.num_rows();
         let mut bytes = estimate_batch_bytes(&first);
         let mut batches = vec![first];
@@ -182,6 +185,7 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
             bytes += estimate_batch_bytes(&next);
             batches.push(next);
         }
+
         // Each input references the page that holds its strings, so memory accounting would count
         // the page repeatedly.
         Some(Ok(compact_batch(
@@ -201,6 +205,7 @@ pub(super) fn read_group(
     if group.len() == 1 && !group[0].needs_merge_layout(request) {
         return group.swap_remove(0).read_part(parquet, request, part);
     }
+
     let part = FilePart {
         is_sorted: part.is_sorted || group.len() > 1,
         ..part
@@ -209,6 +214,7 @@ pub(super) fn read_group(
         batch_rows: merge_input_rows(request.batch_rows, group.len()),
         ..merge_request(request)
     };
+
     let sources = group
         .into_iter()
         .map(|source| source.read_part(parquet, &input_request, part))

@@ -64,6 +64,7 @@ impl ReadView {
         if let Some(values) = values {
             return Ok(Box::new(std::iter::once(Ok(to_batch(values)))));
         }
+
         let statistics = statistics.clone();
         let projection = request.projection.clone();
         let summarize = move |rows: RecordBatch| {
@@ -76,6 +77,7 @@ impl ReadView {
             };
             to_batch(statistics.iter().map(value).collect())
         };
+
         let rows = self.read_group_unordered(group, request)?;
         Ok(Box::new(rows.map(move |batch| batch.map(&summarize))))
     }
@@ -91,6 +93,7 @@ impl ReadView {
         if !group.is_unique || !request.tags.is_empty() {
             return Ok(None);
         }
+
         let is_covered =
             |first: i64, last: i64| request.times.contains(&first) && request.times.contains(&last);
         match &group.sources[0] {
@@ -113,6 +116,7 @@ impl ReadView {
                     && self
                         .memtable_tombstones(memtable.sealed_at, request)
                         .is_empty();
+
                 // A memtable has no statistics of its fields.
                 let times: ArrayRef = Arc::new(TimestampNanosecondArray::from(vec![first, last]));
                 let value = |statistic: &Statistic| match *statistic {

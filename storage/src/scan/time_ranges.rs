@@ -85,6 +85,7 @@ fn split_time_range(
                 else {
                     break;
                 };
+
                 let day = end
                     .div_euclid(Timestamp::DAY)
                     .saturating_mul(Timestamp::DAY);
@@ -103,6 +104,7 @@ fn split_time_range(
                 else {
                     break;
                 };
+
                 let day = start
                     .div_euclid(Timestamp::DAY)
                     .saturating_mul(Timestamp::DAY)
@@ -115,15 +117,18 @@ fn split_time_range(
                 start..=last.min(day).min(first_range_limit)
             }
         };
+
         let range = if ranges.len() < SHORT_RANGES {
             range
         } else {
             extend_to_next_day_file(range, first..=last, sources, direction)
         };
+
         if ranges.len() + 1 == MAX_RANGES {
             ranges.push(first..=last);
             break;
         }
+
         let is_exhausted = match direction {
             ScanDirection::Newest => range.start().checked_sub(1).map(|end| last = end).is_none(),
             ScanDirection::Oldest => range
@@ -137,6 +142,7 @@ fn split_time_range(
             break;
         }
     }
+
     ranges
 }
 

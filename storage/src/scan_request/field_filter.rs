@@ -60,6 +60,7 @@ impl FieldFilter {
             }
             _ => BooleanBuffer::new_set(rows),
         };
+
         match column.nulls() {
             Some(nulls) => &passes & nulls.inner(),
             None => passes,

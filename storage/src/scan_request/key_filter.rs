@@ -46,6 +46,7 @@ impl<'a> KeyFilter<'a> {
                 ColumnKind::Field(_) => unreachable!("a tag filter refers to a tag"),
             }
         }
+
         filter
     }
 

@@ -73,6 +73,7 @@ impl Shard {
                 }
             }
         }
+
         let corrupt = self.parquet.corruption().paths();
         let state = self.state.lock();
         let mut missing = state.missing(files);
@@ -94,10 +95,12 @@ impl Shard {
                 reason: "the path is outside the shard directory".to_owned(),
             });
         }
+
         let fs = &self.options.fs;
         let incoming_dir = self.options.dir.join(INCOMING_DIR);
         fs.create_dir_all(&incoming_dir)
             .map_err(|e| Error::io("create", &incoming_dir, e))?;
+
         let nonce = fs
             .nonce()
             .map_err(|e| Error::io("generate a file name in", &incoming_dir, e))?;
@@ -105,6 +108,7 @@ impl Shard {
         let temp_file = fs
             .create(&path)
             .map_err(|e| Error::io("create", &path, e))?;
+
         Ok(FileReceiver {
             meta: file.clone(),
             path,
@@ -125,6 +129,7 @@ impl Shard {
             shard: self.options.shard,
             path: path.to_owned(),
         })?;
+
         let full_path = self.options.dir.join(&meta.path);
         if self.parquet.corruption().contains(path) {
             return Err(Error::Corrupt {
@@ -133,6 +138,7 @@ impl Shard {
                 reason: "the file was previously found corrupt".to_owned(),
             });
         }
+
         let (full_path, file): (PathBuf, Arc<dyn ReadAt>) = match self.parquet.object(&meta)? {
             Some(object) => (object.url(), object as Arc<dyn ReadAt>),
             None => {
@@ -144,6 +150,7 @@ impl Shard {
                 (full_path, file)
             }
         };
+
         Ok(FileSender {
             meta,
             path: full_path,
@@ -176,6 +183,7 @@ impl Shard {
                 self.parquet.corruption().remove(&path);
                 continue;
             }
+
             if !confirmed {
                 match self.parquet.confirm_corruption(&file) {
                     Err(error @ Error::Corrupt { .. }) => {
@@ -196,6 +204,7 @@ impl Shard {
             }
             corrupt.push((*file).clone());
         }
+
         corrupt
     }
 
@@ -215,6 +224,7 @@ impl Shard {
             .into_iter()
             .cloned()
             .collect();
+
         let is_intact = |file: &FileMeta| {
             let checked = self.parquet.check_tail(file).inspect_err(|error| {
                 tracing::warn!(
@@ -226,6 +236,7 @@ impl Shard {
             });
             checked.is_ok()
         };
+
         let intact: Vec<FileMeta> = orphans.into_iter().filter(is_intact).collect();
         match self.parquet.sync_dirs(&intact) {
             Ok(()) => intact
@@ -297,6 +308,7 @@ impl FileReceiver {
         if self.hash.digest() != self.meta.checksum {
             return Err(self.validation_error("checksum mismatch".to_owned()));
         }
+
         let mut temp_file = self
             .temp_file
             .take()
@@ -311,6 +323,7 @@ impl FileReceiver {
         drop(temp_file);
         synced?;
         self.parquet.verify_at(&self.path, &self.meta)?;
+
         // Prevent deletion of this path between the rename and the state update.
         let rename_lock = self.rename_lock.clone();
         let _guard = rename_lock.lock();
@@ -389,6 +402,7 @@ impl FileSender {
         if bytes.is_empty() {
             return Ok(Bytes::new());
         }
+
         let record_error = |error| {
             self.parquet
                 .corruption()
@@ -397,6 +411,7 @@ impl FileSender {
         self.file
             .read_exact_at(&mut bytes, offset)
             .map_err(|e| record_error(read_error("read", &self.path, offset, e)))?;
+
         let mut sequential = self.sequential.lock();
         let (read, hash) = &mut *sequential;
         if *read == offset {
@@ -411,6 +426,7 @@ impl FileSender {
                 }));
             }
         }
+
         Ok(bytes.into())
     }
 }

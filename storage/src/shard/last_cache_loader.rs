@@ -47,6 +47,7 @@ impl Shard {
             let stored = view.last_value_file(id);
             let files = view.files_after(id, stored.map(|file| file.to));
             let rows: u64 = files.iter().map(|f| f.rows).sum();
+
             let Some((_, schema)) = catalog.table(id) else {
                 continue;
             };
@@ -54,6 +55,7 @@ impl Shard {
             if schema.view_source.is_some() {
                 continue;
             }
+
             // A table without local files receives no writes and is not worth a download at every
             // start. Its next flush schedules another load, as it does after an outage.
             let tiered = files.iter().filter(|file| file.is_tiered()).count();
@@ -63,6 +65,7 @@ impl Shard {
             {
                 continue;
             }
+
             let full_request = ScanRequest {
                 cancelled: cancelled.clone(),
                 ..full_scan_request(schema)
@@ -75,6 +78,7 @@ impl Shard {
             if cancelled.load(Ordering::Relaxed) {
                 return;
             }
+
             match newest {
                 Ok(newest) => self.state.lock().finish_cache_load(
                     id,
@@ -142,6 +146,7 @@ impl Shard {
         let Some(mut cached) = build_cache(Vec::new())? else {
             return Ok(None);
         };
+
         // Skip time ranges that no file covers.
         let newest_until = |time: i64| {
             files
@@ -150,6 +155,7 @@ impl Shard {
                 .map(|file| file.max_time.min(time))
                 .max()
         };
+
         let rows_read = Arc::new(AtomicU64::new(0));
         let mut next = newest_until(i64::MAX);
         let mut length = FIRST_RANGE_NS;
@@ -166,6 +172,7 @@ impl Shard {
                     length = FIRST_RANGE_NS;
                     continue;
                 }
+
                 let rows = self.scan_until_stale(
                     view,
                     &ScanRequest {
@@ -178,6 +185,7 @@ impl Shard {
                     let rows = batch.as_ref().map_or(0, |batch| batch.num_rows() as u64);
                     counter.fetch_add(rows, Ordering::Relaxed) + rows <= max_rows
                 }));
+
                 let extended = build_cache(vec![rows, cached.read(full_request)])?;
                 let Some(extended) =
                     extended.filter(|_| rows_read.load(Ordering::Relaxed) <= max_rows)
@@ -186,6 +194,7 @@ impl Shard {
                 };
                 cached = extended;
             }
+
             next = start.checked_sub(1).and_then(newest_until);
             length = length.saturating_mul(RANGE_GROWTH_FACTOR);
         }
@@ -218,12 +227,14 @@ impl Shard {
                 let device = columns.first().filter(|device| device.is_valid(row));
                 devices.insert(device.map(|device| device.value(row).to_owned()));
             }
+
             if devices.len() > MAX_FILTER_DEVICES
                 || devices.iter().flatten().map(String::len).sum::<usize>() > MAX_FILTER_BYTES
             {
                 return Ok(Some(Vec::new()));
             }
         }
+
         if devices.is_empty() {
             return Ok(None);
         }
@@ -268,6 +279,7 @@ impl Shard {
                 caches.insert(id, None);
                 continue;
             }
+
             let has_foreign_series = view.range.is_narrower_than(sealed.range_version);
             // Drop expired series. With high device churn they would soon fill the cache.
             let request = unexpired_scan_request(view, schema);
@@ -279,6 +291,7 @@ impl Shard {
                 caches.insert(id, None);
                 continue;
             }
+
             let cached = view.last_cache.get(id).map(|cached| cached.read(&request));
             let sources = cached
                 .into_iter()
@@ -291,11 +304,13 @@ impl Shard {
                 sources,
                 MAINTENANCE_BATCH_ROWS,
             );
+
             let newest = TableLastCache::from_sorted_rows(schema, merged, remaining_bytes)?;
             remaining_bytes =
                 remaining_bytes.saturating_sub(newest.as_ref().map_or(0, TableLastCache::bytes));
             caches.insert(id, newest.map(Arc::new));
         }
+
         Ok(caches)
     }
 }
@@ -348,6 +363,7 @@ mod tests {
             databases: [(database.name.clone(), Arc::new(database))].into(),
             ..Catalog::default()
         };
+
         let options = ShardOptions {
             fs: Arc::new(FaultInjectionFileSystem::new(1)),
             dir: "shard".into(),
@@ -358,6 +374,7 @@ mod tests {
             tier: None,
         };
         let shard = Shard::open(options).unwrap();
+
         let mut batch = PointBatch::new(table.id, table.version);
         batch.push_series(SeriesKey::new([Some("d1")]).as_bytes());
         batch.times = (0..ROWS as i64).collect();
@@ -368,6 +385,7 @@ mod tests {
             values: Values::I64(batch.times.clone()),
             valid: None,
         });
+
         let write = ShardWrite {
             producer_id: 1,
             sequence: 1,
@@ -376,6 +394,7 @@ mod tests {
             retry_window: RetryWindow::Recent,
             batches: vec![batch],
         };
+
         shard.apply(Term(1), LogIndex(0), &Entry::Write(vec![write]));
         shard.apply(Term(1), LogIndex(1), &Entry::Seal);
         let edit = shard.flush(&catalog).unwrap().unwrap();

@@ -169,18 +169,21 @@ impl Shard {
         let dir = &options.dir;
         fs.create_dir_all(dir)
             .map_err(|e| Error::io("create", dir, e))?;
+
         let (manifest, manifest_log) = ManifestLog::open(&**fs, dir)?;
         let manifest = manifest.unwrap_or_default();
         // A killed process may have renamed the manifest without syncing the directory. It must be
         // durable before the log is purged based on it.
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))?;
         file_transfer::remove_partial_files(&**fs, dir)?;
+
         let tier = options.tier.clone();
         if let Some(tier) = &tier
             && manifest.files.values().any(FileMeta::is_tiered)
         {
             tier.mark_in_use();
         }
+
         let parquet = ParquetFiles::with_tier(fs.clone(), dir.clone(), options.replica, tier);
         parquet.remove_empty_dirs()?;
         let paths = parquet.list()?;
@@ -189,6 +192,7 @@ impl Shard {
             .into_iter()
             .map(str::to_owned)
             .collect();
+
         let state = ShardState::restore(manifest, orphans).map_err(|e| Error::Corrupt {
             path: dir.join(crate::manifest::FILE_NAME),
             offset: e.offset as u64,
@@ -200,6 +204,7 @@ impl Shard {
             flushed = ?state.stats().flushed,
             "shard opened"
         );
+
         Ok(Shard {
             parquet,
             flush_lock: Mutex::default(),
@@ -296,6 +301,7 @@ impl Shard {
             Entry::Range(range) => self.state.lock().apply_range(term, index, *range),
             Entry::SplitDone { child } => self.state.lock().apply_split_done(index, *child),
         };
+
         vec![outcome]
     }
 
@@ -338,6 +344,7 @@ impl Shard {
         let _guard = self.flush_lock.lock();
         self.checkpoint()?;
         self.ensure_not_behind()?;
+
         let (start, sealed, view) = {
             let state = self.state.lock();
             let Some(sealed) = state.oldest_sealed() else {
@@ -349,6 +356,7 @@ impl Shard {
                 self.capture_files(&state),
             )
         };
+
         let tables = sealed.tables.iter().filter_map(|(&id, rows)| {
             let Some((database, schema)) = catalog.table(id) else {
                 if !catalog.is_dropped(id) {
@@ -367,6 +375,7 @@ impl Shard {
                 );
                 return None;
             };
+
             if schema.version < rows.schema_version() {
                 let newest = Some(rows.schema_version());
                 return Some(Err(Error::StaleSchema {
@@ -375,6 +384,7 @@ impl Shard {
                     newest,
                 }));
             }
+
             let schema = flush::file_schema_for(schema, &rows.fields());
             let request = unexpired_scan_request(&view, &schema);
             let sorted = rows.sorted(&request);
@@ -388,6 +398,7 @@ impl Shard {
                 })
             })
         });
+
         let (term, end) = sealed.end;
         let mut files = flush::flush(
             &self.parquet,
@@ -397,11 +408,13 @@ impl Shard {
         )?;
         self.view().record_overlap(end, catalog, &mut files);
         let last_cache = self.last_cache_after_flush(&view, &sealed, catalog)?;
+
         // Encode now, so that writes do not wait for it when the edit is applied.
         sealed.idempotency_bytes();
         let mut state = self.state.lock();
         state.stage_written(&files);
         state.set_pending_flush(end, &view, last_cache, self.options.last_cache_bytes);
+
         Ok(Some(ManifestEdit::Flush {
             start,
             end,
@@ -434,6 +447,7 @@ impl Shard {
         let mut last_compacted = self.compaction_lock.lock();
         self.checkpoint()?;
         self.ensure_not_behind()?;
+
         // The view pins the inputs until the outputs are written. Capture it under the same lock as
         // the split check, because a view from before a split contains both halves.
         let view = {
@@ -450,6 +464,7 @@ impl Shard {
             }
             self.capture_files(&state)
         };
+
         // Skip tables whose files have a newer schema than the catalog.
         let is_schema_current = |files: &&TableFiles| {
             let table_entry = files.first().and_then(|file| catalog.table(file.table));
@@ -459,6 +474,7 @@ impl Shard {
                     .all(|file| file.schema_version <= schema.version)
             })
         };
+
         let mut round_robin: Vec<TableId> = view
             .files
             .keys()
@@ -466,6 +482,7 @@ impl Shard {
             .filter(|id| table.is_none_or(|table| table == *id))
             .collect();
         round_robin.sort_unstable_by_key(|&id| (Some(id) <= *last_compacted, id));
+
         let required = CompactionConstraints {
             first_local_days: self.first_local_days(catalog),
             rewrite: view.files_to_rewrite(mode),
@@ -473,6 +490,7 @@ impl Shard {
             view_tables: view.view_tables(),
             ..CompactionConstraints::default()
         };
+
         let choose = |available_bytes| {
             let obstacles = match mode {
                 CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
@@ -488,6 +506,7 @@ impl Shard {
                 // of skipping them.
                 CompactionMode::Full { .. } => required,
             };
+
             let next = |mode| {
                 let tables = round_robin
                     .iter()
@@ -505,6 +524,7 @@ impl Shard {
                     )
                 })
             };
+
             match mode {
                 // Regular compactions go first, so that the files of a busy table do not pile up
                 // behind the idle days of others.
@@ -514,18 +534,21 @@ impl Shard {
                 _ => next(mode),
             }
         };
+
         let budget = &self.options.compaction_budget;
         let reserved = budget.reserve(self.free_bytes(), choose);
         let next = reserved.as_ref().map(|(plan, _)| plan);
         if let Some(edit) = self.refresh_last_values(&view, catalog, table, mode, next) {
             return Ok(Some(edit));
         }
+
         let Some((plan, _reservation)) = reserved else {
             // Delete obsolete files now, so that external readers of the directory see each row
             // once after the last compaction.
             return self.checkpoint().map(|()| None);
         };
         *last_compacted = Some(plan.table);
+
         let (database, schema) = catalog
             .table(plan.table)
             .expect("only tables in the catalog were candidates");
@@ -539,6 +562,7 @@ impl Shard {
             view.range,
             view.tombstones_up_to(view.flushed),
         )?;
+
         self.state.lock().stage_written(edit.files());
         Ok(Some(edit))
     }
@@ -585,6 +609,7 @@ impl Shard {
     /// index.
     pub fn catch_up_from_snapshot(&self, snapshot: Snapshot) -> Result<CatchUpResult> {
         self.reuse_orphans(snapshot.files());
+
         let missing = {
             let state = self.state.lock();
             let applied = state.stats().applied;
@@ -604,6 +629,7 @@ impl Shard {
             }
             state.missing_manifest_files()
         };
+
         // Files added by later entries may already be on disk from an earlier process.
         self.reuse_orphans(&missing);
         {
@@ -614,6 +640,7 @@ impl Shard {
             }
             state.catch_up();
         }
+
         if let Err(error) = self.save_manifest() {
             tracing::warn!(
                 shard = %self.options.shard,
@@ -633,6 +660,7 @@ impl Shard {
     /// [`Error::ValidationFailed`] if the snapshot is before the applied index.
     pub fn install_snapshot(&self, snapshot: Snapshot) -> Result<()> {
         self.reuse_orphans(snapshot.files());
+
         let mut manifest_log = self.save_lock.lock();
         let (manifest, idempotency, _pins) = {
             let state = self.state.lock();
@@ -644,6 +672,7 @@ impl Shard {
                      it to catch up instead"
                 )));
             }
+
             let missing = state.missing(snapshot.files());
             if let Some(first) = missing.first() {
                 return Err(Error::MissingFiles {
@@ -652,6 +681,7 @@ impl Shard {
                     first: first.path.clone(),
                 });
             }
+
             let pins: Vec<_> = snapshot
                 .files()
                 .iter()
@@ -660,11 +690,13 @@ impl Shard {
             let (manifest, idempotency) = snapshot.into_parts();
             (state.manifest_for_install(manifest), idempotency, pins)
         };
+
         let mut update = ManifestUpdate::checkpoint(manifest);
         if let Err(error) = manifest_log.save(&*self.options.fs, &self.options.dir, &mut update) {
             self.state.lock().force_checkpoint();
             return Err(error);
         }
+
         self.state.lock().install(update.manifest, idempotency);
         Ok(())
     }

@@ -43,6 +43,7 @@ impl RebuildExtent {
             days: BTreeSet::new(),
         };
         lost.iter().for_each(|file| extent.include(file));
+
         loop {
             let before = (extent.from, extent.to, extent.days.len());
             for file in state.manifest_files().filter(|file| file.table == table) {
@@ -63,6 +64,7 @@ impl RebuildExtent {
                     extent.widen(sealed.start, sealed.end.1);
                 }
             }
+
             if before == (extent.from, extent.to, extent.days.len()) {
                 return extent;
             }
@@ -102,9 +104,11 @@ impl Shard {
                     replica: self.options.replica,
                 }));
             }
+
             let Some(first) = missing.first() else {
                 return Ok(None);
             };
+
             // Files from before a split contain both halves. Files from after it do not belong to
             // the child.
             let splitting = state.split_in_progress();
@@ -113,6 +117,7 @@ impl Shard {
             let range = splitting
                 .filter(|_| is_before_split(first))
                 .map_or(state.range(), |(_, old_range)| old_range);
+
             let is_same_group = |file: &&FileMeta| {
                 file.table == first.table && is_before_split(file) == is_before_split(first)
             };
@@ -122,6 +127,7 @@ impl Shard {
                 file.table == first.table && extent.overlaps(file.from, file.to, &file.days())
             });
             let lost: Vec<FileMeta> = referenced.cloned().collect();
+
             let is_in_extent =
                 |file: &&Arc<FileMeta>| extent.overlaps(file.from, file.to, &file.days());
             let files: Vec<Arc<FileMeta>> = state
@@ -138,6 +144,7 @@ impl Shard {
                 sealed_at: Some(sealed.end.1),
             });
             let files = LiveFiles::new([(first.table, files.into())].into());
+
             // Files reflect no delete after the flushed index, and those of the child none after
             // the split.
             let last_delete = splitting
@@ -153,6 +160,7 @@ impl Shard {
             };
             (lost, extent, view, splitting)
         };
+
         let mut outputs = match catalog.table(lost[0].table) {
             Some((database, schema)) => {
                 let level = lost.iter().map(|file| file.level).max().unwrap_or_default();
@@ -171,6 +179,7 @@ impl Shard {
                         EncodingProfile::Compact
                     },
                 };
+
                 let own_file_days: Vec<i32> = lost
                     .iter()
                     .filter_map(|file| file.day)
@@ -194,12 +203,14 @@ impl Shard {
                 });
             }
         };
+
         tracing::warn!(
             shard = %self.options.shard, table = %lost[0].table, lost = lost.len(), written = outputs.len(),
             "rebuilt lost files from local data"
         );
         record_deletes_applied(&mut outputs, &lost, &view.tombstones);
         self.state.lock().stage_written(&outputs);
+
         let is_view = view.views.get(lost[0].table).is_some();
         let inputs = lost.into_iter().map(|file| file.path).collect();
         let replica = self.options.replica;
@@ -241,6 +252,7 @@ impl Shard {
                 }))
             })
         });
+
         let result = rows
             .and_then(|()| writer.finish(&mut written))
             .and_then(|()| self.parquet.sync_dirs(&written));

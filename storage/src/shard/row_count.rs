@@ -45,6 +45,7 @@ impl Shard {
             .map(|file| (**file).clone())
             .collect();
         files.sort_by(|a, b| a.path.cmp(&b.path));
+
         for file in files
             .iter_mut()
             .filter(|file| range.is_narrower_than(file.range_version))
@@ -54,6 +55,7 @@ impl Shard {
                 .table(file.table)
                 .filter(|(_, table)| table.version >= file.schema_version);
             let Some((_, table)) = table else { continue };
+
             let rows = match counts.get(&file.path) {
                 Some((cached_range, rows)) if *cached_range == range => *rows,
                 _ => match self.count_rows_in_range(file, range, table, cancelled) {
@@ -70,11 +72,13 @@ impl Shard {
                     }
                 },
             };
+
             counts.insert(file.path.clone(), (range, rows));
             file.bytes =
                 (u128::from(file.bytes) * u128::from(rows) / u128::from(file.rows.max(1))) as u64;
             file.rows = rows;
         }
+
         counts.retain(|path, _| files.binary_search_by(|file| file.path.cmp(path)).is_ok());
         Ok(files)
     }

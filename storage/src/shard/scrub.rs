@@ -33,12 +33,14 @@ impl Scrubber {
         files.retain(|file| !file.is_tiered());
         files.extend(shard.last_value_files());
         files.sort_by(|a, b| a.path.cmp(&b.path));
+
         let total_bytes: u64 = files.iter().map(|file| file.bytes).sum();
         let due = u128::from(total_bytes) * elapsed.as_millis() / SCRUB_CYCLE.as_millis();
         let due = u64::try_from(due)
             .unwrap_or(u64::MAX)
             .clamp(*STEP_BYTES.start(), *STEP_BYTES.end())
             .min(total_bytes);
+
         let mut read = 0;
         while read < due {
             // Skip the current file if it is no longer live.
@@ -66,6 +68,7 @@ impl Scrubber {
                     }
                 }
             };
+
             match file.read(offset, CHUNK_BYTES.min((due - read) as usize)) {
                 Ok(bytes) if bytes.is_empty() => {}
                 Ok(bytes) => {
@@ -82,6 +85,7 @@ impl Scrubber {
                 }
             }
         }
+
         read
     }
 }

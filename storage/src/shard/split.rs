@@ -50,10 +50,12 @@ impl Shard {
             // The earlier attempt may have failed to sync the directory.
             return fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e));
         }
+
         let mut manifest = Manifest {
             membership,
             ..split.manifest.clone()
         };
+
         // Files may be deleted once the split completes or a rebuild replaces them in the child's
         // manifest.
         let is_current = || self.state.lock().pending_split() == Some(split);
@@ -77,6 +79,7 @@ impl Shard {
                 linked => linked.map_err(|e| Error::io("link", from, e))?,
             }
         }
+
         fs.create_dir_all(dir)
             .map_err(|e| Error::io("create", dir, e))?;
         ParquetFiles::new(fs.clone(), dir.to_owned(), replica)

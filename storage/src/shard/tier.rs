@@ -119,6 +119,7 @@ impl Shard {
         let source = self.open_for_sending(&file.path)?;
         let tiered = self.parquet.tiered_entry(file);
         let key = object_key(&tiered.path).expect("the entry is tiered");
+
         tier.begin_upload(key);
         let upload = TierUpload {
             edit: ManifestEdit::Compact {
@@ -130,6 +131,7 @@ impl Shard {
             tier: tier.clone(),
             source,
         };
+
         let read = |offset: u64, max: usize| {
             let bytes = if self.closing().load(Ordering::Relaxed) {
                 Err(Error::Closed {

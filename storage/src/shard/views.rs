@@ -67,10 +67,12 @@ impl Shard {
             let edits = current.edits_behind;
             return Err(Error::Behind { shard, edits });
         }
+
         let (Some((database, table)), Some(progress)) = (catalog.table(id), flushed.views.get(id))
         else {
             return Ok(None);
         };
+
         let spec = progress.spec;
         let progress = progress.clone();
         let unflushed = current.unflushed_buckets(&progress);
@@ -96,6 +98,7 @@ impl Shard {
 
         let outputs = self.write_state(&flushed, database.name.clone(), table, &progress, &days)?;
         self.state.lock().stage_written(&outputs);
+
         let files = flushed.files.get(&id).into_iter().flatten();
         let inputs = files.filter(|file| file.day.is_some_and(|day| days.contains_key(&day)));
         Ok(Some(ManifestEdit::Refresh(ViewRefresh {
@@ -130,6 +133,7 @@ impl Shard {
             range_version: view.range.version,
             profile: EncodingProfile::Compact,
         };
+
         let mut written = Vec::new();
         let result = days.iter().try_for_each(|(&day, outdated)| {
             let request = ScanRequest {
@@ -143,6 +147,7 @@ impl Shard {
             }
             writer.finish(&mut written)
         });
+
         if let Err(error) = result.and_then(|()| self.parquet.sync_dirs(&written)) {
             let paths = written.iter().map(|file| file.path.as_str());
             self.parquet.remove(paths);
@@ -178,6 +183,7 @@ fn choose_days(view: &ReadView, progress: &ViewProgress, from: i64) -> (DirtyDay
             }
         }
     }
+
     let mut days = DirtyDays::new();
     let mut rows = 0;
     for (day, day_rows) in rows_per_day {

@@ -33,6 +33,7 @@ fn string_pages(metadata: &ParquetMetaData, group: usize, leaf: usize) -> Vec<(u
     else {
         return Vec::new();
     };
+
     let starts = index
         .page_locations()
         .iter()
@@ -44,6 +45,7 @@ fn string_pages(metadata: &ParquetMetaData, group: usize, leaf: usize) -> Vec<(u
     let string_bytes = index
         .unencoded_byte_array_data_bytes()
         .map_or(&[] as &[i64], Vec::as_slice);
+
     let per_row = |bytes: i64, rows: i64| {
         bytes
             .max(0)
@@ -93,6 +95,7 @@ fn split_rows(
         .collect();
     bounds.sort_unstable();
     bounds.dedup();
+
     let mut ranges: Vec<BatchRange> = Vec::new();
     for &[start, end] in bounds.array_windows() {
         let string_bytes = leaves
@@ -103,6 +106,7 @@ fn split_rows(
             rows: start..end,
             batch_rows: rows_per_batch(fixed_bytes + string_bytes.sum::<u64>(), max_rows),
         };
+
         if let Some(last) = ranges.last_mut() {
             let merged = BatchRange {
                 rows: last.rows.start..end,
@@ -115,6 +119,7 @@ fn split_rows(
         }
         ranges.push(next);
     }
+
     ranges
 }
 

@@ -36,10 +36,12 @@ impl CorruptionTracker {
         else {
             return error;
         };
+
         let mut files = self.files.lock();
         if files.len() < MAX_FILES && !files.contains_key(path) {
             files.insert(path.to_owned(), false);
         }
+
         if self.repairs_expected.load(Ordering::Relaxed) {
             Error::Repairing {
                 path: full_path,

@@ -70,12 +70,14 @@ impl ParquetFiles {
         if filter.is_empty() {
             return Ok(Arc::default());
         }
+
         let tombstones = filter.indexes();
         // Concurrent scans need the same vector, so let them wait.
         let mut cached = file.deletion_vector.lock();
         if cached.tombstones == tombstones {
             return Ok(Arc::clone(&cached));
         }
+
         let all_keys = ScanRequest {
             projection: layout(&request.table, []),
             cancelled: request.cancelled.clone(),
@@ -96,6 +98,7 @@ impl ParquetFiles {
             }
             offset += batch.num_rows();
         }
+
         let bytes = file.memory_bytes() + rows.capacity() * size_of::<Range<usize>>();
         *cached = Arc::new(DeletionVector { tombstones, rows });
         let key = self.cache_key(&meta.path);

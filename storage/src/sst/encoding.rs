@@ -199,6 +199,7 @@ fn smallest_format(
         None => (PAGE_ROWS, SORTED_LEVELS),
     };
     let rows: usize = batches.iter().map(RecordBatch::num_rows).sum();
+
     let mut columns = Vec::new();
     let mut bytes = 0;
     for (leaf, kind) in column_kinds(table).into_iter().enumerate() {
@@ -225,6 +226,7 @@ fn smallest_format(
         }
         columns.push(best);
     }
+
     Ok((FileFormat { columns, tiles }, bytes as f64 / rows as f64))
 }
 
@@ -284,6 +286,7 @@ pub(super) fn writer_properties(
         descending: false,
         nulls_first: true,
     });
+
     let page_rows = format.tiles.map_or(PAGE_ROWS, |shape| shape.page_rows);
     let mut builder = WriterProperties::builder()
         .set_created_by(concat!("alluvium ", env!("CARGO_PKG_VERSION")).to_owned())
@@ -293,6 +296,7 @@ pub(super) fn writer_properties(
         .set_statistics_enabled(EnabledStatistics::Page)
         .set_write_page_header_statistics(false)
         .set_sorting_columns(format.tiles.is_none().then(|| sorting.collect()));
+
     for ((field, kind), &column) in schema
         .fields()
         .iter()
@@ -313,5 +317,6 @@ pub(super) fn writer_properties(
             builder = builder.set_column_statistics_enabled(path, EnabledStatistics::Chunk);
         }
     }
+
     builder.build()
 }

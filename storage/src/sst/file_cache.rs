@@ -76,6 +76,7 @@ impl<T> FileCache<T> {
                 last_used: self.tick,
             },
         );
+
         while self.entries.len() > 1
             && (self.entries.len() > self.max_files || self.bytes > self.max_bytes)
         {
@@ -92,6 +93,7 @@ impl<T> FileCache<T> {
             }
             evicted.push(file);
         }
+
         evicted
     }
 
@@ -136,24 +138,28 @@ mod tests {
             );
         }
         assert_eq!(cache.get(&key(1, "a")).as_deref(), Some(&(1, "a")));
+
         let evicted = cache.insert(key(2, "b"), Arc::new((2, "b")), 10);
         assert_eq!(
             evicted,
             [Arc::new((2, "a"))],
             "a fourth file exceeds the file limit"
         );
+
         let evicted = cache.insert(key(3, "a"), Arc::new((3, "a")), 85);
         assert_eq!(
             evicted,
             [Arc::new((1, "b")), Arc::new((1, "a"))],
             "evicts until the byte limit is met"
         );
+
         let evicted = cache.insert(key(3, "b"), Arc::new((3, "b")), 1_000);
         assert_eq!(
             evicted,
             [Arc::new((2, "b")), Arc::new((3, "a"))],
             "the newest file is retained regardless of size"
         );
+
         assert_eq!(cache.remove_owner(3), [Arc::new((3, "b"))]);
         assert_eq!(
             (cache.bytes, cache.entries.len(), cache.lru.len()),

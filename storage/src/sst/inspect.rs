@@ -83,6 +83,7 @@ pub fn inspect(fs: &dyn FileSystem, path: &Path) -> Result<FileReport> {
             .parse_and_finish(&raw);
         parsed.map_err(|e| format!("invalid footer: {e}"))
     })?;
+
     let key_values: Vec<(String, String)> = (metadata
         .file_metadata()
         .key_value_metadata()
@@ -90,6 +91,7 @@ pub fn inspect(fs: &dyn FileSystem, path: &Path) -> Result<FileReport> {
         .flatten())
     .map(|pair| (pair.key.clone(), pair.value.clone().unwrap_or_default()))
     .collect();
+
     // Tools that rewrite our files (pyarrow) copy the key-value metadata, which is then stale.
     // Identify our files by writer or name instead.
     let is_ours = metadata
@@ -102,6 +104,7 @@ pub fn inspect(fs: &dyn FileSystem, path: &Path) -> Result<FileReport> {
     } else {
         (None, 0)
     };
+
     let checksum = raw.checksum()?;
     let manifest_entry = find_manifest_entry(fs, path)?;
     if let Some(meta) = &manifest_entry
@@ -113,6 +116,7 @@ pub fn inspect(fs: &dyn FileSystem, path: &Path) -> Result<FileReport> {
             "file checksum does not match the manifest",
         ));
     }
+
     Ok(FileReport {
         path: path.to_owned(),
         bytes,
@@ -144,6 +148,7 @@ fn verify_pages(raw: &RawFile, key_values: &[(String, String)]) -> Result<(u64, 
             "the footer has no valid offset of the page checksum table",
         )
     })?;
+
     let table = page_checksums::decode(&raw.read(table_offset, (bytes - table_offset) as usize)?)
         .map_err(|error| error.into_error(path, table_offset))?;
     for page in &table {
@@ -157,6 +162,7 @@ fn verify_pages(raw: &RawFile, key_values: &[(String, String)]) -> Result<(u64, 
             ));
         }
     }
+
     Ok((table.len() as u64, table_offset))
 }
 
@@ -173,6 +179,7 @@ fn time_range(metadata: &ParquetMetaData) -> Option<(i64, i64)> {
         },
         _ => return None,
     };
+
     let ranges =
         metadata
             .row_groups()
@@ -200,6 +207,7 @@ fn column_reports(metadata: &ParquetMetaData) -> Vec<ColumnReport> {
             .collect();
         encodings.sort();
         encodings.dedup();
+
         ColumnReport {
             name: column.name().to_owned(),
             kind: type_name(column),
@@ -215,6 +223,7 @@ fn column_reports(metadata: &ParquetMetaData) -> Vec<ColumnReport> {
                 .sum(),
         }
     };
+
     leaves.iter().enumerate().map(report).collect()
 }
 

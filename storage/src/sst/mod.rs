@@ -340,6 +340,7 @@ impl ParquetFiles {
                 self.release_object(key);
                 continue;
             }
+
             dirs.extend(Path::new(relative).parent());
             let path = self.dir.join(relative);
             match self.fs.remove(&path) {
@@ -350,6 +351,7 @@ impl ParquetFiles {
                 }
             }
         }
+
         // The day, table and database directories.
         for day in dirs {
             day.ancestors().take(3).all(|dir| self.remove_if_empty(dir));

@@ -87,6 +87,7 @@ pub(crate) enum ChecksumTableError {
 pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<PageChecksum>, ChecksumTableError> {
     const TRUNCATED: ChecksumTableError =
         ChecksumTableError::Corrupt("truncated page checksum table");
+
     let header = bytes.get(..16).ok_or(TRUNCATED)?;
     if &header[..8] != MAGIC {
         return Err(ChecksumTableError::Corrupt(
@@ -97,6 +98,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<PageChecksum>, ChecksumTableErr
     if format != FORMAT {
         return Err(ChecksumTableError::NewerFormat(format));
     }
+
     let count = u32_at(header, 12) as usize;
     let end = count
         .checked_mul(ENTRY_BYTES)
@@ -108,6 +110,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<PageChecksum>, ChecksumTableErr
             "checksum mismatch in the page checksum table",
         ));
     }
+
     let page = |offset: usize| PageChecksum {
         offset: u64_at(bytes, offset),
         len: u32_at(bytes, offset + 8),

@@ -138,6 +138,7 @@ pub(crate) fn prune_pages(
     let (Some(columns), Some(offsets)) = (meta.column_index(), meta.offset_index()) else {
         return selected;
     };
+
     let tags = predicate
         .tags
         .iter()
@@ -149,11 +150,13 @@ pub(crate) fn prune_pages(
     let leaves = std::iter::once((predicate.time_leaf, None, None))
         .chain(tags)
         .chain(fields);
+
     for (leaf, tag, field) in leaves {
         let (Some(index), Some(offset)) = (columns[group].get(leaf), offsets[group].get(leaf))
         else {
             continue;
         };
+
         let starts: Vec<usize> = offset
             .page_locations()
             .iter()
@@ -168,6 +171,7 @@ pub(crate) fn prune_pages(
             matching.map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
         selected = intersect(&selected, &coalesce(matching));
     }
+
     selected
 }
 

@@ -240,6 +240,7 @@ impl ParquetFile {
                 format!("file has {len} bytes, expected {}", meta.bytes),
             ));
         }
+
         let start = len - meta.tail_bytes;
         let mut bytes = vec![0; meta.tail_bytes as usize];
         file.read_exact_at(&mut bytes, start)
@@ -247,6 +248,7 @@ impl ParquetFile {
         if xxh3_64(&bytes) != meta.tail_checksum {
             return Err(corrupt(&path, start, "checksum mismatch in the file tail"));
         }
+
         let (metadata, pages) = FileTail {
             bytes: bytes.into(),
             start,
@@ -255,6 +257,7 @@ impl ParquetFile {
         let arrow = catch_corruption(&path, start, || {
             load_arrow_metadata(metadata).map_err(|e| format!("invalid footer: {e}"))
         })?;
+
         let mut leaves = Vec::with_capacity(arrow.schema().fields().len());
         for field in arrow.schema().fields() {
             let id = field
@@ -266,10 +269,12 @@ impl ParquetFile {
             })?;
             leaves.push(id.checked_sub(1).map(|id| ColumnId(id as u16)));
         }
+
         let band_rows = footer_value(arrow.metadata(), tiling::FOOTER_KEY)
             .map(|rows| rows.parse::<NonZeroUsize>().map(NonZeroUsize::get))
             .transpose()
             .map_err(|_| corrupt(&path, start, "the footer has an invalid band size"))?;
+
         let chunks = arrow.metadata().num_row_groups() * leaves.len();
         let min_time = meta.min_time;
         let max_time = meta.max_time;
@@ -334,6 +339,7 @@ impl ParquetFile {
     /// row count match `meta`.
     pub(super) fn verify(&self, meta: &FileMeta) -> Result<()> {
         let corrupt = |at: u64, reason: &str| Err(corrupt(&self.path, at, reason));
+
         let mut hash = Xxh3::new();
         let mut bytes = Vec::new();
         let mut at = 0;
@@ -342,6 +348,7 @@ impl ParquetFile {
             len: MAGIC.len() as u32,
             checksum: xxh3_64(MAGIC),
         };
+
         for page in std::iter::once(&magic).chain(&*self.pages) {
             if page.offset != at {
                 return corrupt(at, "no page starts at this offset");
@@ -355,6 +362,7 @@ impl ParquetFile {
             hash.update(&bytes);
             at += u64::from(page.len);
         }
+
         if at.checked_add(meta.tail_bytes) != Some(self.len) {
             return corrupt(at, "the tail does not start at the end of the last page");
         }
@@ -365,6 +373,7 @@ impl ParquetFile {
         if hash.digest() != meta.checksum {
             return corrupt(0, "file checksum mismatch");
         }
+
         let metadata = self.arrow.metadata();
         for (group, indexes) in metadata
             .row_groups()
@@ -391,6 +400,7 @@ impl ParquetFile {
                 }
             }
         }
+
         if self.rows() == meta.rows {
             Ok(())
         } else {
@@ -438,6 +448,7 @@ impl ParquetFile {
         let time_leaf = self
             .leaf_index(ScanColumn::Time)
             .ok_or_else(|| corrupt(&self.path, self.len, "the time column is missing"))?;
+
         let mut tags = Vec::new();
         for filter in &request.tags {
             match self.leaf_index(ScanColumn::Column(filter.column)) {
@@ -446,6 +457,7 @@ impl ParquetFile {
                 None => return Ok(None),
             }
         }
+
         let mut fields = Vec::new();
         for filter in &request.fields {
             match self.leaf_index(ScanColumn::Column(filter.column)) {
@@ -453,6 +465,7 @@ impl ParquetFile {
                 None => return Ok(None),
             }
         }
+
         Ok(Some(PruningPredicate {
             times: request.times.clone(),
             time_leaf,

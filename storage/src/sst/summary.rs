@@ -36,12 +36,14 @@ impl ParquetFile {
                 _ => new_null_array(data_type, 1),
             });
         };
+
         let groups = self.arrow.metadata().row_groups();
         let mut counts = Vec::with_capacity(groups.len());
         for group in groups {
             let nulls = group.column(leaf).statistics()?.null_count_opt()?;
             counts.push((group.num_rows() as u64).checked_sub(nulls)?);
         }
+
         let field = self.arrow.schema().field(leaf);
         let converter =
             StatisticsConverter::from_column_index(leaf, field, self.arrow.parquet_schema())
@@ -52,11 +54,13 @@ impl ParquetFile {
             Statistic::Max(_) => converter.row_group_maxes(groups),
         };
         let bounds = widen_to(bounds.ok()?, data_type);
+
         let is_complete =
             (0..groups.len()).all(|group| counts[group] == 0 || bounds.is_valid(group));
         if !is_complete || bounds.data_type() != data_type {
             return None;
         }
+
         let extreme = statistic.of(&bounds);
         // Parquet records a zero as -0.0 in a minimum and as 0.0 in a maximum, whatever its sign.
         let floats = extreme.as_primitive_opt::<Float64Type>();

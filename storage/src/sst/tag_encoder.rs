@@ -128,6 +128,7 @@ impl TagEncoder {
         let views = rows.views();
         let nulls = rows.nulls();
         let is_null = |row: usize| nulls.is_some_and(|nulls| nulls.is_null(row));
+
         let mut start = 0;
         while start < rows.len() {
             let mut end = start + 1;
@@ -144,6 +145,7 @@ impl TagEncoder {
                 }
                 self.intern_view(views[start], rows.value(start))
             };
+
             self.append_run(code, end - start)?;
             start = end;
         }
@@ -184,6 +186,7 @@ impl TagEncoder {
                 }
             }
         }
+
         let hash = keyed_hash(value);
         if let Some(&code) = self
             .lookup
@@ -191,6 +194,7 @@ impl TagEncoder {
         {
             return code;
         }
+
         self.push_value(value);
         self.index_code(next, hash);
         next
@@ -249,6 +253,7 @@ impl TagEncoder {
                 null_count += rows;
                 continue;
             }
+
             let value = self.dictionary_value(code);
             string_bytes += i64::from(rows) * value.len() as i64;
             let (min, max) = bounds.unwrap_or((code, code));
@@ -257,6 +262,7 @@ impl TagEncoder {
                 bounds = Some((min.min(code), max.max(code)));
                 continue;
             }
+
             if std::mem::replace(&mut is_compared[code as usize], true) {
                 continue;
             }
@@ -273,6 +279,7 @@ impl TagEncoder {
                 },
             ));
         }
+
         let body = encode_page_body(&runs, rows, self.offsets.len());
         let body_bytes = body.len();
         let body = self.compress(body)?;
@@ -304,6 +311,7 @@ impl TagEncoder {
             self.finish_page()?;
         }
         let chunk = self.write_pages()?;
+
         let bound = |(min, max)| {
             (
                 lower_bound(self.dictionary_value(min)),
@@ -315,6 +323,7 @@ impl TagEncoder {
             .iter()
             .map(|page| page.bounds.map(bound))
             .collect();
+
         let close = ColumnCloseResult {
             bytes_written: chunk.bytes.len() as u64,
             rows_written: self.pages.iter().map(|page| u64::from(page.rows)).sum(),
@@ -345,6 +354,7 @@ impl TagEncoder {
             };
             (data, page.body_bytes)
         });
+
         let mut sink = TrackedWrite::new(Vec::new());
         let mut writer = SerializedPageWriter::new(&mut sink);
         let mut offsets = Vec::new();
@@ -359,6 +369,7 @@ impl TagEncoder {
             );
             uncompressed += written.uncompressed_size as i64;
         }
+
         Ok(ColumnChunk {
             bytes: sink.into_inner()?.into(),
             offsets,
@@ -418,6 +429,7 @@ impl TagEncoder {
             .iter()
             .map(|page| u64::from(page.null_count))
             .sum();
+
         // The bounds may be truncated, so they are not exact.
         let statistics = ValueStatistics::new(
             min.map(ByteArray::from),
@@ -428,6 +440,7 @@ impl TagEncoder {
         )
         .with_min_is_exact(false)
         .with_max_is_exact(false);
+
         let stats = |page_type, encoding, count: usize| PageEncodingStats {
             page_type,
             encoding,
@@ -634,6 +647,7 @@ mod tests {
         let ColumnIndexMetaData::BYTE_ARRAY(index) = &metadata.column_index().unwrap()[0][0] else {
             panic!("expected a byte array index")
         };
+
         let starts: Vec<usize> = metadata.offset_index().unwrap()[0][0]
             .page_locations()
             .iter()
@@ -652,6 +666,7 @@ mod tests {
                 );
             }
         }
+
         let non_null_pages = || (0..starts.len()).filter(|&page| !index.is_null_page(page));
         let ascend = |bounds: Vec<&[u8]>| bounds.windows(2).all(|w| w[0] <= w[1]);
         let both = ascend(
@@ -672,6 +687,7 @@ mod tests {
                 BoundaryOrder::UNORDERED
             })
         );
+
         let statistics = metadata.row_group(0).column(0).statistics().unwrap();
         for value in rows.iter().flatten() {
             assert!(

@@ -192,6 +192,7 @@ impl FileWriter {
             .fs
             .create_dir_all(&dir)
             .map_err(|e| Error::io("create", &dir, e))?;
+
         // An existing file belongs to an earlier attempt whose edit may still be applied, so try
         // the next name.
         let (relative_path, path, file) = loop {
@@ -212,6 +213,7 @@ impl FileWriter {
                 Err(error) => return Err(Error::io("create", path, error)),
             }
         };
+
         Ok(FileWriter {
             files: files.clone(),
             schema: file_schema(&spec.table),
@@ -265,6 +267,7 @@ impl FileWriter {
             self.schema.fields().len(),
             "a batch must have the table's columns"
         );
+
         self.update_stats(batch);
         match (&mut self.encoder, self.spec.profile) {
             (None, EncodingProfile::Compact) => {
@@ -296,6 +299,7 @@ impl FileWriter {
             .iter()
             .fold(self.time_range, |(lo, hi), &t| (lo.min(t), hi.max(t)));
         self.time_range = (min, max);
+
         match self.spec.day {
             Some(day) => {
                 let is_in_day = |t: i64| model::Timestamp(t).day() == day;
@@ -313,6 +317,7 @@ impl FileWriter {
                 }
             }
         }
+
         let tags = KeyColumns::for_table(&self.spec.table);
         let first = tags.key(batch, 0);
         let last = tags.key(batch, batch.num_rows() - 1);
@@ -362,6 +367,7 @@ impl FileWriter {
         // Flush the library's internal buffer, so that all bytes are in the `OutputBuffer` that
         // offsets refer to.
         parquet.flush()?;
+
         let factory = ArrowRowGroupWriterFactory::new(&parquet, self.schema.clone());
         let tags = self.spec.table.tags().len();
         let tag_compression =
@@ -389,6 +395,7 @@ impl FileWriter {
             let rows = rows_within(batch, start, rows, BATCH_BYTES);
             let part = batch.slice(start, rows);
             start += rows;
+
             if encoder.tiles.is_none() {
                 let encoded = encoder.append(&self.schema, &part);
                 encoded.map_err(|e| self.encode_error(e))?;
@@ -398,6 +405,7 @@ impl FileWriter {
                     self.encode_band()?;
                 }
             }
+
             let is_full = self.encoder.as_ref().is_some_and(Encoder::is_full);
             if is_full || self.pending.bytes >= MAX_BAND_BYTES {
                 self.flush_row_group()?;
@@ -486,6 +494,7 @@ impl FileWriter {
     pub fn finish(mut self) -> Result<FileMeta> {
         assert!(self.rows > 0, "a file must have rows");
         self.flush_row_group()?;
+
         let tail_start = self.written;
         let table = page_checksums::encode(&self.pages);
         let encoder = self.encoder.as_mut().expect("encodings are chosen");
@@ -494,6 +503,7 @@ impl FileWriter {
         let tail = self.take_buffer();
         let tail_checksum = xxh3_64(&tail);
         self.write_out(&tail)?;
+
         let mut file = self
             .file
             .take()
@@ -504,6 +514,7 @@ impl FileWriter {
         // rewritten.
         let synced = file.sync().map_err(|e| Error::io("sync", &self.path, e));
         drop(file);
+
         let meta = FileMeta {
             path: self.relative_path.clone(),
             database: self.spec.table.database,
@@ -527,11 +538,13 @@ impl FileWriter {
             deletes_applied: None,
             overlap: Overlap::Unknown,
         };
+
         let verified = synced.and_then(|()| self.files.verify(&meta));
         if let Err(error) = verified {
             self.remove();
             return Err(error);
         }
+
         // The caller now owns the file, so `drop` must not remove it.
         self.relative_path.clear();
         Ok(meta)
@@ -650,6 +663,7 @@ impl Encoder {
                 at += u64::from(size);
             }
         }
+
         row_group.close()?;
         self.parquet.flush()?;
         self.group_rows = 0;
@@ -753,6 +767,7 @@ mod tests {
             };
             30
         ];
+
         truncate_bounds(&mut files);
         assert!(
             files
@@ -762,6 +777,7 @@ mod tests {
                 .sum::<usize>()
                 <= MAX_EDIT_DAYS
         );
+
         let json = serde_json::to_string(&files[29]).unwrap();
         assert!(
             json.contains(r#""days":null"#)

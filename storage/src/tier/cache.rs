@@ -158,6 +158,7 @@ impl RangeCache {
         let Some(max_other_bytes) = self.capacity.checked_sub(len.max(MIN_CHARGE_BYTES)) else {
             return;
         };
+
         let (file, evicted) = {
             let mut index = self.index.lock();
             let mut evicted = Vec::from_iter(index.remove(&key));
@@ -175,6 +176,7 @@ impl RangeCache {
             (file, evicted)
         };
         drop(evicted);
+
         let written = self.fs.create(&file.path).and_then(|mut handle| {
             handle.write_all(bytes)?;
             handle.flush()

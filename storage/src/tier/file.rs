@@ -52,6 +52,7 @@ impl TieredFile {
             self.tier.metrics.cache_hits.inc();
             return Ok(bytes);
         }
+
         let max_bytes = cache.max_range_bytes();
         let end = read_ahead(page.start + max_bytes).max(page.end);
         let fetched = self.tier.read(&self.object.1, page.start..end)?;
@@ -63,6 +64,7 @@ impl TieredFile {
                 reason: format!("checksum mismatch in a page of {} bytes", bytes.len()),
             });
         }
+
         if max_bytes > 0 {
             cache.insert(&self.object, page.start, &fetched);
         }

@@ -152,6 +152,7 @@ impl Condition {
                 device.is_some_and(|device| hashes.contains(&device_hash(*key, device)))
             }
         };
+
         TimeSet::full_if(is_match)
     }
 
@@ -169,6 +170,7 @@ impl Condition {
             let bounds = parts.iter().map(Condition::bounds);
             bounds.map(|part| (part.certain, part.possible)).unzip()
         };
+
         let (certain, possible): (TimeSet, TimeSet) = match self {
             Condition::And(parts) => {
                 let (certain, possible) = of_parts(parts);
@@ -211,6 +213,7 @@ impl Condition {
             }
             _ => (TimeSet::default(), TimeSet::full_if(true)),
         };
+
         TimeBounds { certain, possible }
     }
 
@@ -219,6 +222,7 @@ impl Condition {
     pub(crate) fn may_match_keys(&self, min: &[u8], max: &[u8]) -> bool {
         let from_min: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Included(min), Bound::Unbounded);
         let is_within = |key: &SeriesKey| key.as_bytes() <= max;
+
         match self {
             Condition::And(parts) => parts.iter().all(|part| part.may_match_keys(min, max)),
             Condition::Or(parts) => parts.iter().any(|part| part.may_match_keys(min, max)),

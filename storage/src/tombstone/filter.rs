@@ -88,6 +88,7 @@ impl TombstoneFilter {
         let Some((min_key, max_key)) = keys.clone().min().zip(keys.max()) else {
             return Vec::new();
         };
+
         // Most deletes name a few devices, which few batches contain.
         let conditions: Vec<&Condition> = self
             .predicates
@@ -98,6 +99,7 @@ impl TombstoneFilter {
         if conditions.is_empty() {
             return Vec::new();
         }
+
         let times: &[i64] = batch
             .column(0)
             .as_primitive::<TimestampNanosecondType>()
@@ -116,6 +118,7 @@ impl TombstoneFilter {
                 }
             }
         }
+
         deleted
     }
 

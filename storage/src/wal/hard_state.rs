@@ -84,6 +84,7 @@ impl HardStateSlot {
         let u64_at = |offset: usize| {
             u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
         };
+
         if &bytes[..8] != MAGIC || crc32c::crc32c(&bytes[..CRC_OFFSET]) != u32_at(CRC_OFFSET) {
             return Ok(None);
         }
@@ -95,11 +96,13 @@ impl HardStateSlot {
                 supported: FORMAT,
             });
         }
+
         let Some(blob) =
             bytes[..CRC_OFFSET].get(BLOB_OFFSET..BLOB_OFFSET.saturating_add(u32_at(12) as usize))
         else {
             return Ok(None);
         };
+
         let truncation = (u64_at(48) != 0).then(|| TruncationPoint {
             segment: u64_at(48),
             offset: u64_at(56),
@@ -137,6 +140,7 @@ impl HardStateFile {
         let file = fs
             .open_segment(&temp_path, FILE_BYTES)
             .map_err(|e| Error::io("create", &temp_path, e))?;
+
         let mut state = HardStateFile {
             file,
             path: temp_path.clone(),
@@ -147,6 +151,7 @@ impl HardStateFile {
             first_slot: 0,
         };
         state.save(|_| {})?;
+
         fs.rename(&temp_path, &path)
             .map_err(|e| Error::io("rename", &temp_path, e))?;
         fs.sync_dir(dir).map_err(|e| Error::SyncFailed {
@@ -295,6 +300,7 @@ mod tests {
                 b"vote 2",
                 "seed {seed}"
             );
+
             // The slot was repaired, so corruption of the other one is survivable.
             after.flip_bit(
                 &HardStateFile::path_in(Path::new(DIR)),

@@ -66,6 +66,7 @@ impl WalReport {
                 corrupt(0, "the file is shorter than the segment header".to_owned())
             })?;
             let seed = record::seed(SegmentHeader::decode(header, path)?.epoch);
+
             let mut offset = HEADER_BYTES as usize;
             while offset < segment.used_bytes as usize {
                 let decoded = record::decode(&bytes[offset..], seed)
@@ -82,6 +83,7 @@ impl WalReport {
                 offset += decoded.size;
             }
         }
+
         Ok(records)
     }
 }
@@ -130,6 +132,7 @@ fn inspect_segments(
             }),
         };
     }
+
     // As in recovery: after a failed sync, the page cache may hold data that is not on the device.
     for path in segments.iter().map(|(_, path)| path).chain([&path]) {
         fs.drop_page_cache(path)
@@ -137,12 +140,14 @@ fn inspect_segments(
     }
     let (saved, bad_slot) = HardStateFile::read(fs, dir)?;
     report.hard_state = Some(saved.blob.clone().into());
+
     // If a truncation was interrupted, ignore the data after it, which the next start removes.
     let truncation = saved.truncation;
     let segments: Vec<&(u64, PathBuf)> = segments
         .iter()
         .filter(|(number, _)| truncation.is_none_or(|point| *number <= point.segment))
         .collect();
+
     let mut chain = RecordChain::default();
     for (i, (number, path)) in segments.iter().enumerate() {
         let is_newest = i + 1 == segments.len();
@@ -158,6 +163,7 @@ fn inspect_segments(
             fs, path, *number, is_newest, &context, &mut chain,
         )?);
     }
+
     if segments.is_empty() {
         ensure_no_records_lost(dir, saved.durable_end)?;
     }
@@ -184,6 +190,7 @@ fn inspect_segment(
 ) -> Result<SegmentReport> {
     let bytes = segment_len(fs, path)?;
     let file = fs.open(path).map_err(|e| Error::io("open", path, e))?;
+
     // Data that the next start truncates reads as zeros, as it will afterwards.
     let end = context.end.unwrap_or(bytes);
     let read = |offset: u64, buf: &mut [u8]| {
@@ -192,6 +199,7 @@ fn inspect_segment(
         buf[valid_len..].fill(0);
         Ok(())
     };
+
     let (header, records, torn_bytes) = if is_newest {
         let (header, records, tail) = scan_newest_segment(
             path,
@@ -208,6 +216,7 @@ fn inspect_segment(
             scan_sealed_segment(path, number, context.identity, chain, bytes, &read)?;
         (header, records, 0)
     };
+
     let count = records.offsets.len() as u64;
     Ok(SegmentReport {
         path: path.to_owned(),

@@ -55,6 +55,7 @@ impl WalReader {
             if !records.is_empty() && bytes > remaining as u64 {
                 return Ok(records);
             }
+
             match read_run(&run) {
                 Ok(decoded) => records.extend(decoded),
                 // A concurrent truncation overwrote the data. This is not corruption, so retry with
@@ -66,6 +67,7 @@ impl WalReader {
                 }
                 Err(e) => return Err(e),
             }
+
             from = LogIndex(run.first.0 + run.offsets.len() as u64);
             remaining = remaining.saturating_sub(bytes as usize);
             if remaining == 0 {
@@ -80,6 +82,7 @@ fn read_run(run: &RecordRun) -> Result<Vec<Record>> {
     let mut bytes = vec![0; (run.bytes.end - run.bytes.start) as usize];
     segment.read(run.bytes.start, &mut bytes)?;
     let bytes = Bytes::from(bytes);
+
     let mut records = Vec::with_capacity(run.offsets.len());
     for (i, &offset) in run.offsets.iter().enumerate() {
         let corrupt = |reason: RecordError| Error::Corrupt {
@@ -91,6 +94,7 @@ fn read_run(run: &RecordRun) -> Result<Vec<Record>> {
         if decoded.header.index.0 != run.first.0 + i as u64 {
             return Err(corrupt(RecordError::BrokenChain));
         }
+
         records.push(Record {
             kind: decoded.header.kind,
             term: decoded.header.term,

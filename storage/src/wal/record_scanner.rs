@@ -55,6 +55,7 @@ impl RecordChain {
                 reason: message,
             });
         }
+
         if let Some(ScanStop {
             path,
             offset,
@@ -68,6 +69,7 @@ impl RecordChain {
                 reason: format!("{reason}, and later segments exist"),
             });
         }
+
         self.segment_number = Some(header.number);
         self.crc = header.previous_crc;
         self.next = Some(header.first);
@@ -173,6 +175,7 @@ impl<'a> RecordScanner<'a> {
             end: HEADER_BYTES,
             stop: RecordError::Empty,
         };
+
         loop {
             let next = self.read_record(result.end)?;
             let next = next.and_then(|record| chain.advance(&record).map(|()| record));
@@ -212,6 +215,7 @@ impl<'a> RecordScanner<'a> {
                 record::peek_size(self.get(end, 4)?).unwrap_or(RECORD_HEADER_BYTES + CRC_BYTES);
             torn_end = (end + size as u64).min(self.len);
         }
+
         let mut prefix_crcs = None;
         let mut at = end;
         while at < self.len {
@@ -220,11 +224,13 @@ impl<'a> RecordScanner<'a> {
                 at += 8;
                 continue;
             }
+
             result.is_dirty = true;
             if !recycled {
                 // The segment was zero-filled, so any non-zero data is part of a record.
                 torn_end = torn_end.max((at + 8).min(self.len));
             }
+
             if self.is_plausible_record(at, end, chain)?
                 && self.has_valid_checksum(at, end, &mut prefix_crcs)?
                 && let Ok(record) = self.read_record(at)?
@@ -241,6 +247,7 @@ impl<'a> RecordScanner<'a> {
             }
             at += 8;
         }
+
         result.torn_bytes = torn_end - end;
         Ok(result)
     }
@@ -268,6 +275,7 @@ impl<'a> RecordScanner<'a> {
         if bytes.len() < RECORD_HEADER_BYTES || bytes[5..8] != [0; 3] {
             return Ok(false);
         }
+
         let header = record::decode_header(bytes);
         let size = record::peek_size(bytes);
         if !size.is_ok_and(|size| at + size as u64 <= len) || header.durable_offset > at {
@@ -278,6 +286,7 @@ impl<'a> RecordScanner<'a> {
                 size == Ok(MARK_BYTES) && (header.term, header.index) == (Term(0), LogIndex(0))
             );
         }
+
         let next = chain
             .next
             .expect("the segment header sets the next index")
@@ -407,6 +416,7 @@ mod tests {
             index: LogIndex(0),
             ..record
         };
+
         for (header, payload) in [
             (record, &[7; 5_000][..]),
             (
@@ -425,6 +435,7 @@ mod tests {
                 Some(at),
                 "{header:?}"
             );
+
             // Simulate a record of another epoch.
             segment[at as usize + 36] ^= 1;
             assert_eq!(
@@ -433,6 +444,7 @@ mod tests {
                 "{header:?}"
             );
         }
+
         // The missing record may be the first after the end, and the surviving one the second.
         let mut segment = vec![0; 64 * 1024];
         put(
@@ -448,6 +460,7 @@ mod tests {
             scan_tail_of(&segment).0.durability_proof,
             Some(END + MARK_BYTES as u64)
         );
+
         put(
             &mut segment,
             END + MARK_BYTES as u64,

@@ -56,12 +56,14 @@ pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
         max_segment_bytes <= u64::from(u32::MAX),
         "segment offsets must fit in 32 bits"
     );
+
     fs.create_dir_all(&dir)
         .map_err(|e| Error::io("create", &dir, e))?;
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         fs.sync_dir(parent)
             .map_err(|e| Error::io("sync", parent, e))?;
     }
+
     let listing = WalDirListing::list(&*fs, &dir)?;
     // A killed process may have renamed a segment without syncing the directory. Future
     // acknowledgements must not depend on an unsynced rename.
@@ -70,6 +72,7 @@ pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
         path: dir.clone(),
         source: e,
     })?;
+
     let mut hard_state = if listing.has_hard_state {
         HardStateFile::open(&*fs, &dir)?
     } else {
@@ -102,6 +105,7 @@ pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
             let end = indexed.end;
             (indexed, end)
         };
+
         if is_newest {
             tail.active = Some(indexed.segment.clone());
             tail.end = end;
@@ -112,9 +116,11 @@ pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
         }
         index.segments.push_back(indexed);
     }
+
     if paths.is_empty() {
         ensure_no_records_lost(&dir, hard_state.saved().durable_end)?;
     }
+
     let info = RecoveryInfo {
         first: chain.first,
         last: chain.last,
@@ -123,6 +129,7 @@ pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
             .map(|blob| blob.clone().into()),
         torn_bytes,
     };
+
     let log = Arc::new(WalInner {
         durable_end: AtomicU64::new(tail.next.map_or(0, |next| next.0)),
         requested_bytes: AtomicU64::new(0),
@@ -143,6 +150,7 @@ pub(super) fn recover(options: WalOptions) -> Result<RecoveredWal> {
         hard_state: Mutex::new(hard_state),
         stopped: OnceLock::new(),
     });
+
     if paths.is_empty() {
         // Preallocate, so that the first append does not wait for a segment to be zero-filled.
         log.preallocate(first_segment_bytes);
@@ -182,6 +190,7 @@ impl WalDirListing {
                     .map_err(|e| Error::io("remove", &path, e))?;
             }
         }
+
         // Keep the largest pooled segments.
         listing
             .pool
@@ -198,6 +207,7 @@ impl WalDirListing {
             fs.remove(&path)
                 .map_err(|e| Error::io("remove", &path, e))?;
         }
+
         Ok(listing)
     }
 }
@@ -261,10 +271,12 @@ fn finish_truncation(
             reason: "the segment that was being truncated is missing".to_owned(),
         });
     };
+
     for later_path in segments.split_off(&(number + 1)).values() {
         fs.remove(later_path)
             .map_err(|e| Error::io("remove", later_path, e))?;
     }
+
     let len = fs
         .open(&path)
         .and_then(|file| file.len())
@@ -282,6 +294,7 @@ fn finish_truncation(
         &header,
         offset,
     );
+
     let failed = |source| Error::SyncFailed {
         path: path.clone(),
         source,
@@ -308,6 +321,7 @@ fn read_header(
         }
         other => other.map_err(|e| Error::io("read", path, e))?,
     }
+
     let header = SegmentHeader::decode(&bytes, path)?;
     if header.identity != identity {
         return Err(Error::Corrupt {
@@ -327,6 +341,7 @@ fn read_header(
             reason,
         });
     }
+
     Ok(header)
 }
 
@@ -406,6 +421,7 @@ fn recover_newest_segment(
     let read = |at, buf: &mut [u8]| file.read(at, buf);
     let (header, records, tail) =
         scan_newest_segment(path, number, identity, chain, durable_end, len, &read)?;
+
     let segment = LogSegment::new(
         SegmentFile::Writable(file.clone()),
         path.to_owned(),
@@ -413,6 +429,7 @@ fn recover_newest_segment(
         &header,
         records.end,
     );
+
     let failed = |source| Error::SyncFailed {
         path: path.to_owned(),
         source,
@@ -423,6 +440,7 @@ fn recover_newest_segment(
     // A killed process may have left records that were written but not synced.
     file.sync(0, records.end).map_err(failed)?;
     segment.prepare_append_at(records.end)?;
+
     let indexed = IndexedSegment {
         segment: Arc::new(segment),
         first: header.first,
@@ -471,10 +489,12 @@ pub(super) fn scan_newest_segment(
             reason,
         });
     }
+
     chain.enter_segment(&header, path)?;
     let mut scanner = RecordScanner::new(path, record::seed(header.epoch), len, read);
     let records = scanner.scan_records(chain)?;
     let tail = scanner.scan_tail(records.end, chain, header.recycled)?;
+
     if let Some(proof) = tail.durability_proof {
         let reason = format!(
             "{}, but the record at byte {proof} shows that this offset was durable",
@@ -486,6 +506,7 @@ pub(super) fn scan_newest_segment(
             reason,
         });
     }
+
     let expected = chain
         .next
         .expect("the segment header sets the next index")
@@ -501,5 +522,6 @@ pub(super) fn scan_newest_segment(
             reason,
         });
     }
+
     Ok((header, records, tail))
 }

@@ -85,12 +85,14 @@ impl SegmentHeader {
         let u64_at = |offset: usize| {
             u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
         };
+
         if &bytes[..8] != MAGIC {
             return Err(corrupt(0, "bad magic number: not a WAL segment"));
         }
         if crc32c::crc32c(&bytes[..CRC_OFFSET]) != u32_at(CRC_OFFSET) {
             return Err(corrupt(CRC_OFFSET, "segment header checksum mismatch"));
         }
+
         let version = u32_at(8);
         if version > FORMAT {
             return Err(Error::NewerFormat {
@@ -99,6 +101,7 @@ impl SegmentHeader {
                 supported: FORMAT,
             });
         }
+
         Ok(SegmentHeader {
             identity: u128::from_le_bytes(bytes[16..32].try_into().expect("sixteen bytes")),
             number: u64_at(32),

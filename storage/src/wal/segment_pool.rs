@@ -155,6 +155,7 @@ impl SegmentPool {
             .cloned();
         files.extend(self.unopened.iter().map(|(path, len)| (*len, path.clone())));
         files.sort_unstable_by(|a, b| b.cmp(a));
+
         let mut total = 0;
         let mut excess = Vec::new();
         for file in files {
@@ -165,6 +166,7 @@ impl SegmentPool {
                 excess.push(file.1);
             }
         }
+
         self.ready.retain(|free| !excess.contains(&free.path));
         self.unopened.retain(|(path, _)| !excess.contains(path));
         excess
@@ -315,6 +317,7 @@ impl WalInner {
         let Some((path, len)) = unopened else {
             return self.create_free_segment(len);
         };
+
         match self.fs.open_segment(&path, len) {
             Ok(file) => Ok(FreeSegment {
                 file,
@@ -397,6 +400,7 @@ impl WalInner {
                 evicted,
             )
         };
+
         let path = &segment.path;
         match &pool_path {
             Some(pool_path) => self
@@ -411,12 +415,14 @@ impl WalInner {
         if let Some(shorter) = evicted {
             self.remove_pool_file(&shorter);
         }
+
         self.dir_handle.sync().map_err(|e| {
             self.stop(Error::SyncFailed {
                 path: self.dir.clone(),
                 source: e,
             })
         })?;
+
         if let Some(pool_path) = pool_path {
             self.pool.lock().in_use.push((segment, pool_path));
         }

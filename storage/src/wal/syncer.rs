@@ -156,6 +156,7 @@ impl Syncer {
                 .spawn(work)
                 .expect("failed to spawn a WAL thread");
         };
+
         let queues = std::array::from_fn(|number| {
             let queue = Arc::new(SyncQueue::default());
             let thread_queue = queue.clone();
@@ -169,6 +170,7 @@ impl Syncer {
             "wal-background",
             Box::new(move || job_receiver.iter().for_each(SegmentJob::run)),
         );
+
         Syncer {
             metrics,
             threads: Some(SyncerThreads {
@@ -320,6 +322,7 @@ fn sync_until_closed(queue: &SyncQueue) {
     while queue.drain_into(unmarked.deadline(), &mut pending) {
         unmarked.record_round(&pending, Instant::now());
         complete_round(&mut pending);
+
         // Write one mark at a time, so that a request never waits for the marks of all WALs.
         if let Some(log) = unmarked
             .pop_due(Instant::now())

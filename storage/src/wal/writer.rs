@@ -140,6 +140,7 @@ impl WalInner {
 
     pub(super) fn append(self: &Arc<WalInner>, records: &[NewRecord<'_>]) -> Result<AppendReceipt> {
         self.ensure_running()?;
+
         let mut tail = self.tail.lock();
         let mut next = tail.next;
         for record in records {
@@ -161,6 +162,7 @@ impl WalInner {
             );
             next = Some(record.index.next());
         }
+
         // Acquire all needed segments before writing anything, so that a full disk leaves the WAL
         // unchanged.
         let mut new_segments = self.acquire_segments(&tail, records)?.into_iter();
@@ -172,6 +174,7 @@ impl WalInner {
                 self.roll(&mut tail, free_segment, record.index)
                     .map_err(|e| self.stop(e))?;
             }
+
             let active = tail.active.clone().expect("the active segment has space");
             let header = RecordHeader {
                 kind: record.kind,
@@ -188,6 +191,7 @@ impl WalInner {
             self.index.write().push(offset, tail.end);
             bytes += size;
         }
+
         self.metrics().appended_bytes.inc_by(bytes as u64);
         self.metrics().appended_records.inc_by(records.len() as u64);
         self.request_preallocation(&mut tail);
@@ -248,6 +252,7 @@ impl WalInner {
             .file
             .write_at(0, &header.encode())
             .map_err(|e| Error::io("write", &free_segment.path, e))?;
+
         let path = segment::segment_path(&self.dir, header.number);
         let segment = Arc::new(LogSegment::new(
             SegmentFile::Writable(free_segment.file),
@@ -256,6 +261,7 @@ impl WalInner {
             &header,
             0,
         ));
+
         if let Some(full) = tail.active.replace(segment.clone()) {
             let end = tail.end;
             tail.unsynced_full.push_back((full, end));
@@ -312,6 +318,7 @@ impl WalInner {
         if let Some(first) = self.stopped.get() {
             return Err(first.clone());
         }
+
         let (segments, next) = {
             let tail = self.tail.lock();
             let active = tail.active.iter().map(|active| (active.clone(), tail.end));
@@ -325,11 +332,13 @@ impl WalInner {
             )
         };
         let has_new_segment = segments.iter().any(|(segment, _)| !segment.is_published());
+
         // Oldest first: a segment gets its final name only after all earlier data is durable.
         for (segment, end) in &segments {
             self.sync_segment(segment, *end)
                 .map_err(|e| Arc::new(self.stop(e)))?;
         }
+
         self.tail
             .lock()
             .unsynced_full
@@ -337,6 +346,7 @@ impl WalInner {
         if let Some(next) = next {
             self.durable_end.store(next.0, Ordering::Release);
         }
+
         if has_new_segment {
             // No later segment proves that the new one existed, so record it in the hard state.
             self.save_durable_end().map_err(Arc::new)
@@ -363,6 +373,7 @@ impl WalInner {
             path: segment.current_path().to_owned(),
             source,
         };
+
         let start = segment.synced();
         if start < end {
             let start_time = Instant::now();
@@ -375,6 +386,7 @@ impl WalInner {
                 .observe(start_time.elapsed().as_secs_f64());
             self.metrics().syncs.inc();
         }
+
         if let Some(temp_path) = segment
             .temp_path
             .as_ref()
@@ -384,6 +396,7 @@ impl WalInner {
             self.dir_handle.sync().map_err(failed)?;
             segment.set_published();
         }
+
         segment.set_synced(end);
         Ok(())
     }
@@ -394,6 +407,7 @@ impl WalInner {
         if let Some(first) = self.stopped.get() {
             return Err(first.clone());
         }
+
         let should_save_end = {
             let mut tail = self.tail.lock();
             let Some(active) = tail.active.clone() else {
@@ -406,6 +420,7 @@ impl WalInner {
             {
                 return Ok(());
             }
+
             let header = RecordHeader {
                 kind: MARK,
                 term: Term(0),
@@ -417,12 +432,14 @@ impl WalInner {
             result
                 .map_err(|e| Arc::new(self.stop(Error::io("write", active.current_path(), e))))?;
             tail.ends_with_mark = true;
+
             let should_save_end = tail.end.saturating_sub(tail.saved_end) >= SAVE_DURABLE_END_BYTES;
             if should_save_end {
                 tail.saved_end = tail.end;
             }
             should_save_end
         };
+
         self.sync_locked()?;
         if should_save_end {
             self.save_durable_end().map_err(Arc::new)
@@ -437,11 +454,13 @@ impl WalInner {
         let Some(from) = self.truncation_start(from) else {
             return Ok(());
         };
+
         // Publish every segment, so that recovery can find the truncation point.
         self.sync_locked().map_err(|e| self.stopped_error(&e))?;
         let mut tail = self.tail.lock();
         let truncation = self.truncate_index(from);
         let stop = |e| self.stop(e);
+
         // After this save, recovery completes the truncation if it is interrupted.
         let result = self.hard_state.lock().save(|saved| {
             // All earlier records were just synced.
@@ -452,6 +471,7 @@ impl WalInner {
             });
         });
         result.map_err(stop)?;
+
         let last_segment = self
             .ensure_writable(&truncation.last_segment)
             .map_err(stop)?;
@@ -462,6 +482,7 @@ impl WalInner {
                 .map_err(stop)?;
             record::decode_header(&header).previous_crc
         };
+
         let _recycle_guard = self.recycle_lock.lock();
         for segment in truncation.removed.into_iter().rev() {
             self.retire(segment)?;
@@ -476,11 +497,13 @@ impl WalInner {
             .lock()
             .save(|saved| saved.truncation = None)
             .map_err(stop)?;
+
         last_segment
             .prepare_append_at(truncation.offset)
             .map_err(stop)?;
         last_segment.set_synced(truncation.offset);
         self.durable_end.store(from.0, Ordering::Release);
+
         tail.segment_number = last_segment.number;
         tail.end = truncation.offset;
         tail.saved_end = truncation.offset;
@@ -555,6 +578,7 @@ impl WalInner {
         {
             return self.clear();
         }
+
         let purged: Vec<Arc<LogSegment>> = {
             let tail = self.tail.lock();
             let mut index = self.index.write();
@@ -573,6 +597,7 @@ impl WalInner {
                 .count();
             index.segments.drain(..count).map(|s| s.segment).collect()
         };
+
         self.pool.lock().purged.extend(purged);
         self.syncer.submit_job(SegmentJob::Recycle(self.clone()));
         Ok(())
@@ -586,6 +611,7 @@ impl WalInner {
             .lock()
             .save(|saved| saved.durable_end = 0)
             .map_err(|e| self.stop(e))?;
+
         let mut tail = self.tail.lock();
         let segments: Vec<Arc<LogSegment>> = {
             let mut index = self.index.write();
@@ -598,6 +624,7 @@ impl WalInner {
         };
         drop(tail);
         self.durable_end.store(0, Ordering::Release);
+
         // Retire previously purged segments first. If that fails, removing a later one would leave
         // a gap.
         self.recycle_purged();

@@ -17,6 +17,7 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
         .iter()
         .any(|((tags, _), _)| tags.first().is_none_or(Option::is_none));
     assert!(!lacks_routing_tag || view.may_lack_routing_tag(request.table.id));
+
     let is_complete = |row: &Row| {
         request.projection.iter().all(|column| match column {
             ScanColumn::Time => true,
@@ -27,12 +28,14 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
     };
     let to_text = |row: Vec<Option<FieldValue>>| format!("{row:?}");
     let all: HashSet<String> = model.scan(request).into_iter().map(to_text).collect();
+
     for wanted in [LatestRow::Any, LatestRow::Complete] {
         let Some(batches) = view.scan_latest(request, wanted).unwrap() else {
             return;
         };
         let actual: HashSet<String> = read(batches, request).into_iter().map(to_text).collect();
         assert!(actual.is_subset(&all), "{wanted:?} {request:?}");
+
         let mut settled: Option<&Tags> = None;
         for &(key, row) in rows.iter().rev() {
             if settled == Some(&key.0) {

@@ -116,6 +116,7 @@ impl Harness {
         let first = values[0][position].clone();
         let second = values[1][position].clone();
         let position = position as u16;
+
         let kinds = if depth == 0 { 8 } else { 14 };
         match self.rng.random_range(0..kinds) {
             0 => Condition::Time(self.any_time()..=self.any_time()),
@@ -166,6 +167,7 @@ impl Harness {
         let fields: Vec<_> = table.fields().collect();
         let field = fields.choose(&mut self.rng).unwrap().id;
         let column = table.columns().choose(&mut self.rng).unwrap().id;
+
         self.sequence += 1;
         let name: Arc<str> = format!("name{}", self.sequence).into();
         let change = match self.rng.random_range(0..5) {
@@ -179,6 +181,7 @@ impl Harness {
         let Ok(Some(altered)) = table.changed(&change, "device_id") else {
             return;
         };
+
         if change == TableChange::Widen(field) {
             let rows = self.model.rows.entry(table.id).or_default();
             for value in rows.values_mut().filter_map(|row| row.get_mut(&field)) {
@@ -189,6 +192,7 @@ impl Harness {
                 }
             }
         }
+
         self.propose(Entry::SchemaFence {
             table: table.id,
             version: altered.min_version,
@@ -200,6 +204,7 @@ impl Harness {
             .insert(altered.name.clone(), Arc::new(altered));
         let databases = &mut self.catalog.databases;
         databases.insert(database.name.clone(), Arc::new(database));
+
         let stale = ShardWrite {
             producer_id: 5,
             sequence: self.sequence,

@@ -48,12 +48,14 @@ impl Harness {
         let Some(&column) = fields.choose(&mut self.rng) else {
             return;
         };
+
         let bounds = [f64::NEG_INFINITY, -1.0, 0.0, 1.0, 2.0, 250.0, f64::INFINITY];
         let first = self.rng.random_range(0..bounds.len());
         let last = self.rng.random_range(first..bounds.len());
         let min = bounds[first];
         let max = bounds[last];
         request.fields = vec![FieldFilter { column, min, max }];
+
         let mut projection = request.projection.iter();
         let index = projection
             .position(|c| *c == ScanColumn::Column(column))
@@ -66,6 +68,7 @@ impl Harness {
             });
             sorted(rows)
         };
+
         let expected = passing(model.scan(&request));
         for rows in [
             view.scan(&request),
@@ -93,12 +96,14 @@ impl Harness {
             .into_iter()
             .filter(|statistic| statistic.is_valid_for(&request.table))
             .collect();
+
             let output = ScanRequest {
                 projection: vec![column; statistics.len()],
                 ..request.clone()
             };
             let parts = read(view.summarize(request, &statistics).unwrap(), &output);
             let rows = model.scan(request);
+
             for (position, statistic) in statistics.iter().enumerate() {
                 let actual = parts.iter().filter_map(|part| part[position].as_ref());
                 let expected = rows.iter().filter_map(|row| row[index].as_ref());

@@ -122,6 +122,7 @@ fn compaction_failing_at_any_io_leaves_only_its_inputs() {
     writes
         .iter()
         .for_each(|rows| apply_writes(&mut expected, rows));
+
     for kind in [ErrorKind::StorageFull, ErrorKind::Other] {
         let mut failed = 0;
         for n in 1.. {
@@ -134,6 +135,7 @@ fn compaction_failing_at_any_io_leaves_only_its_inputs() {
             }
             let mut manifest = manifest_of(flushed);
             let before = file_paths(&disk);
+
             // Use a new file store, so that opening the inputs can fail too.
             let files = files_on(&disk);
             let plan = pick_compaction(
@@ -145,6 +147,7 @@ fn compaction_failing_at_any_io_leaves_only_its_inputs() {
                 &Default::default(),
             )
             .unwrap();
+
             disk.fail_once(n, kind);
             let edit = compact(
                 &files,
@@ -156,6 +159,7 @@ fn compaction_failing_at_any_io_leaves_only_its_inputs() {
                 &[],
             );
             disk.clear_faults();
+
             match edit {
                 Ok(edit) => {
                     assert!(manifest.apply_edit(&edit).is_some());
@@ -179,6 +183,7 @@ fn compaction_failing_at_any_io_leaves_only_its_inputs() {
                 }
             }
         }
+
         assert!(failed > 10, "{failed} I/Os");
     }
 }
@@ -195,6 +200,7 @@ fn corrupt_input_aborts_the_compaction_without_output() {
         flushed[1].bytes / 2,
         4,
     );
+
     let plan = pick_compaction(
         manifest.files.values(),
         &manifest.cutoffs,
@@ -214,6 +220,7 @@ fn corrupt_input_aborts_the_compaction_without_output() {
         &[],
     )
     .unwrap_err();
+
     assert!(
         matches!(&error, storage::Error::Corrupt { .. })
             && error.to_string().contains(&flushed[1].path),
@@ -257,6 +264,7 @@ fn large_rows_are_flushed_and_compacted_in_small_batches() {
     const ROWS: i64 = 1_000;
     const TEXT_BYTES: usize = 128 << 10;
     const MIB: i64 = 1 << 20;
+
     let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let mut manifest = Manifest::default();
@@ -276,6 +284,7 @@ fn large_rows_are_flushed_and_compacted_in_small_batches() {
             )
         };
         let rows: Model = (0..ROWS / 4).map(row).collect();
+
         let log_range = write as u64 * 10..=write as u64 * 10 + 9;
         manifest.files.extend(
             flush_rows(&files, &rows, log_range)
@@ -284,6 +293,7 @@ fn large_rows_are_flushed_and_compacted_in_small_batches() {
                 .map(|f| (f.path.clone(), f)),
         );
     }
+
     compact_all(&files, &mut manifest);
     let merged = manifest.files.values().next().unwrap();
     assert_eq!((manifest.files.len(), merged.rows), (1, ROWS as u64));
@@ -300,6 +310,7 @@ fn large_rows_are_flushed_and_compacted_in_small_batches() {
         sizes.len() > 1 && sizes.iter().all(|&size| size <= 70 * MIB),
         "row groups of {sizes:?} bytes"
     );
+
     let mut times = Vec::new();
     for batch in files.open(merged).unwrap().scan(&full_scan()).unwrap() {
         let batch = batch.unwrap();
@@ -355,6 +366,7 @@ fn full_compaction_terminates_despite_concurrent_flushes() {
     let mut manifest = Manifest::default();
     let mut expected = Model::new();
     let mut next = 0;
+
     let mut flush = |manifest: &mut Manifest| {
         let rows = random_rows(next, 60, today().start() - 2 * DAY..=*today().end());
         apply_writes(&mut expected, &rows);
@@ -365,6 +377,7 @@ fn full_compaction_terminates_despite_concurrent_flushes() {
         next += 1;
         LogIndex(next * 10 - 1)
     };
+
     let mut up_to = LogIndex(0);
     let mut rounds = 0;
     for _ in 0..4 {
@@ -381,6 +394,7 @@ fn full_compaction_terminates_despite_concurrent_flushes() {
         rounds += 1;
         assert!(rounds < 20, "the compaction does not terminate");
     }
+
     let mut days: Vec<_> = manifest
         .files
         .values()
@@ -403,6 +417,7 @@ fn rows_spread_over_many_days_compact_into_few_files_and_keep_the_last_write() {
     let files = files_on(&disk);
     let mut manifest = Manifest::default();
     let mut expected = Model::new();
+
     let mut flush = |manifest: &mut Manifest, days: &mut dyn Iterator<Item = i64>, write: i64| {
         // Each write sets one field that is never overwritten and one that later writes overwrite.
         let row = |day: i64| {
@@ -416,6 +431,7 @@ fn rows_spread_over_many_days_compact_into_few_files_and_keep_the_last_write() {
                 fields,
             )
         };
+
         let rows: Model = days.map(row).collect();
         apply_writes(&mut expected, &rows);
         let flushed = flush_rows(&files, &rows, write as u64 * 10..=write as u64 * 10 + 9).unwrap();
@@ -423,12 +439,14 @@ fn rows_spread_over_many_days_compact_into_few_files_and_keep_the_last_write() {
             .files
             .extend(flushed.into_iter().map(|f| (f.path.clone(), f)));
     };
+
     flush(&mut manifest, &mut (0..DAYS), 0);
     // These writes give some days their own files, between the two `late/` files.
     for write in 1..50 {
         flush(&mut manifest, &mut std::iter::once(write * 7), write);
     }
     flush(&mut manifest, &mut (0..DAYS).step_by(3), 50);
+
     compact_all(&files, &mut manifest);
     assert_eq!(
         manifest.files.len(),

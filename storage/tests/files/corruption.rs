@@ -26,6 +26,7 @@ fn scan_and_verify_detect_any_flipped_bit() {
         let rows = random_rows(5, 400, today());
         let meta = write(&files_on(&disk), &rows, Some(TODAY), profile).unwrap();
         let path = Path::new(DIR).join(&meta.path);
+
         // Skip the four magic bytes at the start, which this crate's reader does not check.
         let tail = meta.bytes - meta.tail_bytes;
         let offsets = (4..tail)
@@ -47,6 +48,7 @@ fn scan_and_verify_detect_any_flipped_bit() {
             );
             disk.flip_bit(&path, offset, bit);
         }
+
         disk.flip_bit(&path, 0, 3);
         assert_corruption_names_file(
             verify(&disk, Path::new(DIR), &meta),
@@ -97,6 +99,7 @@ fn own_file_without_page_checksums_is_corrupt() {
     .unwrap();
     let path = Path::new(DIR).join(&meta.path);
     let original = bytes(&disk, &meta);
+
     let without = |key: &str| {
         let mut bytes = original.clone();
         let offsets: Vec<usize> = (0..bytes.len() - key.len())
@@ -105,6 +108,7 @@ fn own_file_without_page_checksums_is_corrupt() {
         offsets.into_iter().for_each(|offset| bytes[offset] ^= 1);
         bytes
     };
+
     let foreign_path = Path::new(DIR).join("phone.parquet");
     disk.create(&foreign_path).unwrap();
     disk.set_bytes(&foreign_path, without("alluvium.pages"));
@@ -112,6 +116,7 @@ fn own_file_without_page_checksums_is_corrupt() {
         matches!(inspect(&disk, &foreign_path), Err(Error::Corrupt { .. })),
         "the footer identifies alluvium as the writer"
     );
+
     // Other tools preserve our key-value metadata when they rewrite one of our files.
     disk.set_bytes(&foreign_path, without("alluvium "));
     assert_eq!(
@@ -120,6 +125,7 @@ fn own_file_without_page_checksums_is_corrupt() {
             .unwrap(),
         (None, meta.rows)
     );
+
     disk.set_bytes(&path, without("alluvium"));
     assert_corruption_names_file(
         inspect(&disk, &path),

@@ -145,6 +145,7 @@ fn every_file_in_the_manifest_is_intact_after_power_loss_or_kill_at_any_io() {
         flush_and_save(&disk, &mut manifest, &first, 9).unwrap();
         let mut both = first.clone();
         apply_writes(&mut both, &three_days(3));
+
         disk.fail_from(n, ErrorKind::Other);
         let saved = flush_and_save(&disk, &mut manifest, &three_days(3), 19);
         for (crash, after) in [("power loss", disk.power_loss(n)), ("kill", disk.kill())] {
@@ -153,6 +154,7 @@ fn every_file_in_the_manifest_is_intact_after_power_loss_or_kill_at_any_io() {
                 let verified = verify(&after, Path::new(DIR), meta).map_err(|e| e.to_string());
                 assert_eq!(verified, Ok(()), "{crash} at I/O {n}");
             }
+
             let rows = read_all(&files_on(&after), loaded.files.values()).unwrap();
             let expected = if loaded.flushed == Some((Term(1), LogIndex(19))) {
                 &both
@@ -164,6 +166,7 @@ fn every_file_in_the_manifest_is_intact_after_power_loss_or_kill_at_any_io() {
                 saved.is_err() || loaded.flushed == Some((Term(1), LogIndex(19))),
                 "{crash} at I/O {n}"
             );
+
             // Listing finds the orphans of the crash, and no live file is mistaken for one.
             let files = files_on(&after);
             let listed = files.list().unwrap();
@@ -175,6 +178,7 @@ fn every_file_in_the_manifest_is_intact_after_power_loss_or_kill_at_any_io() {
                 "{crash} at I/O {n}"
             );
         }
+
         if saved.is_ok() {
             completed = true;
             break;

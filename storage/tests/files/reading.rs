@@ -31,6 +31,7 @@ fn stock_reader_sees_the_declared_names_types_order_and_rows() {
         let meta = write(&files_on(&disk), &rows, Some(TODAY), profile).unwrap();
         let builder =
             ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, &meta))).unwrap();
+
         let types: Vec<(String, DataType)> = builder
             .schema()
             .fields()
@@ -48,6 +49,7 @@ fn stock_reader_sees_the_declared_names_types_order_and_rows() {
             ("note", DataType::Utf8),
         ];
         assert_eq!(types, expected.map(|(name, kind)| (name.to_owned(), kind)));
+
         let group = builder.metadata().row_group(0);
         let sorting: Vec<(i32, bool, bool)> = (group.sorting_columns().unwrap().iter())
             .map(
@@ -62,6 +64,7 @@ fn stock_reader_sees_the_declared_names_types_order_and_rows() {
             sorting,
             [(1, false, true), (2, false, true), (0, false, true)]
         );
+
         assert_eq!(
             builder
                 .metadata()
@@ -77,6 +80,7 @@ fn stock_reader_sees_the_declared_names_types_order_and_rows() {
                 .iter()
                 .all(|c| c.statistics().is_some() && c.offset_index_offset().is_some())
         );
+
         // Read with the file's own types, then cast to alluvium's.
         let ours = arrow_schema(&table());
         let batches = builder.build().unwrap().map(|batch| {
@@ -135,6 +139,7 @@ fn inspect_reports_columns_and_checksum() {
         EncodingProfile::Compact,
     )
     .unwrap();
+
     let report = inspect(&disk, &std::path::Path::new(DIR).join(&meta.path)).unwrap();
     assert_eq!(
         (report.rows, report.bytes, report.checksum),
@@ -142,6 +147,7 @@ fn inspect_reports_columns_and_checksum() {
     );
     assert_eq!(report.times, Some((meta.min_time, meta.max_time)));
     assert_eq!(report.manifest_entry, None);
+
     let names: Vec<&str> = report.columns.iter().map(|c| c.name.as_str()).collect();
     assert_eq!(
         names,
@@ -160,6 +166,7 @@ fn inspect_reports_columns_and_checksum() {
         report.columns[3].nulls,
         rows.values().filter(|f| f.celsius.is_none()).count() as u64
     );
+
     let notes: std::collections::HashMap<_, _> = report.key_values.into_iter().collect();
     assert_eq!(
         (
@@ -268,10 +275,12 @@ fn many_row_groups_are_pruned_without_losing_a_row() {
             );
         }
     }
+
     for profile in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let meta = write(&files, &rows, Some(TODAY), profile).unwrap();
         let report = inspect(&disk, &std::path::Path::new(DIR).join(&meta.path)).unwrap();
         assert_eq!(report.row_groups, 3);
+
         let values = vec![Some("device-170".to_owned()), Some("device-299".to_owned())];
         let tags = vec![TagFilter {
             column: ColumnId(0),
@@ -282,6 +291,7 @@ fn many_row_groups_are_pruned_without_losing_a_row() {
             tags,
             ..full_scan()
         };
+
         let before = disk.io_count();
         let actual = rows_of(&scan(&files, &meta, &request));
         // Of about 8 columns x 20 pages, only the pages of two devices are read.
@@ -290,6 +300,7 @@ fn many_row_groups_are_pruned_without_losing_a_row() {
             "{} reads",
             disk.io_count() - before
         );
+
         let mut expected = rows.clone();
         expected.retain(|((device, _), time), _| {
             request.times.contains(time) && values.contains(device)
@@ -322,6 +333,7 @@ fn a_few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
             },
         )
     };
+
     let rows: Model = (0..140_000).map(row).collect();
     for profile in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let meta = write(&files, &rows, Some(TODAY), profile).unwrap();
@@ -330,6 +342,7 @@ fn a_few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
             "a tail of {} bytes",
             meta.tail_bytes
         );
+
         let batches = scan(&files, &meta, &full_scan());
         assert!(batches.len() < 300, "{} batches", batches.len());
         assert!(
@@ -338,6 +351,7 @@ fn a_few_large_strings_neither_shrink_other_batches_nor_inflate_the_footer() {
                 .all(|batch| batch.column(7).as_string_view().total_buffer_bytes_used() < 6 << 20)
         );
         assert!(rows_of(&batches) == rows);
+
         let tags = vec![TagFilter {
             column: ColumnId(0),
             values: vec![Some("device-1".to_owned()), Some("device-6".to_owned())],
@@ -395,6 +409,7 @@ fn column_missing_from_the_file_is_null_and_filters_like_an_absent_tag() {
     let files = files_on(&disk);
     let rows = random_rows(3, 100, today());
     let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
+
     let mut newer: TableSchema = (*table()).clone();
     newer
         .add(
@@ -416,6 +431,7 @@ fn column_missing_from_the_file_is_null_and_filters_like_an_absent_tag() {
             100,
         )
         .unwrap();
+
     let model = newer.column("model").unwrap().id;
     let humidity = newer.column("humidity").unwrap().id;
     let request = |values: Vec<Option<String>>| ScanRequest {
@@ -431,6 +447,7 @@ fn column_missing_from_the_file_is_null_and_filters_like_an_absent_tag() {
         }],
         ..full_scan()
     };
+
     let absent = scan(&files, &meta, &request(vec![None]));
     assert_eq!(
         absent.iter().map(RecordBatch::num_rows).sum::<usize>(),
@@ -452,6 +469,7 @@ fn column_missing_from_the_file_is_null_and_filters_like_an_absent_tag() {
             batch.num_rows()
         );
     }
+
     assert!(scan(&files, &meta, &request(vec![Some("x".to_owned())])).is_empty());
 }
 
@@ -487,6 +505,7 @@ fn compacted_file_is_smaller_and_uses_data_dependent_encodings() {
         };
         rows.insert(((Some("a".to_owned()), None), today().start() + i), fields);
     }
+
     let flushed = write(&files, &rows, Some(TODAY), EncodingProfile::Fast).unwrap();
     let compacted = write(&files, &rows, Some(TODAY), EncodingProfile::Compact).unwrap();
     assert!(
@@ -495,6 +514,7 @@ fn compacted_file_is_smaller_and_uses_data_dependent_encodings() {
         compacted.bytes,
         flushed.bytes
     );
+
     let encodings = |meta: &FileMeta, column: usize| {
         let builder =
             ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, meta))).unwrap();
@@ -525,6 +545,7 @@ fn opening_a_shard_removes_empty_day_directories() {
         EncodingProfile::Fast,
     )
     .unwrap();
+
     let day = dir.path().join(&meta.path).parent().unwrap().to_owned();
     let empty_dirs = [
         day.with_file_name("day=2026-11-22"),
@@ -533,6 +554,7 @@ fn opening_a_shard_removes_empty_day_directories() {
     empty_dirs
         .iter()
         .for_each(|empty_dir| std::fs::create_dir_all(empty_dir).unwrap());
+
     let options = ShardOptions {
         fs: disk,
         dir: dir.path().to_owned(),
@@ -543,6 +565,7 @@ fn opening_a_shard_removes_empty_day_directories() {
         tier: None,
     };
     Shard::open(options).unwrap();
+
     assert_eq!(
         LocalFileSystem.list(&dir.path().join("parquet")).unwrap(),
         [dir.path().join("parquet/default")]

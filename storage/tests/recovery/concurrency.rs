@@ -19,6 +19,7 @@ fn shared_syncer_serves_several_wals_with_readers_on_the_local_file_system() {
                     max_segment_bytes: 256 * 1024,
                 };
                 let (mut wal, _) = Wal::open(options()).unwrap();
+
                 let written: Vec<Record> = (0..400)
                     .map(|i| record(1, i, payload(shard, i, (i as usize * 37) % 9000)))
                     .collect();
@@ -36,6 +37,7 @@ fn shared_syncer_serves_several_wals_with_readers_on_the_local_file_system() {
                         wal.purge(LogIndex(200)).unwrap();
                     }
                 }
+
                 drop(wal);
                 let (wal, opened) = Wal::open(options()).unwrap();
                 let recovered = read_all(&wal, &opened);
@@ -60,6 +62,7 @@ fn records_of_wals_that_are_synced_in_one_round_survive_a_power_loss() {
     let mut wals: Vec<Wal> = (0..WALS)
         .map(|shard| Wal::open(options_of(&disk, shard)).unwrap().0)
         .collect();
+
     let written = records(0..20, 700);
     for batch in written.chunks(2) {
         // The callbacks wait for the test, so the requests behind the first ones share a round.
@@ -79,6 +82,7 @@ fn records_of_wals_that_are_synced_in_one_round_survive_a_power_loss() {
             }
         }
         drop(tx);
+
         let completions: Vec<_> = rx.into_iter().collect();
         assert_eq!(completions.len(), WALS * batch.len());
         for (shard, last, crashed) in completions {
@@ -99,6 +103,7 @@ fn reader_concurrent_with_truncation_sees_old_or_new_records_and_no_corruption()
         max_segment_bytes: 128 * 1024,
     })
     .unwrap();
+
     append_synced(&mut wal, &records(0..50, 500));
     let reader = wal.reader();
     let stop = std::sync::atomic::AtomicBool::new(false);
@@ -119,6 +124,7 @@ fn reader_concurrent_with_truncation_sees_old_or_new_records_and_no_corruption()
                 }
             }
         });
+
         for generation in 1..60 {
             wal.truncate(LogIndex(20)).unwrap();
             let newer: Vec<Record> = (20..60)

@@ -12,12 +12,14 @@ fn wal_torn_at_any_byte_recovers_exactly_the_complete_records() {
     let written = records(0..12, 50);
     append(&mut wal, &written[1..]).unwrap();
     let live = disk.kill();
+
     // The first sync gave the segment its final name.
     let [path] = &segments(&live)[..] else {
         panic!("one segment")
     };
     let original = live.bytes(path);
     let end = original.iter().rposition(|&b| b != 0).unwrap() + 1;
+
     let mut seen = std::collections::BTreeSet::new();
     for cut in 4096 + 200..end {
         let disk = live.kill();
@@ -28,6 +30,7 @@ fn wal_torn_at_any_byte_recovers_exactly_the_complete_records() {
         let recovered = read_all(&wal, &opened);
         assert_eq!(recovered, written[..recovered.len()], "cut at {cut}");
         seen.insert(recovered.len());
+
         // The WAL accepts further appends.
         let next = recovered.len() as u64;
         append_synced(&mut wal, &[record(9, next, payload(9, next, 20))]);
@@ -39,6 +42,7 @@ fn wal_torn_at_any_byte_recovers_exactly_the_complete_records() {
             "cut at {cut}"
         );
     }
+
     assert_eq!(seen, (1..12).collect(), "every prefix length was tested");
 }
 
@@ -68,6 +72,7 @@ fn flipped_bit_in_durable_records_is_reported_with_its_offset_and_not_modified()
         // Skip the final sync marker: it protects the records, but corruption of the marker itself
         // is not detectable.
         let end = if is_last { end - 40 } else { end };
+
         for byte in (0..end).step_by(if is_last { 1 } else { 37 }) {
             let disk = disk.kill();
             disk.flip_bit(path, byte as u64, (byte % 8) as u8);

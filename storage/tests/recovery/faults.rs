@@ -58,11 +58,13 @@ fn failed_sync_poisons_the_wal_and_is_never_retried() {
     let (mut wal, _) = open(&disk).unwrap();
     append_synced(&mut wal, &records(0..3, 300));
     let appended = append(&mut wal, &records(3..6, 300)).unwrap();
+
     disk.fail_once(1, ErrorKind::Other);
     assert!(matches!(
         *sync(&wal, appended).unwrap_err(),
         Error::SyncFailed { .. }
     ));
+
     let ios = disk.io_count();
     assert!(matches!(
         *sync(&wal, appended).unwrap_err(),
@@ -84,6 +86,7 @@ fn failed_sync_poisons_the_wal_and_is_never_retried() {
         wal.purge(LogIndex(1)),
         Err(Error::SyncFailed { .. })
     ));
+
     assert_eq!(disk.io_count(), ios, "no further I/O is attempted");
     assert_eq!(wal.reader().durable_index(), Some(LogIndex(2)));
 }

@@ -223,6 +223,7 @@ fn wal_resumes_mid_block_on_the_local_file_system() {
             expected.ends_with(&recovered) && recovered.len() >= expected.len().min(9),
             "generation {generation}"
         );
+
         let next = |expected: &[Record]| {
             record(
                 generation,
@@ -238,6 +239,7 @@ fn wal_resumes_mid_block_on_the_local_file_system() {
                 wal.truncate(LogIndex(expected.len() as u64)).unwrap();
             }
         }
+
         wal.purge(LogIndex(expected.len().saturating_sub(9) as u64))
             .unwrap();
         unsynced = Some(next(&expected));

@@ -42,6 +42,7 @@ impl Model {
                         )
                     })
                     .collect();
+
                 self.records.extend(new.iter().cloned());
                 let appended = append(wal, &new).map_err(|e| e.to_string())?;
                 if rng.random_bool(0.6) {
@@ -85,6 +86,7 @@ impl Model {
                 assert!(!actual.is_empty() || from == self.records.len());
             }
         }
+
         Ok(())
     }
 
@@ -98,6 +100,7 @@ impl Model {
         let guaranteed = self
             .truncating
             .map_or(self.synced, |from| from.min(self.synced));
+
         match next {
             None => assert!(
                 guaranteed as u64 <= self.purged,
@@ -124,11 +127,13 @@ impl Model {
                 );
             }
         }
+
         let vote = opened.hard_state.as_deref().unwrap_or_default();
         assert!(
             vote == self.vote || vote == self.next_vote,
             "{context}: a vote was lost"
         );
+
         self.vote = vote.to_vec();
         self.next_vote = vote.to_vec();
         self.records.truncate(next.unwrap_or(self.purged) as usize);
@@ -197,6 +202,7 @@ fn wal_recovers_from_a_transient_or_permanent_failure_of_any_io() {
             } else {
                 disk.fail_once(n, kind)
             }
+
             let mut model = Model::default();
             let mut rng = SmallRng::seed_from_u64(99);
             let result = open(&disk)
@@ -207,6 +213,7 @@ fn wal_recovers_from_a_transient_or_permanent_failure_of_any_io() {
                 });
             let ios = disk.io_count();
             disk.clear_faults();
+
             let context = format!("I/O {n}, {kind}, sticky {sticky}");
             for after in [disk.power_loss(n), disk.kill()] {
                 let mut model = model.clone();
@@ -214,6 +221,7 @@ fn wal_recovers_from_a_transient_or_permanent_failure_of_any_io() {
                     open(&after).unwrap_or_else(|e| panic!("{context}: {e} ({result:?})"));
                 model.check(&wal, &opened, &context);
             }
+
             if ios < n {
                 assert!(result.is_ok(), "{context}: {result:?}");
                 break;

@@ -146,6 +146,7 @@ fn many_tables(tables: u32) -> (Catalog, Vec<PointBatch>) {
     let mut catalog = catalog();
     let mut database = DatabaseSchema::clone(catalog.database("fleet").unwrap());
     database.tables.clear();
+
     let batches = (1..=tables).map(|id| {
         let name = format!("table-{id:05}-").repeat(15);
         let mut table = TableSchema::new(TableId(id), DATABASE, name.as_str().into());
@@ -161,6 +162,7 @@ fn many_tables(tables: u32) -> (Catalog, Vec<PointBatch>) {
                 )
                 .unwrap();
         }
+
         let mut batch = PointBatch::new(TableId(id), table.version);
         let series = batch.push_series(
             SeriesKey::new([Some(format!("device-{id}").repeat(40).as_str())]).as_bytes(),
@@ -173,10 +175,12 @@ fn many_tables(tables: u32) -> (Catalog, Vec<PointBatch>) {
             values: Values::I64(vec![i64::from(id)].into()),
             valid: None,
         });
+
         database.tables.insert(name.into(), Arc::new(table));
         batch
     });
     let batches = batches.collect();
+
     catalog.databases.insert("fleet".into(), Arc::new(database));
     catalog.next_table = tables + 1;
     (catalog, batches)

@@ -73,6 +73,7 @@ fn conflicting_entry_aborts_a_chunked_write_which_can_be_retried() {
         last: u64::MAX,
         version: Epoch(1),
     };
+
     for (between, is_rerouted) in [
         (Entry::Seal, false),
         (Entry::DropTables(vec![TableId(7)]), false),
@@ -87,6 +88,7 @@ fn conflicting_entry_aborts_a_chunked_write_which_can_be_retried() {
                 .zip(&log)
                 .flat_map(|(index, entry)| apply(&shard, index, entry))
                 .collect();
+
             let rejected = if is_rerouted {
                 ApplyOutcome::WrongRange { current: Epoch(2) }
             } else {
@@ -105,6 +107,7 @@ fn conflicting_entry_aborts_a_chunked_write_which_can_be_retried() {
                 "{outcomes:?}"
             );
             assert_eq!(visible_rows(&shard), Tables::new());
+
             if !is_rerouted {
                 let outcomes: Vec<ApplyOutcome> = (4..)
                     .zip(&chunks)

@@ -44,6 +44,7 @@ fn manifest_loaded_at_open_survives_power_loss() {
             apply(&shard, index + 2, &edit);
             shard.checkpoint()
         };
+
         flush_and_save(0).unwrap();
         let edit = Entry::Manifest(write_and_flush(
             &[&shard],
@@ -51,9 +52,11 @@ fn manifest_loaded_at_open_survives_power_loss() {
             &write(3, 1, &rows("d1", 0..3, 3)),
         ));
         apply(&shard, 5, &edit);
+
         disk.fail_from(failing_io, std::io::ErrorKind::Other);
         let saved = shard.checkpoint();
         drop(shard);
+
         let disk = disk.kill();
         let loaded = open_on(&disk, 1).unwrap().flushed().0;
         assert_eq!(
@@ -64,6 +67,7 @@ fn manifest_loaded_at_open_survives_power_loss() {
             loaded,
             "failing at {failing_io}"
         );
+
         if saved.is_ok() {
             assert!(failing_io > 1, "no save was interrupted");
             return assert_eq!(loaded, Some((Term(1), LogIndex(4))));
@@ -79,6 +83,7 @@ fn replaying_a_long_log_uses_no_more_memory_than_applying_it() {
     let disk = FaultInjectionFileSystem::new(6);
     let leader = open_on(&FaultInjectionFileSystem::new(7), 1).unwrap();
     let follower = open_on(&disk, 2).unwrap();
+
     let mut log = Vec::new();
     let mut peak_bytes = 0;
     let mut total_bytes = 0;
@@ -98,6 +103,7 @@ fn replaying_a_long_log_uses_no_more_memory_than_applying_it() {
         total_bytes > 10 * peak_bytes,
         "the log is too short: {total_bytes} bytes in total, {peak_bytes} in memory at once"
     );
+
     let killed = open_on(&disk.kill(), 2).unwrap();
     assert_eq!(killed.flushed().0, None);
     for (index, entry) in (0..).zip(&log) {
@@ -154,6 +160,7 @@ fn dropped_tables_stay_dropped_after_replay_restart_or_snapshot() {
     let write = |table: u32| write(u64::from(table), table, &written);
     let edit = write_and_flush(&[&shard], 0, &write(1));
     let dropped = Entry::DropTables([1, 2, 3].map(TableId).to_vec());
+
     let log = [
         write(1),
         Entry::Seal,
@@ -164,6 +171,7 @@ fn dropped_tables_stay_dropped_after_replay_restart_or_snapshot() {
         write(4),
         dropped,
     ];
+
     let catch_up = |shard: &Shard| {
         let next = shard.stats().applied.map_or(0, |index| index.0 + 1);
         for (index, entry) in (next..).zip(&log[next as usize..]) {
@@ -176,6 +184,7 @@ fn dropped_tables_stay_dropped_after_replay_restart_or_snapshot() {
         );
         shard.snapshot().unwrap().encode()
     };
+
     let state = catch_up(&shard);
     let killed_before_save = open_on(&disk.kill(), 1).unwrap();
     shard.checkpoint().unwrap();
@@ -184,6 +193,7 @@ fn dropped_tables_stay_dropped_after_replay_restart_or_snapshot() {
     installed
         .install_snapshot(Snapshot::decode(&state).unwrap())
         .unwrap();
+
     for replica in [killed_before_save, killed_after_save, installed] {
         assert_eq!(catch_up(&replica), state);
     }

@@ -239,6 +239,7 @@ fn columns_added_after_a_flush_reduce_the_rows_per_batch() {
     let edit = write_and_flush(&[&shard], 0, &write(1, 1, &written));
     apply(&shard, 2, &Entry::Manifest(edit));
     let view = shard.view();
+
     let mut table = TableSchema::clone(&full_scan().table);
     for i in 0..990 {
         table
@@ -252,6 +253,7 @@ fn columns_added_after_a_flush_reduce_the_rows_per_batch() {
             )
             .unwrap();
     }
+
     let all = ScanRequest::full_table(&Arc::new(table), 8_192);
     let sizes: Vec<usize> = view
         .scan(&all)
@@ -262,6 +264,7 @@ fn columns_added_after_a_flush_reduce_the_rows_per_batch() {
         sizes.len() > 1 && sizes.iter().sum::<usize>() == written.len(),
         "{sizes:?}"
     );
+
     assert_eq!(
         view.latest(&all)
             .unwrap()

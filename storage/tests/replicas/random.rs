@@ -151,6 +151,7 @@ impl Harness {
             .collect();
         self.sequence += 1;
         let chunks = chunked_write(self.sequence, &points);
+
         let mut stored = false;
         for _ in 0..self.rng.random_range(1..4) {
             let mut is_contiguous = true;
@@ -169,6 +170,7 @@ impl Harness {
                     5 => return,
                     _ => {}
                 }
+
                 is_contiguous &= chunk_index == 0 || self.first_table == first_table;
                 let is_complete = is_contiguous
                     && chunk_index + 1 == chunks.len()
@@ -582,6 +584,7 @@ fn replicas_converge_despite_missed_files() {
         Ok(seed) => vec![seed.parse().expect("ALLUVIUM_SEED is a number")],
         Err(_) => (0..CASES).collect::<Vec<u64>>(),
     };
+
     let mut sum = Coverage::default();
     let mut failed = Vec::new();
     for &seed in &seeds {
@@ -605,6 +608,7 @@ fn replicas_converge_despite_missed_files() {
             }
         }
     }
+
     println!("{sum:?}");
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
     let is_covered = |count: u64| seeds.len() == 1 || count > seeds.len() as u64 / 6;

@@ -61,6 +61,7 @@ fn mismatched_bytes_are_rejected_and_leave_no_file() {
         .enumerate()
         .map(|(i, b)| b ^ u8::from(i == 50))
         .collect();
+
     for wrong in [
         &bytes[..bytes.len() - 1],
         &[bytes.as_slice(), b"x"].concat(),
@@ -75,8 +76,10 @@ fn mismatched_bytes_are_rejected_and_leave_no_file() {
         );
         assert_eq!(disk.files(), [], "no file remains");
     }
+
     drop(to.receive_file(&file).unwrap());
     assert_eq!(disk.files(), [], "no file remains");
+
     let outside = FileMeta {
         path: "parquet/../../x.parquet".to_owned(),
         ..file
@@ -118,6 +121,7 @@ fn receive_is_atomic_and_retryable_under_failure_or_power_loss_at_any_io() {
             }
             let received = send(&from, &to, &file);
             disk.clear_faults();
+
             for after in [disk.power_loss(n), disk.kill()] {
                 let reopened = open_on(&after, 2).unwrap();
                 let missing = reopened.missing_files(std::slice::from_ref(&file));
@@ -134,6 +138,7 @@ fn receive_is_atomic_and_retryable_under_failure_or_power_loss_at_any_io() {
                     );
                 }
             }
+
             if received.is_ok() && n > 10 {
                 break;
             }
@@ -143,6 +148,7 @@ fn receive_is_atomic_and_retryable_under_failure_or_power_loss_at_any_io() {
                     "I/O {n}: {received:?}"
                 );
             }
+
             send(&from, &to, &file).unwrap();
             assert_eq!(to.missing_files(std::slice::from_ref(&file)), [], "I/O {n}");
         }
@@ -182,17 +188,20 @@ fn only_known_files_can_be_opened_and_open_files_are_not_deleted() {
         shard.open_for_sending("../shard/MANIFEST"),
         Err(Error::NoSuchFile { .. })
     ));
+
     let bytes = file_contents(&shard, &file);
     let sent = shard.open_for_sending(&file.path).unwrap();
     assert_eq!(sent.read(10, 5).unwrap(), bytes[10..15]);
     assert_eq!(sent.read(file.bytes + 7, 5).unwrap().len(), 0);
     drop(sent);
+
     // A file is readable before and after its flush is applied, and after compaction has replaced
     // it.
     let edit = shard.flush(&catalog()).unwrap().unwrap();
     apply(&shard, 2, &storage::Entry::Manifest(edit));
     let live = shard.files()[0].clone();
     let sent = shard.open_for_sending(&live.path).unwrap();
+
     let edit = write_and_flush(&[&shard], 3, &write(2, 1, &rows("d1", 0..12, 5)));
     apply(&shard, 5, &storage::Entry::Manifest(edit));
     let mut index = 6;
@@ -201,12 +210,14 @@ fn only_known_files_can_be_opened_and_open_files_are_not_deleted() {
         index += 1;
     }
     assert!(!shard.files().contains(&live));
+
     shard.checkpoint().unwrap();
     assert_eq!(sent.read(0, usize::MAX).unwrap().len() as u64, live.bytes);
     assert!(
         shard.open_for_sending(&live.path).is_ok(),
         "the file stays on disk while it is being read"
     );
+
     drop(sent);
     shard.checkpoint().unwrap();
     assert!(matches!(

@@ -54,6 +54,7 @@ fn edit_with_missing_files_has_the_same_outcome_and_keeps_the_rows() {
     assert_eq!(apply(&leader, 2, &edit), [ApplyOutcome::Applied]);
     assert_eq!(apply(&follower, 2, &edit), [ApplyOutcome::Applied]);
     assert_eq!(apply(&follower, 3, &edit), [ApplyOutcome::Ignored]);
+
     let stats = follower.stats();
     assert_eq!(
         (
@@ -70,6 +71,7 @@ fn edit_with_missing_files_has_the_same_outcome_and_keeps_the_rows() {
         ((None, Vec::new()), None),
         "its log is retained"
     );
+
     for result in [
         follower.flush(&catalog()),
         follower.compact(&catalog(), None, FULL),
@@ -80,6 +82,7 @@ fn edit_with_missing_files_has_the_same_outcome_and_keeps_the_rows() {
             "{error}"
         );
     }
+
     let snapshot = follower.snapshot().unwrap();
     assert_eq!(
         snapshot.flushed(),
@@ -108,6 +111,7 @@ fn catching_up_drops_only_the_memtable_rows_that_the_files_cover() {
             .iter()
             .for_each(|(index, entry)| drop(apply(shard, *index, entry)));
     }
+
     let expected = read(&leader.view(), 1);
     assert_eq!(read(&follower.view(), 1), expected);
     let before = follower.view();
@@ -116,6 +120,7 @@ fn catching_up_drops_only_the_memtable_rows_that_the_files_cover() {
         follower.catch_up_from_snapshot(snapshot.clone()).unwrap(),
         CatchUpResult::MissingFiles(leader.files())
     );
+
     send_missing(&leader, &follower, snapshot.files()).unwrap();
     assert_eq!(
         follower.catch_up_from_snapshot(snapshot.clone()).unwrap(),
@@ -131,6 +136,7 @@ fn catching_up_drops_only_the_memtable_rows_that_the_files_cover() {
         (read(&follower.view(), 1), read(&before, 1)),
         (expected.clone(), expected)
     );
+
     assert_eq!(
         follower.catch_up_from_snapshot(snapshot).unwrap(),
         CatchUpResult::Complete,
@@ -159,6 +165,7 @@ fn replica_missing_a_compaction_output_serves_the_inputs_until_it_catches_up() {
         });
         next_index += 3;
     }
+
     while let Some(edit) = leader.compact(&catalog(), None, FULL).unwrap() {
         both.iter().for_each(|shard| {
             assert_eq!(
@@ -170,6 +177,7 @@ fn replica_missing_a_compaction_output_serves_the_inputs_until_it_catches_up() {
     }
     assert!(follower.stats().edits_behind > 0 && follower.stats().files > leader.stats().files);
     assert_eq!(read(&follower.view(), 1), read(&leader.view(), 1));
+
     let open_view = follower.view();
     send_missing(&leader, &follower, leader.snapshot().unwrap().files()).unwrap();
     assert_eq!(
@@ -179,12 +187,14 @@ fn replica_missing_a_compaction_output_serves_the_inputs_until_it_catches_up() {
         CatchUpResult::Complete
     );
     assert_eq!(follower.files(), leader.files());
+
     follower.checkpoint().unwrap();
     assert_eq!(
         read(&open_view, 1),
         read(&leader.view(), 1),
         "a read view pins its files"
     );
+
     drop(open_view);
     follower.checkpoint().unwrap();
     follower.checkpoint().unwrap();
@@ -198,12 +208,14 @@ fn lagging_replica_deletes_received_files_that_were_since_compacted() {
     let follower = open_on(&disk, 2).unwrap();
     let mut log: Vec<Entry> = Vec::new();
     let mut files_per_round = Vec::new();
+
     for round in 0..4 {
         let next_index = log.len() as u64;
         let written = write(round, 1, &rows("d1", 0..12, round as i64));
         let edit = write_and_flush(&[&leader, &follower], next_index, &written);
         send_missing(&leader, &follower, edit.files()).unwrap();
         log.extend([written, Entry::Seal]);
+
         // No compaction output ever reaches the follower.
         let mut next = Some(edit);
         while let Some(edit) = next {
@@ -217,9 +229,11 @@ fn lagging_replica_deletes_received_files_that_were_since_compacted() {
             log.push(entry);
             next = leader.compact(&catalog(), None, FULL).unwrap();
         }
+
         follower.checkpoint().unwrap();
         files_per_round.push(files_under(&disk, "parquet"));
     }
+
     assert!(follower.stats().edits_behind > 0);
     assert_eq!(
         (files_per_round[0].len(), &files_per_round[3]),
@@ -246,6 +260,7 @@ fn replica_rebuilds_files_that_no_replica_has() {
         let both = [&leader, &survivor];
         let mut next_index = 0;
         let mut expected = Rows::new();
+
         for n in 0..4 {
             // Three days, with some rows overwritten.
             let written = rows("d1", 10 * n..10 * n + 45, n);
@@ -262,6 +277,7 @@ fn replica_rebuilds_files_that_no_replica_has() {
             });
             next_index += 3;
         }
+
         if has_flushes {
             while let Some(edit) = leader.compact(&catalog(), None, FULL).unwrap() {
                 both.iter().for_each(|shard| {
@@ -274,6 +290,7 @@ fn replica_rebuilds_files_that_no_replica_has() {
             }
         }
         assert!(survivor.stats().edits_behind > 0);
+
         // Unflushed rows are unaffected.
         apply(&survivor, next_index, &write(9, 1, &rows("d2", 0..3, 9)));
         apply(&survivor, next_index + 1, &Entry::Seal);
@@ -283,6 +300,7 @@ fn replica_rebuilds_files_that_no_replica_has() {
             &write(10, 2, &rows("d2", 0..3, 9)),
         );
         expected.extend(rows("d2", 0..3, 9));
+
         next_index = rebuild_missing_files(&survivor, next_index + 3);
         assert_eq!(
             (read(&survivor.view(), 1), read(&survivor.view(), 2)),
@@ -290,12 +308,14 @@ fn replica_rebuilds_files_that_no_replica_has() {
         );
         let stats = survivor.stats();
         assert_eq!((stats.edits_behind, stats.memtable_rows), (0, 6));
+
         let edit = survivor
             .flush(&catalog())
             .unwrap()
             .expect("a memtable is sealed");
         apply(&survivor, next_index, &Entry::Manifest(edit));
         assert_eq!(read(&survivor.view(), 1), expected);
+
         // A new replica can be initialized from the survivor.
         let new = open_on(&FaultInjectionFileSystem::new(3), 3).unwrap();
         let snapshot = survivor.snapshot().unwrap();
@@ -313,6 +333,7 @@ fn drops_and_retention_take_effect_on_a_lagging_replica() {
     send_missing(&leader, &follower, first.files()).unwrap();
     both.iter()
         .for_each(|shard| drop(apply(shard, 2, &Entry::Manifest(first.clone()))));
+
     let second = write_and_flush(&both, 3, &write(2, 1, &rows("d2", 0..50, 1)));
     let cutoff = Timestamp(START + 40 * HOUR);
     let rest = [
@@ -328,9 +349,11 @@ fn drops_and_retention_take_effect_on_a_lagging_replica() {
             .zip(5..)
             .for_each(|(entry, index)| drop(apply(shard, index, entry)));
     }
+
     assert_eq!(follower.stats().edits_behind, 1);
     assert_eq!(read(&follower.view(), 1), read(&leader.view(), 1));
     assert_eq!(read(&follower.view(), 1).len(), 10 + 5);
+
     both.iter()
         .for_each(|shard| drop(apply(shard, 8, &Entry::DropTables(vec![TableId(1)]))));
     assert_eq!(read(&follower.view(), 1).len(), 0);
@@ -439,6 +462,7 @@ fn snapshot_install_is_atomic_under_failure_or_power_loss_at_any_io() {
             apply(&shard, 2, &first);
             shard.checkpoint().unwrap();
             apply(&shard, 3, &write(2, 2, &rows("d2", 0..12, 2)));
+
             if sticky {
                 disk.fail_from(n, ErrorKind::Other)
             } else {
@@ -446,6 +470,7 @@ fn snapshot_install_is_atomic_under_failure_or_power_loss_at_any_io() {
             }
             let installed = shard.install_snapshot(snapshot.clone());
             disk.clear_faults();
+
             for after in [disk.power_loss(n), disk.kill()] {
                 let reopened = open_on(&after, 2).unwrap();
                 let flushed_index = reopened.flushed().0.unwrap().1.0;
@@ -461,11 +486,13 @@ fn snapshot_install_is_atomic_under_failure_or_power_loss_at_any_io() {
                     "I/O {n}"
                 );
             }
+
             assert_eq!(read(&shard.view(), 2).len(), 12, "I/O {n}");
             if installed.is_ok() {
                 completed = true;
                 break;
             }
+
             // The shard continues with its old state, cleanup is harmless, and a retry installs the
             // snapshot.
             shard.checkpoint().unwrap();

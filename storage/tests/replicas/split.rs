@@ -124,12 +124,14 @@ fn each_row_is_in_one_half_and_all_replicas_create_the_same_child() {
         &combined(&lower, &upper),
         &[2],
     );
+
     let lagging = &shards[2];
     assert_eq!(
         lagging.pending_split(),
         None,
         "a replica with missing files cannot create the child"
     );
+
     for shard in &shards {
         assert_eq!(read(&shard.view(), 1), lower);
         assert_eq!(shard.range(), split.lower());
@@ -139,6 +141,7 @@ fn each_row_is_in_one_half_and_all_replicas_create_the_same_child() {
             [ApplyOutcome::WrongRange { current: Epoch(2) }]
         );
     }
+
     let mut snapshots = Vec::new();
     for (disk, (shard, replica)) in disks.iter().zip(shards.iter().zip(11..)).take(2) {
         create_child(shard, replica).unwrap();
@@ -155,6 +158,7 @@ fn each_row_is_in_one_half_and_all_replicas_create_the_same_child() {
         snapshots.push(child.snapshot().unwrap().encode());
     }
     assert_eq!(snapshots[0], snapshots[1]);
+
     // Both halves deduplicate a retry of a write from before the split, and return its original
     // outcome.
     let Entry::Write(mut parts) = write(1, 1, &upper) else {
@@ -178,6 +182,7 @@ fn compaction_waits_for_the_split_and_then_drops_the_other_halfs_rows() {
     let shard = open_on(&disk, 1).unwrap();
     let (split, lower, upper) = halves();
     let mut next = split_on(&[&shard], split, &combined(&lower, &upper), &[]);
+
     assert!(matches!(
         shard.compact(&catalog(), None, FULL),
         Err(Error::Splitting { .. })
@@ -201,6 +206,7 @@ fn compaction_waits_for_the_split_and_then_drops_the_other_halfs_rows() {
         ),
         [ApplyOutcome::Ignored]
     );
+
     create_child(&shard, 11).unwrap();
     assert_eq!(
         apply(&shard, next + 1, &Entry::SplitDone { child: ShardId(8) }),
@@ -210,6 +216,7 @@ fn compaction_waits_for_the_split_and_then_drops_the_other_halfs_rows() {
         apply(&shard, next + 2, &Entry::SplitDone { child: ShardId(9) }),
         [ApplyOutcome::Applied]
     );
+
     next += 3;
     while let Some(edit) = shard
         .compact(&catalog(), None, CompactionMode::Incremental)
@@ -222,6 +229,7 @@ fn compaction_waits_for_the_split_and_then_drops_the_other_halfs_rows() {
         next += 1;
     }
     shard.checkpoint().unwrap();
+
     assert_eq!(
         shard.stats().file_rows,
         lower.len() as u64,
@@ -249,6 +257,7 @@ fn shared_file_counts_only_each_halfs_own_rows() {
         std::slice::from_ref(file),
         "both halves have the file"
     );
+
     let within = |shard: &Shard, range| {
         let files = shard
             .files_in_range(range, &catalog(), &Arc::default())
@@ -265,6 +274,7 @@ fn shared_file_counts_only_each_halfs_own_rows() {
             .all(|(_, bytes)| (1..file.bytes).contains(bytes)),
         "{halves:?}"
     );
+
     let before = HashRange {
         start: split.start,
         last: split.last,
@@ -275,6 +285,7 @@ fn shared_file_counts_only_each_halfs_own_rows() {
         (lower.len() + upper.len(), file.bytes),
         "the pre-split range counts the entire file"
     );
+
     let ios = disk.io_count();
     assert_eq!(
         [within(&shard, split.lower()), within(&child, split.upper())],
@@ -341,6 +352,7 @@ fn premature_split_is_also_ignored_on_replay() {
         version: Epoch(2),
     });
     let split_done = Entry::SplitDone { child: ShardId(9) };
+
     create_child(&shard, 11).unwrap();
     assert_eq!(apply(&shard, next, &early), [ApplyOutcome::Ignored]);
     assert_eq!(
@@ -348,10 +360,12 @@ fn premature_split_is_also_ignored_on_replay() {
         [ApplyOutcome::Applied]
     );
     shard.checkpoint().unwrap();
+
     let restarted = open_on(&disk.kill(), 1).unwrap();
     assert_eq!(restarted.flushed().0, Some((Term(1), LogIndex(1))));
     assert_eq!(apply(&restarted, next, &early), [ApplyOutcome::Ignored]);
     apply(&restarted, next + 1, &split_done);
+
     for shard in [&shard, &restarted] {
         assert_eq!(
             (shard.range(), shard.is_splitting()),
@@ -593,6 +607,7 @@ fn splitting_replica_rebuilds_lost_files_for_both_halves() {
         let survivor = open_on(&disk, 1).unwrap();
         let both = [&dead, &survivor];
         let (split, lower, upper) = halves();
+
         let edit = Entry::Manifest(write_and_flush(
             &both,
             0,
@@ -606,6 +621,7 @@ fn splitting_replica_rebuilds_lost_files_for_both_halves() {
                 [ApplyOutcome::Applied]
             );
         }
+
         let mut at = 5;
         if is_split_flushed {
             let edit = Entry::Manifest(dead.flush(&catalog()).unwrap().unwrap());
@@ -616,6 +632,7 @@ fn splitting_replica_rebuilds_lost_files_for_both_halves() {
             (survivor.is_splitting(), survivor.pending_split()),
             (true, None)
         );
+
         at = rebuild_missing_files(&survivor, at);
         if !is_split_flushed {
             let edit = survivor.flush(&catalog()).unwrap().unwrap();
@@ -624,6 +641,7 @@ fn splitting_replica_rebuilds_lost_files_for_both_halves() {
                 [ApplyOutcome::Applied]
             );
         }
+
         create_child(&survivor, 11).unwrap();
         let child = open_child(&disk, 11);
         for table in [1, 2] {
@@ -678,11 +696,13 @@ fn split_resumes_after_a_restart_at_any_point() {
             Entry::Manifest(edit),
         ]
     };
+
     let disk = FaultInjectionFileSystem::new(8);
     let shard = open_on(&disk, 1).unwrap();
     apply(&shard, 0, &write(1, 1, &combined(&lower, &upper)));
     apply(&shard, 1, &Entry::Split(split));
     let edit = shard.flush(&catalog()).unwrap().unwrap();
+
     // Until the edit is saved, log replay restores the split. Afterwards the manifest does.
     let restarted = open_on(&disk.kill(), 1).unwrap();
     for (index, entry) in entries(edit.clone()).iter().enumerate().take(2) {
@@ -692,6 +712,7 @@ fn split_resumes_after_a_restart_at_any_point() {
         (restarted.range(), read(&restarted.view(), 1)),
         (split.lower(), lower.clone())
     );
+
     apply(&shard, 2, &Entry::Manifest(edit));
     shard.checkpoint().unwrap();
     for disk in [disk.kill(), disk.power_loss(3)] {

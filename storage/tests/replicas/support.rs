@@ -51,6 +51,7 @@ pub(crate) fn catalog() -> Catalog {
         view_names: Default::default(),
         tables: BTreeMap::new(),
     };
+
     for id in TABLES {
         let table_name = match id {
             1 => "phone".to_owned(),
@@ -76,6 +77,7 @@ pub(crate) fn catalog() -> Catalog {
         }
         database.tables.insert(table_name.into(), Arc::new(table));
     }
+
     Catalog {
         version: 1,
         databases: [(database.name.clone(), Arc::new(database))].into(),
@@ -105,6 +107,7 @@ pub(crate) fn write(sequence: u64, table: u32, rows: &Rows) -> Entry {
         .fields()
         .map(|c| c.id)
         .collect();
+
     let mut batch = PointBatch::new(TableId(table), 3);
     let mut a = (Vec::new(), Bitmap::default());
     let mut b = (Vec::new(), Bitmap::default());
@@ -117,6 +120,7 @@ pub(crate) fn write(sequence: u64, table: u32, rows: &Rows) -> Entry {
             column.1.push(value.is_some());
         }
     }
+
     for (id, (values, valid)) in fields.into_iter().zip([a, b]) {
         if valid.count() > 0 {
             batch.columns.push(FieldColumn {
@@ -126,6 +130,7 @@ pub(crate) fn write(sequence: u64, table: u32, rows: &Rows) -> Entry {
             });
         }
     }
+
     Entry::Write(vec![ShardWrite {
         producer_id: 5,
         sequence,

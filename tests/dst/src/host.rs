@@ -206,6 +206,7 @@ async fn send_requests(shared: &Shared, node: &Cluster, seed: u64) -> Result<()>
     let mut sequence = 0usize;
     // An erased device is replaced by one with the next generation in its id.
     let mut generations = [0; DEVICES_PER_WRITER as usize];
+
     loop {
         sleep(Duration::from_millis(rng.random_range(20..500))).await;
         if !shared.borrow().is_writing {
@@ -216,11 +217,13 @@ async fn send_requests(shared: &Shared, node: &Cluster, seed: u64) -> Result<()>
             earlier.send(node, seed).await?;
             continue;
         }
+
         let number = rng.random_range(0..DEVICES_PER_WRITER) as usize;
         let device = match generations[number] {
             0 => format!("{seed:x}-{number}"),
             generation => format!("{seed:x}.{generation}-{number}"),
         };
+
         let has_lifecycle = shared.borrow().has_lifecycle_requests;
         match has_lifecycle.then(|| rng.random_range(0..200)) {
             Some(0) => {
@@ -261,6 +264,7 @@ async fn send_requests(shared: &Shared, node: &Cluster, seed: u64) -> Result<()>
                 history.push(Request::Write(sequence, rows));
             }
         }
+
         sequence += 1;
     }
 }

@@ -94,6 +94,7 @@ pub fn inject(world: &mut World, fault: &Fault) -> Result<()> {
             while disk.io_count() < last_io && world.elapsed() < deadline {
                 world.step()?;
             }
+
             hosts.iter().for_each(|&host| world.cut_power(host));
             world.run_for(SECOND)?;
             hosts.iter().for_each(|&host| world.start(host));
@@ -138,6 +139,7 @@ pub fn inject(world: &mut World, fault: &Fault) -> Result<()> {
                     .iter()
                     .find(|node| node.name == name && node.state == NodeState::Active)?
                     .id;
+
                 let shard = shards[choice % shards.len()];
                 let current = node.metadata().replicas(shard);
                 let others = current.iter().copied().filter(|node| *node != target);
@@ -179,6 +181,7 @@ pub fn inject(world: &mut World, fault: &Fault) -> Result<()> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -209,6 +212,7 @@ fn lose_data(world: &mut World, host: usize, loss: Loss, stale_peer: Option<usiz
     let old_disk = world.copy_disk(host);
     world.run_for(3 * SECOND)?;
     world.wait_until_healthy()?;
+
     let mut stopped = Vec::new();
     if let Some(stale_peer) = stale_peer {
         world.partition(&[stale_peer]);
@@ -220,6 +224,7 @@ fn lose_data(world: &mut World, host: usize, loss: Loss, stale_peer: Option<usiz
         .chain([&host])
         .for_each(|&host| world.kill(host));
     world.heal();
+
     let disk = world.hosts[host].disk.clone();
     let dir = Path::new(DATA_DIR);
     match loss {
@@ -237,6 +242,7 @@ fn lose_data(world: &mut World, host: usize, loss: Loss, stale_peer: Option<usiz
             }
         }
     }
+
     // The damage must not be undone by a later power loss.
     world.hosts[host].disk = world.hosts[host].disk.synced();
     world.start(host);

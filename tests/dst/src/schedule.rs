@@ -151,6 +151,7 @@ fn random_fault(rng: &mut SmallRng, nodes: usize) -> Fault {
         .clone();
     let duration = random_duration(rng, 12);
     let choice = rng.random_range(0..100);
+
     match rng.random_range(0..16) {
         0 | 1 => Fault::Crash { hosts, duration },
         2..=4 => Fault::PowerLoss {

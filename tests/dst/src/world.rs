@@ -193,6 +193,7 @@ pub fn simulate<T: Send>(
             PANIC.with_borrow_mut(|first| _ = first.get_or_insert_with(|| panic.to_string()));
             default_hook(panic);
         }));
+
         let timer: fn(&mut Writer<'_>) -> std::fmt::Result = |out| {
             write!(
                 out,
@@ -207,6 +208,7 @@ pub fn simulate<T: Send>(
             .with_test_writer()
             .init();
     });
+
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new()
             .stack_size(64 << 20)
@@ -235,6 +237,7 @@ impl World {
             .tcp_capacity(4_096)
             .enable_random_order()
             .build();
+
         let shared = Shared::default();
         let mut rng = SmallRng::seed_from_u64(seed);
         let names = (1..=topology.storage_nodes)
@@ -259,6 +262,7 @@ impl World {
                 restart_at: None,
             });
         }
+
         shared.borrow_mut().is_writing = true;
         World {
             hosts,
@@ -383,12 +387,14 @@ impl World {
         if self.hosts[index].calls.is_some() {
             return;
         }
+
         let is_storage = index != self.ingest();
         let initial_nodes = self.topology.storage_nodes.min(3);
         let join = self.hosts[..initial_nodes]
             .iter()
             .map(|host| format!("{}:{PORT}", host.name))
             .collect();
+
         let host = &mut self.hosts[index];
         let peers = PeerOptions {
             roles: if is_storage { "storage" } else { "ingest" }
@@ -407,6 +413,7 @@ impl World {
             server: PeerServer::new(PeerSecurity::default()),
             network: self.network.clone(),
         };
+
         let options = ClusterOptions {
             fs: Arc::new(host.disk.clone()),
             shards: self.topology.shards,
@@ -424,6 +431,7 @@ impl World {
                 self.rng.random(),
             )
         };
+
         let (calls, receiver) = mpsc::channel(16);
         (host.calls, host.restart_at) = (Some(calls), None);
         self.shared.borrow_mut().hosts[index].launch = Some((options, receiver));
@@ -682,12 +690,14 @@ impl World {
         let ingest = self.node(self.ingest());
         let map = ingest.context("the ingest node is stopped")?.shard_map();
         let leader_reports = self.leader_reports();
+
         for range in &map.ranges {
             let shard = range.shard;
             let version = range.version;
             let status = leader_reports
                 .get(&shard)
                 .context("a shard has no leader")?;
+
             let mut copies = Vec::new();
             for name in &status.replicas {
                 let host = self
@@ -701,6 +711,7 @@ impl World {
                     host::scan(&view, &host::open_table(&node).await)
                 })??);
             }
+
             ensure!(
                 copies.iter().all(|rows| *rows == copies[0]),
                 "the replicas of shard {shard} differ"
@@ -712,6 +723,7 @@ impl World {
                 );
             }
         }
+
         Ok(all)
     }
 }

@@ -263,6 +263,7 @@ fn returning_node_reuses_the_files_of_shards_that_move_back() -> Result<()> {
             world.call(world.ingest(), async |node| {
                 node.maintenance_service().compact(None).await
             })??;
+
             world.kill(2);
             world.wait_until("its replicas are rebuilt", |world| {
                 world
@@ -271,6 +272,7 @@ fn returning_node_reuses_the_files_of_shards_that_move_back() -> Result<()> {
                     .all(|shard| !shard.replicas.contains(&"s3".to_owned()))
                     && world.is_healthy()
             })?;
+
             let disk = world.hosts[2].disk.clone();
             let before = files(world, 2, ".parquet");
             ensure!(!before.is_empty());
@@ -286,6 +288,7 @@ fn returning_node_reuses_the_files_of_shards_that_move_back() -> Result<()> {
                 &shard_dir.join("data/incoming"),
                 std::io::ErrorKind::PermissionDenied,
             );
+
             world.start(2);
             world.wait_until("shards have moved back", |world| {
                 world
@@ -299,6 +302,7 @@ fn returning_node_reuses_the_files_of_shards_that_move_back() -> Result<()> {
                 files(world, 2, ".parquet") == before,
                 "files were deleted or fetched"
             );
+
             disk.clear_faults();
             Ok(())
         },

@@ -22,12 +22,14 @@ pub(crate) fn check(data: &[u8]) {
     let [flags, limit, chunk_size, body @ ..] = data else {
         return;
     };
+
     let encoding = if flags & 1 == 1 {
         Encoding::Gzip
     } else {
         Encoding::Identity
     };
     let limit = u64::from(*limit) * 64;
+
     let unchunked = read_chunked(body, body.len().max(1), encoding, limit);
     let chunked = read_chunked(body, usize::from(*chunk_size).max(1), encoding, limit);
     match (&unchunked, &chunked) {
@@ -36,6 +38,7 @@ pub(crate) fn check(data: &[u8]) {
         (Err(_), Err(_)) => {}
         _ => panic!("unchunked: {unchunked:?}, in chunks of {chunk_size}: {chunked:?}"),
     }
+
     match (encoding, unchunked) {
         (Encoding::Identity, Ok(read)) => assert!(read == body && read.len() as u64 <= limit),
         (Encoding::Identity, Err(error)) => {

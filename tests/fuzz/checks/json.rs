@@ -33,6 +33,7 @@ pub(crate) fn check(body: &[u8]) {
             return;
         }
     };
+
     let syntax_error = parsed
         .rejected
         .iter()
@@ -43,6 +44,7 @@ pub(crate) fn check(body: &[u8]) {
             "{syntax_error:?}"
         );
     }
+
     if parsed.rejected_count == 0 {
         let records = values
             .iter()
@@ -79,6 +81,7 @@ fn decode(body: &[u8]) -> (ParsedBody, TableSchema) {
             map: None,
             permit: None,
         };
+
         let parsed = parser
             .decode(&JsonDecoder::new("m"), body, &options)
             .expect("a small body does not exceed the memory limit");
@@ -96,6 +99,7 @@ fn decode(body: &[u8]) -> (ParsedBody, TableSchema) {
             );
         }
     }
+
     panic!("the first pass must report all schema changes");
 }
 

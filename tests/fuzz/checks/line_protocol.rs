@@ -105,6 +105,7 @@ pub(crate) fn check(data: &[u8]) {
     let Some((&flags, rest)) = data.split_first() else {
         return;
     };
+
     let limits = if flags & 16 == 0 {
         LineLimits::default()
     } else {
@@ -121,6 +122,7 @@ pub(crate) fn check(data: &[u8]) {
         cutoff: (flags & 4 != 0).then_some(Timestamp(0)),
         limits,
     };
+
     let mut parser = Parser::new();
     let mut bodies: Vec<&[u8]> = rest.split(|&b| b == 0xfe).collect();
     let body = bodies.pop().expect("split yields at least one slice");
@@ -128,6 +130,7 @@ pub(crate) fn check(data: &[u8]) {
         database.parse(&mut parser, body);
     }
     check_coalesced(&database, &mut parser, rest);
+
     let before = database.schema.clone();
     let parsed = database.parse(&mut parser, body);
     let after = std::mem::replace(&mut database.schema, before);
@@ -139,6 +142,7 @@ pub(crate) fn check(data: &[u8]) {
         database.parse(&mut parser, body),
         "cached series parse like new ones"
     );
+
     assert_eq!(
         parsed.rows,
         parsed.batches.iter().map(|b| b.batch.rows()).sum::<usize>()
@@ -157,6 +161,7 @@ pub(crate) fn check(data: &[u8]) {
         keys.dedup();
         assert_eq!(keys.len(), parsed.batch.series(), "series keys are unique");
     }
+
     if flags == 0 {
         compare_with_reference(body);
     }
@@ -176,6 +181,7 @@ fn check_coalesced(database: &TestDatabase, parser: &mut Parser, bodies: &[u8]) 
         })
         .collect();
     let coalesced = parser.parse_bodies(&bodies, &options);
+
     let mut joined = Vec::new();
     let mut has_all_times = true;
     for (body, accepted) in bodies.iter().zip(&coalesced.accepted) {
@@ -193,6 +199,7 @@ fn check_coalesced(database: &TestDatabase, parser: &mut Parser, bodies: &[u8]) 
             has_all_times &= separate.base_timestamp.is_none();
         }
     }
+
     // Missing timestamps are assigned by line number within each body, so they would differ.
     if has_all_times {
         assert_eq!(
@@ -211,6 +218,7 @@ fn compare_with_reference(line: &[u8]) {
     if line.len() > 1_000 || line.contains(['\\', '"', '\n', '\r', '\t', '\0', '\u{feff}']) {
         return;
     }
+
     let mut database = TestDatabase {
         schema: None,
         precision: Precision::Nanosecond,
@@ -223,6 +231,7 @@ fn compare_with_reference(line: &[u8]) {
     if ours.rows == 0 {
         return;
     }
+
     let batch = &ours.batches[0].batch;
     let schema = database.schema.expect("a parsed row has a table");
     let table = &schema.tables[theirs.series.measurement.as_str()];
@@ -235,6 +244,7 @@ fn compare_with_reference(line: &[u8]) {
         table.tags().len(),
         theirs.series.tag_set.as_ref().map_or(0, |tags| tags.len())
     );
+
     let last: BTreeMap<String, &FieldValue<'_>> = theirs
         .field_set
         .iter()
@@ -254,6 +264,7 @@ fn compare_with_reference(line: &[u8]) {
             .iter()
             .find(|c| c.id == id)
             .expect("every field has a value");
+
         let same = match (&column.values, value) {
             (Values::F64(ours), FieldValue::F64(theirs)) => ours[0].to_bits() == theirs.to_bits(),
             (Values::I64(ours), FieldValue::I64(theirs)) => ours[0] == *theirs,

@@ -86,6 +86,7 @@ impl TestNode {
             let now = now.clone();
             Arc::new(move || Timestamp(now.load(Ordering::Relaxed)))
         };
+
         let cluster = Cluster::start(ClusterOptions {
             shards: config.shards,
             flush_bytes: FLUSH_BYTES,
@@ -99,9 +100,11 @@ impl TestNode {
         })
         .await
         .unwrap();
+
         let mut options = QueryOptions::new(dir.path().join("spill"), clock);
         configure(&mut options);
         let started = cluster.this_node().started;
+
         let blocker: Arc<Mutex<Option<Receiver<()>>>> = Arc::default();
         let shared_blocker = blocker.clone();
         let sources = SystemSources {
@@ -139,6 +142,7 @@ impl TestNode {
                 }]
             }),
         };
+
         let engine = Engine::new(cluster.clone(), options, sources).unwrap();
         TestNode {
             engine,
@@ -194,11 +198,13 @@ impl TestNode {
                 .await
                 .unwrap();
         }
+
         let points: Vec<Point> = lines
             .lines()
             .filter(|l| !l.trim().is_empty())
             .map(Point::parse)
             .collect();
+
         let mut tables: BTreeMap<&str, Vec<NewColumn>> = BTreeMap::new();
         for point in &points {
             let columns = tables.entry(&point.table).or_default();
@@ -211,6 +217,7 @@ impl TestNode {
                 field: Some(column_type(v)),
             }));
         }
+
         let tables = tables
             .into_iter()
             .map(|(name, columns)| (name.into(), columns))
@@ -251,6 +258,7 @@ impl TestNode {
                 .shard;
             shard_batches.entry(shard).or_default().push(batch);
         }
+
         for (shard, batches) in shard_batches {
             let range_version = self
                 .cluster
@@ -343,6 +351,7 @@ impl Point {
                 .find(|(n, _)| n == name)
                 .map(|(_, v)| v.as_str())
         };
+
         // A point may omit a tag, including the routing tag. Its position in the key is then empty.
         let mut by_position: BTreeMap<u16, &str> = BTreeMap::new();
         for column in table.tags() {
@@ -358,6 +367,7 @@ impl Point {
                 .flat_map(|last| 0..=last)
                 .map(|p| by_position.get(&p).copied()),
         );
+
         let mut batch = PointBatch::new(TableId(table.id.0), table.version);
         batch.push_series(key.as_bytes());
         batch.row_series.push(0);
@@ -380,6 +390,7 @@ impl Point {
                 valid: None,
             });
         }
+
         (key.as_bytes().to_vec(), batch)
     }
 }

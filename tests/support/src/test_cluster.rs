@@ -66,6 +66,7 @@ impl TestCluster {
             .map(|l| l.local_addr().unwrap().to_string())
             .collect();
         let voters = roles.iter().filter(|r| r.storage).count() as u32;
+
         let mut shutdown_senders = Vec::new();
         let mut starting = Vec::new();
         let interceptor = Arc::<RequestInterceptor>::default();
@@ -97,6 +98,7 @@ impl TestCluster {
                     }
                 }
             };
+
             listener.set_nonblocking(true).unwrap();
             let (close, closed) = watch::channel(false);
             shutdown_senders.push(close);
@@ -109,6 +111,7 @@ impl TestCluster {
                 handler,
                 closed,
             ));
+
             let peers = PeerOptions {
                 roles,
                 http: format!("127.0.0.1:{}", 1 + i),
@@ -129,6 +132,7 @@ impl TestCluster {
                 peers: Some(peers),
                 seed: 100 + i as u64,
             };
+
             let configure = &configure;
             starting.push(async move {
                 let node = TestNode::setup(config, configure).await;
@@ -136,6 +140,7 @@ impl TestCluster {
                 Some(node)
             });
         }
+
         let nodes = tokio::time::timeout(TIMEOUT, futures::future::join_all(starting))
             .await
             .expect("the cluster did not start in time");
@@ -144,6 +149,7 @@ impl TestCluster {
             shutdown_senders,
             interceptor,
         };
+
         for node in test_cluster.running_nodes() {
             for shard in node.cluster.metadata().shards() {
                 test_cluster

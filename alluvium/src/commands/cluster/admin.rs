@@ -201,6 +201,7 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
     let status = fetch_status(&args.server.client()?).await?;
     let nodes = node_rows(&status);
     let shards = shard_rows(&status);
+
     let mut out = std::io::stdout();
     if format == OutputFormat::Json {
         let all = json!({
@@ -227,6 +228,7 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
             }
         }
     }
+
     match describe_problems(&status) {
         None => Ok(()),
         Some(reason) => Err(ExitError::Failed(reason).into()),
@@ -241,6 +243,7 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
         .partition(|s| status.unavailable_reason(s).is_some());
     let degraded = others.iter().filter(|s| s.stopped.is_some()).count();
     let total = status.shards.len();
+
     let is_only_stalled = |s: &&ShardStatus| {
         status
             .unavailable_reason(&ShardStatus {
@@ -260,6 +263,7 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
             unavailable.len()
         )
     });
+
     let degraded = (degraded > 0).then(|| {
         format!(
             "{degraded} of {total} shards have a stopped replica and may lose quorum if another \
@@ -267,6 +271,7 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
              after any other error, see the log of its node and restart it"
         )
     });
+
     let stalled: BTreeSet<&str> = status
         .shards
         .iter()
@@ -280,6 +285,7 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
             Vec::from_iter(stalled).join(" ")
         )
     });
+
     let metadata_problem = status.metadata_error.as_ref().map(|reason| {
         format!(
             "metadata changes (tables, columns, databases, tokens, shard moves) are unavailable: \
@@ -287,6 +293,7 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
              alluvium cluster recover --accept-loss metadata"
         )
     });
+
     let under_replicated = others
         .iter()
         .filter(|shard| describe_shortfall(shard).is_some())
@@ -294,6 +301,7 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
     let under_replicated = (under_replicated > 0).then(|| format!(
     "{under_replicated} of {total} shards are under-replicated: start or replace the unhealthy \
              nodes before stopping another one"));
+
     let metadata_shortfall = status
         .health
         .metadata
@@ -301,10 +309,12 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
         .and_then(Replication::describe_shortfall)
         .map(|shortfall| format!("the metadata group is under-replicated: {shortfall}. Start or replace the node, or \
                  remove a dead one with 'alluvium cluster drain NODE'"));
+
     let diverged = status.health.diverged.iter().map(|(node, rolled_back)| format!(
     "{node} has diverged and is excluded: {rolled_back} was started from an older copy of its \
              data, so {node} may hold acknowledged writes that the others have lost. Its data is \
              untouched; see \"A node has diverged\" in docs/guides/recover.md"));
+
     let problems: Vec<String> = diverged
         .chain(unavailable)
         .chain(degraded)
@@ -376,6 +386,7 @@ fn node_rows(status: &ClusterStatus) -> Vec<Value> {
         (state, true) => state.to_owned(),
         (_, false) => UNRESPONSIVE_STATE.to_owned(),
     };
+
     let row = |n: &NodeStatus| {
         let leads = status
             .shards
@@ -388,6 +399,7 @@ fn node_rows(status: &ClusterStatus) -> Vec<Value> {
             .filter(|s| s.replicas.contains(&n.name))
             .count();
         let stores_shards = n.is_storage() || leads + holds > 0;
+
         json!({
             "node": n.name,
             "roles": n.roles,
@@ -402,6 +414,7 @@ fn node_rows(status: &ClusterStatus) -> Vec<Value> {
             "incarnation": n.incarnation,
         })
     };
+
     // Hide dead nodes whose name was reused by a node that rejoined with an empty disk.
     let is_replaced = |n: &&NodeStatus| {
         n.state == "gone"
@@ -410,6 +423,7 @@ fn node_rows(status: &ClusterStatus) -> Vec<Value> {
                 .iter()
                 .any(|other| other.name == n.name && other.state != "gone")
     };
+
     status
         .nodes
         .iter()
@@ -505,11 +519,13 @@ pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
     struct SplitResponse {
         new_shard: u32,
     }
+
     let client = args.server.client()?;
     let mut err = std::io::stderr();
     let request = serde_json::json!({"shard": args.shard, "at": args.at.map(|at| at.to_string())});
     let SplitResponse { new_shard } =
         serde_json::from_slice(&client.post_json("/cluster/v1/split", &request).await?)?;
+
     if !args.wait {
         return Ok(writeln!(
             err,
@@ -518,6 +534,7 @@ pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
             args.shard
         )?);
     }
+
     let bar = ProgressBar::new_spinner().with_message(format!(
         "splitting shard {} (new shard: {new_shard})",
         args.shard
@@ -532,6 +549,7 @@ pub(super) async fn split(args: SplitArgs) -> anyhow::Result<()> {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     bar.finish_and_clear();
+
     Ok(writeln!(
         err,
         "shard {} was split (new shard: {new_shard})",
@@ -544,6 +562,7 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     let mut err = std::io::stderr();
     let request = json!({"node": args.node, "stop": args.cancel});
     client.post_json("/cluster/v1/drain", &request).await?;
+
     if args.cancel {
         return Ok(writeln!(
             err,
@@ -558,6 +577,7 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
             args.node
         )?);
     }
+
     let mut bar = None::<ProgressBar>;
     let mut last_reported = None;
     let mut active_polls = 0;
@@ -573,6 +593,7 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
                 )
         });
         bar.set_position(bar.length().unwrap_or(remaining).saturating_sub(remaining));
+
         if status.is_removable(&args.node) {
             bar.finish_and_clear();
             return Ok(writeln!(
@@ -581,6 +602,7 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
                 args.node
             )?);
         }
+
         let is_active = status
             .nodes
             .iter()
@@ -594,6 +616,7 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
             ))
             .into());
         }
+
         let blocker = status.metadata_error.or_else(|| {
             (remaining == 0)
                 .then(|| format!("{} is still a member of the metadata group", args.node))
@@ -690,6 +713,7 @@ pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
             format_shard_recovery(&serde_json::from_slice(&response)?)
         }
     };
+
     Ok(writeln!(std::io::stdout(), "{message}")?)
 }
 
@@ -715,10 +739,12 @@ fn format_metadata_recovery(recovered: &RecoveredMetadata, server_url: Option<&s
             String::new(),
         ),
     };
+
     let commands: String = shards
         .iter()
         .map(|shard| format!("\n  alluvium cluster recover --accept-loss {shard}{url_flag}"))
         .collect();
+
     format!(
         "metadata: removed {}\n\
          lost: any changes committed after log entry {entry} (databases, tables, columns, created \
@@ -744,6 +770,7 @@ fn format_shard_recovery(recovered: &ShardRecoveryReport) -> String {
     } else {
         lost.join(", ")
     };
+
     match log_end {
         None => format!(
             "shard {shard}: removed {lost}\nlost: all rows with {range}\nrestarted empty on {node}"
@@ -839,6 +866,7 @@ mod tests {
             entry: 41,
             shards: vec![0, 2],
         };
+
         let message = format_metadata_recovery(&recovered, Some("http://s3:2558"));
         assert!(
             message.starts_with(
@@ -852,6 +880,7 @@ mod tests {
             })
             .concat();
         assert!(message.ends_with(&next), "{message}");
+
         let message = format_metadata_recovery(&recovered, None);
         assert!(
             message.contains(
@@ -860,6 +889,7 @@ mod tests {
             ),
             "{message}"
         );
+
         recovered.shards.clear();
         assert!(
             format_metadata_recovery(&recovered, None)

@@ -48,6 +48,7 @@ pub(crate) fn run(args: ClusterArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
+
     let result = runtime.block_on(async {
         match args.command {
             ClusterCommand::Dev(args) => dev::run(args).await,
@@ -64,6 +65,7 @@ pub(crate) fn run(args: ClusterArgs) -> anyhow::Result<()> {
             }
         }
     });
+
     // Do not wait for a terminal write that may still be blocked.
     runtime.shutdown_background();
     result

@@ -116,10 +116,12 @@ async fn run_on_node(
         std::io::stderr(),
         "alluvium demo · temporary node at {url} · data in {dir}"
     )?;
+
     let server = args.server(url, DATABASE);
     if args.once {
         return until_signal(signals, tour::run(&server)).await;
     }
+
     let mut fleet = LiveFleet::new(vec![server.client()?]);
     until_signal(signals, fleet.load_history()).await?;
     let psql = node
@@ -127,6 +129,7 @@ async fn run_on_node(
         .postgres
         .map(|address| format!("  psql     psql postgresql://{address}/{DATABASE}\n"));
     print_next_steps(url, &psql.unwrap_or_default())?;
+
     tokio::select! {
         () = fleet.write_forever() => {}
         _ = signals.next() => {}
@@ -145,6 +148,7 @@ async fn run_on_cluster(
         std::io::stderr(),
         "alluvium demo · temporary cluster of 9 nodes · data in {dir}"
     )?;
+
     until_signal(signals, cluster.start()).await?;
     let ingest_urls = cluster.urls("ingest");
     let query_urls = cluster.urls("query");
@@ -152,11 +156,13 @@ async fn run_on_cluster(
         let server = args.server(&ingest_urls[0], DATABASE);
         return until_signal(signals, tour::run(&server)).await;
     }
+
     let clients = ingest_urls
         .iter()
         .map(|url| args.server(url, DATABASE).client());
     let mut fleet = LiveFleet::new(clients.collect::<Result<_, _>>()?);
     until_signal(signals, fleet.load_history()).await?;
+
     let failover = format!(
         "  kill     kill -9 PID, and watch the Cluster page; the PIDs are in {dir}/cluster.json\n  \
          restart  alluvium cluster dev --data-dir {dir} --restart ID\n"

@@ -59,6 +59,7 @@ pub(super) async fn run(server: &ServerArgs) -> anyhow::Result<()> {
         duplicate_pct: 1.0,
         offline_pct: 5.0,
     };
+
     let send_options = SendOptions {
         urls: vec![server.connection.url.clone()],
         database: server.db.clone(),
@@ -74,11 +75,13 @@ pub(super) async fn run(server: &ServerArgs) -> anyhow::Result<()> {
         duration: None,
         retry_timeout: Duration::from_secs(30),
     };
+
     let client = server.client()?;
     // Send an empty write to fail fast if the token is missing or scoped to another database.
     client
         .send(Method::POST, "/write", &[("db", &server.db)], &[], "")
         .await?;
+
     writeln!(
         out,
         "\n\
@@ -87,6 +90,7 @@ pub(super) async fn run(server: &ServerArgs) -> anyhow::Result<()> {
     )?;
     let (report, mut simulation) = run_simulation(fleet, send_options).await?;
     writeln!(out, "{}", format_summary(&report))?;
+
     for (title, sql) in EXAMPLE_QUERIES {
         writeln!(out, "\n{title}\n\n{sql};")?;
         let summary_line = execute_and_print(
@@ -101,6 +105,7 @@ pub(super) async fn run(server: &ServerArgs) -> anyhow::Result<()> {
         .await?;
         writeln!(out, "{summary_line}")?;
     }
+
     writeln!(
         out,
         "\nVerifying that the stored data matches the acknowledged writes exactly:"

@@ -60,6 +60,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
             manifest::find_manifests(&LocalFileSystem, &args.path)?,
         )
     };
+
     // A shard has no manifest until its first flush, so a valid data directory may contain none.
     let is_data_dir = dir.join("shards").is_dir() || dir.join("identity").is_file();
     anyhow::ensure!(
@@ -67,6 +68,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
         "no manifest found in {}; expected a data directory or a shard directory",
         dir.display()
     );
+
     // A standalone shard directory has no catalog, so names are derived from the file paths.
     let disk: Arc<dyn FileSystem> = Arc::new(LocalFileSystem);
     let catalog = if is_data_dir {
@@ -74,6 +76,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
     } else {
         Arc::default()
     };
+
     let mut rows = Vec::new();
     for shard in manifests {
         let manifest = shard.manifest?;
@@ -85,11 +88,13 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
             .filter(|file| !catalog.is_dropped(file.table) && !file.is_last_values());
         rows.extend(live.map(|file| file_row(&shard.dir, shard_id, file, &catalog)));
     }
+
     let unlisted = if is_data_dir && !args.path.is_file() {
         cluster::find_shards_without_manifest(&disk, dir)?
     } else {
         Vec::new()
     };
+
     // Defer the print error: reporting corruption takes precedence over a broken pipe.
     let print_result = format::print(
         &mut std::io::stdout().lock(),
@@ -103,6 +108,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
             &format!("corrupt  {}: {reason}", path.display()),
         )?;
     }
+
     match unlisted.len() {
         0 => print_result,
         _ => Err(ExitError::Failed(format!(

@@ -38,8 +38,10 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
         "{0} is a directory; run 'alluvium inspect manifest {0}' to list its files",
         args.path.display()
     );
+
     let file = sst::inspect(&LocalFileSystem, &path)?;
     let columns: Vec<Value> = file.columns.iter().map(column_row).collect();
+
     let mut out = std::io::stdout();
     match OutputFormat::or_default(args.format) {
         OutputFormat::Json => {
@@ -55,6 +57,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
         }
         format => {
             format::print(&mut out, format, &COLUMNS, &columns)?;
+
             // Print the summary below a table. For machine-readable formats it goes to stderr.
             let mut out: Box<dyn Write> = if format == OutputFormat::Table {
                 Box::new(out)
@@ -68,6 +71,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
                 "{rows} rows · {} row groups · {bytes} bytes · checksum {:016x}",
                 file.row_groups, file.checksum
             )?;
+
             if let Some((min, max)) = file.times {
                 writeln!(
                     out,
@@ -76,6 +80,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
                     format_timestamp(max)
                 )?;
             }
+
             let manifest_status = match file.manifest_entry {
                 Some(_) => "file matches its manifest entry",
                 None => "file is not referenced by any manifest, so it is not live",
@@ -93,6 +98,7 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
             }
         }
     }
+
     Ok(())
 }
 

@@ -59,10 +59,12 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
         "{} is not a file or directory",
         args.path.display()
     );
+
     let logs = match list_wal_dirs(&dir)? {
         none if none.is_empty() => vec![dir],
         logs => logs,
     };
+
     let mut rows = Vec::new();
     let mut corruption = Vec::new();
     for log in &logs {
@@ -80,11 +82,13 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
         );
         corruption.extend(report.corruption);
     }
+
     anyhow::ensure!(
         !rows.is_empty() || !corruption.is_empty(),
         "no WAL segments found in {}",
         args.path.display()
     );
+
     // Defer the print error: reporting corruption takes precedence over a broken pipe.
     let print_result = format::print(
         &mut std::io::stdout().lock(),
@@ -95,6 +99,7 @@ pub(super) fn run(args: &WalArgs) -> anyhow::Result<()> {
     for error in &corruption {
         print_line(std::io::stderr(), &format!("corrupt  {error}"))?;
     }
+
     match corruption.len() {
         0 => print_result,
         n => Err(ExitError::Failed(format!("{n} of {} WALs are corrupt", logs.len())).into()),

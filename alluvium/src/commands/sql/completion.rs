@@ -194,6 +194,7 @@ async fn load_names(client: &Client) -> Option<Vec<CatalogName>> {
             );
         }
     }
+
     Some(loaded)
 }
 
@@ -223,6 +224,7 @@ impl Completer for SqlCompleter {
                 at + before[at..].chars().next().map_or(1, char::len_utf8)
             });
         let word = &before[start..];
+
         // Replace an opening quote too, since suggestions include their own quotes.
         let span = Span::new(
             start - usize::from(before[..start].ends_with('"')),
@@ -235,6 +237,7 @@ impl Completer for SqlCompleter {
             append_whitespace: !matches!(kind, "function" | "database"),
             ..Suggestion::default()
         };
+
         if word.is_empty() {
             return CompletionResult::fresh(Vec::new());
         }
@@ -243,6 +246,7 @@ impl Completer for SqlCompleter {
                 && candidate.is_char_boundary(word.len())
                 && candidate[..word.len()].eq_ignore_ascii_case(word)
         };
+
         let mut suggestions: Vec<Suggestion> = Vec::new();
         if word.starts_with('\\') {
             suggestions.extend(
@@ -253,6 +257,7 @@ impl Completer for SqlCompleter {
             );
             return CompletionResult::fresh(suggestions);
         }
+
         if let Ok(names) = self.names.read() {
             let qualify = |name: &str, kind: &str| match kind {
                 SYSTEM_TABLE if !before[..span.start].ends_with('.') => format!("system.{name}"),
@@ -265,12 +270,14 @@ impl Completer for SqlCompleter {
                     .map(|CatalogName { name, kind }| suggest(&qualify(name, kind), kind)),
             );
         }
+
         suggestions.extend(
             FUNCTIONS
                 .iter()
                 .filter(|f| matches_prefix(f))
                 .map(|f| suggest(&format!("{f}("), "function")),
         );
+
         let lower = word.chars().all(|c| c.is_lowercase());
         suggestions.extend(KEYWORDS.iter().filter(|k| matches_prefix(k)).map(|k| {
             if lower {

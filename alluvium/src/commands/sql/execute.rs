@@ -57,12 +57,14 @@ impl fmt::Display for QuerySummary {
             Some(rows) => write!(f, "{} rows · ", format_thousands(rows))?,
             None => {}
         }
+
         let ms = self.elapsed.as_secs_f64() * 1e3;
         match ms {
             ms if ms < 100.0 => write!(f, "{ms:.1} ms")?,
             ms if ms < 10_000.0 => write!(f, "{ms:.0} ms")?,
             ms => write!(f, "{:.1} s", ms / 1e3)?,
         }
+
         if let Some(rows) = self
             .stats
             .scanned_rows
@@ -75,6 +77,7 @@ impl fmt::Display for QuerySummary {
                 if rows == 1 { "" } else { "s" }
             )?;
         }
+
         match (self.stats.shards, self.total_shards) {
             (Some(0), _) => {}
             (Some(shards), Some(all)) => write!(f, " · {shards} of {all} shards")?,
@@ -82,6 +85,7 @@ impl fmt::Display for QuerySummary {
             (Some(shards), None) => write!(f, " · {shards} shards")?,
             (None, _) => {}
         }
+
         if let Some(seconds) = self.stats.lag_secs {
             write!(f, " · up to {seconds:.1} s stale")?;
         }
@@ -151,6 +155,7 @@ async fn print_response(
     let (parts, mut body) = response.into_parts();
     let mut stats = QueryStats::default();
     stats.update_from_headers(&parts.headers);
+
     let mut rows = None;
     if display.format == ResultFormat::Chart {
         let mut chart = TextChart::default();
@@ -184,6 +189,7 @@ async fn print_response(
             out.write_all(b"\n")?;
         }
     }
+
     out.flush()?;
     Ok(QuerySummary {
         rows: rows.or(stats.rows),

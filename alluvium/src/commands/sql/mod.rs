@@ -54,10 +54,12 @@ pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
     let format = args
         .format
         .unwrap_or_else(|| ResultFormat::Rows(OutputFormat::or_default(None)));
+
     let mut client = args.server.client()?;
     client.timeout = args.timeout.map(|timeout| timeout.0);
     client.stale = args.stale;
     let runtime = super::client_runtime()?;
+
     let script = match args.query {
         Some(query) => query,
         None if std::io::stdin().is_terminal() && is_terminal => {
@@ -69,10 +71,12 @@ pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
             script
         }
     };
+
     let display = DisplayOptions {
         format,
         expanded: false,
     };
+
     let statements = splitter::split(script.strip_prefix('\u{feff}').unwrap_or(&script));
     if statements.is_empty() {
         return Err(ExitError::Usage(
@@ -89,6 +93,7 @@ pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
         );
         return Err(ExitError::Usage(message).into());
     }
+
     exit_on_ctrl_c(&runtime)?;
     for (index, sql) in statements.iter().enumerate() {
         let result = runtime
@@ -105,6 +110,7 @@ pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
                     Ok(())
                 }
             });
+
         match result {
             Err(error) if super::exit_code(&error).is_none() && index + 1 < statements.len() => {
                 let executed = index + 1;
@@ -117,6 +123,7 @@ pub(crate) fn run(args: SqlArgs) -> anyhow::Result<()> {
             result => result?,
         }
     }
+
     Ok(())
 }
 

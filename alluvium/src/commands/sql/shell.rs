@@ -63,6 +63,7 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: ResultFormat) -> an
     restore_terminal_on_sigterm(runtime)?;
     let mut type_ahead = TypeAheadGuard::new();
     let names: CatalogNames = Arc::new(RwLock::new(Vec::new()));
+
     // The first request doubles as a connectivity check.
     let (version, total_shards) = runtime.block_on(cancellable(async {
         let response = client
@@ -79,12 +80,14 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: ResultFormat) -> an
         refresh_names(&client, &names).await;
         Ok((version, fetch_shard_count(&client).await))
     }))?;
+
     let mut err = std::io::stderr();
     writeln!(
         err,
         "alluvium {version} at {} · \\? for help, Ctrl-D to quit",
         client.url()
     )?;
+
     let mut editor = build_editor(names.clone());
     let mut shell = Shell {
         runtime,
@@ -98,6 +101,7 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: ResultFormat) -> an
         names,
         total_shards,
     };
+
     loop {
         drop(type_ahead.take());
         let line = editor.read_line(&ShellPrompt {
@@ -107,6 +111,7 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: ResultFormat) -> an
         // Save the history now, because closing the terminal kills the shell without notice. A
         // failure to save it must not block the query.
         let _ = editor.sync_history();
+
         match line {
             Signal::Success(line) => match shell.execute_input(&line) {
                 Ok(ShellAction::Continue) => {}
@@ -167,6 +172,7 @@ impl Shell<'_> {
             "help" => return self.execute_meta_command("?"),
             _ => {}
         }
+
         let runtime = self.runtime;
         runtime.block_on(cancellable(async {
             for sql in splitter::split(line) {
@@ -192,6 +198,7 @@ impl Shell<'_> {
             .split_once(char::is_whitespace)
             .unwrap_or((command, ""));
         let argument = argument.trim();
+
         let mut err = std::io::stderr();
         match (name, argument) {
             ("q" | "quit", _) => return Ok(ShellAction::Quit),
@@ -228,6 +235,7 @@ impl Shell<'_> {
             ("watch", seconds) => self.watch(seconds)?,
             (other, _) => anyhow::bail!("unknown command \\{other}; type \\? for help"),
         }
+
         if matches!(name, "c" | "d") {
             self.runtime.block_on(cancellable(async {
                 refresh_names(&self.client, &self.names).await;
@@ -283,10 +291,12 @@ impl Shell<'_> {
             seconds.parse::<f64>().map_err(|_| invalid_interval())?
         };
         let interval = Duration::try_from_secs_f64(interval).map_err(|_| invalid_interval())?;
+
         let sql = self
             .last_query
             .as_deref()
             .ok_or_else(|| anyhow::anyhow!("no previous query to watch"))?;
+
         let mut out = std::io::stdout().lock();
         let result: anyhow::Result<()> = self.runtime.block_on(cancellable(async {
             loop {
@@ -302,6 +312,7 @@ impl Shell<'_> {
                 tokio::time::sleep(interval).await;
             }
         }));
+
         match result {
             Err(error) if matches!(error.downcast_ref(), Some(ExitError::Interrupted)) => {
                 Ok(writeln!(std::io::stderr())?)
@@ -401,6 +412,7 @@ fn build_editor(names: CatalogNames) -> Reedline {
             ReedlineEvent::MenuNext,
         ]),
     );
+
     let menu = ColumnarMenu::default().with_name("completions");
     let editor = Reedline::create()
         // Without bracketed paste, a pasted tab would trigger completion.
@@ -413,6 +425,7 @@ fn build_editor(names: CatalogNames) -> Reedline {
         .with_edit_mode(Box::new(Emacs::new(keys)))
         .with_ansi_colors(console::colors_enabled())
         .with_hinter(Box::new(DefaultHinter::default()));
+
     match open_history() {
         Some(history) => editor.with_history(Box::new(history)),
         None => editor,

@@ -95,6 +95,7 @@ async fn subscribe(args: &SubscribeArgs) -> anyhow::Result<()> {
         events.network_options.set_tcp_nodelay(true);
         let queued_bytes = Semaphore::new(MAX_QUEUED_BYTES);
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
+
         let (error, ()) = tokio::try_join!(
             receive_messages(
                 args,
@@ -106,6 +107,7 @@ async fn subscribe(args: &SubscribeArgs) -> anyhow::Result<()> {
             ),
             store_messages(&writer, &client, receiver),
         )?;
+
         let reason = format!(
             "connection to {} failed: {}",
             args.broker,
@@ -176,6 +178,7 @@ async fn receive_messages<'a>(
             Ok(Event::Outgoing(_)) => continue,
             Err(error) => return Ok(error),
         };
+
         match packet {
             // Subscribing again would deliver the retained messages again.
             Packet::ConnAck(ack) if ack.session_present && *has_subscribed => {

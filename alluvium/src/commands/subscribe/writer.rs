@@ -58,6 +58,7 @@ impl<'a> Writer<'a> {
             ));
             return Ok(());
         };
+
         let tags: Vec<String> = tags
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
@@ -68,6 +69,7 @@ impl<'a> Writer<'a> {
             ("precision", "auto"),
         ];
         parameters.extend(tags.iter().map(|tag| ("tag", tag.as_str())));
+
         let mut bodies = Bodies::new(payloads);
         while let Some((messages, body)) = bodies.next_body() {
             match self.write_body(&parameters, body).await? {
@@ -90,6 +92,7 @@ impl<'a> Writer<'a> {
         let path = "/api/v1/write/json";
         let headers = [("content-type", "application/json")];
         let mut delays = RETRY_BACKOFF.build();
+
         loop {
             let request = self
                 .client
@@ -115,6 +118,7 @@ impl<'a> Writer<'a> {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => format!("no response within {REQUEST_TIMEOUT:?}"),
             };
+
             report(&format!("write failed: {failure}; retrying"));
             let delay = delays.next().expect("the backoff has no attempt limit");
             tokio::time::sleep(delay).await;

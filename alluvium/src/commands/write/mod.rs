@@ -78,6 +78,7 @@ pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
     if let Some(tags) = &mut args.tags {
         tags.retain(|tag| !tag.is_empty());
     }
+
     let options = ReadOptions {
         precision: args.precision,
         table: args.table,

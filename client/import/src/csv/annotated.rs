@@ -43,6 +43,7 @@ pub(crate) fn read_annotated(input: Box<dyn Read + Send>, context: &ReadContext)
     let mut batches = context.batcher(input, Grammar::Csv { delimiter: b',' });
     let mut annotations = Annotations::default();
     let mut format = None;
+
     while let Some(batch) = batches.next_batch()? {
         let mut lines = LineBuffer::default();
         for record in split_records(&batch, b',') {
@@ -78,6 +79,7 @@ impl Annotations {
         // The value for the first column follows the keyword after a space.
         let (keyword, first_value) = first.split_once(' ').unwrap_or((first.as_str(), ""));
         values.splice(..values.len().min(1), [first_value.trim().to_owned()]);
+
         match keyword {
             "#datatype" => self.datatypes = values,
             "#group" => self.groups = values,
@@ -121,6 +123,7 @@ impl Annotations {
                 entry(&self.defaults, index),
             ]
         });
+
         let is_query_result = names.starts_with(&["", "result", "table"]);
         let has_field_column = names.contains(&"_field");
         let time_name = context.options.time_column.as_deref();
@@ -136,6 +139,7 @@ impl Annotations {
                 Some(group) => group == "true",
                 None => has_field_column && datatype == "string",
             };
+
             let role = match (name.as_str(), datatype.as_str()) {
                 _ if is_query_result && index < 3 => Role::Ignored,
                 ("" | "_start" | "_stop", _) if time_name != Some(name.as_str()) => Role::Ignored,

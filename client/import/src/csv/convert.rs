@@ -91,6 +91,7 @@ impl RowFormat {
                 }
                 _ => continue,
             };
+
             let is_text = field == Some(ColumnType::Str);
             if let Some(cell) = cell.filter(|cell| is_text || !cell.trim().is_empty()) {
                 let field = field.unwrap_or_else(|| infer_type([cell]));
@@ -197,6 +198,7 @@ fn push_value(out: &mut String, name: &str, field: ColumnType, cell: &str) -> Re
             value.map(|value| format!("{value:?}"))
         }
     };
+
     let Some(literal) = literal else {
         return Err(Error::invalid_input(format!(
             "invalid {} '{text:.64}' in column '{name}'",

@@ -97,6 +97,7 @@ fn parse_header(record: &Record<'_>, context: &ReadContext) -> Result<RowFormat>
         .cells
         .as_ref()
         .map_err(|reason| Error::invalid_input(format!("invalid CSV header: {reason}")))?;
+
     let mut columns = Vec::new();
     let mut seen = HashSet::new();
     for cell in cells {
@@ -116,6 +117,7 @@ fn parse_header(record: &Record<'_>, context: &ReadContext) -> Result<RowFormat>
             default: None,
         });
     }
+
     let width = columns.len();
     Ok(RowFormat { columns, width })
 }
@@ -152,6 +154,7 @@ fn assign_time_and_tags(
             _ => Content::Other,
         });
     }
+
     let sample = Sample {
         names: &names,
         contents: &contents,
@@ -164,6 +167,7 @@ fn assign_time_and_tags(
     if let Some(time) = layout.time {
         format.columns[time].role = Role::Time;
     }
+
     for (index, column) in format.columns.iter().enumerate() {
         if column.role == Role::Ignored {
             let note = format!("column {} has no name and is skipped", index + 1);

@@ -25,6 +25,7 @@ pub(super) fn split_records(batch: &TextBatch, delimiter: u8) -> Vec<Record<'_>>
         .delimiter(delimiter)
         .terminator(Terminator::Any(b'\n'))
         .build();
+
     let mut rest = &batch.text[..];
     let mut position = batch.first_line;
     let mut records = Vec::new();
@@ -57,6 +58,7 @@ fn split_cells(reader: &mut csv_core::Reader, text: &[u8]) -> Result<Row, &'stat
     let mut start = 0;
     let mut end = 0;
     let mut length = 0;
+
     loop {
         let (result, read, written) = reader.read_field(&text[end..], &mut buffer[length..]);
         end += read;

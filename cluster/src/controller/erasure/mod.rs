@@ -126,6 +126,7 @@ impl ErasureController {
         let Some(through) = jobs.last().map(|job| job.id) else {
             return Ok(());
         };
+
         self.clear_memory(&jobs).await?;
         let shards = self.purge_replicas(&jobs, through).await?;
         let context = self.context.clone();
@@ -135,6 +136,7 @@ impl ErasureController {
             let reason = "a running query has spill files";
             return Err(Error::Unavailable(reason.to_owned()));
         }
+
         let confirm = ErasureCommand::Confirm {
             node,
             through,
@@ -200,6 +202,7 @@ impl ErasureController {
                     });
                 }
             }
+
             if purges.is_empty() {
                 return result.map(|()| shards);
             }
@@ -270,6 +273,7 @@ fn purge_directories(context: &NodeContext, open_shards: &BTreeSet<ShardId>) -> 
         let Some(shard) = parse_shard_dir(&dir) else {
             continue;
         };
+
         let set_aside = dir.join(SET_ASIDE_DIR);
         let mut paths = fs.list(&dir).map_err(|e| failed("list", e))?;
         if paths.contains(&set_aside) {
@@ -278,6 +282,7 @@ fn purge_directories(context: &NodeContext, open_shards: &BTreeSet<ShardId>) -> 
                 .map_err(|e| failed("remove set-aside files in", e))?;
             paths.retain(|path| *path != set_aside);
         }
+
         if !paths.is_empty() && !open_shards.contains(&shard) {
             return Err(Error::Unavailable(format!(
                 "{} belongs to no open replica: if this persists and the shard is not placed on \
@@ -286,6 +291,7 @@ fn purge_directories(context: &NodeContext, open_shards: &BTreeSet<ShardId>) -> 
             )));
         }
     }
+
     match fs.sync_dir(&root) {
         // A node without the storage role has no such directory.
         Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("sync", error).into()),

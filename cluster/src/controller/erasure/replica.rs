@@ -46,11 +46,13 @@ impl ErasureController {
                 None => wait.pause().await?,
             }
         };
+
         let store = slot.replica()?.store();
         let mut wait = self.start_wait(slot, "the replica to catch up, or a split to end");
         while store.stats().applied < Some(barrier) || store.is_splitting() {
             wait.pause().await?;
         }
+
         // A split suspends compaction.
         slot.running()?.maintenance.wake_compaction();
         let is_rewritten = || {

@@ -215,6 +215,7 @@ impl LinkDriver {
         let request = Request::post(LINK_PATH)
             .body(link.clone().request_body())
             .expect("internal paths are valid URIs");
+
         let client = peers.clone();
         let guard = CloseOnDrop(link.clone());
         let task = peers.runtime().spawn(async move {
@@ -228,6 +229,7 @@ impl LinkDriver {
             guard.0.close(&error);
             drop(guard);
         });
+
         LinkDriver {
             link,
             address,

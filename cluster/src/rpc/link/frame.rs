@@ -155,11 +155,13 @@ impl FrameDecoder {
             if count < missing {
                 return Ok(None);
             }
+
             let Some(header) = self.header.take() else {
                 self.header = Some(FrameHeader::decode(&self.buffer)?);
                 self.buffer.clear();
                 continue;
             };
+
             let path = std::str::from_utf8(&self.buffer[..header.path_bytes])
                 .map_err(|_| malformed("the path is not UTF-8"))?
                 .to_owned();
@@ -235,6 +237,7 @@ mod tests {
             frame(u64::MAX, FrameKind::Error, "", vec![3]),
             frame(1, FrameKind::Cancellation, "", Vec::new()),
         ];
+
         let mut batch = FrameBatch::default();
         for frame in &frames {
             batch.push(
@@ -247,6 +250,7 @@ mod tests {
         let bytes = batch.bytes();
         let encoded = batch.into_chunks().concat();
         assert_eq!(encoded.len(), bytes);
+
         for chunk_bytes in (1..40).chain([bytes]) {
             let mut decoder = FrameDecoder::default();
             let mut decoded = Vec::new();

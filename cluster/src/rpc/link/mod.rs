@@ -66,6 +66,7 @@ mod tests {
             hanging: watch::Sender::new(()),
             closed: watch::Sender::new(false),
         };
+
         let started = server.started.clone();
         let hanging = server.hanging.clone();
         let echo = move |path: String, body: Bytes| {
@@ -88,6 +89,7 @@ mod tests {
         let handler = move |request: Request<Incoming>| {
             std::future::ready(Response::new(serve(request.into_body(), echo.clone())))
         };
+
         let authenticator = PeerServer::new(PeerSecurity::default());
         let closed = server.closed.subscribe();
         tokio::spawn(listener::serve(

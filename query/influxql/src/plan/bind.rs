@@ -55,6 +55,7 @@ impl Binder<'_> {
                 let (right, right_kind) = self.output(right)?;
                 check_type(operator.text(), left_kind)?;
                 check_type(operator.text(), right_kind)?;
+
                 let kind = left_kind
                     .zip(right_kind)
                     .map(|(left, right)| match operator {
@@ -164,6 +165,7 @@ impl Binder<'_> {
             call.transforms.push(transform);
             return Ok(call);
         }
+
         let mut aggregate = Aggregate::parse(name, options)?;
         let mut argument = arguments.first();
         if let Some(Expr::Call(inner_name, inner_arguments)) = argument
@@ -171,6 +173,7 @@ impl Binder<'_> {
         {
             (aggregate, argument) = (Aggregate::CountDistinct, inner_arguments.first());
         }
+
         let mut call = self.argument(name, argument)?;
         if let Aggregate::Extremes { distinct_by, .. } = &mut aggregate {
             for column in ranking_columns(expr) {
@@ -181,6 +184,7 @@ impl Binder<'_> {
                 distinct_by.push(self.input(column, *qualifier));
             }
         }
+
         check_type(name, call.aggregate_kind)?;
         call.aggregate_kind = call.aggregate_kind.map(|kind| aggregate.result_kind(kind));
         call.aggregate = Some(aggregate);

@@ -42,6 +42,7 @@ pub(super) fn expand(
                 }
             }
         }
+
         if expanded.len() > MAX_COLUMNS {
             return Err(Error::sql(format!(
                 "the result has more than {MAX_COLUMNS} columns (limit max_columns, fixed): \
@@ -49,6 +50,7 @@ pub(super) fn expand(
             )));
         }
     }
+
     Ok(expanded)
 }
 

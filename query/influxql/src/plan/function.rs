@@ -101,6 +101,7 @@ impl Aggregate {
             }
             _ => return Err(unsupported_function(name)),
         };
+
         if options.is_empty() {
             Ok(aggregate)
         } else {

@@ -87,6 +87,7 @@ impl Grid {
         if self.zone.is_none() {
             return transitions;
         }
+
         let utc_offset = |time: i64| self.utc_offset(time.saturating_sub(self.offset));
         let TimeRange { mut start, end } = range.intersect(ZONE_RULES);
         while start < end {
@@ -105,6 +106,7 @@ impl Grid {
             }
             start = next;
         }
+
         transitions
     }
 

@@ -170,6 +170,7 @@ impl<'a> Planner<'a> {
             now: self.now,
             zone,
         };
+
         let (condition, range) = times.split(select.condition.as_ref())?;
         let (mut tags, own_grid) = dimensions(select, &times)?;
         let timeline = timeline(select, range, own_grid, &times, outer)?;
@@ -207,6 +208,7 @@ impl<'a> Planner<'a> {
                     },
                     tags: tags.clone(),
                 };
+
                 for select in selects {
                     let plan = self.plan_select(select, Some(&inherited))?;
                     columns.add_subquery(&plan.shape);
@@ -214,6 +216,7 @@ impl<'a> Planner<'a> {
                 }
             }
         }
+
         // After `GROUP BY /regex/`, even the tags that do not match are left out of `SELECT *`.
         for wildcard in select.dimensions.iter().filter(|d| d.is_wildcard()) {
             let matching = columns
@@ -240,6 +243,7 @@ impl<'a> Planner<'a> {
         } else {
             Source::Tables(tables, condition)
         };
+
         let time_field = select.fields.iter().find(|field| field.expr.is_time());
         let time_name = time_field.and_then(|field| field.alias.as_deref());
         let plan = Plan {
@@ -264,6 +268,7 @@ impl<'a> Planner<'a> {
             rows: select.rows,
             series: select.series,
         };
+
         if let Some(grid) = own_grid
             && plan.fill != Fill::None
             && timeline.range.start != i64::MIN
@@ -295,6 +300,7 @@ fn dimensions(
              time(duration[, offset])",
         )
     };
+
     for dimension in &select.dimensions {
         match dimension {
             Expr::Column(name, _) if !dimension.is_time() => {
@@ -320,6 +326,7 @@ fn dimensions(
             _ => return Err(invalid()),
         }
     }
+
     Ok((tags, grid))
 }
 
@@ -338,6 +345,7 @@ fn timeline(
         is_descending: select.is_descending.unwrap_or(false),
         readable: TimeRange::ALL,
     };
+
     if let Some(OuterQuery {
         timeline: outer, ..
     }) = outer
@@ -354,6 +362,7 @@ fn timeline(
             ..*outer
         };
     }
+
     if timeline.grid.is_some() && timeline.range.end == i64::MAX {
         timeline.range.end = times.now;
     }

@@ -67,6 +67,7 @@ impl Scope {
                     },
                 });
             };
+
             let matcher = &measurement.name;
             let stored = &database.tables;
             let found: Vec<&Arc<TableSchema>> = if matcher.is_list() {
@@ -78,6 +79,7 @@ impl Scope {
                     .filter(|t| matcher.matches(&t.name))
                     .collect()
             };
+
             for schema in found {
                 let table = tables.entry(schema.name.clone()).or_insert_with(|| Table {
                     database: database.name.clone(),
@@ -91,6 +93,7 @@ impl Scope {
                 }
             }
         }
+
         Ok(tables.into_values().collect())
     }
 }

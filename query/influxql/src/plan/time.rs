@@ -50,6 +50,7 @@ impl TimeEvaluator {
         let Some(Expr::Binary(operator, left, right)) = condition else {
             return Ok((condition.cloned(), TimeRange::ALL));
         };
+
         let operator = *operator;
         let left = &**left;
         let right = &**right;
@@ -67,6 +68,7 @@ impl TimeEvaluator {
             };
             return Ok((others, left_range.intersect(right_range)));
         }
+
         let (bound, is_swapped) = match (left.is_time(), right.is_time()) {
             (true, _) => (self.nanoseconds(right)?, false),
             (_, true) => (self.nanoseconds(left)?, true),
@@ -89,6 +91,7 @@ impl TimeEvaluator {
                 )));
             }
         };
+
         Ok((None, TimeRange { start, end }))
     }
 
@@ -120,6 +123,7 @@ impl TimeEvaluator {
             }
             _ => None,
         };
+
         value.ok_or_else(|| {
             Error::sql(
                 "invalid time expression: use a time between 1678 and 2261, such as \

@@ -49,6 +49,7 @@ impl SeriesEvaluator {
                 .filter_map(|row| self.project(plan, row, Vec::new()))
                 .collect());
         }
+
         let is_aggregated = plan.aggregates_in_sql();
         let read_range = plan.read_range();
         for (index, (call, reducer)) in plan.calls.iter().zip(&mut self.reducers).enumerate() {
@@ -61,6 +62,7 @@ impl SeriesEvaluator {
             let range = plan.timeline.read_range(call.lookback);
             let takes_all = is_aggregated || range == read_range;
             let aggregate = pending_aggregate(is_aggregated, call);
+
             for (position, row) in rows.iter().enumerate() {
                 if position.is_multiple_of(CHECK_INTERVAL) {
                     check_current()?;
@@ -75,6 +77,7 @@ impl SeriesEvaluator {
                 }
             }
         }
+
         Ok(Vec::new())
     }
 
@@ -91,6 +94,7 @@ impl SeriesEvaluator {
             columns.push(points.into_iter().peekable());
             check_current()?;
         }
+
         let mut rows = Vec::new();
         while self.row_count < plan.rows.end() {
             let times = columns
@@ -99,6 +103,7 @@ impl SeriesEvaluator {
             let Some(time) = times.min_by(|left, right| plan.timeline.order(*left, *right)) else {
                 break;
             };
+
             let mut inputs = Vec::new();
             let mut calls = Vec::with_capacity(columns.len());
             for column in &mut columns {
@@ -113,6 +118,7 @@ impl SeriesEvaluator {
             if plan.returns_inputs {
                 inputs.resize(plan.inputs.len(), Value::Null);
             }
+
             rows.extend(self.project(
                 plan,
                 Row {
@@ -125,6 +131,7 @@ impl SeriesEvaluator {
                 check_current()?;
             }
         }
+
         Ok(rows)
     }
 
@@ -139,10 +146,12 @@ impl SeriesEvaluator {
         );
         let call_kinds = plan.calls.iter().map(Call::kind);
         replace_nulls(&plan.fill, &mut calls, call_kinds, &mut self.previous_calls);
+
         self.row_count += 1;
         if !plan.rows.contains(self.row_count - 1) {
             return None;
         }
+
         let values = plan
             .outputs
             .iter()

@@ -75,6 +75,7 @@ impl Cursor {
             tokio::task::coop::consume_budget().await;
             check_current()?;
             self.refill(context).await?;
+
             let next_key = self.input.front().map(|series| &series.key);
             let result = if let Some(mut ended) = self.current.take_if(|c| Some(&c.key) != next_key)
             {
@@ -92,6 +93,7 @@ impl Cursor {
             } else {
                 return Ok(None);
             };
+
             if !result.rows.is_empty() {
                 return Ok(Some(result));
             }
@@ -149,6 +151,7 @@ impl Cursor {
             if pieces.is_some() {
                 return Ok(pieces);
             }
+
             self.reader = None;
             let count = match &self.plan.source {
                 Source::Tables(tables, _) => tables.len(),
@@ -157,6 +160,7 @@ impl Cursor {
             if self.opened == count {
                 return Ok(None);
             }
+
             self.opened += 1;
             let index = if self.plan.timeline.is_descending {
                 count - self.opened
@@ -209,6 +213,7 @@ fn to_input(plan: &Plan, shape: &Shape, series: Series) -> Series {
         let position = shape.tags.iter().position(|tag| tag == name)?;
         Some(key.tags[position].clone())
     };
+
     // For each input: its position among the subquery's columns, and its value if it is a tag.
     let mut origins = Vec::with_capacity(plan.inputs.len());
     for input in &plan.inputs {
@@ -216,6 +221,7 @@ fn to_input(plan: &Plan, shape: &Shape, series: Series) -> Series {
         let tag = tag_value(&input.name).map_or(Value::Null, Value::String);
         origins.push((input.kind, position, tag));
     }
+
     for row in &mut rows {
         let inputs = origins.iter().map(|(kind, position, tag)| {
             let value = position.map_or(tag, |position| &row.values[position]);
@@ -226,6 +232,7 @@ fn to_input(plan: &Plan, shape: &Shape, series: Series) -> Series {
     if let Source::Subqueries(_, Some(condition)) = &plan.source {
         rows.retain(|row| condition.evaluate(&row.values, &[]) == Value::Boolean(true));
     }
+
     let tags = plan.shape.tags.iter();
     let tags = tags.map(|name| tag_value(name).unwrap_or_else(|| Arc::from("")));
     let key = SeriesKey {

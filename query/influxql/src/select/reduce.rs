@@ -123,11 +123,13 @@ impl Reducer {
         } else {
             (current, previous)
         };
+
         let slope = (end_value - start_value) / end.abs_diff(start) as f64;
         let value_at = |time: i64| start_value + slope * time.abs_diff(start) as f64;
         let area = |from: i64, to: i64| {
             0.5 * (value_at(from) + value_at(to)) * (to.abs_diff(from) as f64 / unit as f64)
         };
+
         let first_bucket = bucket_of(plan, start);
         let Some(grid) = plan
             .timeline
@@ -137,6 +139,7 @@ impl Reducer {
             self.add_area(first_bucket, area(start, end));
             return Ok(());
         };
+
         let buckets = grid.buckets(TimeRange {
             start,
             end: end - 1,
@@ -149,6 +152,7 @@ impl Reducer {
         if plan.timeline.is_descending {
             pieces.reverse();
         }
+
         for (bucket, piece) in pieces {
             self.add_area(bucket, piece);
         }
@@ -198,6 +202,7 @@ fn select(selector: &Aggregate, points: &mut Vec<Point>) {
             _ => value.then(time),
         }
     });
+
     match selector {
         Aggregate::Percentile(percent) => {
             let rank = (points.len() as f64 * percent / 100.0 + 0.5).floor() as usize;
@@ -226,6 +231,7 @@ fn summarize(aggregate: &Aggregate, mut points: Vec<Point>) -> Value {
     let count = points.len();
     let number = |point: &Point| point.value.as_f64().unwrap_or(f64::NAN);
     let mean = points.iter().map(number).sum::<f64>() / count as f64;
+
     match aggregate {
         Aggregate::Count => Value::Integer(count as i64),
         Aggregate::CountDistinct => {

@@ -33,11 +33,13 @@ pub(crate) fn table_query(
     let Some(mut filters) = conjuncts(table, condition, plan.read_range())? else {
         return Ok(None);
     };
+
     let inputs: Vec<Option<String>> = plan
         .inputs
         .iter()
         .map(|input| column(table, &input.name, input.kind?))
         .collect();
+
     // A row is a point only if it has one of these columns.
     let is_required = |index: usize| {
         if plan.calls.is_empty() {
@@ -53,6 +55,7 @@ pub(crate) fn table_query(
     if required.is_empty() {
         return Ok(None);
     }
+
     let tags = plan.shape.tags.iter();
     let tags: Vec<Option<String>> = tags.map(|tag| column(table, tag, Kind::Tag)).collect();
     let has_tag = tags.iter().map(Option::is_some).collect();
@@ -69,6 +72,7 @@ pub(crate) fn table_query(
         aggregates(plan, &inputs)
     } else {
         keys.push("time".to_owned());
+
         // Every row has some field, so the filter is needless if all of them are read.
         let is_covered = |name: &str| {
             let mut indexes = 0..inputs.len();
@@ -95,6 +99,7 @@ pub(crate) fn table_query(
         .enumerate()
         .map(|(index, sql)| format!("{sql} AS \"#{index}\""))
         .collect();
+
     let mut sql = format!(
         "SELECT {}{}",
         columns.join(", "),
@@ -113,6 +118,7 @@ pub(crate) fn table_query(
             i64::try_from(plan.rows.end()).unwrap_or(i64::MAX)
         );
     }
+
     Ok(Some(TableQuery {
         sql,
         has_tag,
@@ -144,6 +150,7 @@ fn bucket(grid: &Grid, range: TimeRange) -> String {
             origin => format!("date_bin({width}, time, TIMESTAMP {})", quote_time(origin)),
         }
     };
+
     let mut cases = String::new();
     let mut push_cases = |time: i64| {
         let distance = grid
@@ -158,6 +165,7 @@ fn bucket(grid: &Grid, range: TimeRange) -> String {
             quote_time(grid.bucket(time)),
         );
     };
+
     // A change before the range affects the first bucket if it lies within it.
     let start = range.start.saturating_sub(grid.width);
     for transition in grid
@@ -167,6 +175,7 @@ fn bucket(grid: &Grid, range: TimeRange) -> String {
     {
         push_cases(transition);
     }
+
     // Before 1970, the offset of 1970 applies.
     let earliest = regular_from(start.max(0));
     if cases.is_empty() {
@@ -185,6 +194,7 @@ fn aggregates(plan: &Plan, inputs: &[Option<String>]) -> Vec<Option<String>> {
             columns.push(None);
             continue;
         };
+
         let range = plan.timeline.read_range(call.lookback);
         let bounds = if range == read_range {
             Vec::new()
@@ -192,6 +202,7 @@ fn aggregates(plan: &Plan, inputs: &[Option<String>]) -> Vec<Option<String>> {
             time_bounds(range)
         };
         let writer = AggregateWriter { input, bounds };
+
         if plan.keeps_point_time() {
             columns.push(writer.selected(aggregate, "time"));
         }

@@ -35,6 +35,7 @@ impl TableReader {
         for column in batch.columns() {
             columns.push(decode(column)?.into_iter());
         }
+
         let empty: Arc<str> = Arc::from("");
         let mut tags = Vec::new();
         let mut pieces: Vec<Series> = Vec::new();
@@ -48,6 +49,7 @@ impl TableReader {
                     _ => empty.clone(),
                 });
             }
+
             let cell = if self.query.has_time {
                 cells.next()
             } else {
@@ -60,6 +62,7 @@ impl TableReader {
                 },
                 values: cells.collect(),
             };
+
             match pieces.last_mut() {
                 Some(series) if series.key.tags == tags => series.rows.push(row),
                 _ => pieces.push(Series {
@@ -71,6 +74,7 @@ impl TableReader {
                 }),
             }
         }
+
         Ok(pieces)
     }
 }
@@ -85,6 +89,7 @@ pub(crate) fn decode(column: &ArrayRef) -> Result<Vec<Value>> {
             .map(|cell| cell.map_or(Value::Null, &mut wrap))
             .collect()
     }
+
     let cast_to = |data_type: DataType| cast(column, &data_type).map_err(DataFusionError::from);
     Ok(match column.data_type() {
         DataType::Null => vec![Value::Null; column.len()],

@@ -21,6 +21,7 @@ pub(super) fn fill(plan: &Plan, call: &Call, points: Vec<Point>) -> Result<Vec<P
     if plan.fill == Fill::None || !aggregate.is_per_bucket() {
         return Ok(points);
     }
+
     let mut range = timeline.extended_range(call.lookback);
     if range.start == i64::MIN {
         range.start = earliest;
@@ -29,6 +30,7 @@ pub(super) fn fill(plan: &Plan, call: &Call, points: Vec<Point>) -> Result<Vec<P
     if timeline.is_descending {
         buckets.reverse();
     }
+
     let is_count = matches!(aggregate, Aggregate::Count | Aggregate::CountDistinct);
     let mut filled: Vec<Point> = Vec::with_capacity(buckets.len());
     let mut points = points.into_iter().peekable();
@@ -39,10 +41,12 @@ pub(super) fn fill(plan: &Plan, call: &Call, points: Vec<Point>) -> Result<Vec<P
             latest = Some(filled.len());
             filled.push(point);
         }
+
         let previous = latest.map(|index| &filled[index]);
         if previous.is_some_and(|point| point.time == bucket) {
             continue;
         }
+
         let value = match (&plan.fill, previous, points.peek()) {
             (Fill::Null, ..) if is_count => Value::Integer(0),
             (Fill::Number(number), ..) => fill_value(number, call.aggregate_kind),
@@ -54,6 +58,7 @@ pub(super) fn fill(plan: &Plan, call: &Call, points: Vec<Point>) -> Result<Vec<P
         };
         filled.push(Point::new(bucket, value));
     }
+
     filled.extend(points);
     Ok(filled)
 }

@@ -36,6 +36,7 @@ pub(crate) fn parse_predicate(text: &str) -> Result<Vec<(String, Operator, Strin
     if parser.peek().is_some() {
         return Err(parser.unexpected("AND"));
     }
+
     let invalid = || r#"expected terms like tag="value" or tag!="value", joined by AND"#.to_owned();
     let mut terms = Vec::new();
     while let Some(expr) = pending.pop() {
@@ -58,5 +59,6 @@ pub(crate) fn parse_predicate(text: &str) -> Result<Vec<(String, Operator, Strin
             _ => return Err(invalid()),
         }
     }
+
     Ok(terms)
 }

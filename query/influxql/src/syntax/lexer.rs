@@ -52,6 +52,7 @@ pub(super) fn tokenize<'a>(
     let mut patterns = 0;
     let mut bound_bytes = 0;
     let mut rest = skip_blanks(query);
+
     while let Some(first) = rest.chars().next() {
         let expects_operand = lexemes.last().is_none_or(|l| precedes_operand(&l.token));
         let (token, length) = match first {
@@ -91,6 +92,7 @@ pub(super) fn tokenize<'a>(
                 None => (Token::Unknown, first.len_utf8()),
             },
         };
+
         lexemes.push(Lexeme {
             token,
             text: &rest[..length],
@@ -99,6 +101,7 @@ pub(super) fn tokenize<'a>(
         check_limit(lexemes.len(), MAX_TOKENS, "tokens", "max_tokens")?;
         rest = skip_blanks(&rest[length..]);
     }
+
     Ok(lexemes)
 }
 

@@ -93,6 +93,7 @@ fn with_ascii_classes(text: &str) -> String {
 fn parse_literals(text: &str) -> Option<BTreeSet<String>> {
     let body = text.strip_prefix('^')?.strip_suffix('$')?;
     let group = body.strip_prefix('(').and_then(|s| s.strip_suffix(')'));
+
     let mut literals = BTreeSet::new();
     let mut literal = String::new();
     let mut chars = group.unwrap_or(body).chars();
@@ -111,6 +112,7 @@ fn parse_literals(text: &str) -> Option<BTreeSet<String>> {
             c => literal.push(c),
         }
     }
+
     literals.insert(literal);
     Some(literals)
 }

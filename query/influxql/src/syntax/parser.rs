@@ -278,6 +278,7 @@ impl<'a> Parser<'a> {
         for source in sources.iter_mut().filter(|s| s.database.is_none()) {
             source.database.clone_from(&database);
         }
+
         if let ShowKind::TagValues(tags) = &mut kind {
             self.expect("WITH KEY")?;
             *tags = self.name_comparison()?;
@@ -286,6 +287,7 @@ impl<'a> Parser<'a> {
             ShowKind::FieldKeys => None,
             _ => self.clause("WHERE", Self::expr)?,
         };
+
         Ok(Statement::Show(Box::new(Show {
             kind,
             sources,
@@ -335,6 +337,7 @@ impl<'a> Parser<'a> {
                 }
             }
         }
+
         Ok(Statement::CreateDatabase {
             name,
             retention_ns,
@@ -348,6 +351,7 @@ impl<'a> Parser<'a> {
         let name = self.name()?;
         self.expect("ON")?;
         let database = self.name()?;
+
         let start = self.position;
         let mut duration = None;
         let mut is_default = false;
@@ -364,6 +368,7 @@ impl<'a> Parser<'a> {
                 break;
             }
         }
+
         let action = match duration {
             Some(retention_ns) if is_create => PolicyAction::Create(retention_ns),
             Some(retention_ns) => PolicyAction::SetDuration(retention_ns),

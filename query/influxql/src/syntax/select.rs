@@ -29,6 +29,7 @@ impl Parser<'_> {
         if self.is_at(0, "INTO") {
             return Err("SELECT INTO is not supported: read the result and write it".to_owned());
         }
+
         self.expect("FROM")?;
         let sources = if self.is_at(0, "(") {
             Sources::Subqueries(self.list(Self::subquery)?)
@@ -37,6 +38,7 @@ impl Parser<'_> {
         };
         let condition = self.clause("WHERE", Self::expr)?;
         let dimensions = self.clause("GROUP BY", Self::exprs)?;
+
         Ok(Select {
             fields,
             sources,
@@ -166,6 +168,7 @@ impl Parser<'_> {
             Token::Regex(pattern) => Some(Expr::Regex(pattern.clone())),
             _ => None,
         });
+
         if let Some(constant) = constant {
             Ok(constant)
         } else if self.is_at(0, "(") {

@@ -183,6 +183,7 @@ pub fn view_data_bytes(values: &dyn Array) -> usize {
     let elements = |child: &dyn Array, range: std::ops::Range<usize>| {
         view_data_bytes(&child.slice(range.start, range.len()))
     };
+
     match values.data_type() {
         DataType::Utf8View => views(values.as_string_view().views()),
         DataType::BinaryView => views(values.as_binary_view().views()),
@@ -252,6 +253,7 @@ mod tests {
                 Arc::new(Float64Array::from(vec![0.0; 3])) as _,
             ),
         ]);
+
         for (values, total, max_row) in [
             (&lists as &dyn Array, 48, 40),
             (&lists.slice(1, 2), 8, 8),
@@ -266,6 +268,7 @@ mod tests {
                 "{values:?}"
             );
         }
+
         assert_eq!(view_data_bytes(&views), 24);
         assert_eq!(view_data_bytes(&strings), 0);
         let columns = [Arc::new(views) as ArrayRef, Arc::new(strings)];

@@ -55,6 +55,7 @@ fn push_down(predicate: &Expr, join: &AsOfJoin) -> Result<Option<LogicalPlan>> {
     if left_terms.is_empty() {
         return Ok(None);
     }
+
     let right_keys: HashMap<&Column, &Expr> = (join.left_exprs.iter().zip(&join.right_exprs))
         .skip(1)
         .filter_map(|(left, right)| Some((left.try_as_col()?, right)))
@@ -76,6 +77,7 @@ fn push_down(predicate: &Expr, join: &AsOfJoin) -> Result<Option<LogicalPlan>> {
             right_terms.push(term.data);
         }
     }
+
     let inputs = vec![
         with_filter(join.left.clone(), left_terms)?,
         with_filter(join.right.clone(), right_terms)?,

@@ -118,6 +118,7 @@ impl RightIndex {
         for key in &condition.right.keys {
             key_fields.push(SortField::new(key.data_type(&schema)?));
         }
+
         let null_row: Vec<ArrayRef> = (schema.fields().iter())
             .map(|field| new_null_array(field.data_type(), 1))
             .collect();
@@ -128,11 +129,13 @@ impl RightIndex {
             entries: HashMap::new(),
             memory,
         };
+
         let mut counter = RecordBatchMemoryCounter::new();
         while let Some(batch) = input.try_next().await? {
             index.memory.try_grow(counter.count_batch(&batch))?;
             index.insert(&batch)?;
         }
+
         for entries in index.entries.values_mut() {
             check_current()?;
             entries.sort_by_key(|entry| entry.position);
@@ -168,6 +171,7 @@ impl RightIndex {
         let condition = &self.condition;
         let keyed = condition.evaluate(&condition.left, left, &self.converter)?;
         let allows_equal = matches!(condition.op, Operator::GtEq | Operator::LtEq);
+
         let mut matches = vec![NULL_ROW; left.num_rows()];
         for (run, key) in keyed.runs.iter().zip(keyed.keys.iter()) {
             let Some(entries) = self.entries.get(key.data()) else {
@@ -183,6 +187,7 @@ impl RightIndex {
                 }
             }
         }
+
         let mut columns = Vec::new();
         for column in 0..self.batches[0].len() {
             let arrays: Vec<&dyn Array> = (self.batches.iter())

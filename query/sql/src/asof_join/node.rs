@@ -98,6 +98,7 @@ impl AsOfJoin {
             }
             _ => return Ok(None),
         };
+
         let Some((
             left,
             op @ (Operator::Lt | Operator::LtEq | Operator::Gt | Operator::GtEq),
@@ -109,6 +110,7 @@ impl AsOfJoin {
                  (a.time >= b.time)"
             );
         };
+
         let mut left_exprs = vec![left];
         let mut right_exprs = vec![right];
         for key in keys {
@@ -121,11 +123,13 @@ impl AsOfJoin {
             left_exprs.push(left);
             right_exprs.push(right);
         }
+
         // Without keys, all rows have the same constant key.
         if keys.is_empty() {
             left_exprs.push(lit(true));
             right_exprs.push(lit(true));
         }
+
         left_exprs.extend(right_exprs);
         let left = join.left.as_ref().clone();
         let right = join.right.as_ref().clone();
@@ -221,6 +225,7 @@ impl AsOfJoinPlanner {
         else {
             return Ok(None);
         };
+
         let data_type = join.left_exprs[0].get_type(join.left.schema().as_ref())?;
         let Some(encoding) = SortKeyEncoding::for_type(&data_type) else {
             return plan_err!(
@@ -228,6 +233,7 @@ impl AsOfJoinPlanner {
                  TIMESTAMP, BIGINT or DOUBLE"
             );
         };
+
         let plan_side = |exprs: &[Expr], input: &LogicalPlan| -> Result<SideExprs> {
             let mut keys = exprs
                 .iter()
@@ -242,6 +248,7 @@ impl AsOfJoinPlanner {
             op: join.op,
             encoding,
         };
+
         let left_schema = left.schema();
         let right_schema = right.schema();
         let input_fields = left_schema
@@ -256,6 +263,7 @@ impl AsOfJoinPlanner {
                     .with_nullable(input.is_nullable() || output.is_nullable())
             })
             .collect();
+
         Ok(Some(Arc::new(AsOfJoinExec::new(
             left.clone(),
             right.clone(),

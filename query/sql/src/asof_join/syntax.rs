@@ -64,6 +64,7 @@ fn rewrite_joins(tables: &mut TableWithJoins) -> ControlFlow<Error> {
         else {
             continue;
         };
+
         let marked = function_call(MatchCondition::NAME, [match_condition.clone()]);
         let condition = match constraint {
             JoinConstraint::None => marked,
@@ -81,5 +82,6 @@ fn rewrite_joins(tables: &mut TableWithJoins) -> ControlFlow<Error> {
         };
         join.join_operator = JoinOperator::LeftOuter(JoinConstraint::On(condition));
     }
+
     ControlFlow::Continue(())
 }

@@ -84,6 +84,7 @@ pub fn with_cancellable_join_filters(
             filter.schema().clone(),
         )
     };
+
     let plan = plan.transform_up_dyn(|operator| {
         let join: Arc<dyn ExecutionPlan> =
             if let Some(join) = operator.downcast_ref::<NestedLoopJoinExec>() {
@@ -130,6 +131,7 @@ pub fn with_cancellable_join_filters(
             };
         Ok(Transformed::yes(join))
     })?;
+
     Ok(plan.data)
 }
 

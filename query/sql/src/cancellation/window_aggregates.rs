@@ -52,6 +52,7 @@ pub fn with_cancellable_window_aggregates(
         }
         Ok(Transformed::no(subexpr))
     };
+
     let plan = plan.transform_up_dyn(|node| {
         let LogicalPlan::Window(window) = &node else {
             return Ok(Transformed::no(node));

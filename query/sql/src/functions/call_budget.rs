@@ -43,9 +43,11 @@ pub fn insert_budget_checks(plan: LogicalPlan) -> Result<LogicalPlan> {
         })?;
         Ok(TreeNodeRecursion::Continue)
     })?;
+
     if copy_count <= MAX_UNCHECKED_COPIES && !has_materializing_cast {
         return Ok(plan);
     }
+
     let plan = plan.transform_up_dyn(|plan_node| {
         // The filters of a scan are only analyzed, never evaluated as expressions.
         if plan_node.inputs().is_empty() {

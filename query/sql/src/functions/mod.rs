@@ -235,6 +235,7 @@ impl LimitedUdf {
             .iter()
             .all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
         let rows = if is_constant { 1 } else { args.number_rows };
+
         let limit = match (is_constant, self.cost_model) {
             (_, CostModel::Quadratic) => MAX_PAIRS,
             (_, CostModel::WorstCaseQuadratic) => MAX_WORST_CASE_PAIRS,
@@ -242,6 +243,7 @@ impl LimitedUdf {
             (false, CostModel::Repeat | CostModel::Pad | CostModel::Replace) => MAX_OUTPUT_BYTES,
             (false, _) => MAX_WORST_CASE_BYTES,
         };
+
         let literal_threshold = if is_constant { MAX_LITERAL_BYTES } else { 0 };
         let total_size = |args: &[ColumnarValue]| -> Result<u64> {
             let arg_sizes = args
@@ -254,6 +256,7 @@ impl LimitedUdf {
                     .filter(|bytes| *bytes > literal_threshold),
             ))
         };
+
         let cost = match (self.cost_model, args.args.as_slice()) {
             (CostModel::Repeat, [text, count, ..]) => {
                 let texts = value_sizes(text, rows)?;
@@ -280,6 +283,7 @@ impl LimitedUdf {
                 let replacements = value_sizes(replacement, rows)?;
                 let texts = cast(&texts, &DataType::LargeUtf8)?;
                 let patterns = cast(&patterns, &DataType::LargeUtf8)?;
+
                 let inputs = || {
                     texts
                         .as_string::<i64>()
@@ -287,6 +291,7 @@ impl LimitedUdf {
                         .zip(patterns.as_string::<i64>().iter())
                         .zip(&replacements)
                 };
+
                 let upper_bound = inputs()
                     .map(|((text, pattern), replacement)| {
                         replaced_size(text, pattern, *replacement, max_occurrences)
@@ -306,6 +311,7 @@ impl LimitedUdf {
                 let is_global = regex::may_be_global(rest.first());
                 let texts = value_sizes(text, rows)?;
                 let replacements = value_sizes(replacement, rows)?;
+
                 // A backreference takes at least two characters and expands to at most the match.
                 let has_backreference = !matches!(replacement, ColumnarValue::Scalar(replacement) if !replacement.to_string().contains(['\\', '$']));
                 let row_cost = |(text, replacement): (&u64, &u64)| {
@@ -318,6 +324,7 @@ impl LimitedUdf {
                     text.saturating_add(matches.saturating_mul(*replacement))
                         .saturating_add(matched)
                 };
+
                 texts
                     .iter()
                     .zip(&replacements)
@@ -340,6 +347,7 @@ impl LimitedUdf {
             }
             _ => 0,
         };
+
         Ok((cost, limit))
     }
 }
@@ -389,6 +397,7 @@ fn array_value_sizes(array: &ArrayRef) -> Result<Vec<u64>> {
             .map(|&view| (view as u32).into())
             .collect());
     }
+
     let string_sizes = |array: &ArrayRef| -> Result<Vec<u64>> {
         let lengths = cast(&length(array)?, &DataType::Int64)?;
         Ok(lengths
@@ -397,6 +406,7 @@ fn array_value_sizes(array: &ArrayRef) -> Result<Vec<u64>> {
             .map(|length| length.unwrap_or(0).unsigned_abs())
             .collect())
     };
+
     let children = match array.data_type() {
         DataType::Utf8
         | DataType::LargeUtf8
@@ -421,6 +431,7 @@ fn array_value_sizes(array: &ArrayRef) -> Result<Vec<u64>> {
             .collect(),
         _ => return Ok(vec![VALUE_BYTES; array.len()]),
     };
+
     let mut sizes = vec![0; array.len()];
     if let Some(first) = sizes.first_mut() {
         for values in &children {
@@ -542,6 +553,7 @@ impl ScalarUDFImpl for LimitedUdf {
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         // Many calls can add up within one batch or during constant folding.
         check_current()?;
+
         let (cost, limit) = self.estimate_cost(&args)?;
         if cost > limit && self.cost_model == CostModel::WorstCaseQuadratic && args.number_rows > 1
         {
@@ -568,6 +580,7 @@ impl ScalarUDFImpl for LimitedUdf {
             // This variant keeps its meaning when the error is sent to another node.
             return Err(DataFusionError::ResourcesExhausted(message));
         }
+
         if self.cost_model == CostModel::Pad {
             args.args[1] = clamp_negative(&args.args[1]);
         }

@@ -80,6 +80,7 @@ pub(crate) fn invoke_in_chunks(
     if boundaries.is_empty() {
         return invoke_chunks(function, args, &[]);
     }
+
     let sorted = args.args.iter().map(|arg| match arg {
         ColumnarValue::Array(values) => Ok(ColumnarValue::Array(take(values, &order, None)?)),
         constant => Ok(constant.clone()),
@@ -94,6 +95,7 @@ pub(crate) fn invoke_in_chunks(
         &boundaries,
     )?
     .into_array(order.len())?;
+
     Ok(ColumnarValue::Array(take(
         &results,
         &sort_to_indices(&order, None, None)?,
@@ -136,6 +138,7 @@ fn invoke_chunks(
     } else {
         vec![0; rows]
     };
+
     if let Some(bytes) = string_lengths
         .iter()
         .find(|bytes| **bytes > MAX_STRING_BYTES)
@@ -147,10 +150,12 @@ fn invoke_chunks(
         );
         return Err(DataFusionError::Execution(message));
     }
+
     let chunks = split_into_chunks(&string_lengths, boundaries);
     if chunks.len() == 1 {
         return function.invoke_with_args(args);
     }
+
     let started = Instant::now();
     let mut results = Vec::with_capacity(chunks.len());
     for chunk in chunks {
@@ -169,6 +174,7 @@ fn invoke_chunks(
                 .into_array(chunk.len())?,
         );
     }
+
     let results: Vec<&dyn Array> = results.iter().map(|array| array.as_ref()).collect();
     Ok(ColumnarValue::Array(concat(&results)?))
 }

@@ -120,6 +120,7 @@ impl ScalarUDFImpl for TimeBucket {
                  as in time_bucket('5m', time)"
             );
         }
+
         let interval = match &arg_types[0] {
             // A query parameter has no type yet during planning.
             DataType::Utf8 | DataType::Utf8View | DataType::LargeUtf8 | DataType::Null => {
@@ -133,6 +134,7 @@ impl ScalarUDFImpl for TimeBucket {
                 );
             }
         };
+
         let time = match &arg_types[1] {
             DataType::Timestamp(_, _) => arg_types[1].clone(),
             DataType::Date32
@@ -147,11 +149,13 @@ impl ScalarUDFImpl for TimeBucket {
                 );
             }
         };
+
         let alignment = match arg_types.get(2) {
             Some(text) if text.is_string() => DataType::Utf8,
             // The origin is an absolute point in time, regardless of the zone of the time argument.
             _ => TIMESTAMP,
         };
+
         Ok([interval, time, alignment]
             .into_iter()
             .take(arg_types.len())
@@ -174,6 +178,7 @@ impl ScalarUDFImpl for TimeBucket {
                 return plan_err!("the interval of time_bucket must be a constant");
             }
         };
+
         match &mut args.args[..] {
             [_, ColumnarValue::Array(times)] => {
                 if let Some(buckets) = compute_buckets(interval, 0, times) {
@@ -191,6 +196,7 @@ impl ScalarUDFImpl for TimeBucket {
             }
             _ => {}
         }
+
         args.args[0] = ColumnarValue::Scalar(ScalarValue::IntervalMonthDayNano(Some(interval)));
         // `date_bin` returns NULL if the distance from the origin overflows 64 bits.
         let input_nulls = args.args.get(2).map(|_| null_count(&args.args[1]));
@@ -248,6 +254,7 @@ pub fn compute_buckets(
     let width = days
         .checked_add(interval.nanoseconds)
         .filter(|&width| interval.months == 0 && width > 0)?;
+
     // An empty range that ends where a bucket starts.
     let mut bucket = origin..origin;
     let mut starts = vec![0_i64; times.len()];
@@ -265,6 +272,7 @@ pub fn compute_buckets(
         }
         *output = bucket.start;
     }
+
     let starts = TimestampNanosecondArray::new(starts.into(), times.nulls().cloned());
     Some(Arc::new(starts.with_data_type(times.data_type().clone())))
 }
@@ -352,6 +360,7 @@ fn parse_compact_interval(text: &str) -> Option<IntervalMonthDayNano> {
         let (digits, tail) = rest.split_at(number_len);
         let unit_len = tail.len() - tail.trim_start_matches(char::is_alphabetic).len();
         let (unit, tail) = tail.split_at(unit_len);
+
         let unit: i128 = match unit {
             "ns" => 1,
             "us" | "µs" => 1_000,
@@ -363,6 +372,7 @@ fn parse_compact_interval(text: &str) -> Option<IntervalMonthDayNano> {
             "w" => 7 * 86_400_000_000_000,
             _ => return None,
         };
+
         let (integer, fraction) = digits.split_once('.').unwrap_or((digits, ""));
         if integer.is_empty() || integer.len() > 18 || fraction.len() > 18 || fraction.contains('.')
         {
@@ -375,6 +385,7 @@ fn parse_compact_interval(text: &str) -> Option<IntervalMonthDayNano> {
         }
         rest = tail;
     }
+
     (nanoseconds > 0).then_some(())?;
     Some(IntervalMonthDayNano::new(
         0,

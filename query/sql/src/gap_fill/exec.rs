@@ -183,6 +183,7 @@ impl SortedGroups {
             memory.try_grow(2 * counter.count_batch(&batch))?;
             batches.push(batch);
         }
+
         let rows = concat_batches(&input.schema(), &batches)?;
         drop(batches);
         let rows = sort_rows(&rows, &config)?;
@@ -190,6 +191,7 @@ impl SortedGroups {
             &config.columns_with_role(&rows, Fill::Bucket)[0],
             &DataType::Timestamp(TimeUnit::Nanosecond, None),
         )?;
+
         let non_null_rows = |&(index, fill): &(usize, Fill)| match fill {
             Fill::Previous { .. } | Fill::Linear => match rows.column(index).logical_nulls() {
                 Some(nulls) => nulls.valid_indices().collect::<Vec<usize>>(),
@@ -198,6 +200,7 @@ impl SortedGroups {
             _ => Vec::new(),
         };
         let non_null_rows = config.columns.iter().map(non_null_rows).collect();
+
         Ok(SortedGroups {
             buckets: buckets.as_primitive::<TimestampNanosecondType>().clone(),
             groups: find_groups(&rows, &config)?,
@@ -242,6 +245,7 @@ impl SortedGroups {
                 .collect();
             Ok(take(values, &rows, None)?)
         };
+
         match fill {
             Fill::Bucket => {
                 let zone = match values.data_type() {

@@ -130,11 +130,13 @@ impl GapFillPlanner {
                 _ => last = last.min(time),
             }
         }
+
         let width = positive_interval(&arguments[0], "time_bucket_gapfill")?;
         let alignment = match arguments.get(1) {
             Some(alignment) => Alignment::parse(alignment)?,
             None => Alignment::Origin(0),
         };
+
         let starts: Vec<i64> = Buckets::new(width, alignment)?
             .starts_between(first, last)
             .take(self.max_buckets.saturating_add(1))
@@ -149,6 +151,7 @@ impl GapFillPlanner {
             };
             return Err(error.into_datafusion());
         }
+
         Ok(starts)
     }
 
@@ -164,6 +167,7 @@ impl GapFillPlanner {
         else {
             return Ok(None);
         };
+
         let no_rows = RecordBatch::new_empty(Arc::new(Schema::empty()));
         let mut constants = Vec::new();
         for expr in &node.constants {
@@ -173,6 +177,7 @@ impl GapFillPlanner {
             };
             constants.push(value);
         }
+
         let spec = &node.spec;
         let input_schema = input.schema();
         let index_of = |column: &Column| node.input.schema().index_of_column(column);
@@ -184,6 +189,7 @@ impl GapFillPlanner {
             fields.push(field.with_name(column.name.clone()).with_nullable(true));
             columns.push((index, *fill));
         }
+
         let config = GapFillConfig {
             schema: Arc::new(Schema::new(fields)),
             columns,

@@ -117,6 +117,7 @@ fn rewrite_select(node: LogicalPlan, mut calls: Vec<Expr>) -> Result<LogicalPlan
     if let LogicalPlan::Aggregate(aggregate) = node {
         return plan_aggregate(aggregate, &calls);
     }
+
     for call in marker_calls(&node)? {
         if !calls
             .iter()
@@ -125,6 +126,7 @@ fn rewrite_select(node: LogicalPlan, mut calls: Vec<Expr>) -> Result<LogicalPlan
             calls.push(call);
         }
     }
+
     let node = rewrite_node_exprs(node, |expression| {
         expression.transform_down_dyn(|expr| {
             Ok(if Marker::of_call(&expr).is_some() {
@@ -134,6 +136,7 @@ fn rewrite_select(node: LogicalPlan, mut calls: Vec<Expr>) -> Result<LogicalPlan
             })
         })
     })?;
+
     let node = node
         .data
         .map_children_dyn(|input| rewrite_select(input, calls.clone()).map(Transformed::yes))?;
@@ -160,6 +163,7 @@ fn plan_aggregate(aggregate: Aggregate, calls: &[Expr]) -> Result<LogicalPlan> {
     let Some((bucket, mut arguments)) = find_bucket_key(&aggregate) else {
         return Marker::Bucket.misplaced();
     };
+
     let role = |position: usize| {
         if position >= aggregate.group_expr.len() {
             Fill::Null
@@ -172,6 +176,7 @@ fn plan_aggregate(aggregate: Aggregate, calls: &[Expr]) -> Result<LogicalPlan> {
     let roles = (0..).map(role);
     let mut columns: Vec<(Column, Fill)> =
         aggregate.schema.columns().into_iter().zip(roles).collect();
+
     let mut projection: Vec<Expr> = columns
         .iter()
         .map(|(column, _)| Expr::Column(column.clone()))
@@ -191,6 +196,7 @@ fn plan_aggregate(aggregate: Aggregate, calls: &[Expr]) -> Result<LogicalPlan> {
     if arguments.iter().any(Expr::any_column_refs) {
         return plan_err!("the interval and the zone of time_bucket_gapfill must be constants");
     }
+
     let mut input = Arc::unwrap_or_clone(aggregate.input);
     let bounds = time_bounds(&input, &time)?;
 
@@ -212,6 +218,7 @@ fn plan_aggregate(aggregate: Aggregate, calls: &[Expr]) -> Result<LogicalPlan> {
     let input = LogicalPlanBuilder::from(LogicalPlan::Aggregate(aggregate))
         .project(projection)?
         .build()?;
+
     let (bound_operators, mut constants): (Vec<Operator>, Vec<Expr>) = bounds.into_iter().unzip();
     constants.extend(arguments);
     let spec = GapFillSpec {

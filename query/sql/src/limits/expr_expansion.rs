@@ -50,6 +50,7 @@ impl Visitor for CopyCounter {
                 .remove(&std::ptr::from_ref(expression))
                 .unwrap_or(1);
         self.multiplicities.push(multiplicity);
+
         if multiplicity > 1 {
             let has_text = matches!(
                 expression,
@@ -65,6 +66,7 @@ impl Visitor for CopyCounter {
             };
             self.copies += (multiplicity - 1) * (1 + text_bytes / EXPR_NODE_BYTES);
         }
+
         if self.copies > MAX_COPIES {
             let description =
                 "nested BETWEEN, IN, CASE and coalesce expressions duplicate their operands too \
@@ -76,6 +78,7 @@ impl Visitor for CopyCounter {
                 setting: "",
             });
         }
+
         let (operands, multiplicity) = repeated_operands(expression);
         self.repeated.extend(
             operands
@@ -115,6 +118,7 @@ fn repeated_operands(expression: &Expr) -> (Vec<&Expr>, usize) {
             let (true, FunctionArguments::List(list)) = (is_coalesce_like, &call.args) else {
                 return (Vec::new(), 1);
             };
+
             let all_but_last = list.args.iter().rev().skip(1);
             let values = all_but_last.filter_map(|arg| {
                 if let FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) = arg {

@@ -150,6 +150,7 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
     let mut relations = 0;
     let mut words = 0;
     let mut types = 0;
+
     for (index, token) in tokens.iter().enumerate() {
         let outermost = levels.len() == 1;
         let level = levels
@@ -161,6 +162,7 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
         } else {
             0
         };
+
         // A string literal never references a CTE: `workarounds::unsupported_syntax` rejects that.
         if !cte_sizes.is_empty()
             && matches!(token.token, Token::Word(_))
@@ -169,6 +171,7 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
         {
             level.cte_references = level.cte_references.saturating_add(*cte_references);
         }
+
         match &token.token {
             Token::LParen | Token::LBracket | Token::LBrace => {
                 // Subscripts, as in `x['a']` and `f(x)[1]`, extend the chain before them.
@@ -184,10 +187,12 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
                 let sets = grouping_sets(&tokens[..start], level);
                 levels.pop();
                 opened_at[index] = start;
+
                 if let Some(name) = cte_name(tokens, start, &opened_at) {
                     let largest = cte_sizes.entry(name).or_default();
                     *largest = cte_references.saturating_add(1).max(*largest);
                 }
+
                 let outer = levels
                     .last_mut()
                     .expect("the outermost level is never closed");
@@ -248,6 +253,7 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
             // This includes `.`: each field access in `(x).a.a` extends the chain.
             _ => level.other_operators += 1,
         }
+
         let depth = levels.len();
         let level = levels.last().expect("the outermost level is never closed");
         if depth > MAX_DEPTH {
@@ -301,6 +307,7 @@ fn check(tokens: &[TokenWithSpan]) -> Result<()> {
             ));
         }
     }
+
     Ok(())
 }
 
@@ -488,6 +495,7 @@ impl Visitor for ListCounter {
                 if let Some(WindowType::WindowSpec(window)) = &call.over {
                     self.count_window(window)?;
                 }
+
                 let FunctionArguments::List(list) = &call.args else {
                     return ControlFlow::Continue(());
                 };
@@ -679,6 +687,7 @@ mod tests {
                 "{define}"
             );
         }
+
         let ctes = (1..90)
             .map(|i| format!("c{i} AS (SELECT * FROM c{})", i - 1))
             .collect::<Vec<_>>()

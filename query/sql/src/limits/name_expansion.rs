@@ -101,6 +101,7 @@ impl Visitor for AliasCollector {
         if let GroupByExpr::Expressions(keys, _) = &select.group_by {
             self.count_ordinals(keys.iter());
         }
+
         let mut wildcards = 0;
         let mut plain_wildcards = 0;
         for item in &select.projection {
@@ -117,6 +118,7 @@ impl Visitor for AliasCollector {
                 _ => {}
             }
         }
+
         match (plain_wildcards > 1, wildcards > MAX_WILDCARDS) {
             (true, _) => ControlFlow::Break(Error::sql(
                 "* appears twice in one SELECT: to repeat a column, give it an alias with AS",

@@ -28,6 +28,7 @@ impl ExpandedSizes {
         node.apply_subqueries_dyn(|subquery| {
             ExpandedSizes::from_plan(subquery).map(|_| TreeNodeRecursion::Continue)
         })?;
+
         let names = || {
             node.schema()
                 .fields()
@@ -50,11 +51,13 @@ impl ExpandedSizes {
                 _ => inputs.add(input_sizes.0),
             }
         }
+
         if inputs.pushed_down_bytes(node)? > MAX_COPIED_BYTES {
             let description = "filters, sort keys and group keys expand computed columns to too many bytes \
                  (reference each less often)";
             return Err(too_large(description, MAX_COPIED_BYTES, "").into_datafusion());
         }
+
         let values = match node {
             LogicalPlan::Projection(projection) => &projection.expr,
             LogicalPlan::Aggregate(aggregate) => &aggregate.group_expr,

@@ -167,6 +167,7 @@ impl AccountState {
         if let Some(reason) = self.failure.get() {
             return Err(reason.clone());
         }
+
         let own = self.id.slot().used_bytes();
         let low_watermark = self.low_watermark.load(Relaxed);
         if own < low_watermark {
@@ -175,6 +176,7 @@ impl AccountState {
         if own < low_watermark + CHECK_INTERVAL_BYTES {
             return Ok(());
         }
+
         let (largest, total) = account_usages().fold((0, 0), |(largest, total), used_bytes| {
             (used_bytes.max(largest), total + used_bytes)
         });
@@ -189,6 +191,7 @@ impl AccountState {
             self.low_watermark.store(own, Relaxed);
             return Ok(());
         }
+
         let [own, total, limit] = [own, total, self.limit].map(|bytes| bytes >> 20);
         let usage = format!(
             "this query uses {own} MiB and all queries on the node use {total} MiB, the limit is \

@@ -105,5 +105,6 @@ fn translate(format: &str) -> Result<String> {
         }
         rest = &rest[length..];
     }
+
     Ok(output)
 }

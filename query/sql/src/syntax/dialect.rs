@@ -81,6 +81,7 @@ impl Dialect for AlluviumDialect {
         } else {
             return None;
         };
+
         let right = parser.parse_subexpr(self.prec_value(Precedence::Is));
         Some(right.map(|right| {
             let left = Box::new(left.clone());
@@ -132,6 +133,7 @@ mod tests {
                 .parse_expr()
                 .unwrap()
         };
+
         let Expr::BinaryOp {
             left,
             op: BinaryOperator::And,
@@ -141,6 +143,7 @@ mod tests {
             panic!()
         };
         assert!(matches!(*left, Expr::IsDistinctFrom(..)), "{left:?}");
+
         let Expr::BinaryOp {
             left,
             op: BinaryOperator::Or,
@@ -158,6 +161,7 @@ mod tests {
             panic!()
         };
         assert!(matches!(*right, Expr::IsNotDistinctFrom(..)), "{right:?}");
+
         assert!(matches!(parse("a IS NOT NULL"), Expr::IsNotNull(_)));
     }
 

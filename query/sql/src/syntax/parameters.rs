@@ -83,6 +83,7 @@ impl VisitorMut for ParameterBinder<'_> {
                 };
             }
         }
+
         if let GroupByExpr::Expressions(keys, _) = &mut select.group_by
             && !keys.is_empty()
         {
@@ -96,6 +97,7 @@ impl VisitorMut for ParameterBinder<'_> {
             });
             keys.iter_mut().chain(aliased).for_each(prevent_ordinal);
         }
+
         ControlFlow::Continue(())
     }
 
@@ -132,6 +134,7 @@ impl VisitorMut for ParameterBinder<'_> {
                 "missing value for parameter {expr}: add '{name}' to params"
             )));
         };
+
         self.bytes += if let Parameter::Text(text) = value {
             text.len()
         } else {
@@ -145,6 +148,7 @@ impl VisitorMut for ParameterBinder<'_> {
                 setting: " (setting query_max_sql_bytes)",
             });
         }
+
         *expr = to_literal(value);
         ControlFlow::Continue(())
     }

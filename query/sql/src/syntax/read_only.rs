@@ -46,6 +46,7 @@ pub fn ensure_read_only(plan: &LogicalPlan) -> Result<()> {
         rejected = Some(statement_kind);
         Ok(TreeNodeRecursion::Stop)
     })?;
+
     match rejected {
         Some(statement_kind) => Err(not_allowed_error(&statement_kind)),
         None => Ok(()),

@@ -26,6 +26,7 @@ pub fn find_source_table(sql: &str, catalog: &Catalog, database: &str) -> Option
     let dialect = AlluviumDialect::default();
     let mut tokens = Tokenizer::new(&dialect, sql).tokenize().ok()?;
     tokens.retain(|token| !matches!(token, Token::Whitespace(_)));
+
     let mut tables = (0..tokens.len()).filter_map(|at| match &tokens[at..] {
         [Token::Word(word), rest @ ..] if matches!(word.keyword, Keyword::FROM | Keyword::JOIN) => {
             resolve(rest, catalog, database)
@@ -36,6 +37,7 @@ pub fn find_source_table(sql: &str, catalog: &Catalog, database: &str) -> Option
     if tables.any(|other| other.id != table.id) {
         return None;
     }
+
     let mut tags: HashSet<String> = table.tags().iter().map(|c| c.name.to_string()).collect();
     for window in tokens.windows(3) {
         if let [Token::Word(column), Token::Word(word), Token::Word(alias)] = window
@@ -45,6 +47,7 @@ pub fn find_source_table(sql: &str, catalog: &Catalog, database: &str) -> Option
             tags.insert(alias.value.clone());
         }
     }
+
     let name = table.name.clone();
     Some(SourceTable { name, tags })
 }

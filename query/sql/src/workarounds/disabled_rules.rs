@@ -140,6 +140,7 @@ pub fn optimizer_rules() -> Vec<LogicalRule> {
     let mut rules = Optimizer::new().rules;
     // `WHERE false` still scans nothing: `eliminate_filter` replaces its input.
     rules.retain(|rule| rule.name() != "propagate_empty_relation");
+
     let wrappers = [
         (
             "simplify_expressions",
@@ -182,6 +183,7 @@ pub fn optimizer_rules() -> Vec<LogicalRule> {
         ),
         ("eliminate_group_by_constant", eliminate_group_by_constant),
     ];
+
     for (name, wrapper) in wrappers {
         let rule = rules
             .iter_mut()
@@ -258,6 +260,7 @@ fn push_down_unless_aggregate(
     let LogicalPlan::Filter(filter) = plan else {
         return rule.rewrite(plan, config);
     };
+
     // The rule merges stacked filters, so consider all of them.
     let mut below = filter.input.as_ref();
     let mut predicates = vec![&filter.predicate];
@@ -265,6 +268,7 @@ fn push_down_unless_aggregate(
         below = lower.input.as_ref();
         predicates.push(&lower.predicate);
     }
+
     // The rule would copy a predicate without columns, even `random() < 0.5`, into every input.
     if matches!(below, LogicalPlan::Extension(_)) {
         return Ok(Transformed::no(LogicalPlan::Filter(filter)));
@@ -278,6 +282,7 @@ fn push_down_unless_aggregate(
     {
         return Ok(Transformed::no(LogicalPlan::Filter(filter)));
     }
+
     let is_constant = |term: &Expr| term.column_refs().is_empty();
     if !group_expr.is_empty()
         || !predicates
@@ -401,6 +406,7 @@ impl SafeProjectionPushdown {
             placeholders,
             ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
         )?;
+
         let mut inputs = inputs.into_iter();
         let restored = self
             .rule
@@ -444,6 +450,7 @@ fn push_down_projection(
     let Some(projection) = operator.downcast_ref::<ProjectionExec>() else {
         return Ok(Transformed::no(operator));
     };
+
     let has_computation = projection
         .expr()
         .iter()
@@ -459,6 +466,7 @@ fn push_down_projection(
     if !must_stay {
         return remove_unnecessary_projections(operator);
     }
+
     let narrower = match filter {
         Some(filter) => try_embed_projection(projection, filter)?
             .filter(|narrower| narrower.schema() == projection.schema()),

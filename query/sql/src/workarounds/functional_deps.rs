@@ -148,6 +148,7 @@ fn clear_keys(relation: &mut Arc<LogicalPlan>) -> Result<()> {
     if relation.schema().functional_dependencies().is_empty() {
         return Ok(());
     }
+
     let new_schema = schema_without_keys(relation)?;
     match Arc::make_mut(relation) {
         LogicalPlan::Aggregate(Aggregate { schema, .. })
@@ -200,6 +201,7 @@ fn hide_invalid_keys(plan: LogicalPlan) -> Result<LogicalPlan> {
             }),
             _ => None,
         };
+
         // A correlated predicate is pulled up later together with its columns, which would then
         // appear twice.
         if let Some(relation) =
@@ -208,6 +210,7 @@ fn hide_invalid_keys(plan: LogicalPlan) -> Result<LogicalPlan> {
             *relation = Arc::new(project_opaque_keys(relation.clone())?);
             is_changed = true;
         }
+
         // Each node stores its own copy of the dependencies in its schema.
         let is_schema_stale = is_changed
             && !plan_node.inputs().is_empty()

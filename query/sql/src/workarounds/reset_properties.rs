@@ -93,6 +93,7 @@ impl PhysicalOptimizerRule for ResetProperties {
                     Arc::new(ResetPropertiesExec::new(operator)) as Arc<dyn ExecutionPlan>,
                 ));
             }
+
             let Some(null_padded) = null_padded_sides(&operator) else {
                 return Ok(Transformed::no(operator));
             };
@@ -105,6 +106,7 @@ impl PhysicalOptimizerRule for ResetProperties {
             if !inputs.iter().any(|(_, needs_reset)| *needs_reset) {
                 return Ok(Transformed::no(operator));
             }
+
             let new_inputs = inputs.into_iter().map(|(input, needs_reset)| {
                 if needs_reset {
                     Arc::new(ResetPropertiesExec::new(input))

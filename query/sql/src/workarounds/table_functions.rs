@@ -54,6 +54,7 @@ impl RelationPlanner for TableFunctionPlanner {
             }
             _ => return Ok(RelationPlanning::Original(Box::new(table))),
         };
+
         if let [FunctionArg::Unnamed(FunctionArgExpr::Expr(ast::Expr::Identifier(table_name)))] =
             &raw_args[..]
             && name.eq_ignore_ascii_case("latest")
@@ -64,6 +65,7 @@ impl RelationPlanner for TableFunctionPlanner {
                  (device_id) * FROM {table_name} ORDER BY device_id, time DESC"
             );
         }
+
         let arguments = raw_args
             .iter()
             .map(|argument| plan_argument(argument, context))

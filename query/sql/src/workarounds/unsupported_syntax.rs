@@ -138,6 +138,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 .flat_map(|with| &with.cte_tables)
                 .map(|cte| cte.alias.name.value.to_lowercase()),
         );
+
         let mut bodies = vec![&*query.body];
         while let Some(body) = bodies.pop() {
             let SetExpr::SetOperation {
@@ -160,6 +161,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
             }
             bodies.extend([&**left, &**right]);
         }
+
         ControlFlow::Continue(())
     }
 
@@ -174,6 +176,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 select.group_by.span(),
             );
         }
+
         // A serialized plan cannot represent grouping sets without columns, so remote nodes would
         // ignore them (datafusion-physical-plan 55.2).
         if let GroupByExpr::Expressions(keys, _) = &select.group_by
@@ -189,6 +192,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 select.span(),
             );
         }
+
         // DataFusion would treat the number as a constant key.
         if let Some(Distinct::On(keys)) = &select.distinct
             && let Some(key) = keys
@@ -206,6 +210,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 select.span(),
             );
         }
+
         self.join_count += select
             .from
             .iter()
@@ -218,6 +223,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
         if let Some(join) = select.from.iter().find_map(find_unconstrained_join) {
             return reject(MISSING_JOIN_CONDITION.to_owned(), join.relation.span());
         }
+
         let ilike = |item: &SelectItem| match item {
             SelectItem::Wildcard(options) | SelectItem::QualifiedWildcard(_, options) => {
                 options.opt_ilike.is_some()
@@ -232,6 +238,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 item.span(),
             );
         }
+
         if select.connect_by.is_empty() {
             ControlFlow::Continue(())
         } else {
@@ -289,6 +296,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                  expression";
             return reject(message.to_owned(), expression.span());
         }
+
         if let Expr::Cast {
             data_type: sql_type,
             ..
@@ -304,6 +312,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 expression.span(),
             );
         }
+
         if let Expr::AtTimeZone {
             time_zone: zone, ..
         } = expression
@@ -313,6 +322,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                  THEN to_local_time(time AT TIME ZONE 'Asia/Tokyo') … END";
             return reject(message.to_owned(), zone.span());
         }
+
         // DataFusion would produce a list with this string as its only element.
         if let Expr::Cast {
             expr: text,
@@ -328,6 +338,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 text.span(),
             );
         }
+
         let Expr::Function(call) = expression else {
             return ControlFlow::Continue(());
         };
@@ -349,6 +360,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 name.span(),
             );
         }
+
         if call.parameters != FunctionArguments::None {
             return reject(
                 format!(
@@ -366,6 +378,7 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 name.span(),
             );
         }
+
         match aggregate_only_clause(call) {
             Some(clause) if self.is_scalar_function(call) => reject(
                 format!(

@@ -61,6 +61,7 @@ pub(crate) fn define_view(
     let LogicalPlan::Aggregate(aggregate) = projection.input.as_ref() else {
         return Err(wrong_form());
     };
+
     let table = source_table(&aggregate.input).ok_or_else(wrong_form)?;
     let (bucket, outputs) = classify_outputs(aggregate, &table)?;
     if !has_column_per_expression(aggregate) {
@@ -81,6 +82,7 @@ pub(crate) fn define_view(
         };
         columns.push((field.name().as_str().into(), outputs[index]));
     }
+
     let keys = &outputs[..aggregate.group_expr.len()];
     if !keys
         .iter()
@@ -90,6 +92,7 @@ pub(crate) fn define_view(
             "a GROUP BY key is not selected; add it to the SELECT list",
         ));
     }
+
     let definition = ViewDefinition {
         name: name.into(),
         interval: bucket.interval,
@@ -131,6 +134,7 @@ fn classify_outputs(
             outputs.push(ViewOutput::Bucket);
         }
     }
+
     for call in &aggregate.aggr_expr {
         let Some(parsed) = as_aggregate(call, table) else {
             return Err(unsupported(&format!(
@@ -141,6 +145,7 @@ fn classify_outputs(
         };
         outputs.push(ViewOutput::Aggregate(parsed));
     }
+
     let no_bucket = || unsupported("it has no time bucket; group by time_bucket('1h', time)");
     Ok((bucket.ok_or_else(no_bucket)?, outputs))
 }
@@ -152,6 +157,7 @@ fn parse_bucket(key: &Expr) -> Result<BucketKey> {
             key.schema_name()
         ))
     };
+
     let arguments: Option<Vec<&ScalarValue>> = match key {
         Expr::ScalarFunction(call) if matches!(call.name(), "time_bucket" | "date_bin") => {
             let constants = call.args.iter().filter(|argument| !is_time(argument));
@@ -164,6 +170,7 @@ fn parse_bucket(key: &Expr) -> Result<BucketKey> {
         Some(&[width, zone]) => (width, Some(zone)),
         _ => return Err(invalid()),
     };
+
     let interval = positive_interval(width, "time_bucket")?;
     let alignment = zone.map(Alignment::parse).transpose()?;
     if matches!(alignment, Some(Alignment::Origin(_))) {
@@ -171,12 +178,14 @@ fn parse_bucket(key: &Expr) -> Result<BucketKey> {
     }
     // This rejects widths that mix months with other units, or are too large.
     Buckets::new(interval, Alignment::Origin(0))?;
+
     let width_ns = bucket_step(key).ok_or_else(invalid)?;
     if width_ns % SECOND != 0 {
         return Err(unsupported(
             "its interval has a fraction of a second; use whole seconds",
         ));
     }
+
     let nanoseconds =
         i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds);
     Ok(BucketKey {
@@ -201,6 +210,7 @@ fn format_seconds(seconds: i128) -> String {
 pub(crate) fn view_query(source: &TableSchema, definition: &ViewDefinition) -> String {
     let quote = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
     let name_of = |id: ColumnId| source.column_by_id(id).map(|column| quote(&column.name));
+
     let mut items = Vec::new();
     let mut keys = Vec::new();
     for (name, output) in &definition.columns {
@@ -224,11 +234,13 @@ pub(crate) fn view_query(source: &TableSchema, definition: &ViewDefinition) -> S
                 }
             }
         };
+
         items.push(format!("{value} AS {}", quote(name)));
         if !matches!(output, ViewOutput::Aggregate(_)) {
             keys.push(items.len().to_string());
         }
     }
+
     let items = items.join(", ");
     let table = quote(&source.name);
     let keys = keys.join(", ");

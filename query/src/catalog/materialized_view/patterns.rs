@@ -57,6 +57,7 @@ pub(super) fn bucket_step(expr: &Expr) -> Option<i64> {
         return None;
     };
     let width = width.as_literal().filter(|_| is_time(time))?;
+
     let within_day = match call.name() {
         "time_bucket" | "date_bin" => positive_interval(width, call.name()).ok()?.nanoseconds,
         "date_trunc" => match width.try_as_str()??.to_ascii_lowercase().as_str() {
@@ -68,6 +69,7 @@ pub(super) fn bucket_step(expr: &Expr) -> Option<i64> {
         },
         _ => return None,
     };
+
     let offset = match rest.first() {
         None => 0,
         Some(alignment) => {
@@ -79,6 +81,7 @@ pub(super) fn bucket_step(expr: &Expr) -> Option<i64> {
             }
         }
     };
+
     Some(gcd(gcd(Timestamp::DAY, within_day), offset))
 }
 
@@ -103,6 +106,7 @@ pub(super) fn as_aggregate(expr: &Expr, table: &TableSchema) -> Option<FieldAggr
     {
         return None;
     }
+
     let kind = AggregateKind::from_name(call.func.name())?;
     let value: &Expr = match (kind, &params.args[..]) {
         (AggregateKind::Count, [value])
@@ -120,6 +124,7 @@ pub(super) fn as_aggregate(expr: &Expr, table: &TableSchema) -> Option<FieldAggr
         (_, [value]) => value,
         _ => return None,
     };
+
     let column = as_column(value, table)?;
     let ColumnKind::Field(field_type) = column.kind else {
         return None;

@@ -94,8 +94,10 @@ impl<'a> AggregateQuery<'a> {
         if table.views.is_empty() || !has_column_per_expression(aggregate) {
             return None;
         }
+
         let calls = aggregate.aggr_expr.iter();
         let calls: Option<Vec<_>> = calls.map(|call| as_aggregate(call, &table)).collect();
+
         let mut first = i64::MIN;
         let mut last = i64::MAX;
         filters.retain(|filter| match exact_time_range(filter, &table) {
@@ -105,6 +107,7 @@ impl<'a> AggregateQuery<'a> {
             }
             None => true,
         });
+
         Some(AggregateQuery {
             aggregate,
             database,

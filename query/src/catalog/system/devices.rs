@@ -34,6 +34,7 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
             tables: database.tables.len(),
         }));
     }
+
     let column = |name: &str| Expr::Column(Column::new_unqualified(name));
     let mut inputs = Vec::new();
     for (i, table) in database.tables.values().enumerate() {
@@ -43,6 +44,7 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
         {
             continue;
         }
+
         let source = provider_as_source(Arc::new(ShardedTable::new(
             database.clone(),
             table.clone(),
@@ -61,6 +63,7 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
             .project(["device_id", "first_seen", "last_seen", "rows"].map(column))?;
         inputs.push(Arc::new(per_table.build()?));
     }
+
     let combined = match &inputs[..] {
         [] => return empty_table(),
         [per_table] => LogicalPlanBuilder::from(per_table.clone()),

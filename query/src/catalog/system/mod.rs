@@ -74,6 +74,7 @@ impl SystemTables {
                     self.node_statuses(),
                     self.cluster.status_service().cluster_shard_stats()
                 );
+
                 // Followers keep reporting a dead leader until they elect a new one.
                 let is_unreachable = |leader: &String| {
                     nodes.iter().any(|(node, status)| {
@@ -93,6 +94,7 @@ impl SystemTables {
                     .cluster_file_stats()
                     .await
                     .map_err(|e| Error::from(e).into_datafusion())?;
+
                 // No replica reported on these shards, so the listing would be incomplete.
                 for unreported in shards.iter().filter(|shard| shard.applied.is_none()) {
                     let shard = unreported.shard;
@@ -111,6 +113,7 @@ impl SystemTables {
                     };
                     return Err(Error::from(error).into_datafusion());
                 }
+
                 files.retain(|(_, file)| {
                     query_ctx.only_database.is_none()
                         || query_ctx.catalog.table(file.table).is_some()
@@ -125,6 +128,7 @@ impl SystemTables {
                 let mut queries =
                     vec![(self.cluster.this_node().name.clone(), self.registry.list())];
                 queries.extend(client::list_queries(&self.cluster).await);
+
                 // A restricted token sees only the text of its own queries, because other queries
                 // may name other databases.
                 let redact = |query: QueryInfo| {
@@ -197,6 +201,7 @@ impl SystemTables {
             }
             _ => return Ok(None),
         };
+
         to_mem_table(columns).map(|t| Some(Arc::new(t) as Arc<dyn TableProvider>))
     }
 

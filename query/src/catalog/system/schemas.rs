@@ -306,6 +306,7 @@ pub(crate) fn columns(catalog: &Catalog) -> Columns {
         kind: &'static str,
         data_type: &'static str,
     }
+
     let mut rows = Vec::new();
     for database in catalog.databases.values() {
         for table in database.tables.values() {
@@ -318,6 +319,7 @@ pub(crate) fn columns(catalog: &Catalog) -> Columns {
                 ColumnKind::Field(data_type) => (&*c.name, "field", data_type.name()),
                 ColumnKind::Tag { .. } => unreachable!("fields() returns no tags"),
             });
+
             for (position, (column, kind, data_type)) in
                 std::iter::once(time).chain(tags).chain(fields).enumerate()
             {
@@ -332,6 +334,7 @@ pub(crate) fn columns(catalog: &Catalog) -> Columns {
             }
         }
     }
+
     vec![
         ("database", strings(rows.iter().map(|l| l.database))),
         ("table", strings(rows.iter().map(|l| l.table))),

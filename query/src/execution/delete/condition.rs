@@ -39,6 +39,7 @@ pub(super) fn of_plan(mut plan: &LogicalPlan, table: &TableSchema) -> Option<Con
             _ => return None,
         };
     }
+
     let mut parts = Vec::new();
     for filter in filters {
         for conjunct in split_binary(filter, Operator::And) {
@@ -103,6 +104,7 @@ fn rows_where(expr: &Expr, truth: bool, table: &TableSchema) -> Option<Condition
         },
         _ => return None,
     };
+
     Some(test.rows_where(truth))
 }
 
@@ -181,6 +183,7 @@ fn comparison(column: &Expr, op: Operator, value: &Expr, table: &TableSchema) ->
             ..equals_any(column, std::slice::from_ref(value), table)?
         });
     }
+
     let value = as_literal(value)?;
     if time_precision(column) == Some(0) {
         let time = timestamp_ns(value)?;
@@ -193,6 +196,7 @@ fn comparison(column: &Expr, op: Operator, value: &Expr, table: &TableSchema) ->
         };
         return Some(Test::new(passes, None));
     }
+
     let position = tag_position(column, table)?;
     let text = as_string(value)?;
     let (start, end) = match op {
@@ -208,6 +212,7 @@ fn comparison(column: &Expr, op: Operator, value: &Expr, table: &TableSchema) ->
         }
         _ => return None,
     };
+
     let passes = Condition::TagRange {
         position,
         start,

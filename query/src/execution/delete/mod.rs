@@ -193,11 +193,13 @@ impl QueryExecution {
         if !selection.conjuncts.iter().any(terms::selects_an_interval) {
             return Ok(());
         }
+
         let mut plain = selection.conjuncts.clone();
         plain.retain(terms::is_plain);
         let rows = selection.filtered(&plain)?;
         let mut starts = vec![rows.clone()];
         let mut ends = vec![rows];
+
         plain.retain(terms::selects_an_interval);
         let frozen = selection.in_views(&query_ctx.catalog)?;
         for (mut buckets, view) in frozen.into_iter().zip(&selection.table.views) {
@@ -205,9 +207,11 @@ impl QueryExecution {
             starts.push(buckets.shifted_times(0, &plain)?);
             ends.push(buckets.shifted_times(view.definition.width_ns - 1, &plain)?);
         }
+
         let session = &selection.session;
         let first = Box::pin(self.time_bound(query_ctx, session, "min", starts)).await?;
         let last = Box::pin(self.time_bound(query_ctx, session, "max", ends)).await?;
+
         let conjuncts = &mut selection.conjuncts;
         conjuncts.retain(|conjunct| !terms::selects_an_interval(conjunct));
         conjuncts.push(ident(TIME_COLUMN).between(lit(first), lit(last)));
@@ -285,17 +289,20 @@ impl QueryExecution {
         let filtered = selection.filtered(&selection.conjuncts)?;
         let query = matches.query(filtered, table, session, limit)?;
         let (query, physical, _) = Box::pin(self.physical_plan(query_ctx, session, query)).await?;
+
         let shards = scanned_shards(&physical);
         let mode = self.execution_mode(query_ctx, &shards).await?;
         let session = Some(session.clone());
         let mut output = self
             .run_plan(query_ctx, session, physical, Some(&query), &shards, mode)
             .await?;
+
         let mut rows = 0;
         while let Some(batch) = output.stream.try_next().await? {
             rows += matches.add(&batch, table)?;
             matches.check_limit(rows, limit)?;
         }
+
         drop(output.stream);
         if let Some(plan) = output.distributed_plan {
             collect_remote_stats(plan, query_ctx).await;

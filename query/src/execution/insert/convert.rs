@@ -28,6 +28,7 @@ pub(super) fn convert_batch(batch: &RecordBatch, columns: &[ColumnDef]) -> Resul
                 "invalid value for column '{name}' of type {type_name}: {reason}"
             ))
         };
+
         let values = match convert(values, column.role) {
             Ok(Some(values)) => values,
             Ok(None) => {
@@ -41,6 +42,7 @@ pub(super) fn convert_batch(batch: &RecordBatch, columns: &[ColumnDef]) -> Resul
         }
         converted.push((&column.name, values));
     }
+
     Ok(RecordBatch::try_from_iter(converted).map_err(DataFusionError::from)?)
 }
 
@@ -96,11 +98,13 @@ fn convert_numbers(values: &ArrayRef, target: &DataType) -> Result<ArrayRef, Arr
             )));
         }
     }
+
     if let Ok(converted) = cast(values, target)
         && cast(&converted, source).is_ok_and(|back| back.to_data() == values.to_data())
     {
         return Ok(converted);
     }
+
     match source {
         // The common type of signed and unsigned integers.
         DataType::Decimal128(_, 0) if target.is_integer() => cast(values, target),

@@ -53,6 +53,7 @@ pub(super) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
     if let Some(flags) = scanned {
         return flags;
     }
+
     let inputs: Vec<(&LogicalPlan, Vec<bool>)> = plan
         .inputs()
         .into_iter()
@@ -64,6 +65,7 @@ pub(super) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
             index.is_some_and(|index| flags[index])
         })
     };
+
     let computed: &[Expr] = match plan {
         LogicalPlan::Projection(projection) => &projection.expr,
         LogicalPlan::Distinct(Distinct::On(distinct)) => &distinct.select_expr,
@@ -75,6 +77,7 @@ pub(super) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
         }
         _ => &[],
     };
+
     let is_positional = matches!(plan, LogicalPlan::SubqueryAlias(_) | LogicalPlan::Union(_));
     let flags = columns.iter().enumerate().map(|(index, column)| {
         if is_positional {

@@ -89,6 +89,7 @@ impl QueryExecution {
                 name: database.to_owned(),
             });
         }
+
         let existing = match &insert.destination {
             Destination::Existing { columns } => {
                 let name = insert.table.table.as_str();
@@ -105,12 +106,14 @@ impl QueryExecution {
             }
             Destination::New { .. } => None,
         };
+
         let session = self.new_session(query_ctx);
         let sql = insert.query_text(&self.sql);
         let rewrite = existing.as_ref().map(|c| c as &dyn StatementRewrite);
         let query = self.rewritten_logical_plan(&session, &sql, rewrite).await?;
         limits::check_plan(&query)?;
         read_only::ensure_read_only(&query)?;
+
         let columns = existing.map(|candidates| candidates.resolve(query.schema().as_arrow()));
         Ok(InsertPlan {
             insert,
@@ -133,6 +136,7 @@ impl QueryExecution {
         let table = insert.table.table.as_str();
         let schema = query_ctx.catalog.database(database);
         let existing = schema.and_then(|schema| schema.tables.get(table));
+
         let already_exists = |if_not_exists: bool| {
             if if_not_exists {
                 Ok(0)
@@ -169,6 +173,7 @@ impl QueryExecution {
                 mode,
             )
             .await?;
+
         let mut source = SourceRows::new(output.stream);
         let mut batches = sink.convert(source.next_batch().await?)?;
         // A scan takes its read view when it starts, which on another node may be after our first
@@ -184,6 +189,7 @@ impl QueryExecution {
             }
             self.side_effects.set(Progress::Rows(0));
         }
+
         loop {
             sink.write(batches).await?;
             if source.is_exhausted() {
@@ -191,6 +197,7 @@ impl QueryExecution {
             }
             batches = sink.convert(source.next_batch().await?)?;
         }
+
         drop(source);
         if let Some(plan) = output.distributed_plan {
             collect_remote_stats(plan, query_ctx).await;

@@ -35,6 +35,7 @@ impl Candidates {
                 wildcard: None,
             });
         }
+
         let stored = table.tags().into_iter().chain(table.fields());
         let wildcard: Vec<ColumnDef> = once(ColumnDef::time())
             .chain(stored.map(ColumnDef::from))
@@ -47,6 +48,7 @@ impl Candidates {
             }
             None => wildcard.clone(),
         };
+
         Ok(Candidates {
             columns,
             wildcard: Some(wildcard),
@@ -132,6 +134,7 @@ fn assign_literal_type(value: &mut ast::Expr, role: Role) {
     let ast::Expr::Value(literal) = value else {
         return;
     };
+
     let data_type = match (&literal.value, role) {
         (Value::Number(digits, _), Role::Tag | Role::Field(ColumnType::Str)) => {
             literal.value = Value::SingleQuotedString(digits.clone());
@@ -147,6 +150,7 @@ fn assign_literal_type(value: &mut ast::Expr, role: Role) {
         },
         _ => return,
     };
+
     *value = ast::Expr::Cast {
         kind: CastKind::Cast,
         expr: Box::new(value.clone()),
@@ -206,5 +210,6 @@ pub(super) fn new_columns(schema: &Schema, from_tags: &[bool]) -> Result<Vec<Col
         };
         columns.push(ColumnDef { name, role });
     }
+
     Ok(columns)
 }

@@ -158,10 +158,12 @@ impl Encoder for ParquetEncoder {
         let batch = columns.collect::<Result<_, _>>().and_then(|columns| {
             RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)
         });
+
         batch
             .map_err(ParquetError::from)
             .and_then(|batch| self.writer.write(&batch))
             .map_err(|e| encode_error("Parquet", &e))?;
+
         if self.writer.memory_size() > ROW_GROUP_BYTES {
             self.writer
                 .flush()

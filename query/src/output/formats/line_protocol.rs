@@ -43,6 +43,7 @@ impl LineEncoder {
         let time_index = (0..schema.fields().len())
             .filter(|index| matches!(schema.field(*index).data_type(), DataType::Timestamp(..)))
             .min_by_key(|index| schema.field(*index).name() != TIME_COLUMN);
+
         let mut columns = Vec::new();
         for index in (0..schema.fields().len()).filter(|index| Some(*index) != time_index) {
             let column = schema.field(index);
@@ -53,12 +54,14 @@ impl LineEncoder {
             let field = (!is_tag).then(|| field_type(column.data_type()));
             columns.push(OutputColumn { index, key, field });
         }
+
         if columns.iter().all(|column| column.field.is_none()) {
             return Err(Error::sql(
                 "line protocol needs a field, but the result has only tags and time: select a \
                  field, or choose another format",
             ));
         }
+
         columns.sort_by_key(|column| column.field.is_some());
         let mut table = String::new();
         push_table(&mut table, &source.name).map_err(|e| encode_error(FORMAT, &e))?;
@@ -76,6 +79,7 @@ impl Encoder for LineEncoder {
         ensure_times_in_range(batch)?;
         let times = self.time_index.map(|index| to_nanos(batch.column(index)));
         let times = times.transpose()?;
+
         let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT));
         let mut columns = Vec::with_capacity(self.columns.len());
         for column in &self.columns {
@@ -84,6 +88,7 @@ impl Encoder for LineEncoder {
                 ArrayFormatter::try_new(array, &options).map_err(|e| encode_error(FORMAT, &e))?;
             columns.push((column, array.logical_nulls(), values));
         }
+
         let mut out = String::new();
         let mut cell = String::new();
         for row in 0..batch.num_rows() {
@@ -101,6 +106,7 @@ impl Encoder for LineEncoder {
                 has_fields |= is_first_field;
                 column.push(&mut out, if is_first_field { ' ' } else { ',' }, &cell)?;
             }
+
             if !has_fields {
                 out.truncate(line_start);
                 continue;
@@ -111,6 +117,7 @@ impl Encoder for LineEncoder {
             }
             out.push('\n');
         }
+
         Ok(out.into_bytes())
     }
 

@@ -117,6 +117,7 @@ impl Format {
                  rename one of them with AS"
             )));
         }
+
         // Encoders recurse once per level, on whichever thread sends the response.
         if let Some(too_deep) = schema
             .fields()
@@ -128,6 +129,7 @@ impl Format {
                 too_deep.name()
             )));
         }
+
         Ok(match self {
             Format::Json => Box::new(text::JsonEncoder::array()),
             Format::JsonLines => Box::new(text::JsonEncoder::lines()),

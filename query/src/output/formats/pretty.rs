@@ -74,6 +74,7 @@ impl TableEncoder {
                 .iter_mut()
                 .for_each(|width| *width = max_width.min(*width));
         }
+
         self.header_written = true;
         self.write_border(out, ['┌', '┬', '┐']);
         let names = self.names.clone();
@@ -104,6 +105,7 @@ impl TableEncoder {
             .max()
             .unwrap_or(1)
             .max(1);
+
         let mut cells: Vec<_> = row.iter().map(|cell| cell.lines()).collect();
         for _ in 0..height {
             out.push('│');
@@ -117,6 +119,7 @@ impl TableEncoder {
                 } else {
                     (0, padding)
                 };
+
                 out.push(' ');
                 out.extend(std::iter::repeat_n(' ', before));
                 out.push_str(text);
@@ -159,6 +162,7 @@ impl Encoder for TableEncoder {
             .map(|c| ArrayFormatter::try_new(c, &options))
             .collect::<Result<_, ArrowError>>()
             .map_err(|e| encode_error("a table", &e))?;
+
         let mut out = String::new();
         for i in 0..batch.num_rows() {
             let row: Vec<String> = columns

@@ -283,6 +283,7 @@ fn zoned_timestamps_are_written_in_utc() {
         ("inside", Arc::new(inside) as _),
     ])
     .unwrap();
+
     let text = |format: Format| {
         String::from_utf8(
             format
@@ -291,6 +292,7 @@ fn zoned_timestamps_are_written_in_utc() {
         )
         .unwrap()
     };
+
     let utc = "2023-11-14T22:13:20.000000001Z";
     assert_eq!(
         text(Format::Json),

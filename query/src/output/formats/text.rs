@@ -59,6 +59,7 @@ impl Encoder for JsonEncoder {
         if batch.num_rows() == 0 {
             return Ok(bytes);
         }
+
         let batch = &to_utc(batch, "JSON")?;
         ensure_times_in_range(batch)?;
         if self.line_delimited {
@@ -67,12 +68,14 @@ impl Encoder for JsonEncoder {
             writer.finish().map_err(|e| encode_error("JSON", &e))?;
             return Ok(bytes);
         }
+
         // Arrow's writer closes its array after each batch. Strip its brackets and write one pair
         // around all batches.
         let mut writer = JsonEncoder::builder().build::<_, JsonArray>(&mut bytes);
         writer.write(batch).map_err(|e| encode_error("JSON", &e))?;
         writer.finish().map_err(|e| encode_error("JSON", &e))?;
         drop(writer);
+
         assert!(
             bytes.first() == Some(&b'[') && bytes.last() == Some(&b']'),
             "a JSON array has brackets"
@@ -123,6 +126,7 @@ impl Encoder for CsvEncoder {
         let mut bytes = self.header.take().unwrap_or_default();
         let batch = &to_utc(batch, "CSV")?;
         ensure_times_in_range(batch)?;
+
         let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT));
         let nested = options
             .clone()
@@ -140,6 +144,7 @@ impl Encoder for CsvEncoder {
                 ArrayFormatter::try_new(column, options).map_err(|e| encode_error("CSV", &e))?,
             ));
         }
+
         for row in 0..batch.num_rows() {
             for (i, (nulls, values)) in columns.iter().enumerate() {
                 if i > 0 {
@@ -157,6 +162,7 @@ impl Encoder for CsvEncoder {
             }
             bytes.push(b'\n');
         }
+
         Ok(bytes)
     }
 
@@ -273,6 +279,7 @@ pub(super) fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
     if types.iter().all(Option::is_none) {
         return Ok(batch.clone());
     }
+
     let mut fields = Vec::new();
     let mut columns = Vec::new();
     for ((field, column), target_type) in schema.fields().iter().zip(batch.columns()).zip(types) {
@@ -287,6 +294,7 @@ pub(super) fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
             }
         }
     }
+
     RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)
         .map_err(|e| encode_error(format, &e))
 }

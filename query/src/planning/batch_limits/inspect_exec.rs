@@ -103,6 +103,7 @@ impl PartitionExecution<'_> {
                 result.map_or_else(|e| (Vec::new(), Some(Err(e))), |batches| (batches, None));
             stream::iter(batches.into_iter().map(Ok).chain(error))
         });
+
         let batch_stream = batch_stream.map(move |batch| {
             batch.and_then(|batch| {
                 cancel_ctx
@@ -112,6 +113,7 @@ impl PartitionExecution<'_> {
                     .map_err(|e| cancel_ctx.wrap_error(e.into()))
             })
         });
+
         // The consumer may process many slow batches without ever yielding.
         Ok(make_cooperative(Box::pin(RecordBatchStreamAdapter::new(
             schema,

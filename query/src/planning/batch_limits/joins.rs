@@ -34,6 +34,7 @@ pub(crate) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn
             .collect();
         return inspect_inputs(operator, UnnestInputCheck { list_columns });
     }
+
     let is_join = operator.is::<HashJoinExec>()
         || operator.is::<NestedLoopJoinExec>()
         || operator.is::<CrossJoinExec>()
@@ -46,6 +47,7 @@ pub(crate) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn
     } else {
         operator
     };
+
     if is_join
         && operator
             .children()
@@ -92,6 +94,7 @@ impl BatchInspector for UnnestInputCheck {
                 .map(|(_, column)| column);
             let repeated_bytes = CopySize::of_columns(others).max_row;
             check_row_size(repeated_bytes, batch_rows)?;
+
             // All elements of one list are emitted in a single batch.
             let longest = list_columns
                 .iter()
@@ -104,6 +107,7 @@ impl BatchInspector for UnnestInputCheck {
                 );
                 return Err(Error::MemoryLimitExceeded { message });
             }
+
             Ok(slice_batch(&batch, batch_rows))
         })
     }

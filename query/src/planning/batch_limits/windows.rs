@@ -55,17 +55,20 @@ pub(crate) fn limit_operator(
             HoldReservation(reservation),
         ));
     }
+
     let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else {
         return Ok(operator);
     };
     let large_functions = LargeWindowFunction::find_all(window.window_expr())?;
     let is_sorted = window.input_order_mode == InputOrderMode::Sorted;
     let bypass = StringBypass::for_partitions(window);
+
     let mut operator = operator;
     if let Some(bypass) = &bypass {
         operator = inspect_inputs(operator, DetachStrings(bypass.clone()))?;
     }
     operator = inspect_inputs(operator, SplitLargeBatches)?;
+
     if !large_functions.is_empty() {
         let partitions = operator.output_partitioning().partition_count();
         let states: Arc<[StreamingWindowState]> = (0..partitions)
@@ -76,6 +79,7 @@ pub(crate) fn limit_operator(
             StreamingWindowOutput(states),
         );
     }
+
     Ok(match bypass {
         Some(bypass) => inspect_output(operator, ReattachStrings(bypass)),
         None => operator,
@@ -360,6 +364,7 @@ impl StreamingWindowState {
                 pending.chunks.pop_front();
             }
         }
+
         if self.functions.iter().any(|function| function.collects) {
             let max_row_bytes = CopySize::of_batch(batch).max_row;
             pending.max_row_bytes = if self.is_sorted {
@@ -443,6 +448,7 @@ impl BufferedWindowInput {
         } else {
             partition(&keys)?.ranges()
         };
+
         let mut pairs = 0;
         let mut copies = 0;
         for rows in partitions {
@@ -456,11 +462,13 @@ impl BufferedWindowInput {
                     ..CurrentPartition::default()
                 };
             }
+
             let before = last.rows * last.repeated;
             pairs += rows.len() * (2 * last.rows + rows.len());
             (last.rows, last.repeated) = (last.rows + rows.len(), last.repeated.max(repeated));
             copies += last.rows * last.repeated - before;
         }
+
         Ok((pairs, copies))
     }
 }

@@ -123,6 +123,7 @@ fn in_series_order(operator: &Plan) -> Result<Option<Plan>> {
     if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
         return Ok(scan.with_series_order().map(|scan| Arc::new(scan) as Plan));
     }
+
     let Some(input) = in_series_order(operator.children()[0])? else {
         return Ok(None);
     };
@@ -163,6 +164,7 @@ impl Algorithm for SortByDevice {
         if !is_ordered_by(sort.input(), sort.expr().first())? {
             return operator.execute(partition, context);
         }
+
         let sorter = DeviceSorter {
             operator: operator.clone(),
             order: sort.expr().clone(),
@@ -175,6 +177,7 @@ impl Algorithm for SortByDevice {
                 .register(context.memory_pool()),
             context,
         };
+
         let baseline = BaselineMetrics::new(metrics, partition);
         let rows = stream::try_unfold(sorter, DeviceSorter::next_rows)
             .try_flatten()
@@ -234,6 +237,7 @@ impl DeviceSorter {
         let rows = batch.num_rows();
         let devices = key.expr.evaluate(&batch)?.into_array(rows)?;
         let devices = devices.as_string_view();
+
         let start = if key.options.nulls_first {
             0
         } else {
@@ -245,11 +249,13 @@ impl DeviceSorter {
         if start == rows {
             return Ok(Vec::new());
         }
+
         let device_of = |row: usize| devices.is_valid(row).then(|| devices.value(row));
         let last = device_of(rows - 1);
         let boundary = (start..rows)
             .rfind(|row| device_of(*row) != last)
             .map_or(start, |row| row + 1);
+
         let mut completed = Vec::new();
         if last != self.device.as_deref() {
             self.device = last.map(str::to_owned);

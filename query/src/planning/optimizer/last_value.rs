@@ -140,6 +140,7 @@ impl Analysis {
         if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
             return classify_scan_columns(scan);
         }
+
         if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
             let input = self.classify_columns(projection.input())?;
             let outputs = projection.expr().iter();
@@ -149,6 +150,7 @@ impl Analysis {
                     .collect(),
             );
         }
+
         let filter = operator.downcast_ref::<FilterExec>()?;
         let input = self.classify_columns(filter.input())?;
         if !self.preserves_latest_row(filter.predicate(), &input) {
@@ -181,6 +183,7 @@ impl Analysis {
                 _ => false,
             }
         };
+
         split_conjunction(condition).into_iter().all(|term| {
             let requires_field = term
                 .downcast_ref::<IsNotNullExpr>()

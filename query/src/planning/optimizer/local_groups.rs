@@ -74,16 +74,19 @@ fn rewrite(operator: &Plan) -> Result<(Plan, Option<DeviceColumn>)> {
     let [input] = operator.children()[..] else {
         return Ok((operator.clone(), None));
     };
+
     let (input, device) = rewrite(input)?;
     let operator = replace_children_if_necessary(operator.clone(), vec![input])?;
     let Some(mut device) = device else {
         return Ok((operator, None));
     };
+
     if can_bypass(&operator, device.index) {
         device.is_in_use = true;
         let operator = substitute(operator, Arc::new(device.bypass.clone()));
         return Ok((operator, Some(device)));
     }
+
     if !device.is_in_use && removes_nulls(&operator, device.index) {
         device.bypass.needs_check = false;
     }
@@ -101,6 +104,7 @@ fn device_column_of_scan(scan: &ShardScanExec) -> Option<DeviceColumn> {
     {
         return None;
     }
+
     let tags = request.table.tags();
     let tag = tags
         .first()
@@ -109,6 +113,7 @@ fn device_column_of_scan(scan: &ShardScanExec) -> Option<DeviceColumn> {
         .projection
         .iter()
         .position(|column| *column == ScanColumn::Column(tag.id))?;
+
     let mut filters = request.tags.iter();
     let bypass = RepartitionBypass {
         table: request.table.id,

@@ -65,6 +65,7 @@ fn summary_scan(aggregate: &AggregateExec) -> Option<ShardScanExec> {
     {
         return None;
     }
+
     let calls = aggregate.aggr_expr().iter();
     let statistics: Vec<Statistic> = calls
         .map(|call| as_statistic(call, request))
@@ -76,6 +77,7 @@ fn summary_scan(aggregate: &AggregateExec) -> Option<ShardScanExec> {
     ) {
         return None;
     }
+
     let summary = scan.with_summary(statistics)?;
     let states = aggregate.schema();
     let columns = summary.schema();

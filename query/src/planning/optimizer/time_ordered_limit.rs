@@ -88,6 +88,7 @@ fn scan_direction(operator: &Arc<dyn ExecutionPlan>) -> Option<(usize, ScanDirec
             },
         ));
     }
+
     let aggregate = operator.downcast_ref::<AggregateExec>()?;
     let [function] = aggregate.aggr_expr() else {
         return None;
@@ -98,6 +99,7 @@ fn scan_direction(operator: &Arc<dyn ExecutionPlan>) -> Option<(usize, ScanDirec
     let [argument] = &function.expressions()[..] else {
         return None;
     };
+
     let column = argument.downcast_ref::<Column>()?.index();
     match function.fun().name() {
         "max" => Some((column, ScanDirection::Newest)),
@@ -122,6 +124,7 @@ fn with_time_ordered_scan(
             .with_time_order(column, direction)
             .map(|scan| Arc::new(scan) as Arc<dyn ExecutionPlan>));
     }
+
     let column = if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
         match projection.expr()[column].expr.downcast_ref::<Column>() {
             Some(column) => column.index(),
@@ -141,6 +144,7 @@ fn with_time_ordered_scan(
     } else {
         return Ok(None);
     };
+
     let Some(input) = with_time_ordered_scan(operator.children()[0], column, direction)? else {
         return Ok(None);
     };

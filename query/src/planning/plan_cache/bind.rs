@@ -92,6 +92,7 @@ impl LiteralBinder<'_> {
         if let Some(scan) = operator.downcast_ref::<ShardScanExec>() {
             return Ok(Transformed::yes(Arc::new(self.bind_scan(scan)?)));
         }
+
         let mut found = false;
         operator.apply_expressions(&mut |expression| {
             found |= expression.exists_dyn(|e| {
@@ -136,6 +137,7 @@ impl LiteralBinder<'_> {
             let Some(position) = self.position_of(literal.value()) else {
                 return Ok(Transformed::no(expression));
             };
+
             self.filter_matches[position] += 1;
             let value = match (literal.value(), &self.to[position]) {
                 (ScalarValue::Utf8(_), LiteralValue::Tag(text)) => {
@@ -153,6 +155,7 @@ impl LiteralBinder<'_> {
                 ) => ScalarValue::TimestampNanosecond(Some(*at), zone.clone()),
                 _ => return Err(bind_error()),
             };
+
             Ok(Transformed::yes(
                 Arc::new(Literal::new(value)) as Arc<dyn PhysicalExpr>
             ))
@@ -178,6 +181,7 @@ impl LiteralBinder<'_> {
                 _ => return Err(bind_error()),
             }
         }
+
         let (mut first, mut last) = scan_config.request.times.into_inner();
         for (position, values) in self
             .from
@@ -197,6 +201,7 @@ impl LiteralBinder<'_> {
             else {
                 continue;
             };
+
             let end = if *is_first { &mut first } else { &mut last };
             // `>` and `<` exclude the timestamp itself.
             let offset = end
@@ -208,6 +213,7 @@ impl LiteralBinder<'_> {
             self.pruning_matches[position] += 1;
         }
         scan_config.request.times = first..=last;
+
         let table = &scan_config.request.table;
         let database = self
             .query_ctx
@@ -223,6 +229,7 @@ impl LiteralBinder<'_> {
             .iter()
             .map(|range| range.shard)
             .collect();
+
         let shards = pruning::shards_for_tags(
             database,
             table,
@@ -233,6 +240,7 @@ impl LiteralBinder<'_> {
         if shards.len() != scan_config.shards.len() {
             return Err(bind_error());
         }
+
         scan_config.versions = self.query_ctx.range_versions(&shards);
         scan_config.shards = shards;
         scan_config.row_estimates = Vec::new();

@@ -55,6 +55,7 @@ pub(super) fn is_deterministic(plan: &LogicalPlan, values: &LiteralValues) -> bo
             }
             _ => true,
         };
+
         node.apply_expressions_dyn(|expr| {
             expr.apply_dyn(|subexpr| {
                 if let Expr::ScalarFunction(f) = subexpr
@@ -72,6 +73,7 @@ pub(super) fn is_deterministic(plan: &LogicalPlan, values: &LiteralValues) -> bo
             TreeNodeRecursion::Stop
         })
     });
+
     deterministic
         && result.is_ok()
         && now_calls
@@ -92,6 +94,7 @@ pub(super) fn are_compared_once(plan: &LogicalPlan, values: &[&LiteralValue]) ->
     let mut scans = 0;
     let mut compared = Vec::new();
     let mut usage_counts: HashMap<String, usize> = HashMap::new();
+
     let result = plan.apply_with_subqueries_dyn(|node| {
         match node {
             LogicalPlan::TableScan(_) => scans += 1,
@@ -106,6 +109,7 @@ pub(super) fn are_compared_once(plan: &LogicalPlan, values: &[&LiteralValue]) ->
             }
             _ => {}
         }
+
         let is_filter = matches!(node, LogicalPlan::Filter(_));
         node.apply_expressions_dyn(|expr| {
             let expr = expr.clone().unalias_nested().data;
@@ -122,6 +126,7 @@ pub(super) fn are_compared_once(plan: &LogicalPlan, values: &[&LiteralValue]) ->
             Ok(TreeNodeRecursion::Continue)
         })
     });
+
     let times = values.iter().filter(|value| value.is_time()).count();
     let is_only_use =
         |column: &String| usage_counts[column] == if column == TIME_COLUMN { times } else { 1 };
@@ -149,6 +154,7 @@ fn compared_column(expr: &Expr, values: &[&LiteralValue]) -> Option<String> {
     let Expr::Column(column) = left.as_ref() else {
         return None;
     };
+
     let literal_text = right
         .as_literal()
         .and_then(|literal| literal.try_as_str().flatten());
@@ -168,6 +174,7 @@ fn compared_column(expr: &Expr, values: &[&LiteralValue]) -> Option<String> {
         }
         _ => false,
     };
+
     values.iter().any(is_compared).then(|| column.name.clone())
 }
 
@@ -180,6 +187,7 @@ pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
         Ok(operator.is::<ShardScanExec>() && operator.properties().output_ordering().is_some())
     });
     let is_final = scanned_shards(plan).len() < 2 || matches!(has_ordered_scan, Ok(false));
+
     let can_reset = |operator: &Arc<dyn ExecutionPlan>| -> Result<bool> {
         let is_sort = operator.is::<SortExec>();
         // Any other operator with a dynamic filter keeps the filter's last value.
@@ -190,6 +198,7 @@ pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
                 Ok(TreeNodeRecursion::Continue)
             })?;
         }
+
         // An aggregate over a window is bound to the cancellation of one query.
         let is_window = operator
             .downcast_ref::<BoundedWindowAggExec>()
@@ -201,6 +210,7 @@ pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
             && (RESETTABLE_OPERATORS.contains(&operator.name())
                 || (is_final && (is_sort || is_window || operator.is::<AggregateExec>()))))
     };
+
     plan.exists_dyn(|operator| Ok(!can_reset(operator)?))
         .is_ok_and(|has_stateful| !has_stateful)
 }

@@ -59,6 +59,7 @@ impl Fingerprint {
         if sql.len() > MAX_CACHED_SQL_BYTES {
             return None;
         }
+
         let mut fingerprint = Fingerprint {
             database: database.clone(),
             only_database: only_database.cloned(),
@@ -72,6 +73,7 @@ impl Fingerprint {
                 }
                 _ => None,
             };
+
             // Extract only one bound of each kind: which of two applies depends on both values.
             let value =
                 value.filter(|value| !values.iter().any(|other| value.is_same_bound_kind(other)));
@@ -82,6 +84,7 @@ impl Fingerprint {
             });
             values.extend(value);
         }
+
         Some((fingerprint, values))
     }
 }

@@ -84,6 +84,7 @@ impl PlanCache {
             }
             (cached.plan.clone(), cached.values.clone())
         };
+
         let plan = if cached_values == *values {
             plan
         } else {
@@ -122,6 +123,7 @@ impl PlanCache {
         let Ok(plan) = reset_plan_states(plan.clone()) else {
             return;
         };
+
         let columns = count_columns(&plan);
         let mut plans = self.plans.lock();
         if plans.len() >= MAX_PLANS
@@ -129,6 +131,7 @@ impl PlanCache {
         {
             plans.clear();
         }
+
         let verified = match plans
             .get(&fingerprint)
             .filter(|cached| cached.is_valid_for(query_ctx))
@@ -138,6 +141,7 @@ impl PlanCache {
             Some(cached) => cached.verify_binding(query_ctx, &values, logical, &plan),
             None => vec![false; values.len()],
         };
+
         plans.insert(
             fingerprint,
             CachedPlan {
@@ -191,6 +195,7 @@ impl CachedPlan {
             .iter()
             .zip(&changed)
             .any(|(value, is_changed)| *is_changed && value.is_time());
+
         let compared = values
             .iter()
             .zip(&changed)
@@ -200,6 +205,7 @@ impl CachedPlan {
             &compared.map(|(value, _)| value).collect::<Vec<_>>(),
         ) && bind_literals(query_ctx, self.plan.clone(), &self.values, values)
             .is_some_and(|rebound| display_plan(&rebound) == display_plan(plan));
+
         if is_same {
             changed
                 .iter()

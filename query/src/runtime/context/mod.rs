@@ -150,6 +150,7 @@ impl QueryContext {
                 index: TableIndex::default(),
             });
         }
+
         QueryContext {
             cluster,
             catalog,

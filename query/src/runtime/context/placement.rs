@@ -63,6 +63,7 @@ impl Placement {
                 shard_nodes: shards.map(|shard| (shard, local_node)).collect(),
             };
         }
+
         let choose_node = |shard: ShardId| match consistency {
             Consistency::Linearizable => cluster.router().leader(shard),
             Consistency::Stale => choose_stale_replica(cluster, shard, max_lag, &exclusions.nodes),
@@ -71,6 +72,7 @@ impl Placement {
             .filter_map(|shard| Some((shard, choose_node(shard)?)))
             .filter(|(_, node)| !exclusions.nodes.contains(node))
             .collect();
+
         Placement {
             local_node,
             standalone: false,
@@ -103,6 +105,7 @@ impl Placement {
         if unknown.is_empty() {
             return None;
         }
+
         let leaders =
             join_all(unknown.into_iter().map(|shard| async move {
                 Some((shard, cluster.router().find_leader(shard).await?))
@@ -112,6 +115,7 @@ impl Placement {
             .into_iter()
             .flatten()
             .filter(|(_, node)| !self.exclusions.nodes.contains(node));
+
         Some(Placement {
             shard_nodes: self
                 .shard_nodes
@@ -196,13 +200,16 @@ pub(crate) fn choose_stale_replica(
     let age = local_read
         .and_then(|(_, age)| age)
         .filter(|_| !exclusions.contains(&local_node));
+
     if age.is_some_and(|age| age <= max_lag) {
         return Some(local_node);
     }
+
     let usable = |node: &NodeId| *node != local_node && !exclusions.contains(node);
     if let Some(leader) = cluster.router().leader(shard).filter(usable) {
         return Some(leader);
     }
+
     let is_dead = |node: NodeId| {
         cluster
             .metadata()

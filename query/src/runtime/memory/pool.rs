@@ -78,6 +78,7 @@ impl QueryMemoryPool {
         let free = self
             .capacity
             .saturating_sub(usage.spillable + usage.unspillable);
+
         if reservation
             .consumer()
             .name()
@@ -91,6 +92,7 @@ impl QueryMemoryPool {
         if !reservation.consumer().can_spill() {
             return free;
         }
+
         let shared = self.capacity.saturating_sub(usage.unspillable);
         let share = (shared - shared / HEADROOM_DIVISOR) / usage.spillable_consumers.max(1);
         let small_allowance = match reservation.size() {
@@ -121,6 +123,7 @@ pub(crate) async fn resize_when_free(
     else {
         return reservation.try_resize(bytes);
     };
+
     // Stop before the deadline, so that the client gets a memory error rather than a timeout.
     let deadline = Instant::now() + MAX_WAIT.min(time_remaining - time_remaining / 8);
     loop {

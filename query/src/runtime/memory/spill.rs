@@ -101,6 +101,7 @@ impl SpillFileFactory {
                 })
             }
         };
+
         let progress = directory.manager.spilling_progress();
         if progress.active_files_count - directory.failed >= self.max_files {
             let limit = self.max_files;
@@ -110,6 +111,7 @@ impl SpillFileFactory {
             );
             return Err(DataFusionError::ResourcesExhausted(message));
         }
+
         let free_bytes = self
             .disk
             .free_bytes(&self.dir)
@@ -119,6 +121,7 @@ impl SpillFileFactory {
             self.max_bytes
                 .min(progress.current_bytes.saturating_add(free_bytes)),
         )?;
+
         directory
             .manager
             .create_tmp_file(description)

@@ -8,6 +8,7 @@ async fn partially_executed_command_is_not_retried() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
     test_cluster.node(3).write(&phones()).await;
+
     test_cluster
         .kill(
             test_cluster.index_of(
@@ -21,6 +22,7 @@ async fn partially_executed_command_is_not_retried() {
             ),
         )
         .await;
+
     let options = RunOptions {
         timeout: Some(Duration::from_secs(30)),
         ..RunOptions::default()
@@ -38,6 +40,7 @@ async fn partially_executed_command_is_not_retried() {
         metric_value(test_cluster.node(3), "alluvium_query_retries_total"),
         0
     );
+
     test_cluster.shutdown().await;
 }
 
@@ -48,6 +51,7 @@ async fn lost_leader_causes_a_retry_and_loses_no_rows() {
     populate(test_cluster.node(3)).await;
     let sql = "SELECT os, count(*) AS n, sum(steps) AS s FROM phone GROUP BY os ORDER BY os";
     let expected = test_cluster.node(3).query(sql).await;
+
     let leader = test_cluster
         .node(3)
         .cluster
@@ -56,6 +60,7 @@ async fn lost_leader_causes_a_retry_and_loses_no_rows() {
         .await
         .unwrap();
     test_cluster.kill(test_cluster.index_of(leader)).await;
+
     let result = test_cluster
         .node(3)
         .try_query(sql, RunOptions::default())
@@ -66,6 +71,7 @@ async fn lost_leader_causes_a_retry_and_loses_no_rows() {
         "the first attempt should go to the killed leader"
     );
     assert_eq!(result, expected);
+
     let stale = RunOptions {
         consistency: Consistency::Stale,
         ..RunOptions::default()
@@ -84,6 +90,7 @@ async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
     let test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query", "query"], 4, 1).await;
     populate(test_cluster.node(3)).await;
+
     let blocking_predicate = "(SELECT count(*) FROM system.rejected_lines) = 1";
     let all_devices_sql = format!(
         "SELECT os, count(*) AS n, sum(steps) AS s FROM phone WHERE {blocking_predicate} GROUP \
@@ -98,6 +105,7 @@ async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
         (3, &all_devices_sql),
         (4, &one_device_sql),
     ];
+
     let run_all = || {
         futures::future::join_all(
             queries
@@ -118,11 +126,13 @@ async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
             .shard_map()
             .range_of(routing_hash_of_tag(database, "p0"))
             .shard;
+
         let senders = queries.map(|(i, _)| {
             let (sender, receiver) = std::sync::mpsc::sync_channel::<()>(0);
             *test_cluster.node(i).blocker.lock() = Some(receiver);
             sender
         });
+
         let reconfigure = async {
             let are_blocked = || async {
                 queries
@@ -132,6 +142,7 @@ async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
             test_cluster
                 .wait_until("all queries have taken their shard map", are_blocked)
                 .await;
+
             if is_split {
                 let new = cluster
                     .placement_service()
@@ -161,8 +172,10 @@ async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
                     })
                     .await;
             }
+
             drop(senders);
         };
+
         let (results, ()) = futures::join!(run_all(), reconfigure);
         assert_eq!(results, expected, "split: {is_split}");
         let after = retry_counts();
@@ -174,6 +187,7 @@ async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
             "split: {is_split}, {before:?}, {after:?}"
         );
     }
+
     test_cluster.shutdown().await;
 }
 
@@ -183,6 +197,7 @@ async fn forwarded_statement_times_out_and_retries_like_any_other() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 1, 3).await;
     populate(test_cluster.node(3)).await;
+
     let names = ["a", "b", "c", "d", "e", "f", "g"];
     let join_all = |render: fn(&str) -> String, separator: &str| names.map(render).join(separator);
     let one_device_sql = join_all(|name| format!("{name}.device_id = 'p1'"), " AND ");
@@ -191,6 +206,7 @@ async fn forwarded_statement_times_out_and_retries_like_any_other() {
         "SELECT count(*) FROM {} WHERE {one_device_sql} AND sin({sum}) > 2",
         join_all(|name| format!("phone {name}"), ", ")
     );
+
     for attempt in 0..3 {
         let options = RunOptions {
             timeout: Some(Duration::from_millis(500)),
@@ -205,6 +221,7 @@ async fn forwarded_statement_times_out_and_retries_like_any_other() {
             "{attempt}: {outcome:?}"
         );
     }
+
     let device_sql = |device: i64| {
         format!("SELECT count(*) AS n, sum(steps) AS s FROM phone WHERE device_id = 'p{device}'")
     };
@@ -212,6 +229,7 @@ async fn forwarded_statement_times_out_and_retries_like_any_other() {
     for device in 0..4 {
         expected.push(test_cluster.node(3).query(&device_sql(device)).await);
     }
+
     let leader = test_cluster
         .node(3)
         .cluster
@@ -220,6 +238,7 @@ async fn forwarded_statement_times_out_and_retries_like_any_other() {
         .await
         .unwrap();
     test_cluster.kill(test_cluster.index_of(leader)).await;
+
     for device in 0..4 {
         assert_eq!(
             test_cluster.node(3).query(&device_sql(device)).await,
@@ -245,6 +264,7 @@ async fn node_loss_after_the_first_row_fails_the_result_stream() {
                 .collect::<String>(),
         )
         .await;
+
     let pairs = "SELECT a.v, b.v AS w FROM phone a, phone b WHERE a.device_id = 'p1' AND b.device_id = \
          'p1'";
     let cluster = test_cluster.node(3).cluster.clone();
@@ -254,6 +274,7 @@ async fn node_loss_after_the_first_row_fails_the_result_stream() {
         .range_of(routing_hash_of_tag(database, "p1"))
         .shard;
     let victim = test_cluster.index_of(cluster.router().find_leader(shard).await.unwrap());
+
     let mut result = test_cluster
         .node(3)
         .engine
@@ -261,6 +282,7 @@ async fn node_loss_after_the_first_row_fails_the_result_stream() {
         .await
         .unwrap();
     let mut rows = result.next().await.unwrap().unwrap().num_rows();
+
     test_cluster.kill(victim).await;
     let e = loop {
         match result.next().await {
@@ -271,6 +293,7 @@ async fn node_loss_after_the_first_row_fails_the_result_stream() {
     };
     assert_eq!(e.kind(), model::ErrorKind::Unavailable, "{e:?}");
     assert!(result.next().await.is_none());
+
     drop(result);
     drop(cluster);
     test_cluster.shutdown().await;
@@ -289,6 +312,7 @@ async fn unread_results_block_neither_writes_nor_other_queries() {
                 .collect::<String>(),
         )
         .await;
+
     // The result is 72 MB of incompressible data. Without optimizations the coordinator plans every
     // query. With them it plans only the first and forwards the rest.
     let large = "SELECT sin(a.v * 3000 + b.v) AS s FROM phone a, phone b";
@@ -304,6 +328,7 @@ async fn unread_results_block_neither_writes_nor_other_queries() {
             );
         }
     }
+
     let samples = RefCell::new(Vec::new());
     let is_stalled = || async {
         let rows = test_cluster
@@ -320,6 +345,7 @@ async fn unread_results_block_neither_writes_nor_other_queries() {
     test_cluster
         .wait_until("the buffers of the unread results are full", is_stalled)
         .await;
+
     coordinator.write("phone,device_id=p1 v=1 3000").await;
     for _ in 0..2 {
         for options in optimization_modes() {
@@ -332,6 +358,7 @@ async fn unread_results_block_neither_writes_nor_other_queries() {
             assert_eq!(count.unwrap(), "n\n3001\n");
         }
     }
+
     drop(unread);
     test_cluster.shutdown().await;
 }
@@ -341,6 +368,7 @@ async fn unavailable_shard_is_reported_and_never_silently_omitted() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
     test_cluster.node(3).write(&phones()).await;
+
     // The metadata group has three voters, so it survives the loss of any one node.
     let victim = test_cluster.index_of(
         test_cluster
@@ -353,6 +381,7 @@ async fn unavailable_shard_is_reported_and_never_silently_omitted() {
     );
     let shards = test_cluster.shards_led_by(victim).await;
     test_cluster.kill(victim).await;
+
     let sql = "SELECT count(*) AS n FROM phone";
     for options in optimization_modes() {
         let e = test_cluster
@@ -368,6 +397,7 @@ async fn unavailable_shard_is_reported_and_never_silently_omitted() {
             "{e}: {shards:?}"
         );
     }
+
     let allow = RunOptions {
         partial: PartialResults::Allow,
         ..RunOptions::default()
@@ -391,6 +421,7 @@ async fn omitted_shard_is_included_again_once_it_has_a_new_leader() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
     test_cluster.node(3).write(&phones()).await;
+
     let allow = RunOptions {
         partial: PartialResults::Allow,
         ..RunOptions::default()
@@ -402,6 +433,7 @@ async fn omitted_shard_is_included_again_once_it_has_a_new_leader() {
             .await
             .is_ok_and(|result| result == "n\n600\n")
     };
+
     let first = test_cluster.index_of(
         test_cluster
             .node(3)
@@ -417,6 +449,7 @@ async fn omitted_shard_is_included_again_once_it_has_a_new_leader() {
             is_complete(&test_cluster)
         })
         .await;
+
     let second = test_cluster.index_of(
         test_cluster
             .node(3)
@@ -440,6 +473,7 @@ async fn one_replica_of_three_serves_stale_and_partial_queries() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
     test_cluster.node(3).write(&phones()).await;
+
     let sql = "SELECT count(*) AS n FROM phone";
     let stale = RunOptions {
         consistency: Consistency::Stale,
@@ -454,6 +488,7 @@ async fn one_replica_of_three_serves_stale_and_partial_queries() {
                 .is_ok_and(|n| n == "n\n600\n")
         })
         .await;
+
     // Only leaders can satisfy a lag of zero.
     let new = RunOptions {
         max_lag: Some(Duration::ZERO),
@@ -470,6 +505,7 @@ async fn one_replica_of_three_serves_stale_and_partial_queries() {
             })
             .await;
     }
+
     test_cluster.kill(1).await;
     test_cluster.kill(2).await;
     for i in [3, 0] {
@@ -482,6 +518,7 @@ async fn one_replica_of_three_serves_stale_and_partial_queries() {
             "n\n600\n",
             "node {i}"
         );
+
         let too_old = || async {
             let e = test_cluster
                 .node(i)
@@ -503,6 +540,7 @@ async fn one_replica_of_three_serves_stale_and_partial_queries() {
                 too_old().await.is_some()
             })
             .await;
+
         // Without a quorum, no replica can confirm that its rows are current.
         let allow = RunOptions {
             partial: PartialResults::Allow,
@@ -519,6 +557,7 @@ async fn one_replica_of_three_serves_stale_and_partial_queries() {
         }
         assert_eq!(result.summary().missing_shards.len(), 3, "node {i}");
     }
+
     test_cluster.shutdown().await;
 }
 
@@ -527,6 +566,7 @@ async fn shards_without_a_quorum_are_omitted_if_partial_is_allowed() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
     test_cluster.node(3).write(&phones()).await;
+
     let leader = test_cluster
         .node(3)
         .cluster
@@ -538,6 +578,7 @@ async fn shards_without_a_quorum_are_omitted_if_partial_is_allowed() {
     for i in (0..3).filter(|i| *i != survivor) {
         test_cluster.kill(i).await;
     }
+
     let allow = RunOptions {
         partial: PartialResults::Allow,
         ..RunOptions::default()
@@ -556,6 +597,7 @@ async fn shards_without_a_quorum_are_omitted_if_partial_is_allowed() {
             1
         );
     }
+
     assert_eq!(
         result.summary().missing_shards,
         test_cluster.node(3).cluster.metadata().shards()
@@ -569,11 +611,13 @@ async fn cancelled_query_stops_on_all_nodes() {
         TestCluster::start_with(&["storage", "storage", "query"], 4, 1, |o| o.threads = 1).await,
     );
     populate(test_cluster.node(2)).await;
+
     let busy = "SELECT count(*) FROM phone a JOIN phone b ON a.steps + b.steps < 0 JOIN phone c ON \
          b.steps + c.steps + a.steps < 0 JOIN phone d ON sin(a.celsius + b.celsius) > c.celsius + \
          d.celsius + 1e9";
     let endless = "SELECT count(*) FROM (SELECT a.celsius AS x FROM phone a, phone b, phone c) WHERE \
          sin(x) > 2";
+
     for sql in [busy, endless] {
         let started = Instant::now();
         let options = RunOptions {
@@ -584,6 +628,7 @@ async fn cancelled_query_stops_on_all_nodes() {
         if outcome.is_ok() {
             continue;
         }
+
         assert!(
             matches!(
                 outcome,
@@ -598,6 +643,7 @@ async fn cancelled_query_stops_on_all_nodes() {
         );
         assert_query_threads_are_free(&test_cluster).await;
     }
+
     let query_task = tokio::spawn({
         let test_cluster = test_cluster.clone();
         async move {
@@ -607,6 +653,7 @@ async fn cancelled_query_stops_on_all_nodes() {
                 .await
         }
     });
+
     let running = "SELECT query_id FROM system.queries WHERE state = 'running' AND sql LIKE '%sin(x)%' AND \
          sql NOT LIKE '%system%'";
     let started = Instant::now();
@@ -622,6 +669,7 @@ async fn cancelled_query_stops_on_all_nodes() {
             id => break id.to_owned(),
         }
     };
+
     test_cluster
         .node(0)
         .query(&format!("KILL QUERY {id}"))
@@ -686,6 +734,7 @@ async fn busy_node_still_lists_and_kills_its_queries() {
     let test_cluster = Arc::new(
         TestCluster::start_with(&["storage", "query"], 1, 1, |options| options.threads = 1).await,
     );
+
     let (sender, receiver) = std::sync::mpsc::sync_channel(0);
     *test_cluster.node(1).blocker.lock() = Some(receiver);
     let query_task = tokio::spawn({
@@ -702,6 +751,7 @@ async fn busy_node_still_lists_and_kills_its_queries() {
             test_cluster.node(1).blocker.lock().is_none()
         })
         .await;
+
     let lookup_sql =
         "SELECT query_id FROM system.queries WHERE sql = 'SELECT * FROM system.rejected_lines'";
     let started = Instant::now();
@@ -717,6 +767,7 @@ async fn busy_node_still_lists_and_kills_its_queries() {
             id => break id.to_owned(),
         }
     };
+
     assert_eq!(
         test_cluster
             .node(0)
@@ -728,6 +779,7 @@ async fn busy_node_still_lists_and_kills_its_queries() {
         query_task.await.unwrap(),
         Err(Error::Killed { .. })
     ));
+
     drop(sender);
     let state =
         "SELECT state FROM system.queries WHERE sql = 'SELECT * FROM system.rejected_lines'";
@@ -745,6 +797,7 @@ async fn busy_node_still_lists_and_kills_its_queries() {
 async fn lost_remote_context_is_not_recreated() {
     let test_cluster = TestCluster::start(&["storage", "query"], 1, 1).await;
     let storage = test_cluster.node(0).cluster.node_id();
+
     let open_context = async |is_reopen: bool| {
         let mut request = http::Request::post("/query/v1/pin").header("alluvium-query", "run-1");
         let headers = [
@@ -757,6 +810,7 @@ async fn lost_remote_context_is_not_recreated() {
             ("catalog", "0"),
             ("now", "0"),
         ];
+
         for (name, value) in headers
             .into_iter()
             .chain(is_reopen.then_some(("pinned-nodes", &*storage.0.to_string())))
@@ -764,6 +818,7 @@ async fn lost_remote_context_is_not_recreated() {
             request = request.header(format!("alluvium-query-{name}"), value);
         }
         let request = request.body(cluster::rpc::full_body("")).unwrap();
+
         test_cluster
             .node(1)
             .cluster
@@ -773,6 +828,7 @@ async fn lost_remote_context_is_not_recreated() {
             .await
             .unwrap()
     };
+
     let context = open_context(false).await;
     assert!(context.status().is_success() && open_context(true).await.status().is_success());
     drop(context);
@@ -790,6 +846,7 @@ async fn partitioned_node_does_not_report_names_as_missing() {
     let mut test_cluster = TestCluster::start(&["storage", "query"], 1, 1).await;
     test_cluster.node(1).write(&phones()).await;
     test_cluster.kill(0).await;
+
     let kind = async |database: &str, sql: &str, consistency| {
         let options = RunOptions {
             consistency,
@@ -804,6 +861,7 @@ async fn partitioned_node_does_not_report_names_as_missing() {
             .expect(sql)
             .kind()
     };
+
     let unknown = [
         ("default", "SELECT * FROM watch"),
         ("default", "SELECT * FROM latest(watch)"),
@@ -814,6 +872,7 @@ async fn partitioned_node_does_not_report_names_as_missing() {
     let kinds = |consistency| {
         futures::future::join_all(unknown.map(|(database, sql)| kind(database, sql, consistency)))
     };
+
     let (strong, stale, syntax_error) = tokio::join!(
         kinds(Consistency::Linearizable),
         kinds(Consistency::Stale),

@@ -412,6 +412,7 @@ async fn groups_spanning_all_shards_appear_once_on_any_coordinator() {
         };
         (0..hosts * 12).map(line).collect::<Vec<_>>().join("\n")
     };
+
     let standalone = TestNode::start().await;
     let test_cluster = TestCluster::start(
         &[
@@ -424,6 +425,7 @@ async fn groups_spanning_all_shards_appear_once_on_any_coordinator() {
         1,
     )
     .await;
+
     for node in [&standalone, test_cluster.node(0)] {
         node.write(&lines(100)).await;
         node.query("FLUSH").await;
@@ -431,6 +433,7 @@ async fn groups_spanning_all_shards_appear_once_on_any_coordinator() {
         node.write("m,room=a v=1i 1\nm,room=b v=2i 2\nm,device_id=d,room=a v=3i 3")
             .await;
     }
+
     for sql in [
         "SELECT host, count(*) AS n FROM cpu GROUP BY host ORDER BY host",
         "SELECT count(*) AS n FROM (SELECT DISTINCT host FROM cpu)",
@@ -446,6 +449,7 @@ async fn groups_spanning_all_shards_appear_once_on_any_coordinator() {
     ] {
         assert_matches_standalone(&standalone, &test_cluster, 0..4, sql).await;
     }
+
     test_cluster.shutdown().await;
     standalone.cluster.shutdown().await;
 }
@@ -457,6 +461,7 @@ async fn large_merge_can_drain_one_shard_before_another() {
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
     let coordinator = test_cluster.node(2);
     coordinator.write("watch,device_id=w pulse=60i 1").await;
+
     let database = coordinator
         .cluster
         .catalog()
@@ -466,6 +471,7 @@ async fn large_merge_can_drain_one_shard_before_another() {
     let [first, second, ..] = test_cluster.shards_led_by(0).await[..] else {
         panic!("each node should lead two of the four shards")
     };
+
     let devices_in = |shard: ShardId, letter: &'static str| {
         let devices = (0..).map(move |i| format!("{letter}{i:04}"));
         devices
@@ -479,6 +485,7 @@ async fn large_merge_can_drain_one_shard_before_another() {
             })
             .take(ROWS)
     };
+
     // The note is longer than the compression window, so repeating it does not compress in transit.
     let mut random = 1_u64;
     let digits = std::iter::repeat_with(|| {
@@ -488,6 +495,7 @@ async fn large_merge_can_drain_one_shard_before_another() {
         format!("{:08x}", random >> 32)
     });
     let note: String = digits.take(8_250).collect();
+
     // Put each row in its own file, so that it forms its own batch.
     for (day, (a, b)) in devices_in(first, "a")
         .zip(devices_in(second, "b"))
@@ -503,6 +511,7 @@ async fn large_merge_can_drain_one_shard_before_another() {
             coordinator.query("FLUSH").await;
         }
     }
+
     // Use the native order of the shards: 32 MiB from the first, then 32 MiB from the second.
     let sql =
         "SELECT device_id, repeat(note, 32) AS notes FROM phone ORDER BY device_id NULLS FIRST";
@@ -511,6 +520,7 @@ async fn large_merge_can_drain_one_shard_before_another() {
         merged.contains("NetworkCoalesceExec: output_partitions=2, input_tasks=2"),
         "{merged}"
     );
+
     let mut result = coordinator
         .engine
         .run("default", sql, RunOptions::default())
@@ -531,6 +541,7 @@ async fn statements_with_one_fingerprint_are_routed_per_device() {
     populate(&standalone).await;
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 6, 1).await;
     populate(test_cluster.node(2)).await;
+
     let templates: [fn(i64) -> String; 5] = [
         |d| {
             format!(
@@ -560,6 +571,7 @@ async fn statements_with_one_fingerprint_are_routed_per_device() {
             )
         },
     ];
+
     for d in (0..22).chain(0..4) {
         for template in templates {
             let sql = template(d);
@@ -570,6 +582,7 @@ async fn statements_with_one_fingerprint_are_routed_per_device() {
             );
         }
     }
+
     test_cluster.shutdown().await;
     standalone.cluster.shutdown().await;
 }
@@ -579,6 +592,7 @@ async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
     let coordinator = test_cluster.node(2);
     populate(coordinator).await;
+
     let distributed = explain(coordinator, "SELECT os, count(*) FROM phone GROUP BY os").await;
     assert!(
         distributed.contains("Stage 1")
@@ -587,6 +601,7 @@ async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
             && distributed.contains("(2 of 4 shards"),
         "{distributed}"
     );
+
     // Scan order is lost between nodes, but partial aggregation still runs next to the data.
     let by_device = explain(
         coordinator,
@@ -597,6 +612,7 @@ async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
         by_device.contains("Stage 1") && !by_device.contains("ordering_mode=Sorted"),
         "{by_device}"
     );
+
     let analyzed = coordinator
         .query("EXPLAIN ANALYZE SELECT device_id, count(*) FROM phone GROUP BY device_id")
         .await;
@@ -604,6 +620,7 @@ async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
         analyzed.contains("Stage 1") && !analyzed.contains("ordering_mode=Sorted"),
         "{analyzed}"
     );
+
     let forwarded = explain(coordinator, SINGLE_DEVICE_QUERIES[0]).await;
     assert!(forwarded.contains("forwarded to node n"), "{forwarded}");
     let analyzed = coordinator
@@ -615,6 +632,7 @@ async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
             && analyzed.contains("nodes=[n2]"),
         "{analyzed}"
     );
+
     let mut result = coordinator
         .engine
         .run(
@@ -627,6 +645,7 @@ async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
     while let Some(batch) = result.next().await {
         batch.unwrap();
     }
+
     let summary = result.summary();
     assert_eq!(
         (summary.rows, summary.rows_scanned, summary.shards),
@@ -639,6 +658,7 @@ async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
 async fn two_scans_agree_wherever_they_run() {
     let test_cluster = Arc::new(TestCluster::start(&["storage", "storage", "query"], 4, 1).await);
     test_cluster.node(2).write(&phones()).await;
+
     let done = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
         let test_cluster = test_cluster.clone();
@@ -659,6 +679,7 @@ async fn two_scans_agree_wherever_they_run() {
             i
         }
     });
+
     let two_counts = "SELECT a.n = b.n AS same FROM (SELECT count(*) AS n FROM phone) a, (SELECT count(*) AS \
          n FROM phone) b";
     let joined = "SELECT count(*) = max(n) AS same FROM phone, (SELECT count(*) AS n FROM phone)";
@@ -666,6 +687,7 @@ async fn two_scans_agree_wherever_they_run() {
          a, (SELECT count(*) AS n FROM phone WHERE device_id = 'p3') b";
     // The scalar subquery is executed first, separately.
     let value = "SELECT count(*) = (SELECT count(*) FROM phone) AS same FROM phone";
+
     for _ in 0..8 {
         for sql in [two_counts, joined, device, value] {
             for options in optimization_modes() {
@@ -683,6 +705,7 @@ async fn two_scans_agree_wherever_they_run() {
             }
         }
     }
+
     done.store(true, Ordering::Relaxed);
     assert!(writer.await.unwrap() > 0);
     Arc::into_inner(test_cluster).unwrap().shutdown().await;
@@ -702,6 +725,7 @@ async fn write_is_visible_on_every_node_even_with_new_tables_and_tags() {
         .await;
         to.write(&format!("table{round},device_id=c1 v={round} 1"))
             .await;
+
         assert_eq!(
             from.query(&format!("SELECT v FROM table{round}")).await,
             format!("v\n{round}.0\n")
@@ -718,10 +742,12 @@ async fn write_is_visible_on_every_node_even_with_new_tables_and_tags() {
             .await,
             "n\n1\n"
         );
+
         if round % 4 == 3 {
             to.query("FLUSH").await;
         }
     }
+
     test_cluster.shutdown().await;
 }
 
@@ -741,6 +767,7 @@ async fn select_star_includes_a_new_field_even_if_the_catalog_lags() {
                 .collect::<String>(),
         )
         .await;
+
         for relation in [table.clone(), format!("latest({table})")] {
             let result = from.query(&format!("SELECT * FROM {relation}")).await;
             assert!(
@@ -758,6 +785,7 @@ async fn select_star_includes_a_new_field_even_if_the_catalog_lags() {
             );
         }
     }
+
     test_cluster.shutdown().await;
 }
 
@@ -779,6 +807,7 @@ async fn query_planned_with_a_stale_schema_is_replanned() {
                 .await,
             "n\n2\n"
         );
+
         // Write rows with a schema version that is committed only after a query on them has been
         // rejected.
         let before = metric_value(coordinator, "alluvium_query_retries_total");
@@ -788,6 +817,7 @@ async fn query_planned_with_a_stale_schema_is_replanned() {
             .node(0)
             .write_with_newer_schema(&format!("{table},device_id=c1 v=2 1"), 1)
             .await;
+
         let sql = format!("SELECT * FROM {table} ORDER BY device_id");
         let column = NewColumn {
             name: "w".into(),
@@ -804,6 +834,7 @@ async fn query_planned_with_a_stale_schema_is_replanned() {
                 .add_columns("default", [(table.as_str().into(), vec![column])].into())
                 .await
         };
+
         let (result, schema_change) = futures::join!(
             coordinator.try_query(&sql, RunOptions::default()),
             schema_change
@@ -823,6 +854,7 @@ async fn query_planned_with_a_stale_schema_is_replanned() {
         }
         assert!(round < 100, "no query succeeded in 100 rounds");
     }
+
     test_cluster.shutdown().await;
 }
 
@@ -864,6 +896,7 @@ async fn system_tables_cover_all_nodes() {
         TestCluster::start(&["ingest,storage,query", "storage", "query"], 4, 1).await;
     populate(test_cluster.node(2)).await;
     test_cluster.node(2).query("FLUSH").await;
+
     let tables = [
         "SELECT node_id, roles, state, started FROM system.nodes ORDER BY node_id",
         "SELECT shard_id, leader, replicas, applied_index > 0 AS applied FROM system.shards \
@@ -885,6 +918,7 @@ async fn system_tables_cover_all_nodes() {
             results[0]
         );
     }
+
     let drained = test_cluster.node(0).cluster.node_id();
     test_cluster
         .node(1)
@@ -893,6 +927,7 @@ async fn system_tables_cover_all_nodes() {
         .set_node_state(drained, cluster::NodeState::Draining)
         .await
         .unwrap();
+
     test_cluster
         .wait_until("all nodes report the node as draining", || async {
             let states = test_cluster
@@ -911,6 +946,7 @@ async fn system_tables_cover_all_nodes() {
 async fn latest_rows_on_remote_nodes_are_found_without_a_full_scan() {
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
     let coordinator = test_cluster.node(2);
+
     for day in 0..10 {
         let lines: Vec<String> = (0..200)
             .map(|i| {
@@ -926,6 +962,7 @@ async fn latest_rows_on_remote_nodes_are_found_without_a_full_scan() {
             coordinator.query("FLUSH").await;
         }
     }
+
     for (sql, max_rows) in [
         (
             "SELECT time, device_id, v FROM phone ORDER BY time DESC LIMIT 3",
@@ -945,6 +982,7 @@ async fn latest_rows_on_remote_nodes_are_found_without_a_full_scan() {
         while let Some(batch) = result.next().await {
             batch.unwrap();
         }
+
         let scanned = result.summary().rows_scanned;
         assert!(
             scanned > 0 && scanned <= max_rows,
@@ -955,5 +993,6 @@ async fn latest_rows_on_remote_nodes_are_found_without_a_full_scan() {
             optimization_modes().map(|options| coordinator.try_query(sql, options));
         assert_eq!(optimized.await.unwrap(), unoptimized.await.unwrap());
     }
+
     test_cluster.shutdown().await;
 }

@@ -74,6 +74,7 @@ pub(super) fn negotiate_format(accept: &str) -> Format {
             .filter_map(|(index, range)| Some((range.specificity(format)?, index)));
         matching.min_by_key(|(specificity, index)| (std::cmp::Reverse(*specificity), *index))
     };
+
     let candidates = FORMATS.into_iter().filter_map(|format| {
         best_match(format)
             .map(|(specificity, index)| (format, ranges[index].quality, specificity, index))
@@ -87,6 +88,7 @@ pub(super) fn negotiate_format(accept: &str) -> Format {
                 *index,
             )
         });
+
     let first_unmentioned = || {
         FORMATS
             .into_iter()

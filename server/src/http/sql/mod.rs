@@ -180,14 +180,17 @@ async fn run_query(
             .map(str::to_owned),
         ..params.run_options(&request_parts.method)?
     };
+
     let database = params.database.as_deref().unwrap_or(DEFAULT_DATABASE);
     let Some(sql) = &params.sql else {
         let message = "missing statement: POST it as the body of /sql, or pass it as ?q=";
         return Err(RequestError(StatusCode::BAD_REQUEST, message.to_owned()).into());
     };
+
     let results = engine.run(database, sql, options).await?;
     let id = results.id();
     let encoded = encoded_result::encode(engine, sql, results, format).await?;
+
     let mut response = result_response(encoded);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(format.media_type()));
@@ -217,6 +220,7 @@ fn query_error(e: &Error, error_id: &str) -> Response {
             ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
         },
     };
+
     let mut response = error_response(status, &e.to_string(), e.position(), error_id);
     if status == StatusCode::METHOD_NOT_ALLOWED {
         response
@@ -246,6 +250,7 @@ fn error_response(
         status if status == KILLED => "killed",
         _ => "invalid",
     };
+
     // The same error body as on all other endpoints. `line` is 0 if unknown, and `column` is only
     // present for a position in a statement.
     let mut body = json!({
@@ -259,6 +264,7 @@ fn error_response(
     if let Some(position) = position {
         body["column"] = position.column.into();
     }
+
     let mut response = (
         status,
         [(CONTENT_TYPE, "application/json")],

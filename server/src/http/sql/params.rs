@@ -41,6 +41,7 @@ impl SqlParams {
             if value.is_empty() {
                 continue;
             }
+
             let is_text = matches!(
                 &*name,
                 "db" | "database" | "bucket" | "q" | "sql" | "query" | "params"
@@ -62,6 +63,7 @@ impl SqlParams {
                     ),
                 ));
             }
+
             match &*name {
                 "db" | "database" | "bucket" => self.database = Some(value.into_owned()),
                 "q" | "sql" | "query" => self.sql = Some(value.into_owned()),
@@ -82,6 +84,7 @@ impl SqlParams {
                 _ => {}
             }
         }
+
         Ok(())
     }
 
@@ -95,6 +98,7 @@ impl SqlParams {
                 bad_request(format!("the body is not valid JSON: {e}"))
             }
         })?;
+
         for (name, raw) in fields {
             let value = parse_shallow(&raw)
                 .map_err(|e| bad_request(format!("the body is not valid JSON: {e}")))?;
@@ -121,6 +125,7 @@ impl SqlParams {
                 _ => {}
             }
         }
+
         Ok(())
     }
 
@@ -161,6 +166,7 @@ impl SqlParams {
                 ))
             })?),
         };
+
         let partial = match self.partial.as_deref() {
             None | Some("reject") => PartialResults::Reject,
             Some("allow") => PartialResults::Allow,
@@ -170,6 +176,7 @@ impl SqlParams {
                 )));
             }
         };
+
         if let Some(other) = self
             .consistency
             .as_deref()
@@ -184,6 +191,7 @@ impl SqlParams {
                 "max_lag requires consistency=stale: other reads are never stale".to_owned(),
             ));
         }
+
         let parameters = match &self.parameters {
             None => BTreeMap::new(),
             Some(raw) => serde_json::from_str::<RawObject>(raw.get())
@@ -197,6 +205,7 @@ impl SqlParams {
                 })
                 .collect::<Result<_, RequestError>>()?,
         };
+
         let access_mode = if method == Method::POST {
             AccessMode::ReadWrite
         } else {
@@ -206,6 +215,7 @@ impl SqlParams {
             Some("stale") => Consistency::Stale,
             _ => Consistency::Linearizable,
         };
+
         Ok(RunOptions {
             timeout,
             parameters,
@@ -287,6 +297,7 @@ pub(super) async fn read_body(
             ),
         )
     };
+
     let received = axum::body::to_bytes(body, max_body_bytes)
         .await
         .map_err(|e| {
@@ -304,9 +315,11 @@ pub(super) async fn read_body(
                 )
             }
         })?;
+
     if !is_gzip || received.is_empty() {
         return Ok(received);
     }
+
     let mut inflated = Vec::new();
     let result = MultiGzDecoder::new(&received[..])
         .take(max_body_bytes as u64 + 1)

@@ -18,6 +18,7 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), ApiError> {
     ) {
         return Ok(());
     }
+
     let media_type = content_type
         .split(';')
         .next()
@@ -40,6 +41,7 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), ApiError> {
             description: format!("a body of type '{}'", truncate_for_message(&media_type)),
         });
     }
+
     let charset = content_type
         .split(';')
         .skip(1)
@@ -76,6 +78,7 @@ pub(super) fn check_body_format(body: &[u8]) -> Result<(), ApiError> {
         }
         _ => {}
     }
+
     let start = body
         .strip_prefix(BYTE_ORDER_MARK)
         .unwrap_or(body)
@@ -83,6 +86,7 @@ pub(super) fn check_body_format(body: &[u8]) -> Result<(), ApiError> {
     if !matches!(start.first(), Some(b'{' | b'[')) {
         return Ok(());
     }
+
     // `{` is a valid table name. Treat the body as JSON only if it starts with a complete value
     // that is followed by nothing or by more JSON.
     let mut values =
@@ -94,6 +98,7 @@ pub(super) fn check_body_format(body: &[u8]) -> Result<(), ApiError> {
             description: "JSON".to_owned(),
         });
     }
+
     Ok(())
 }
 
@@ -135,6 +140,7 @@ mod tests {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
             check_content_type(&headers)
         };
+
         for kind in [
             "text/plain; charset=utf-8",
             "application/octet-stream",
@@ -151,6 +157,7 @@ mod tests {
         ] {
             assert!(check(kind).is_ok(), "{kind}");
         }
+
         for kind in [
             "text/plain; charset=utf-16",
             "text/plain;format=flowed;charset=\"UTF-16\"",
@@ -161,6 +168,7 @@ mod tests {
                 "{kind}"
             );
         }
+
         for kind in ["application/grpc", "application/grpc-web+proto"] {
             assert!(
                 matches!(check(kind), Err(ApiError::NotLineProtocol { .. })),

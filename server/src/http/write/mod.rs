@@ -89,6 +89,7 @@ where
         }
         None => return StatusCode::NOT_FOUND.into_response(),
     };
+
     if let Err(forbidden) = access.check(Permission::Write, Some(&params.database)) {
         discard(body, &parts.headers, false);
         return reject(params.dialect, &forbidden.into());
@@ -97,6 +98,7 @@ where
         // Such a body is delimited by the end of the connection and would be read as empty.
         return reject(params.dialect, &ApiError::LengthRequired);
     }
+
     let mut started = false;
     let drain_permit = parts
         .extensions
@@ -110,6 +112,7 @@ where
             }
             Err(error) => Err(error),
         };
+
     result.unwrap_or_else(|error| {
         if !body.is_end_stream() {
             discard(body, &parts.headers, started);
@@ -236,6 +239,7 @@ where
     // Check the size before admission: overload is transient, but an oversized body never succeeds.
     let declared_len = body::declared_length(&chunks, ingest.max_body_bytes())?;
     let mut permit = ingest.admission().admit(declared_len.unwrap_or(0))?;
+
     *started = true;
     let text = body::read(
         &mut chunks,
@@ -244,6 +248,7 @@ where
         &mut permit,
     )
     .await?;
+
     if text.is_empty() && matches!(params.dialect, Dialect::InfluxV2 | Dialect::InfluxV3) {
         // InfluxDB 2 and 3 reject an empty body. InfluxDB 1 and QuestDB accept it.
         return Err(ApiError::EmptyBody);
@@ -251,6 +256,7 @@ where
     if params.decoder.is_none() {
         check_body_format(&text)?;
     }
+
     let decoder = match (&params.decoder, params.dialect) {
         (Some(decoder), _) => decoder,
         (None, Dialect::QuestDb) => LineProtocolDecoder::QuestDb.shared(),
@@ -264,6 +270,7 @@ where
         idempotency_key: write_headers.key.as_deref(),
     };
     let summary = ingest.write(&request, text, &mut permit).await?;
+
     if !summary.has_rejected_lines() {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }

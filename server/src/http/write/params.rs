@@ -49,6 +49,7 @@ impl<'a> WriteParams<'a> {
         if let Err(error) = check_encoding(query.as_bytes()) {
             return Some(Err((dialect, error)));
         }
+
         let mut raw = RawWriteParams::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             if value.is_empty() {
@@ -69,6 +70,7 @@ impl<'a> WriteParams<'a> {
                 _ => {}
             }
         }
+
         Some(
             raw.validate(path, dialect)
                 .map_err(|error| (dialect, error)),
@@ -95,12 +97,14 @@ impl<'a> RawWriteParams<'a> {
         if !matches!(path, JSON_PATH | ARROW_PATH) {
             return Ok(None);
         }
+
         let table = self.table.as_deref().unwrap_or_default().to_owned();
         if validate_name("table", &table).is_err() {
             let hint =
                 "name the table for the records, in 1 to 255 bytes without control characters";
             return Err(ApiError::invalid_parameter("table", &table, hint));
         }
+
         let mut constant_tags = Vec::new();
         for tag in &self.constant_tags {
             let pair = tag.split_once('=').filter(|_| path == JSON_PATH);
@@ -109,6 +113,7 @@ impl<'a> RawWriteParams<'a> {
             })?;
             constant_tags.push((name.to_owned(), value.to_owned()));
         }
+
         let tags = self
             .tags
             .as_deref()
@@ -120,6 +125,7 @@ impl<'a> RawWriteParams<'a> {
             .map(str::to_owned)
             .collect();
         let time = self.time_key.as_deref().unwrap_or(TIME_COLUMN).to_owned();
+
         let decoder: Arc<dyn Decoder> = if path == JSON_PATH {
             Arc::new(JsonDecoder {
                 table,
@@ -139,6 +145,7 @@ impl<'a> RawWriteParams<'a> {
 
     fn validate(self, path: &str, dialect: Dialect) -> Result<WriteParams<'a>, ApiError> {
         let decoder = self.decoder(path)?;
+
         let precision = match self.precision.as_deref() {
             None if dialect == Dialect::InfluxV3 => Precision::Auto,
             None => Precision::Nanosecond,
@@ -151,6 +158,7 @@ impl<'a> RawWriteParams<'a> {
                 ApiError::invalid_parameter("accept_partial", value, "use true or false")
             })?,
         };
+
         let mut database = self.database.unwrap_or(Cow::Borrowed(DEFAULT_DATABASE));
         // As in InfluxDB 3, a non-default retention policy maps to a separate database.
         if let Some(policy) = self.retention_policy.filter(|p| !is_default_policy(p)) {
@@ -161,6 +169,7 @@ impl<'a> RawWriteParams<'a> {
             database = bucket_database(&database).to_owned().into();
         }
         validate_database_name(&database).map_err(ApiError::InvalidDatabaseName)?;
+
         Ok(WriteParams {
             dialect,
             database,

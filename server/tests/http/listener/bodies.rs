@@ -70,6 +70,7 @@ async fn header_timeout_does_not_apply_to_discarded_body() {
         "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n",
         first.len() + last.len()
     );
+
     stream
         .write_all(headers.as_bytes())
         .await
@@ -79,6 +80,7 @@ async fn header_timeout_does_not_apply_to_discarded_body() {
             .await
             .starts_with("HTTP/1.1 413 ")
     );
+
     stream
         .write_all(&first)
         .await
@@ -88,6 +90,7 @@ async fn header_timeout_does_not_apply_to_discarded_body() {
         end.is_err(),
         "the connection closed while the body was in transit: {end:?}"
     );
+
     with_timeout(stream.write_all(&last))
         .await
         .expect("failed to send the body");
@@ -172,6 +175,7 @@ async fn http2_body_is_completed_by_end_stream_not_by_no_error_reset() {
     const SETTINGS: u8 = 4;
     const END_STREAM: u8 = 1;
     const END_HEADERS: u8 = 4;
+
     // Build the frames by hand because hyper's client resets streams with other error codes.
     let frame = |kind: u8, flags: u8, stream: u8, payload: &[u8]| {
         [
@@ -180,6 +184,7 @@ async fn http2_body_is_completed_by_end_stream_not_by_no_error_reset() {
         ]
         .concat()
     };
+
     let mut server = TestServer::start(ConnectionLimits::default()).await;
     for (last, outcome) in [
         (frame(RST_STREAM, 0, 1, &[0; 4]), "body truncated"),
@@ -202,11 +207,13 @@ async fn http2_body_is_completed_by_end_stream_not_by_no_error_reset() {
             headers,
             frame(DATA, 0, 1, b"cpu v=12"),
         ];
+
         stream
             .write_all(&first.concat())
             .await
             .expect("failed to send the frames");
         assert_eq!(server.next_event().await, "body read started");
+
         stream
             .write_all(&last)
             .await

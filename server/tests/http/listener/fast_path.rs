@@ -102,6 +102,7 @@ async fn fast_path_response_matches_hyper() {
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     io::Write::write_all(&mut gzip, b"cpu v=2 2").expect("in-memory writes cannot fail");
     let gzip = gzip.finish().expect("in-memory writes cannot fail");
+
     let cases: [(&str, &str, &[u8], &str); 11] = [
         ("/write?db=d", "", b"cpu v=1 1", "204"),
         ("/write?db=d", "", b"cpu v=1 1\ncpu v=1 1000", "204"),
@@ -140,6 +141,7 @@ async fn fast_path_response_matches_hyper() {
             "400",
         ),
     ];
+
     let requests: Vec<u8> = cases
         .iter()
         .flat_map(|(target, headers, body, _)| write_request(target, headers, body))
@@ -180,10 +182,12 @@ async fn randomly_mutated_requests_are_framed_as_by_hyper() {
         "\r\nHost: evil.example",
         "\r\nConnection: close",
     ];
+
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
     println!("SEED={seed}");
     let mut rng = SmallRng::seed_from_u64(seed);
     let server = TestServer::start(ConnectionLimits::default()).await;
+
     let mut fast_path_count = 0;
     for _ in 0..500 {
         let mut mutated = WRITE.as_bytes().to_vec();
@@ -195,6 +199,7 @@ async fn randomly_mutated_requests_are_framed_as_by_hyper() {
                 .expect("the list is not empty")
                 .bytes(),
         );
+
         let responses = assert_matches_hyper(
             &server,
             &[WRITE.as_bytes(), &mutated, WRITE.as_bytes()].concat(),
@@ -206,6 +211,7 @@ async fn randomly_mutated_requests_are_framed_as_by_hyper() {
                 .is_some_and(|response| response.contains(FAST_PATH_DATE)),
         );
     }
+
     assert!(
         (20..480).contains(&fast_path_count),
         "{fast_path_count} requests took the fast path"

@@ -89,6 +89,7 @@ impl TestServer {
         ))
         .await
         .expect("the node starts");
+
         let engine = crate::start_engine(&cluster, dir.path(), clock.clone());
         let ingest = Ingest::new(
             cluster.clone(),
@@ -101,12 +102,14 @@ impl TestServer {
                 producer_id: 1,
             },
         );
+
         let (event_tx, events) = mpsc::channel(16);
         let resume = Arc::new(Notify::new());
         let router = influx_router(ingest.clone(), engine, cluster.clone())
             .merge(test_routes(resume.clone(), event_tx));
         let address = listener.local_addr().expect("an address").to_string();
         let (close, closed) = watch::channel(None);
+
         let authenticator = Authenticator::new(
             cluster,
             Vec::new(),
@@ -123,6 +126,7 @@ impl TestServer {
             metrics: HttpMetrics::default(),
             request_ids: RequestIdGenerator::new(1),
         };
+
         let task = tokio::spawn(serve(listener, services, limits, closed));
         TestServer {
             address,
@@ -206,6 +210,7 @@ fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Rou
     let slow_tx = event_tx.clone();
     let stalled_tx = event_tx.clone();
     let body_tx = event_tx.clone();
+
     let read_body = move |body: Body| {
         let mut drop_event = DropEvent(body_tx.clone(), "body truncated");
         async move {
@@ -216,6 +221,7 @@ fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Rou
             drop(drop_event);
         }
     };
+
     let slow = move || {
         let resume = resume.clone();
         let slow_tx = slow_tx.clone();
@@ -227,6 +233,7 @@ fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Rou
             "done"
         }
     };
+
     let endless = move || {
         let drop_event = DropEvent(event_tx.clone(), "endless stream dropped");
         let chunks = stream::repeat_with(move || {
@@ -235,6 +242,7 @@ fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Rou
         });
         async move { Body::from_stream(chunks) }
     };
+
     let stalled = move || {
         let drop_event = DropEvent(stalled_tx.clone(), "stalled stream dropped");
         let rest = async move {
@@ -245,6 +253,7 @@ fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Rou
             .chain(stream::once(rest));
         async move { Body::from_stream(chunks) }
     };
+
     let large = async || vec![b'x'; LARGE_BYTES];
     let broken = async || {
         Body::from_stream(stream::iter([
@@ -252,6 +261,7 @@ fn test_routes(resume: Arc<Notify>, event_tx: mpsc::Sender<&'static str>) -> Rou
             Err(io::Error::other("no more")),
         ]))
     };
+
     Router::new()
         .route("/sql", get(slow))
         .route("/api/v3/query_sql", get(endless))

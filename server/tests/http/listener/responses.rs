@@ -50,6 +50,7 @@ async fn every_response_has_version_and_request_id_headers() {
             );
         }
     }
+
     // InfluxDB 1 clients read the error from this header.
     for request in ["POST /write?db=d", "GET /query?q=x"] {
         let response = server
@@ -68,6 +69,7 @@ async fn every_response_has_version_and_request_id_headers() {
 async fn malformed_request_gets_the_standard_error_body() {
     let server = TestServer::start(ConnectionLimits::default()).await;
     let headers: String = (0..200).map(|i| format!("h{i}: x\r\n")).collect();
+
     for (text, status, code) in [
         ("nonsense\r\n\r\n".to_owned(), 400, "invalid"),
         (
@@ -93,6 +95,7 @@ async fn malformed_request_gets_the_standard_error_body() {
                 "{header} in {response}"
             );
         }
+
         let (header_block, body) = response.split_once("\r\n\r\n").expect("headers and a body");
         assert!(
             header_block.contains("\r\ncontent-type: application/json"),
@@ -106,6 +109,7 @@ async fn malformed_request_gets_the_standard_error_body() {
             [body.len().to_string()],
             "{response}"
         );
+
         let body: serde_json::Value = serde_json::from_str(body).expect("JSON");
         assert_eq!(
             (body["code"].as_str(), body["line"].as_u64()),
@@ -126,12 +130,14 @@ async fn malformed_request_gets_the_standard_error_body() {
             "{response}"
         );
     }
+
     let mut stream = server.connect().await;
     stream
         .write_all(WRITE.as_bytes())
         .await
         .expect("failed to send the request");
     assert!(read_headers(&mut stream).await.starts_with("HTTP/1.1 204 "));
+
     stream
         .write_all(b"nonsense\r\n\r\n")
         .await
@@ -141,6 +147,7 @@ async fn malformed_request_gets_the_standard_error_body() {
         response.starts_with("HTTP/1.1 400 ") && response.contains("\r\nx-request-id: "),
         "{response}"
     );
+
     // The same applies when the malformed request is pipelined after a valid one.
     let mut stream = server.connect().await;
     stream
@@ -253,6 +260,7 @@ async fn cleartext_http2_shares_the_port() {
             .body(Full::new(Bytes::from_static(body.as_bytes())))
             .expect("a request")
     };
+
     let response = client
         .send_request(request("cpu v=1 1"))
         .await
@@ -264,6 +272,7 @@ async fn cleartext_http2_shares_the_port() {
         ),
         (204, true)
     );
+
     let response = client
         .send_request(request("cpu"))
         .await

@@ -44,6 +44,7 @@ async fn shutdown_waits_for_tls_buffer_to_drain() {
     .expect("a valid certificate and key");
     let trusted =
         client::load_tls_config(Some(&file("authority.pem"))).expect("a valid CA certificate");
+
     // Use small socket buffers so that the kernel accepts little of the response.
     let server_socket = TcpSocket::new_v4().expect("a socket");
     let client_socket = TcpSocket::new_v4().expect("a socket");
@@ -56,12 +57,14 @@ async fn shutdown_waits_for_tls_buffer_to_drain() {
     server_socket
         .bind("127.0.0.1:0".parse().expect("an address"))
         .expect("a free port");
+
     let mut server = TestServer::with_listener(
         server_socket.listen(8).expect("failed to listen"),
         Some(tls),
         ConnectionLimits::default(),
     )
     .await;
+
     let stream = with_timeout(client_socket.connect(server.address.parse().expect("an address")))
         .await
         .expect("a connection");
@@ -69,6 +72,7 @@ async fn shutdown_waits_for_tls_buffer_to_drain() {
     let mut stream = with_timeout(TlsConnector::from(trusted).connect(name, stream))
         .await
         .expect("a handshake");
+
     stream
         .write_all(b"GET /cluster/v1/move HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .await
@@ -76,6 +80,7 @@ async fn shutdown_waits_for_tls_buffer_to_drain() {
     with_timeout(stream.read_u8())
         .await
         .expect("the first response byte");
+
     server.stop(TIMEOUT);
     assert!(
         tokio::time::timeout(Duration::from_secs(2), &mut server.task)
@@ -83,6 +88,7 @@ async fn shutdown_waits_for_tls_buffer_to_drain() {
             .is_err(),
         "shutdown did not wait for the TLS buffer to drain"
     );
+
     let mut response = Vec::new();
     with_timeout(stream.read_to_end(&mut response))
         .await
@@ -100,20 +106,24 @@ async fn unfinished_requests_get_503_at_shutdown_deadline() {
         .await
         .expect("failed to send the request");
     read_headers(&mut endless).await;
+
     let mut partial = server.connect().await;
     partial
         .write_all(&WRITE.as_bytes()[..WRITE.len() - 1])
         .await
         .expect("failed to send the partial request");
+
     let mut busy = server.connect().await;
     busy.write_all(b"GET /sql HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .await
         .expect("failed to send the request");
     assert_eq!(server.next_event().await, "slow handler started");
+
     let (mut client, _connection_task) = server.connect_http2(64 << 10).await;
     let in_flight = client.send_request(server.get_http2("/sql"));
     let in_flight = tokio::spawn(in_flight);
     assert_eq!(server.next_event().await, "slow handler started");
+
     server.stop(Duration::from_millis(100));
     for stream in [&mut partial, &mut busy] {
         let response = read_until_close(stream).await;
@@ -123,6 +133,7 @@ async fn unfinished_requests_get_503_at_shutdown_deadline() {
         );
         assert!(response.contains("the node is shutting down"), "{response}");
     }
+
     assert_eq!(
         with_timeout(in_flight)
             .await
@@ -131,6 +142,7 @@ async fn unfinished_requests_get_503_at_shutdown_deadline() {
             .status(),
         503
     );
+
     let end = with_timeout(endless.read_to_end(&mut Vec::new())).await;
     assert_eq!(
         end.expect_err("the response must be truncated").kind(),

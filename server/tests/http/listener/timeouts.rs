@@ -132,6 +132,7 @@ async fn over_connection_limit_probes_succeed_and_writes_get_503() {
         assert!(read_headers(&mut stream).await.starts_with("HTTP/1.1 204 "));
         idle.push(stream);
     }
+
     let response = server
         .send_request("GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .await;
@@ -139,6 +140,7 @@ async fn over_connection_limit_probes_succeed_and_writes_get_503() {
         response.starts_with("HTTP/1.1 200 ") && response.contains("\r\nconnection: close\r\n"),
         "{response}"
     );
+
     let response = server.send_request(WRITE).await;
     assert!(
         response.starts_with("HTTP/1.1 503 ")
@@ -150,8 +152,10 @@ async fn over_connection_limit_probes_succeed_and_writes_get_503() {
             && response.contains("\r\nconnection: close\r\n"),
         "{response}"
     );
+
     // An idle connection does not keep its overflow slot.
     assert_eq!(read_until_close(&mut server.connect().await).await, "");
+
     drop(idle);
     let write = WRITE.replacen("\r\n\r\n", "\r\nConnection: close\r\n\r\n", 1);
     with_timeout(async {

@@ -81,6 +81,7 @@ async fn accepts_every_request_form_that_clients_send() {
             .header("content-type", content_type)
     };
     let form = "application/x-www-form-urlencoded";
+
     for (request, body) in [
         (post("/sql", "text/plain"), SELECT_BOTH.to_owned()),
         (post("/sql", form), SELECT_BOTH.to_owned()),
@@ -124,6 +125,7 @@ async fn accepts_every_request_form_that_clients_send() {
             "{uri}"
         );
     }
+
     node.cluster.shutdown().await;
 }
 
@@ -136,6 +138,7 @@ async fn parameters_are_values_and_never_sql() {
             .uri("/api/v3/query_sql")
             .header("content-type", "application/json")
     };
+
     for (sql, params, expected) in [
         (
             "SELECT celsius FROM phone WHERE device_id = $device",
@@ -226,6 +229,7 @@ async fn parameters_are_values_and_never_sql() {
             expected,
             "{sql}"
         );
+
         let query: String = form_urlencoded::Serializer::new(String::new())
             .append_pair("q", sql)
             .append_pair("params", &params.to_string())
@@ -243,6 +247,7 @@ async fn parameters_are_values_and_never_sql() {
             "{sql}"
         );
     }
+
     // Each level is a string that `serde_json` would parse as JSON again.
     let nest = |inner: String| {
         let text = inner.replace('\\', "\\u005c").replace('"', "\\u0022");
@@ -255,6 +260,7 @@ async fn parameters_are_values_and_never_sql() {
     let deep = (0..250).fold("1".to_owned(), |inner, _| nest(inner));
     let body = format!(r#"{{"db": "default", "q": "SELECT $x", "params": {{"x": {deep}}}}}"#);
     assert_eq!(send(&router, post(), body).await.0, StatusCode::BAD_REQUEST);
+
     for (sql, params) in [
         ("SELECT $x", json!({"y": 1})),
         ("SELECT $x = $x", json!({"x": "x".repeat(600_000)})),
@@ -278,6 +284,7 @@ async fn format_is_selected_by_parameter_or_accept_header() {
             .uri(uri)
             .header("accept", accept)
     };
+
     let csv = "device_id,celsius\np1,71.5\np2,-1.0\n";
     let jsonl =
         "{\"device_id\":\"p1\",\"celsius\":71.5}\n{\"device_id\":\"p2\",\"celsius\":-1.0}\n";
@@ -288,6 +295,7 @@ async fn format_is_selected_by_parameter_or_accept_header() {
          │ p2        │    -1.0 │\n\
          └───────────┴─────────┘\n";
     let sql = "SELECT device_id, celsius FROM phone ORDER BY device_id";
+
     for (uri, accept, media_type, text) in [
         ("/sql?format=csv", "*/*", "text/csv; charset=utf-8", csv),
         ("/sql", "text/csv", "text/csv; charset=utf-8", csv),
@@ -332,12 +340,14 @@ async fn format_is_selected_by_parameter_or_accept_header() {
         );
         assert_eq!(String::from_utf8(bytes).unwrap(), text, "{uri} {accept}");
     }
+
     let arrow = send_ok(&router, post("/sql?format=arrow", "*/*"), sql).await;
     let rows: usize = StreamReader::try_new(std::io::Cursor::new(arrow), None)
         .unwrap()
         .map(|b| b.unwrap().num_rows())
         .sum();
     assert_eq!(rows, 2);
+
     let parquet =
         bytes::Bytes::from(send_ok(&router, post("/sql?format=parquet", "*/*"), sql).await);
     let rows: usize = ParquetRecordBatchReaderBuilder::try_new(parquet)
@@ -367,6 +377,7 @@ async fn gzip_is_the_only_supported_request_encoding() {
             .header("content-encoding", encoding)
     };
     let json_body = json!({"db": "default", "q": "SELECT 1 AS one"}).to_string();
+
     for (request, body) in [
         (post("/sql", "gzip"), gzip(b"SELECT 1 AS one")),
         (
@@ -386,6 +397,7 @@ async fn gzip_is_the_only_supported_request_encoding() {
             "{description}"
         );
     }
+
     let bomb = gzip(&vec![b' '; 50_000_000]);
     assert!(bomb.len() < 100_000);
     for (encoding, body, status, expected_message) in [
@@ -426,6 +438,7 @@ async fn gzip_is_the_only_supported_request_encoding() {
             );
         }
     }
+
     node.cluster.shutdown().await;
 }
 
@@ -592,6 +605,7 @@ async fn errors_use_the_common_body_and_the_request_id() {
             "{body}"
         );
     }
+
     let join_sql = "SELECT * FROM phone JOIN phone AS b USING (device_id) ORDER BY device_id";
     let csv = send_ok(
         &router,
@@ -615,6 +629,7 @@ async fn errors_use_the_common_body_and_the_request_id() {
 async fn invalid_utf8_or_truncated_request_is_rejected() {
     let (node, router) = start_node().await;
     let post = |uri: &str| Request::builder().method("POST").uri(uri);
+
     // Latin-1 input: lossy decoding would change the character and silently return no rows.
     let latin = b"SELECT * FROM phone WHERE device_id = '\xe9'";
     for (request, body) in [
@@ -642,6 +657,7 @@ async fn invalid_utf8_or_truncated_request_is_rejected() {
             "{description}: {error_body}"
         );
     }
+
     for uri in ["/sql", "/api/v3/query_sql"] {
         let chunks = [
             Ok("SELECT 1"),
@@ -667,5 +683,6 @@ async fn invalid_utf8_or_truncated_request_is_rejected() {
             "{uri}: {error_body}"
         );
     }
+
     node.cluster.shutdown().await;
 }

@@ -82,10 +82,12 @@ async fn unread_response_releases_files_on_deadline_or_kill() {
             .collect::<Vec<_>>()
             .join("\n")
     };
+
     for (round, kill) in [false, true].into_iter().enumerate() {
         node.write(&lines(1)).await;
         node.query("COMPACT").await;
         let files = node.count_files("phone");
+
         let timeout = if kill { "60s" } else { "4s" };
         let uri = format!("/sql?timeout={timeout}");
         let request = Request::builder()
@@ -102,6 +104,7 @@ async fn unread_response_releases_files_on_deadline_or_kill() {
             .unwrap()
             .to_owned();
         let unread = response.into_body();
+
         // Compaction replaces the files, and a flush deletes the obsolete ones that are no longer
         // referenced.
         let flush = async |time: usize| {
@@ -116,6 +119,7 @@ async fn unread_response_releases_files_on_deadline_or_kill() {
         node.write(&lines(2)).await;
         node.query("COMPACT").await;
         flush(0).await;
+
         if kill {
             // Without a kill, the short deadline may already have passed.
             assert_eq!(
@@ -125,6 +129,7 @@ async fn unread_response_releases_files_on_deadline_or_kill() {
             );
             node.query(&format!("KILL QUERY {id}")).await;
         }
+
         let started = Instant::now();
         for time in 1.. {
             flush(time).await;
@@ -137,6 +142,7 @@ async fn unread_response_releases_files_on_deadline_or_kill() {
                 node.count_files("phone")
             );
         }
+
         let e = axum::body::to_bytes(unread, usize::MAX).await.unwrap_err();
         assert!(
             std::error::Error::source(&e).is_some(),

@@ -57,6 +57,7 @@ async fn corrupt_shard_fails_the_query_unless_partial_is_allowed() {
             .await
             .unwrap(),
     );
+
     for (coordinator, storage_node) in [
         (&standalone, &standalone),
         (test_cluster.node(2), test_cluster.node(leader)),
@@ -70,6 +71,7 @@ async fn corrupt_shard_fails_the_query_unless_partial_is_allowed() {
             .lines()
             .skip(1)
             .for_each(|path| storage_node.corrupt_file(path));
+
         let sql = "SELECT count(*) AS n, sum(steps) > 0 AS moved FROM phone";
         let e = coordinator
             .try_query(sql, RunOptions::default())
@@ -79,6 +81,7 @@ async fn corrupt_shard_fails_the_query_unless_partial_is_allowed() {
             matches!(e, Error::Corruption { shard, .. } if shard == corrupt_shard),
             "{e:?}"
         );
+
         let others = coordinator
             .query("SELECT sum(rows) AS n, true AS moved FROM system.files WHERE shard_id <> 1")
             .await;
@@ -130,6 +133,7 @@ async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
     test_cluster.node(3).write(&phones()).await;
     let cluster = test_cluster.node(3).cluster.clone();
     let database = cluster.catalog().database("default").unwrap().id;
+
     let device_of = |shard: ShardId| {
         let device = (0..20).map(|d| format!("p{d}"));
         device
@@ -143,6 +147,7 @@ async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
             })
             .unwrap()
     };
+
     let dead = ShardId(1);
     let alive = ShardId(2);
     let [victim, survivor] = [
@@ -151,6 +156,7 @@ async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
     ];
     assert_ne!(victim, survivor, "each node should lead one shard");
     test_cluster.kill(test_cluster.index_of(victim)).await;
+
     let from_clause = format!(
         "FROM phone WHERE device_id IN ('{}', '{}')",
         device_of(dead),
@@ -167,6 +173,7 @@ async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
         (http::StatusCode::OK, "n\n30\n".to_owned())
     );
     assert_eq!(response.headers["alluvium-partial"], "1");
+
     let large = format!("SELECT repeat('x', 10000) AS x, time {from_clause}");
     let (response, body) =
         query_over_http(test_cluster.node(3), "partial=allow&format=csv", &large).await;
@@ -179,6 +186,7 @@ async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
         "{}",
         body.len()
     );
+
     // A query with `LIMIT` stops reading before the end of the stream.
     for sql in [
         &large,
@@ -190,6 +198,7 @@ async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
         let lag = response.headers["alluvium-lag"].to_str().unwrap();
         assert!(lag.parse::<f64>().is_ok(), "{sql}: {lag}");
     }
+
     drop(cluster);
     test_cluster.shutdown().await;
 }
@@ -197,6 +206,7 @@ async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
 #[tokio::test(flavor = "multi_thread")]
 async fn query_on_an_unreachable_node_is_not_reported_as_finished() {
     let mut test_cluster = TestCluster::start(&["storage", "query", "query"], 1, 1).await;
+
     let mut kills = Vec::new();
     for node in test_cluster.running_nodes() {
         let last_id = node
@@ -208,6 +218,7 @@ async fn query_on_an_unreachable_node_is_not_reported_as_finished() {
         // No query on that node has reached this id.
         kills.push(format!("KILL QUERY {}", last_id + 4711));
     }
+
     test_cluster.kill(2).await;
     for kill in &kills[..2] {
         // On a slow machine the other node may time out too.
@@ -225,6 +236,7 @@ async fn query_on_an_unreachable_node_is_not_reported_as_finished() {
             )
             .await;
     }
+
     let (response, body) = query_over_http(test_cluster.node(1), "format=json", &kills[2]).await;
     let message = String::from_utf8(body).unwrap();
     assert_eq!(
@@ -236,6 +248,7 @@ async fn query_on_an_unreachable_node_is_not_reported_as_finished() {
         message.contains("node n3, which is not responding"),
         "{message}"
     );
+
     assert!(
         test_cluster
             .node(1)

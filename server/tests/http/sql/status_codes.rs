@@ -15,6 +15,7 @@ async fn each_error_maps_to_its_http_status() {
     let memory_hog = "SELECT a.value, array_agg(b.value) FROM generate_series(1, 3000) a, generate_series(1, \
          3000) b GROUP BY a.value";
     let encode = |sql: &str| form_urlencoded::byte_serialize(sql.as_bytes()).collect::<String>();
+
     for (method, uri, body, status) in [
         ("POST", "/sql".to_owned(), "SELECT 1", StatusCode::OK),
         ("POST", "/sql".to_owned(), "SELECT", StatusCode::BAD_REQUEST),
@@ -214,12 +215,14 @@ async fn each_error_maps_to_its_http_status() {
             .unwrap();
         let response = router.clone().oneshot(request).await.unwrap();
         assert_eq!(response.status(), status, "{method} {uri} {body}");
+
         let media_type = response.headers()["content-type"].clone();
         assert_eq!(media_type, "application/json", "{method} {uri} {body}");
         let bytes = axum::body::to_bytes(response.into_body(), 1 << 20)
             .await
             .unwrap();
         let json: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
+
         if status != StatusCode::OK {
             assert!(
                 json["message"].as_str().is_some_and(|m| !m.is_empty()),
@@ -237,5 +240,6 @@ async fn each_error_maps_to_its_http_status() {
             assert_eq!(json.get("column").is_some(), json["line"] != 0, "{json}");
         }
     }
+
     node.cluster.shutdown().await;
 }

@@ -145,6 +145,7 @@ async fn other_encodings_and_types_are_a_415() {
             request_error("unsupported media type", expected_message)
         )
     );
+
     let response = post(
         &node,
         &["Content-Type: application/json"],
@@ -160,6 +161,7 @@ async fn other_encodings_and_types_are_a_415() {
             request_error("unsupported media type", expected_message)
         )
     );
+
     let response = post(&node, &[], b"[{\"values\":[1]}]").await;
     let expected_message =
         "JSON is not line protocol: send lines like table,tag=value field=1.5 1700000000000000000";
@@ -170,6 +172,7 @@ async fn other_encodings_and_types_are_a_415() {
             request_error("unsupported media type", expected_message)
         )
     );
+
     for kind in [
         "text/plain",
         "application/octet-stream",

@@ -49,6 +49,7 @@ async fn each_body_has_its_own_outcome_precision_and_database() {
     let node = IngestNode::start().await;
     node.write_ok("/write?db=d", FIRST).await;
     node.write_ok("/write?db=e", FIRST).await;
+
     // The expected values are (lines, rejected lines, whether anything was stored).
     let bodies = [
         (
@@ -86,6 +87,7 @@ async fn each_body_has_its_own_outcome_precision_and_database() {
             (1, 0, true),
         ),
     ];
+
     let summaries =
         try_join_all(bodies.map(|(request, body, _)| node.write_request(request, body)))
             .await
@@ -98,6 +100,7 @@ async fn each_body_has_its_own_outcome_precision_and_database() {
         );
     }
     assert_eq!(node.coalescing_counts(), [2, 3]);
+
     let at = |row| format!("1970-01-01T00:{row}");
     let rows = [
         "00:00 first 0.0",
@@ -156,6 +159,7 @@ async fn hung_shard_affects_only_bodies_with_rows_for_it() {
     let node = &nodes.ingest;
     node.write_ok("/write?db=d", FIRST).await;
     nodes.shard_1_blocked.send_replace(true);
+
     let healthy = line_for(node, 0, 1);
     let blocked = [
         line_for(node, 1, 2),
@@ -165,6 +169,7 @@ async fn hung_shard_affects_only_bodies_with_rows_for_it() {
         blocked.iter().map(|body| node.write_in_process("d", body))
     ));
     assert!(poll!(&mut waiting).is_pending());
+
     assert!(node.write_in_process("d", &healthy).await.unwrap().stored);
     assert_eq!(node.coalescing_counts(), [1, 3]);
     assert!(
@@ -176,6 +181,7 @@ async fn hung_shard_affects_only_bodies_with_rows_for_it() {
         node.ingest.admission().in_flight(),
         blocked.concat().len() as u64
     );
+
     for result in waiting.await {
         assert!(
             matches!(
@@ -250,6 +256,7 @@ async fn rows_of_a_shard_that_was_split_are_stored_once() {
     nodes.ingest.write_ok("/write?db=d", FIRST).await;
     nodes.pause_metadata_updates().await;
     nodes.split().await;
+
     let bodies: Vec<String> = (0..20)
         .map(|n| format!("cpu,device_id=a{n} v=1\ncpu,device_id=b{n} v=1"))
         .collect();
@@ -267,6 +274,7 @@ async fn rows_of_a_shard_that_was_split_are_stored_once() {
         );
         nodes.ingest.cluster.metadata().refresh().await.unwrap();
     };
+
     assert!(
         tokio::join!(writes, refresh)
             .0

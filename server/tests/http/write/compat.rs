@@ -11,11 +11,13 @@ async fn probe_responses_match_client_expectations() {
         let response = node.send(&format!("{method} /ping"), &[], b"").await;
         assert_eq!((response.status, response.body.len()), (204, 0), "{method}");
     }
+
     let version = env!("CARGO_PKG_VERSION");
     assert_eq!(
         node.send("GET /ping?verbose=true", &[], b"").await.json(),
         json!({"version": version})
     );
+
     let health = node
         .send("GET /health", &["Accept: application/json"], b"")
         .await;
@@ -32,11 +34,13 @@ async fn probe_responses_match_client_expectations() {
         node.send("GET /health", &[], b"").await.json()["status"],
         "pass"
     );
+
     let ready = node.send("GET /ready", &[], b"").await.json();
     assert_eq!(
         (&ready["status"], &ready["started"]),
         (&json!("ready"), &json!("2023-11-14T22:13:20Z"))
     );
+
     let settings = node.send("GET /settings", &[], b"").await;
     assert_eq!(
         (settings.status, settings.header("content-type")),
@@ -56,6 +60,7 @@ async fn influxql_creates_databases_and_shows_the_schema() {
         .send("POST /query?q=CREATE+DATABASE+%22db1%22", &[], b"")
         .await;
     assert_eq!((response.status, response.json()), (200, created.clone()));
+
     let form = ["Content-Type: Application/X-WWW-Form-Urlencoded"];
     let response = node
         .send(
@@ -75,6 +80,7 @@ async fn influxql_creates_databases_and_shows_the_schema() {
         .json(),
         created
     );
+
     let conflict = node
         .send(
             "GET /query?q=CREATE+DATABASE+db1+WITH+DURATION+3d",
@@ -87,6 +93,7 @@ async fn influxql_creates_databases_and_shows_the_schema() {
         conflict,
         json!({"results": [{"statement_id": 0, "error": "retention policy conflicts with an existing policy"}]})
     );
+
     let databases = json!({"results": [{"statement_id": 0, "series": [
         {"name": "databases", "columns": ["name"], "values": [["db1"], ["telegraf"]]},
     ]}]});
@@ -96,6 +103,7 @@ async fn influxql_creates_databases_and_shows_the_schema() {
             .json(),
         databases
     );
+
     node.write_ok(
         "/write?db=db1",
         "cpu,host=a usage=1.5,n=2i 1\nmem free=1u 1",
@@ -116,6 +124,7 @@ async fn influxql_creates_databases_and_shows_the_schema() {
         ]},
     ]});
     assert_eq!(response.json(), expected);
+
     let response = node
         .send("GET /query?db=nope&q=SHOW+MEASUREMENTS", &[], b"")
         .await;
@@ -209,6 +218,7 @@ async fn databases_are_configured_as_in_influxdb_3() {
         node.send(&format!("POST {path}"), &json_type, body.as_bytes())
             .await
     };
+
     assert_eq!(create("{\"db\":\"fleet\"}").await.status, 200);
     let duplicate = create("{\"db\":\"fleet\"}").await;
     assert_eq!(
@@ -216,6 +226,7 @@ async fn databases_are_configured_as_in_influxdb_3() {
         (409, &json!("conflict"))
     );
     assert_eq!(create("{\"db\":\"system\"}").await.status, 400);
+
     let malformed = create("fleet").await;
     let expected_message = "could not read the body: expected {\"db\": \"name\"}, with \"retention_period\": \"7d\" \
          where rows expire";
@@ -223,10 +234,12 @@ async fn databases_are_configured_as_in_influxdb_3() {
         (malformed.status, &malformed.error()["message"]),
         (400, &json!(expected_message))
     );
+
     let listed = node
         .send(&format!("GET {path}?format=json"), &[], b"")
         .await;
     assert_eq!(listed.json(), json!([{"iox::database": "fleet"}]));
+
     assert_eq!(
         node.send(&format!("DELETE {path}?db=fleet"), &[], b"")
             .await
@@ -256,6 +269,7 @@ async fn retention_period_is_applied_and_unknown_keys_are_rejected() {
         )
         .await
     };
+
     const DAY: i64 = 86_400_000_000_000;
     for (name, period, retention) in [
         ("week", "\"7d\"", Some(7 * DAY)),
@@ -279,6 +293,7 @@ async fn retention_period_is_applied_and_unknown_keys_are_rejected() {
             "{name}"
         );
     }
+
     for (rest, expected_error) in [
         (
             "\"retention_period\":\"soon\"",

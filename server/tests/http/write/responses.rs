@@ -102,6 +102,7 @@ async fn valid_lines_are_stored_and_invalid_ones_reported() {
     ]);
     let message = "2 lines rejected, the others are stored; line 3: no field: expected ' field=value' at \
          column 4";
+
     for endpoint in ENDPOINTS {
         let node = IngestNode::start().await;
         let response = node
@@ -114,6 +115,7 @@ async fn valid_lines_are_stored_and_invalid_ones_reported() {
             )
             .await;
         assert_eq!(response.status, 400, "{endpoint}");
+
         let expected = match endpoint {
             "/write" => json!({"code": "invalid", "message": message, "line": 3}),
             "/write?db=d" => json!({
@@ -127,6 +129,7 @@ async fn valid_lines_are_stored_and_invalid_ones_reported() {
             }),
         };
         assert_eq!(response.error(), expected, "{endpoint}");
+
         let rows = node.rows(database_of(endpoint), "cpu").await;
         assert_eq!(
             rows,
@@ -204,6 +207,7 @@ async fn influxdb_1_errors_are_repeated_in_a_header() {
             "{request}"
         );
     }
+
     let response = node
         .write(
             "/write?db=d",
@@ -214,6 +218,7 @@ async fn influxdb_1_errors_are_repeated_in_a_header() {
         response.header("x-influxdb-error").map(str::len),
         Some(1_024)
     );
+
     for other in ["/write", "/api/v2/write?bucket=d", "/api/v3/write_lp?db=d"] {
         assert_eq!(
             node.write(other, "cpu").await.header("x-influxdb-error"),
@@ -273,6 +278,7 @@ async fn accept_partial_false_is_decided_before_anything_is_stored() {
     assert_eq!(response.error()["message"], expected["message"]);
     assert_eq!(response.error(), expected);
     assert!(node.rows("d", "cpu").await.is_empty());
+
     // A conflict that is only detectable against the committed schema counts too.
     node.write_ok(
         "/api/v3/write_lp?db=d&accept_partial=false&precision=ns",
@@ -358,6 +364,7 @@ async fn unknown_database_is_created_or_is_a_404() {
         json!({"code": "not found", "message": expected_message, "error": expected_message, "line": 0, "data": []})
     );
     assert!(node.cluster.catalog().databases.is_empty());
+
     // On "database not found", Telegraf would keep re-creating the database.
     node.cluster
         .catalog_service()
@@ -376,6 +383,7 @@ async fn unknown_database_is_created_or_is_a_404() {
         "{}",
         response.text()
     );
+
     // The default database is queryable on a new node, so it must be writable too.
     for endpoint in ["/write", "/write?db=", "/api/v2/write?bucket=default"] {
         let node = IngestNode::start_with(|options| options.auto_create_databases = false).await;
@@ -492,6 +500,7 @@ async fn retryable_error_takes_precedence_over_rejected_lines() {
         .await
         .expect("failed to create the database")
         .id;
+
     let map = node.cluster.shard_map();
     let [full, free] = [ShardId(0), ShardId(1)].map(|shard| {
         let mut devices = (0..).map(|n| format!("d{n}"));
@@ -499,12 +508,14 @@ async fn retryable_error_takes_precedence_over_rejected_lines() {
             .find(|device| map.range_of(routing_hash_of_tag(database, device)).shard == shard)
             .expect("each shard has devices")
     });
+
     let other = format!("other,device_id={full} v=1 1");
     node.write_ok(
         "/write?db=d",
         &format!("{other}\ncpu,device_id={full} v=0 0"),
     )
     .await;
+
     for n in 1.. {
         let body = format!("cpu,device_id={full} v={n} {n}\ncpu,device_id={free} v={n} {n}\ncpu");
         let others = join_all((0..16).map(|_| node.write("/write?db=d", &other)));
@@ -514,6 +525,7 @@ async fn retryable_error_takes_precedence_over_rejected_lines() {
             rows.iter()
                 .any(|row| row.ends_with(&format!(" {device} {n}.0")))
         });
+
         if response.status == 503 {
             assert_eq!(
                 (stored, response.header("retry-after")),
@@ -539,6 +551,7 @@ async fn full_disk_returns_503_until_space_is_freed_and_reads_continue() {
     let node =
         IngestNode::start_with_options(|cluster| cluster.fs = Arc::new(disk.clone()), |_| {}).await;
     node.write_ok("/write?db=d", "cpu v=1 1").await;
+
     // Leave less free space than writes require.
     disk.set_capacity(disk.files().iter().map(|(_, bytes)| bytes).sum::<u64>() + (16 << 20));
     let mut stored = 1;
@@ -552,6 +565,7 @@ async fn full_disk_returns_503_until_space_is_freed_and_reads_continue() {
         stored += 1;
         assert!(stored < 10_000, "the disk never filled up");
     };
+
     assert_eq!(
         (rejected.status, rejected.header("retry-after")),
         (503, Some("10")),
@@ -567,6 +581,7 @@ async fn full_disk_returns_503_until_space_is_freed_and_reads_continue() {
         "{message}"
     );
     assert_eq!(node.rows("d", "cpu").await.len(), stored);
+
     disk.set_capacity(u64::MAX);
     let next_line = format!("cpu v=1 {}", stored + 1);
     let accepted = async { while node.write("/write?db=d", &next_line).await.status == 503 {} };

@@ -15,6 +15,7 @@ async fn line_is_stored_after_conflicting_table_is_dropped() {
         .ingest
         .write_ok("/write?db=d", &lines(1, "v=1.5"))
         .await;
+
     nodes.pause_metadata_updates().await;
     nodes
         .storage
@@ -27,6 +28,7 @@ async fn line_is_stored_after_conflicting_table_is_dropped() {
         .ingest
         .write_ok("/write?db=d", &lines(1, "v=\"on\""))
         .await;
+
     nodes.pause_metadata_updates().await;
     nodes
         .storage
@@ -43,6 +45,7 @@ async fn line_is_stored_after_conflicting_table_is_dropped() {
         nodes.storage.rows("d", "cpu").await,
         ["1970-01-01T00:00:00.000000001 d0 true"]
     );
+
     let response = nodes.ingest.write("/write?db=d", &lines(1, "v=1i")).await;
     assert_eq!(response.status, 400, "{}", response.text());
 }
@@ -60,6 +63,7 @@ async fn line_without_routing_tag_is_stored_after_table_is_recreated() {
             .write_ok("/write?db=d", &format!("t{host},old=1 v=1 1\n{others}"))
             .await;
         nodes.ingest.write_ok("/write?db=d", &line).await;
+
         nodes.pause_metadata_updates().await;
         nodes
             .storage
@@ -68,6 +72,7 @@ async fn line_without_routing_tag_is_stored_after_table_is_recreated() {
             .drop_table("d", &format!("t{host}"))
             .await
             .unwrap();
+
         let key: &[&str] = if host % 2 == 0 {
             &["Idempotency-Key: k"]
         } else {

@@ -178,6 +178,7 @@ pub fn pick_compaction<'a>(
     {
         tables.entry(file.table).or_default().push(file);
     }
+
     let is_eligible = |file: &FileMeta| {
         let is_in_scope = match mode {
             CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => true,
@@ -188,12 +189,14 @@ pub fn pick_compaction<'a>(
             && file.bytes <= constraints.max_input_bytes
     };
     let max_bytes = MAX_BYTES.min(constraints.max_input_bytes);
+
     tables.into_iter().find_map(|(table, mut files)| {
         files.sort_by_key(|f| (f.from, f.to));
         let first_local_day = constraints
             .first_local_days
             .get(&files.first()?.database)
             .copied();
+
         let candidate = pick_expired(&files, cutoffs, &constraints.deleted)
             .or_else(|| pick_unknown_days(&files, is_eligible));
         let candidate = candidate.or_else(|| {
@@ -210,6 +213,7 @@ pub fn pick_compaction<'a>(
             candidate.or_else(|| pick_rewrite(&files, range, &constraints.rewrite, is_eligible));
         let candidate = candidate
             .or_else(|| tier::pick_for_tier(&files, first_local_day?, max_bytes, is_eligible));
+
         let is_eligible_when_idle = |file: &FileMeta| !file.is_tiered() && is_eligible(file);
         candidate
             .or_else(|| pick_idle(&files, mode, max_bytes, is_eligible_when_idle))
@@ -323,6 +327,7 @@ fn pick_late(
             }
             CompactionMode::Full { .. } => &run[..run.len().min(MAX_INPUTS)],
         };
+
         let separate_days: BTreeSet<i32> = match run {
             [] => return None,
             [file] if file.days().len() <= MAX_DAYS_TO_SPLIT => {
@@ -342,6 +347,7 @@ fn pick_late(
                 between.flat_map(|f| f.days().into_owned()).collect()
             }
         };
+
         let split_off = run.iter().find_map(|&file| {
             let days: Vec<i32> = file
                 .days()
@@ -412,6 +418,7 @@ fn pick_idle(
     let CompactionMode::IncludeIdleDays { since } = mode else {
         return None;
     };
+
     let mut idle_days = group_by_day(files)
         .into_iter()
         .filter(|(_, day_files)| day_files.iter().all(|f| f.day.is_none() || f.to <= since));
@@ -426,6 +433,7 @@ fn pick_idle(
             .find(|files| is_worth_idle_compaction(files, max_bytes))
             .map(|files| (clone_files(files), CompactionAction::Merge(day)))
     });
+
     let late = || {
         files
             .iter()
@@ -492,6 +500,7 @@ fn find_similar_size_run(
                 bytes += file.bytes;
                 end += 1;
             }
+
             let heaviest = files[start..end]
                 .iter()
                 .map(|f| weight(f))
@@ -501,12 +510,14 @@ fn find_similar_size_run(
                 .iter()
                 .filter(|f| size_class(weight(f)) == limit)
                 .count();
+
             // A run of the maximum length always qualifies, since it cannot grow to include more
             // files of the class.
             let has_enough = same_class >= min_files || end - start == MAX_INPUTS;
             if has_enough && heaviest * 2 <= total_weight {
                 return Some(start..end);
             }
+
             start = if has_enough {
                 // The files after the dominant one may qualify by themselves.
                 start + 1

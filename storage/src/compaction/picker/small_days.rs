@@ -37,6 +37,7 @@ pub(super) fn pick_small_days(
         CompactionMode::IncludeIdleDays { since } => (since, MIN_IDLE_INPUTS),
         CompactionMode::Full { up_to } => (up_to, 2),
     };
+
     let (small, others): (Vec<&FileMeta>, Vec<&FileMeta>) = (files.iter().copied())
         .filter(|file| !is_after_request(file, mode))
         .partition(|file| file.to <= last_index && is_small(file) && is_eligible(file));
@@ -49,6 +50,7 @@ pub(super) fn pick_small_days(
             && other_days.range(first..=last).next().is_none()
             && first_local_day.is_none_or(|day| last < day || day <= first)
     };
+
     let groups = group_by_days(small);
     (0..groups.len()).find_map(|start| {
         let mut inputs: Vec<&FileMeta> = Vec::new();
@@ -67,6 +69,7 @@ pub(super) fn pick_small_days(
             inputs.extend_from_slice(&group.files);
             days += group.days.len();
         }
+
         let is_worthwhile = match &inputs[..] {
             [file] => file.level == 0,
             _ => inputs.len() >= min_inputs,

@@ -104,6 +104,7 @@ fn idle_day_is_recompressed_but_not_rewritten_for_each_late_row() {
         next_compaction(&[late_file("l", &[1, 2], 0..=9, 5)], idle_since(9)),
         Some((vec![0], CompactionAction::RewriteLate(vec![])))
     );
+
     let mut live = Vec::new();
     let mut rewritten = 0;
     for flushed in day_files(&[&[M][..], &[3; 200]].concat()) {
@@ -165,6 +166,7 @@ fn full_compaction_ignores_files_flushed_after_the_request() {
         next_compaction(&files, full_up_to(19)),
         Some((vec![0, 10], CompactionAction::Merge(1)))
     );
+
     let merged = FileMeta {
         level: 1,
         ..sized("m", 1, 0..=19, 10)
@@ -173,6 +175,7 @@ fn full_compaction_ignores_files_flushed_after_the_request() {
         next_compaction(&[merged, files[2].clone()], full_up_to(19)),
         None
     );
+
     let late: Vec<FileMeta> = (0..3)
         .map(|i| late_file(&format!("l{i}"), &[1, 2], i * 10..=i * 10 + 9, 100))
         .collect();
@@ -180,6 +183,7 @@ fn full_compaction_ignores_files_flushed_after_the_request() {
         next_compaction(&late, full_up_to(19)),
         Some((vec![0, 10], CompactionAction::RewriteLate(vec![])))
     );
+
     // Another leader has compacted across the index limit. Earlier rows must not end up ordered
     // after that file.
     let own = file("own", 1, 15..=40);
@@ -208,6 +212,7 @@ fn late_files_are_compacted_and_only_interleaved_days_are_split_off() {
             CompactionAction::RewriteLate(vec![])
         ))
     );
+
     // Compacting across this file would reorder the late rows of day 3.
     let mut between = small.clone();
     between.push(file("own", 3, 25..=25));
@@ -215,6 +220,7 @@ fn late_files_are_compacted_and_only_interleaved_days_are_split_off() {
         next_compaction(&between, incremental),
         Some((vec![0], CompactionAction::RewriteLate(vec![3])))
     );
+
     // In a full compaction they are merged first; then the days that have their own files are split
     // off.
     assert_eq!(
@@ -228,6 +234,7 @@ fn late_files_are_compacted_and_only_interleaved_days_are_split_off() {
         next_compaction(&small[..1], FULL),
         Some((vec![0], CompactionAction::RewriteLate(vec![])))
     );
+
     let merged = FileMeta {
         level: 1,
         ..late_file("m", &many, 0..=59, 600)
@@ -237,6 +244,7 @@ fn late_files_are_compacted_and_only_interleaved_days_are_split_off() {
         next_compaction(&[merged, file("own", 3, 70..=79)], FULL),
         Some((vec![0], CompactionAction::RewriteLate(vec![3])))
     );
+
     let far_apart: Vec<i32> = (0..).step_by(10).take(MAX_DAYS_TO_SPLIT).collect();
     let with_few_days = late_file("f", &far_apart, 0..=9, 100);
     assert_eq!(
@@ -333,6 +341,7 @@ fn oversized_compaction_does_not_block_a_smaller_one() {
         })
     };
     let files: Vec<FileMeta> = for_day(1, 100).chain(for_day(2, 10)).collect();
+
     let action = |max_input_bytes| {
         let constraints = CompactionConstraints {
             max_input_bytes,
@@ -350,6 +359,7 @@ fn oversized_compaction_does_not_block_a_smaller_one() {
             .action,
         )
     };
+
     assert_eq!(
         [600, 599, 60, 59].map(action),
         [
@@ -381,12 +391,14 @@ fn corrupt_file_is_neither_read_nor_spanned() {
             plan.action,
         ))
     };
+
     let files = day_files(&[M; 9]);
     assert_eq!(next_compaction(&files, &files[3]), None);
     assert_eq!(
         next_compaction(&files, &files[2]),
         Some((vec![30, 40, 50, 60, 70, 80], CompactionAction::Merge(1)))
     );
+
     let late: Vec<FileMeta> = (0..7)
         .map(|i| late_file(&format!("l{i}"), &[0, 1], i * 10..=i * 10 + 9, 10))
         .collect();
@@ -462,6 +474,7 @@ fn files_with_large_rows_are_weighted_by_bytes() {
     let next_compaction = |files: &[FileMeta]| {
         next_compaction(files, CompactionMode::Incremental).map(|(inputs, _)| inputs.len())
     };
+
     const G: u64 = 1 << 30;
     // A file of a few GiB with a few large rows is not rewritten for small files.
     assert_eq!(
@@ -472,6 +485,7 @@ fn files_with_large_rows_are_weighted_by_bytes() {
         None
     );
     assert_eq!(next_compaction(&files_with_sizes(1_000, &[G; 6])), Some(6));
+
     // The input size of one compaction is limited.
     assert_eq!(
         next_compaction(&files_with_sizes(1_000, &[G; 40])),
@@ -553,6 +567,7 @@ fn rows_spread_over_many_days_do_not_create_a_file_per_day() {
                 newest as u64,
             ));
         }
+
         while let Some(plan) = pick_compaction(
             &live,
             &Cutoffs::default(),
@@ -567,6 +582,7 @@ fn rows_spread_over_many_days_do_not_create_a_file_per_day() {
             live.retain(|f| plan.inputs.iter().all(|input| input.path != f.path));
             live.extend(new);
         }
+
         if mode == FULL {
             assert_eq!(live.len(), 2, "the newest days, and all others");
         }

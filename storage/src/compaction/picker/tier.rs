@@ -22,6 +22,7 @@ pub(super) fn pick_for_tier(
     let is_due = |file: &FileMeta| {
         !file.is_tiered() && file.first_day() < first_local_day && is_eligible(file)
     };
+
     let mut unmerged = files.iter().filter(|file| !file.has_merged_days());
     let late = unmerged.find_map(|&file| {
         let days = (file.days.as_deref()).filter(|_| file.day.is_none() && is_due(file))?;
@@ -36,6 +37,7 @@ pub(super) fn pick_for_tier(
             (clone_files(&[file]), action)
         })
     });
+
     let since = LogIndex(u64::MAX);
     late.or_else(|| {
         let mode = CompactionMode::IncludeIdleDays { since };

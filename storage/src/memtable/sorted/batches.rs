@@ -50,12 +50,14 @@ impl SortedRows {
         if let Err(error) = request.ensure_not_widened(|id| self.table.has_floats(id)) {
             return Box::new(std::iter::once(Err(error)));
         }
+
         let schema = projected_schema(&request.table, &request.projection);
         let columns: Vec<ColumnSource> = request
             .projection
             .iter()
             .map(|c| self.column(request, *c))
             .collect();
+
         let mut tags: Vec<u16> = columns
             .iter()
             .filter_map(|c| {
@@ -68,6 +70,7 @@ impl SortedRows {
             .collect();
         tags.sort_unstable();
         tags.dedup();
+
         // An absent tag takes no space in the memtable, but takes a string view in a record batch.
         let row_bytes = self.table.bytes / self.table.rows.max(1) + tags.len() * size_of::<u128>();
         let batch_rows = rows_per_batch(row_bytes as u64, request.batch_rows);
@@ -152,11 +155,13 @@ impl SortedBatchIter {
         if window_offset == Some(0) {
             self.gather_window(start);
         }
+
         let first_run = self.run;
         let runs = self.run_indices(start, end);
         let tags = self.tag_values(
             first_run..first_run + runs.values().last().map_or(0, |last| *last as usize + 1),
         );
+
         let latest = OnceCell::new();
         let columns: Vec<ArrayRef> = self
             .columns
@@ -187,6 +192,7 @@ impl SortedBatchIter {
                 }
             })
             .collect();
+
         self.position = end;
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         RecordBatch::try_new_with_options(self.schema.clone(), columns, &options)
@@ -258,10 +264,12 @@ impl SortedBatchIter {
             .zip(column_indices)
             .map(|(chunk, index)| index.map(|at| chunk.column_at(at)))
             .collect();
+
         // Fast path: devices usually send all their fields, so no per-row null check is needed.
         let has_no_nulls = (chunks.iter().zip(&chunk_columns)).all(|(c, column)| {
             column.is_some_and(|p| p.valid.is_none() && p.values.len() == c.rows())
         });
+
         let latest_version = |i| self.sorted.rows[self.versions(i).end - 1];
         let latest_non_null_version = |i| {
             self.sorted.rows[self.versions(i)]
@@ -270,6 +278,7 @@ impl SortedBatchIter {
                 .copied()
                 .find(|&row| has_value(&chunk_columns, row))
         };
+
         let field_selection;
         let selection = if has_no_nulls || self.sorted.version_ends.is_none() {
             latest.get_or_init(|| {
@@ -284,12 +293,14 @@ impl SortedBatchIter {
             );
             &field_selection
         };
+
         let rows = selection.rows();
         let nulls = if has_no_nulls {
             None
         } else {
             validity(&chunk_columns, rows)
         };
+
         let has_integers = || {
             chunk_columns
                 .iter()

@@ -35,14 +35,17 @@ impl TableRows {
             };
             slots
         ];
+
         // Number of selected series for which no row has been found yet.
         let mut unresolved = selected.as_ref().map_or(self.series, |selected| {
             selected.iter().filter(|&&selected| selected).count()
         });
+
         let mut chunks: Vec<usize> = (0..self.chunks.len())
             .filter(|&c| self.chunks[c].max_time() >= start)
             .collect();
         chunks.sort_by_key(|&c| Reverse(self.chunks[c].max_time()));
+
         let mut visited = Vec::new();
         // Once every series has a row, chunks that end before the oldest of those rows can be
         // skipped.
@@ -53,6 +56,7 @@ impl TableRows {
                 break;
             }
             visited.push(c);
+
             let mut visit = |slot: usize, row: usize| {
                 let time = chunk.times()[row];
                 let last = &mut last[slot];
@@ -70,6 +74,7 @@ impl TableRows {
                     };
                 }
             };
+
             match (&few, &selected) {
                 (Some(few), _) => for_each_row_of_series(chunk, few, visit),
                 (None, Some(selected)) => {
@@ -86,6 +91,7 @@ impl TableRows {
                     .enumerate()
                     .for_each(|(row, &series)| visit(series as usize, row)),
             }
+
             if unresolved == 0 && oldest == i64::MIN {
                 oldest = last
                     .iter()
@@ -95,6 +101,7 @@ impl TableRows {
                     .unwrap_or(i64::MAX);
             }
         }
+
         self.collect_versions(&last, few.as_deref(), visited)
     }
 
@@ -114,6 +121,7 @@ impl TableRows {
             runs: Vec::new(),
             version_ends: None,
         };
+
         let slots: Vec<u32> = match few {
             Some(few) => (0..few.len() as u32)
                 .filter(|&slot| next[slot as usize] > 0)
@@ -135,6 +143,7 @@ impl TableRows {
                 sorted.rows.len() as u32,
             ));
         }
+
         if sorted.rows.len() > sorted.runs.len() {
             // Versions must be in arrival order.
             chunks.sort_unstable();
@@ -159,6 +168,7 @@ impl TableRows {
             }
             sorted.version_ends = Some(sorted.runs.iter().map(|(_, end)| *end).collect());
         }
+
         sorted
     }
 

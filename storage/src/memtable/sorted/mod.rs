@@ -94,6 +94,7 @@ impl TableRows {
         if let Some(few) = self.few_selected_series(selected.as_deref()) {
             return self.group_few_series(few, request);
         }
+
         // Count the matching rows of each series. Unselected series count zero.
         let mut counts = vec![0u32; self.series];
         for chunk in &self.chunks {
@@ -110,12 +111,14 @@ impl TableRows {
                 }
             }
         }
+
         if let Some(selected) = &selected {
             counts
                 .iter_mut()
                 .zip(selected)
                 .for_each(|(count, &selected)| *count *= u32::from(selected));
         }
+
         let order = self.series_in_key_order(&counts);
         let mut runs = Vec::with_capacity(order.len());
         // Reuse the counts as the next output position of each series.
@@ -127,6 +130,7 @@ impl TableRows {
             next[series as usize] = start;
             runs.push((series, end));
         }
+
         let mut rows = vec![RowAddress::new(0, 0); end as usize];
         let mut times = vec![0i64; end as usize];
         for (c, chunk) in self.chunks.iter().enumerate() {
@@ -143,6 +147,7 @@ impl TableRows {
                 }
             }
         }
+
         SortedRows {
             table: self.clone(),
             rows,
@@ -167,6 +172,7 @@ impl TableRows {
                 }
             });
         }
+
         let mut sorted = SortedRows {
             table: self.clone(),
             rows: Vec::new(),
@@ -183,6 +189,7 @@ impl TableRows {
             sorted.times.extend(matches.iter().map(|(_, time)| *time));
             sorted.runs.push((series, sorted.rows.len() as u32));
         }
+
         sorted
     }
 
@@ -203,6 +210,7 @@ impl TableRows {
             };
             common_prefix = Some(&so_far[..same]);
         }
+
         let skip = common_prefix.map_or(0, <[u8]>::len);
         for (prefix, s) in &mut entries {
             let rest = &series_index::key(&self.keys, *s)[skip..];
@@ -211,6 +219,7 @@ impl TableRows {
             bytes[..n].copy_from_slice(&rest[..n]);
             *prefix = u64::from_be_bytes(bytes);
         }
+
         entries.sort_unstable_by_key(|&(prefix, _)| prefix);
         for ties in entries.chunk_by_mut(|a, b| a.0 == b.0) {
             ties.sort_unstable_by_key(|&(_, s)| series_index::key(&self.keys, s));
@@ -248,6 +257,7 @@ impl SortedRows {
             if times.windows(2).all(|w| w[0] < w[1]) {
                 continue;
             }
+
             let rows = &mut self.rows[range];
             order.clear();
             order.extend(times.iter().copied().zip(rows.iter().copied()));
@@ -257,6 +267,7 @@ impl SortedRows {
             }
             has_duplicates |= times.windows(2).any(|w| w[0] == w[1]);
         }
+
         if has_duplicates {
             let mut ends = Vec::with_capacity(self.rows.len());
             let mut start = 0;

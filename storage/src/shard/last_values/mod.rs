@@ -77,12 +77,14 @@ impl Shard {
         if !self.writes_last_values.load(Ordering::Relaxed) {
             return None;
         }
+
         let mut history = self.last_value_history.lock();
         let now = Instant::now();
         history.retry_at.retain(|_, at| now < *at);
         history
             .empty_until
             .retain(|&table, _| !catalog.is_dropped(table));
+
         let corruption = self.parquet.corruption();
         let mut unreadable = corruption.paths();
         unreadable.extend(self.unavailable_files(view));
@@ -90,6 +92,7 @@ impl Shard {
             .copied()
             .filter(|&id| only.is_none_or(|only| only == id) && !history.retry_at.contains_key(&id))
             .collect();
+
         for table in tables {
             if let Some(stored) = view.last_value_file(table) {
                 if catalog.is_dropped(table) || corruption.is_beyond_repair(&stored.path) {
@@ -99,6 +102,7 @@ impl Shard {
                     continue;
                 }
             }
+
             let empty_until = history.empty_until.get(&table).copied();
             let refresh = Refresh::new(view, table, empty_until, &unreadable);
             if self.is_refresh_due(view, &refresh, mode, next)
@@ -108,6 +112,7 @@ impl Shard {
                 return Some(edit);
             }
         }
+
         None
     }
 
@@ -125,6 +130,7 @@ impl Shard {
             _ => (false, view.flushed),
         };
         let later = &refresh.later[..refresh.later.partition_point(|f| Some(f.to) <= up_to)];
+
         let backlog = Backlog {
             stored_rows: stored.map(|file| file.rows),
             later_files: later.len(),
@@ -135,6 +141,7 @@ impl Shard {
         if backlog.is_overdue() {
             return true;
         }
+
         match next {
             Some(plan) => stored.is_some_and(|stored| {
                 let covered = plan.inputs.iter().filter(|file| file.to <= stored.to);
@@ -166,6 +173,7 @@ impl Shard {
         if schema.view_source.is_some() || files.any(|file| file.schema_version > schema.version) {
             return None;
         }
+
         let spec = FileSpec {
             database: database.name.clone(),
             table: schema.clone(),
@@ -176,6 +184,7 @@ impl Shard {
             range_version: view.range.version,
             profile: EncodingProfile::Fast,
         };
+
         let covered = spec.to;
         let start = Instant::now();
         view.latest_readers.lock().remove(&table);
@@ -206,6 +215,7 @@ impl Shard {
                 return is_stuck.then(|| replacement(view, table, None));
             }
         };
+
         (stored.is_some() || output.is_some()).then(|| replacement(view, table, output))
     }
 
@@ -221,10 +231,12 @@ impl Shard {
             tombstones: Arc::from(view.tombstones_up_to(view.flushed)),
             ..view.clone()
         };
+
         let request_for = |table: &Arc<TableSchema>| ScanRequest {
             cancelled: self.closing().clone(),
             ..unexpired_scan_request(view, table)
         };
+
         let mut request = request_for(&spec.table);
         let written = match refresh.cache {
             Some(cache) => self.write_merge(view, spec, &request, vec![cache.read(&request)])?,
@@ -241,6 +253,7 @@ impl Shard {
                 self.merge_in_passes(view, &spec, &request, &files)?
             }
         };
+
         let Some(file) = written else {
             return Ok(Outcome::NoRows);
         };

@@ -20,6 +20,7 @@ impl ShardState {
         if let Some(outcome) = self.check_write(index, &chunk.write) {
             return outcome;
         }
+
         if chunk.index == 0 {
             self.chunks.clear();
         }
@@ -32,10 +33,12 @@ impl ShardState {
         if !is_same_attempt || self.chunks.len() != chunk.index as usize {
             return ApplyOutcome::Ignored;
         }
+
         self.chunks.push(chunk.write.clone());
         if chunk.index + 1 < chunk.count {
             return ApplyOutcome::Applied;
         }
+
         let chunks = std::mem::take(&mut self.chunks);
         let batches: Vec<&PointBatch> = chunks.iter().flat_map(|chunk| &chunk.batches).collect();
         self.active.insert(&batches);

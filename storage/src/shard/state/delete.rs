@@ -27,6 +27,7 @@ impl ShardState {
                 current: self.range.version,
             };
         }
+
         let record = ShardWrite {
             producer_id: delete.id,
             sequence: DELETE_SEQUENCE,
@@ -38,6 +39,7 @@ impl ShardState {
         if self.idempotency.lookup(&record).is_some() {
             return ApplyOutcome::Applied;
         }
+
         self.idempotency.insert(&record, 0);
         self.seal_memtable(term, index, self.range.version, None);
         let sealed = self.sealed.back_mut().expect("a memtable was just sealed");

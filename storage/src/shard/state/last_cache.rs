@@ -62,6 +62,7 @@ impl ShardState {
             self.exclude_from_cache(table);
             return;
         };
+
         let dropped = self
             .manifest
             .dropped_tables
@@ -70,6 +71,7 @@ impl ShardState {
         if dropped {
             return;
         }
+
         if self.has_same_flushed_state(view) {
             self.cache_table(table, rows, max_bytes);
         } else if self.last_delete > flushed {
@@ -115,6 +117,7 @@ impl ShardState {
                 .dropped_tables
                 .get(&table.0)
                 .is_some_and(|&at| at > end.0);
+
             match computed.filter(|_| !dropped) {
                 Some((rows, max_bytes)) => self.cache_table(table, rows, max_bytes),
                 None => {

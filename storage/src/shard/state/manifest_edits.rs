@@ -136,6 +136,7 @@ impl ShardState {
                 .get(&file.path)
                 .is_some_and(|staged| staged.written_locally)
         });
+
         let sealed = match edit {
             ManifestEdit::Flush { end, .. } => self.sealed.iter().position(|s| s.end.1 == *end),
             _ => None,
@@ -149,6 +150,7 @@ impl ShardState {
             | ManifestEdit::LastValues { .. } => !self.is_splitting(),
             ManifestEdit::Rebuild { .. } | ManifestEdit::AddView(_) => true,
         };
+
         let is_present = |file: &FileMeta| file.is_tiered() || self.is_staged(file);
         let should_apply = is_applicable && !self.is_in_manifest(index);
         // A replayed edit has no staged files either, and must not cost a copy of the manifest.
@@ -162,6 +164,7 @@ impl ShardState {
             self.discard_staged(edit);
             return ApplyOutcome::Ignored;
         };
+
         for file in edit.files() {
             self.record_path_change(&file.path);
         }
@@ -171,6 +174,7 @@ impl ShardState {
             (None, ManifestEdit::Refresh(_)) => self.manifest.drop_expired(|_| true),
             (None, _) => Vec::new(),
         };
+
         if let Some(local_manifest) = local_manifest {
             self.behind = Some(Box::new(BehindState {
                 local_manifest,
@@ -178,6 +182,7 @@ impl ShardState {
             }));
             self.changed_paths = None;
         }
+
         if let Some(behind) = &mut self.behind {
             behind.edits += 1;
             self.retire_files(&removed, FilePurger::add_compacted);
@@ -192,6 +197,7 @@ impl ShardState {
                 });
             let files = files.collect();
             self.add_live(files);
+
             let (expired, compacted): (Vec<FileMeta>, Vec<FileMeta>) =
                 (removed.into_iter()).partition(|file| self.is_cut_by_shorter_retention(file));
             self.retire_files(&compacted, FilePurger::add_compacted);
@@ -202,6 +208,7 @@ impl ShardState {
                 self.complete_flush(*end, last);
             }
         }
+
         self.retire_files(&dropped, FilePurger::add_dropped);
         self.refresh_tombstones();
         ApplyOutcome::Applied
@@ -229,10 +236,12 @@ impl ShardState {
             }
             manifest.views.record_delete(tombstone);
         }
+
         manifest.membership.clone_from(&sealed.membership);
         manifest
             .idempotency_table
             .clone_from(sealed.idempotency_bytes());
+
         let is_dropped = |file: &&FileMeta| {
             manifest
                 .dropped_tables
@@ -244,6 +253,7 @@ impl ShardState {
             manifest.files.remove(&file.path);
             manifest.dropped_files.insert(file.path.clone());
         }
+
         if let Some(split) = sealed.split {
             self.record_pending_split(split, sealed.end.1);
         }
@@ -370,6 +380,7 @@ impl ShardState {
         let mut previous = std::mem::take(&mut self.live_by_path);
         self.live = LiveFiles::default();
         self.last_values = LiveFiles::default();
+
         let mut files = Vec::with_capacity(self.manifest.files.len());
         for (path, file) in &self.manifest.files {
             let staged_file = self.staged.remove(path).map(|staged| staged.file);
@@ -381,6 +392,7 @@ impl ShardState {
             );
             self.orphans.remove(path);
         }
+
         for (path, file) in previous {
             if self.manifest.dropped_files.contains(&path) {
                 self.purger.add_dropped(file)
@@ -388,6 +400,7 @@ impl ShardState {
                 self.purger.add_compacted(file)
             }
         }
+
         (self.file_bytes, self.file_rows) = (0, 0);
         self.pending_cache_loads = files
             .iter()
@@ -464,12 +477,14 @@ impl ShardState {
                 .as_ref()
                 .is_some_and(|split| split.manifest.files.contains_key(path))
         };
+
         // Do not wait for a newer manifest: the disk may be too full for it, or for missing files,
         // and these deletions free space.
         let can_delete = |path: &str| {
             (is_saved || self.saved_dropped.contains(path)) && !is_needed_by_child(path)
         };
         let mut obsolete = self.purger.take_dropped(now, grace_period, can_delete);
+
         // This is safe while behind, since the inputs that reads need stay live. Files that were
         // fetched and have since been compacted would take the space needed for the missing ones.
         if is_local_manifest_saved {
@@ -478,6 +493,7 @@ impl ShardState {
         if is_saved {
             self.collect_unreferenced(now, &mut obsolete);
         }
+
         for path in &obsolete {
             self.manifest.dropped_hours.remove(path);
             if self.manifest.dropped_files.remove(path) {

@@ -205,6 +205,7 @@ impl ShardState {
             file_rows: 0,
             manifest,
         };
+
         let files: Vec<Arc<FileMeta>> = state
             .manifest
             .files
@@ -214,6 +215,7 @@ impl ShardState {
             .collect();
         state.pending_cache_loads = files.iter().map(|file| (file.table, 0)).collect();
         state.add_live(files);
+
         for path in &state.manifest.dropped_files {
             let hours = state
                 .manifest
@@ -312,6 +314,7 @@ impl ShardState {
         if is_misrouted && write.retry_window == RetryWindow::Day {
             return Some(wrong_range);
         }
+
         // Any other sequence number identifies one write. If it was stored before a split, both
         // halves have its rows.
         if let Some(original) = self.idempotency.lookup(write) {
@@ -320,6 +323,7 @@ impl ShardState {
         if is_misrouted {
             return Some(wrong_range);
         }
+
         // During replay, the manifest may already contain a drop at a later index.
         let is_dropped = |table: TableId| {
             self.manifest
@@ -429,6 +433,7 @@ impl ShardState {
         if self.is_in_manifest(index) {
             return ApplyOutcome::Applied;
         }
+
         let removed = self.manifest.drop_tables(tables, index);
         self.dropped_tables = Arc::new(self.manifest.dropped_tables.clone());
         self.retire_files(&removed, FilePurger::add_dropped);
@@ -447,6 +452,7 @@ impl ShardState {
                 }
             }
         }
+
         self.refresh_tombstones();
         self.mark_dirty();
         ApplyOutcome::Applied

@@ -54,12 +54,14 @@ impl ShardState {
             self.changed_paths = None;
             return;
         }
+
         let manifest = &update.manifest;
         self.manifest.version = manifest.version;
         if let Some(behind) = &mut self.behind {
             behind.local_manifest.version = manifest.version;
         }
         self.saved_index = manifest.flushed.map(|(_, index)| index);
+
         match &update.paths {
             Some(paths) => {
                 for path in paths {

@@ -76,6 +76,7 @@ impl ShardState {
             version: 0,
             ..manifest.clone()
         };
+
         manifest.split = Some(Box::new(SplitChild {
             child: split.child,
             manifest: child_manifest,

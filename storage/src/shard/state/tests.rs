@@ -190,11 +190,13 @@ fn table_with_repeated_stale_loads_is_excluded_from_cache() {
         PathBuf::from("shard"),
         ReplicaId(1),
     );
+
     let schema = TableSchema::new(TABLE, DatabaseId(1), "phone".into());
     let mut written = PointBatch::new(TABLE, 1);
     let series = written.push_series(SeriesKey::new([Some("d1")]).as_bytes());
     written.row_series.push(series);
     written.times.push(1);
+
     let write_and_flush = |state: &mut ShardState| {
         let start = state.manifest.flushed.map(|(_, index)| index);
         let end = state.applied.unwrap().next();
@@ -209,6 +211,7 @@ fn table_with_repeated_stale_loads_is_excluded_from_cache() {
         };
         assert_eq!(state.apply_edit(end.next(), &flush), ApplyOutcome::Applied);
     };
+
     for stale_loads in 0..MAX_STALE_LOADS {
         assert_eq!(
             state.take_pending_cache_loads(),
@@ -224,6 +227,7 @@ fn table_with_repeated_stale_loads_is_excluded_from_cache() {
         write_and_flush(&mut state);
     }
     assert!(state.take_pending_cache_loads().is_empty());
+
     let retried = (2..=40).filter(|_| {
         write_and_flush(&mut state);
         !state.take_pending_cache_loads().is_empty()
@@ -323,6 +327,7 @@ fn follower_deletes_orphans_once_no_edit_can_reference_them() {
     state.orphans.insert(orphan.path.clone());
     state.set_recovered_log_end(LogIndex(6));
     let start = Instant::now();
+
     state.apply_control_entry(LogIndex(5), None);
     assert!(
         state
@@ -330,6 +335,7 @@ fn follower_deletes_orphans_once_no_edit_can_reference_them() {
             .is_empty(),
         "the log may still reference the file"
     );
+
     state.apply_control_entry(LogIndex(6), None);
     assert!(
         state
@@ -341,6 +347,7 @@ fn follower_deletes_orphans_once_no_edit_can_reference_them() {
         state.collect_obsolete(start + ORPHAN_GRACE_PERIOD * 2, DROP_GRACE_PERIOD),
         std::slice::from_ref(&orphan.path)
     );
+
     // If an edit references it after all, it is fetched like any other missing file.
     let edit = ManifestEdit::Compact {
         inputs: vec![input.path],

@@ -62,6 +62,7 @@ impl ColumnReader {
         if bounds[0] != 0 || !bounds.is_sorted_by(|a, b| a < b) {
             return Err(corrupt(&file.path, 0, "the offset index is invalid"));
         }
+
         let pages = vec![None; locations.len()];
         let cache = context.request.page_cache.as_ref();
         let slots = cache.map(|_| file.page_slots(group, leaf, locations.len()));
@@ -164,10 +165,12 @@ impl ColumnReader {
                 PageDecoder::new(context, self.group, self.leaf, &self.bounds, page, later)?
             }
         };
+
         let values = decoder.decode_next()?;
         if decoder.next_page().is_some() {
             self.decoder = Some(decoder);
         }
+
         let decoded = match values.as_string_view_opt().filter(|_| self.is_tag()) {
             Some(strings) => {
                 let runs = SeriesRuns::from_columns(&[strings], strings.len());
@@ -179,6 +182,7 @@ impl ColumnReader {
             }
             None => DecodedPage::Values(values.to_data()),
         };
+
         if let Some((cache, slots)) = cache {
             cache.offer(slots, page, &decoded, context.tick);
         }
@@ -215,6 +219,7 @@ impl ColumnReader {
         let pages = groups().map(|parts| parts[0].0);
         self.plan_pages(pages.filter(|&page| !passes_entirely(page)));
         self.load_before(usize::MAX)?;
+
         let mut passing: Vec<Range<usize>> = Vec::new();
         for parts in groups() {
             let page = parts[0].0;
@@ -225,6 +230,7 @@ impl ColumnReader {
             } else {
                 evaluate(self.page(page), hull)
             };
+
             for (_, rows) in parts {
                 let offset = self.bounds[page] + rows.start;
                 let bits = bits.slice(rows.start - first, rows.len());
@@ -240,6 +246,7 @@ impl ColumnReader {
                 }
             }
         }
+
         Ok(passing)
     }
 

@@ -61,6 +61,7 @@ impl PageDecoder {
         let locations = page_locations(file, group, leaf);
         let rows_of = |page: usize| bounds[page]..bounds[page + 1];
         let batch_rows = rows_of(first).len();
+
         // A batch must not span many pages: pages have few rows if their strings are large.
         let is_similar =
             |page: &usize| 2 * rows_of(*page).len() >= batch_rows || page + 1 == locations.len();
@@ -71,6 +72,7 @@ impl PageDecoder {
             let start = locations[*page].offset as u64;
             start..start.saturating_add(locations[*page].compressed_page_size as u64)
         };
+
         let first_error = Arc::new(Mutex::new(None));
         let reader = catch_corruption(&file.path, 0, || {
             let (start, len) = file
@@ -86,6 +88,7 @@ impl PageDecoder {
                 last_read: Mutex::default(),
                 first_error: first_error.clone(),
             };
+
             let selected = pages.iter().map(|&page| rows_of(page));
             let total_rows = bounds[locations.len()];
             ParquetRecordBatchReaderBuilder::new_with_metadata(source, file.arrow.clone())
@@ -97,6 +100,7 @@ impl PageDecoder {
                 .build()
                 .map_err(|error| error.to_string())
         })?;
+
         Ok(PageDecoder {
             context: context.clone(),
             reader,
@@ -134,6 +138,7 @@ impl PageDecoder {
                 parts.push(values.slice(0, rows));
                 missing -= rows;
             }
+
             let parts: Vec<&dyn Array> = parts.iter().map(|part| part.as_ref()).collect();
             concat(&parts).map_err(|error| error.to_string())
         });
@@ -180,6 +185,7 @@ impl VerifyingReader {
             let reason = format!("no page of {length} bytes starts at this offset");
             return Err(corrupt(&file.path, start, reason));
         };
+
         let end = start + length as u64;
         if let Some(object) = &file.object {
             // Requests are slow, so only a scan with a tag filter skips pages within a chunk.
@@ -192,6 +198,7 @@ impl VerifyingReader {
             };
             return object.read_page(start..end, page.checksum, read_ahead);
         }
+
         let mut last_read = self.last_read.lock();
         if start < last_read.0 || end > last_read.0 + last_read.1.len() as u64 {
             let mut bytes =
@@ -200,11 +207,13 @@ impl VerifyingReader {
                 .map_err(|error| read_error("read", &file.path, start, error))?;
             *last_read = (start, bytes.into());
         }
+
         let offset = (start - last_read.0) as usize;
         let bytes = last_read.1.slice(offset..offset + length);
         if offset + length == last_read.1.len() {
             *last_read = (0, Bytes::new());
         }
+
         if xxh3_64(&bytes) != page.checksum {
             let reason = format!("checksum mismatch in a page of {length} bytes");
             return Err(corrupt(&file.path, start, reason));

@@ -99,6 +99,7 @@ impl ParquetFile {
                 *self.arrow.schema().field(leaf).data_type() == DataType::Float64
             })
         })?;
+
         let metadata = self.arrow.metadata();
         let mut groups = match self.pruning_predicate(request)? {
             Some(predicate) => pruning::prune_row_groups(metadata, &predicate),
@@ -110,10 +111,12 @@ impl ParquetFile {
         if groups.is_empty() {
             return Ok(Box::new(std::iter::empty()));
         }
+
         let mut request = request.clone();
         for filter in &mut request.tags {
             filter.values.sort_unstable();
         }
+
         let tags = request.table.tags().into_iter();
         let tag_leaves = tags.filter_map(|tag| leaf_of(tag.id)).collect();
         let leaves = request.projection.iter();
@@ -125,6 +128,7 @@ impl ParquetFile {
             tick: (request.page_cache.as_ref()).map_or(0, |cache| cache.next_tick()),
             request,
         });
+
         Ok(chain_streams(groups.into_iter().map(move |group| {
             let rows = RowGroupScan::new(context.clone(), group, &deleted, part.is_sorted)?;
             Ok(Box::new(rows) as BatchIter)

@@ -53,6 +53,7 @@ impl RowGroupScan {
         let predicate = file
             .pruning_predicate(request)?
             .expect("the predicate was resolved before");
+
         let output_leaves: Vec<usize> = context.leaves.iter().copied().flatten().collect();
         // Columns added after the file was written are all null, but still take memory.
         let fixed_bytes = (request.projection.len() * VALUE_BYTES) as u64;
@@ -70,12 +71,14 @@ impl RowGroupScan {
                 request.batch_rows,
             ),
         };
+
         let candidates = pruning::prune_pages(metadata, group, &predicate);
         let candidates = deleted.exclude_from(candidates, metadata, group);
         let mut ranges = scan.apply_filters(candidates, &predicate)?;
         if ranges.is_empty() {
             return Ok(scan);
         }
+
         for &leaf in &output_leaves {
             scan.column(leaf)?.plan(&ranges);
         }
@@ -83,6 +86,7 @@ impl RowGroupScan {
             ranges = scan.sort_by_series(ranges)?;
             scan.band_rows = band_rows;
         }
+
         scan.columns.retain(|_, column| column.is_output());
         scan.ranges = ranges.into();
         Ok(scan)
@@ -114,6 +118,7 @@ impl RowGroupScan {
             };
             ranges = self.column(leaf)?.filter(&ranges, 0, |_| false, evaluate)?;
         }
+
         for &(leaf, filter) in &predicate.fields {
             let evaluate = |page: &DecodedPage, rows: Range<usize>| {
                 let values = make_array(values_of(page).slice(rows.start, rows.len()));
@@ -122,6 +127,7 @@ impl RowGroupScan {
             let column = self.column(leaf)?;
             ranges = column.filter(&ranges, MAX_FIELD_GAP_ROWS, |_| false, evaluate)?;
         }
+
         // Statistics have already pruned most pages by time, and integers compare more slowly.
         let file = self.context.file.clone();
         let group = self.group;
@@ -137,6 +143,7 @@ impl RowGroupScan {
             let column = self.column(predicate.time_leaf)?;
             ranges = column.filter(&ranges, 0, is_within, evaluate)?;
         }
+
         Ok(ranges)
     }
 
@@ -149,6 +156,7 @@ impl RowGroupScan {
             column.plan(&ranges);
             column.load_before(usize::MAX)?;
         }
+
         let leaves = context.tag_leaves.iter();
         let tags: Vec<&ColumnReader> = leaves.map(|leaf| &self.columns[leaf]).collect();
         let mut runs = ranges;
@@ -156,12 +164,14 @@ impl RowGroupScan {
             let parts = runs.into_iter().flat_map(|rows| tag.runs(rows));
             runs = parts.map(|(rows, _)| rows).collect();
         }
+
         let mut keys: Vec<Option<&str>> = Vec::with_capacity(runs.len() * tags.len());
         for rows in &runs {
             for tag in &tags {
                 keys.push(tag.runs(rows.clone()).next().and_then(|(_, value)| value));
             }
         }
+
         let mut order: Vec<usize> = (0..runs.len()).collect();
         order.sort_by_key(|&run| &keys[run * tags.len()..(run + 1) * tags.len()]);
         Ok(order.into_iter().map(|run| runs[run].clone()).collect())

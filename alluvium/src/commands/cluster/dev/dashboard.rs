@@ -121,6 +121,7 @@ impl Dashboard {
         let Some(term) = self.term.clone().filter(|_| !nodes.is_empty()) else {
             return Vec::new();
         };
+
         let running: Vec<&Member> = nodes
             .iter()
             .filter(|(_, state)| *state == ProcessState::Running)
@@ -140,6 +141,7 @@ impl Dashboard {
             })),
             fetch_cluster_status(&running),
         );
+
         let max_applied = max_applied_indexes(stats.iter().flatten());
         let rows = nodes
             .iter()
@@ -148,6 +150,7 @@ impl Dashboard {
                 self.build_row(member, state, f, status.as_ref(), &max_applied)
             })
             .collect();
+
         let mut text = Vec::new();
         TextTable::from_strings(
             &[
@@ -174,6 +177,7 @@ impl Dashboard {
             (ProcessState::Running, Some(stats)) if stats.ready => "ready".to_owned(),
             (ProcessState::Running, Some(_)) => "not ready".to_owned(),
         };
+
         let is_storage = member.role == "storage";
         let count = |predicate: fn(&server::admin::ShardStatus, &str) -> bool| match status {
             Some(status) if is_storage => status
@@ -186,6 +190,7 @@ impl Dashboard {
         };
         let leaders = count(|s, id| s.leader.as_deref() == Some(id));
         let replicas = count(|s, id| s.replicas.iter().any(|r| r == id));
+
         let rate = stats
             .as_ref()
             .and_then(|f| self.update_rate(&member.id, f.row_count))
@@ -195,6 +200,7 @@ impl Dashboard {
             .filter(|_| is_storage)
             .map(|f| format_thousands(f.lag(max_applied)))
             .unwrap_or_default();
+
         vec![
             member.id.clone(),
             member.role.clone(),

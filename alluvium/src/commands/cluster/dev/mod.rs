@@ -92,6 +92,7 @@ pub(super) async fn run(args: DevArgs) -> anyhow::Result<()> {
     if let Some(id) = &args.restart {
         return request_restart(&args.data_dir, id).await;
     }
+
     let topology = args.topology(ClusterFile::read_previous(&args.data_dir).as_ref());
     let Topology {
         ingest,
@@ -107,6 +108,7 @@ pub(super) async fn run(args: DevArgs) -> anyhow::Result<()> {
         );
         return Err(ExitError::Usage(reason).into());
     }
+
     let ports = 2 * u32::from(ingest + storage + query);
     if let Some(first) = args
         .base_port
@@ -118,6 +120,7 @@ pub(super) async fn run(args: DevArgs) -> anyhow::Result<()> {
         ))
         .into());
     }
+
     let mut supervisor = DevCluster::prepare(&args, topology).await?;
     let mut signals = ShutdownSignals::install()?;
     let existing = count_existing_nodes(&args.data_dir, "storage");
@@ -128,6 +131,7 @@ pub(super) async fn run(args: DevArgs) -> anyhow::Result<()> {
              node becomes ready (use --storage {existing} to start all)"
         )?;
     }
+
     let started = Instant::now();
     let start_result = tokio::select! {
         start_result = supervisor.start_all() => start_result,
@@ -140,6 +144,7 @@ pub(super) async fn run(args: DevArgs) -> anyhow::Result<()> {
         }
         Err(error) => Err(error),
     };
+
     supervisor.stop_all(&mut signals).await;
     result
 }
@@ -158,6 +163,7 @@ impl DevArgs {
                 })
                 .unwrap_or(3)
         };
+
         let storage = count(self.storage, "storage");
         // An existing cluster keeps the replication factor it was bootstrapped with, and may have
         // fewer storage nodes than the default.
@@ -166,6 +172,7 @@ impl DevArgs {
         } else {
             3
         };
+
         Topology {
             ingest: count(self.ingest, "ingest"),
             storage,
@@ -221,6 +228,7 @@ impl DevCluster {
             );
             return Err(ExitError::Usage(reason).into());
         }
+
         let lock = DirLock::acquire(&dir).context(
             "could not lock the cluster directory (is another 'alluvium cluster dev' running?)",
         )?;
@@ -229,6 +237,7 @@ impl DevCluster {
             args.base_port,
             ClusterFile::back_up_previous(&dir).as_ref(),
         )?;
+
         let settings = dir.join("alluvium.toml");
         if !settings.exists() {
             std::fs::write(&settings, CONFIG_FILE_HEADER)?;
@@ -242,6 +251,7 @@ impl DevCluster {
                 exit_status: None,
             })
             .collect();
+
         Ok(DevCluster {
             dir,
             topology,
@@ -261,9 +271,11 @@ impl DevCluster {
             .expect("the template is constant"),
         );
         progress.enable_steady_tick(Duration::from_millis(100));
+
         for index in 0..self.nodes.len() {
             self.spawn(index)?;
         }
+
         let mut ready = vec![false; self.nodes.len()];
         let deadline = Instant::now() + READY_TIMEOUT;
         while ready.contains(&false) {
@@ -271,6 +283,7 @@ impl DevCluster {
                 *ready = *ready || (node.has_started()? && node.is_ready().await);
             }
             progress.set_position(ready.iter().filter(|ready| **ready).count() as u64);
+
             if Instant::now() > deadline {
                 let not_ready: Vec<&str> = self
                     .nodes
@@ -288,6 +301,7 @@ impl DevCluster {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         progress.finish_and_clear();
         self.write_cluster_file()
     }
@@ -301,6 +315,7 @@ impl DevCluster {
             .append(true)
             .open(&member.log)
             .with_context(|| format!("could not open {}", member.log.display()))?;
+
         let mut command = Command::new(&self.executable);
         for (name, _) in
             std::env::vars_os().filter(|(name, _)| is_withheld_from_nodes(&name.to_string_lossy()))
@@ -317,6 +332,7 @@ impl DevCluster {
             // stops the nodes in order.
             .process_group(0)
             .kill_on_drop(true);
+
         let child = command
             .spawn()
             .with_context(|| format!("could not start {}", member.id))?;
@@ -351,6 +367,7 @@ impl DevCluster {
             width,
         )
         .render_grid(&mut std::io::stdout(), width)?;
+
         let first = |role: &str| {
             self.nodes
                 .iter()
@@ -367,6 +384,7 @@ impl DevCluster {
                 .collect();
             role_urls.join(",")
         };
+
         let ingest_addr = first("ingest").unwrap_or_default();
         let query_addr = first("query").unwrap_or_default();
         let mut err = std::io::stderr();
@@ -492,6 +510,7 @@ impl DevCluster {
             }
             Err(error) => Err(error),
         };
+
         send_restart_result(pending.connection, outcome).await;
         None
     }
@@ -606,12 +625,14 @@ async fn request_restart(dir: &Path, id: &str) -> anyhow::Result<()> {
             dir.display()
         ))
     };
+
     let file = ClusterFile::read(dir).ok_or_else(not_running)?;
     let stream = TcpStream::connect(&file.control)
         .await
         .map_err(|_| not_running())?;
     let mut stream = BufReader::new(stream);
     stream.write_all(format!("{id}\n").as_bytes()).await?;
+
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     match response.trim().split_once(' ') {
@@ -650,6 +671,7 @@ mod tests {
         let members = topology
             .create_members(Path::new("/home/user/alluvium-cluster"), None, None)
             .unwrap();
+
         let render = |width| {
             let mut out = Vec::new();
             node_table(members.iter(), |path| path.display().to_string(), width)
@@ -657,6 +679,7 @@ mod tests {
                 .unwrap();
             String::from_utf8(out).unwrap()
         };
+
         let full_table = render(None);
         for member in &members {
             let serde_json::Value::Object(line) = serde_json::to_value(member).unwrap() else {
@@ -674,6 +697,7 @@ mod tests {
                 );
             }
         }
+
         let narrow = render(Some(80));
         assert!(
             narrow

@@ -122,6 +122,7 @@ impl Topology {
             next: base_port,
             reserved: Vec::new(),
         };
+
         let mut members = Vec::new();
         for (id, role) in self.node_ids_and_roles() {
             let previous_member = previous
@@ -139,6 +140,7 @@ impl Topology {
                 rpc,
             });
         }
+
         // Release the ports only now, so that none is assigned twice.
         drop(ports);
         Ok(members)
@@ -182,6 +184,7 @@ impl Member {
             .map(|m| m.rpc.as_str())
             .collect();
         let path = |path: &Path| path.to_string_lossy().into_owned();
+
         let mut arguments = vec!["serve".to_owned()];
         let mut add_flag = |flag: &str, value: String| arguments.extend([flag.to_owned(), value]);
         add_flag("--config", path(&dir.join("alluvium.toml")));
@@ -198,6 +201,7 @@ impl Member {
                 add_flag("--shards", shards.to_string());
             }
         }
+
         arguments
     }
 }
@@ -278,6 +282,7 @@ mod tests {
             member("storage-2", "storage", 3),
             member("query-1", "query", 5),
         ];
+
         let storage = members[0]
             .serve_arguments(dir, &TOPOLOGY, &members)
             .join(" ");
@@ -288,6 +293,7 @@ mod tests {
         ] {
             assert!(storage.contains(part), "{storage}");
         }
+
         let query = members[2]
             .serve_arguments(dir, &TOPOLOGY, &members)
             .join(" ");

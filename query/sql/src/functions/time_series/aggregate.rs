@@ -87,9 +87,11 @@ impl TimeSeriesUdaf {
         if args.is_distinct {
             return plan_err!("{}(DISTINCT …) is not supported; omit DISTINCT", self.name);
         }
+
         let data_type = args.expr_fields[0].data_type().clone();
         let option = args.exprs.get(2).map(|option| constant(self.name, option));
         let option = option.transpose()?;
+
         let selector = |order| Selector::new(order, &data_type).map(Computation::Selector);
         let output = match self.kind {
             AggregateKind::First => return selector(Ordering::Less),
@@ -104,6 +106,7 @@ impl TimeSeriesUdaf {
             AggregateKind::TimeWeightedAvg => SeriesOutput::Statistic(parse_method(option)?),
             AggregateKind::Forecast => SeriesOutput::Forecast(parse_steps(option)?),
         };
+
         match SortKeyEncoding::for_type(&data_type) {
             Some(encoding) => Ok(Computation::Series(SeriesAggregation { output, encoding })),
             None => invalid_arguments(self.name, &[data_type], self.usage),

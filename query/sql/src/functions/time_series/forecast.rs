@@ -70,6 +70,7 @@ pub(super) fn forecast_each(
         lengths.push(forecast.len());
         predictions.extend(forecast);
     }
+
     let column = |field: fn(&Prediction) -> f64| -> ArrayRef {
         Arc::new(Float64Array::from_iter_values(
             predictions.iter().map(field),
@@ -82,6 +83,7 @@ pub(super) fn forecast_each(
         column(|prediction| prediction.lower),
         column(|prediction| prediction.upper),
     ];
+
     let nulls: NullBuffer = lengths.iter().map(|length| *length > 0).collect();
     Ok(Arc::new(ListArray::try_new(
         list_element(),
@@ -98,11 +100,13 @@ fn forecast(mut points: Vec<(i64, f64)>, steps: usize) -> Result<Vec<Prediction>
     if points.len() < MIN_POINTS {
         return Ok(Vec::new());
     }
+
     let spacing = median_spacing(&points);
     let mut values = resample(&points, spacing);
     if values.len() < MIN_POINTS {
         return Ok(Vec::new());
     }
+
     // MSTL computes with 32-bit floats, which would lose the variation of a large counter.
     let mean = values.iter().sum::<f64>() / values.len() as f64;
     let amplitude = values.iter().map(|value| (value - mean).abs());
@@ -110,10 +114,12 @@ fn forecast(mut points: Vec<(i64, f64)>, steps: usize) -> Result<Vec<Prediction>
     for value in &mut values {
         *value = (*value - mean) / amplitude;
     }
+
     let Forecast { point, intervals } = predict(&values, steps)?;
     let (lower, upper) = intervals
         .as_ref()
         .map_or((&point, &point), |bounds| (&bounds.lower, &bounds.upper));
+
     let mut time = points[points.len() - 1].0;
     let mut predictions = Vec::with_capacity(steps);
     for ((value, lower), upper) in point.iter().zip(lower).zip(upper) {

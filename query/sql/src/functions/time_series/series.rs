@@ -53,6 +53,7 @@ impl Statistic {
     fn compute(self, points: &[Point], encoding: SortKeyEncoding) -> Option<f64> {
         let first = *points.first()?;
         let last = *points.last()?;
+
         let value = |point: Point| encoding.decode(point.key);
         let elapsed = |from: Point, to: Point| to.time.abs_diff(from.time) as f64;
         let growth = |from: Point, to: Point| {
@@ -66,6 +67,7 @@ impl Statistic {
         let trapezoid =
             |from: Point, to: Point| value(from).midpoint(value(to)) * elapsed(from, to);
         let rectangle = |from: Point, to: Point| value(from) * elapsed(from, to);
+
         let duration = (last.time > first.time).then(|| elapsed(first, last));
         Some(match self {
             Statistic::Delta => encoding.difference(first.key, last.key),

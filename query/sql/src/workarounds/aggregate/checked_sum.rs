@@ -336,6 +336,7 @@ fn narrow_columns(columns: &[ArrayRef], data_type: &DataType) -> Result<Vec<Arra
                 .try_unary::<_, T, _>(try_narrow)?,
         ))
     }
+
     let mut columns = columns.to_vec();
     columns[0] = match (columns[0].data_type(), data_type) {
         (DataType::List(_), _) => {
@@ -363,6 +364,7 @@ fn narrow_columns(columns: &[ArrayRef], data_type: &DataType) -> Result<Vec<Arra
         (_, DataType::UInt64) => narrow::<UInt64Type>(&columns[0])?,
         _ => narrow::<Int64Type>(&columns[0])?,
     };
+
     Ok(columns)
 }
 

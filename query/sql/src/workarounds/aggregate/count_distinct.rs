@@ -327,6 +327,7 @@ mod tests {
             None,
         ]);
         let group_indices = [0, 0, 0, 1, 2, 2, 2];
+
         for data_type in [Utf8, LargeUtf8, Utf8View, Binary, LargeBinary, BinaryView] {
             let sets = || DistinctStringAccumulator {
                 data_type: data_type.clone(),
@@ -336,10 +337,12 @@ mod tests {
             let values = [cast(&strings, &data_type).unwrap()];
             let mut partial = sets();
             let mut merged = sets();
+
             partial
                 .update_batch(&values, &group_indices, Some(&mask), 3)
                 .unwrap();
             assert!((23..1_000).contains(&partial.size()), "{}", partial.size());
+
             merged
                 .merge_batch(&partial.state(EmitTo::First(1)).unwrap(), &[0], 1)
                 .unwrap();
@@ -353,6 +356,7 @@ mod tests {
                     6,
                 )
                 .unwrap();
+
             assert_eq!(
                 merged
                     .evaluate(EmitTo::All)

@@ -75,6 +75,7 @@ impl PercentileUdaf {
             .order_bys
             .first()
             .is_some_and(|key| key.options.descending);
+
         // Let DataFusion validate that the percentile is a constant between 0 and 1.
         self.0.accumulator(args)?;
         let requested = requested
@@ -88,6 +89,7 @@ impl PercentileUdaf {
         } else {
             requested
         };
+
         Ok(PercentileAccumulator {
             quantile,
             is_distinct,

@@ -35,6 +35,7 @@ pub(super) fn accumulator(args: &AccumulatorArgs<'_>) -> Result<Option<Box<dyn A
     if args.is_distinct || args.order_bys.is_empty() {
         return Ok(None);
     }
+
     let data_type = args.expr_fields[0].data_type().clone();
     // The names must match the state schema that DataFusion plans with.
     let key_field = |key: &PhysicalSortExpr| {
@@ -52,6 +53,7 @@ pub(super) fn accumulator(args: &AccumulatorArgs<'_>) -> Result<Option<Box<dyn A
     if !data_type.is_nested() && !key_fields.iter().any(|field| field.data_type().is_nested()) {
         return Ok(None);
     }
+
     Ok(Some(Box::new(OrderedArrayAgg {
         values: ChunkedColumn::new(data_type),
         keys: ChunkedColumn::new(DataType::Struct(key_fields.clone())),

@@ -32,6 +32,7 @@ pub fn cast_view_arguments(plan: LogicalPlan) -> Result<LogicalPlan> {
         if original.group_expr.is_empty() {
             return Ok(Transformed::no(plan_node));
         }
+
         let input_schema = original.input.schema().clone();
         let output_schema = original.schema.clone();
         let plan_node =
@@ -42,6 +43,7 @@ pub fn cast_view_arguments(plan: LogicalPlan) -> Result<LogicalPlan> {
                     other => Ok(Transformed::no(other)),
                 })
             })?;
+
         match plan_node {
             Transformed {
                 data: LogicalPlan::Aggregate(aggregate),
@@ -70,6 +72,7 @@ fn cast_call_arguments(
         .iter()
         .map(|value| value.get_type(input_schema))
         .collect::<Result<Vec<_>>>()?;
+
     let stores_scalars = match call.func.name() {
         "nth_value" => true,
         "array_agg" => is_ordered,
@@ -77,6 +80,7 @@ fn cast_call_arguments(
         "min" | "max" | "first_value" | "last_value" => arg_types.iter().any(DataType::is_nested),
         _ => false,
     };
+
     let target_types = arg_types
         .iter()
         .map(non_view_type)
@@ -85,6 +89,7 @@ fn cast_call_arguments(
     else {
         return Ok(Transformed::no(call));
     };
+
     for (value, data_type) in values.into_iter().zip(target_types) {
         *value = match &*value {
             // The separator of `string_agg` must remain a literal.
@@ -142,6 +147,7 @@ fn cast_back(aggregate: Aggregate, output_schema: &DFSchema) -> Result<LogicalPl
         aggregate.group_expr,
         aggregate.aggr_expr,
     )?);
+
     let columns =
         output_schema
             .iter()
@@ -155,6 +161,7 @@ fn cast_back(aggregate: Aggregate, output_schema: &DFSchema) -> Result<LogicalPl
                         .alias_qualified(table.cloned(), expected.name())
                 }
             });
+
     Ok(LogicalPlan::Projection(Projection::try_new(
         columns.collect(),
         Arc::new(aggregate),

@@ -71,6 +71,7 @@ impl VisitorMut for AliasResolver<'_> {
         {
             return ControlFlow::Continue(());
         }
+
         let shadowing = shadowing_aliases(&select.projection, &mut select.from);
         let mut may_be_input_column = false;
         for condition in [&mut select.having, &mut select.qualify]
@@ -86,6 +87,7 @@ impl VisitorMut for AliasResolver<'_> {
                 },
             );
         }
+
         if may_be_input_column {
             self.alias_subqueries(&mut select.from);
         }
@@ -100,6 +102,7 @@ impl VisitorMut for AliasResolver<'_> {
         let OrderByKind::Expressions(keys) = &mut order.kind else {
             return ControlFlow::Continue(());
         };
+
         self.expand_positions(keys, &select.projection);
         if keys
             .iter()
@@ -107,6 +110,7 @@ impl VisitorMut for AliasResolver<'_> {
         {
             return ControlFlow::Continue(());
         }
+
         let Select {
             projection, from, ..
         } = select.as_mut();
@@ -118,6 +122,7 @@ impl VisitorMut for AliasResolver<'_> {
         let session = self.session;
         let is_aggregate =
             |expr: &Expr| matches!(expr, Expr::Function(call) if is_aggregate(call, session));
+
         for key in keys
             .iter_mut()
             .filter(|key| !is_alias(&key.expr) && contains_expr(&key.expr, is_alias))
@@ -134,6 +139,7 @@ impl VisitorMut for AliasResolver<'_> {
                 ))
             });
         }
+
         ControlFlow::Continue(())
     }
 }
@@ -158,6 +164,7 @@ impl AliasResolver<'_> {
             .take_while(is_one_column)
             .map(Some)
             .collect();
+
         let aliases: HashSet<&str> = aliased_items(projection)
             .map(|(_, alias)| alias.value.as_str())
             .collect();
@@ -170,6 +177,7 @@ impl AliasResolver<'_> {
                 Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. }
             ),
         };
+
         for key in keys {
             if let Expr::Value(number) = &key.expr
                 && let Value::Number(number, _) = &number.value
@@ -264,6 +272,7 @@ fn shadowing_aliases<'a>(
             ControlFlow::<()>::Continue(())
         });
     }
+
     for table in tables(from) {
         if let TableFactor::Derived { subquery, .. } = table
             && let Some(inner_select) = subquery.body.as_select()
@@ -273,6 +282,7 @@ fn shadowing_aliases<'a>(
             );
         }
     }
+
     aliased_items(projection)
         .map(|(_, alias)| alias.value.as_str())
         .filter(|alias| columns.contains(*alias))

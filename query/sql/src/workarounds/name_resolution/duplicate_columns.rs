@@ -79,6 +79,7 @@ pub(crate) fn decorrelate_predicates(
         has_subqueries = true;
         subquery.transform_down_dyn(|plan_node| decorrelate_predicates(rule, plan_node, config))
     })?;
+
     match rewritten.data {
         LogicalPlan::Filter(mut filter) if has_subqueries => {
             let predicate = filter.predicate.transform_down_dyn(|mut expr| {
@@ -136,6 +137,7 @@ pub(crate) fn decorrelate_lateral(
     let LogicalPlan::Join(join) = &mut plan else {
         return rule.rewrite(plan, config);
     };
+
     let output_schema = join.schema.clone();
     if let Some(subquery) = as_lateral_subquery(&mut join.right) {
         count_bug::ensure_no_count_bug(
@@ -153,6 +155,7 @@ pub(crate) fn decorrelate_lateral(
             join.filter = conjunction(equalities.chain(join.filter.take()));
         }
     }
+
     // Project away the columns that were pulled up for the join.
     rule.rewrite(plan, config)?.map_data(|joined| {
         if joined.schema().fields().len() > output_schema.fields().len() {
@@ -197,6 +200,7 @@ fn alias_correlated_columns(
     {
         return Ok(false);
     }
+
     let plan = inlined
         .data
         .transform_down_dyn(|plan_node| match plan_node {
@@ -206,6 +210,7 @@ fn alias_correlated_columns(
             _ if accepts_pulled_up_columns(&plan_node) => Ok(Transformed::no(plan_node)),
             _ => Ok(Transformed::new(plan_node, false, TreeNodeRecursion::Jump)),
         })?;
+
     if let Some(name) = find_name_collision(&plan.data)? {
         return plan_err!(
             "correlated subquery has two columns named {name}; compare them with the outer query \
@@ -219,6 +224,7 @@ fn alias_correlated_columns(
              the result"
         );
     }
+
     subquery.subquery = Arc::new(plan.data);
     Ok(true)
 }
@@ -240,6 +246,7 @@ fn inline_subquery_aliases(plan_node: LogicalPlan) -> Result<Transformed<Logical
     {
         return Ok(Transformed::no(plan_node));
     }
+
     plan_node
         .map_children_dyn(inline_subquery_aliases)?
         .transform_data(|plan_node| {
@@ -252,6 +259,7 @@ fn inline_subquery_aliases(plan_node: LogicalPlan) -> Result<Transformed<Logical
             {
                 return Ok(Transformed::no(plan_node));
             }
+
             let columns = table
                 .input
                 .schema()
@@ -279,6 +287,7 @@ fn alias_filter_operands(filter: Filter, config: &dyn OptimizerConfig) -> Result
         .into_iter()
         .map(Expr::Column)
         .collect();
+
     let (correlated, uncorrelated): (Vec<Expr>, Vec<Expr>) =
         split_conjunction_owned(filter.predicate)
             .into_iter()
@@ -290,6 +299,7 @@ fn alias_filter_operands(filter: Filter, config: &dyn OptimizerConfig) -> Result
         )?)),
         None => filter.input,
     };
+
     let mut add_alias = |expr: Expr| {
         let name = config.alias_generator().next(ALIAS_PREFIX);
         columns.push(expr.alias(&name));
@@ -312,6 +322,7 @@ fn alias_filter_operands(filter: Filter, config: &dyn OptimizerConfig) -> Result
             }
         });
     }
+
     let below = LogicalPlan::Projection(Projection::try_new(columns, input)?);
     let predicate = conjunction(terms).expect("the filter has a correlated term");
     Ok(LogicalPlan::Filter(Filter::try_new(
@@ -439,9 +450,11 @@ fn pulled_up_columns(
     if matches!(plan_node, LogicalPlan::Subquery(_)) {
         return Ok(columns);
     }
+
     for input in plan_node.inputs() {
         columns.extend(pulled_up_columns(input, collision)?);
     }
+
     match plan_node {
         LogicalPlan::Filter(filter) => {
             let terms = split_conjunction(&filter.predicate)

@@ -52,6 +52,7 @@ impl NaturalJoinNames {
         if self.names.is_empty() {
             return Ok(());
         }
+
         let mut misresolved = HashSet::new();
         plan.apply_with_subqueries_dyn(|plan_node| {
             let LogicalPlan::Subquery(nested) = plan_node else {
@@ -64,6 +65,7 @@ impl NaturalJoinNames {
                 .flatten()
                 .map(|column| column.name)
                 .collect();
+
             nested.subquery.apply_with_subqueries_dyn(|plan_node| {
                 misresolved.extend(
                     plan_node
@@ -81,6 +83,7 @@ impl NaturalJoinNames {
                 Ok(TreeNodeRecursion::Continue)
             })
         })?;
+
         let Some(name) = self
             .names
             .iter()

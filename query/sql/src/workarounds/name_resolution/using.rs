@@ -95,6 +95,7 @@ impl VisitorMut for JoinColumnResolver {
             Ok(joined) => joined,
             Err(e) => return ControlFlow::Break(e),
         };
+
         if joined.has_join_columns {
             let mut items = Vec::with_capacity(select.projection.len());
             for item in std::mem::take(&mut select.projection) {
@@ -118,6 +119,7 @@ impl VisitorMut for JoinColumnResolver {
                 }
             }
             select.projection = items;
+
             let mut names = ColumnQualifier::from(&select.from);
             let is_subquery = self.0.len() > 1;
             if joins_more_than_two(&select.from) || is_subquery {
@@ -128,6 +130,7 @@ impl VisitorMut for JoinColumnResolver {
                 let _ = select.selection.visit_mut_dyn(&mut names);
             }
         }
+
         self.0.push(joined.misresolved);
         ControlFlow::Continue(())
     }
@@ -209,6 +212,7 @@ fn common_using_columns(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
     if is_nested(relation) || joins.iter().any(|join| is_nested(&join.relation)) {
         return Vec::new();
     }
+
     let using_columns = |join: &Join| match &join.join_operator {
         JoinOperator::Join(JoinConstraint::Using(names))
         | JoinOperator::Inner(JoinConstraint::Using(names))
@@ -219,11 +223,13 @@ fn common_using_columns(tables: &[TableWithJoins]) -> Vec<(String, Expr)> {
             .collect(),
         _ => Vec::new(),
     };
+
     let mut shared = joins.first().map(using_columns).unwrap_or_default();
     joins
         .iter()
         .skip(1)
         .for_each(|join| shared.retain(|name| using_columns(join).contains(name)));
+
     let Ok(mut first) = JoinScope::table(relation) else {
         return Vec::new();
     };
@@ -291,6 +297,7 @@ impl JoinScope {
             FullOuter, Inner, Join as Plain, Left, LeftAnti, LeftOuter, LeftSemi, Right, RightAnti,
             RightOuter, RightSemi,
         };
+
         let mut right = JoinScope::table(&join.relation)?;
         let (is_left_padded, is_right_padded, constraint) = match &join.join_operator {
             Plain(constraint) | Inner(constraint) => (false, false, constraint),
@@ -301,6 +308,7 @@ impl JoinScope {
             RightSemi(_) | RightAnti(_) => return Ok(right),
             _ => return Ok(self.concat(right)),
         };
+
         let is_outer = is_left_padded || is_right_padded;
         let mut new_coalesced = Vec::new();
         let mut misresolved = Vec::new();
@@ -341,6 +349,7 @@ impl JoinScope {
             JoinConstraint::Natural => is_expandable = false,
             JoinConstraint::On(_) | JoinConstraint::None => return Ok(self.concat(right)),
         }
+
         let mut joined = self.concat(right);
         joined.coalesced.extend(new_coalesced);
         joined.misresolved.extend(misresolved);
@@ -389,6 +398,7 @@ impl JoinScope {
                 expr: value.clone(),
                 alias: Ident::new(name),
             });
+
         let tables = self.tables.iter().map(|(table, excluded)| {
             let excluded: Vec<_> = excluded
                 .iter()
@@ -405,6 +415,7 @@ impl JoinScope {
                 options,
             )
         });
+
         coalesced.chain(tables)
     }
 }

@@ -76,6 +76,7 @@ fn to_checked_call(expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
             || e.get_type(schema)
                 .is_ok_and(|data_type| data_type.is_integer())
     };
+
     let (left, op, right) = match expr {
         Expr::BinaryExpr(BinaryExpr {
             left,
@@ -89,6 +90,7 @@ fn to_checked_call(expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
         ),
         other => return Ok(Transformed::no(other)),
     };
+
     let call = match left {
         Expr::ScalarFunction(mut chain) if operator_of_call(&chain) == Some(op) => {
             chain.args.push(right);
@@ -139,6 +141,7 @@ impl CheckedOpUdf {
         let ArrowError::ArithmeticOverflow(operation) = source.as_ref() else {
             return e;
         };
+
         let operation = operation.trim_start_matches("Overflow happened on: ");
         let op = self.op;
         DataFusionError::Execution(

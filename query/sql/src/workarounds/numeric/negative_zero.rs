@@ -114,6 +114,7 @@ impl AnalyzerRule for NormalizeZeroKeys {
             );
             Ok(Transformed::new_transformed(sub_expr, is_changed))
         })?;
+
         let plan = plan.transform_up_with_subqueries_dyn(|mut plan_node| {
             match &mut plan_node {
                 LogicalPlan::Sort(sort) => {
@@ -155,6 +156,7 @@ impl AnalyzerRule for NormalizeZeroKeys {
                 _ => Ok(Transformed::no(plan_node)),
             }
         })?;
+
         Ok(plan.data)
     }
 }
@@ -220,6 +222,7 @@ impl OptimizerRule for NormalizeDistinctZeros {
         let LogicalPlan::Aggregate(aggregate) = &plan else {
             return Ok(Transformed::no(plan));
         };
+
         let schema = aggregate.input.schema().clone();
         let normalize = |mut sub_expr: Expr| {
             let is_changed = match &mut sub_expr {
@@ -240,6 +243,7 @@ impl OptimizerRule for NormalizeDistinctZeros {
             };
             Ok(Transformed::new_transformed(sub_expr, is_changed))
         };
+
         rewrite_node_exprs(plan, |e| e.transform_up_dyn(normalize))
     }
 }
@@ -299,6 +303,7 @@ fn add_opposite_zero(sub_expr: Expr) -> Transformed<Expr> {
     else {
         return Transformed::no(sub_expr);
     };
+
     let missing = list
         .iter()
         .filter_map(opposite_zero)

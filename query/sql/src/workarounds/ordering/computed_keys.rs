@@ -55,6 +55,7 @@ impl OptimizerRule for ProjectComputedSortKeys {
             }
             plan => return Ok(Transformed::no(plan)),
         };
+
         let schema = sort.input.schema().clone();
         let mut columns: Vec<Expr> = schema.columns().into_iter().map(Expr::Column).collect();
         for sort_key in sort
@@ -66,6 +67,7 @@ impl OptimizerRule for ProjectComputedSortKeys {
             let key = std::mem::replace(&mut sort_key.expr, Expr::Column(Column::from_name(&name)));
             columns.push(key.unalias().alias(name));
         }
+
         sort.input = Arc::new(LogicalPlan::Projection(Projection::try_new(
             columns, sort.input,
         )?));

@@ -95,6 +95,7 @@ fn remove_redundant_keys(plan_node: LogicalPlan) -> Result<Transformed<LogicalPl
             is_changed,
         ));
     }
+
     let schema = merge_schema(&plan_node.inputs());
     rewrite_node_exprs(plan_node, |e| {
         e.transform_up_dyn(|expr| match expr {

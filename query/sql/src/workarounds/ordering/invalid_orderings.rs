@@ -60,6 +60,7 @@ impl PhysicalOptimizerRule for DiscardInvalidOrderings {
         if !plan.exists_dyn(|operator| Ok(ordering_len(operator) > 1))? {
             return Ok(plan);
         }
+
         let has_invalid_key = plan.exists_dyn(|operator| Ok(reports_invalid_key(operator)))?;
         let plan = plan.transform_up_dyn(|operator| {
             if has_invalid_key
@@ -71,6 +72,7 @@ impl PhysicalOptimizerRule for DiscardInvalidOrderings {
                     Arc::new(ResetPropertiesExec::new(operator)) as PlanRef,
                 ));
             }
+
             let Some(join) = operator.downcast_ref::<HashJoinExec>() else {
                 return Ok(Transformed::no(operator));
             };
@@ -82,6 +84,7 @@ impl PhysicalOptimizerRule for DiscardInvalidOrderings {
             {
                 return Ok(Transformed::no(operator));
             }
+
             let inputs = vec![
                 Arc::new(ResetPropertiesExec::new(join.left().clone())) as PlanRef,
                 join.right().clone(),
@@ -143,6 +146,7 @@ fn reports_invalid_key(operator: &PlanRef) -> bool {
         } else {
             return false;
         };
+
     let source_column = |index: &usize| Some(values.get(*index)?.downcast_ref::<Column>()?.index());
     unique_keys(operator)
         .filter(|key| Some(key.len()) != group_key_len)

@@ -171,6 +171,7 @@ pub(crate) fn is_injective_cast(from: &DataType, to: &DataType) -> bool {
         TimeUnit::Microsecond => 2,
         TimeUnit::Nanosecond => 3,
     };
+
     if from == to || !(to.is_numeric() || to.is_temporal() || matches!(to, Boolean)) {
         return true;
     }

@@ -63,6 +63,7 @@ fn is_lossy(sub_expr: &Expr, schema: &DFSchema) -> bool {
     let (Ok(from), to) = (expr.get_type(schema), field.data_type()) else {
         return false;
     };
+
     let is_lossy = match (scale(&from), scale(to)) {
         (Some(from_scale), Some(to_scale)) => {
             to_scale < from_scale

@@ -205,6 +205,7 @@ fn split_filter(filter: Filter) -> Result<LogicalPlan> {
     }
     let (mut fallible, infallible): (Vec<Expr>, Vec<Expr>) =
         terms.into_iter().partition(|term| may_fail(term, &schema));
+
     let mut input = filter.input;
     let last = fallible.pop();
     if let Some(infallible) = conjunction(infallible) {
@@ -214,6 +215,7 @@ fn split_filter(filter: Filter) -> Result<LogicalPlan> {
         }
         input = below.into();
     }
+
     let last = last.expect("a filter has at least one term");
     let predicate = if fallible.is_empty() {
         last
@@ -250,12 +252,14 @@ fn reorder_terms(
         let Some(op) = as_connective(&sub_expr) else {
             return Ok(Transformed::no(sub_expr));
         };
+
         let mut terms = Vec::new();
         for term in split_binary_owned(sub_expr, op) {
             terms.push(reorder_terms(term, schema, combine)?.data);
         }
         let (fallible, infallible): (Vec<Expr>, Vec<Expr>) =
             terms.into_iter().partition(|term| may_fail(term, schema));
+
         let join_terms = |terms: Vec<Expr>| {
             terms
                 .into_iter()
@@ -278,12 +282,14 @@ fn may_fail(expression: &Expr, schema: &DFSchema) -> bool {
         Divide, Minus, Modulo, Multiply, Plus, RegexIMatch, RegexMatch, RegexNotIMatch,
         RegexNotMatch,
     };
+
     let is_infallible_cast = |from: &DataType, to: &DataType| {
         from == to
             || to.is_string()
             || (from.is_numeric() && to.is_floating())
             || (from.is_temporal() && to.is_temporal())
     };
+
     let is_fallible = |sub_expr: &Expr| match sub_expr {
         // Both operands have the same type. Check the right one, since the left may be a long
         // chain.
@@ -310,6 +316,7 @@ fn may_fail(expression: &Expr, schema: &DFSchema) -> bool {
         Expr::HigherOrderFunction(_) => true,
         _ => false,
     };
+
     expression
         .exists_dyn(|sub_expr| Ok(is_fallible(sub_expr)))
         .unwrap_or(true)

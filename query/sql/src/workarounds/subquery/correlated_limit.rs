@@ -51,6 +51,7 @@ pub fn rewrite_correlated_limits(
         {
             is_changed = rewrite_row_subquery(subquery, functions)?;
         }
+
         let rewritten = rewrite_node_exprs(plan_node, |expression| {
             expression.transform_up_dyn(|mut expr| {
                 let is_changed = match &mut expr {
@@ -106,6 +107,7 @@ fn rewrite_row_subquery(subquery: &mut Subquery, functions: &dyn FunctionRegistr
     else {
         return Ok(false);
     };
+
     let mut rewriter = PerKeyLimit {
         functions,
         skip: skip as u64,
@@ -122,6 +124,7 @@ fn rewrite_row_subquery(subquery: &mut Subquery, functions: &dyn FunctionRegistr
     if has_outer_references(&rows)? {
         return Ok(false);
     }
+
     let correlated = LogicalPlan::Filter(Filter::try_new(correlated, Arc::new(rows))?);
     let output = limit
         .input
@@ -271,6 +274,7 @@ impl PerKeyLimit<'_> {
                 None => return Ok(None),
             }
         }
+
         let input = match conjunction(uncorrelated) {
             Some(uncorrelated) => Arc::new(LogicalPlan::Filter(Filter::try_new(
                 uncorrelated,
@@ -291,6 +295,7 @@ impl PerKeyLimit<'_> {
             .into_iter()
             .map(Expr::Column)
             .collect();
+
         // `DISTINCT ON` needs no sort and may be served from the last-value cache.
         if (self.skip, self.fetch) == (0, Some(1)) {
             let order = self
@@ -303,6 +308,7 @@ impl PerKeyLimit<'_> {
                 DistinctOn::try_new(self.keys.clone(), columns, Some(order), Arc::new(rows))?;
             return Ok(LogicalPlan::Distinct(Distinct::On(first)));
         }
+
         let row_number = Expr::from(WindowFunction::new(
             self.functions.udwf("row_number")?,
             Vec::new(),
@@ -313,6 +319,7 @@ impl PerKeyLimit<'_> {
             .window_frame(WindowFrame::new(None))
             .build()?
             .alias(ROW_NUMBER_ALIAS);
+
         let row_number_column = || Expr::Column(Column::from_name(ROW_NUMBER_ALIAS));
         let last = self
             .fetch
@@ -322,6 +329,7 @@ impl PerKeyLimit<'_> {
         let is_kept = row_number_column()
             .gt(skip)
             .and(row_number_column().lt_eq(last));
+
         LogicalPlanBuilder::from(rows)
             .window([row_number])?
             .filter(is_kept)?

@@ -51,10 +51,12 @@ fn has_empty_input_row(plan_node: &LogicalPlan, usage: SubqueryUsage) -> Result<
     if matches!(plan_node, LogicalPlan::Subquery(_)) {
         return Ok(false);
     }
+
     let mut input_has_row = false;
     for input in plan_node.inputs() {
         input_has_row |= has_empty_input_row(input, usage)?;
     }
+
     match plan_node {
         LogicalPlan::Aggregate(aggregate)
             if !input_has_row && !correlated_terms(&aggregate.input).is_empty() =>

@@ -63,6 +63,7 @@ fn keys_to_deduplicate(join: &Join) -> Option<Vec<Expr>> {
     {
         return None;
     }
+
     let schema = join.right.schema();
     let mut indices: Vec<usize> = join
         .on
@@ -76,6 +77,7 @@ fn keys_to_deduplicate(join: &Join) -> Option<Vec<Expr>> {
         .into_iter()
         .map(|index| Expr::from(schema.qualified_field(index)))
         .collect();
+
     let is_groupable = |data_type: DataType| {
         !data_type.is_nested() && !data_type.is_null() && !data_type.is_floating()
     };
@@ -90,6 +92,7 @@ fn keys_to_deduplicate(join: &Join) -> Option<Vec<Expr>> {
     // An input with outer references has yet to be decorrelated, and an aggregate would prevent
     // that.
     let is_decorrelated = join.right.all_out_ref_exprs().is_empty();
+
     (!columns.is_empty()
         && are_groupable
         && is_one_table

@@ -80,6 +80,7 @@ pub fn rewrite_subquery_predicates(plan: LogicalPlan) -> Result<LogicalPlan> {
             rewrite_node_exprs(plan_node, |expression| expression.transform_up_dyn(change))
         })?
         .data;
+
     let plan = plan.transform_up_with_subqueries_dyn(|plan_node| {
         let LogicalPlan::Filter(mut filter) = plan_node else {
             return Ok(Transformed::no(plan_node));
@@ -92,6 +93,7 @@ pub fn rewrite_subquery_predicates(plan: LogicalPlan) -> Result<LogicalPlan> {
         })? {
             return Ok(Transformed::no(LogicalPlan::Filter(filter)));
         }
+
         let schema = filter.input.schema().clone();
         let predicate = filter
             .predicate
@@ -132,6 +134,7 @@ fn expand_non_constant_items(sub_expr: Expr) -> Result<Transformed<Expr>> {
     else {
         return Ok(Transformed::no(sub_expr));
     };
+
     let (constants, others): (Vec<Expr>, Vec<Expr>) = list.into_iter().partition(is_constant);
     // More terms would nest too deeply to be planned.
     if others.is_empty() || others.len() > MAX_EXPANDED_ITEMS || expr.is_volatile() {
@@ -142,6 +145,7 @@ fn expand_non_constant_items(sub_expr: Expr) -> Result<Transformed<Expr>> {
             negated,
         })));
     }
+
     let compare = |value: Expr| {
         if negated {
             expr.as_ref().clone().not_eq(value)
@@ -153,6 +157,7 @@ fn expand_non_constant_items(sub_expr: Expr) -> Result<Transformed<Expr>> {
     if !constants.is_empty() {
         terms.push(expr.as_ref().clone().in_list(constants, negated));
     }
+
     let combined = if negated {
         conjunction(terms)
     } else {
@@ -253,6 +258,7 @@ fn has_one_row(mut plan: &LogicalPlan) -> Result<bool> {
         };
         Ok(is_blocking && !plan_node.all_out_ref_exprs().is_empty())
     })?;
+
     while let LogicalPlan::Projection(_)
     | LogicalPlan::SubqueryAlias(_)
     | LogicalPlan::Sort(_)
@@ -260,6 +266,7 @@ fn has_one_row(mut plan: &LogicalPlan) -> Result<bool> {
     {
         plan = plan.inputs()[0];
     }
+
     match plan {
         _ if !has_correlated_blocking_node => Ok(false),
         LogicalPlan::Aggregate(aggregate) if aggregate.group_expr.is_empty() => Ok(true),
@@ -382,6 +389,7 @@ fn definitely_not_in(
         });
         return Ok(not_in.and(no_null).and(has_value.or(no_row)));
     }
+
     ensure_distinct_columns(&expr, &subquery)?;
     let mut outer = subquery.outer_ref_columns;
     let value = expr.transform_up_dyn(|sub_expr| {
@@ -393,6 +401,7 @@ fn definitely_not_in(
         outer.push(reference.clone());
         Ok(Transformed::yes(reference))
     })?;
+
     Ok(not(is_non_empty(
         rows.filter(value_column.eq(value.data).is_not_false())?,
         outer,

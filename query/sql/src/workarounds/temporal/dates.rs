@@ -35,6 +35,7 @@ impl ExprPlanner for DateArithmeticPlanner {
         if !matches!(binary.op, BinaryOperator::Plus | BinaryOperator::Minus) {
             return Ok(PlannerResult::Original(binary));
         }
+
         let is_date = |side: &Expr| {
             matches!(
                 side.get_type(schema),
@@ -48,6 +49,7 @@ impl ExprPlanner for DateArithmeticPlanner {
                 Ok(DataType::Interval(_) | DataType::Duration(_))
             ),
         };
+
         // Check the right operand first: in a long sum it is the short one.
         let date = if may_have_time_part(&binary.right) && is_date(&binary.left) {
             Some(&mut binary.left)

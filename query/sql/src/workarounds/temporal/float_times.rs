@@ -63,6 +63,7 @@ fn rewrite_to_timestamp(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
     let DataType::Timestamp(_, zone) = &data_type else {
         return None;
     };
+
     let microseconds = cast(
         round().call(vec![cast(seconds.clone(), DataType::Float64) * lit(1e6)]),
         DataType::Int64,

@@ -69,6 +69,7 @@ impl ExprPlanner for IntervalArithmeticPlanner {
             BinaryOperator::Divide => true,
             _ => return Ok(PlannerResult::Original(product)),
         };
+
         // A product that is still an operator must be numeric. Checking this first avoids walking a
         // long chain once per factor.
         let is_interval = |side: &Expr| {
@@ -93,6 +94,7 @@ impl ExprPlanner for IntervalArithmeticPlanner {
                 );
             }
         };
+
         if count_products(&operands[0])? > MAX_NESTED_PRODUCTS {
             return plan_err!(
                 "too many nested multiplications or divisions of an interval; group the numbers \
@@ -153,6 +155,7 @@ impl IntervalProductUdf {
                 ))
             }
         };
+
         let products: PrimitiveArray<T> = match numbers.as_primitive_opt::<Int64Type>() {
             Some(integers) => try_binary(intervals, integers, |interval, number| {
                 let (factor, divisor) = if self.is_division {

@@ -244,6 +244,7 @@ fn rewrite_date_part(expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     ) else {
         return Transformed::no(expr);
     };
+
     let fraction = match field.parse() {
         Ok(Unit::Millisecond) => Some(TimeUnit::Millisecond),
         Ok(Unit::Microsecond) => Some(TimeUnit::Microsecond),
@@ -259,6 +260,7 @@ fn rewrite_date_part(expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
             data_type,
         ));
     }
+
     if !field.eq_ignore_ascii_case("epoch") {
         return Transformed::no(expr);
     }

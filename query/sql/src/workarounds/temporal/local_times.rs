@@ -47,6 +47,7 @@ fn wall_clock_columns(plan_node: &LogicalPlan) -> Result<HashSet<Column>> {
     plan_node.apply_subqueries_dyn(|subquery| {
         wall_clock_columns(subquery).map(|_| TreeNodeRecursion::Continue)
     })?;
+
     plan_node.apply_expressions_dyn(|value| {
         value.apply_dyn(|expr| match expr {
             Expr::Cast(cast)
@@ -62,6 +63,7 @@ fn wall_clock_columns(plan_node: &LogicalPlan) -> Result<HashSet<Column>> {
             _ => Ok(TreeNodeRecursion::Continue),
         })
     })?;
+
     let are_local: Vec<bool> = match plan_node {
         LogicalPlan::Projection(projection) => projection
             .expr
@@ -109,6 +111,7 @@ fn wall_clock_columns(plan_node: &LogicalPlan) -> Result<HashSet<Column>> {
         }
         _ => return Ok(input_columns),
     };
+
     let local = plan_node
         .schema()
         .iter()

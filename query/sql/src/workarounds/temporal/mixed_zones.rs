@@ -47,6 +47,7 @@ impl AnalyzerRule for RejectMixedZones {
                     )?;
                 }
             }
+
             let schema = merge_schema(&plan_node.inputs());
             plan_node.apply_expressions_dyn(|value| {
                 value.apply_dyn(|expr| {

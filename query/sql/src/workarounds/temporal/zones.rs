@@ -76,6 +76,7 @@ pub(crate) fn cast_via_utc(mut sub_expr: Expr, schema: &DFSchema) -> Result<Tran
              '+02:00'"
         );
     }
+
     Ok(match time.get_type(schema) {
         Ok(DataType::Timestamp(unit, None)) if **zone != *UTC && !is_local(time, schema) => {
             **time = cast(
@@ -154,6 +155,7 @@ fn strip_zones(mut sub_expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
         );
         return Transformed::yes(sub_expr);
     }
+
     let mut zoned: Vec<(&mut Expr, TimeUnit)> = Vec::new();
     let mut has_utc = false;
     for value in comparison_operands(&mut sub_expr) {
@@ -163,6 +165,7 @@ fn strip_zones(mut sub_expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
             _ => {}
         }
     }
+
     let is_mixed = has_utc && !zoned.is_empty();
     for (value, unit) in zoned.into_iter().filter(|_| is_mixed) {
         *value = cast(std::mem::take(value), DataType::Timestamp(unit, None));

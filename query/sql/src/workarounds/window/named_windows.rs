@@ -115,6 +115,7 @@ impl WindowInliner {
                 }
                 _ => ControlFlow::Continue(()),
             })?;
+
             let window = match window.clone() {
                 NamedWindowExpr::NamedWindow(other) => WindowType::NamedWindow(other),
                 NamedWindowExpr::WindowSpec(window) => WindowType::WindowSpec(window),
@@ -124,6 +125,7 @@ impl WindowInliner {
                 Err(e) => return ControlFlow::Break(e),
             };
         }
+
         self.scopes.push(definitions);
         ControlFlow::Continue(())
     }
@@ -148,6 +150,7 @@ fn resolve_window(
         );
         return Err(Error::sql_at(message, name.span.start));
     };
+
     *inlined_bytes += window.to_string().len();
     if *inlined_bytes > MAX_INLINED_BYTES {
         let description = "the named windows expand to too many bytes".to_owned();
@@ -157,10 +160,12 @@ fn resolve_window(
             setting: "",
         });
     }
+
     let mut window = window.clone();
     let Some(extension) = extension else {
         return Ok(window);
     };
+
     let has_clauses = !extension.order_by.is_empty() || extension.window_frame.is_some();
     let reason = if !extension.partition_by.is_empty() {
         "cannot have its own PARTITION BY"

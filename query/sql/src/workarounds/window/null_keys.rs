@@ -51,6 +51,7 @@ impl PhysicalOptimizerRule for BufferNullableRangeWindows {
             let Some(window) = operator.downcast_ref::<BoundedWindowAggExec>() else {
                 return Ok(Transformed::no(operator));
             };
+
             let functions = window.window_expr();
             let input = window.input();
             // `WindowAggExec` requires the rows of each partition to be contiguous.
@@ -62,6 +63,7 @@ impl PhysicalOptimizerRule for BufferNullableRangeWindows {
             {
                 return Ok(Transformed::no(operator));
             }
+
             let buffered = WindowAggExec::try_new(
                 functions.to_vec(),
                 input.clone(),

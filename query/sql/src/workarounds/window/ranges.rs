@@ -74,6 +74,7 @@ fn rewrite_frame(mut expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>>
     let Expr::WindowFunction(call) = &mut expr else {
         return Ok(Transformed::no(expr));
     };
+
     let frame = &call.params.window_frame;
     // Type coercion reports an expression without a valid type.
     let data_type = call
@@ -84,6 +85,7 @@ fn rewrite_frame(mut expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>>
     let Some(data_type) = data_type.filter(|_| frame.units == WindowFrameUnits::Range) else {
         return Ok(Transformed::no(expr));
     };
+
     let offsets: Vec<&str> = [&frame.start_bound, &frame.end_bound]
         .into_iter()
         .filter_map(bound_offset)
@@ -104,6 +106,7 @@ fn rewrite_frame(mut expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>>
             None => Ok(Transformed::no(expr)),
         };
     }
+
     if supports_range_frames(&data_type) {
         return Ok(Transformed::no(expr));
     }
@@ -113,6 +116,7 @@ fn rewrite_frame(mut expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>>
              by a number or timestamp, or use ROWS"
         );
     }
+
     call.params.window_frame = WindowFrame::new_bounds(
         WindowFrameUnits::Groups,
         frame.start_bound.clone(),

@@ -186,6 +186,7 @@ impl Expander<'_> {
         let Some(expansion) = expansion(&name) else {
             return Ok(None);
         };
+
         let first = arguments.first().copied();
         let literal = first.and_then(as_string);
         Ok(match expansion {

@@ -79,6 +79,7 @@ pub(super) fn rewrite_tokens(tokens: &[TokenWithSpan]) -> Vec<TokenWithSpan> {
         {
             word.value.make_ascii_lowercase();
         }
+
         let count = output.len();
         let previous = |distance: usize| Some(&output[count.checked_sub(distance)?].token);
         let follows = |distance: usize, name: &str| {
@@ -89,6 +90,7 @@ pub(super) fn rewrite_tokens(tokens: &[TokenWithSpan]) -> Vec<TokenWithSpan> {
         let follows_collate =
             matches!(previous(1), Some(Token::Word(word)) if word.keyword == Keyword::COLLATE);
         let ends_collation = follows_collate && !is_word(&token.token, PG_CATALOG);
+
         if ends_qualifier || ends_collation {
             output.pop();
         } else if token.token == Token::RParen
@@ -105,6 +107,7 @@ pub(super) fn rewrite_tokens(tokens: &[TokenWithSpan]) -> Vec<TokenWithSpan> {
             output.push(token);
         }
     }
+
     output
 }
 

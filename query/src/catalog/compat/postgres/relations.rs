@@ -243,6 +243,7 @@ fn replace_select(select: &mut Select) {
         };
         let is_count = function == "count";
         has_aggregate |= is_count || contains(NULL_AGGREGATES, &function);
+
         *item = SelectItem::ExprWithAlias {
             alias: unique_name(item_name(item), position, &mut used),
             expr: Expr::value(if is_count {
@@ -252,6 +253,7 @@ fn replace_select(select: &mut Select) {
             }),
         };
     }
+
     let no_groups = GroupByExpr::Expressions(Vec::new(), Vec::new());
     let has_row = has_aggregate && select.group_by == no_groups && select.having.is_none();
     select.selection = Some(Expr::value(Value::Boolean(has_row)));

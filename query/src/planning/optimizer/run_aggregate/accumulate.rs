@@ -136,6 +136,7 @@ impl Runs {
         if !matches!(function, "avg" | "count" | "max" | "min" | "sum") {
             return None;
         }
+
         let null_rows: Vec<u32> = match values.logical_nulls() {
             Some(nulls) => (!nulls.inner()).set_indices_u32().collect(),
             None => Vec::new(),
@@ -144,6 +145,7 @@ impl Runs {
         // A run without any non-null value has a null state.
         let validity: Option<NullBuffer> =
             (!null_rows.is_empty()).then(|| counts.iter().map(|count| *count > 0).collect());
+
         let input = RunValues {
             runs: self,
             values,
@@ -171,6 +173,7 @@ impl Runs {
             ("min", DataType::Int64) => input.fold::<Int64Type>(i64::MAX, i64::min),
             _ => return None,
         };
+
         if function != "avg" {
             return Some(vec![reduced]);
         }

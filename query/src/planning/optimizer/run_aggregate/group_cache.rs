@@ -63,17 +63,20 @@ impl GroupCache {
                 let stored = entry_codes(&self.codes, *entry, width);
                 stored.iter().zip(codes).all(|(a, b)| a == b)
             };
+
             // Keys recur in order: the buckets of each series, or the devices of each report.
             let next = found.last().map_or(0, |entry| entry + 1);
             if next < self.entries.len() && is_match(&(next as u32)) {
                 found.push(next);
                 continue;
             }
+
             let hash = hash_codes(&self.hasher, codes);
             if let Some(&entry) = self.entries.find(hash, is_match) {
                 found.push(entry as usize);
                 continue;
             }
+
             let entry = self.entries.len();
             self.codes.extend_from_slice(codes);
             self.entries.insert_unique(hash, entry as u32, |other| {
@@ -82,6 +85,7 @@ impl GroupCache {
             found.push(entry);
             missing_rows.push(row);
         }
+
         let lookups = missing_rows.len();
         if lookups > 0 {
             let missing_keys = take_arrays(keys, &UInt32Array::from(missing_rows), None)?;
@@ -89,6 +93,7 @@ impl GroupCache {
             values.intern(&missing_keys, &mut groups)?;
             self.groups.extend(groups);
         }
+
         for entry in &mut found {
             *entry = self.groups[*entry];
         }

@@ -70,6 +70,7 @@ impl RunAggregateStream {
             && matches!(order, GroupOrdering::None)
             && GroupCache::supports(&key_schema);
         let keys = new_group_values(key_schema, &order)?;
+
         let counts_values = can_count_values(&context);
         let accumulators = aggregate
             .aggr_expr()
@@ -79,6 +80,7 @@ impl RunAggregateStream {
                 _ => call.create_groups_accumulator(),
             })
             .collect::<Result<Vec<_>>>()?;
+
         let memory = MemoryConsumer::new(format!("RunAggregate[{partition}]"))
             .with_can_spill(true)
             .register(context.memory_pool());
@@ -117,6 +119,7 @@ impl RunAggregateStream {
                 self.baseline.record_output(output.num_rows());
                 return Ok(Some((output, self)));
             }
+
             let batch = self.input.next().await.transpose()?;
             let _timer = elapsed.timer();
             match batch {
@@ -165,6 +168,7 @@ impl RunAggregateStream {
                 None => key.evaluate(batch)?.into_array(batch.num_rows())?,
             });
         }
+
         let bounds = run_bounds(&keys)?;
         let starts = &bounds[..bounds.len() - 1];
         let (groups, lookups) = match &mut self.cache {
@@ -184,6 +188,7 @@ impl RunAggregateStream {
                 (groups, starts.len())
             }
         };
+
         self.rows += batch.num_rows();
         self.lookups += lookups;
         Ok(Runs::new(bounds, groups, self.keys.len()))

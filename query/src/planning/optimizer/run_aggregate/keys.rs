@@ -43,6 +43,7 @@ pub(super) fn run_bounds(keys: &[ArrayRef]) -> Result<Vec<u32>> {
     if rows == 1 {
         return Ok(vec![0, 1]);
     }
+
     // Bit `i` is set if row `i + 1` starts a run.
     let mut changes = BooleanBuffer::new_unset(rows - 1);
     for key in keys {
@@ -54,10 +55,12 @@ pub(super) fn run_bounds(keys: &[ArrayRef]) -> Result<Vec<u32>> {
         };
         changes = &changes | &key_changes;
     }
+
     let count = changes.count_set_bits();
     if 2 * count > rows {
         return Ok((0..=rows as u32).collect());
     }
+
     let mut bounds = Vec::with_capacity(count + 2);
     bounds.push(0);
     bounds.extend(changes.set_indices_u32().map(|row| row + 1));

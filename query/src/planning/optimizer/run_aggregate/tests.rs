@@ -145,6 +145,7 @@ fn rows(case: &Case) -> Vec<RecordBatch> {
             .wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) % n
     };
+
     let mut runs = 0;
     let mut batch = || {
         let mut devices = Vec::new();
@@ -159,6 +160,7 @@ fn rows(case: &Case) -> Vec<RecordBatch> {
             };
             let device = (device > 0).then(|| format!("phone with number {device:03}"));
             let hour = (hour > 0).then_some(hour as i64);
+
             for _ in 0..1 + random_below(case.max_run_rows) {
                 devices.push(device.clone());
                 hours.push(hour);
@@ -172,6 +174,7 @@ fn rows(case: &Case) -> Vec<RecordBatch> {
                 integers.push(Some(random_below(100) as i64 - 50).filter(|n| *n != 7));
             }
         }
+
         let columns: Vec<ArrayRef> = vec![
             Arc::new(device_column(&devices, case)),
             Arc::new(Int64Array::from(hours)),
@@ -180,6 +183,7 @@ fn rows(case: &Case) -> Vec<RecordBatch> {
         ];
         RecordBatch::try_new(schema(), columns).unwrap()
     };
+
     (0..12).map(|_| batch()).collect()
 }
 
@@ -187,6 +191,7 @@ fn rows(case: &Case) -> Vec<RecordBatch> {
 fn partial_aggregate(case: &Case) -> AggregateExec {
     let mut session = SessionStateBuilder::new().with_default_features().build();
     workarounds::register(&mut session);
+
     let schema = schema();
     let key = |name: &str| col(name, &schema).unwrap();
     let call = |(function, value): (&str, &str)| {
@@ -199,6 +204,7 @@ fn partial_aggregate(case: &Case) -> AggregateExec {
                 .unwrap(),
         )
     };
+
     let order = KEYS[..case.sorted_by].iter().map(|name| PhysicalSortExpr {
         expr: key(name),
         options: SortOptions::default(),
@@ -208,6 +214,7 @@ fn partial_aggregate(case: &Case) -> AggregateExec {
         .unwrap()
         .try_with_sort_information(order)
         .unwrap();
+
     let keys = PhysicalGroupBy::new_single(
         KEYS[..case.keys]
             .iter()

@@ -39,6 +39,7 @@ impl HeaderTemplate {
         if !bytes.starts_with(b"POST /") {
             return None;
         }
+
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut parsed = httparse::Request::new(&mut headers);
         let httparse::Status::Complete(len) = parsed
@@ -47,6 +48,7 @@ impl HeaderTemplate {
         else {
             return None;
         };
+
         let header_bytes = &bytes[..len];
         if parsed.version != Some(1)
             || header_bytes
@@ -55,6 +57,7 @@ impl HeaderTemplate {
         {
             return None;
         }
+
         let mut request = Request::builder()
             .method(Method::POST)
             .uri(parsed.path?)
@@ -80,6 +83,7 @@ impl HeaderTemplate {
                     .filter(|_| is_supported)?,
             );
         }
+
         let digits = length?;
         let (prefix, rest) =
             header_bytes.split_at(digits.as_ptr().addr() - header_bytes.as_ptr().addr());
@@ -134,6 +138,7 @@ mod tests {
             (request.uri().query(), request.headers().len()),
             (Some("db=d"), 3)
         );
+
         for (digits, body) in [
             ("0", Some(0)),
             ("007", Some(7)),
@@ -153,6 +158,7 @@ mod tests {
                 "{digits}"
             );
         }
+
         for at in 0..REQUEST_HEADERS.len() {
             assert_eq!(
                 template.match_request(&REQUEST_HEADERS.as_bytes()[..at]),
@@ -174,6 +180,7 @@ mod tests {
                 body: 9
             })
         );
+
         let long = format!("X: {}\r\nHost", "x".repeat(MAX_HEADER_BYTES));
         let many = "X: x\r\n".repeat(MAX_HEADERS) + "Host";
         for (original, other) in [

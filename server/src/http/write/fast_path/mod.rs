@@ -81,6 +81,7 @@ where
     let mut output = Vec::new();
     let mut date = DateCache::default();
     let mut last: Option<CachedRequest> = None;
+
     while !received.is_empty() || wait_for_request(socket, &mut received, state).await? {
         let is_first = last.is_none();
         let fall_back = |received: BytesMut, drain_permit| {
@@ -90,12 +91,14 @@ where
                 drain_permit,
             }))
         };
+
         let Some(((cached, lengths), drain_permit)) = services
             .match_fast_path(&mut last, &received)
             .zip(DrainPermit::acquire(&services.ingest).ok())
         else {
             return fall_back(received, None);
         };
+
         let guard = state.begin_request(false);
         let started = Instant::now();
         let is_complete = read_body(socket, &mut received, lengths, &services.ingest).await;
@@ -115,6 +118,7 @@ where
             .execute_fast_write(cached, drain_permit, body, &access, tracker.guard(), id)
             .await;
         tracker.set_status(response.status().as_u16());
+
         let should_close = state.is_closing();
         encode_response(
             response,
@@ -126,6 +130,7 @@ where
         .await?;
         socket.write_all(&output).await?;
         socket.flush().await?;
+
         if output.len() > READ_BUFFER_BYTES {
             output = Vec::new();
         }
@@ -133,6 +138,7 @@ where
             break;
         }
     }
+
     socket.shutdown().await.map(|()| None)
 }
 
@@ -162,6 +168,7 @@ async fn read_body(
     if received.len() >= bytes {
         return true;
     }
+
     // The permit covers only the reading. The handler admits the complete body again.
     let mut permit = None;
     let mut timeout = BODY_TIMEOUT;
@@ -172,6 +179,7 @@ async fn read_body(
         }
         timeout += Duration::from_millis((lengths.body / BODY_BYTES_PER_MILLISECOND) as u64);
     }
+
     received.reserve(bytes - received.len());
     let buffer = &mut *received;
     let read_remaining = async move {
@@ -185,6 +193,7 @@ async fn read_body(
             }
         }
     };
+
     // The length check below detects a timeout.
     let _ = tokio::time::timeout(timeout, read_remaining).await;
     received.len() >= bytes
@@ -220,12 +229,14 @@ impl HttpServices {
         {
             return Some((last.as_ref()?, lengths));
         }
+
         let (template, request) = HeaderTemplate::parse(bytes)?;
         let lengths = template.match_request(bytes)?;
         let write = PreparedWrite::from_request(&request)?;
         let route = routes::find(request.uri().path());
         let credential =
             Credential::from_access(&self.authenticator.authenticate(&request, route).ok()?);
+
         Some((
             last.insert(CachedRequest {
                 template,
@@ -290,6 +301,7 @@ async fn encode_response(
     ] {
         output.extend_from_slice(part.as_bytes());
     }
+
     let mut write_header = |name: &str, value: &[u8]| {
         [name.as_bytes(), b": ", value, b"\r\n"]
             .iter()
@@ -304,10 +316,12 @@ async fn encode_response(
     }
     write_header("date", date.as_bytes());
     write_common_headers(id, output);
+
     if parts.status == StatusCode::NO_CONTENT {
         output.extend_from_slice(b"\r\n");
         return Ok(());
     }
+
     let body = axum::body::to_bytes(body, usize::MAX)
         .await
         .map_err(io::Error::other)?;

@@ -106,6 +106,7 @@ impl IngestNode {
             let time = time.clone();
             Arc::new(move || Timestamp(time.load(Relaxed)))
         };
+
         let mut cluster = ClusterOptions {
             shards: 2,
             ..ClusterOptions::standalone("test", dir.path().to_owned(), clock.clone(), 7)
@@ -113,6 +114,7 @@ impl IngestNode {
         configure_cluster(&mut cluster);
         let cluster = Cluster::start(cluster).await.expect("the node starts");
         let engine = crate::start_engine(&cluster, dir.path(), clock.clone());
+
         let mut options = IngestOptions {
             auto_create_databases: true,
             max_body_bytes: 64 << 20,
@@ -123,6 +125,7 @@ impl IngestNode {
         };
         configure_ingest(&mut options);
         let ingest = Ingest::new(cluster.clone(), options);
+
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address").to_string();
         let ids = Arc::new(RequestIdGenerator::new(1));
@@ -133,6 +136,7 @@ impl IngestNode {
         let router = influx_router(ingest.clone(), engine, cluster.clone())
             .layer(axum::middleware::map_request(assign_id));
         tokio::spawn(async move { axum::serve(listener, router).await });
+
         IngestNode {
             ingest,
             cluster,
@@ -275,6 +279,7 @@ impl IngestNode {
         let Some(table) = catalog.database(database).and_then(|d| d.tables.get(table)) else {
             return Vec::new();
         };
+
         let schema = arrow_schema(table);
         let scan_column = |name: &str| match table.column(name) {
             Some(column) => ScanColumn::Column(column.id),
@@ -294,6 +299,7 @@ impl IngestNode {
             cancelled: Arc::default(),
             page_cache: None,
         };
+
         let mut rows = Vec::new();
         for shard in self.cluster.metadata().shards() {
             let view = self.cluster.router().read(shard).await.expect("a view");
@@ -314,6 +320,7 @@ impl IngestNode {
                 );
             }
         }
+
         rows.sort();
         rows
     }

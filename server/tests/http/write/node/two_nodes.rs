@@ -69,6 +69,7 @@ impl TwoNodeCluster {
             first.local_addr().unwrap().to_string(),
             second.local_addr().unwrap().to_string(),
         ];
+
         let storage = start(
             1,
             "storage",
@@ -89,6 +90,7 @@ impl TwoNodeCluster {
             [&metadata_paused, &shard_1_blocked],
         )
         .await;
+
         TwoNodeCluster {
             storage,
             ingest,
@@ -148,6 +150,7 @@ async fn start(
 ) -> IngestNode {
     let peer_server = PeerServer::new(PeerSecurity::default());
     let rpc = listener.local_addr().unwrap().to_string();
+
     let handler = {
         let peer_server = peer_server.clone();
         let metadata_paused = metadata_paused.clone();
@@ -175,6 +178,7 @@ async fn start(
                         .await
                         .expect("this closure has a sender");
                 }
+
                 let response = peer_server.handle(request).await;
                 if path.starts_with("/peer/v1/metadata/after/") {
                     metadata_paused
@@ -187,12 +191,14 @@ async fn start(
             }
         }
     };
+
     let (closing, closed) = watch::channel(false);
     let authenticator = peer_server.clone();
     tokio::spawn(async move {
         listener::serve(listener, None, authenticator, 100, handler, closed).await;
         drop(closing);
     });
+
     let peers = PeerOptions {
         roles: role.parse().unwrap(),
         http: role.to_owned(),
@@ -207,6 +213,7 @@ async fn start(
         network: Arc::new(cluster::rpc::TcpNetwork),
         server: peer_server,
     };
+
     let configure = |cluster: &mut ClusterOptions| {
         cluster.node = role.to_owned();
         cluster.seed = seed;
