@@ -25,7 +25,7 @@
 //! | Module | Problem |
 //! |---|---|
 //! | `unsupported_syntax`, `varchar_length` | Clauses and type lengths are silently ignored |
-//! | `table_functions` | Analyzer rules never see the arguments of table functions |
+//! | `table_functions` | The arguments of table functions are missing from the plan |
 //! | `reset_properties` | Properties that do not hold above an outer join, union or `ROLLUP` |
 //! | `functional_deps` | Keys that are no longer unique after `unnest` or a join |
 //! | `disabled_rules` | Built-in optimizer rules that are wrong for some plans |

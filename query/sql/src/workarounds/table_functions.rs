@@ -1,6 +1,16 @@
-//! Applies the timestamp workarounds to the arguments of table functions.
+//! Plans table functions, whose arguments DataFusion 55.2 evaluates during SQL planning.
 //!
-//! DataFusion 55.2 evaluates these arguments during SQL planning, so no analyzer rule sees them:
+//! The arguments are not part of the plan, and scans are compared and hashed by their name and
+//! schema alone. Each scan is therefore named after its arguments, and an alias restores the usual
+//! name:
+//!
+//! ```sql
+//! SELECT (SELECT max(value) FROM range(3)) AS a, (SELECT max(value) FROM range(5)) AS b
+//! -- correct: 2, 4
+//! -- stock: 2, 2
+//! ```
+//!
+//! No analyzer rule sees the arguments either, so the timestamp workarounds are applied here:
 //!
 //! ```sql
 //! SELECT * FROM generate_series(to_timestamp(0) AT TIME ZONE 'Asia/Tokyo', to_timestamp(0) AT TIME
@@ -66,20 +76,36 @@ impl RelationPlanner for TableFunctionPlanner {
             );
         }
 
-        let arguments = raw_args
+        let arguments: Vec<Expr> = raw_args
             .iter()
             .map(|argument| plan_argument(argument, context))
             .collect::<Result<_>>()?;
+        let name = name.to_ascii_lowercase();
+        let scan_name = scan_name(&name, &arguments);
         let source = context
             .context_provider()
-            .get_table_function_source(&name.to_ascii_lowercase(), arguments)?;
-        let plan =
-            LogicalPlanBuilder::scan(TableReference::bare(relation_name), source, None)?.build()?;
+            .get_table_function_source(&name, arguments)?;
+
+        let mut plan = LogicalPlanBuilder::scan(scan_name, source, None)?;
+        if alias.is_none() {
+            plan = plan.alias(TableReference::bare(relation_name))?;
+        }
         Ok(RelationPlanning::Planned(Box::new(PlannedRelation::new(
-            plan,
+            plan.build()?,
             alias.clone(),
         ))))
     }
+}
+
+/// Returns a name that differs between calls with different arguments.
+fn scan_name(function: &str, arguments: &[Expr]) -> TableReference {
+    let arguments = arguments.iter().map(|argument| match argument {
+        // Without quotes, the table `"d.t"` would equal the table `t` of the database `d`.
+        Expr::Column(column) => column.quoted_flat_name(),
+        other => other.to_string(),
+    });
+    let arguments: Vec<String> = arguments.collect();
+    TableReference::bare(format!("{function}({})", arguments.join(", ")))
 }
 
 fn plan_argument(argument: &FunctionArg, context: &mut dyn RelationPlannerContext) -> Result<Expr> {
