@@ -5,13 +5,16 @@ use std::sync::Arc;
 
 use chrono::DateTime;
 use cluster::Permission;
-use model::ColumnKind;
 use query::{AccessMode, Engine, Error, Result, RunOptions};
 
 use crate::condition::{conjuncts, from_where, quote_identifier};
 use crate::context::Context;
+use crate::delete_checks::{check_condition, check_measurement, check_times};
 use crate::plan::{Scope, Table, TimeEvaluator, TimeRange};
 use crate::syntax::{self, Delete, Expr, Kind, Measurement, Operator, Qualifier, Value};
+
+/// The key of a predicate that selects tables.
+const MEASUREMENT_KEY: &str = "_measurement";
 
 /// Checks that the request may remove data from the databases of `sources`.
 pub(crate) fn authorize(context: &Context, statement: &str, sources: &[Measurement]) -> Result<()> {
@@ -30,12 +33,19 @@ pub(crate) fn authorize(context: &Context, statement: &str, sources: &[Measureme
 
 /// Executes `DELETE` or `DROP SERIES`.
 pub(crate) async fn delete(context: &Context, delete: &Delete) -> Result<()> {
+    if let Some(condition) = &delete.condition {
+        check_times(condition, delete.is_drop_series)?;
+    }
     let times = TimeEvaluator {
         now: context.now(),
         zone: None,
     };
     let (condition, range) = times.split(delete.condition.as_ref())?;
+
     let tables = find_tables(context, &delete.sources).await?;
+    for name in delete.sources.iter().flat_map(|source| &source.name.listed) {
+        check_measurement(&tables, name)?;
+    }
     delete_rows(context, &tables, condition.as_ref(), range).await
 }
 
@@ -55,8 +65,8 @@ pub(crate) async fn drop_measurement(context: &Context, source: &Measurement) ->
 ///
 /// # Errors
 ///
-/// Fails if the request is invalid or not permitted, or like a SQL `DELETE`. The tables before the
-/// one that failed keep their deletes.
+/// A request that is invalid or not permitted deletes nothing. After any other failure, the tables
+/// before the one that failed keep their deletes.
 pub async fn delete_by_predicate(
     engine: &Arc<Engine>,
     database: &str,
@@ -87,29 +97,41 @@ pub async fn delete_by_predicate(
         .map_err(|reason| Error::sql(format!("invalid predicate: {reason}")))?;
 
     let mut tables = find_tables(&context, &sources).await?;
-    let mut condition = None;
-    for (key, operator, value) in terms {
-        match key.as_str() {
-            "_measurement" => tables
-                .retain(|table| (*table.schema.name == *value) == (operator == Operator::Equal)),
+    for term in terms.iter().filter(|term| term.key == MEASUREMENT_KEY) {
+        check_measurement(&tables, &term.value)?;
+    }
+
+    let mut comparisons = Vec::new();
+    for term in &terms {
+        let is_equal = term.operator == Operator::Equal;
+        match term.key.as_str() {
+            MEASUREMENT_KEY => {
+                tables.retain(|table| (*table.schema.name == *term.value) == is_equal);
+            }
             "_field" => {
                 return Err(Error::sql(
                     "invalid predicate: deleting by _field is not supported; remove a field with \
                      ALTER TABLE … DROP COLUMN",
                 ));
             }
-            _ => {
-                let tag = Expr::Column(key, Some(Qualifier::Kind(Kind::Tag)));
-                let term = Expr::binary(operator, tag, Expr::Literal(Value::string(&value)));
-                condition = Some(match condition {
-                    Some(earlier) => Expr::binary(Operator::And, earlier, term),
-                    None => term,
-                });
+            key => {
+                comparisons.push(compare_tag(key, term.operator, &term.value));
+                // Unlike in InfluxQL, no term matches a series that lacks the tag.
+                if !is_equal || term.value.is_empty() {
+                    comparisons.push(compare_tag(key, Operator::NotEqual, ""));
+                }
             }
         }
     }
 
+    let comparisons = comparisons.into_iter();
+    let condition = comparisons.reduce(|left, right| Expr::binary(Operator::And, left, right));
     delete_rows(&context, &tables, condition.as_ref(), range).await
+}
+
+fn compare_tag(key: &str, operator: Operator, value: &str) -> Expr {
+    let tag = Expr::Column(key.to_owned(), Some(Qualifier::Kind(Kind::Tag)));
+    Expr::binary(operator, tag, Expr::Literal(Value::string(value)))
 }
 
 /// Parses an RFC 3339 time into nanoseconds. A time outside their range means no bound.
@@ -133,6 +155,7 @@ async fn find_tables(context: &Context, sources: &[Measurement]) -> Result<Vec<T
     context.scope.tables(&context.cluster().catalog(), sources)
 }
 
+/// Deletes from each of `tables`, once the delete is known to be valid for all of them.
 async fn delete_rows(
     context: &Context,
     tables: &[Table],
@@ -140,47 +163,30 @@ async fn delete_rows(
     range: TimeRange,
 ) -> Result<()> {
     if let Some(condition) = condition {
-        check_keys(tables, condition, false)?;
+        check_condition(tables, condition)?;
     }
+    let mut statements = Vec::new();
     for table in tables {
         if let Some(filters) = conjuncts(&table.schema, condition, range)? {
             let sql = format!("DELETE{}", from_where(&table.schema, &filters));
-            run(context, table, &sql).await?;
+            statements.push((table, sql));
         }
+    }
+
+    // The statements differ, so a later one could exceed a limit of SQL that the first one meets.
+    for (table, sql) in statements.iter().skip(1) {
+        let options = RunOptions {
+            describe_only: true,
+            ..context.options.clone()
+        };
+        let description = context.engine.run(&table.database, sql, options).await?;
+        description.collect().await?;
+    }
+
+    for (table, sql) in &statements {
+        run(context, table, sql).await?;
     }
     Ok(())
-}
-
-/// Rejects the keys that would be taken for a missing tag and thus match every row: a field that is
-/// used as a tag, and an unknown key in a negated comparison.
-fn check_keys(tables: &[Table], expr: &Expr, is_negated: bool) -> Result<()> {
-    match expr {
-        Expr::Binary(operator, left, right) => {
-            let is_negated = matches!(operator, Operator::NotEqual | Operator::NotMatches);
-            check_keys(tables, left, is_negated)?;
-            check_keys(tables, right, is_negated)
-        }
-        Expr::Column(key, qualifier) => {
-            let mut columns = tables.iter().filter_map(|table| table.schema.column(key));
-            if is_negated && !tables.is_empty() && columns.clone().next().is_none() {
-                return Err(Error::sql(format!(
-                    "invalid predicate: no selected table has the tag '{key}', so its negation \
-                     would match every row; check the name"
-                )));
-            }
-
-            if matches!(qualifier, Some(Qualifier::Kind(Kind::Tag)))
-                && columns.any(|column| matches!(column.kind, ColumnKind::Field(_)))
-            {
-                return Err(Error::sql(format!(
-                    "invalid predicate: '{key}' is a field, not a tag; delete by field values with \
-                     DELETE in SQL"
-                )));
-            }
-            Ok(())
-        }
-        _ => Ok(()),
-    }
 }
 
 async fn run(context: &Context, table: &Table, sql: &str) -> Result<()> {

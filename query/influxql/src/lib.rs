@@ -13,6 +13,7 @@
 //! | `execute` | authorizes and starts statements |
 //! | `show`, `select` | execute `SHOW` and `SELECT` |
 //! | `delete` | deletes rows and measurements; InfluxDB 2's delete API |
+//! | `delete_checks` | rejects deletes with unknown names or ambiguous values |
 //! | `policy` | creates databases; creates and alters retention policies |
 //! | `context` | the task of a request, with its deadline and memory account |
 //! | `condition` | `WHERE` as SQL |
@@ -23,6 +24,7 @@
 mod condition;
 mod context;
 mod delete;
+mod delete_checks;
 mod encoder;
 mod execute;
 mod plan;

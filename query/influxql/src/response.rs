@@ -78,8 +78,9 @@ impl InfluxQuery {
 
     /// Executes the statements in order and returns the body of the response.
     ///
-    /// An invalid statement is reported in its entry of `results`, and the others still run. Any
-    /// other failure, such as a timeout or an unavailable shard, ends the stream with an error.
+    /// An invalid statement is reported in its entry of `results`, and later ones still run unless
+    /// they can remove data. Any other failure, such as a timeout or an unavailable shard, ends the
+    /// stream with an error.
     pub fn execute(self, format: ResponseFormat) -> BoxStream<'static, Result<Vec<u8>>> {
         let InfluxQuery {
             context,
@@ -97,7 +98,13 @@ async fn respond(
 ) -> Result<()> {
     let mut shows = ShowExecutor::new(&context);
     let mut writer = ResponseWriter::new(format);
+    let mut has_failed = false;
     for statement in &statements {
+        if has_failed && statement.can_remove_data() {
+            writer.end_statement(Some("not executed"));
+            continue;
+        }
+
         let written = write_series(&context, statement, &mut shows, &mut writer, &output).await;
         let error = match written {
             Ok(()) => None,
@@ -106,6 +113,7 @@ async fn respond(
             Err(error @ (Error::Sql { .. } | Error::TooLarge { .. })) => Some(error.to_string()),
             Err(error) => return Err(error),
         };
+        has_failed |= error.is_some();
         writer.end_statement(error.as_deref());
     }
     if format.chunk_rows.is_none() || statements.is_empty() {

@@ -28,9 +28,25 @@ pub(crate) enum Statement {
     DropMeasurement(Measurement),
 }
 
+impl Statement {
+    /// Returns whether the statement deletes or drops something, or changes a retention.
+    pub(crate) fn can_remove_data(&self) -> bool {
+        !matches!(
+            self,
+            Statement::CreateDatabase { .. }
+                | Statement::ShowDatabases
+                | Statement::ShowRetentionPolicies { .. }
+                | Statement::Show(_)
+                | Statement::Select(_)
+        )
+    }
+}
+
 /// A statement that deletes rows.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Delete {
+    /// Whether the statement is `DROP SERIES`, which takes no condition on time.
+    pub is_drop_series: bool,
     pub sources: Vec<Measurement>,
     pub condition: Option<Expr>,
 }

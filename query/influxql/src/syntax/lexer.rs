@@ -161,7 +161,7 @@ fn prefix(text: &str, accepts: impl Fn(char) -> bool) -> &str {
 
 /// Reads the text between the `quote` at the start of `source` and the next unescaped one. Returns
 /// it with the number of bytes consumed.
-fn quoted(source: &str, quote: char) -> Result<(String, usize), String> {
+pub(super) fn quoted(source: &str, quote: char) -> Result<(String, usize), String> {
     let mut text = String::new();
     let mut chars = source.char_indices().skip(1);
     while let Some((offset, c)) = chars.next() {
@@ -180,6 +180,22 @@ fn quoted(source: &str, quote: char) -> Result<(String, usize), String> {
         }
     }
     Err(format!("missing closing {quote}"))
+}
+
+/// Fails if `token` is quoted and has a backslash that starts none of InfluxDB's escapes.
+pub(super) fn check_escapes(token: &str) -> Result<(), String> {
+    if !token.starts_with(['"', '\'']) {
+        return Ok(());
+    }
+    let mut chars = token.chars();
+    while chars.any(|c| c == '\\') {
+        if !matches!(chars.next(), Some('n' | '\\' | '"' | '\'')) {
+            return Err(format!(
+                r"invalid escape in {token:.40}: write a backslash as \\"
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn number(text: &str) -> Result<Token, String> {

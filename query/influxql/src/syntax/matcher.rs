@@ -25,7 +25,7 @@ enum Program {
 impl Pattern {
     /// Compiles the text between the slashes of a regex literal.
     pub(crate) fn new(text: &str) -> Result<Pattern, String> {
-        let text = with_ascii_classes(text);
+        let text = from_go_syntax(text);
         let program = Arc::new(match parse_literals(&text) {
             Some(literals) => Program::Literals(literals),
             None => Program::Regex(compile(&text)?),
@@ -71,8 +71,9 @@ fn compile(text: &str) -> Result<Regex, String> {
     })
 }
 
-/// Restricts `\w`, `\d`, `\s` and their negations to ASCII, as in InfluxDB.
-fn with_ascii_classes(text: &str) -> String {
+/// Translates from InfluxDB's syntax, in which `\w`, `\d`, `\s`, `\b` and their negations are ASCII
+/// only, and `\<`, `\>`, `&&` and `~~` are plain text.
+fn from_go_syntax(text: &str) -> String {
     let mut output = String::new();
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
@@ -84,6 +85,10 @@ fn with_ascii_classes(text: &str) -> String {
             Some('D') => output.push_str("[[:^digit:]]"),
             Some('s') => output.push_str("[[:space:]]"),
             Some('S') => output.push_str("[[:^space:]]"),
+            Some('b') => output.push_str(r"(?-u:\b)"),
+            Some('B') => output.push_str(r"(?-u:\B)"),
+            Some(bracket @ ('<' | '>')) => output.push(bracket),
+            None if c == '&' || c == '~' => output.extend(['\\', c]),
             _ => output.extend([c].into_iter().chain(escaped)),
         }
     }

@@ -8,6 +8,7 @@ mod delete;
 mod lexer;
 mod matcher;
 mod parser;
+mod predicate;
 mod select;
 mod value;
 
@@ -15,7 +16,7 @@ pub(crate) use self::ast::{
     Delete, Expr, Field, Fill, Measurement, Operator, Page, PolicyAction, Qualifier,
     RetentionPolicy, Select, Show, ShowKind, Sources, Statement,
 };
-pub(crate) use self::delete::parse_predicate;
 pub(crate) use self::matcher::Pattern;
 pub(crate) use self::parser::parse;
+pub(crate) use self::predicate::parse_predicate;
 pub(crate) use self::value::{Kind, Value};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::ast::{Measurement, Page, PolicyAction, RetentionPolicy, Show, ShowKind, Statement};
-use super::lexer::{Lexeme, Token, check_limit, tokenize};
+use super::lexer::{Lexeme, Token, check_escapes, check_limit, tokenize};
 use super::matcher::{NameMatcher, Pattern};
 use super::value::Value;
 
@@ -62,10 +62,7 @@ pub(super) struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    pub(super) fn new(
-        query: &'a str,
-        parameters: &BTreeMap<String, Value>,
-    ) -> Result<Parser<'a>, String> {
+    fn new(query: &'a str, parameters: &BTreeMap<String, Value>) -> Result<Parser<'a>, String> {
         Ok(Parser {
             query,
             lexemes: tokenize(query, parameters)?,
@@ -118,6 +115,14 @@ impl<'a> Parser<'a> {
         let line = 1 + before.matches('\n').count();
         let column = 1 + before.chars().rev().take_while(|c| *c != '\n').count();
         format!("found {found:.40}, expected {expected} at line {line}, char {column}")
+    }
+
+    /// Fails if a name or a string in the rest of the statement has an unknown escape. Only queries
+    /// may read `'web\1'` as `web1`.
+    pub(super) fn check_escapes(&self) -> Result<(), String> {
+        let rest = self.lexemes[self.position..].iter();
+        let mut statement = rest.take_while(|lexeme| !matches!(lexeme.token, Token::Symbol(";")));
+        statement.try_for_each(|lexeme| check_escapes(lexeme.text))
     }
 
     /// Consumes the next token if `convert` accepts it.
@@ -220,9 +225,12 @@ impl<'a> Parser<'a> {
             self.retention_policy(true)
         } else if self.accept("ALTER RETENTION POLICY") {
             self.retention_policy(false)
-        } else if self.accept("DELETE") || self.accept("DROP SERIES") {
-            self.delete()
+        } else if self.accept("DELETE") {
+            self.delete(false)
+        } else if self.accept("DROP SERIES") {
+            self.delete(true)
         } else if self.accept("DROP MEASUREMENT") {
+            self.check_escapes()?;
             let name = NameMatcher::listed([self.name()?]);
             Ok(Statement::DropMeasurement(Measurement::unqualified(name)))
         } else if self.accept("SHOW DATABASES") {
