@@ -17,6 +17,7 @@ import time
 COMMANDS = [
     "clippy --workspace --all-targets -- --deny warnings",
     "test --workspace --no-run",
+    "build --package alluvium --package bench",
     "test --manifest-path tests/dst/Cargo.toml --no-run --test seeds",
 ]
 KEEP_SECONDS = 24 * 3600
@@ -34,6 +35,12 @@ def used_hashes():
             message = json.loads(line)
             for path in [*message.get("filenames", []), message.get("out_dir", "")]:
                 hashes.update(UNIT_HASH.findall(path))
+
+            # Cargo names a binary by its hard link, which has no hash.
+            if executable := message.get("executable"):
+                for path in (pathlib.Path(executable).parent / "deps").glob("*"):
+                    if path.samefile(executable):
+                        hashes.update(UNIT_HASH.findall(path.name))
     return hashes
 
 
