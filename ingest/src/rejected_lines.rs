@@ -4,7 +4,7 @@
 //! devices keep making. Both the number of lines and their length are bounded, and nothing survives
 //! a restart.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use cluster::ErasedDevices;
@@ -21,8 +21,8 @@ pub struct RejectedLineRecord {
     pub time: Timestamp,
     /// The target database.
     pub database: Arc<str>,
-    /// The id of the database, if it existed. Distinguishes it from a later database of the same
-    /// name.
+    /// The id of the database, if the line was addressed to one that existed. Distinguishes it from
+    /// a later database of the same name.
     pub database_id: Option<DatabaseId>,
     /// The 1-based line number in the body.
     pub line_number: u64,
@@ -52,11 +52,13 @@ impl RejectedLineLog {
         }
     }
 
-    /// Removes the entries of `database` that name one of `devices`.
-    pub fn remove_devices(&self, database: &str, devices: &ErasedDevices) {
+    /// Removes the entries that name one of `devices`, except those of `other_databases`.
+    pub fn remove_devices(&self, devices: &ErasedDevices, other_databases: &BTreeSet<DatabaseId>) {
         self.rows.lock().retain(|row| {
-            let texts = [&row.line, &row.reason, &row.request_id];
-            *row.database != *database || !texts.iter().any(|text| devices.is_named_in(text))
+            let texts = [&*row.database, &*row.line, &*row.reason, &*row.request_id];
+            row.database_id
+                .is_some_and(|id| other_databases.contains(&id))
+                || !texts.iter().any(|text| devices.is_named_in(text))
         });
     }
 

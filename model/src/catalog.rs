@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
+use crate::dropped::DroppedObject;
 use crate::ids::{DatabaseId, TableId};
 use crate::schema::{SchemaError, TableSchema, validate_name};
-use crate::table_change::TableRetention;
 use crate::view::MaterializedView;
 
 /// The schema of one database.
@@ -29,19 +29,32 @@ pub struct DatabaseSchema {
     /// The names of the materialized views of all tables, which share the tables' namespace.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub view_names: BTreeSet<Arc<str>>,
+    /// The tables that were dropped and are not purged yet.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hidden_tables: BTreeMap<TableId, Arc<TableSchema>>,
 }
 
 impl DatabaseSchema {
-    /// Returns all materialized views, each with its source table.
+    /// Returns the tables that have rows in the shards: the visible ones, and then the hidden ones.
+    pub fn stored_tables(&self) -> impl Iterator<Item = &Arc<TableSchema>> {
+        self.tables.values().chain(self.hidden_tables.values())
+    }
+
+    /// Returns the visible materialized views, each with its source table.
     pub fn views(&self) -> impl Iterator<Item = (&Arc<TableSchema>, &Arc<MaterializedView>)> {
         let tables = self.tables.values();
-        tables.flat_map(|table| table.views.iter().map(move |view| (table, view)))
+        tables.flat_map(|table| table.visible_views().map(move |view| (table, view)))
     }
 
     /// Returns the materialized view with the given name, and its source table.
     pub fn view(&self, name: &str) -> Option<(&Arc<TableSchema>, &Arc<MaterializedView>)> {
         let name = self.view_names.get(name)?;
         self.views().find(|(_, view)| view.definition.name == *name)
+    }
+
+    /// Returns whether a visible table or view has this name.
+    pub fn has_name(&self, name: &str) -> bool {
+        self.tables.contains_key(name) || self.view_names.contains(name)
     }
 
     /// Checks the name of a table that is about to be created.
@@ -64,12 +77,13 @@ impl DatabaseSchema {
         }
     }
 
-    /// Returns the retention period of one of its tables in nanoseconds; `None` is unlimited.
+    /// Returns the retention period of one of its tables, or of the state table of a view, in
+    /// nanoseconds; `None` is unlimited.
     pub fn retention_of(&self, table: &TableSchema) -> Option<i64> {
-        match table.retention {
-            None => self.retention_ns,
-            Some(TableRetention::Unlimited) => None,
-            Some(TableRetention::Period(nanos)) => Some(nanos),
+        match (table.as_view(), table.retention) {
+            (Some((_, view)), _) => view.definition.retention_ns,
+            (None, Some(own)) => own.period_ns(),
+            (None, None) => self.retention_ns,
         }
     }
 }
@@ -122,6 +136,12 @@ pub struct Catalog {
     pub version: u64,
     /// Databases by name.
     pub databases: BTreeMap<Arc<str>, Arc<DatabaseSchema>>,
+    /// The databases that were dropped and are not purged yet.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hidden_databases: BTreeMap<DatabaseId, Arc<DatabaseSchema>>,
+    /// The changes that can be undone, by id. There is one for every hidden object.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub dropped: BTreeMap<u64, DroppedObject>,
     /// Id of the next table to be created. Ids only increase, so a dropped table can be
     /// distinguished from one that is newer than this catalog.
     pub next_table: u32,
@@ -132,18 +152,17 @@ pub struct Catalog {
 
 /// Maps table ids to database and table names. Built on first use; a clone starts empty.
 ///
-/// Code that mutates a catalog in place must reset it, because it also holds the state tables of
-/// materialized views. For other tables, hits are verified and misses fall back to a scan.
+/// Code that mutates a catalog in place must reset it, because it also holds hidden tables and the
+/// state tables of materialized views. For other tables, hits are verified and misses fall back to a scan.
 #[derive(Default)]
 pub struct TableIndex {
     names: OnceLock<HashMap<TableId, QualifiedName>>,
-    state_tables: OnceLock<BTreeMap<TableId, StateTable>>,
+    unnamed: OnceLock<BTreeMap<TableId, TableInDatabase>>,
 }
 
 /// A database name and a table name.
 type QualifiedName = (Arc<str>, Arc<str>);
-/// A database name and the state table of one of its views.
-type StateTable = (Arc<str>, Arc<TableSchema>);
+type TableInDatabase = (Arc<DatabaseSchema>, Arc<TableSchema>);
 
 impl Clone for TableIndex {
     fn clone(&self) -> TableIndex {
@@ -171,14 +190,36 @@ impl Catalog {
         self.databases.get(name)
     }
 
-    /// Returns whether the table existed and has been dropped. Returns false for a table that is
-    /// newer than this catalog.
+    /// Returns the databases that have rows in the shards: the visible ones, and then the hidden
+    /// ones.
+    pub fn stored_databases(&self) -> impl Iterator<Item = &Arc<DatabaseSchema>> {
+        (self.databases.values()).chain(self.hidden_databases.values())
+    }
+
+    /// Returns the visible or hidden database with the given id.
+    pub fn stored_database(&self, id: DatabaseId) -> Option<&Arc<DatabaseSchema>> {
+        self.stored_databases().find(|database| database.id == id)
+    }
+
+    /// Returns whether a table or view exists, and neither it nor its database has been dropped.
+    pub fn is_visible(&self, id: TableId) -> bool {
+        self.table(id).is_some_and(|(database, table)| {
+            let is_hidden = match table.as_view() {
+                Some((_, view)) => view.is_hidden,
+                None => database.hidden_tables.contains_key(&id),
+            };
+            !is_hidden && !self.hidden_databases.contains_key(&database.id)
+        })
+    }
+
+    /// Returns whether the table existed and has been purged, so that its rows must be removed.
+    /// Returns false for a hidden table, and for one that is newer than this catalog.
     pub fn is_dropped(&self, id: TableId) -> bool {
         id.0 < self.next_table && self.table(id).is_none()
     }
 
-    /// Returns the table with the given id, and its database. For the id of a materialized view,
-    /// returns its state table.
+    /// Returns the visible or hidden table with the given id, and its database. For the id of a
+    /// materialized view, returns its state table.
     pub fn table(&self, id: TableId) -> Option<(&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
         let names = self.index.names.get_or_init(|| {
             self.tables()
@@ -194,25 +235,28 @@ impl Catalog {
                 .map(|t| (database, t))
         });
         indexed
-            .or_else(|| self.state_table(id))
+            .or_else(|| self.unnamed_table(id))
             .or_else(|| self.tables().find(|(_, t)| t.id == id))
     }
 
-    fn state_table(&self, id: TableId) -> Option<(&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
-        let (database, table) = self.state_table_index().get(&id)?;
-        Some((self.databases.get(database)?, table))
-    }
-
-    fn state_table_index(&self) -> &BTreeMap<TableId, StateTable> {
-        self.index.state_tables.get_or_init(|| {
+    /// Returns a table that no name leads to: a hidden one, or the state table of a view.
+    fn unnamed_table(&self, id: TableId) -> Option<(&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
+        let index = self.index.unnamed.get_or_init(|| {
             let mut index = BTreeMap::new();
-            for (database, source) in self.tables() {
-                for view in &source.views {
-                    index.insert(view.id, (database.name.clone(), view.state_table(source)));
+            for database in self.stored_databases() {
+                let is_hidden = self.hidden_databases.contains_key(&database.id);
+                for table in database.stored_tables() {
+                    if is_hidden || database.hidden_tables.contains_key(&table.id) {
+                        index.insert(table.id, (database.clone(), table.clone()));
+                    }
+                    for view in &table.views {
+                        index.insert(view.id, (database.clone(), view.state_table(table)));
+                    }
                 }
             }
             index
-        })
+        });
+        index.get(&id).map(|(database, table)| (database, table))
     }
 
     fn tables(&self) -> impl Iterator<Item = (&Arc<DatabaseSchema>, &Arc<TableSchema>)> {
@@ -245,6 +289,7 @@ mod tests {
                 retention_ns: None,
                 options: Default::default(),
                 view_names: Default::default(),
+                hidden_tables: Default::default(),
                 tables,
             };
             (Arc::from(name), Arc::new(database))

@@ -13,6 +13,8 @@
 //! | [`table_change`] | [`TableChange`], the changes of `ALTER TABLE` |
 //! | [`catalog`] | [`DatabaseSchema`] and [`Catalog`] |
 //! | [`cutoffs`] | [`Cutoffs`], the retention cutoffs of databases and tables |
+//! | [`dropped`] | [`DroppedObject`], a drop or a shortened retention that can be undone |
+//! | [`period`] | The text form of retention periods |
 //! | [`view`] | Materialized views and the schema of their state |
 //! | [`escape`] | Escaping for programs that write line protocol |
 //! | [`keyed_hash`](mod@keyed_hash) | Flooding-resistant hash for in-memory hash tables |
@@ -22,10 +24,12 @@
 pub mod batch;
 pub mod catalog;
 pub mod cutoffs;
+pub mod dropped;
 pub mod error;
 pub mod escape;
 pub mod ids;
 pub mod keyed_hash;
+pub mod period;
 pub mod point;
 pub mod prefetch;
 pub mod schema;
@@ -34,7 +38,8 @@ pub mod view;
 
 pub use batch::{Bitmap, FieldColumn, PointBatch, Strings, Values};
 pub use catalog::{Catalog, DatabaseOption, DatabaseOptions, DatabaseSchema};
-pub use cutoffs::Cutoffs;
+pub use cutoffs::{Cutoffs, Expiries, Expiry};
+pub use dropped::{DroppedKind, DroppedObject, UndoWindow};
 pub use error::{DecodeError, ErrorKind};
 pub use ids::{ColumnId, DatabaseId, Epoch, LogIndex, NodeId, ReplicaId, ShardId, TableId, Term};
 pub use keyed_hash::keyed_hash;

@@ -222,7 +222,7 @@ pub enum SchemaError {
     /// The total size of all table and column definitions has reached its limit.
     #[error(
         "the tables and columns of all databases would take more than {limit} bytes (limit \
-         max_schema_bytes, fixed)"
+         max_schema_bytes, fixed); tables in system.dropped count until they are purged"
     )]
     SchemaTooLarge {
         /// The limit.
@@ -246,6 +246,21 @@ pub enum SchemaError {
         table: Arc<str>,
         /// View name.
         view: Arc<str>,
+    },
+    /// The number of changes that can be undone has reached its limit.
+    #[error(
+        "more than {limit} drops would await their purge (limit max_dropped_objects, fixed): \
+         append PURGE to the statement, or purge an entry of system.dropped"
+    )]
+    TooManyDroppedObjects {
+        /// The limit.
+        limit: usize,
+    },
+    /// A dropped object cannot be brought back or purged.
+    #[error("{reason}")]
+    CannotUndo {
+        /// The obstacle and its remedy.
+        reason: String,
     },
     /// A materialized view cannot be created.
     #[error("cannot create materialized view '{view}': {reason}")]
@@ -419,6 +434,12 @@ impl TableSchema {
         self.columns
             .iter()
             .filter(|c| matches!(c.kind, ColumnKind::Field(_)))
+    }
+
+    /// Returns whether a column may have been dropped. Only then can a row be null in every field.
+    pub fn has_dropped_columns(&self) -> bool {
+        // Ids start at 1 and are never reused.
+        usize::from(self.next_column) > self.columns.len() + 1
     }
 
     /// Returns a copy of the schema with all tags but only the fields selected by `keep`, for rows
@@ -608,6 +629,16 @@ pub fn bucket_database(bucket: &str) -> &str {
     match bucket.rsplit_once('/') {
         Some((database, policy)) if !database.is_empty() && is_default_policy(policy) => database,
         _ => bucket,
+    }
+}
+
+/// Quotes an SQL identifier unless it is a plain lowercase word.
+pub fn sql_name(name: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    if name.chars().all(is_plain) && !name.starts_with(|c: char| c.is_ascii_digit()) {
+        name.to_owned()
+    } else {
+        format!("\"{}\"", name.replace('"', "\"\""))
     }
 }
 

@@ -19,6 +19,21 @@ pub enum TableRetention {
     Period(i64),
 }
 
+impl TableRetention {
+    /// Converts a period in nanoseconds, where `None` is unlimited.
+    pub fn from_period(period_ns: Option<i64>) -> TableRetention {
+        period_ns.map_or(TableRetention::Unlimited, TableRetention::Period)
+    }
+
+    /// Returns the period in nanoseconds, or `None` if it is unlimited.
+    pub fn period_ns(self) -> Option<i64> {
+        match self {
+            TableRetention::Unlimited => None,
+            TableRetention::Period(nanos) => Some(nanos),
+        }
+    }
+}
+
 /// One change to a table. Applying it a second time has no further effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TableChange {
@@ -30,8 +45,6 @@ pub enum TableChange {
     Rename(Arc<str>),
     /// Changes an integer field to float. Values beyond 2^53 are rounded.
     Widen(ColumnId),
-    /// Sets the retention period. `None` returns to that of the database.
-    Retention(Option<TableRetention>),
 }
 
 impl TableSchema {
@@ -57,10 +70,6 @@ impl TableSchema {
                 table.name = name.clone();
                 Ok(())
             }
-            TableChange::Retention(retention) => {
-                table.retention = *retention;
-                Ok(())
-            }
         };
         changed.map_err(|reason| SchemaError::CannotAlter {
             table: self.name.clone(),
@@ -71,12 +80,15 @@ impl TableSchema {
             return Ok(None);
         }
 
-        table.version += 1;
-        if !matches!(change, TableChange::Retention(_)) {
-            table.min_version = table.version;
-        }
+        table.fence_earlier_versions();
         table.index_names();
         Ok(Some(table))
+    }
+
+    /// Starts a new version, and makes all earlier ones invalid for reads and writes.
+    pub fn fence_earlier_versions(&mut self) {
+        self.version += 1;
+        self.min_version = self.version;
     }
 
     fn index_of(&self, id: ColumnId) -> Result<usize, String> {
@@ -94,6 +106,7 @@ impl TableSchema {
                 self.columns[index].name, view.definition.name
             ));
         }
+        self.drop_hidden_aggregates(id);
         let column = self.columns.remove(index);
         if let ColumnKind::Tag { .. } = column.kind {
             return Err(format!(

@@ -171,6 +171,9 @@ pub struct MaterializedView {
     pub definition: ViewDefinition,
     /// The fields of the state table.
     pub states: Vec<StateColumn>,
+    /// Whether the view was dropped and is not purged yet. Shards still maintain it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_hidden: bool,
 }
 
 impl MaterializedView {
@@ -218,6 +221,18 @@ impl TableSchema {
         Some((source, source.views.iter().find(|view| view.id == self.id)?))
     }
 
+    /// Returns the views that have not been dropped.
+    pub fn visible_views(&self) -> impl Iterator<Item = &Arc<MaterializedView>> {
+        self.views.iter().filter(|view| !view.is_hidden)
+    }
+
+    /// Returns the view with the given id for a change, and starts a new version of the schema.
+    pub fn view_mut(&mut self, id: TableId) -> Option<&mut MaterializedView> {
+        let view = self.views.iter_mut().find(|view| view.id == id)?;
+        self.version += 1;
+        Some(Arc::make_mut(view))
+    }
+
     /// Adds a view whose state table has the id `id`. The caller checks that the name is free.
     ///
     /// # Errors
@@ -231,7 +246,7 @@ impl TableSchema {
             reason,
         };
 
-        if self.views.len() >= MAX_VIEWS_PER_TABLE {
+        if self.visible_views().count() >= MAX_VIEWS_PER_TABLE {
             return Err(invalid(format!(
                 "table '{}' already has {MAX_VIEWS_PER_TABLE} views; drop one first",
                 self.name
@@ -278,14 +293,25 @@ impl TableSchema {
             id,
             definition,
             states,
+            is_hidden: false,
         }));
         self.version += 1;
         Ok(())
     }
 
-    /// Returns a view that aggregates `field`, if there is one.
+    /// Removes the columns that aggregate `field` from the hidden views.
+    pub(crate) fn drop_hidden_aggregates(&mut self, field: ColumnId) {
+        let uses_field = |output: &ViewOutput| matches!(output, ViewOutput::Aggregate(aggregate) if aggregate.field == Some(field));
+        for view in self.views.iter_mut().filter(|view| view.is_hidden) {
+            let view = Arc::make_mut(view);
+            view.states.retain(|state| state.field != Some(field));
+            (view.definition.columns).retain(|(_, output)| !uses_field(output));
+        }
+    }
+
+    /// Returns a visible view that aggregates `field`, if there is one.
     pub fn view_using(&self, field: ColumnId) -> Option<&Arc<MaterializedView>> {
-        let mut views = self.views.iter();
+        let mut views = self.visible_views();
         views.find(|view| view.states.iter().any(|state| state.field == Some(field)))
     }
 }

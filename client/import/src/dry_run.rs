@@ -113,6 +113,7 @@ fn get_or_create<'a>(
             retention_ns: None,
             options: Default::default(),
             view_names: Default::default(),
+            hidden_tables: Default::default(),
             tables: BTreeMap::new(),
         })
     })

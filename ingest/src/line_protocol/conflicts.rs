@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use hashbrown::HashSet;
-use model::schema::{Alteration, LargeValue, NewColumn, TIME_COLUMN};
+use model::schema::{Alteration, LargeValue, NewColumn, TIME_COLUMN, sql_name};
 use model::{Column, ColumnKind, ColumnType, TableSchema};
 
 use super::line_error::{LineError, RejectionKind, validate_name};
@@ -253,15 +253,5 @@ fn name_collision(name: &str, generated: &str) -> LineError {
     LineError {
         depends_on_schema: true,
         ..LineError::parse(reason)
-    }
-}
-
-/// Quotes an SQL identifier unless it is a plain lowercase word.
-fn sql_name(name: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-    if name.chars().all(is_plain) && !name.starts_with(|c: char| c.is_ascii_digit()) {
-        name.to_owned()
-    } else {
-        format!("\"{}\"", name.replace('"', "\"\""))
     }
 }

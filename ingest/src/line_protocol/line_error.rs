@@ -74,9 +74,11 @@ impl From<SchemaError> for LineError {
             SchemaError::TooManyColumns { .. }
             | SchemaError::TooManyTables { .. }
             | SchemaError::TooManyDatabases { .. }
+            | SchemaError::TooManyDroppedObjects { .. }
             | SchemaError::SchemaTooLarge { .. } => RejectionKind::Limit,
             SchemaError::InvalidName { .. }
             | SchemaError::InvalidView { .. }
+            | SchemaError::CannotUndo { .. }
             | SchemaError::HasView { .. } => RejectionKind::Parse,
         };
         LineError {

@@ -5,7 +5,8 @@
 
 use model::batch::MAX_ROWS;
 use model::point::write_key_component;
-use model::{Timestamp, keyed_hash, routing_hash};
+use model::schema::sql_name;
+use model::{TableSchema, Timestamp, keyed_hash, routing_hash};
 
 use super::column_builder::Cell;
 use super::line_error::{LineError, RejectionKind};
@@ -59,20 +60,12 @@ impl Parser {
                 schema.tables.get(name).map(|table| &**table)
             });
         if let Some(cutoff) = options.cutoff_of(table).filter(|cutoff| time < *cutoff) {
-            let owner = table
-                .and_then(|table| table.retention)
-                .map_or("database", |_| "table");
             if self.record.time.is_none() {
                 self.body_error.get_or_insert(Error::ClockBehind);
             }
-            let reason = format!(
-                "point is outside the retention period of its {owner}: data before {} (ns since \
-                 the Unix epoch) has expired",
-                cutoff.0
-            );
             return Err(LineError {
                 kind: RejectionKind::Retention,
-                reason,
+                reason: describe_expiry(time, cutoff, table, options),
                 depends_on_schema: true,
             });
         }
@@ -333,4 +326,41 @@ impl Parser {
         self.finish_batches();
         self.batch_epoch += 1;
     }
+}
+
+/// Explains why a point of `table` at `time`, which is before `cutoff`, is rejected.
+#[cold]
+fn describe_expiry(
+    time: Timestamp,
+    cutoff: Timestamp,
+    table: Option<&TableSchema>,
+    options: &ParseOptions<'_>,
+) -> String {
+    let cutoff = cutoff.0;
+    let age = options.arrival.0.saturating_sub(time.0);
+    if let (Some(database), Some(table)) = (options.schema, table)
+        && let Some(view) = table.visible_views().chain(&table.views).next()
+        && database
+            .retention_of(table)
+            .is_none_or(|period| age <= period)
+    {
+        let name = &view.definition.name;
+        let remedy = if view.is_hidden {
+            "purge the view with PURGE DROPPED and its id in system.dropped".to_owned()
+        } else {
+            format!("run DROP MATERIALIZED VIEW {} PURGE", sql_name(name))
+        };
+        return format!(
+            "point is in a frozen bucket of the materialized view '{name}', whose rows before \
+             {cutoff} (ns since the Unix epoch) were removed by an earlier retention: write it to \
+             another table, or {remedy}, which loses the view's history"
+        );
+    }
+
+    let has_own = table.is_some_and(|table| table.retention.is_some());
+    let owner = if has_own { "table" } else { "database" };
+    format!(
+        "point is outside the retention period of its {owner}: data before {cutoff} (ns since the \
+         Unix epoch) has expired"
+    )
 }

@@ -58,6 +58,7 @@ impl TestDatabase {
             retention_ns: None,
             options: Default::default(),
             view_names: Default::default(),
+            hidden_tables: Default::default(),
             tables: BTreeMap::new(),
         });
         for (name, columns) in changes {

@@ -120,6 +120,7 @@ impl Ingest {
             retention_ns: None,
             options: Default::default(),
             view_names: Default::default(),
+            hidden_tables: Default::default(),
             tables: BTreeMap::new(),
         };
 
@@ -220,6 +221,7 @@ mod tests {
                 retention_ns: None,
                 options: Default::default(),
                 view_names: Default::default(),
+                hidden_tables: Default::default(),
                 tables: BTreeMap::new(),
             })
         };

@@ -1,10 +1,11 @@
 //! The write service of a node: its options, state and accessors.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use cluster::{Clock, Cluster, ErasedDevices, ErasureListener};
-use model::Timestamp;
+use model::{DatabaseId, Timestamp};
 
 use super::coalesce::WriteCoalescer;
 use super::request::WriteSummary;
@@ -50,8 +51,12 @@ pub struct Ingest {
 }
 
 impl ErasureListener for Ingest {
-    fn forget_devices(&self, database: &str, devices: &Arc<ErasedDevices>) {
-        self.rejected_log.remove_devices(database, devices);
+    fn forget_devices(&self, databases: &BTreeSet<DatabaseId>, devices: &Arc<ErasedDevices>) {
+        // A line that belongs to no database may have been meant for one of `databases`.
+        let catalog = self.cluster.catalog();
+        let stored = catalog.stored_databases().map(|database| database.id);
+        let others = stored.filter(|id| !databases.contains(id)).collect();
+        self.rejected_log.remove_devices(devices, &others);
         self.parsers.clear();
     }
 }
@@ -139,32 +144,60 @@ impl Ingest {
         reason: &str,
         request_id: &str,
     ) {
+        let summary = self.reject_body(body, reason);
+        self.record_rejected_lines(database, &summary, request_id);
+    }
+
+    /// Like [`record_rejected_body`](Ingest::record_rejected_body), for a body that names no
+    /// database. It is listed under `listed_under`, and an erasure in any database covers it.
+    pub fn record_unroutable_body(
+        &self,
+        listed_under: &str,
+        body: &[u8],
+        reason: &str,
+        request_id: &str,
+    ) {
+        let summary = self.reject_body(body, reason);
+        self.log_rejected_lines(listed_under, None, &summary, request_id);
+    }
+
+    /// Counts `body` as one line, and returns the summary that rejects it.
+    fn reject_body(&self, body: &[u8], reason: &str) -> WriteSummary {
+        self.metrics.lines.inc();
         let line = RejectedLine {
             line_number: 1,
             original_line: reported_text(body),
             reason: reason.to_owned(),
             kind: RejectionKind::Parse,
         };
-        let summary = WriteSummary {
+        WriteSummary {
             arrived_at: self.now(),
             lines: 1,
             rejected_count: 1,
             rejected: vec![line],
             stored: false,
-        };
-        self.metrics.lines.inc();
-        self.record_rejected_lines(database, &summary, request_id);
+        }
     }
 
     /// Counts the rejected lines of a write and adds them to
     /// [`rejected_lines`](Ingest::rejected_lines).
     pub fn record_rejected_lines(&self, database: &str, summary: &WriteSummary, request_id: &str) {
-        self.metrics.rejected_lines.inc_by(summary.rejected_count);
         let database_id = self
             .cluster
             .catalog()
             .database(database)
             .map(|database| database.id);
+        self.log_rejected_lines(database, database_id, summary, request_id);
+    }
+
+    fn log_rejected_lines(
+        &self,
+        database: &str,
+        database_id: Option<DatabaseId>,
+        summary: &WriteSummary,
+        request_id: &str,
+    ) {
+        self.metrics.rejected_lines.inc_by(summary.rejected_count);
         let database: Arc<str> = database.into();
         self.rejected_log
             .record(summary.rejected.iter().map(|line| RejectedLineRecord {

@@ -184,6 +184,7 @@ mod tests {
             retention_ns: None,
             options: Default::default(),
             view_names: Default::default(),
+            hidden_tables: Default::default(),
             tables: BTreeMap::new(),
         })
     }

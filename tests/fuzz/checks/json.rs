@@ -68,6 +68,7 @@ fn decode(body: &[u8]) -> (ParsedBody, TableSchema) {
             retention_ns: None,
             options: Default::default(),
             view_names: Default::default(),
+            hidden_tables: Default::default(),
             tables: BTreeMap::from([(table.name.clone(), Arc::new(table.clone()))]),
         });
         let options = ParseOptions {

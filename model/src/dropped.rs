@@ -1,0 +1,123 @@
+//! Drops and shortened retentions that can still be undone (decision 0045).
+//!
+//! A dropped object stays in the [`Catalog`], where a lookup by id finds it and a lookup by name does
+//! not. Shards therefore keep flushing, compacting and tiering its rows until it is purged.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::{Catalog, DatabaseSchema};
+use crate::ids::{DatabaseId, TableId};
+use crate::point::Timestamp;
+use crate::schema::{MAX_NAME_BYTES, sql_name};
+use crate::table_change::TableRetention;
+
+/// Maximum number of drops and shortened retentions that can be undone at one time.
+pub const MAX_DROPPED_OBJECTS: usize = 20_000;
+
+/// The period in which a change can be undone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndoWindow {
+    /// The time of the change.
+    pub dropped_at: Timestamp,
+    /// The time at which its rows are removed.
+    pub purge_at: Timestamp,
+}
+
+/// The kind of a [`DroppedObject`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DroppedKind {
+    /// A database with all its tables and views.
+    Database,
+    /// A table.
+    Table,
+    /// A materialized view.
+    View,
+    /// The rows that a shortened retention hides.
+    Retention {
+        /// The earlier setting. For a table, `None` is that of its database.
+        previous: Option<TableRetention>,
+        /// The period that was in effect, in nanoseconds; `None` is unlimited.
+        period_ns: Option<i64>,
+    },
+}
+
+impl DroppedKind {
+    /// Returns the name in `system.dropped` and in messages.
+    pub fn name(self) -> &'static str {
+        match self {
+            DroppedKind::Database => "database",
+            DroppedKind::Table => "table",
+            DroppedKind::View => "view",
+            DroppedKind::Retention { .. } => "retention",
+        }
+    }
+
+    /// Returns whether this is a shortened retention.
+    pub fn is_retention(self) -> bool {
+        matches!(self, DroppedKind::Retention { .. })
+    }
+}
+
+/// A drop or a shortened retention whose rows are hidden and not yet removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DroppedObject {
+    /// The id by which statements refer to it. Never reused.
+    pub id: u64,
+    /// The kind.
+    pub kind: DroppedKind,
+    /// The database, or the one that contains `table`.
+    pub database: DatabaseId,
+    /// The table or view; `None` if the change concerns the whole database.
+    pub table: Option<TableId>,
+    /// The period in which it can be undone.
+    pub window: UndoWindow,
+}
+
+impl DroppedObject {
+    /// Returns the object's database and its own name. `None` if `catalog` does not have it.
+    pub fn resolve<'a>(
+        &self,
+        catalog: &'a Catalog,
+    ) -> Option<(&'a Arc<DatabaseSchema>, &'a Arc<str>)> {
+        match self.table {
+            Some(id) => (catalog.table(id)).map(|(database, table)| (database, &table.name)),
+            None => {
+                (catalog.stored_database(self.database)).map(|database| (database, &database.name))
+            }
+        }
+    }
+
+    /// Returns whether a visible object has the `name` under which this one would come back.
+    pub fn is_name_taken(&self, catalog: &Catalog, name: &str) -> bool {
+        match self.kind {
+            DroppedKind::Database => catalog.databases.contains_key(name),
+            DroppedKind::Table | DroppedKind::View => {
+                (catalog.stored_database(self.database)).is_some_and(|d| d.has_name(name))
+            }
+            DroppedKind::Retention { .. } => false,
+        }
+    }
+
+    /// Returns the statement that undoes the change. If the object's name is in use, the statement
+    /// gives it a free one.
+    pub fn undo_statement(&self, catalog: &Catalog) -> String {
+        let id = self.id;
+        let name = self.resolve(catalog).map(|(_, name)| name);
+        let Some(name) = name.filter(|name| self.is_name_taken(catalog, name)) else {
+            return format!("UNDROP {id}");
+        };
+
+        // Leave room for the suffix.
+        let stem = &name[..name.floor_char_boundary(MAX_NAME_BYTES - 32)];
+        let mut free = format!("{stem}_restored");
+        for number in 2.. {
+            if !self.is_name_taken(catalog, &free) {
+                break;
+            }
+            free = format!("{stem}_restored_{number}");
+        }
+        format!("UNDROP {id} AS {}", sql_name(&free))
+    }
+}
