@@ -71,6 +71,20 @@ pub enum Error {
         /// The store's error message.
         reason: String,
     },
+    /// An object is missing or corrupt in a store that is reachable. No replica has another copy.
+    #[error(
+        "lost object {object}: {reason}; put it back from a backup, or accept the loss by deleting \
+         the rows of its table WHERE {condition} ('alluvium cluster status' prints the DELETE \
+         statement)"
+    )]
+    ObjectLost {
+        /// The object's URL.
+        object: String,
+        /// The check that failed.
+        reason: String,
+        /// The [SQL condition](crate::manifest::FileMeta::time_condition) for its rows.
+        condition: String,
+    },
     /// A file has a format version that this binary does not support.
     #[error("unsupported format in {}: found version {found}, this binary supports up to \
          {supported}; upgrade alluvium", path.display())]

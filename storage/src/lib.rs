@@ -68,11 +68,12 @@ pub use log_entry::{ApplyOutcome, Entry, ShardWrite};
 pub use manifest::SplitChild;
 pub use scan::{FieldFilter, ReadView, ScanColumn, ScanRequest, Statistic, TagFilter};
 pub use shard::{
-    CatchUpResult, FileReceiver, FileSender, LocalSize, Scrubber, Shard, ShardOptions, ShardStats,
+    CatchUpResult, FileReceiver, FileSender, LocalSize, LostFile, Scrubber, Shard, ShardOptions,
+    ShardStats,
 };
 pub use snapshot::Snapshot;
 pub use sst::is_catching_decode_panics;
-pub use tombstone::{Condition, Delete, DeletePredicate};
+pub use tombstone::{Condition, Delete, DeletePredicate, DeleteScope};
 
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;

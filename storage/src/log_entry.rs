@@ -6,8 +6,8 @@
 //! entry       = | format u8 = 1 | kind u8 | body |               all integers little-endian
 //! kind          1 write, 2 seal, 3 manifest, 4 retention, 6 delete, 8 split, 9 split done,
 //!               10 range, 11 compressed manifest, 12 chunk, 13 drop tables,
-//!               14 table retention, 15 schema fence;
-//!               5 and 7 are unused
+//!               15 schema fences;
+//!               5, 7 and 14 are unused
 //! write       = | count u32 | shard_write … |
 //! chunk       = | index u32 | count u32 | shard_write |          see WriteChunk
 //! shard_write = | producer_id u128 | sequence u64 | arrived_at i64 | range_version u64 |
@@ -16,9 +16,10 @@
 //! seal        = empty
 //! manifest    = | ManifestEdit as JSON |                         up to 8 MiB of JSON
 //! compressed  = | JSON length u32 | zstd-compressed JSON |       above 8 MiB
-//! retention   = | database u32 | cutoff i64 |
-//! table retention = | count u32 | (database u32 | table u32, or 2^32 - 1 | cutoff i64) … |
-//! schema fence = | table u32 | version u32 |
+//! retention   = | count u32 | expiry … |
+//! expiry      = | database u32 | table u32, or 2^32 - 1 | generation u64 | hidden before i64 |
+//!               | removed before i64 |
+//! schema fences = | count u32 | (table u32 | version u32) … |
 //! delete      = | Delete as JSON |                               see tombstone
 //! drop tables = | count u32 | table u32 … |
 //! split       = | child u32 | start u64 | at u64 | last u64 | version u64 |   see hash_range
@@ -31,7 +32,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::schema::MAX_TABLES_PER_DATABASE;
-use model::{Cutoffs, DatabaseId, DecodeError, Epoch, PointBatch, ShardId, TableId, Timestamp};
+use model::{
+    DatabaseId, DecodeError, Epoch, Expiries, Expiry, PointBatch, ShardId, TableId, Timestamp,
+};
 
 use crate::codec::reader::ByteReader;
 use crate::hash_range::{HashRange, Split};
@@ -52,22 +55,11 @@ pub enum Entry {
     Seal,
     /// Adds and removes live files (docs/design/guarantees.md#4).
     Manifest(ManifestEdit),
-    /// Expires a database's rows that are older than the retention cutoff.
-    Retention {
-        /// The database.
-        database: DatabaseId,
-        /// The oldest timestamp that is retained.
-        cutoff: Timestamp,
-    },
-    /// Like [`Entry::Retention`], for a database in which some tables have their own cutoffs.
-    TableRetention(Cutoffs),
-    /// Rejects later writes to a table, and reads of it, that use an older schema version.
-    SchemaFence {
-        /// The table.
-        table: TableId,
-        /// The oldest valid version.
-        version: u32,
-    },
+    /// Sets the retention cutoffs of one database and its tables, unless they are outdated.
+    Retention(Expiries),
+    /// Rejects later writes to these tables, and reads of them, that use a schema version below the
+    /// given one. [`Entry::schema_fences`] limits the number of tables per entry.
+    SchemaFences(Vec<(TableId, u32)>),
     /// Deletes the matching rows that were written before this entry. Seals the active memtable on
     /// every replica.
     Delete(Delete),
@@ -174,13 +166,12 @@ const RANGE: u8 = 10;
 const COMPRESSED_MANIFEST: u8 = 11;
 const CHUNK: u8 = 12;
 const DROP_TABLES: u8 = 13;
-const TABLE_RETENTION: u8 = 14;
-const SCHEMA_FENCE: u8 = 15;
+const SCHEMA_FENCES: u8 = 15;
 /// The table id of a cutoff that belongs to a whole database.
 const NO_TABLE: u32 = u32::MAX;
 
-/// Maximum number of tables dropped by one entry: an entire database, in 40 KB.
-const MAX_TABLES_PER_DROP: usize = MAX_TABLES_PER_DATABASE;
+/// Maximum number of tables that one entry drops or fences: an entire database.
+const MAX_TABLES_PER_ENTRY: usize = MAX_TABLES_PER_DATABASE;
 
 /// JSON size above which a manifest edit is compressed. A flush of many tables must fit in one WAL
 /// record.
@@ -223,7 +214,7 @@ impl Entry {
     /// synchronous commit.
     pub fn drop_tables(tables: &[TableId]) -> Vec<Entry> {
         tables
-            .chunks(MAX_TABLES_PER_DROP)
+            .chunks(MAX_TABLES_PER_ENTRY)
             .map(|tables| Entry::DropTables(tables.to_vec()))
             .collect()
     }
@@ -273,24 +264,24 @@ impl Entry {
                     );
                 }
             }
-            Entry::Retention { database, cutoff } => {
+            Entry::Retention(expiries) => {
                 out.push(RETENTION);
-                out.extend_from_slice(&database.0.to_le_bytes());
-                out.extend_from_slice(&cutoff.0.to_le_bytes());
-            }
-            Entry::TableRetention(cutoffs) => {
-                out.push(TABLE_RETENTION);
-                out.extend_from_slice(&(cutoffs.iter().count() as u32).to_le_bytes());
-                for (database, table, cutoff) in cutoffs.iter() {
+                out.extend_from_slice(&(expiries.iter().count() as u32).to_le_bytes());
+                for (database, table, expiry) in expiries.iter() {
                     out.extend_from_slice(&database.0.to_le_bytes());
                     out.extend_from_slice(&table.map_or(NO_TABLE, |id| id.0).to_le_bytes());
-                    out.extend_from_slice(&cutoff.0.to_le_bytes());
+                    out.extend_from_slice(&expiry.generation.to_le_bytes());
+                    out.extend_from_slice(&expiry.hidden_before.0.to_le_bytes());
+                    out.extend_from_slice(&expiry.removed_before.0.to_le_bytes());
                 }
             }
-            Entry::SchemaFence { table, version } => {
-                out.push(SCHEMA_FENCE);
-                out.extend_from_slice(&table.0.to_le_bytes());
-                out.extend_from_slice(&version.to_le_bytes());
+            Entry::SchemaFences(fences) => {
+                out.push(SCHEMA_FENCES);
+                out.extend_from_slice(&(fences.len() as u32).to_le_bytes());
+                for (table, version) in fences {
+                    out.extend_from_slice(&table.0.to_le_bytes());
+                    out.extend_from_slice(&version.to_le_bytes());
+                }
             }
             Entry::DropTables(tables) => {
                 out.push(DROP_TABLES);
@@ -319,15 +310,12 @@ impl Entry {
         }
     }
 
-    /// Returns the entry that applies one of [`Cutoffs::updates_for`].
-    pub fn retention(update: Cutoffs) -> Entry {
-        let first = update.iter().next();
-        match first {
-            Some((database, _, cutoff)) if !update.has_tables() => {
-                Entry::Retention { database, cutoff }
-            }
-            _ => Entry::TableRetention(update),
-        }
+    /// Returns the entries that raise these fences.
+    pub fn schema_fences(fences: &[(TableId, u32)]) -> Vec<Entry> {
+        let chunks = fences.chunks(MAX_TABLES_PER_ENTRY);
+        chunks
+            .map(|fences| Entry::SchemaFences(fences.to_vec()))
+            .collect()
     }
 
     /// Returns whether this entry discards the buffered [chunks](WriteChunk) of an incomplete
@@ -338,7 +326,7 @@ impl Entry {
             Entry::Seal
                 | Entry::Delete(_)
                 | Entry::DropTables(_)
-                | Entry::SchemaFence { .. }
+                | Entry::SchemaFences(_)
                 | Entry::Split(_)
                 | Entry::Range(_)
         )
@@ -371,15 +359,8 @@ impl Entry {
                 let json = decompress_edit(&mut reader)?;
                 return decode_edit(&json, reader.offset);
             }
-            RETENTION => Entry::Retention {
-                database: DatabaseId(u32::from_le_bytes(reader.take("database")?)),
-                cutoff: Timestamp(i64::from_le_bytes(reader.take("cutoff")?)),
-            },
-            TABLE_RETENTION => Entry::TableRetention(decode_cutoffs(&mut reader)?),
-            SCHEMA_FENCE => Entry::SchemaFence {
-                table: TableId(u32::from_le_bytes(reader.take("table")?)),
-                version: u32::from_le_bytes(reader.take("schema version")?),
-            },
+            RETENTION => Entry::Retention(decode_expiries(&mut reader)?),
+            SCHEMA_FENCES => Entry::SchemaFences(decode_fences(&mut reader)?),
             DROP_TABLES => {
                 let count = u32::from_le_bytes(reader.take("tables")?);
                 Entry::DropTables(decode_tables(&mut reader, count)?)
@@ -412,19 +393,32 @@ impl Entry {
     }
 }
 
-fn decode_cutoffs(reader: &mut ByteReader<'_>) -> Result<Cutoffs, DecodeError> {
-    let mut cutoffs = Cutoffs::default();
+fn decode_expiries(reader: &mut ByteReader<'_>) -> Result<Expiries, DecodeError> {
+    let mut expiries = Expiries::default();
     for _ in 0..u32::from_le_bytes(reader.take("cutoffs")?) {
         let database = DatabaseId(u32::from_le_bytes(reader.take("database")?));
         let table = u32::from_le_bytes(reader.take("table")?);
-        let cutoff = Timestamp(i64::from_le_bytes(reader.take("cutoff")?));
-        cutoffs.advance(
+        let expiry = Expiry {
+            generation: u64::from_le_bytes(reader.take("generation")?),
+            hidden_before: Timestamp(i64::from_le_bytes(reader.take("cutoff")?)),
+            removed_before: Timestamp(i64::from_le_bytes(reader.take("cutoff")?)),
+        };
+        expiries.advance(
             database,
             (table != NO_TABLE).then_some(TableId(table)),
-            cutoff,
+            expiry,
         );
     }
-    Ok(cutoffs)
+    Ok(expiries)
+}
+
+fn decode_fences(reader: &mut ByteReader<'_>) -> Result<Vec<(TableId, u32)>, DecodeError> {
+    let mut fences = Vec::new();
+    for _ in 0..u32::from_le_bytes(reader.take("fences")?) {
+        let table = TableId(u32::from_le_bytes(reader.take("table")?));
+        fences.push((table, u32::from_le_bytes(reader.take("schema version")?)));
+    }
+    Ok(fences)
 }
 
 /// Parses the JSON of a manifest edit. `offset` is its position in the entry, for errors.
@@ -652,28 +646,27 @@ mod tests {
             Entry::Seal,
             Entry::Manifest(edit),
             Entry::Manifest(rebuild),
-            Entry::Retention {
-                database: DatabaseId(1),
-                cutoff: Timestamp(-2),
-            },
             Entry::DropTables(vec![TableId(3)]),
             Entry::DropTables(vec![TableId(3), TableId(5)]),
             Entry::Split(split()),
             Entry::SplitDone { child: ShardId(9) },
-            Entry::SchemaFence {
-                table: TableId(3),
-                version: 7,
-            },
-            Entry::retention({
-                let mut cutoffs = Cutoffs::for_database(DatabaseId(1), Timestamp(5));
-                cutoffs.advance(DatabaseId(1), Some(TableId(3)), Timestamp(-2));
-                cutoffs
+            Entry::SchemaFences(vec![(TableId(3), 7), (TableId(4), 1)]),
+            Entry::Retention({
+                let mut expiries = Expiries::for_database(DatabaseId(1), Expiry::NONE);
+                let shortened = Expiry {
+                    generation: 9,
+                    hidden_before: Timestamp(5),
+                    removed_before: Timestamp(-2),
+                };
+                expiries.advance(DatabaseId(1), Some(TableId(3)), shortened);
+                expiries
             }),
             Entry::Range(split().upper()),
             Entry::Delete(Delete {
                 id: u128::MAX,
                 arrived_at: Timestamp(-1),
                 range_version: Epoch(2),
+                scope: crate::DeleteScope::AllRows,
                 predicates: vec![crate::DeletePredicate {
                     database: DatabaseId(1),
                     table: Some(TableId(2)),
@@ -792,11 +785,11 @@ mod tests {
 
         assert_eq!(hex(&Entry::Seal), "0102");
         assert_eq!(
-            hex(&Entry::Retention {
-                database: DatabaseId(1),
-                cutoff: Timestamp(-2)
-            }),
-            "010401000000feffffffffffffff"
+            hex(&Entry::Retention(Expiries::for_database(
+                DatabaseId(1),
+                Expiry::at(Timestamp(-2))
+            ))),
+            "01040100000001000000ffffffff0000000000000000fefffffffffffffffeffffffffffffff"
         );
         assert_eq!(
             hex(&Entry::DropTables(vec![TableId(3), TableId(5)])),

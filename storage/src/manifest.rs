@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::{Cutoffs, DatabaseId, Epoch, LogIndex, ReplicaId, ShardId, TableId, Term, Timestamp};
+use model::{DatabaseId, Epoch, Expiries, LogIndex, ReplicaId, ShardId, TableId, Term, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::frame::{self, HEADER_BYTES};
@@ -32,7 +32,7 @@ use crate::manifest_log;
 use crate::materialized::{ViewRefresh, ViewSpec, Views};
 use crate::overlap::Overlap;
 use crate::schema_fence::SchemaFences;
-use crate::tombstone::Tombstone;
+use crate::tombstone::{TimeSet, Tombstone};
 use crate::{Error, Result};
 
 /// Name of the manifest file in the shard directory.
@@ -195,6 +195,34 @@ impl FileMeta {
         self.days().iter().map(within_file).collect()
     }
 
+    /// Returns an SQL condition on `time` that all its rows meet. It leaves out the days on which a
+    /// `late/` file has no rows.
+    pub fn time_condition(&self) -> String {
+        let times = TimeSet::from_iter(self.time_ranges());
+        let terms = times.ranges().iter().map(|range| {
+            let first = Timestamp(*range.start()).to_rfc3339();
+            let last = Timestamp(*range.end()).to_rfc3339();
+            format!("time >= '{first}' AND time <= '{last}'")
+        });
+        terms.collect::<Vec<_>>().join(" OR ")
+    }
+
+    /// Estimates the number of its rows in `times`, assuming that they are evenly spread over its
+    /// days. The result is exact if `times` contains all of them or none.
+    pub fn estimate_rows_in(&self, times: &TimeSet) -> u64 {
+        let duration = |set: &TimeSet| -> u128 {
+            let ranges = set.ranges().iter();
+            ranges
+                .map(|range| u128::from(range.end().abs_diff(*range.start())) + 1)
+                .sum()
+        };
+
+        let own = TimeSet::from_iter(self.time_ranges());
+        let total = duration(&own);
+        let inside = total - duration(&own.without(times));
+        (u128::from(self.rows) * inside).div_ceil(total.max(1)) as u64
+    }
+
     /// Returns whether the file may contain rows in `times`. A `late/` file has no rows for most
     /// days of its time range.
     pub(crate) fn may_overlap(&self, times: &RangeInclusive<i64>) -> bool {
@@ -304,20 +332,16 @@ pub struct Manifest {
     pub flushed: Option<(Term, LogIndex)>,
     /// Live files by path.
     pub files: BTreeMap<String, FileMeta>,
-    /// Files removed by retention or `DROP TABLE`. They are no longer read, but stay on disk for a
-    /// day (see `sst::purger`).
+    /// Files removed by retention or `DROP TABLE`. They are no longer read, but may still be on
+    /// disk (see `sst::purger`).
     pub dropped_files: BTreeSet<String>,
-    /// Hours for which each of `dropped_files` has been retained, updated hourly. A missing entry
-    /// means zero.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub dropped_hours: BTreeMap<String, u32>,
     /// The last log entry whose effect on files, retention cutoffs and dropped tables is included.
     /// It may be after the flushed index; replay skips those effects up to this index. `None` before
     /// the first entry is applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of: Option<LogIndex>,
     /// Retention cutoffs.
-    pub cutoffs: Cutoffs,
+    pub cutoffs: Expiries,
     /// The oldest valid schema version of each table that was altered.
     #[serde(default, skip_serializing_if = "SchemaFences::is_empty")]
     pub schema_fences: SchemaFences,
@@ -452,10 +476,14 @@ impl Manifest {
         }
     }
 
-    /// Removes and returns the files whose rows are all older than the retention cutoff. In files
+    /// Removes and returns the files whose rows are all due for removal by retention. In files
     /// that straddle the cutoff, scans hide the expired rows and the next compaction removes them.
-    pub fn expire(&mut self, update: &Cutoffs) -> Vec<FileMeta> {
+    pub fn expire(&mut self, update: &Expiries) -> Vec<FileMeta> {
+        let previous = self.cutoffs.clone();
         self.cutoffs.merge(update);
+        let flushed = self.flushed.map(|(_, index)| index);
+        self.views.thaw(&previous, &self.cutoffs, flushed);
+
         let databases: BTreeSet<DatabaseId> = update.iter().map(|(id, ..)| id).collect();
         self.drop_expired(|database| databases.contains(&database))
     }
@@ -466,7 +494,7 @@ impl Manifest {
         &mut self,
         is_selected: impl Fn(DatabaseId) -> bool,
     ) -> Vec<FileMeta> {
-        let cutoffs = self.views.removal_cutoffs(&Arc::new(self.cutoffs.clone()));
+        let cutoffs = self.views.removal_cutoffs(self.cutoffs.removed_before());
         self.drop_files(|file| {
             is_selected(file.database) && file.max_time < cutoffs.of(file.database, file.table).0
         })
@@ -912,29 +940,41 @@ pub(crate) mod tests {
 
         assert!(
             manifest
-                .expire(&Cutoffs::for_database(DatabaseId(1), Timestamp(a.max_time)))
+                .expire(&Expiries::for_database(
+                    DatabaseId(1),
+                    model::Expiry::at(Timestamp(a.max_time))
+                ))
                 .is_empty()
         );
         assert!(
             manifest
-                .expire(&Cutoffs::for_database(DatabaseId(2), Timestamp(i64::MAX)))
+                .expire(&Expiries::for_database(
+                    DatabaseId(2),
+                    model::Expiry::at(Timestamp(i64::MAX))
+                ))
                 .is_empty()
         );
 
         assert_eq!(
-            manifest.expire(&Cutoffs::for_database(
+            manifest.expire(&Expiries::for_database(
                 DatabaseId(1),
-                Timestamp(a.max_time + 1)
+                model::Expiry::at(Timestamp(a.max_time + 1))
             )),
             [a.clone(), b]
         );
 
         assert!(
             manifest
-                .expire(&Cutoffs::for_database(DatabaseId(1), Timestamp(5)))
+                .expire(&Expiries::for_database(
+                    DatabaseId(1),
+                    model::Expiry::at(Timestamp(5))
+                ))
                 .is_empty()
         );
-        assert_eq!(manifest.cutoffs.of(a.database, a.table).0, a.max_time + 1);
+        assert_eq!(
+            manifest.cutoffs.of(a.database, a.table).removed_before.0,
+            a.max_time + 1
+        );
 
         // Dropped files are retained on disk, so they are not orphans.
         let paths = [

@@ -58,7 +58,6 @@ impl ManifestUpdate {
     pub(crate) fn changes(source: &mut Manifest, paths: BTreeSet<String>) -> ManifestUpdate {
         let files = std::mem::take(&mut source.files);
         let dropped_files = std::mem::take(&mut source.dropped_files);
-        let dropped_hours = std::mem::take(&mut source.dropped_hours);
         let mut manifest = source.clone();
 
         for path in &paths {
@@ -68,14 +67,10 @@ impl ManifestUpdate {
             if dropped_files.contains(path) {
                 manifest.dropped_files.insert(path.clone());
             }
-            if let Some(&hours) = dropped_hours.get(path) {
-                manifest.dropped_hours.insert(path.clone(), hours);
-            }
         }
 
         source.files = files;
         source.dropped_files = dropped_files;
-        source.dropped_hours = dropped_hours;
         ManifestUpdate {
             manifest,
             paths: Some(paths),
@@ -101,14 +96,11 @@ impl Record {
         for path in &self.paths {
             previous.files.remove(path);
             previous.dropped_files.remove(path);
-            previous.dropped_hours.remove(path);
         }
         previous.files.extend(next.files);
         previous.dropped_files.extend(next.dropped_files);
-        previous.dropped_hours.extend(next.dropped_hours);
         next.files = previous.files;
         next.dropped_files = previous.dropped_files;
-        next.dropped_hours = previous.dropped_hours;
         if self.keeps_retries {
             next.idempotency_table = previous.idempotency_table;
         }

@@ -12,6 +12,7 @@
 //! body     = the Manifest as JSON, without the replica-local dropped files and with version 0
 //! ```
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ use model::{LogIndex, Term};
 use crate::codec::frame;
 use crate::idempotency::IdempotencyTable;
 use crate::manifest::{FileMeta, Manifest};
+use crate::tombstone::{DeletePredicate, Tombstone};
 use crate::{Error, Result};
 
 const FRAME_KIND: frame::FrameKind = frame::FrameKind {
@@ -42,14 +44,8 @@ pub struct Snapshot {
 
 impl Snapshot {
     pub(crate) fn new(mut manifest: Manifest, pins: Vec<Arc<FileMeta>>) -> Result<Snapshot> {
-        let idempotency =
-            IdempotencyTable::decode(&manifest.idempotency_table).map_err(|e| Error::Corrupt {
-                path: NAME.into(),
-                offset: e.offset as u64,
-                reason: format!("invalid idempotency table: {e}"),
-            })?;
+        let idempotency = decode_idempotency_table(&manifest)?;
         manifest.dropped_files.clear();
-        manifest.dropped_hours.clear();
         manifest.version = 0;
         let files = manifest.files.values().cloned().collect();
         Ok(Snapshot {
@@ -91,7 +87,8 @@ impl Snapshot {
     }
 
     /// Returns a manifest from which a new Raft group can start, as after restoring a backup. All
-    /// its files are local, and it has no membership, idempotency table or pending split.
+    /// its files are local, and it has no membership or pending split. Its idempotency table has
+    /// only the erasures.
     ///
     /// The new log continues in term 0 after the last entry whose effect the manifest includes.
     /// New entries at earlier indexes would be ignored as already applied.
@@ -108,7 +105,7 @@ impl Snapshot {
             as_of: Some(last),
             files: files.collect(),
             membership: Vec::new(),
-            idempotency_table: bytes::Bytes::new(),
+            idempotency_table: self.idempotency.only_erasures().snapshot().encode().into(),
             split: None,
             split_done: None,
             ..self.manifest.clone()
@@ -118,6 +115,41 @@ impl Snapshot {
     pub(crate) fn into_parts(self) -> (Manifest, IdempotencyTable) {
         (self.manifest, self.idempotency)
     }
+}
+
+impl Manifest {
+    /// Appends the erasure `id` to a [portable](Snapshot::to_portable) manifest, as if it had been
+    /// the next log entry. Has no effect if the shard had applied it before the snapshot.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Corrupt`] if the idempotency table is malformed.
+    pub fn append_erasure(&mut self, id: u128, predicates: Vec<DeletePredicate>) -> Result<()> {
+        let mut idempotency = decode_idempotency_table(self)?;
+        if !idempotency.insert_erasure(id) {
+            return Ok(());
+        }
+        self.idempotency_table = idempotency.snapshot().encode().into();
+
+        let (term, last) = self.flushed.unwrap_or_default();
+        let index = last.next();
+        self.flushed = Some((term, index));
+        self.as_of = Some(index);
+
+        let tombstone = Tombstone::new(index, id, predicates);
+        self.views.record_delete(&tombstone);
+        self.tombstones.push(Arc::new(tombstone));
+        self.prune_tombstones(&mut BTreeMap::new());
+        Ok(())
+    }
+}
+
+fn decode_idempotency_table(manifest: &Manifest) -> Result<IdempotencyTable> {
+    IdempotencyTable::decode(&manifest.idempotency_table).map_err(|e| Error::Corrupt {
+        path: NAME.into(),
+        offset: e.offset as u64,
+        reason: format!("invalid idempotency table: {e}"),
+    })
 }
 
 #[cfg(test)]
@@ -150,7 +182,10 @@ mod tests {
         for file in [file("a", 1, 0..=4), file("b", 1, 5..=9)] {
             manifest.files.insert(file.path.clone(), file);
         }
-        manifest.cutoffs = model::Cutoffs::for_database(model::DatabaseId(1), model::Timestamp(-5));
+        manifest.cutoffs = model::Expiries::for_database(
+            model::DatabaseId(1),
+            model::Expiry::at(model::Timestamp(-5)),
+        );
         manifest.dropped_tables.insert(4, 11);
         manifest
             .dropped_files

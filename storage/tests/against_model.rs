@@ -115,6 +115,7 @@ fn initial_catalog() -> Catalog {
         retention_ns: None,
         options: Default::default(),
         view_names: Default::default(),
+        hidden_tables: Default::default(),
         tables: BTreeMap::new(),
     };
 
@@ -602,10 +603,10 @@ impl Harness {
     fn apply_retention(&mut self) {
         let cutoff = START + self.rng.random_range(-10..40) * HOUR;
         self.model.cutoff = Some(self.model.cutoff.map_or(cutoff, |c| c.max(cutoff)));
-        self.propose(Entry::Retention {
-            database: DATABASE,
-            cutoff: Timestamp(cutoff),
-        });
+        self.propose(Entry::Retention(model::Expiries::for_database(
+            DATABASE,
+            model::Expiry::at(Timestamp(cutoff)),
+        )));
     }
 
     /// Drops a table and creates another with the same name. A stale write to the old table is

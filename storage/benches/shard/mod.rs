@@ -70,6 +70,7 @@ pub(crate) fn catalog() -> Catalog {
         retention_ns: None,
         options: Default::default(),
         view_names: Default::default(),
+        hidden_tables: Default::default(),
         tables: [(table.name.clone(), table)].into(),
     };
     Catalog {

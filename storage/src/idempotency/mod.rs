@@ -11,8 +11,12 @@
 //! did not acknowledge could be evicted just before they are retried. After eviction a retry is a
 //! new write, which is harmless unless the same rows were overwritten in between.
 //!
+//! The ids of erasures do not age, because an erasure is repeated for as long as any shard is
+//! unavailable, and after the restore of a backup.
+//!
 //! ```text
-//! table  = | format u8 = 2 | producers u32 | producer id u128 … | window × 2 |   recent, then day
+//! table  = | format u8 = 2 | erasures u32 | erasure id u128 … |                  oldest first
+//!          | producers u32 | producer id u128 … | window × 2 |                   recent, then day
 //! window = | last arrival i64 (i64::MIN: none) | count u32 | record × count |    oldest first
 //! record = | producer index | sequence delta | window time delta | rows |
 //! ```
@@ -46,11 +50,16 @@ const MIN_STEPS_PER_WINDOW: i64 = 12;
 const RECORDS_PER_BLOCK: usize = 1024;
 const FORMAT: u8 = 2;
 
+/// Number of erasures that a shard remembers. No more than these may be pending at once.
+pub const REMEMBERED_ERASURES: usize = 1_000;
+
 /// The idempotency table of one shard.
 #[derive(Clone, Debug)]
 pub struct IdempotencyTable {
     recent: DedupWindow,
     day: DedupWindow,
+    /// The ids of the latest erasures, oldest first.
+    erasures: Arc<VecDeque<u128>>,
 }
 
 /// An immutable snapshot of the idempotency table as of one log entry.
@@ -58,6 +67,7 @@ pub struct IdempotencyTable {
 pub struct IdempotencySnapshot {
     /// The last arrival time and the records of each window.
     windows: [(i64, RecordQueue); 2],
+    erasures: Arc<VecDeque<u128>>,
 }
 
 #[derive(Clone, Debug)]
@@ -105,6 +115,7 @@ impl Default for IdempotencyTable {
                 DAY_MAX_COUNT,
                 DedupIndex::Hashed(HashMap::new()),
             ),
+            erasures: Arc::default(),
         }
     }
 }
@@ -138,6 +149,27 @@ impl IdempotencyTable {
         window.evict();
     }
 
+    /// Records the erasure `id`. Returns `false` if it is a duplicate.
+    pub(crate) fn insert_erasure(&mut self, id: u128) -> bool {
+        if self.erasures.contains(&id) {
+            return false;
+        }
+        let erasures = Arc::make_mut(&mut self.erasures);
+        if erasures.len() >= REMEMBERED_ERASURES {
+            erasures.pop_front();
+        }
+        erasures.push_back(id);
+        true
+    }
+
+    /// Returns a table that has the erasures of this one, and no writes.
+    pub(crate) fn only_erasures(&self) -> IdempotencyTable {
+        IdempotencyTable {
+            erasures: self.erasures.clone(),
+            ..IdempotencyTable::default()
+        }
+    }
+
     /// Returns the period for which `Idempotency-Key`s are retained: a day, or less if the count limit
     /// evicts them sooner.
     pub fn key_window(&self) -> Duration {
@@ -166,6 +198,7 @@ impl IdempotencyTable {
         IdempotencySnapshot {
             windows: [&self.recent, &self.day]
                 .map(|window| (window.last_arrival, window.records.clone())),
+            erasures: self.erasures.clone(),
         }
     }
 
@@ -187,6 +220,10 @@ impl IdempotencyTable {
                 element: "idempotency table format (written by another version of alluvium)",
                 offset: 0,
             });
+        }
+
+        for _ in 0..u32::from_le_bytes(reader.take("erasure count")?) {
+            table.insert_erasure(u128::from_le_bytes(reader.take("erasure id")?));
         }
 
         let count = u32::from_le_bytes(reader.take("producer count")?);
@@ -226,6 +263,8 @@ impl IdempotencySnapshot {
         let count: usize = self.windows.iter().map(|(_, records)| records.count).sum();
         let mut out = Vec::with_capacity(32 + list.len() * 16 + count * 8);
         out.push(FORMAT);
+        out.extend_from_slice(&(self.erasures.len() as u32).to_le_bytes());
+        out.extend(self.erasures.iter().flat_map(|id| id.to_le_bytes()));
         out.extend_from_slice(&(list.len() as u32).to_le_bytes());
         list.iter()
             .for_each(|producer_id| out.extend_from_slice(&producer_id.to_le_bytes()));
@@ -520,6 +559,18 @@ mod tests {
             .filter(|(previous, now)| !Arc::ptr_eq(previous, now))
             .count();
         assert_eq!(copied, 1, "only the block that was appended to is copied");
+    }
+
+    #[test]
+    fn erasure_is_remembered_after_keyed_requests_have_expired() {
+        let mut table = IdempotencyTable::default();
+        assert!(table.insert_erasure(7));
+        (0..100).for_each(|h| table.insert(&write(3, h as u64, h * 3_600, RetryWindow::Day), 1));
+        let mut table = IdempotencyTable::decode(&table.snapshot().encode()).unwrap();
+        for id in 1..REMEMBERED_ERASURES {
+            assert!(table.insert_erasure(100 + id as u128));
+        }
+        assert!(!table.insert_erasure(7));
     }
 
     #[test]

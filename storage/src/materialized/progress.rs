@@ -9,17 +9,20 @@
 //!   removed  │ frozen: state only │ source rows are │ source rows are visible
 //!            │                    │ hidden but kept │
 //! ```
+//!
+//! While a shortened retention can be undone, the source rows of frozen buckets are kept as well.
+//! If it is undone, those buckets thaw and are computed from their rows again.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use model::view::{MaterializedView, bucket_start};
-use model::{Cutoffs, DatabaseId, LogIndex, ReplicaId, TableId, TableSchema, Timestamp};
+use model::{Cutoffs, DatabaseId, Expiries, LogIndex, ReplicaId, TableId, TableSchema, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::{FileMeta, times_of_day};
-use crate::tombstone::{TimeSet, Tombstone};
+use crate::tombstone::{DeletePredicate, TimeSet, Tombstone};
 
 /// Maximum number of dirty ranges per view. Beyond it, the closest ones are joined.
 const MAX_DIRTY_RANGES: usize = 128;
@@ -48,16 +51,20 @@ impl ViewSpec {
         }
     }
 
-    /// Returns the times at which `tombstone` makes the stored state wrong. A predicate that removes
-    /// entire series leaves it correct, provided that the same delete removes their state.
+    /// Returns whether `predicate` deletes source rows or state of the view.
+    fn is_target_of(&self, predicate: &DeletePredicate) -> bool {
+        predicate.targets(self.database, self.source) || predicate.targets(self.database, self.id)
+    }
+
+    /// Returns the times at which `tombstone` makes the stored state differ from the source rows.
+    /// An erasure that reaches the state leaves them equal: it removes entire series from both.
     pub(crate) fn times_changed_by(&self, tombstone: &Tombstone) -> TimeSet {
-        let targeting = |table: TableId| {
-            let predicates = tombstone.predicates.iter();
-            predicates.filter(move |predicate| predicate.targets(self.database, table))
-        };
-        let removes_state = targeting(self.id).next().is_some();
-        targeting(self.source)
-            .filter(|predicate| !removes_state || predicate.condition.depends_on_time())
+        let mut erasures = tombstone.predicates.iter().filter(|p| p.is_erasure());
+        if erasures.any(|predicate| predicate.targets(self.database, self.id)) {
+            return TimeSet::default();
+        }
+        (tombstone.predicates.iter())
+            .filter(|predicate| self.is_target_of(predicate))
             .map(|predicate| predicate.condition.time_bounds())
             .collect()
     }
@@ -103,6 +110,8 @@ pub struct ViewProgress {
     pub frozen_before: i64,
     /// Buckets before this time have passed the view's own retention.
     pub expired_before: i64,
+    /// Source rows before this time may have been removed before the view was created.
+    complete_from: i64,
     /// Sorted and disjoint.
     dirty: Vec<DirtyRange>,
     /// Incremented on every change. It is not a log index, because splits and restores reuse those.
@@ -118,6 +127,11 @@ impl ViewProgress {
     /// Returns the start of the first bucket that is not frozen.
     pub(crate) fn first_live_bucket(&self) -> i64 {
         bucket_start(self.frozen_before, self.spec.width)
+    }
+
+    /// Returns the first source row that is needed to compute the buckets from `cutoff` on.
+    pub(crate) fn first_needed_row(&self, cutoff: Timestamp) -> i64 {
+        bucket_start(cutoff.0, self.spec.width).max(self.complete_from)
     }
 
     /// Returns the buckets that overlap `times` and are not frozen.
@@ -211,30 +225,58 @@ impl Views {
         self.0.values().map(|view| view.spec)
     }
 
-    /// Returns the times before which rows may be removed, given the `cutoffs` that hide them from
-    /// queries. Views hold back their source tables, and state tables have their own cutoffs.
-    pub(crate) fn removal_cutoffs(&self, cutoffs: &Arc<Cutoffs>) -> Arc<Cutoffs> {
-        let mut removal = cutoffs.clone();
+    /// Returns the times before which rows may be removed, given the `cutoffs` of retention alone.
+    /// Views hold back their source tables, and state tables expire by whole buckets.
+    pub(crate) fn removal_cutoffs(&self, mut cutoffs: Cutoffs) -> Cutoffs {
         for view in self.0.values() {
-            let removal = Arc::make_mut(&mut removal);
             let spec = view.spec;
-            let source = removal.of(spec.database, spec.source);
-            let source = source.min(Timestamp(view.frozen_before));
-            removal.replace(spec.database, spec.source, source);
-            removal.replace(spec.database, spec.id, Timestamp(view.expired_before));
+            let source = cutoffs.of(spec.database, spec.source);
+            let needed = view.first_needed_row(source).min(view.frozen_before);
+            let source = source.min(Timestamp(needed));
+            cutoffs.replace(spec.database, Some(spec.source), source);
+            cutoffs.replace(spec.database, Some(spec.id), Timestamp(view.expired_before));
         }
-        removal
+        cutoffs
+    }
+
+    /// Thaws the buckets whose source rows are visible again under the `current` cutoffs.
+    pub(crate) fn thaw(
+        &mut self,
+        previous: &Expiries,
+        current: &Expiries,
+        flushed: Option<LogIndex>,
+    ) {
+        for view in Arc::make_mut(&mut self.0).values_mut() {
+            let spec = view.spec;
+            let expiry = current.of(spec.database, spec.source);
+            if expiry.hidden_before >= previous.of(spec.database, spec.source).hidden_before {
+                continue;
+            }
+
+            // A longer retention may have been on its way when the view was created.
+            view.complete_from = view.complete_from.min(expiry.removed_before.0);
+            let first_live = view.first_needed_row(expiry.hidden_before);
+            if first_live < view.frozen_before {
+                let thawed = first_live..=view.frozen_before - 1;
+                view.frozen_before = first_live;
+                view.mark_dirty(&TimeSet::from_iter([thawed]));
+            }
+            view.reject_running_refreshes(flushed);
+        }
     }
 
     /// Starts tracking a view, with all buckets dirty. Returns `false` if it is already tracked or
     /// has an invalid width.
-    pub(crate) fn add(&mut self, spec: ViewSpec, cutoffs: &Cutoffs) -> bool {
+    pub(crate) fn add(&mut self, spec: ViewSpec, expiries: &Expiries) -> bool {
         if self.0.contains_key(&spec.id) || spec.width <= 0 || Timestamp::DAY % spec.width != 0 {
             return false;
         }
+
+        let expiry = expiries.of(spec.database, spec.source);
         let mut view = ViewProgress {
             spec,
-            frozen_before: cutoffs.of(spec.database, spec.source).0,
+            frozen_before: expiry.hidden_before.0,
+            complete_from: expiry.removed_before.0,
             expired_before: i64::MIN,
             dirty: Vec::new(),
             version: 0,
@@ -277,7 +319,7 @@ impl Views {
         for view in Arc::make_mut(&mut self.0).values_mut() {
             let spec = view.spec;
             let mut predicates = tombstone.predicates.iter();
-            if predicates.any(|p| p.targets(spec.database, spec.source)) {
+            if predicates.any(|predicate| spec.is_target_of(predicate)) {
                 view.mark_dirty(&spec.times_changed_by(tombstone));
                 // The tombstone may be discarded before their outputs, which need it, are added.
                 view.reject_running_refreshes(Some(tombstone.index));
@@ -307,7 +349,7 @@ impl Views {
 mod tests {
     use super::*;
     use crate::manifest::tests::file;
-    use crate::tombstone::{Condition, DeletePredicate};
+    use crate::tombstone::Condition;
 
     const HOUR: i64 = Timestamp::DAY / 24;
     const SPEC: ViewSpec = ViewSpec {
@@ -333,7 +375,7 @@ mod tests {
 
     fn new_view() -> Views {
         let mut views = Views::default();
-        assert!(views.add(SPEC, &Cutoffs::default()));
+        assert!(views.add(SPEC, &Expiries::default()));
         views
     }
 
@@ -371,6 +413,25 @@ mod tests {
     }
 
     #[test]
+    fn delete_of_state_marks_only_buckets_that_are_not_frozen() {
+        let mut views = new_view();
+        let freeze = ViewRefresh {
+            frozen_before: 2 * HOUR,
+            ..begin_refresh(&views)
+        };
+        assert!(views.record_refresh(&freeze, None));
+        let refresh = begin_refresh(&views);
+        let predicate = DeletePredicate {
+            database: SPEC.database,
+            table: Some(SPEC.id),
+            condition: Condition::Time(0..=3 * HOUR - 1),
+        };
+        views.record_delete(&Tombstone::new(LogIndex(7), 1, vec![predicate]));
+        assert_eq!(dirty(&views), TimeSet::from_iter([2 * HOUR..=3 * HOUR - 1]));
+        assert!(!views.record_refresh(&refresh, None));
+    }
+
+    #[test]
     fn dirty_ranges_are_bounded_and_cover_every_flush() {
         let mut views = new_view();
         assert!(views.record_refresh(&begin_refresh(&views), None));
@@ -386,9 +447,9 @@ mod tests {
     #[test]
     fn source_rows_are_retained_until_their_buckets_are_frozen() {
         let mut views = new_view();
-        let cutoffs = Arc::new(Cutoffs::for_database(SPEC.database, Timestamp(9 * HOUR)));
+        let cutoffs = Cutoffs::for_database(SPEC.database, Timestamp(9 * HOUR));
         let removable = |views: &Views| {
-            let removal = views.removal_cutoffs(&cutoffs);
+            let removal = views.removal_cutoffs(cutoffs.clone());
             [1, 2, 3].map(|table| removal.of(SPEC.database, TableId(table)).0)
         };
         assert_eq!(removable(&views), [i64::MIN, i64::MIN, 9 * HOUR]);

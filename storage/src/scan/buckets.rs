@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ReadView;
 use super::sources::{coalesce_batches, merge_request};
-use crate::materialized::{ViewProgress, aggregate_buckets, source_request};
+use crate::materialized::{ViewProgress, aggregate_buckets, source_request, view_bucket_start};
 use crate::merge::{merge, projection_indices};
 use crate::scan_request::{BatchIter, ScanRequest, chain_streams};
 use crate::tombstone::TimeSet;
@@ -28,6 +28,8 @@ pub enum BucketScope {
     Rows,
     /// The buckets that overlap the time range, including frozen ones. For a query on the view.
     History,
+    /// The part of the history whose buckets of the view are entirely frozen. For a delete from it.
+    Frozen,
 }
 
 /// The two parts of a scan of a view.
@@ -101,10 +103,24 @@ impl ReadView {
         let requested = TimeSet::from_iter([request.times.clone()]);
         let (times, first_source_row) = match scope {
             BucketScope::Rows => (requested.within(cutoff..=i64::MAX), cutoff),
-            BucketScope::History => (
-                requested.overlapping_buckets(width),
-                progress.map_or(cutoff, |progress| progress.frozen_before),
-            ),
+            BucketScope::History | BucketScope::Frozen => {
+                // The view's retention applies only to the buckets that its source has lost.
+                let own = self.cutoffs.get(source.database, Some(view.id));
+                let hidden_before = own.map_or(i64::MIN, |own| own.0.min(cutoff));
+                let first_visible = view_bucket_start(&request.table, hidden_before);
+                (
+                    (requested.overlapping_buckets(width)).within(first_visible..=i64::MAX),
+                    progress.map_or(cutoff, |progress| progress.frozen_before),
+                )
+            }
+        };
+
+        let times = if scope == BucketScope::Frozen {
+            let first_live = progress.map_or(i64::MIN, ViewProgress::first_live_bucket);
+            let live = view_bucket_start(&request.table, first_live)..=i64::MAX;
+            times.without(&TimeSet::from_iter([live]))
+        } else {
+            times
         };
 
         let stored = match progress {
@@ -116,9 +132,7 @@ impl ReadView {
             }
             // The state files here may be older than the manifest, and frozen buckets have no
             // other source.
-            Some(progress)
-                if scope == BucketScope::History && progress.frozen_before > i64::MIN =>
-            {
+            Some(progress) if scope != BucketScope::Rows && progress.frozen_before > i64::MIN => {
                 return Err(rejection(
                     request,
                     "this replica is missing files; retry shortly",
@@ -129,7 +143,7 @@ impl ReadView {
 
         Ok(BucketPlan {
             view: ReadView {
-                cutoffs: self.views.removal_cutoffs(&self.cutoffs),
+                cutoffs: Arc::new(self.views.removal_cutoffs((*self.cutoffs).clone())),
                 ..self.clone()
             },
             state,

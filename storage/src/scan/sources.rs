@@ -80,6 +80,13 @@ impl ScanSource {
         request: &ScanRequest,
         part: FilePart,
     ) -> Result<BatchIter> {
+        // This also keeps a lost file from failing queries once its time range is deleted.
+        if let SourceData::File(file) = &self.data
+            && self.tombstones.hides_all(file, &request.times)
+        {
+            return Ok(Box::new(std::iter::empty()));
+        }
+
         let (by_position, by_key) = if self.uses_deletion_vector(request) {
             (self.tombstones, TombstoneFilter::default())
         } else {

@@ -14,6 +14,7 @@ impl Shard {
         corrupt_files.extend(self.unavailable_files(&view));
         let constraints = CompactionConstraints {
             corrupt_files,
+            deleted: view.deleted_files(),
             view_tables: view.view_tables(),
             ..CompactionConstraints::default()
         };

@@ -403,11 +403,7 @@ impl FileSender {
             return Ok(Bytes::new());
         }
 
-        let record_error = |error| {
-            self.parquet
-                .corruption()
-                .record_error(&self.meta.path, error)
-        };
+        let record_error = |error| self.parquet.record_error(&self.meta, error);
         self.file
             .read_exact_at(&mut bytes, offset)
             .map_err(|e| record_error(read_error("read", &self.path, offset, e)))?;

@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use model::{Catalog, Cutoffs, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term};
+use model::{Catalog, Expiries, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term};
 use parking_lot::Mutex;
 
 pub use self::file_transfer::{FileReceiver, FileSender};
@@ -51,7 +51,7 @@ pub use self::scrub::Scrubber;
 pub use self::size::LocalSize;
 use self::state::ShardState;
 pub use self::sweep::FileSweep;
-pub use self::tier::TierUpload;
+pub use self::tier::{LostFile, TierUpload};
 use crate::compaction::{self, CompactionBudget, CompactionConstraints, CompactionMode};
 use crate::flush::{self, FlushTable};
 use crate::fs::FileSystem;
@@ -62,7 +62,7 @@ use crate::scan::live_files::TableFiles;
 use crate::scan::{ReadView, ScanRequest};
 use crate::schema_fence::SchemaFences;
 use crate::snapshot::Snapshot;
-use crate::sst::{DROP_GRACE_PERIOD, LOW_SPACE_DROP_GRACE_PERIOD, ParquetFiles, TilingPolicy};
+use crate::sst::{ParquetFiles, TilingPolicy};
 use crate::tier::Tier;
 use crate::tombstone::Tombstone;
 use crate::{Error, Result};
@@ -73,9 +73,6 @@ const MAINTENANCE_BATCH_ROWS: usize = 16 * 1024;
 /// one file, and one log entry must list them all. Equal to the table limit of a database, so that
 /// many small tables alone do not cause many small flushes.
 const MAX_MEMTABLE_TABLES: usize = model::schema::MAX_TABLES_PER_DATABASE;
-/// Free space below which dropped files are deleted sooner. Well above the space that writes need
-/// to proceed.
-const LOW_SPACE_BYTES: u64 = 1 << 30;
 
 /// Configuration of a shard replica.
 #[derive(Clone, Debug)]
@@ -282,15 +279,8 @@ impl Shard {
                 }
                 outcome
             }
-            Entry::Retention { database, cutoff } => {
-                let update = Cutoffs::for_database(*database, *cutoff);
-                self.state.lock().apply_retention(index, &update)
-            }
-            Entry::TableRetention(update) => self.state.lock().apply_retention(index, update),
-            Entry::SchemaFence { table, version } => self
-                .state
-                .lock()
-                .apply_schema_fence(index, *table, *version),
+            Entry::Retention(update) => self.state.lock().apply_retention(index, update),
+            Entry::SchemaFences(fences) => self.state.lock().apply_schema_fences(index, fences),
             Entry::Delete(delete) => {
                 let tombstone =
                     Arc::new(Tombstone::new(index, delete.id, delete.predicates.clone()));
@@ -579,8 +569,8 @@ impl Shard {
     }
 
     /// Returns the retention cutoffs as of the last applied entry.
-    pub fn cutoffs(&self) -> Arc<Cutoffs> {
-        self.view().cutoffs.clone()
+    pub fn expiries(&self) -> Expiries {
+        self.state.lock().expiries().clone()
     }
 
     /// Returns the schema fences as of the last applied entry.
@@ -761,16 +751,8 @@ impl Shard {
     }
 
     fn purge_obsolete_files(&self) {
-        let grace_period = if self.free_bytes() < LOW_SPACE_BYTES {
-            LOW_SPACE_DROP_GRACE_PERIOD
-        } else {
-            DROP_GRACE_PERIOD
-        };
         let _guard = self.rename_lock.lock();
-        let obsolete = self
-            .state
-            .lock()
-            .collect_obsolete(Instant::now(), grace_period);
+        let obsolete = self.state.lock().collect_obsolete(Instant::now());
         if !obsolete.is_empty() {
             tracing::debug!(
                 shard = %self.options.shard,

@@ -12,9 +12,34 @@ use super::Shard;
 use crate::compaction::CompactionMode;
 use crate::manifest::FileMeta;
 use crate::scan::ReadView;
-use crate::tombstone::{MAX_PENDING_TOMBSTONE_BYTES, MAX_PENDING_TOMBSTONES, Tombstone};
+use crate::tombstone::{
+    Condition, DeletePredicate, MAX_PENDING_TOMBSTONE_BYTES, MAX_PENDING_TOMBSTONES, Tombstone,
+    is_file_deleted,
+};
 
 impl Shard {
+    /// Narrows the predicate of a delete to the rows that retention does not hide.
+    ///
+    /// The leader calls this before it proposes the delete, because replay does not reproduce the
+    /// cutoffs at each index.
+    pub fn exclude_hidden_rows(&self, predicate: &mut DeletePredicate) {
+        let end = predicate
+            .table
+            .and_then(|id| self.state.lock().hidden_rows_end(predicate.database, id));
+        if let Some(end) = end.filter(|end| predicate.condition.time_bounds().start() < end) {
+            // Hidden rows must not keep a lost object in the manifest once its loss is accepted.
+            let mut reach = Condition::Time(end..=i64::MAX);
+            let lost = self.lost_times_deleted_by(predicate);
+            if !lost.is_empty() {
+                let lost = lost.ranges().iter().cloned().map(Condition::Time);
+                reach = Condition::Or(lost.chain([reach]).collect());
+            }
+
+            let condition = std::mem::replace(&mut predicate.condition, Condition::Or(Vec::new()));
+            predicate.condition = Condition::And(vec![reach, condition]);
+        }
+    }
+
     /// Returns the deletes whose rows may still be in a memtable or live file of this replica,
     /// oldest first.
     pub fn pending_tombstones(&self) -> Vec<Arc<Tombstone>> {
@@ -40,13 +65,15 @@ impl ReadView {
     /// them with.
     pub(super) fn files_to_rewrite(&self, mode: CompactionMode) -> BTreeSet<String> {
         let due = self.tombstones_up_to(last_due(&self.tombstones, mode).min(self.flushed));
-        self.paths_where(due, Tombstone::applies_to)
+        self.paths_where(due, |file| due.iter().any(|t| t.applies_to(file)))
     }
 
     /// Returns the paths of the files whose rows are all deleted.
     pub(super) fn deleted_files(&self) -> BTreeSet<String> {
         let flushed = self.tombstones_up_to(self.flushed);
-        self.paths_where(flushed, Tombstone::covers)
+        self.paths_where(flushed, |file| {
+            is_file_deleted(flushed, file, self.cutoffs.of(file.database, file.table))
+        })
     }
 
     /// Returns the state tables of materialized views.
@@ -54,17 +81,17 @@ impl ReadView {
         self.views.specs().map(|view| view.id).collect()
     }
 
-    /// Returns the paths of the files that one of `tombstones` selects.
+    /// Returns the paths of the files that `is_selected`, or none if there are no `tombstones`.
     fn paths_where(
         &self,
         tombstones: &[Arc<Tombstone>],
-        selects: fn(&Tombstone, &FileMeta) -> bool,
+        is_selected: impl Fn(&FileMeta) -> bool,
     ) -> BTreeSet<String> {
         if tombstones.is_empty() {
             return BTreeSet::new();
         }
         let files = self.files.values().flatten();
-        let selected = files.filter(|file| tombstones.iter().any(|t| selects(t, file)));
+        let selected = files.filter(|file| is_selected(file));
         selected.map(|file| file.path.clone()).collect()
     }
 }

@@ -1,17 +1,15 @@
 //! Immediate deletion of the files that are not live, for erasures.
 //!
-//! Such files normally stay for a while: dropped files for a day, orphans for an hour, and
-//! compaction inputs until their readers finish. A sweep ends the grace periods, and then watches
-//! the directory until the files are gone. It does not interrupt readers.
+//! Such files normally stay for a while: orphans for an hour, and others until their readers
+//! finish. A sweep ends the grace period of the orphans, and then watches the directory until the
+//! files are gone. It does not interrupt readers.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind::{NotADirectory, NotFound};
-use std::sync::Arc;
 
 use super::Shard;
 use super::file_transfer::INCOMING_DIR;
 use crate::manifest::PARQUET_DIR;
-use crate::sst::path::is_in_database;
 use crate::{Error, Result};
 
 /// The files of one replica that must leave the disk.
@@ -22,28 +20,24 @@ pub struct FileSweep {
 }
 
 impl Shard {
-    /// Starts deleting the files of `databases` that are not live, and all orphans. Blocks.
+    /// Starts deleting the files that are not live. It covers all databases, because a path has the
+    /// name of a database, which does not identify it. Blocks.
     ///
     /// The replica must not be behind, and must have applied every edit whose files it acknowledged
     /// before it was opened, because such an edit refers to orphans.
-    pub fn start_sweep(&self, databases: &[Arc<str>]) -> Result<FileSweep> {
+    pub fn start_sweep(&self) -> Result<FileSweep> {
         // A former leader may still be flushing old rows.
         drop(self.flush_lock.lock());
         self.mark_replayed();
         // Earlier parts of the manifest file contain the key bounds of the replaced files.
         self.state.lock().force_checkpoint();
-        let mut remaining = self.unused_paths()?;
-        remaining.retain(|path| {
-            path.starts_with(INCOMING_DIR)
-                || databases.iter().any(|name| is_in_database(path, name))
-        });
+        let remaining = self.unused_paths()?;
         Ok(FileSweep { remaining })
     }
 
     /// Saves the manifest and deletes those files of `sweep` that no reader uses. Returns whether
     /// all of them have durably left the disk, or have turned out to be new files. Blocks.
     pub fn continue_sweep(&self, sweep: &mut FileSweep) -> Result<bool> {
-        self.state.lock().end_grace_period(&sweep.remaining);
         self.checkpoint()?;
         let unused = self.unused_paths()?;
         sweep.remaining.retain(|path| unused.contains(path));

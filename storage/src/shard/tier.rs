@@ -4,6 +4,9 @@
 //! leader then uploads each one unchanged, reads it back, and proposes a compaction edit that
 //! replaces the local entry with the tiered one. Every replica deletes its copy once it has saved
 //! that edit.
+//!
+//! A lost object is reported until it is intact again, or until its rows are deleted or removed by
+//! retention. Compaction then drops the entry without reading it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,6 +19,7 @@ use super::{FileSender, Shard};
 use crate::manifest::{FileMeta, ManifestEdit, object_key};
 use crate::scan::ReadView;
 use crate::tier::Tier;
+use crate::tombstone::{DeletePredicate, TimeSet, is_file_deleted};
 use crate::{Error, Result};
 
 /// A verified object that no manifest references yet. Sweeps spare it until this is dropped, which
@@ -42,6 +46,15 @@ impl Drop for TierUpload {
     }
 }
 
+/// A tiered file whose object is missing or corrupt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostFile {
+    /// The manifest entry.
+    pub file: FileMeta,
+    /// The check that the object has failed.
+    pub reason: String,
+}
+
 impl Shard {
     /// Returns the first day that stays local for each tiered database. Empty if this node has no
     /// object store.
@@ -49,17 +62,21 @@ impl Shard {
         let first_local_day = |database: &Arc<DatabaseSchema>| {
             Some((database.id, self.parquet.tier()?.first_local_day(database)?))
         };
-        let databases = catalog.databases.values();
+        let databases = catalog.stored_databases();
         databases.filter_map(first_local_day).collect()
     }
 
-    /// Returns the paths of the tiered files of `view` if background work must not read them now.
+    /// Returns the paths of the tiered files of `view` that background work must not read now: the
+    /// lost ones, or all of them during an outage.
     pub(super) fn unavailable_files(&self, view: &ReadView) -> Vec<String> {
-        if self.parquet.tier().is_some_and(|tier| tier.is_available()) {
+        let tier = self.parquet.tier().filter(|tier| tier.is_available());
+        if tier.is_some_and(|tier| !tier.has_lost_objects()) {
             return Vec::new();
         }
-        let tiered = (view.files.values().flatten()).filter(|file| file.is_tiered());
-        tiered.map(|file| file.path.clone()).collect()
+        (view.files.values().flatten())
+            .filter(|file| file.is_tiered() && tier.is_none_or(|tier| tier.loss_of(file).is_some()))
+            .map(|file| file.path.clone())
+            .collect()
     }
 
     /// Returns whether a local file has rows that belong in the object store. Performs no I/O.
@@ -150,6 +167,84 @@ impl Shard {
     pub fn check_tiered_files(&self, files: &[FileMeta]) -> Result<()> {
         let mut tiered = files.iter().filter(|file| file.is_tiered());
         tiered.try_for_each(|file| self.parquet.check_tail(file))
+    }
+
+    /// Returns the live files that are in the object store.
+    pub fn tiered_files(&self) -> Vec<FileMeta> {
+        let view = self.capture_files(&self.state.lock());
+        let tiered = (view.files.values().flatten()).filter(|file| file.is_tiered());
+        tiered.map(|file| FileMeta::clone(file)).collect()
+    }
+
+    /// Checks the object of the tiered file at `path`, and records the result. Reads only its tail,
+    /// unless it is recorded as lost. Succeeds for a local file and for one that has been removed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::ObjectLost`] if the object is lost, and [`Error::ObjectStore`] if the store fails.
+    pub fn check_object(&self, path: &str) -> Result<()> {
+        // The pin keeps a sweep from deleting the object, which would look like a loss.
+        let pinned = self.state.lock().pin(path).filter(|file| file.is_tiered());
+        let (Some(file), Some(tier)) = (pinned, self.parquet.tier()) else {
+            return Ok(());
+        };
+
+        let checked = if tier.loss_of(&file).is_some() {
+            tier.verify(&file).map(|()| tier.clear_loss(&file))
+        } else {
+            self.parquet.check_tail(&file)
+        };
+        checked.map_err(|error| self.parquet.record_error(&file, error))
+    }
+
+    /// Returns the live files whose object is lost, except those whose rows are all deleted.
+    /// Performs no I/O.
+    pub fn lost_files(&self) -> Vec<LostFile> {
+        let Some(tier) = self.parquet.tier().filter(|tier| tier.has_lost_objects()) else {
+            return Vec::new();
+        };
+
+        let view = self.capture_files(&self.state.lock());
+        let lost_file = |file: &Arc<FileMeta>| {
+            let reason = tier.loss_of(file)?;
+            let cutoff = view.cutoffs.of(file.database, file.table);
+            (!is_file_deleted(&view.tombstones, file, cutoff)).then(|| LostFile {
+                file: FileMeta::clone(file),
+                reason,
+            })
+        };
+        view.files
+            .values()
+            .flatten()
+            .filter_map(lost_file)
+            .collect()
+    }
+
+    /// Returns the times of the lost files of which `predicate` matches every row.
+    pub(super) fn lost_times_deleted_by(&self, predicate: &DeletePredicate) -> TimeSet {
+        let deleted = (predicate.condition.times_in_all_series()).unwrap_or_default();
+        (self.lost_files().into_iter())
+            .filter(|lost| predicate.targets(lost.file.database, lost.file.table))
+            .map(|lost| lost.file.time_ranges())
+            .filter(|ranges| ranges.iter().all(|times| deleted.covers(times)))
+            .flatten()
+            .collect()
+    }
+
+    /// Fails with [`Error::ObjectLost`] if compaction cannot remove the rows of the delete `id`,
+    /// because a lost object may have some of them.
+    pub fn ensure_delete_is_not_blocked(&self, id: u128) -> Result<()> {
+        let Some(tier) = self.parquet.tier() else {
+            return Ok(());
+        };
+
+        let mut tombstones = self.pending_tombstones();
+        tombstones.retain(|tombstone| tombstone.id == id);
+        let mut lost = self.lost_files().into_iter();
+        match lost.find(|lost| tombstones.iter().any(|t| t.applies_to(&lost.file))) {
+            Some(LostFile { file, reason }) => Err(tier.loss_error(&file, reason)),
+            None => Ok(()),
+        }
     }
 
     /// Removes from `keys` the objects that this replica may still read: now, in a running query,

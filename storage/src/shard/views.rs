@@ -9,14 +9,13 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use arrow_util::calendar::Calendar;
 use model::view::bucket_start;
-use model::{Catalog, LogIndex, TableId, TableSchema, Timestamp};
+use model::{Catalog, Expiry, LogIndex, TableId, TableSchema, Timestamp};
 
 use super::{Shard, full_scan_request};
 use crate::flush::DayPartitionedWriter;
 use crate::manifest::{FileMeta, ManifestEdit, times_of_day};
-use crate::materialized::{ViewProgress, ViewRefresh, Views};
+use crate::materialized::{ViewProgress, ViewRefresh, Views, view_bucket_start};
 use crate::scan::{ReadView, ScanRequest};
 use crate::sst::{EncodingProfile, FileSpec};
 use crate::tombstone::TimeSet;
@@ -39,7 +38,7 @@ impl Shard {
     /// the view is unknown or the shard is being split. The next call may start after the edit's
     /// [`times`](ViewRefresh::times).
     ///
-    /// Frozen buckets are removed once the whole bucket of the view is before `expire_before`.
+    /// Frozen buckets are removed once the whole bucket of the view has passed its retention.
     ///
     /// # Errors
     ///
@@ -50,17 +49,20 @@ impl Shard {
         catalog: &Catalog,
         id: TableId,
         from: i64,
-        expire_before: Timestamp,
     ) -> Result<Option<ManifestEdit>> {
         let _guard = self.compaction_lock.lock();
         self.checkpoint()?;
-        let (current, mut flushed) = {
+        let (current, mut flushed, expiries) = {
             let state = self.state.lock();
             if state.is_splitting() {
                 return Ok(None);
             }
             let current = state.capture(self.parquet.clone());
-            (current, self.capture_files(&state))
+            (
+                current,
+                self.capture_files(&state),
+                state.expiries().clone(),
+            )
         };
         if current.edits_behind > 0 {
             let shard = self.options.shard;
@@ -76,7 +78,6 @@ impl Shard {
         let spec = progress.spec;
         let progress = progress.clone();
         let unflushed = current.unflushed_buckets(&progress);
-        let cutoff = current.cutoffs.of(spec.database, spec.source).0;
         // Release the memtables before the long read.
         drop(current);
         flushed.tombstones = flushed.tombstones_up_to(flushed.flushed).into();
@@ -85,9 +86,16 @@ impl Shard {
         let refreshed = TimeSet::from_iter([from..=last]);
         let still_dirty = [progress.dirty().without(&refreshed), unflushed];
         let first_dirty = *TimeSet::union(still_dirty.into_iter()).hull().start();
-        let frozen_before = bucket_start(cutoff.min(first_dirty), spec.width);
+        let source = expiries.of(spec.database, spec.source);
+        let frozen_before = bucket_start(source.hidden_before.0.min(first_dirty), spec.width);
         let frozen_before = frozen_before.max(progress.frozen_before);
-        let expired_before = view_bucket_start(table, expire_before.0.min(frozen_before));
+
+        // A bucket that may still thaw must not expire.
+        let own = expiries
+            .get(spec.database, Some(id))
+            .unwrap_or(Expiry::NONE);
+        let removed_before = own.removed_before.min(source.removed_before).0;
+        let expired_before = view_bucket_start(table, removed_before.min(frozen_before));
         let expired_before = bucket_start(expired_before, spec.width);
         if !progress.dirty().overlaps(&(from..=last))
             && frozen_before == progress.frozen_before
@@ -155,14 +163,6 @@ impl Shard {
         }
         Ok(written)
     }
-}
-
-/// Rounds `time` down to a bucket of the view whose state is `table`, so that retention never leaves
-/// a part of one. Returns the minimum, which expires nothing, if the buckets are unknown.
-fn view_bucket_start(table: &TableSchema, time: i64) -> i64 {
-    let calendar = (table.as_view()).and_then(|(_, view)| Calendar::of_view(&view.definition));
-    let start = calendar.and_then(|calendar| i64::try_from(calendar.start_of(time.into())).ok());
-    start.unwrap_or(i64::MIN)
 }
 
 /// The range from the first to the last dirty bucket of some days.

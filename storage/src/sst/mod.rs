@@ -46,7 +46,7 @@ use self::corruption::CorruptionTracker;
 use self::file_cache::{FileCache, FileCacheKey};
 pub use encoding::EncodingProfile;
 pub use inspect::{ColumnReport, FileReport, inspect};
-pub(crate) use purger::{DROP_GRACE_PERIOD, FilePurger, LOW_SPACE_DROP_GRACE_PERIOD};
+pub(crate) use purger::FilePurger;
 pub(crate) use reader::read_error;
 pub use reader::{ParquetFile, is_catching_decode_panics};
 pub(crate) use scan::FilePart;
@@ -215,11 +215,11 @@ impl ParquetFiles {
                 let deleted = self.deletion_vector(meta, &file, tombstones, request)?;
                 file.scan_part(request, part, deleted)
             })
-            .map_err(|error| self.corruption.record_error(&meta.path, error))?;
+            .map_err(|error| self.record_error(meta, error))?;
         let files = self.clone();
-        let path = meta.path.clone();
+        let meta = meta.clone();
         Ok(Box::new(rows.map(move |batch| {
-            batch.map_err(|error| files.corruption.record_error(&path, error))
+            batch.map_err(|error| files.record_error(&meta, error))
         })))
     }
 
@@ -230,14 +230,23 @@ impl ParquetFiles {
         for meta in files {
             columns.extend(
                 self.open(meta)
-                    .map_err(|error| self.corruption.record_error(&meta.path, error))?
+                    .map_err(|error| self.record_error(meta, error))?
                     .columns(),
             );
         }
         Ok(columns)
     }
 
-    /// Returns the tracker of corrupt files.
+    /// Records the file as corrupt, or its object as lost, if `error` shows that. Returns the error
+    /// to report to the reader.
+    pub(crate) fn record_error(&self, meta: &FileMeta, error: Error) -> Error {
+        match (self.tier().filter(|_| meta.is_tiered()), error) {
+            (Some(tier), Error::Corrupt { reason, .. }) => tier.record_loss(meta, reason),
+            (_, error) => self.corruption.record_error(&meta.path, error),
+        }
+    }
+
+    /// Returns the tracker of corrupt local files.
     pub(crate) fn corruption(&self) -> &CorruptionTracker {
         &self.corruption
     }

@@ -70,11 +70,6 @@ pub(super) fn last_values_dir(database: &str, table: &str) -> String {
     format!("{PARQUET_DIR}/{database}/{table}/_latest")
 }
 
-/// Returns whether `path`, relative to the shard directory, is that of a file of `database`.
-pub(crate) fn is_in_database(path: &str, database: &str) -> bool {
-    path.split('/').nth(1) == Some(encode_name(database).as_str())
-}
-
 /// Formats a day as `YYYY-MM-DD`.
 fn format_day(day: i32) -> String {
     match DateTime::from_timestamp(i64::from(day) * 86_400, 0) {

@@ -20,7 +20,7 @@ impl ParquetFiles {
     ) -> Result<Option<Vec<ArrayRef>>> {
         let file = self
             .open(meta)
-            .map_err(|error| self.corruption.record_error(&meta.path, error))?;
+            .map_err(|error| self.record_error(meta, error))?;
         let columns = statistics.iter().zip(schema.fields());
         Ok(columns
             .map(|(statistic, field)| file.statistic(*statistic, field.data_type()))

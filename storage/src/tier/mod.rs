@@ -8,13 +8,14 @@
 //! and the caller deletes those that no shard references (docs/design/decisions/0036).
 //!
 //! A failure of the store is always [`Error::ObjectStore`], which is retryable. It is never an I/O
-//! error, which would eventually stop the replica.
+//! error, which would eventually stop the replica. An object that is missing or corrupt although the
+//! store responds is *lost*: reads fail with [`Error::ObjectLost`], and background work avoids it.
 
 mod cache;
 mod file;
 mod metrics;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::ops::Range;
@@ -42,6 +43,11 @@ const VERIFY_CHUNK_BYTES: u64 = 4 << 20;
 /// Maximum number of released objects that await a sweep. Others are found by listing the store.
 const MAX_RELEASED: usize = 100_000;
 
+/// The reason for the loss of an object that the store does not have.
+pub const MISSING: &str = "the object is missing";
+/// The reason for the loss of an object that is shorter than its manifest entry states.
+pub const TRUNCATED: &str = "the object is truncated";
+
 /// A source of the bytes of an upload. It returns up to the given number of bytes at an offset.
 pub type UploadSource<'a> = &'a dyn Fn(u64, usize) -> io::Result<Bytes>;
 
@@ -52,7 +58,8 @@ pub trait ObjectClient: Send + Sync {
     /// Fails if the store has disappeared and a write would silently create an empty one, as when
     /// its directory is not mounted.
     fn ensure_exists(&self) -> io::Result<()>;
-    /// Reads a range of an object.
+    /// Reads a range of an object. Fails with [`io::ErrorKind::NotFound`] only if the store exists
+    /// without the object, and with [`io::ErrorKind::UnexpectedEof`] if the object is too short.
     fn read(&self, key: &str, range: Range<u64>) -> io::Result<Bytes>;
     /// Durably and atomically creates an object of `len` bytes. An error of `source` is returned
     /// unchanged.
@@ -88,6 +95,8 @@ pub struct Tier {
     uploads: Mutex<BTreeSet<String>>,
     /// The keys that a shard has stopped referencing.
     released: Mutex<BTreeSet<String>>,
+    /// The keys of the lost objects, each with the check that failed.
+    lost: Mutex<BTreeMap<String, String>>,
 }
 
 impl fmt::Debug for Tier {
@@ -115,6 +124,7 @@ impl Tier {
             failed_at: Mutex::default(),
             uploads: Mutex::default(),
             released: Mutex::default(),
+            lost: Mutex::default(),
         })
     }
 
@@ -147,7 +157,7 @@ impl Tier {
     }
 
     /// Records that the store contains files of this cluster.
-    pub(crate) fn mark_in_use(&self) {
+    pub fn mark_in_use(&self) {
         self.has_objects.store(true, Ordering::Relaxed);
     }
 
@@ -177,6 +187,50 @@ impl Tier {
     /// Removes and returns the keys that await a sweep.
     pub fn take_released(&self) -> BTreeSet<String> {
         std::mem::take(&mut *self.released.lock())
+    }
+
+    /// Returns whether any object is recorded as lost.
+    pub fn has_lost_objects(&self) -> bool {
+        !self.lost.lock().is_empty()
+    }
+
+    /// Returns the check that the object of `file` has failed, if it is recorded as lost.
+    pub fn loss_of(&self, file: &FileMeta) -> Option<String> {
+        let key = object_key(&file.path)?;
+        self.lost.lock().get(key).cloned()
+    }
+
+    /// Forgets the lost objects whose keys do not satisfy `is_needed`.
+    pub fn retain_losses(&self, is_needed: impl Fn(&str) -> bool) {
+        self.lost.lock().retain(|key, _| is_needed(key));
+    }
+
+    /// Records that the object of the tiered entry `file` is lost, and returns the error for that.
+    pub(crate) fn record_loss(&self, file: &FileMeta, reason: String) -> Error {
+        let key = object_key(&file.path).expect("the entry is tiered");
+        let previous = self.lost.lock().insert(key.to_owned(), reason.clone());
+        let error = self.loss_error(file, reason);
+        if previous.is_none() {
+            tracing::error!(%error, rows = file.rows, "object is lost; its rows are unavailable");
+        }
+        error
+    }
+
+    /// Returns the error for the lost object of the tiered entry `file`.
+    pub(crate) fn loss_error(&self, file: &FileMeta, reason: String) -> Error {
+        Error::ObjectLost {
+            object: self.url_of(object_key(&file.path).expect("the entry is tiered")),
+            reason,
+            condition: file.time_condition(),
+        }
+    }
+
+    /// Records that the object of the tiered entry `file` is intact.
+    pub(crate) fn clear_loss(&self, file: &FileMeta) {
+        let key = object_key(&file.path).expect("the entry is tiered");
+        if self.lost.lock().remove(key).is_some() {
+            tracing::info!(object = self.url_of(key), "lost object is intact again");
+        }
     }
 
     /// Drops the cached ranges of `owner`: those of one object, or all of them.
@@ -218,16 +272,23 @@ impl Tier {
 
     /// Reads exactly `range` of an object, bypassing the cache.
     fn read(&self, key: &str, range: Range<u64>) -> Result<Bytes> {
-        let bytes = (self.client.read(key, range.clone()))
-            .map_err(|error| self.record_failure("read", key, error))?;
+        let corrupt = |reason: &str| Error::Corrupt {
+            path: self.url_of(key).into(),
+            offset: range.start,
+            reason: reason.to_owned(),
+        };
+
+        let read = self.client.read(key, range.clone());
+        let bytes = read.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => corrupt(MISSING),
+            io::ErrorKind::UnexpectedEof => corrupt(TRUNCATED),
+            _ => self.record_failure("read", key, error),
+        })?;
+
         self.metrics.reads.inc();
         self.metrics.fetched_bytes.inc_by(bytes.len() as u64);
         if bytes.len() as u64 != range.end - range.start {
-            return Err(Error::Corrupt {
-                path: self.url_of(key).into(),
-                offset: range.start,
-                reason: "the file is truncated".to_owned(),
-            });
+            return Err(corrupt(TRUNCATED));
         }
         Ok(bytes)
     }

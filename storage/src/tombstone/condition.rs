@@ -56,17 +56,11 @@ pub enum Condition {
     Series(BTreeSet<SeriesKey>),
     /// The row is one of these, listed as timestamps by series.
     Rows(#[serde(with = "pairs")] BTreeMap<SeriesKey, BTreeSet<i64>>),
-    /// The condition holds throughout the row's bucket. This selects the rows of a materialized
-    /// view's state that summarize only matching rows.
-    WholeBuckets {
-        /// The bucket width in nanoseconds; positive.
-        width: i64,
-        /// The condition on the rows of the view's source table.
-        condition: Box<Condition>,
-    },
-    /// The routing tag is present, and its [`device_hash`] is one of these. An erasure uses this
-    /// form, so that the log and the manifest do not contain the device ids.
+    /// A tag is present, and its [`device_hash`] is one of these. An erasure uses this form, so
+    /// that the log and the manifest do not contain the device ids.
     DeviceHashes {
+        /// The tag's position in the series key; 0 for the routing tag.
+        position: u16,
         /// The key of the hash function.
         key: u128,
         /// The hashes of the devices.
@@ -112,6 +106,12 @@ pub(super) struct TimeBounds {
 }
 
 impl Condition {
+    /// Returns the timestamps that match, if they are known to be the same in every series.
+    pub fn times_in_all_series(&self) -> Option<TimeSet> {
+        let bounds = self.bounds();
+        (bounds.certain == bounds.possible).then_some(bounds.certain)
+    }
+
     /// Returns the timestamps that match in the series with the encoded key `series_key`.
     pub fn times(&self, series_key: &[u8]) -> TimeSet {
         self.evaluate(&SeriesTags::new(series_key))
@@ -126,9 +126,6 @@ impl Condition {
                 return TimeSet::union(parts.iter().map(|part| part.evaluate(series)));
             }
             Condition::Not(inner) => return inner.evaluate(series).complement(),
-            Condition::WholeBuckets { width, condition } => {
-                return condition.evaluate(series).whole_buckets(*width);
-            }
             Condition::Time(times) => return std::iter::once(times.clone()).collect(),
             Condition::Rows(rows) => {
                 let times = rows.get(series.key).into_iter().flatten();
@@ -147,8 +144,12 @@ impl Condition {
                 value.is_some_and(|value| pattern.0.is_match(value))
             }
             Condition::Series(keys) => keys.contains(series.key),
-            Condition::DeviceHashes { key, hashes } => {
-                let device = series.tag(0).as_deref();
+            Condition::DeviceHashes {
+                position,
+                key,
+                hashes,
+            } => {
+                let device = series.tag(*position).as_deref();
                 device.is_some_and(|device| hashes.contains(&device_hash(*key, device)))
             }
         };
@@ -203,14 +204,6 @@ impl Condition {
             Condition::DeviceHashes { hashes, .. } => {
                 (TimeSet::default(), TimeSet::full_if(!hashes.is_empty()))
             }
-            Condition::WholeBuckets { width, condition } => {
-                let inner = condition.bounds();
-                let width = *width;
-                (
-                    inner.certain.whole_buckets(width),
-                    inner.possible.whole_buckets(width),
-                )
-            }
             _ => (TimeSet::default(), TimeSet::full_if(true)),
         };
 
@@ -226,7 +219,6 @@ impl Condition {
         match self {
             Condition::And(parts) => parts.iter().all(|part| part.may_match_keys(min, max)),
             Condition::Or(parts) => parts.iter().any(|part| part.may_match_keys(min, max)),
-            Condition::WholeBuckets { condition, .. } => condition.may_match_keys(min, max),
             Condition::TagIn {
                 position: 0,
                 values,
@@ -269,10 +261,6 @@ impl Condition {
                 (!parts.is_empty()).then_some(Condition::Or(parts))
             }
             Condition::Time(times) if times.is_empty() => None,
-            Condition::WholeBuckets { width, condition } => Some(Condition::WholeBuckets {
-                width: *width,
-                condition: Box::new(condition.restrict(database, range)?),
-            }),
             Condition::TagIn {
                 position: 0,
                 values,
@@ -303,28 +291,13 @@ impl Condition {
         }
     }
 
-    /// Returns whether the condition may hold for some rows of a series and not for others.
-    pub(crate) fn depends_on_time(&self) -> bool {
-        match self {
-            Condition::And(parts) | Condition::Or(parts) => {
-                parts.iter().any(Condition::depends_on_time)
-            }
-            Condition::Not(inner) => inner.depends_on_time(),
-            Condition::Time(_) | Condition::Rows(_) | Condition::WholeBuckets { .. } => true,
-            _ => false,
-        }
-    }
-
     /// Returns the number of nested levels, which is 1 for a single test.
     pub(super) fn depth(&self) -> usize {
         1 + match self {
             Condition::And(parts) | Condition::Or(parts) => {
                 parts.iter().map(Condition::depth).max().unwrap_or(0)
             }
-            Condition::Not(inner)
-            | Condition::WholeBuckets {
-                condition: inner, ..
-            } => inner.depth(),
+            Condition::Not(inner) => inner.depth(),
             _ => 0,
         }
     }
@@ -413,6 +386,7 @@ mod tests {
             Condition::Series([key.clone()].into()),
             Condition::Rows([(key, [5, 7].into())].into()),
             Condition::DeviceHashes {
+                position: 0,
                 key: u128::MAX,
                 hashes: [device_hash(u128::MAX, "a\0b")].into(),
             },

@@ -65,6 +65,18 @@ impl TombstoneFilter {
         self
     }
 
+    /// Returns whether every row that `file` has in `times` is known to be hidden. The filter must be
+    /// [that of the file](TombstoneFilter::for_file).
+    pub(crate) fn hides_all(&self, file: &FileMeta, times: &RangeInclusive<i64>) -> bool {
+        let certain = (self.predicates.iter()).map(|(tombstone, i)| &tombstone.bounds[*i].certain);
+        if certain.clone().all(TimeSet::is_empty) {
+            return false;
+        }
+        let hidden = TimeSet::union(certain.cloned());
+        let stored = TimeSet::from_iter(file.time_ranges()).within(times.clone());
+        stored.without(&hidden).is_empty()
+    }
+
     /// Returns the log index of each predicate. They identify the filter among those of a file.
     pub(crate) fn indexes(&self) -> Vec<LogIndex> {
         let tombstones = self.predicates.iter().map(|(tombstone, _)| tombstone);

@@ -11,7 +11,8 @@ mod condition;
 mod filter;
 mod time_set;
 
-use model::view::MaterializedView;
+use std::sync::Arc;
+
 use model::{DatabaseId, Epoch, LogIndex, TableId, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -48,17 +49,9 @@ impl DeletePredicate {
         self.database == database && self.table.is_none_or(|target| target == table)
     }
 
-    /// Returns the predicate that applies this one to the state of a materialized view of its table.
-    /// It removes only whole buckets. Returns `None` for a list of single rows, which contains none.
-    pub fn for_view(&self, view: &MaterializedView) -> Option<DeletePredicate> {
-        (!matches!(self.condition, Condition::Rows(_))).then(|| DeletePredicate {
-            database: self.database,
-            table: Some(view.id),
-            condition: Condition::WholeBuckets {
-                width: view.definition.width_ns,
-                condition: Box::new(self.condition.clone()),
-            },
-        })
+    /// Returns whether the predicate erases devices.
+    pub(crate) fn is_erasure(&self) -> bool {
+        matches!(self.condition, Condition::DeviceHashes { .. })
     }
 
     /// Returns the part of the predicate for the shard with `range`, or `None` if no row of that
@@ -72,16 +65,29 @@ impl DeletePredicate {
     }
 }
 
+/// The rows that a delete can reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeleteScope {
+    /// The rows that queries return. Those that retention hides may return, or be the only source
+    /// of a view's history; see [`Shard::exclude_hidden_rows`](crate::Shard::exclude_hidden_rows).
+    VisibleRows,
+    /// All stored rows.
+    AllRows,
+}
+
 /// The part of a delete request that belongs to one shard, as an entry of its log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delete {
-    /// Identifies the request. A repeat within 24 hours has no effect, so that it does not remove
-    /// rows that were written in between.
+    /// Identifies the request. A repeat within 24 hours, or any repeat of a pending erasure, has no
+    /// effect, so that it does not remove rows that were written in between.
     pub id: u128,
     /// Arrival time of the request by the leader's clock. Determines when `id` is forgotten.
     pub arrived_at: Timestamp,
     /// The version of the shard's hash range that was used to route the request.
     pub range_version: Epoch,
+    /// The rows that it can reach. The leader narrows the predicates to them.
+    pub scope: DeleteScope,
     /// A row is deleted if it matches any of these.
     pub predicates: Vec<DeletePredicate>,
 }
@@ -132,6 +138,11 @@ pub struct Tombstone {
     bytes: usize,
 }
 
+/// Returns whether `tombstones` together are known to hide every row of `file` from `cutoff` on.
+pub fn is_file_deleted(tombstones: &[Arc<Tombstone>], file: &FileMeta, cutoff: Timestamp) -> bool {
+    TombstoneFilter::for_file(tombstones, file).hides_all(file, &(cutoff.0..=i64::MAX))
+}
+
 /// The fields of a [`Tombstone`] that are not derived from others.
 #[derive(Deserialize)]
 struct StoredTombstone {
@@ -165,20 +176,12 @@ impl Tombstone {
 
     /// Returns whether the tombstone erases devices, so that its rows must be removed at once.
     pub fn is_erasure(&self) -> bool {
-        let mut conditions = self.predicates.iter().map(|p| &p.condition);
-        conditions.any(|condition| matches!(condition, Condition::DeviceHashes { .. }))
+        self.predicates.iter().any(DeletePredicate::is_erasure)
     }
 
     /// Returns whether `file` may contain rows that this tombstone hides.
     pub fn applies_to(&self, file: &FileMeta) -> bool {
         self.predicates_for(file).next().is_some()
-    }
-
-    /// Returns whether this tombstone is known to hide every row of `file`.
-    pub(crate) fn covers(&self, file: &FileMeta) -> bool {
-        let times = file.min_time..=file.max_time;
-        self.predicates_for(file)
-            .any(|position| self.bounds[position].certain.covers(&times))
     }
 
     /// Returns the positions of the predicates that may hide rows of `file`.

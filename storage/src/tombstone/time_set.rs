@@ -93,10 +93,7 @@ impl TimeSet {
 
     /// Returns the buckets of `width` nanoseconds that are entirely in the set.
     pub(crate) fn whole_buckets(&self, width: i64) -> TimeSet {
-        // The width comes from a stored condition, which must not be able to cause a panic.
-        self.complement()
-            .overlapping_buckets(width.max(1))
-            .complement()
+        self.complement().overlapping_buckets(width).complement()
     }
 
     pub(super) fn complement(&self) -> TimeSet {

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use model::{Cutoffs, TableChange};
+use model::{Expiries, Expiry, TableChange};
 use storage::sst::ParquetFiles;
 use storage::tombstone::{TagPattern, device_hash};
 use storage::{Condition, Delete, DeletePredicate};
@@ -37,6 +37,7 @@ impl Harness {
             id: self.sequence.into(),
             arrived_at: Timestamp(self.sequence as i64),
             range_version: self.range.version,
+            scope: storage::DeleteScope::AllRows,
             predicates,
         };
         let outcomes = self.propose(Entry::Delete(delete.clone()));
@@ -79,7 +80,11 @@ impl Harness {
         let id = self.propose_delete(vec![DeletePredicate {
             database: DATABASE,
             table: None,
-            condition: Condition::DeviceHashes { key, hashes },
+            condition: Condition::DeviceHashes {
+                position: 0,
+                key,
+                hashes,
+            },
         }]);
         assert!(self.shard.has_tombstone(id));
         if self.shard.is_splitting() || self.rng.random_bool(0.5) {
@@ -193,10 +198,7 @@ impl Harness {
             }
         }
 
-        self.propose(Entry::SchemaFence {
-            table: table.id,
-            version: altered.min_version,
-        });
+        self.propose(Entry::SchemaFences(vec![(table.id, altered.min_version)]));
         let mut database = (**self.catalog.database("fleet").unwrap()).clone();
         database.tables.remove(&table.name);
         database
@@ -225,9 +227,9 @@ impl Harness {
         let cutoff = cutoff.max(self.model.cutoff_of(table));
         self.model.table_cutoffs.insert(table, cutoff);
         let of_database = *self.model.cutoff.get_or_insert(i64::MIN);
-        let mut update = Cutoffs::for_database(DATABASE, Timestamp(of_database));
-        update.advance(DATABASE, Some(table), Timestamp(cutoff));
-        self.propose(Entry::TableRetention(update));
+        let mut update = Expiries::for_database(DATABASE, Expiry::at(Timestamp(of_database)));
+        update.advance(DATABASE, Some(table), Expiry::at(Timestamp(cutoff)));
+        self.propose(Entry::Retention(update));
     }
 }
 

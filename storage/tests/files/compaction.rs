@@ -37,7 +37,7 @@ fn compact_once(
 ) -> Option<Result<CompactionAction>> {
     let plan = pick_compaction(
         manifest.files.values(),
-        &manifest.cutoffs,
+        &manifest.cutoffs.removed_before(),
         &HashRange::default(),
         None,
         mode,
@@ -140,7 +140,7 @@ fn compaction_failing_at_any_io_leaves_only_its_inputs() {
             let files = files_on(&disk);
             let plan = pick_compaction(
                 manifest.files.values(),
-                &manifest.cutoffs,
+                &manifest.cutoffs.removed_before(),
                 &HashRange::default(),
                 None,
                 FULL,
@@ -203,7 +203,7 @@ fn corrupt_input_aborts_the_compaction_without_output() {
 
     let plan = pick_compaction(
         manifest.files.values(),
-        &manifest.cutoffs,
+        &manifest.cutoffs.removed_before(),
         &HashRange::default(),
         None,
         FULL,
@@ -243,8 +243,10 @@ fn compaction_drops_rows_older_than_the_retention_cutoff() {
     expected.retain(|(_, time), _| *time >= cutoff);
     assert_eq!(read_all(&files, manifest.files.values()).unwrap(), expected);
     // If all rows have expired, the files are dropped without output.
-    manifest.cutoffs =
-        model::Cutoffs::for_database(model::DatabaseId(1), Timestamp(today().end() + 1));
+    manifest.cutoffs = model::Expiries::for_database(
+        model::DatabaseId(1),
+        model::Expiry::at(Timestamp(today().end() + 1)),
+    );
     assert_eq!(
         compact_once(
             &files,

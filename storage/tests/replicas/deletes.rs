@@ -27,6 +27,7 @@ fn delete_from(id: u64, hour: i64) -> Entry {
         id: id.into(),
         arrived_at: Timestamp(0),
         range_version: Epoch(1),
+        scope: storage::DeleteScope::AllRows,
         predicates: vec![DeletePredicate {
             database: DATABASE,
             table: Some(TableId(1)),
@@ -139,4 +140,35 @@ fn background_compaction_applies_tombstones_at_half_of_their_limit() {
     replicate(&[&shard], 4 + count, edit.unwrap().unwrap());
     assert!(!shard.has_tombstone(1));
     assert_eq!(shard.stats().file_rows, 5);
+}
+
+#[test]
+fn erasure_that_is_repeated_after_days_keeps_later_rows() {
+    let condition = Condition::DeviceHashes {
+        position: 0,
+        key: 7,
+        hashes: [storage::tombstone::device_hash(7, "a")].into(),
+    };
+    let with_time = |entry: Entry, hour: i64| match entry {
+        Entry::Delete(mut delete) => {
+            delete.arrived_at = Timestamp(hour * HOUR);
+            delete
+        }
+        _ => unreachable!(),
+    };
+    let mut erasure = with_time(delete_from(1, 0), 0);
+    erasure.predicates[0].condition = condition;
+
+    let shard = new_replica(1);
+    apply(&shard, 0, &write(1, 1, &rows("a", 0..5, 1)));
+    apply(&shard, 1, &Entry::Delete(erasure.clone()));
+    apply(&shard, 2, &write(2, 1, &rows("a", 5..8, 1)));
+    // Other requests advance the idempotency table by two days.
+    for hour in 3..51 {
+        let other = with_time(delete_from(hour, 100), hour as i64);
+        apply(&shard, hour, &Entry::Delete(other));
+    }
+
+    apply(&shard, 51, &Entry::Delete(erasure));
+    assert_eq!(read(&shard.view(), 1), rows("a", 5..8, 1));
 }

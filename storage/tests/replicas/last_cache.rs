@@ -207,10 +207,10 @@ fn expired_series_are_evicted_by_the_next_flush() {
     apply(
         &shard,
         6,
-        &Entry::Retention {
-            database: full_scan().table.database,
-            cutoff: model::Timestamp(START + HOUR),
-        },
+        &Entry::Retention(model::Expiries::for_database(
+            full_scan().table.database,
+            model::Expiry::at(model::Timestamp(START + HOUR)),
+        )),
     );
     let edit = write_and_flush(&[&shard], 7, &write(3, 1, &rows("comes", 3..4, 1)));
     apply(&shard, 9, &Entry::Manifest(edit));

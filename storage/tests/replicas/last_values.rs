@@ -82,6 +82,7 @@ impl Group {
             id: self.next_index.into(),
             arrived_at: Timestamp(0),
             range_version: Epoch(1),
+            scope: storage::DeleteScope::AllRows,
             predicates: vec![DeletePredicate {
                 database: DATABASE,
                 table: Some(TableId(1)),

@@ -205,10 +205,10 @@ impl Harness {
 
     fn apply_retention(&mut self) {
         self.cutoff = self.cutoff.max(START + self.rng.random_range(0..40) * HOUR);
-        let entry = Entry::Retention {
-            database: DATABASE,
-            cutoff: Timestamp(self.cutoff),
-        };
+        let entry = Entry::Retention(model::Expiries::for_database(
+            DATABASE,
+            model::Expiry::at(Timestamp(self.cutoff)),
+        ));
         self.propose(entry, |_| ());
     }
 
@@ -476,7 +476,7 @@ impl Harness {
         let cutoffs = self.log[..next as usize]
             .iter()
             .filter_map(|entry| match entry {
-                Entry::Retention { cutoff, .. } => Some(cutoff.0),
+                Entry::Retention(update) => Some(update.get(DATABASE, None)?.hidden_before.0),
                 _ => None,
             });
         cutoffs.max().unwrap_or(i64::MIN)

@@ -16,10 +16,7 @@ fn old_schema_is_rejected_after_the_fence_also_during_replay() {
     let before = rows("before", 0..3, 1);
     let log = [
         write(1, TABLE.0, &before),
-        Entry::SchemaFence {
-            table: TABLE,
-            version: new.min_version,
-        },
+        Entry::SchemaFences(vec![(TABLE, new.min_version)]),
         write(2, TABLE.0, &rows("after", 0..3, 2)),
         // This makes the next checkpoint save the manifest, which then includes the fence.
         Entry::DropTables(vec![TableId(2)]),

@@ -338,10 +338,10 @@ fn drops_and_retention_take_effect_on_a_lagging_replica() {
     let cutoff = Timestamp(START + 40 * HOUR);
     let rest = [
         Entry::Manifest(second),
-        Entry::Retention {
-            database: DATABASE,
-            cutoff,
-        },
+        Entry::Retention(model::Expiries::for_database(
+            DATABASE,
+            model::Expiry::at(cutoff),
+        )),
         write(3, 1, &rows("d3", 30..45, 1)),
     ];
     for shard in both {

@@ -210,7 +210,7 @@ impl Shard {
                 );
                 history.retry_at.insert(table, Instant::now() + RETRY_DELAY);
                 // A data file that is lost for good must not keep deleted rows in the old file.
-                let is_stuck = matches!(error, Error::Corrupt { .. })
+                let is_stuck = matches!(error, Error::Corrupt { .. } | Error::ObjectLost { .. })
                     && has_hidden_rows(view, table, view.flushed);
                 return is_stuck.then(|| replacement(view, table, None));
             }

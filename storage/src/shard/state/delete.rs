@@ -28,6 +28,25 @@ impl ShardState {
             };
         }
 
+        let is_new = if tombstone.is_erasure() {
+            self.idempotency.insert_erasure(delete.id)
+        } else {
+            self.record_delete_id(delete)
+        };
+        if !is_new {
+            return ApplyOutcome::Applied;
+        }
+
+        self.seal_memtable(term, index, self.range.version, None);
+        let sealed = self.sealed.back_mut().expect("a memtable was just sealed");
+        Arc::make_mut(sealed).tombstone = Some(tombstone.clone());
+        self.refresh_tombstones();
+        self.invalidate_last_cache(&tombstone);
+        ApplyOutcome::Applied
+    }
+
+    /// Records `delete` like a request with an `Idempotency-Key`. Returns `false` for a duplicate.
+    fn record_delete_id(&mut self, delete: &Delete) -> bool {
         let record = ShardWrite {
             producer_id: delete.id,
             sequence: DELETE_SEQUENCE,
@@ -36,17 +55,25 @@ impl ShardState {
             retry_window: RetryWindow::Day,
             batches: Vec::new(),
         };
-        if self.idempotency.lookup(&record).is_some() {
-            return ApplyOutcome::Applied;
+        let is_new = self.idempotency.lookup(&record).is_none();
+        if is_new {
+            self.idempotency.insert(&record, 0);
         }
+        is_new
+    }
 
-        self.idempotency.insert(&record, 0);
-        self.seal_memtable(term, index, self.range.version, None);
-        let sealed = self.sealed.back_mut().expect("a memtable was just sealed");
-        Arc::make_mut(sealed).tombstone = Some(tombstone.clone());
-        self.refresh_tombstones();
-        self.invalidate_last_cache(&tombstone);
-        ApplyOutcome::Applied
+    /// Returns the time before which `table` has rows that queries hide, but that a view or the
+    /// undoing of a shortened retention may still need. Returns `None` if it has no such rows.
+    pub(in crate::shard) fn hidden_rows_end(
+        &self,
+        database: model::DatabaseId,
+        table: TableId,
+    ) -> Option<i64> {
+        let Manifest { cutoffs, views, .. } = &self.manifest;
+        let hidden_before = cutoffs.of(database, table).hidden_before;
+        let removal = views.removal_cutoffs(cutoffs.removed_before());
+        let is_view = views.get(table).is_some();
+        (!is_view && removal.of(database, table) < hidden_before).then_some(hidden_before.0)
     }
 
     /// Evicts the series that `tombstone` deletes entirely. If it hides the latest row of any other,

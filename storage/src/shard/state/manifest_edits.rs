@@ -4,10 +4,6 @@
 use super::*;
 use crate::scan::live_files::TableFiles;
 
-/// Time by which the oldest rows of a file of merged days must have expired for the file to be
-/// retained like a dropped one. Compaction normally removes such rows after one day.
-const SHORTENED_RETENTION_NS: i64 = 2 * model::Timestamp::DAY;
-
 impl ShardState {
     /// Returns those of `files` whose path matches an unverified orphan.
     pub(in crate::shard) fn matching_orphans<'a>(
@@ -68,9 +64,6 @@ impl ShardState {
             .filter(|existing| **existing == file);
         self.orphans.remove(&file.path);
         self.purger.cancel(&file.path);
-        if self.manifest.dropped_hours.remove(&file.path).is_some() {
-            self.record_path_change(&file.path);
-        }
         if self.live_file(&file).is_none() {
             self.staged.insert(
                 file.path.clone(),
@@ -168,7 +161,7 @@ impl ShardState {
         for file in edit.files() {
             self.record_path_change(&file.path);
         }
-        let mut dropped = match (sealed, edit) {
+        let dropped = match (sealed, edit) {
             (Some(position), _) => self.advance_manifest(position, edit.files()),
             // The view may have been holding back retention.
             (None, ManifestEdit::Refresh(_)) => self.manifest.drop_expired(|_| true),
@@ -198,12 +191,7 @@ impl ShardState {
             let files = files.collect();
             self.add_live(files);
 
-            let (expired, compacted): (Vec<FileMeta>, Vec<FileMeta>) =
-                (removed.into_iter()).partition(|file| self.is_cut_by_shorter_retention(file));
-            self.retire_files(&compacted, FilePurger::add_compacted);
-            let expired_paths = expired.iter().map(|file| file.path.clone());
-            self.manifest.dropped_files.extend(expired_paths);
-            dropped.extend(expired);
+            self.retire_files(&removed, FilePurger::add_compacted);
             if let (ManifestEdit::Flush { end, .. }, Some(last)) = (edit, sealed) {
                 self.complete_flush(*end, last);
             }
@@ -212,13 +200,6 @@ impl ShardState {
         self.retire_files(&dropped, FilePurger::add_dropped);
         self.refresh_tombstones();
         ApplyOutcome::Applied
-    }
-
-    /// Returns whether `file` has merged days that expired at once. Had they stayed in their own
-    /// files, those would be retained for a day (docs/design/guarantees.md#12).
-    fn is_cut_by_shorter_retention(&self, file: &FileMeta) -> bool {
-        let cutoff = self.cutoffs.of(file.database, file.table).0;
-        file.has_merged_days() && file.min_time < cutoff.saturating_sub(SHORTENED_RETENTION_NS)
     }
 
     /// Copies the state captured by a flushed memtable into the manifest. Removes and returns those
@@ -363,7 +344,7 @@ impl ShardState {
         self.active_start = flushed.map_or(LogIndex(0), LogIndex::next);
         self.sealed.clear();
         self.behind = None;
-        self.cutoffs = Arc::new(manifest.cutoffs.clone());
+        self.cutoffs = Arc::new(manifest.cutoffs.hidden_before());
         self.dropped_tables = Arc::new(manifest.dropped_tables.clone());
         self.membership.clone_from(&manifest.membership);
         self.idempotency = idempotency;
@@ -461,12 +442,8 @@ impl ShardState {
     }
 
     /// Returns the paths of files that can be deleted: no saved manifest, future edit or read view
-    /// can reference them. Dropped files are retained for `grace_period`.
-    pub(in crate::shard) fn collect_obsolete(
-        &mut self,
-        now: Instant,
-        grace_period: Duration,
-    ) -> Vec<String> {
+    /// can reference them.
+    pub(in crate::shard) fn collect_obsolete(&mut self, now: Instant) -> Vec<String> {
         let is_local_manifest_saved = !self.unsaved && !self.saving;
         let is_saved = is_local_manifest_saved && self.behind.is_none();
         // A child shard that has not been created yet needs all its initial files, even dropped
@@ -483,7 +460,7 @@ impl ShardState {
         let can_delete = |path: &str| {
             (is_saved || self.saved_dropped.contains(path)) && !is_needed_by_child(path)
         };
-        let mut obsolete = self.purger.take_dropped(now, grace_period, can_delete);
+        let mut obsolete = self.purger.take_dropped(can_delete);
 
         // This is safe while behind, since the inputs that reads need stay live. Files that were
         // fetched and have since been compacted would take the space needed for the missing ones.
@@ -495,18 +472,12 @@ impl ShardState {
         }
 
         for path in &obsolete {
-            self.manifest.dropped_hours.remove(path);
             if self.manifest.dropped_files.remove(path) {
                 self.record_path_change(path);
                 self.mark_dirty();
             }
         }
         obsolete
-    }
-
-    /// Lets the dropped files among `paths` be deleted at once.
-    pub(in crate::shard) fn end_grace_period(&mut self, paths: &BTreeSet<String>) {
-        self.purger.end_grace_period(|path| paths.contains(path));
     }
 
     /// Returns the files that await deletion, and those in `on_disk` that no edit has made or can
@@ -534,10 +505,6 @@ impl ShardState {
             } else {
                 obsolete.push(path);
             }
-        }
-        if let Some(hours) = self.purger.hours_to_persist(now) {
-            self.manifest.dropped_hours = hours;
-            (self.hours_unsaved, self.changed_paths) = (true, None);
         }
     }
 

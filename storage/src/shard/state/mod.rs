@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use model::{Cutoffs, DecodeError, Epoch, LogIndex, PointBatch, ShardId, TableId, Term};
+use model::{Cutoffs, DecodeError, Epoch, Expiries, LogIndex, PointBatch, ShardId, TableId, Term};
 
 use self::last_cache::PendingFlush;
 use super::ShardStats;
@@ -112,6 +112,7 @@ pub(super) struct ShardState {
     live_by_path: HashMap<String, Arc<FileMeta>>,
     /// Files that were written or received but are not live, by path.
     staged: HashMap<String, StagedFile>,
+    /// The cutoffs of the manifest before which queries hide rows, shared with read views.
     cutoffs: Arc<Cutoffs>,
     /// A copy of the manifest's dropped tables, shared with read views.
     dropped_tables: Arc<BTreeMap<u32, u64>>,
@@ -149,8 +150,6 @@ pub(super) struct ShardState {
     changed_paths: Option<BTreeSet<String>>,
     /// Whether a save is in progress that makes the saved manifest outdated.
     saving: bool,
-    /// Whether the retention hours of dropped files have changed since the last save.
-    hours_unsaved: bool,
     /// The flushed index of the saved manifest.
     saved_index: Option<LogIndex>,
     /// The dropped files listed in the saved manifest.
@@ -179,7 +178,7 @@ impl ShardState {
             latest_readers: Arc::default(),
             live_by_path: HashMap::new(),
             staged: HashMap::new(),
-            cutoffs: Arc::new(manifest.cutoffs.clone()),
+            cutoffs: Arc::new(manifest.cutoffs.hidden_before()),
             dropped_tables: Arc::new(manifest.dropped_tables.clone()),
             membership: manifest.membership.clone(),
             idempotency: IdempotencyTable::decode(&manifest.idempotency_table)?,
@@ -198,7 +197,6 @@ impl ShardState {
             unsaved: false,
             changed_paths: Some(BTreeSet::new()),
             saving: false,
-            hours_unsaved: false,
             saved_index: flushed,
             saved_dropped: manifest.dropped_files.clone(),
             file_bytes: 0,
@@ -217,13 +215,7 @@ impl ShardState {
         state.add_live(files);
 
         for path in &state.manifest.dropped_files {
-            let hours = state
-                .manifest
-                .dropped_hours
-                .get(path)
-                .copied()
-                .unwrap_or_default();
-            state.purger.restore_dropped(path.clone(), hours);
+            state.purger.restore_dropped(path.clone());
         }
         Ok(state)
     }
@@ -388,13 +380,13 @@ impl ShardState {
         }
     }
 
-    pub(super) fn apply_retention(&mut self, index: LogIndex, update: &Cutoffs) -> ApplyOutcome {
+    pub(super) fn apply_retention(&mut self, index: LogIndex, update: &Expiries) -> ApplyOutcome {
         self.advance_applied(index);
         if self.is_in_manifest(index) {
             return ApplyOutcome::Applied;
         }
         let removed = self.manifest.expire(update);
-        self.cutoffs = Arc::new(self.manifest.cutoffs.clone());
+        self.cutoffs = Arc::new(self.manifest.cutoffs.hidden_before());
         // Cutoffs advance constantly and replay restores them, so a cutoff alone does not trigger a
         // manifest save.
         if !removed.is_empty() {
@@ -405,18 +397,23 @@ impl ShardState {
         ApplyOutcome::Applied
     }
 
-    pub(super) fn apply_schema_fence(
+    /// Returns the retention cutoffs as of the last applied entry.
+    pub(super) fn expiries(&self) -> &Expiries {
+        &self.manifest.cutoffs
+    }
+
+    pub(super) fn apply_schema_fences(
         &mut self,
         index: LogIndex,
-        table: TableId,
-        version: u32,
+        fences: &[(TableId, u32)],
     ) -> ApplyOutcome {
         self.advance_applied(index);
         self.chunks.clear();
         if !self.is_in_manifest(index) {
             let flushed = self.manifest.flushed.map(|(_, index)| index);
-            let fences = &mut self.manifest.schema_fences;
-            fences.raise(table, version, index, flushed);
+            for &(table, version) in fences {
+                (self.manifest.schema_fences).raise(table, version, index, flushed);
+            }
         }
         ApplyOutcome::Applied
     }
@@ -494,10 +491,11 @@ impl ShardState {
     }
 
     /// Captures a view of the files only, for long-running readers that must not retain memtables.
-    /// It is for maintenance, and so includes the expired rows that materialized views still need.
+    /// It is for maintenance, and so includes the expired rows that must not be removed yet.
     pub(super) fn capture_files(&self, parquet: Arc<ParquetFiles>) -> ReadView {
-        let cutoffs = self.manifest.views.removal_cutoffs(&self.cutoffs);
-        self.capture_with(cutoffs, parquet)
+        let removed_before = self.manifest.cutoffs.removed_before();
+        let cutoffs = self.manifest.views.removal_cutoffs(removed_before);
+        self.capture_with(Arc::new(cutoffs), parquet)
     }
 
     fn capture_with(&self, cutoffs: Arc<Cutoffs>, parquet: Arc<ParquetFiles>) -> ReadView {

@@ -31,7 +31,7 @@ impl ShardState {
     /// `can_append` is set. [`end_save`](ShardState::end_save) must be called before the next save.
     pub(in crate::shard) fn begin_save(&mut self, can_append: bool) -> Option<ManifestUpdate> {
         self.saving = std::mem::take(&mut self.unsaved);
-        if !std::mem::take(&mut self.hours_unsaved) && !self.saving {
+        if !self.saving {
             return None;
         }
         if let Some(behind) = &self.behind {

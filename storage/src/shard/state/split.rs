@@ -70,7 +70,6 @@ impl ShardState {
             schema_fences: manifest.schema_fences.continued_after(index),
             range: split.upper(),
             dropped_files: BTreeSet::new(),
-            dropped_hours: BTreeMap::new(),
             split: None,
             split_done: None,
             version: 0,

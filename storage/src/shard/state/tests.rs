@@ -6,7 +6,6 @@ use super::last_cache::MAX_STALE_LOADS;
 use super::*;
 use crate::fs::FaultInjectionFileSystem;
 use crate::manifest::tests::file;
-use crate::sst::DROP_GRACE_PERIOD;
 
 const TABLE: TableId = TableId(1);
 
@@ -55,64 +54,19 @@ fn save_after_an_edit_contains_only_its_files_until_one_fails() {
 }
 
 #[test]
-fn merged_days_that_a_shorter_retention_removes_stay_on_disk_for_a_day() {
-    const DAY: i64 = model::Timestamp::DAY;
-    let merged_from = |name: &str, first: i32| FileMeta {
-        day: None,
-        days: Some((first..30).collect()),
-        level: 1,
-        min_time: i64::from(first) * DAY,
-        ..file(name, 29, 0..=4)
-    };
-    for (cutoff_day, is_retained) in [(1, false), (20, true)] {
-        let input = merged_from("a", 0);
-        let output = merged_from("b", cutoff_day);
-        let mut state = state_with_one_file().0;
-        state.manifest.files = [(input.path.clone(), input.clone())].into();
-        let mut state = ShardState::restore(state.manifest, HashSet::new()).unwrap();
-        let cutoff = model::Timestamp(i64::from(cutoff_day) * DAY + 1);
-        state.apply_retention(LogIndex(5), &Cutoffs::for_database(input.database, cutoff));
-        state.stage_written(std::slice::from_ref(&output));
-        let edit = ManifestEdit::Compact {
-            inputs: vec![input.path.clone()],
-            outputs: vec![output],
-            replica: ReplicaId(1),
-        };
-        assert_eq!(state.apply_edit(LogIndex(6), &edit), ApplyOutcome::Applied);
-        save(&mut state);
-        let mut deleted = state.collect_obsolete(Instant::now(), DROP_GRACE_PERIOD);
-        assert_eq!(deleted.is_empty(), is_retained);
-        let later = Instant::now() + DROP_GRACE_PERIOD;
-        deleted.extend(state.collect_obsolete(later, DROP_GRACE_PERIOD));
-        assert_eq!(deleted, [input.path]);
-    }
-}
-
-#[test]
-fn dropped_file_is_deleted_after_a_day_without_writes() {
+fn dropped_file_is_deleted_once_the_manifest_is_saved_even_after_a_restart() {
     let (mut state, file) = state_with_one_file();
-    let start = Instant::now();
     state.apply_drop_tables(LogIndex(5), &[TABLE]);
-    let dropped = Instant::now();
     assert!(
-        state
-            .collect_obsolete(dropped + DROP_GRACE_PERIOD, DROP_GRACE_PERIOD)
-            .is_empty(),
+        state.collect_obsolete(Instant::now()).is_empty(),
         "the saved manifest still references the file"
     );
+
     save(&mut state);
-    assert!(
-        state
-            .collect_obsolete(
-                start + DROP_GRACE_PERIOD - Duration::from_nanos(1),
-                DROP_GRACE_PERIOD
-            )
-            .is_empty()
-    );
-    assert_eq!(
-        state.collect_obsolete(dropped + DROP_GRACE_PERIOD, DROP_GRACE_PERIOD),
-        [file.path]
-    );
+    let mut restarted = ShardState::restore(state.manifest.clone(), HashSet::new()).unwrap();
+    for state in [&mut state, &mut restarted] {
+        assert_eq!(state.collect_obsolete(Instant::now()), [file.path.as_str()]);
+    }
 }
 
 #[test]
@@ -124,37 +78,9 @@ fn dropped_file_stays_while_a_pending_child_needs_it() {
     }));
     state.apply_drop_tables(LogIndex(5), &[TABLE]);
     save(&mut state);
-    let later = Instant::now() + DROP_GRACE_PERIOD;
-    assert!(state.collect_obsolete(later, DROP_GRACE_PERIOD).is_empty());
+    assert!(state.collect_obsolete(Instant::now()).is_empty());
     state.manifest.split = None;
-    assert_eq!(
-        state.collect_obsolete(later, DROP_GRACE_PERIOD),
-        [file.path]
-    );
-}
-
-#[test]
-fn restart_does_not_reset_the_drop_grace_period() {
-    let (mut state, file) = state_with_one_file();
-    state.apply_drop_tables(LogIndex(5), &[TABLE]);
-    save(&mut state);
-    let start = Instant::now();
-    assert!(state.collect_obsolete(start, DROP_GRACE_PERIOD).is_empty());
-    assert!(state.begin_save(true).is_none(), "nothing has changed");
-    assert!(
-        state
-            .collect_obsolete(start + DROP_GRACE_PERIOD / 2, DROP_GRACE_PERIOD)
-            .is_empty()
-    );
-    let manifest = state
-        .begin_save(true)
-        .expect("the retention hours have changed")
-        .manifest;
-    let mut state = ShardState::restore(manifest, HashSet::new()).unwrap();
-    assert_eq!(
-        state.collect_obsolete(Instant::now() + DROP_GRACE_PERIOD / 2, DROP_GRACE_PERIOD),
-        [file.path]
-    );
+    assert_eq!(state.collect_obsolete(Instant::now()), [file.path]);
 }
 
 #[test]
@@ -171,8 +97,7 @@ fn inputs_of_a_compaction_stay_until_the_manifest_without_them_is_on_disk() {
         replica: ReplicaId(1),
     };
     assert_eq!(state.apply_edit(LogIndex(5), &edit), ApplyOutcome::Applied);
-    let collect =
-        |state: &mut ShardState| state.collect_obsolete(Instant::now(), DROP_GRACE_PERIOD);
+    let collect = |state: &mut ShardState| state.collect_obsolete(Instant::now());
     assert!(collect(&mut state).is_empty());
     let update = state.begin_save(true).unwrap();
     assert!(collect(&mut state).is_empty(), "the save is in progress");
@@ -241,7 +166,7 @@ fn cutoff_that_drops_no_file_does_not_trigger_a_save() {
     let retain = |state: &mut ShardState, index, cutoff| {
         state.apply_retention(
             LogIndex(index),
-            &Cutoffs::for_database(file.database, model::Timestamp(cutoff)),
+            &Expiries::for_database(file.database, model::Expiry::at(model::Timestamp(cutoff))),
         )
     };
     retain(&mut state, 5, file.max_time);
@@ -271,19 +196,15 @@ fn dropped_file_is_deleted_even_if_later_saves_fail() {
         state.end_save(&update, false);
     };
     fail_save(&mut state);
-    let later = Instant::now() + DROP_GRACE_PERIOD;
     assert_eq!(
-        state.collect_obsolete(later, DROP_GRACE_PERIOD),
+        state.collect_obsolete(Instant::now()),
         [first.path],
         "the saved manifest still references the second file"
     );
     fail_save(&mut state);
-    assert!(state.collect_obsolete(later, DROP_GRACE_PERIOD).is_empty());
+    assert!(state.collect_obsolete(Instant::now()).is_empty());
     save(&mut state);
-    assert_eq!(
-        state.collect_obsolete(later, DROP_GRACE_PERIOD),
-        [second.path]
-    );
+    assert_eq!(state.collect_obsolete(Instant::now()), [second.path]);
 }
 
 #[test]
@@ -331,7 +252,7 @@ fn follower_deletes_orphans_once_no_edit_can_reference_them() {
     state.apply_control_entry(LogIndex(5), None);
     assert!(
         state
-            .collect_obsolete(start + ORPHAN_GRACE_PERIOD, DROP_GRACE_PERIOD)
+            .collect_obsolete(start + ORPHAN_GRACE_PERIOD)
             .is_empty(),
         "the log may still reference the file"
     );
@@ -339,12 +260,12 @@ fn follower_deletes_orphans_once_no_edit_can_reference_them() {
     state.apply_control_entry(LogIndex(6), None);
     assert!(
         state
-            .collect_obsolete(start + ORPHAN_GRACE_PERIOD, DROP_GRACE_PERIOD)
+            .collect_obsolete(start + ORPHAN_GRACE_PERIOD)
             .is_empty(),
         "a leader may be about to reference the file"
     );
     assert_eq!(
-        state.collect_obsolete(start + ORPHAN_GRACE_PERIOD * 2, DROP_GRACE_PERIOD),
+        state.collect_obsolete(start + ORPHAN_GRACE_PERIOD * 2),
         std::slice::from_ref(&orphan.path)
     );
 
