@@ -69,6 +69,10 @@ tests:
         values: 1x5
       - series: alluvium_diverged_nodes{instance="c"}
         values: 2x5
+      - series: alluvium_tier_lost_objects{instance="c"}
+        values: 3x5
+      - series: alluvium_tier_conflict{instance="c"}
+        values: 1x5
     promql_expr_test:
       - expr: *firing
         eval_time: 5m
@@ -76,6 +80,8 @@ tests:
           - { labels: '{alertname="AlluviumNodeDown", job="alluvium", instance="a"}', value: 1 }
           - { labels: '{alertname="AlluviumReplicaStopped", instance="b", shard="0"}', value: 1 }
           - { labels: '{alertname="AlluviumNodesDiverged", instance="c"}', value: 1 }
+          - { labels: '{alertname="AlluviumObjectLost", instance="c"}', value: 1 }
+          - { labels: '{alertname="AlluviumObjectStoreConflict", instance="c"}', value: 1 }
 
   - name: disk alerts cover fast growth and low space, but not slow growth
     interval: 1m

@@ -60,6 +60,24 @@ groups:
           summary: The data on {{ $labels.instance }} has diverged from that of another node.
           description: Run 'alluvium cluster status'. Keep all volumes until this is resolved.
 
+      - alert: AlluviumObjectLost
+        expr: alluvium_tier_lost_objects > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Objects that {{ $labels.instance }} needs are missing or corrupt.
+          description: Run 'alluvium cluster status', which names them and the remedy.
+
+      - alert: AlluviumObjectStoreConflict
+        expr: alluvium_tier_conflict == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Another copy of the data of {{ $labels.instance }} has used its object store.
+          description: Run 'alluvium cluster status', and see docs/guides/recover.md.
+
       - alert: AlluviumDiskFillingUp
         expr: predict_linear(alluvium_disk_free_bytes[6h], 24 * 3600) < 0
         for: 1h

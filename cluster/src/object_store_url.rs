@@ -77,6 +77,13 @@ impl ObjectStoreUrl {
         (self.url.scheme() == "file").then(|| PathBuf::from(format!("/{}", self.prefix)))
     }
 
+    /// Returns the URL of the objects of one cluster in this store.
+    pub(crate) fn for_cluster(&self, cluster_id: u128) -> ObjectStoreUrl {
+        format!("{self}/{cluster_id:032x}")
+            .parse()
+            .expect("a valid URL stays valid with another path segment")
+    }
+
     /// Returns a client whose paths are relative to this URL. No request is sent, and nothing is
     /// created.
     ///

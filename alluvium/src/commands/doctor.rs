@@ -5,6 +5,8 @@
 //! copies of each vote, every manifest and every byte of every live Parquet file. It also checks
 //! that everything they reference exists. Normal crash residue (a torn WAL tail, orphaned files) is
 //! reported but is not corruption: the node cleans it up after the next start.
+//!
+//! The node's object store is checked for lost objects, and for use by another copy of the data.
 
 use std::fmt::Display;
 use std::io;
@@ -12,24 +14,31 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
+use cluster::ObjectStoreUrl;
 use indicatif::{ProgressBar, ProgressStyle};
 use model::ReplicaId;
+use server::node::PEERS_FILE;
 use storage::fs::{DirLock, FileSystem, LocalFileSystem};
-use storage::manifest;
+use storage::manifest::{self, Manifest};
 use storage::sst::ParquetFiles;
 use storage::wal;
 
-use super::print_line;
+use super::{client_runtime, print_line};
 use crate::exit::ExitError;
 use crate::output::table::format_thousands;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
          alluvium doctor ./alluvium-data\n\n\
-         Exit codes: 0 no corruption found, 1 corruption found or directory in use.")]
+         Exit codes: 0 no corruption found, 1 corruption or an object store conflict found, or \
+         directory in use.")]
 pub(crate) struct DoctorArgs {
     /// Data directory of a stopped node
     dir: PathBuf,
+
+    /// Object store to check [default: the one with which the node last started]
+    #[arg(long, value_name = "URL")]
+    object_store: Option<ObjectStoreUrl>,
 }
 
 pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
@@ -57,9 +66,13 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     for log in &logs {
         checker.check_wal(log)?;
     }
+    let manifests: Vec<Manifest> = (shards.iter())
+        .filter_map(|shard| shard.manifest.as_ref().ok().cloned())
+        .collect();
     for shard in shards {
         checker.check_shard(shard)?;
     }
+    let has_conflict = checker.check_object_store(args, &manifests)?;
     checker.bar.finish_and_clear();
 
     let counts = checker.counts;
@@ -79,6 +92,9 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     print_line(io::stdout(), &summary)?;
 
     match counts.corrupt {
+        0 if has_conflict => {
+            Err(ExitError::Failed("object store conflict found (see above)".to_owned()).into())
+        }
         0 => Ok(()),
         n => Err(ExitError::Failed(format!(
             "corruption found ({n} listed above); corrupt data is not served; restore it from a \
@@ -142,14 +158,6 @@ impl DataDirChecker {
         };
 
         let files = ParquetFiles::new(self.disk.clone(), shard.dir.clone(), ReplicaId(0));
-        let tiered = manifest.files.values().filter(|f| f.is_tiered()).count();
-        if tiered > 0 {
-            self.report_note(
-                &shard.dir,
-                format!("{tiered} files are in the object store and were not checked"),
-            )?;
-        }
-
         for file in manifest.files.values().filter(|f| !f.is_tiered()) {
             self.counts.files += 1;
             match files.verify(file) {
@@ -179,6 +187,51 @@ impl DataDirChecker {
         }
     }
 
+    /// Counts lost objects as corruption. Returns whether there is a conflict.
+    fn check_object_store(
+        &mut self,
+        args: &DoctorArgs,
+        manifests: &[Manifest],
+    ) -> anyhow::Result<bool> {
+        let dir = &args.dir;
+        let url = args.object_store.clone();
+        let check = cluster::check_object_store(&self.disk, dir, url, manifests);
+        let report = match client_runtime()?.block_on(check) {
+            Ok(report) => report,
+            Err(error) => {
+                self.report_note(dir, format!("the object store was not checked: {error}"))?;
+                return Ok(false);
+            }
+        };
+
+        if report.unread > 0 {
+            let unread = report.unread;
+            self.report_note(dir, format!("{unread} objects were checked only by size"))?;
+        }
+        for lost in &report.lost {
+            self.counts.corrupt += 1;
+            self.print(&format!("corrupt  {lost}"))?;
+        }
+
+        let Some(conflict) = report.conflict else {
+            return Ok(false);
+        };
+        if dir.join(PEERS_FILE).exists() {
+            let text = format!(
+                "the object store was used after this node stopped. That is normal if other nodes \
+                 kept running; otherwise there is an {conflict}"
+            );
+            self.report_note(dir, text)?;
+            return Ok(false);
+        }
+        self.print(&format!("conflict {conflict}"))?;
+        Ok(true)
+    }
+
+    fn print(&self, line: &str) -> io::Result<()> {
+        self.bar.suspend(|| print_line(io::stdout(), line))
+    }
+
     fn report_corruption(&mut self, path: &Path, error: &dyn Display) -> io::Result<()> {
         self.counts.corrupt += 1;
         // Most errors already contain the path. Prefix it only if it is missing.
@@ -188,17 +241,11 @@ impl DataDirChecker {
         } else {
             format!("{}: {text}", path.display())
         };
-        self.bar
-            .suspend(|| print_line(io::stdout(), &format!("corrupt  {text}")))
+        self.print(&format!("corrupt  {text}"))
     }
 
     fn report_note(&self, path: &Path, text: String) -> io::Result<()> {
-        self.bar.suspend(|| {
-            print_line(
-                io::stdout(),
-                &format!("note     {}: {text}", path.display()),
-            )
-        })
+        self.print(&format!("note     {}: {text}", path.display()))
     }
 }
 

@@ -16,7 +16,7 @@ use http::Request;
 use http_body_util::BodyExt;
 use model::{ShardId, Timestamp};
 use storage::Entry;
-use storage::manifest::Manifest;
+use storage::manifest::{Manifest, object_key};
 use tokio::time::Instant;
 
 use super::index::{BackupFile, BackupIndex, ShardBackup};
@@ -113,6 +113,7 @@ impl BackupService {
             ));
         };
 
+        let last_erased = self.metadata.state().erasures.last_completed();
         let mut snapshots = Vec::new();
         for shard in self.metadata.shards() {
             snapshots.push(self.snapshot_on_leader(id, shard));
@@ -122,6 +123,13 @@ impl BackupService {
         // Read the metadata last, so that it has the schema of every row in the snapshots.
         self.metadata.refresh().await?;
         let mut metadata = ClusterState::clone(&self.metadata.state());
+        // A restore repeats only the pending erasures, and a snapshot may be older than this one.
+        if metadata.erasures.last_completed() != last_erased {
+            return Err(Error::Unavailable(
+                "an erasure completed during the snapshot; retry the backup".to_owned(),
+            ));
+        }
+
         metadata.backups = Arc::default();
         let index = BackupIndex {
             started_at: record.started_at,
@@ -193,10 +201,11 @@ impl BackupService {
     /// # Errors
     ///
     /// Fails with a retryable error if the file's node has lost the snapshot, for example in a
-    /// restart. The caller then takes a new one.
+    /// restart. The caller then takes a new one. Returns [`Error::InvalidRequest`] if the file is a
+    /// lost object.
     pub async fn read_file(&self, id: &str, file: BackupFile) -> Result<PeerBody> {
         if file.node == self.context.node_id() {
-            return self.read_local_file(id, file.shard, file.checksum);
+            return self.read_local_file(id, file.shard, file.checksum).await;
         }
         let body =
             serde_json::to_vec(&(id, file.checksum)).expect("serializing to memory cannot fail");
@@ -218,7 +227,7 @@ impl BackupService {
     }
 
     /// Streams the file with `checksum` from a snapshot that this node holds.
-    pub(crate) fn read_local_file(
+    pub(crate) async fn read_local_file(
         &self,
         id: &str,
         shard: ShardId,
@@ -228,6 +237,20 @@ impl BackupService {
             return Err(snapshot_lost(shard));
         };
         let slot = self.replicas.require(shard)?;
+
+        // An error in the stream would reach the client without its message.
+        if object_key(&path).is_some() {
+            let store = slot.replica()?.store().clone();
+            let path = path.clone();
+            match run_blocking(move || Ok(store.check_object(&path)?)).await {
+                // The client retries after every server error, which cannot help here.
+                Err(Error::Storage(lost @ storage::Error::ObjectLost { .. })) => {
+                    return Err(Error::InvalidRequest(lost.to_string()));
+                }
+                checked => checked?,
+            }
+        }
+
         file_transfer::handle_get_file(slot.replica()?, &path, file_transfer::Pace::Unthrottled)
             .map_err(|error| match error {
                 // The replica was moved away and back, or rebuilt.

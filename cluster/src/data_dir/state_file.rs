@@ -31,6 +31,7 @@ pub(crate) enum StateFileKind {
     Metadata = 3,
     Replicas = 4,
     History = 5,
+    ObjectStore = 6,
 }
 
 /// The only format version that this binary reads and writes. Startup reads the identity first, so

@@ -70,7 +70,10 @@ impl Backoff {
     pub(crate) fn is_fatal(&self, error: &Error, is_sole_voter: bool, now: Instant) -> bool {
         // Only Parquet files are read here. Queries that need the corrupt rows fail; writes and all
         // other rows are unaffected.
-        let is_file_corruption = matches!(error, Error::Storage(storage::Error::Corrupt { .. }));
+        let is_file_corruption = matches!(
+            error,
+            Error::Storage(storage::Error::Corrupt { .. } | storage::Error::ObjectLost { .. })
+        );
         // A file that failed to be written is not referenced anywhere and is simply written again.
         let may_be_transient = self
             .io_errors_since

@@ -47,6 +47,7 @@ use self::backoff::Backoff;
 pub(crate) use self::backoff::RetryDelays;
 use self::flush::FlushAndRepairWorker;
 pub(crate) use self::limiter::JobLimiter;
+use crate::claimed_store::ClaimedStore;
 use crate::config::{ClusterOptions, DEFAULT_RETAINED_LOG_BYTES};
 use crate::data_dir::blocking::{run_blocking, run_with_priority};
 use crate::metadata::MetadataClient;
@@ -158,6 +159,7 @@ impl ShardMaintenance {
         metadata: Arc<MetadataClient>,
         peers: Option<Arc<PeerClient>>,
         limiter: Arc<JobLimiter>,
+        object_store: Option<Arc<ClaimedStore>>,
         options: &ClusterOptions,
     ) -> ShardMaintenance {
         let retained_log_bytes = options
@@ -175,6 +177,7 @@ impl ShardMaintenance {
             metadata: metadata.clone(),
             peers: peers.clone(),
             limiter: limiter.clone(),
+            object_store: object_store.clone(),
             seal_log_bytes: (SEAL_LOG_FACTOR * options.flush_bytes as u64).max(retained_log_bytes),
             made_progress: AtomicBool::new(false),
         };
@@ -251,6 +254,7 @@ struct MaintenanceContext {
 
     peers: Option<Arc<PeerClient>>,
     limiter: Arc<JobLimiter>,
+    object_store: Option<Arc<ClaimedStore>>,
     seal_log_bytes: u64,
     /// Whether this task has applied an edit since its last failure, which resets the backoff.
     made_progress: AtomicBool,

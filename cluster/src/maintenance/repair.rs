@@ -107,9 +107,8 @@ async fn repair(replica: Arc<Replica>, peers: Option<Arc<PeerClient>>) {
         let mut all_replaced = true;
         for file in &corrupt {
             let replaced = match &peers {
-                // All replicas share the one copy of a tiered file.
-                Some(peers) if !file.is_tiered() => replace_file(&replica, peers, file).await,
-                _ => false,
+                Some(peers) => replace_file(&replica, peers, file).await,
+                None => false,
             };
             all_replaced &= replaced;
         }

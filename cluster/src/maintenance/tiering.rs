@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use storage::log_entry::ApplyOutcome;
+use storage::manifest::FileMeta;
 use storage::thread_priority::ThreadPriority;
 use tokio::time::Instant;
 
 use super::{MaintenanceContext, RetryDelays};
 use crate::Result;
 use crate::data_dir::blocking::run_with_priority;
-use crate::state::command::Command;
 
 /// Minimum and maximum delay after a failure. Each attempt may upload an entire file.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -39,13 +39,7 @@ impl MaintenanceContext {
         previous: Option<TieringBackoff>,
         should_continue: impl Fn() -> bool,
     ) -> Option<TieringBackoff> {
-        let error = loop {
-            match self.tier_next_file().await {
-                Ok(true) if should_continue() => {}
-                Ok(_) => return None,
-                Err(error) => break error,
-            }
-        };
+        let error = self.tier_ready_files(should_continue).await.err()?;
 
         let mut delays = previous.map_or_else(
             || RetryDelays::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
@@ -67,20 +61,32 @@ impl MaintenanceContext {
         })
     }
 
-    /// Uploads one file and proposes its edit. Returns `false` if no file is ready, or if the file
-    /// has left the manifest meanwhile.
-    async fn tier_next_file(&self) -> Result<bool> {
-        let store = self.replica.store().clone();
-        let Some(file) = store.next_file_to_tier(&self.catalog()) else {
-            return Ok(false);
+    async fn tier_ready_files(&self, should_continue: impl Fn() -> bool) -> Result<()> {
+        let next_file = || self.replica.store().next_file_to_tier(&self.catalog());
+        let Some(object_store) = self.object_store.as_ref().filter(|_| next_file().is_some())
+        else {
+            return Ok(());
         };
 
         self.replica.ensure_running()?;
-        if !self.metadata.state().has_used_tier {
-            let recorded = self.wait_for(self.metadata.propose(Command::RecordTierUse));
-            (recorded.await?).into_result("the use of the object store was not recorded", None)?;
+        self.wait_for(object_store.claim()).await?;
+        while let Some(file) = next_file() {
+            let has_moved = self.tier_file(file).await?;
+            if !has_moved || !should_continue() || object_store.conflict().is_some() {
+                break;
+            }
         }
 
+        // A copy that was taken meanwhile has the first claim, but does not know all the objects.
+        self.wait_for(object_store.claim()).await
+    }
+
+    /// Uploads one file and proposes its edit. Returns `false` if the file has left the manifest
+    /// meanwhile.
+    async fn tier_file(&self, file: FileMeta) -> Result<bool> {
+        self.replica.ensure_running()?;
+
+        let store = self.replica.store().clone();
         let path = file.path.clone();
         let bytes = file.bytes;
         let upload = self.wait_for(async {

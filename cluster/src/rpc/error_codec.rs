@@ -41,6 +41,11 @@ pub(crate) enum RpcError {
     Splitting {
         shard: ShardId,
     },
+    ObjectLost {
+        object: String,
+        reason: String,
+        condition: String,
+    },
     ShuttingDown,
     NoMetadataLeader {
         reason: String,
@@ -111,6 +116,15 @@ impl From<&Error> for RpcError {
             Error::Storage(storage::Error::Splitting { shard }) => {
                 RpcError::Splitting { shard: *shard }
             }
+            Error::Storage(storage::Error::ObjectLost {
+                object,
+                reason,
+                condition,
+            }) => RpcError::ObjectLost {
+                object: object.clone(),
+                reason: reason.clone(),
+                condition: condition.clone(),
+            },
             other => match other.kind() {
                 ErrorKind::InvalidRequest => RpcError::InvalidRequest(other.to_string()),
                 ErrorKind::Unavailable => RpcError::Unavailable(other.to_string()),
@@ -134,6 +148,15 @@ impl From<RpcError> for Error {
             RpcError::DiskFull(reason) => Error::DiskFull(reason),
             RpcError::Unavailable(reason) => Error::Unavailable(reason),
             RpcError::Splitting { shard } => storage::Error::Splitting { shard }.into(),
+            RpcError::ObjectLost {
+                object,
+                reason,
+                condition,
+            } => Error::Storage(storage::Error::ObjectLost {
+                object,
+                reason,
+                condition,
+            }),
             RpcError::ShuttingDown => Error::ShuttingDown,
             RpcError::NoMetadataLeader { reason } => Error::NoMetadataLeader { reason },
             RpcError::NotMetadataLeader { leader } => Error::NotMetadataLeader { leader },

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use model::{Epoch, LogIndex, NodeId, ShardId, Term};
+use model::{Epoch, LogIndex, NodeId, ShardId, TableId, Term};
 use serde::{Deserialize, Serialize};
 use storage::HashRange;
-use storage::manifest::FileMeta;
+use storage::manifest::{FileMeta, object_key};
+use storage::tombstone::TimeSet;
 
 use crate::context::NodeContext;
 use crate::controller::node_health::NodeHealth;
@@ -23,13 +24,15 @@ use crate::service::replication::{Replication, VoterProblem};
 use crate::shard_map::{ShardMap, ShardRange};
 use crate::state::ClusterState;
 use crate::state::operations::OperationKind;
-use crate::{Error, Result};
+use crate::{Error, LostObject, Result, StoreConflict};
 
 /// Time to wait for a node's statistics before omitting it from the result.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same timeout when the node may first have to count billions of rows. A dead node is detected
 /// much sooner.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of lost objects that a node reports.
+const MAX_LOST_OBJECTS: usize = 1_000;
 
 /// One row of `system.shards`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -77,6 +80,12 @@ pub struct ClusterHealth {
     /// The nodes that are excluded because their data has diverged from the reporting nodes', by name,
     /// each with the name of the node whose disk was rolled back.
     pub diverged: BTreeMap<String, String>,
+    /// Set while another copy of the cluster's data has the object store.
+    #[serde(default)]
+    pub object_store_conflict: Option<StoreConflict>,
+    /// The lost objects, sorted by URL. Each node reports at most 1,000.
+    #[serde(default)]
+    pub lost_objects: Vec<LostObject>,
 }
 
 /// One node's statistics for its shards.
@@ -248,6 +257,28 @@ impl StatusService {
         (merged.shards, merged.health)
     }
 
+    /// Estimates the number of flushed rows of `table` in `times` from the manifests, if a lost
+    /// object has some of them. Returns `None` if they can be counted instead.
+    pub async fn estimate_rows_with_lost(&self, table: TableId, times: &TimeSet) -> Option<u64> {
+        if !self.metadata.state().claims.has_used_store() {
+            return None;
+        }
+        let stats = self
+            .gather_stats(self.local_stats(), Bytes::new(), STATUS_TIMEOUT)
+            .await;
+
+        // The halves of a split share files.
+        let rows_by_path: BTreeMap<&str, u64> = (stats.files.iter())
+            .filter(|(_, file)| file.table == table)
+            .map(|(_, file)| (file.path.as_str(), file.estimate_rows_in(times)))
+            .filter(|(_, rows)| *rows > 0)
+            .collect();
+        let lost = &stats.health.lost_objects;
+        let mut keys = rows_by_path.keys().filter_map(|path| object_key(path));
+        keys.any(|key| lost.iter().any(|lost| lost.object.ends_with(key)))
+            .then(|| rows_by_path.values().sum())
+    }
+
     /// Returns what this node knows of the cluster's health without contacting others.
     pub fn local_health(&self) -> ClusterHealth {
         let state = self.metadata.state();
@@ -273,7 +304,28 @@ impl StatusService {
                     (state.display_name(node), state.display_name(rolled_back))
                 })
                 .collect(),
+            object_store_conflict: (self.replicas.object_store.as_ref())
+                .and_then(|store| store.conflict()),
+            lost_objects: self.lost_objects(&state),
         }
+    }
+
+    /// Returns the lost objects of the local replicas.
+    fn lost_objects(&self, state: &ClusterState) -> Vec<LostObject> {
+        let Some(store) = &self.replicas.object_store else {
+            return Vec::new();
+        };
+
+        // The halves of a split share objects.
+        let mut files = BTreeMap::new();
+        for replica in self.replicas.running() {
+            let lost = replica.store().lost_files().into_iter();
+            files.extend(lost.map(|lost| (lost.file.path.clone(), lost)));
+        }
+
+        (files.into_values().take(MAX_LOST_OBJECTS))
+            .map(|lost| LostObject::new(&store.url, lost, &state.catalog))
+            .collect()
     }
 
     /// Like [`cluster_shard_stats`](Self::cluster_shard_stats), for `system.files`: each file's row
@@ -406,7 +458,12 @@ impl StatusService {
                 .max_by_key(Replication::healthy);
             health.unready.extend(stats.health.unready);
             health.diverged.extend(stats.health.diverged);
+            health.lost_objects.extend(stats.health.lost_objects);
+            health.object_store_conflict =
+                (health.object_store_conflict).or(stats.health.object_store_conflict);
         }
+        health.lost_objects.sort_by(|a, b| a.object.cmp(&b.object));
+        health.lost_objects.dedup_by(|a, b| a.object == b.object);
 
         NodeStats {
             shards,

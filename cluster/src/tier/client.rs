@@ -16,9 +16,8 @@ use storage::tier::{ObjectClient, UploadSource};
 use tokio::runtime::Runtime;
 
 use crate::ObjectStoreUrl;
+use crate::claimed_store::{CLAIMS_DIR, RETRY_PERIOD};
 
-/// Time for which a request is retried. It is short, because a query is waiting.
-pub(super) const RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// A request may take this long, plus one second for each `MIN_BYTES_PER_S` that it transfers.
 const BASE_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_BYTES_PER_S: u64 = 256 << 10;
@@ -110,7 +109,18 @@ impl ObjectClient for BlockingClient {
         let path = Path::parse(key).map_err(io::Error::other)?;
         let store = self.store.clone();
         let bytes = range.end - range.start;
-        self.run(bytes, async move { store.get_range(&path, range).await })
+        let read = self.run(bytes, async move {
+            let end = range.end;
+            match store.get_range(&path, range).await {
+                Ok(bytes) => Ok(Ok(bytes)),
+                Err(error) => diagnose(&*store, &path, end).await.map(Err).ok_or(error),
+            }
+        });
+
+        read?.or_else(|loss| {
+            self.ensure_exists().map_err(io::Error::other)?;
+            Err(loss.into())
+        })
     }
 
     fn write(&self, key: &str, len: u64, source: UploadSource<'_>) -> io::Result<()> {
@@ -123,6 +133,21 @@ impl ObjectClient for BlockingClient {
         self.run(len, async move {
             store.put(&path, bytes.into()).await.map(drop)
         })
+    }
+}
+
+/// Examines an object after a read up to the offset `end` has failed. Returns `NotFound` if it is
+/// missing, `UnexpectedEof` if it is truncated, and `None` if the store is at fault.
+async fn diagnose(store: &dyn ObjectStore, path: &Path, end: u64) -> Option<io::ErrorKind> {
+    match store.head(path).await {
+        Ok(object) => (object.size < end).then_some(io::ErrorKind::UnexpectedEof),
+        Err(object_store::Error::NotFound { .. }) => {
+            // A missing bucket and a misrouted request get the same response, but cannot be listed.
+            let claims = Path::from(CLAIMS_DIR);
+            let listed = store.list_with_delimiter(Some(&claims)).await;
+            listed.is_ok().then_some(io::ErrorKind::NotFound)
+        }
+        Err(_) => None,
     }
 }
 

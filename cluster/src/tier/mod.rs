@@ -1,24 +1,40 @@
-//! A node's connection to the object store of the tier, and the deletion of unreferenced objects.
+//! A node's connection to the object store of the tier, and the tasks that look after the store.
 //!
 //! ```text
 //! URL/<cluster id>/<database>/<table>/day=YYYY-MM-DD/*.parquet   the tiered files
+//! URL/<cluster id>/.claims/*                                     see `claimed_store`
+//! DIR/object-store                                               the URL, for offline checks
 //! DIR/object-cache/                                              ranges of them; emptied at start
 //! ```
 //!
 //! The cluster id keeps clusters that share a URL, such as a restored one, from deleting each
 //! other's objects. `maintenance::tiering` uploads files, and `storage::tier` reads them.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `sweeper` | deletion of unreferenced objects |
+//! | `audit` | detection and description of lost objects |
+//! | `claim_watcher` | renewal of the claim; detection of conflicts |
+//! | `offline` | both checks for a stopped node |
+//! | `client`, `listing` | transfers of files; the listing of all objects |
 
+mod audit;
+mod claim_watcher;
 mod client;
+mod listing;
+mod offline;
 mod sweeper;
 
 use std::sync::Arc;
 
 use storage::tier::{Tier, TierConfig, TierMetrics};
 
+pub use self::audit::LostObject;
 use self::client::BlockingClient;
+pub use self::offline::{StoreReport, check_object_store};
 pub(crate) use self::sweeper::ObjectSweeper;
 use crate::config::ClusterOptions;
-use crate::{Error, ObjectStoreUrl, Result};
+use crate::{Error, Result};
 
 /// The cache's directory in the data directory.
 const CACHE_DIR: &str = "object-cache";
@@ -40,13 +56,18 @@ pub(crate) fn open(
     let Some(tier) = &options.tier else {
         return Ok(None);
     };
-    let url = cluster_url(&tier.url, cluster_id);
+    let url = tier.url.for_cluster(cluster_id);
     let client = BlockingClient::open(&url).map_err(|error| {
         Error::InvalidRequest(format!(
             "invalid object store {}: {error}; check the AWS_* variables",
             tier.url
         ))
     })?;
+
+    // A node must also start on a full disk.
+    if let Err(error) = offline::remember_url(&*options.fs, &options.data_dir, &tier.url) {
+        tracing::warn!(%error, "failed to record the URL of the object store");
+    }
 
     tracing::info!(%url, "object store configured");
     Ok(Some(Tier::new(TierConfig {
@@ -57,11 +78,4 @@ pub(crate) fn open(
         clock: options.clock.clone(),
         metrics,
     })))
-}
-
-/// Returns the URL of a cluster's objects.
-fn cluster_url(store: &ObjectStoreUrl, cluster_id: u128) -> ObjectStoreUrl {
-    format!("{store}/{cluster_id:032x}")
-        .parse()
-        .expect("a valid URL stays valid with another path segment")
 }

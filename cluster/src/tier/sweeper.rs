@@ -12,13 +12,15 @@
 //! A key is never used twice, so an object that survives both rounds stays unreferenced. Any number
 //! of nodes may therefore sweep at once. Nothing is deleted while a node or a leader is unreachable.
 //!
+//! The rounds know only this history of the cluster. A new claim precedes every deletion, and fails
+//! if another copy of the cluster has used the store (`claimed_store`).
+//!
 //! ```text
 //! POST /peer/v1/objects            keys -> the unreferenced ones
 //! POST /peer/v1/shards/N/objects   [range version, keys] -> the unreferenced ones
 //! ```
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::future::Future;
 use std::io;
 use std::path::PathBuf;
@@ -28,16 +30,16 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use model::{Epoch, NodeId, ShardId};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
 use serde::Serialize;
 use storage::log_entry::Entry;
 use storage::manifest::ManifestEdit;
-use storage::tier::Tier;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::client::RETRY_PERIOD;
-use super::cluster_url;
+use super::audit::Auditor;
+use super::claim_watcher::ClaimWatcher;
+use super::listing::{BATCH_KEYS, Listing};
+use crate::claimed_store::ClaimedStore;
 use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
 use crate::maintenance::RetryDelays;
@@ -46,7 +48,7 @@ use crate::node_info::NodeState;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::{LeaderLocation, ShardRouter};
 use crate::rpc::ConnectionClass;
-use crate::{Error, ObjectStoreUrl, Result};
+use crate::{Error, Result};
 
 /// Interval between checks for released objects.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,10 +56,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// left behind.
 const FULL_SWEEP_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Maximum time to wait for one node, shard or request to the store.
+/// Maximum time to wait for one node or shard.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum number of candidates per pair of rounds.
-const BATCH_KEYS: usize = 10_000;
 const CONCURRENT_DELETES: usize = 16;
 
 /// Object keys, relative to the cluster's URL.
@@ -70,16 +70,9 @@ pub(crate) struct ObjectSweeper {
     replicas: Arc<ReplicaManager>,
     router: Arc<ShardRouter>,
     /// `None` without an object store.
-    store: Option<SweptStore>,
+    store: Option<Arc<ClaimedStore>>,
     /// Held while released objects are swept, so that a second caller waits for their deletion.
     released_lock: Mutex<()>,
-}
-
-struct SweptStore {
-    tier: Arc<Tier>,
-    url: ObjectStoreUrl,
-    /// Shares no connection with the tier's client, whose transfers must not use this runtime.
-    client: Arc<dyn ObjectStore>,
 }
 
 impl ObjectSweeper {
@@ -89,13 +82,7 @@ impl ObjectSweeper {
         replicas: Arc<ReplicaManager>,
         router: Arc<ShardRouter>,
     ) -> ObjectSweeper {
-        let configured = context.tier.clone().zip(context.options.tier.as_ref());
-        let store = configured.and_then(|(tier, options)| {
-            let url = cluster_url(&options.url, context.cluster_id);
-            // The tier was opened with the same settings.
-            let client = url.open(RETRY_PERIOD).ok()?;
-            Some(SweptStore { tier, url, client })
-        });
+        let store = replicas.object_store.clone();
         ObjectSweeper {
             context,
             metadata,
@@ -106,12 +93,22 @@ impl ObjectSweeper {
         }
     }
 
-    /// Sweeps in the background. Returns at once without an object store.
+    /// Runs the sweeps, and on a storage node the audits and the claim watcher. Returns at once
+    /// without an object store.
     pub(crate) async fn run(self: Arc<Self>) {
-        if self.store.is_none() {
-            return;
+        let Some(store) = &self.store else { return };
+        if !self.context.local_node.roles.storage {
+            return self.run_sweeps().await;
         }
 
+        futures::join!(
+            self.run_sweeps(),
+            Auditor::new(store.clone(), self.replicas.clone()).run(),
+            ClaimWatcher::new(store, &self.metadata, &self).run(),
+        );
+    }
+
+    async fn run_sweeps(&self) {
         let new_delays = || RetryDelays::new(POLL_INTERVAL, MAX_RETRY_DELAY);
         let mut next_full_sweep = Instant::now();
         let mut delays = new_delays();
@@ -170,11 +167,12 @@ impl ObjectSweeper {
     ///
     /// # Errors
     ///
-    /// Fails with a retryable error while the store, a node or a shard is unavailable, and while a
-    /// shard is being split. Also fails if this node lacks the store that the cluster has used.
+    /// Fails with a retryable error while the store, a node or a shard is unavailable, while a shard
+    /// is being split, and during a conflict. Also fails if this node lacks the store that the
+    /// cluster has used.
     pub(crate) async fn sweep_all(&self) -> Result<()> {
         let Some(store) = &self.store else {
-            if self.metadata.state().has_used_tier {
+            if self.metadata.state().claims.has_used_store() {
                 return Err(Error::Unavailable(format!(
                     "the object store cannot be swept, because node {} runs without \
                      --object-store: restart it with that option",
@@ -184,20 +182,13 @@ impl ObjectSweeper {
             return Ok(());
         };
 
-        store.ensure_exists().await?;
-        let mut listing = store.client.list(None).chunks(BATCH_KEYS);
-        loop {
-            let next = tokio::time::timeout(6 * STEP_TIMEOUT, listing.next()).await;
-            let Some(objects) = next.map_err(|e| self.store_error(store, "list", e))? else {
-                break;
-            };
+        store.verify().await?;
+        if !self.metadata.state().claims.has_used_store() {
+            return Ok(());
+        }
 
-            let mut keys = Vec::with_capacity(objects.len());
-            for object in objects {
-                let object = object.map_err(|e| self.store_error(store, "list", e))?;
-                keys.push(object.location.to_string());
-            }
-            keys.retain(|key| is_tiered_file(key));
+        let mut listing = Listing::start(&*store.client);
+        while let Some(keys) = next_keys(store, &mut listing).await? {
             self.sweep(store, keys).await?;
         }
 
@@ -207,36 +198,54 @@ impl ObjectSweeper {
         }
     }
 
-    async fn sweep(&self, store: &SweptStore, candidates: Vec<String>) -> Result<()> {
+    /// Returns whether the store has an object that no shard references.
+    pub(super) async fn has_unreferenced_objects(&self, store: &ClaimedStore) -> Result<bool> {
+        let mut listing = Listing::start(&*store.client);
+        while let Some(keys) = next_keys(store, &mut listing).await? {
+            if !self.unreferenced(Keys::from_iter(keys)).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn sweep(&self, store: &Arc<ClaimedStore>, candidates: Vec<String>) -> Result<()> {
         let garbage = self.unreferenced(Keys::from_iter(candidates)).await?;
         if garbage.is_empty() {
             return Ok(());
         }
-        store.ensure_exists().await?;
+
+        store.claim_for_deletion().await?;
         let objects = garbage.len();
-        let client = store.client.clone();
+        let store = store.clone();
         let deleted = stream::iter(garbage)
-            .map(move |key: String| delete(client.clone(), key))
+            .map(move |key: String| delete(store.clone(), key))
             .buffer_unordered(CONCURRENT_DELETES)
             .try_collect::<Vec<()>>()
             .boxed();
-        (deleted.await).map_err(|e| self.store_error(store, "delete from", e))?;
+        deleted.await?;
+
         (self.context.metrics.tier.deleted_objects).inc_by(objects as u64);
         tracing::info!(objects, "deleted unreferenced objects");
         Ok(())
     }
 
     /// Deletes the files `KEY#N` in which a directory stages uploads. A listing omits them.
-    async fn sweep_partial_files(&self, store: &SweptStore, directory: PathBuf) -> Result<()> {
+    async fn sweep_partial_files(&self, store: &ClaimedStore, directory: PathBuf) -> Result<()> {
         let listed = run_blocking(move || Ok(find_partial_files(&directory))).await?;
-        let partial = listed.map_err(|e| self.store_error(store, "list", e))?;
+        let partial = listed.map_err(|e| store.error("list", e))?;
         let keys: Keys = partial.iter().map(|(key, _)| key.clone()).collect();
         let garbage = self.unreferenced(keys).await?;
+        if garbage.is_empty() {
+            return Ok(());
+        }
+
+        store.claim_for_deletion().await?;
         let removed = run_blocking(move || {
             let mut unused = partial.iter().filter(|(key, _)| garbage.contains(key));
             Ok(unused.try_for_each(|(_, path)| ignore_missing(std::fs::remove_file(path))))
         });
-        (removed.await?).map_err(|e| self.store_error(store, "delete from", e))
+        (removed.await?).map_err(|e| store.error("delete from", e))
     }
 
     /// Runs the two rounds, and returns those of `keys` that nothing references.
@@ -365,34 +374,11 @@ impl ObjectSweeper {
         })
         .await
     }
-
-    fn store_error(
-        &self,
-        store: &SweptStore,
-        operation: &'static str,
-        reason: impl Display,
-    ) -> Error {
-        self.context.metrics.tier.failures.inc();
-        Error::Storage(storage::Error::ObjectStore {
-            operation,
-            object: store.url.to_string(),
-            reason: reason.to_string(),
-        })
-    }
 }
 
-impl SweptStore {
-    /// Fails if the directory has disappeared, in which case its objects would seem deleted.
-    async fn ensure_exists(&self) -> Result<()> {
-        let tier = self.tier.clone();
-        run_blocking(move || Ok(tier.ensure_exists()?)).await
-    }
-}
-
-/// Returns whether `key` has the form `<database>/<table>/<day>/<name>.parquet`. Anything else was
-/// put there by someone else.
-fn is_tiered_file(key: &str) -> bool {
-    key.split('/').count() == 4 && key.ends_with(".parquet")
+async fn next_keys(store: &ClaimedStore, listing: &mut Listing) -> Result<Option<Vec<String>>> {
+    let objects = (listing.next_batch().await).map_err(|e| store.error("list", e))?;
+    Ok(objects.map(|objects| objects.iter().map(|o| o.location.to_string()).collect()))
 }
 
 fn encode(request: &impl Serialize) -> Vec<u8> {
@@ -404,13 +390,9 @@ async fn with_timeout(target: String, step: impl Future<Output = Result<Keys>>) 
     result.unwrap_or_else(|_| Err(Error::unreachable(target, "timed out")))
 }
 
-/// Deletes an object. Another sweep may already have deleted it.
-async fn delete(client: Arc<dyn ObjectStore>, key: String) -> io::Result<()> {
-    let path = Path::parse(key).map_err(io::Error::other)?;
-    match tokio::time::timeout(STEP_TIMEOUT, client.delete(&path)).await? {
-        Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-        Err(error) => Err(io::Error::other(error)),
-    }
+async fn delete(store: Arc<ClaimedStore>, key: String) -> Result<()> {
+    let path = Path::parse(key).map_err(|e| store.error("delete from", e))?;
+    store.delete(&path).await
 }
 
 /// Returns the key and the path of every staged upload below `root`.

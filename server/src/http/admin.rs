@@ -7,7 +7,7 @@
 //! POST drain      {"node": "storage-3", "stop": false}
 //! POST transfer_leadership {"timeout_ms": 60000}
 //! POST split      {"shard": 3, "at": "9223372036854775808"?}
-//! POST recover    {"shard": 3, "accept_loss": true} or {"metadata": true, "accept_loss": true}
+//! POST recover    {"shard": 3, "accept_loss": true}; or "metadata": true or "object_store": true
 //! ```
 //!
 //! `at` is the first routing hash of the new shard, as a string or a number.
@@ -378,6 +378,8 @@ struct RecoverRequest {
     shard: Option<u32>,
     #[serde(default)]
     metadata: bool,
+    #[serde(default)]
+    object_store: bool,
     accept_loss: bool,
 }
 
@@ -393,13 +395,18 @@ async fn recover(
                 "recovery may lose data; confirm with \"accept_loss\": true".to_owned(),
             ));
         }
-        match (params.shard, params.metadata) {
-            (Some(shard), false) => {
-                Ok(Json(cluster.recovery().recover_shard(ShardId(shard)).await?).into_response())
+        let recovery = cluster.recovery();
+        match (params.shard, params.metadata, params.object_store) {
+            (Some(shard), false, false) => {
+                Ok(Json(recovery.recover_shard(ShardId(shard)).await?).into_response())
             }
-            (None, true) => Ok(Json(cluster.recovery().recover_metadata().await?).into_response()),
+            (None, true, false) => Ok(Json(recovery.recover_metadata().await?).into_response()),
+            (None, false, true) => {
+                let conflict = recovery.take_over_object_store().await?;
+                Ok(Json(serde_json::json!({ "conflict": conflict })).into_response())
+            }
             _ => Err(AdminError::bad_request(
-                "specify exactly one of \"shard\" and \"metadata\"".to_owned(),
+                "specify exactly one of \"shard\", \"metadata\" and \"object_store\"".to_owned(),
             )),
         }
     };

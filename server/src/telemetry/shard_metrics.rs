@@ -170,6 +170,16 @@ impl Collector for ShardMetrics {
                 unlabeled(Some(health.diverged.len() as u64)),
             ),
             (
+                "alluvium_tier_conflict",
+                "1 if another copy of this node's data has used the object store",
+                unlabeled(Some(health.object_store_conflict.is_some().into())),
+            ),
+            (
+                "alluvium_tier_lost_objects",
+                "Missing or corrupt objects that this node's replicas need; at most 1,000",
+                unlabeled(Some(health.lost_objects.len() as u64)),
+            ),
+            (
                 "alluvium_disk_free_bytes",
                 "Free space on the disk of the data directory",
                 unlabeled(Some(self.cluster.status_service().disk_free_bytes())),

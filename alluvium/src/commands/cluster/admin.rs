@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use client::Client;
-use cluster::{RecoveredMetadata, Replication, ShardRecoveryReport, VoterStatus};
+use cluster::{ClusterHealth, RecoveredMetadata, Replication, ShardRecoveryReport, VoterStatus};
 use indicatif::{ProgressBar, ProgressStyle};
 use model::Timestamp;
 use serde_json::{Value, json};
@@ -31,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive polls that must show the node as active before a drain counts as
 /// cancelled. The polled node may learn of the drain with a delay.
 const POLLS_TO_CONFIRM_CANCEL: u32 = 10;
+/// Maximum number of lost objects that the status describes in words.
+const MAX_PRINTED_OBJECTS: usize = 20;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
@@ -144,14 +146,18 @@ pub(super) struct ResumeRetentionArgs {
          A node that is started from an older copy of its data directory is rebuilt from the others. \
          To use the copy as it is, first run 'recover --accept-loss rollback --data-dir DIR'. Storage \
          nodes that have seen it further ahead then count as diverged.\n\n\
+         An older copy neither deletes nor uploads objects in the object store of the original. To \
+         give it the store, stop the original and run 'recover --accept-loss object-store'. The \
+         objects that only the original needs are then deleted.\n\n\
          The surviving replica with the longest log becomes the only voter and is then \
          re-replicated. If no replica survives, the shard restarts empty. The dead nodes are \
          removed permanently and are rejected if they return. Never restart them with their old \
          disks.")]
 pub(super) struct RecoverArgs {
     /// Shard ID, or 'metadata' for the metadata group, which must have a quorum before shards can
-    /// be recovered, or 'rollback' to use a restored data directory as it is
-    #[arg(value_name = "SHARD|metadata|rollback")]
+    /// be recovered, or 'rollback' to use a restored data directory as it is, or 'object-store' to
+    /// take the object store over from another copy of the data
+    #[arg(value_name = "SHARD|metadata|rollback|object-store")]
     target: RecoveryTarget,
 
     /// Confirm that the dead nodes will never return, and that data stored only on them is lost
@@ -167,11 +173,12 @@ pub(super) struct RecoverArgs {
     server: ConnectionArgs,
 }
 
-/// Raft group that has lost its quorum, or a data directory that was rolled back.
+/// Raft group that has lost its quorum, a data directory that was rolled back, or its object store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RecoveryTarget {
     Metadata,
     Rollback,
+    ObjectStore,
     Shard(u32),
 }
 
@@ -182,10 +189,10 @@ impl FromStr for RecoveryTarget {
         match text {
             "metadata" => Ok(RecoveryTarget::Metadata),
             "rollback" => Ok(RecoveryTarget::Rollback),
-            shard => shard
-                .parse()
-                .map(RecoveryTarget::Shard)
-                .map_err(|_| "expected a shard ID, 'metadata' or 'rollback'".to_owned()),
+            "object-store" => Ok(RecoveryTarget::ObjectStore),
+            shard => shard.parse().map(RecoveryTarget::Shard).map_err(|_| {
+                "expected a shard ID, 'metadata', 'rollback' or 'object-store'".to_owned()
+            }),
         }
     }
 }
@@ -212,6 +219,8 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
             "undecided": status.metadata_error,
             "cluster_version": status.cluster_version,
             "metadata": status.health.metadata,
+            "object_store_conflict": status.health.object_store_conflict,
+            "lost_objects": status.health.lost_objects,
         });
         writeln!(out, "{}", serde_json::to_string_pretty(&all)?)?;
     } else {
@@ -316,6 +325,7 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
              untouched; see \"A node has diverged\" in docs/guides/recover.md"));
 
     let problems: Vec<String> = diverged
+        .chain(describe_object_store_problems(&status.health))
         .chain(unavailable)
         .chain(degraded)
         .chain(under_replicated)
@@ -324,6 +334,16 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
         .chain(metadata_problem)
         .collect();
     (!problems.is_empty()).then(|| problems.join("\n"))
+}
+
+fn describe_object_store_problems(health: &ClusterHealth) -> Vec<String> {
+    let conflict = health.object_store_conflict.iter().map(ToString::to_string);
+    let lost = (health.lost_objects.iter().take(MAX_PRINTED_OBJECTS))
+        .map(|lost| escape_control_chars(&lost.to_string()));
+    let omitted = (health.lost_objects.len()).saturating_sub(MAX_PRINTED_OBJECTS);
+    let omitted =
+        (omitted > 0).then(|| format!("{omitted} more objects are lost: see --format json"));
+    conflict.chain(lost).chain(omitted).collect()
 }
 
 fn describe_shortfall(shard: &ShardStatus) -> Option<String> {
@@ -696,6 +716,21 @@ pub(super) async fn recover(args: RecoverArgs) -> anyhow::Result<()> {
         (RecoveryTarget::Rollback, None) => {
             let reason = "name the restored directory of a stopped node with --data-dir DIR";
             return Err(ExitError::Usage(reason.to_owned()).into());
+        }
+        (RecoveryTarget::ObjectStore, Some(_)) => {
+            let reason = "the object store is taken over through a running node: use --url";
+            return Err(ExitError::Usage(reason.to_owned()).into());
+        }
+        (RecoveryTarget::ObjectStore, None) => {
+            let client = args.server.client()?;
+            let request = json!({"object_store": true, "accept_loss": args.accept_loss});
+            let response = client.post_json("/cluster/v1/recover", &request).await?;
+            match serde_json::from_slice::<Value>(&response)?["conflict"]["url"].as_str() {
+                Some(url) => format!(
+                    "took over {url}; the objects that only the other copy needs will be deleted"
+                ),
+                None => "there is no conflict over the object store; nothing changed".to_owned(),
+            }
         }
         (RecoveryTarget::Metadata, None) => {
             let client = args.server.client()?;
