@@ -225,6 +225,9 @@ impl Cluster {
         }
 
         ShardMaintenance::stop(&self.services.replicas.maintenance_handles()).await;
+        if let Some(object_store) = &self.services.replicas.object_store {
+            object_store.claim_at_shutdown().await;
+        }
         for slot in self.services.replicas.all() {
             let Ok(running) = &slot.state else { continue };
             running.replica.shut_down().await;

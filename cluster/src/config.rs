@@ -37,6 +37,8 @@ pub struct ClusterOptions {
     pub max_queued_bytes: usize,
     /// Maximum number of columns of a table to which this node adds columns.
     pub max_columns_per_table: usize,
+    /// Time for which the drops and shortened retentions that this node commits can be undone.
+    pub undo_window: Duration,
     /// The latest cluster version that this node accepts, normally [`ClusterVersion::LATEST`].
     pub max_cluster_version: ClusterVersion,
     /// The object store to which old days move; `None` keeps all files local.
@@ -65,6 +67,7 @@ impl ClusterOptions {
             last_cache_bytes: 1 << 20,
             max_queued_bytes: 64 << 20,
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
+            undo_window: Duration::from_hours(24),
             max_cluster_version: ClusterVersion::LATEST,
             tier: None,
             splits: SplitOptions::default(),

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use model::DatabaseId;
 use serde::{Deserialize, Serialize};
 use storage::tombstone::device_hash;
 
@@ -26,8 +27,8 @@ pub struct ErasedDevices {
 
 /// A component that holds device ids outside the shards.
 pub trait ErasureListener: Send + Sync {
-    /// Removes `devices` of `database` from memory.
-    fn forget_devices(&self, database: &str, devices: &Arc<ErasedDevices>);
+    /// Removes `devices` of `databases` from memory.
+    fn forget_devices(&self, databases: &BTreeSet<DatabaseId>, devices: &Arc<ErasedDevices>);
 
     /// Returns whether the component has temporary files with rows, which delay an erasure.
     fn has_temporary_files(&self) -> bool {
@@ -100,7 +101,7 @@ fn is_word_boundary(text: &str, at: usize) -> bool {
 }
 
 /// Returns `id` as it is written in SQL, InfluxQL, line protocol and JSON.
-fn escape(id: &str) -> [String; 4] {
+fn escape(id: &str) -> [String; 5] {
     let with_backslashes = |special: &str| {
         let mut escaped = String::new();
         for character in id.chars() {
@@ -111,11 +112,18 @@ fn escape(id: &str) -> [String; 4] {
         }
         escaped
     };
+    let json = with_backslashes("\"\\");
+    // Many JSON encoders write only ASCII.
+    let ascii_json = json.encode_utf16().map(|unit| match u8::try_from(unit) {
+        Ok(byte) if byte.is_ascii() => char::from(byte).to_string(),
+        _ => format!("\\u{unit:04x}"),
+    });
     [
         id.replace('\'', "''"),
         with_backslashes("'\\"),
         with_backslashes(", ="),
-        with_backslashes("\"\\"),
+        ascii_json.collect(),
+        json,
     ]
 }
 
@@ -147,5 +155,6 @@ mod tests {
         let id = "Ann's watch";
         assert_eq!(redacted(&[id], "= 'Ann''s watch'"), "= '<redacted>'");
         assert_eq!(redacted(&[id], "m,d=Ann's\\ watch v"), "m,d=<redacted> v");
+        assert_eq!(redacted(&["kök"], r#""k\u00f6k""#), r#""<redacted>""#);
     }
 }

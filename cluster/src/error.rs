@@ -385,6 +385,15 @@ impl Error {
                 limit: *limit,
             },
             Error::DiskFull(reason) => Error::DiskFull(reason.clone()),
+            Error::Storage(storage::Error::ObjectLost {
+                object,
+                reason,
+                condition,
+            }) => Error::Storage(storage::Error::ObjectLost {
+                object: object.clone(),
+                reason: reason.clone(),
+                condition: condition.clone(),
+            }),
             Error::Storage(full @ storage::Error::DiskFull { .. }) => {
                 Error::DiskFull(full.to_string())
             }

@@ -15,10 +15,11 @@
 //! | `backup` | snapshots and files for backups; offline restore |
 //! | `recovery` | operator-initiated recovery after quorum loss |
 //! | `controller` | replicas, membership, balancing, splits, retention, failure detection |
-//! | `tier` | the connection to the object store; deletion of unreferenced objects |
+//! | `tier` | the connection to the object store; lost and unreferenced objects |
 //! | `routing` | leader lookup, request forwarding, reads, peer probes |
 //! | `replica_manager` | opening and closing local replicas |
 //! | `maintenance` | seal, flush, log purge, compaction, file repair |
+//! | `claimed_store` | detection of other copies of the cluster that use its object store |
 //! | `replica` | group commit, reads, shard state machine, file transfer |
 //! | `discovery`, `metadata` | peer discovery and bootstrap; the metadata group |
 //! | `context`, `config` | resources shared by all groups; node options |
@@ -34,6 +35,7 @@
 
 pub mod auth;
 pub mod backup;
+mod claimed_store;
 mod clock;
 mod cluster;
 mod config;
@@ -67,6 +69,7 @@ mod verify;
 mod version;
 
 pub use auth::{Access, AuthorizationError, Permission, Token, TokenHash};
+pub use claimed_store::StoreConflict;
 pub use clock::Clock;
 pub use cluster::Cluster;
 pub use config::{
@@ -89,6 +92,7 @@ pub use routing::ShardRouter;
 pub use routing::probe::PeerProbe;
 pub use service::catalog::{AddColumnsResult, CatalogService};
 pub use service::delete::DeleteService;
+pub use service::dropped::Removal;
 pub use service::erasure::{ErasureService, ErasureStatus};
 pub use service::maintenance::MaintenanceService;
 pub use service::placement::PlacementService;
@@ -98,6 +102,7 @@ pub use service::tokens::TokenService;
 pub use shard_map::ShardMap;
 pub use state::operations::{OperationKind, OperationState, ShardOperation};
 pub use storage::log_entry::{ApplyOutcome, RetryWindow, ShardWrite};
+pub use tier::{LostObject, StoreReport, check_object_store};
 pub use verify::{check_data_dir, find_shards_without_manifest, read_catalog};
 pub use version::ClusterVersion;
 

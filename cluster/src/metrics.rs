@@ -32,6 +32,8 @@ pub struct Metrics {
     pub(crate) scrubbed_bytes: Counter,
     pub(crate) disk_stall_seconds: Gauge,
     pub(crate) pending_erasures: Gauge,
+    /// Drops and shortened retentions that await their purge.
+    pub(crate) dropped_objects: Gauge,
     pub(crate) automatic_splits: Counter,
     pub(crate) postponed_splits: Gauge,
     pub(crate) move_received_bytes: Counter,
@@ -68,6 +70,7 @@ impl Metrics {
             scrubbed_bytes: Counter::default(),
             disk_stall_seconds: Gauge::default(),
             pending_erasures: Gauge::default(),
+            dropped_objects: Gauge::default(),
             automatic_splits: Counter::default(),
             postponed_splits: Gauge::default(),
             move_received_bytes: Counter::default(),
@@ -202,6 +205,11 @@ impl Metrics {
             "alluvium_pending_erasures",
             "Erasures in the cluster that are not complete",
             self.pending_erasures.clone(),
+        );
+        r.register(
+            "alluvium_dropped_objects",
+            "Drops and shortened retentions that can still be undone",
+            self.dropped_objects.clone(),
         );
 
         r.register(

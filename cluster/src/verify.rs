@@ -200,7 +200,7 @@ fn expected_shards<'a>(
     });
     not_moving
         .map(|(shard, _)| *shard)
-        .filter(|_| !state.catalog.databases.is_empty())
+        .filter(|_| state.catalog.stored_databases().next().is_some())
 }
 
 /// On-disk state of one shard directory.
@@ -354,6 +354,7 @@ mod tests {
             last_cache_bytes: 1 << 20,
             max_queued_bytes: 16 << 20,
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
+            undo_window: std::time::Duration::from_hours(24),
             max_cluster_version: crate::ClusterVersion::LATEST,
             splits: Default::default(),
             moves: Default::default(),

@@ -40,9 +40,8 @@ impl ClusterVersion {
             | Entry::Chunk(_)
             | Entry::Seal
             | Entry::Manifest(_)
-            | Entry::Retention { .. }
-            | Entry::TableRetention(_)
-            | Entry::SchemaFence { .. }
+            | Entry::Retention(_)
+            | Entry::SchemaFences(_)
             | Entry::Delete(_)
             | Entry::DropTables(_)
             | Entry::Split(_)

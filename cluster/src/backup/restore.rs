@@ -26,6 +26,7 @@ use crate::raft::group::{
 };
 use crate::raft::log_codec::{HardState, encode_membership};
 use crate::state::ClusterState;
+use crate::state::erasures::Erasure;
 use crate::{ClusterVersion, Error, Result};
 
 const FS: &dyn FileSystem = &LocalFileSystem;
@@ -116,8 +117,14 @@ impl RestoreTarget {
         )?;
 
         let known_replicas = KnownReplicas::open(Arc::new(LocalFileSystem), &self.dir)?;
-        for shard in index.shards {
+        for mut shard in index.shards {
             let id = shard.shard;
+            // The snapshot may be older than an erasure. Deleting now precedes every query and
+            // every new write.
+            for Erasure { request, .. } in index.metadata.erasures.pending() {
+                (shard.manifest).append_erasure(request.request_id, request.predicates(id))?;
+            }
+
             let replica = initial_replica_id(cluster, GroupId::Shard(id), node.id);
             self.create_shard(shard, &node, replica)?;
             known_replicas.insert(id, replica)?;

@@ -1,9 +1,11 @@
-//! Advances the retention cutoffs, first in the metadata and then in each shard's log.
+//! Advances the retention cutoffs and ends undo windows, first in the metadata and then in each
+//! shard's log.
 //!
 //! The metadata group commits each cutoff, so that it survives restarts. It takes effect on stored
-//! rows through an entry in each shard's log (docs/design/guarantees.md#12). A cutoff never moves
-//! back, never advances faster than real time (`clock`), and never passes the time reached by the
-//! clocks of a quorum of storage nodes. A single wrong clock therefore drops no data.
+//! rows through an entry in each shard's log (docs/design/guarantees.md#12). A cutoff never advances
+//! faster than real time (`clock`), and never passes the time reached by the clocks of a quorum of
+//! storage nodes. A single wrong clock therefore drops no data. A cutoff moves back only for a longer
+//! retention, in the steps that `state::retention` describes.
 //!
 //! ```text
 //! POST /peer/v1/clock   -> the node's time in nanoseconds since the Unix epoch
@@ -13,22 +15,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{join_all, try_join_all};
-use model::{Cutoffs, DatabaseSchema, NodeId, Timestamp};
-use storage::log_entry::Entry;
+use futures::future::join_all;
+use model::{DatabaseId, Expiries, NodeId, TableId, Timestamp};
+use storage::{Condition, DeletePredicate, Entry};
+use tokio::time::Instant;
 
 use crate::clock::SteadyClock;
 use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
 use crate::node_info::NodeState;
-use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
 use crate::rpc::ConnectionClass;
-use crate::state::command::Command;
+use crate::state::command::{Command, CommandResult};
+use crate::state::retention::RetentionCommand;
 use crate::{Error, Result};
 
-/// Number of cutoffs proposed to a shard concurrently, so that they share a sync.
-const PROPOSAL_BATCH_SIZE: usize = 32;
+/// Interval at which the controller looks for undo windows that have ended.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which cutoffs advance in the background.
 const ADVANCE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -43,18 +46,16 @@ const CLOCK_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct RetentionController {
     context: Arc<NodeContext>,
     metadata: Arc<MetadataClient>,
-    replicas: Arc<ReplicaManager>,
     router: Arc<ShardRouter>,
     clock: SteadyClock,
     /// The cutoffs that all shards have applied since startup. The lock also serializes updates.
-    propagated: tokio::sync::Mutex<Arc<Cutoffs>>,
+    propagated: tokio::sync::Mutex<Arc<Expiries>>,
 }
 
 impl RetentionController {
     pub(crate) fn new(
         context: Arc<NodeContext>,
         metadata: Arc<MetadataClient>,
-        replicas: Arc<ReplicaManager>,
         router: Arc<ShardRouter>,
     ) -> RetentionController {
         RetentionController {
@@ -64,94 +65,112 @@ impl RetentionController {
             ),
             context,
             metadata,
-            replicas,
             router,
             propagated: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Advances the cutoffs to the current time and waits until every running shard has applied
-    /// them. An unavailable shard receives them in the next round or from its next leader; the
-    /// expired rows are hidden regardless.
+    /// Advances the cutoffs to the current time, purges the objects whose undo window has ended, and
+    /// [propagates](Self::propagate) the result.
     ///
     /// If `only` is set, only the cutoffs of that database and its tables advance now.
-    pub(crate) async fn advance(&self, only: Option<&str>) -> Result<()> {
-        let mut propagated = self.propagated.lock().await;
+    pub(crate) async fn advance(&self, only: Option<DatabaseId>) -> Result<()> {
         let state = self.metadata.state().clone();
         let is_time_persisted = state.persisted_time.is_some_and(|persisted| {
             self.local_time().0.saturating_sub(persisted.0) < PERSIST_INTERVAL_NS
         });
-        if is_time_persisted
-            && state.cutoffs.is_empty()
-            && state
-                .catalog
-                .databases
-                .values()
-                .all(|database| database.retention_ns.is_none())
-        {
-            return Ok(());
-        }
+        let can_expire = (state.catalog.stored_databases()).any(|d| state.can_expire(d));
 
-        let now = self.quorum_time().await?;
-        if !is_time_persisted {
-            self.metadata.propose(Command::RecordTime { now }).await?;
-        }
-
-        // Refresh after reading the time, so that a retention applies only if it was still in
-        // effect then. A node that was paused may know a retention that was lifted long ago, and
-        // may still consider itself the leader.
-        self.metadata.refresh().await?;
-        let state = self.metadata.state().clone();
-        let advancing = state
-            .catalog
-            .databases
-            .values()
-            .filter(|database| !state.paused_retention.contains(&database.id))
-            .filter(|database| only.is_none_or(|name| *database.name == *name));
-        let commands: Vec<Command> = advancing
-            .flat_map(|database| advance_commands(database, &state.cutoffs, now))
-            .collect();
-
-        // Concurrent proposals are batched into one or two entries.
-        try_join_all(
-            commands
-                .into_iter()
-                .map(|command| self.metadata.propose(command)),
-        )
-        .await?;
-
-        let cutoffs = self.metadata.state().cutoffs.clone();
-        let updates = cutoffs.updates_for(&propagated);
-        // A stopped shard receives the cutoffs when it restarts.
-        let proposals = self.replicas.running_shards().into_iter().map(|shard| {
-            let updates = &updates;
-            async move {
-                // Wait for a leaderless shard only once, not once per database, and without
-                // delaying other shards.
-                for batch in updates.chunks(PROPOSAL_BATCH_SIZE) {
-                    try_join_all(batch.iter().map(|update| {
-                        self.router.propose(shard, Entry::retention(update.clone()))
-                    }))
-                    .await?;
-                }
-                Ok(())
-            }
-        });
-
-        match join_all(proposals)
-            .await
-            .into_iter()
-            .collect::<Result<()>>()
-        {
-            Ok(()) => *propagated = cutoffs,
-            Err(error) => {
-                tracing::warn!(
-                    %error,
-                    "failed to propagate retention cutoffs to shard; will retry later"
-                )
+        if can_expire || !is_time_persisted {
+            let now = self.quorum_time().await?;
+            let command = Command::Retention(RetentionCommand::Advance { now, only });
+            if let CommandResult::Dropped { tables, .. } = self.metadata.propose(command).await? {
+                self.drop_rows(&tables).await;
             }
         }
+        self.propagate().await;
         Ok(())
+    }
+
+    /// Waits until every shard has applied the committed cutoffs, and completes the changes to a
+    /// longer retention.
+    ///
+    /// Failures are only logged. An unavailable shard receives the cutoffs in the next round or from
+    /// its next leader. Until then, points before the earlier cutoffs are rejected.
+    pub(crate) async fn propagate(&self) {
+        if let Err(error) = self.try_propagate().await {
+            tracing::warn!(%error, "failed to propagate retention cutoffs to shard; will retry later");
+        }
+    }
+
+    async fn try_propagate(&self) -> Result<()> {
+        let mut propagated = self.propagated.lock().await;
+        let lengthened = self.metadata.state().lengthened.clone();
+        let mut moved_back = Ok(());
+        for (&database, &generation) in lengthened.iter() {
+            moved_back = self.move_back(database, generation).await;
+            if moved_back.is_err() {
+                break;
+            }
+        }
+
+        let state = self.metadata.state().clone();
+        let updates = state.expiries.updates_for(&propagated);
+        let entries: Vec<Entry> = updates.into_iter().map(Entry::Retention).collect();
+        self.router.broadcast(&entries).await?;
+        *propagated = state.expiries.clone();
+
+        if state.has_outdated_write_cutoffs() {
+            let generation = state.retention_generation;
+            let command = Command::Retention(RetentionCommand::AllowWrites { generation });
+            // If it is refused, the proposer of the later change repeats it.
+            self.metadata.propose(command).await?;
+        }
+        moved_back
+    }
+
+    /// Moves the cutoffs of a database back. Expired rows may still be in files, so a delete comes
+    /// first. No point that old is accepted before every shard has applied it.
+    async fn move_back(&self, database: DatabaseId, generation: u64) -> Result<()> {
+        let now = self.quorum_time().await?;
+        let state = self.metadata.state().clone();
+        let schema = state.catalog.stored_database(database);
+        let Some(schema) = schema.filter(|_| state.lengthened.get(&database) == Some(&generation))
+        else {
+            return Ok(());
+        };
+
+        let predicates: Vec<DeletePredicate> = (state.tables_to_clear(schema, now).into_iter())
+            .map(|(table, removed_before)| DeletePredicate {
+                database,
+                table: Some(table),
+                condition: Condition::Time(i64::MIN..=removed_before.0 - 1),
+            })
+            .collect();
+        // All nodes use the same id, so a late repeat cannot remove the points that follow.
+        let id = state.cluster.unwrap_or_default() ^ u128::from(generation);
+        self.router
+            .delete(id, storage::DeleteScope::AllRows, &predicates)
+            .await?;
+
+        let command = RetentionCommand::MoveBack {
+            database,
+            generation,
+            now,
+        };
+        self.metadata.propose(Command::Retention(command)).await?;
+        Ok(())
+    }
+
+    /// Proposes a drop entry for the purged `tables` to every shard.
+    ///
+    /// Failures are only logged. The rows are already invisible, a shard that is unavailable now
+    /// gets the entry from its next leader, and an error would make the client retry a drop that
+    /// has succeeded.
+    pub(crate) async fn drop_rows(&self, tables: &[TableId]) {
+        if let Err(error) = self.router.broadcast(&Entry::drop_tables(tables)).await {
+            tracing::warn!(%error, "failed to propagate table drop to shard; will retry later");
+        }
     }
 
     /// Returns this node's time.
@@ -160,7 +179,7 @@ impl RetentionController {
     }
 
     /// Returns the latest time that the clocks of a quorum of storage nodes have reached.
-    async fn quorum_time(&self) -> Result<Timestamp> {
+    pub(crate) async fn quorum_time(&self) -> Result<Timestamp> {
         let Some(peers) = &self.context.peers else {
             return Ok(self.local_time());
         };
@@ -203,7 +222,7 @@ impl RetentionController {
         })
     }
 
-    /// Advances the cutoffs once a minute until the task is aborted.
+    /// Advances the cutoffs once a minute, and whenever an undo window ends, until the task is aborted.
     pub(crate) async fn run(self: Arc<RetentionController>) {
         let paused = self.metadata.paused_databases();
         if !paused.is_empty() {
@@ -213,43 +232,33 @@ impl RetentionController {
                  resume-retention'"
             );
         }
-        let mut ticks = tokio::time::interval(ADVANCE_INTERVAL);
-        ticks.tick().await;
+        let mut last_round = Instant::now();
+        let mut last_time = self.local_time();
         loop {
-            ticks.tick().await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let dropped = self.metadata.catalog().dropped.len();
+            self.context.metrics.dropped_objects.set(dropped as i64);
+
             // Only the metadata leader needs to do this.
             if !self.metadata.is_leader() {
                 continue;
             }
+
+            // Leave the other clocks of the quorum time to reach the end of a window.
+            let time = Timestamp(self.local_time().0 - CHECK_INTERVAL.as_nanos() as i64 / 4);
+            let has_window_ended = (self.metadata.catalog().dropped.values())
+                .any(|dropped| (last_time..time).contains(&dropped.window.purge_at));
+            if !has_window_ended && last_round.elapsed() < ADVANCE_INTERVAL {
+                continue;
+            }
+
+            last_round = Instant::now();
+            last_time = time;
             if let Err(error) = self.advance(None).await {
                 tracing::warn!(%error, "failed to advance retention cutoffs; retrying in a minute");
             }
         }
     }
-}
-
-/// Returns the commands that advance the cutoffs of `database` and its tables to the time `now`.
-fn advance_commands(database: &DatabaseSchema, cutoffs: &Cutoffs, now: Timestamp) -> Vec<Command> {
-    let later_cutoff = |current: Option<Timestamp>, retention_ns: Option<i64>| {
-        let cutoff = Timestamp(now.0.saturating_sub(retention_ns?));
-        (current < Some(cutoff)).then_some(cutoff)
-    };
-    let id = database.id;
-    let of_database = later_cutoff(cutoffs.get(id, None), database.retention_ns).map(|cutoff| {
-        Command::AdvanceCutoff {
-            database: id,
-            cutoff,
-        }
-    });
-    let of_tables = database.tables.values().filter_map(|table| {
-        let current = cutoffs.get(id, Some(table.id))?;
-        let cutoff = later_cutoff(Some(current), database.retention_of(table))?;
-        Some(Command::AdvanceTableCutoff {
-            table: table.id,
-            cutoff,
-        })
-    });
-    of_tables.chain(of_database).collect()
 }
 
 /// Returns the latest time that a quorum of `total` clocks have reached, given the readings in

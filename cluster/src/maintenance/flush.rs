@@ -646,20 +646,19 @@ impl MaintenanceContext {
     async fn propose_missed_changes(&self, state: &ClusterState) -> Result<()> {
         self.propose_missed_drops(&state.catalog).await?;
         self.propose_missed_views(&state.catalog).await?;
-        let local = self.replica.store().cutoffs();
-        for update in state.cutoffs.updates_for(&local) {
-            self.propose(Entry::retention(update)).await?;
+
+        let local = self.replica.store().expiries();
+        for update in state.expiries.updates_for(&local) {
+            self.propose(Entry::Retention(update)).await?;
         }
+
         let fences = self.replica.store().schema_fences();
-        let missed_fences: Vec<Entry> = (state.catalog.databases.values())
-            .flat_map(|database| database.tables.values())
+        let missed_fences: Vec<(TableId, u32)> = (state.catalog.stored_databases())
+            .flat_map(|database| database.stored_tables())
             .filter(|table| table.min_version > fences.min_version(table.id))
-            .map(|table| Entry::SchemaFence {
-                table: table.id,
-                version: table.min_version,
-            })
+            .map(|table| (table.id, table.min_version))
             .collect();
-        for fence in missed_fences {
+        for fence in Entry::schema_fences(&missed_fences) {
             self.propose(fence).await?;
         }
         Ok(())

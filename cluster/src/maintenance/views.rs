@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use model::{Catalog, TableId, Timestamp};
+use model::{Catalog, TableId};
 use storage::manifest::ManifestEdit;
 use storage::materialized::ViewSpec;
 use storage::{Entry, Shard};
@@ -38,8 +38,9 @@ impl MaintenanceContext {
     /// cutoff, which would otherwise remove their source rows.
     pub(super) async fn propose_missed_views(&self, catalog: &Catalog) -> Result<()> {
         let tracked = self.replica.store().views();
-        let missed: Vec<ViewSpec> = (catalog.databases.values())
-            .flat_map(|database| database.views())
+        let missed: Vec<ViewSpec> = (catalog.stored_databases())
+            .flat_map(|database| database.stored_tables())
+            .flat_map(|table| table.views.iter().map(move |view| (table, view)))
             .filter(|(_, view)| tracked.get(view.id).is_none())
             .map(|(source, view)| ViewSpec::new(source, view))
             .collect();
@@ -121,10 +122,7 @@ impl MaintenanceContext {
     ) -> Result<Option<RefreshCursor>> {
         self.replica.ensure_running()?;
         let started = Instant::now();
-        let expire_before = self.view_cutoff(view);
-        let build = move |store: &Shard, catalog: &Catalog| {
-            store.refresh_view(catalog, view, from, expire_before)
-        };
+        let build = move |store: &Shard, catalog: &Catalog| store.refresh_view(catalog, view, from);
         let built = self.reuse_or_build_edit(MaintenanceJob::Compact, pending_edit, build);
         let Some(edit) = built.await? else {
             return Ok(None);
@@ -147,18 +145,5 @@ impl MaintenanceContext {
         let seconds = started.elapsed().as_secs_f64();
         metrics.view_refresh_seconds.observe(seconds);
         Ok(next.map(|from| (view, from)))
-    }
-
-    /// Returns the time before which the frozen buckets of a view have expired. It is based on the
-    /// time that the retention controller has committed, never on this node's clock.
-    fn view_cutoff(&self, view: TableId) -> Timestamp {
-        let state = self.metadata.state().clone();
-        let cutoff = state.catalog.table(view).and_then(|(database, table)| {
-            let retention_ns = table.as_view()?.1.definition.retention_ns?;
-            let is_paused = state.paused_retention.contains(&database.id);
-            let now = state.persisted_time.filter(|_| !is_paused)?;
-            Some(now.0.saturating_sub(retention_ns))
-        });
-        Timestamp(cutoff.unwrap_or(i64::MIN))
     }
 }

@@ -84,14 +84,14 @@ impl MetadataClient {
     }
 
     /// Returns the retention cutoff of a database that has, or once had, a retention period. Older
-    /// rows are rejected on write and hidden from queries.
+    /// rows are rejected on write.
     pub fn retention_cutoff(&self, database: &DatabaseSchema) -> Option<Timestamp> {
-        self.state().cutoffs.get(database.id, None)
+        self.state().write_cutoffs.get(database.id, None)
     }
 
     /// Returns the retention cutoffs, if a table of `database` has its own.
     pub fn table_cutoffs(&self, database: &DatabaseSchema) -> Option<Arc<Cutoffs>> {
-        let cutoffs = &self.state().cutoffs;
+        let cutoffs = &self.state().write_cutoffs;
         cutoffs.has_tables_of(database.id).then(|| cutoffs.clone())
     }
 

@@ -250,16 +250,18 @@ mod tests {
             },
             1 => Command::DropDatabase {
                 name: database,
+                window: None,
                 request_id: rng.random(),
             },
             2 => Command::DropTable {
                 database,
                 table: name(rng, "t"),
+                window: None,
                 request_id: rng.random(),
             },
-            3 => Command::SetRetention {
+            3 => Command::SetDatabaseOptions {
                 database,
-                retention_ns: Some(rng.random_range(1..9)),
+                options: vec![model::DatabaseOption::StrictSchema(rng.random())],
             },
             4 => Command::Bootstrap {
                 version: crate::ClusterVersion::LATEST,

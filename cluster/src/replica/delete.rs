@@ -1,7 +1,7 @@
 //! Proposing a delete to a shard's log, subject to the limits on pending tombstones.
 
 use storage::tombstone::{MAX_PENDING_TOMBSTONE_BYTES, MAX_PENDING_TOMBSTONES};
-use storage::{ApplyOutcome, Delete, Entry};
+use storage::{ApplyOutcome, Delete, DeleteScope, Entry};
 
 use super::Replica;
 use crate::{Error, Result};
@@ -14,14 +14,19 @@ impl Replica {
     ///
     /// [`Error::Busy`] or [`Error::Overloaded`] if the pending tombstones have reached a limit.
     /// Compaction starts to remove them at half of it.
-    pub(crate) async fn delete(&self, delete: Delete) -> Result<bool> {
+    pub(crate) async fn delete(&self, mut delete: Delete) -> Result<bool> {
         if self.raft().is_leader() {
             self.ensure_room_for_tombstone()?;
         }
-        let delete = Delete {
-            arrived_at: (self.parts.clock)(),
-            ..delete
-        };
+        if delete.scope == DeleteScope::VisibleRows {
+            // A new leader may not have applied the latest retention cutoffs yet.
+            self.ensure_leadership().await?;
+            for predicate in &mut delete.predicates {
+                self.store().exclude_hidden_rows(predicate);
+            }
+        }
+
+        delete.arrived_at = (self.parts.clock)();
         let outcome = self.propose(Entry::Delete(delete)).await?;
         Ok(outcome == ApplyOutcome::Applied)
     }

@@ -116,7 +116,7 @@ impl Replica {
     }
 
     /// Confirms leadership through openraft, which also reports the cause of a failure.
-    async fn ensure_leadership(&self) -> Result<()> {
+    pub(super) async fn ensure_leadership(&self) -> Result<()> {
         // openraft sends one round of heartbeats. Further rounds follow only on an active shard.
         self.log().lease().mark_active();
         let result = self.raft().ensure_linearizable(ReadPolicy::ReadIndex).await;

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use storage::compaction::CompactionBudget;
 
 use self::groups::GroupRegistry;
+use crate::claimed_store::ClaimedStore;
 use crate::context::NodeContext;
 use crate::error::Component;
 use crate::maintenance::{JobLimiter, ShardMaintenance};
@@ -102,6 +103,8 @@ pub(crate) struct ReplicaManager {
     write_buffer_manager: Arc<WriteBufferManager>,
     job_limiter: Arc<JobLimiter>,
     move_bandwidth: Arc<MoveBandwidth>,
+    /// `None` without an object store.
+    pub(crate) object_store: Option<Arc<ClaimedStore>>,
     /// Held from the check whether a replica is open until it has been opened, so that no shard is
     /// opened twice.
     pub(crate) open_lock: tokio::sync::Mutex<()>,
@@ -127,6 +130,7 @@ impl ReplicaManager {
                 context.metrics.memtable_bytes.clone(),
             ),
             move_bandwidth: Arc::new(MoveBandwidth::new(context.options.moves.bytes_per_second)),
+            object_store: ClaimedStore::new(&context, &metadata),
             context,
             metadata,
             groups,
@@ -263,7 +267,7 @@ impl ReplicaManager {
             .chain(split_children.map(|shard| (shard, Placement::default())))
             .collect();
 
-        if self.context.peers.is_none() && !state.catalog.databases.is_empty() {
+        if self.context.peers.is_none() && state.catalog.stored_databases().next().is_some() {
             self.context
                 .assume_shards_known(missing.iter().map(|(shard, _)| *shard));
         }

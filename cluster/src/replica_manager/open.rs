@@ -190,6 +190,7 @@ impl ReplicaManager {
             self.metadata.clone(),
             self.context.peers.clone(),
             self.job_limiter.clone(),
+            self.object_store.clone(),
             &self.context.options,
         );
         progress

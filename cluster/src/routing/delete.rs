@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use model::ShardId;
-use storage::{Delete, DeletePredicate, Entry, HashRange};
+use storage::{Delete, DeletePredicate, DeleteScope, Entry, HashRange};
 use tokio::time::Instant;
 
 use super::{LEADER_TIMEOUT, LeaderLocation, ShardRouter, with_deadline};
@@ -21,12 +21,17 @@ use crate::shard_map::ShardRange;
 use crate::{Error, Result};
 
 /// Maximum time to wait for the new shard map after a shard has reported a split.
-const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ShardRouter {
     /// Deletes the rows that match any of `predicates`, and returns once they are invisible.
-    pub(crate) async fn delete(&self, id: u128, predicates: &[DeletePredicate]) -> Result<()> {
-        self.delete_with(id, |range: &ShardRange| {
+    pub(crate) async fn delete(
+        &self,
+        id: u128,
+        scope: DeleteScope,
+        predicates: &[DeletePredicate],
+    ) -> Result<()> {
+        self.delete_with(id, scope, |range: &ShardRange| {
             let range = HashRange {
                 start: range.start,
                 last: range.last,
@@ -43,6 +48,7 @@ impl ShardRouter {
     pub(crate) async fn delete_with(
         &self,
         id: u128,
+        scope: DeleteScope,
         predicates_for: impl Fn(&ShardRange) -> Vec<DeletePredicate>,
     ) -> Result<()> {
         let mut ranges = self.metadata.shard_map().ranges.clone();
@@ -55,6 +61,7 @@ impl ShardRouter {
                     id,
                     arrived_at: self.context.now(),
                     range_version: range.version,
+                    scope,
                     predicates: predicates_for(&range),
                 };
                 delete.validate().map_err(Error::InvalidRequest)?;

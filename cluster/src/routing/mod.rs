@@ -8,6 +8,7 @@
 //! Writes to a remote leader are batched (`routing::write_batcher`). Requests that find no leader
 //! wait in `routing::retry_queue`. Reads are not forwarded (`routing::read`).
 
+mod broadcast;
 mod delete;
 pub(crate) mod probe;
 mod read;
@@ -23,7 +24,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use model::{NodeId, ShardId, TableId};
+use model::{NodeId, ShardId};
 use parking_lot::{Mutex, RwLock};
 use storage::ShardWrite;
 use storage::log_entry::{Entry, encode_write};
@@ -261,20 +262,32 @@ impl ShardRouter {
         }
     }
 
-    /// Proposes any table drops that the shard has missed for the tables in `writes`. Otherwise the
-    /// shard would acknowledge invisible rows from a sender that has also missed the drop.
+    /// Proposes any drops and schema fences that the shard has missed for the tables in `writes`.
+    /// Otherwise the shard would acknowledge invisible rows from a sender that has also missed them.
     async fn apply_missed_drops(&self, replica: &Replica, writes: &[ShardWrite]) -> Result<()> {
         let catalog = self.metadata.catalog();
-        let tables = writes
-            .iter()
-            .flat_map(|write| &write.batches)
-            .map(|batch| batch.table);
-        let mut missed: Vec<TableId> = tables
-            .filter(|table| catalog.is_dropped(*table) && !replica.store().is_table_dropped(*table))
-            .collect();
-        missed.sort_unstable();
-        missed.dedup();
-        for entry in Entry::drop_tables(&missed) {
+        let store = replica.store();
+        let mut drops = BTreeSet::new();
+        let mut fences = BTreeSet::new();
+        for batch in writes.iter().flat_map(|write| &write.batches) {
+            let id = batch.table;
+            match catalog.table(id).map(|(_, table)| table.min_version) {
+                Some(version)
+                    if batch.schema_version < version
+                        && store.schema_fences().min_version(id) < version =>
+                {
+                    fences.insert((id, version));
+                }
+                None if catalog.is_dropped(id) && !store.is_table_dropped(id) => {
+                    drops.insert(id);
+                }
+                _ => {}
+            }
+        }
+
+        let drops = Entry::drop_tables(&Vec::from_iter(drops));
+        let fences = Entry::schema_fences(&Vec::from_iter(fences));
+        for entry in drops.into_iter().chain(fences) {
             // Box this cold path to keep the write future small.
             Box::pin(replica.propose(entry)).await?;
         }

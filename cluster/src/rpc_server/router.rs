@@ -264,8 +264,8 @@ async fn route_shard(
         "backup-file" => {
             let (id, checksum): (String, u64) =
                 serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;
-            let file = services.backups.read_local_file(&id, shard, checksum)?;
-            Ok(Response::new(file))
+            let file = services.backups.read_local_file(&id, shard, checksum);
+            Ok(Response::new(file.await?))
         }
         "recover" => {
             let max_term = serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;

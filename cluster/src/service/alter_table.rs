@@ -1,6 +1,7 @@
 //! `ALTER TABLE`: commits the change, then fences off the old schema in every shard (decision 0032).
 
-use futures::future::join_all;
+use std::sync::Arc;
+
 use model::{TableChange, TableSchema};
 use storage::Entry;
 
@@ -9,13 +10,13 @@ use crate::Result;
 use crate::state::command::Command;
 
 impl CatalogService {
-    /// Applies one change to a table. No data is rewritten.
+    /// Applies one change to a table, or renames the view whose state table is `table`. No data is
+    /// rewritten.
     ///
     /// # Errors
     ///
     /// Fails if the table does not permit the change or has been dropped.
     pub async fn alter_table(&self, table: &TableSchema, change: TableChange) -> Result<()> {
-        let is_retention = matches!(change, TableChange::Retention(_));
         let command = Command::AlterTable {
             table: table.id,
             change,
@@ -23,36 +24,24 @@ impl CatalogService {
         let result = self.metadata.propose(command).await?;
         result.into_result(&table.name, Some(&table.name))?;
 
-        let catalog = self.metadata.catalog();
-        let Some((database, table)) = catalog.table(table.id) else {
-            return Ok(());
-        };
-        if is_retention {
-            self.retention.advance(Some(&database.name)).await?;
-        }
         // Do this first, so that few requests meet the fence.
         self.metadata.wait_for_propagation().await;
-        if !is_retention {
-            self.fence_old_schemas(table).await;
-        }
+        let catalog = self.metadata.catalog();
+        let altered = catalog.table(table.id).map(|(_, table)| table);
+        self.fence_old_schemas(Vec::from_iter(altered)).await;
         Ok(())
     }
 
-    /// Proposes the table's schema fence to every shard. Failures are only logged, because the
-    /// change is committed, and a shard that is unavailable now gets the entry from its next leader.
-    async fn fence_old_schemas(&self, table: &TableSchema) {
-        let proposals = self.replicas.running_shards().into_iter().map(|shard| {
-            let fence = Entry::SchemaFence {
-                table: table.id,
-                version: table.min_version,
-            };
-            self.router.propose(shard, fence)
-        });
-        for error in join_all(proposals)
-            .await
-            .into_iter()
-            .filter_map(Result::err)
-        {
+    /// Proposes the schema fences of `tables` to every shard. A view has the fence of its source.
+    ///
+    /// Failures are only logged, because the change is committed, and a shard that is unavailable
+    /// now gets the entry from its next leader.
+    pub(super) async fn fence_old_schemas(&self, tables: Vec<&Arc<TableSchema>>) {
+        let fences: Vec<_> = (tables.into_iter())
+            .map(|table| table.view_source.as_ref().unwrap_or(table))
+            .map(|table| (table.id, table.min_version))
+            .collect();
+        if let Err(error) = self.router.broadcast(&Entry::schema_fences(&fences)).await {
             tracing::warn!(%error, "failed to propagate schema change to shard; will retry later");
         }
     }

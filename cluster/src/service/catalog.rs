@@ -1,14 +1,10 @@
-//! Catalog operations for other crates: creating, altering and dropping databases and tables.
-//!
-//! The metadata group commits each change. The rows of a dropped table are removed by an entry in
-//! every shard's log.
+//! Catalog operations for other crates: creating and altering databases and tables. The metadata
+//! group commits each change.
 
 use std::sync::Arc;
 
-use futures::future::join_all;
 use model::schema::{NewColumn, SchemaError};
 use model::{Catalog, DatabaseOption, DatabaseSchema, TableId, TableSchema};
-use storage::log_entry::Entry;
 
 use crate::context::NodeContext;
 use crate::controller::retention::RetentionController;
@@ -63,16 +59,19 @@ impl CatalogService {
             .propose(command)
             .await?
             .into_result(name, None)?;
-        if retention_ns.is_some() {
-            self.retention.advance(Some(name)).await?;
-        }
-        self.metadata
+
+        let database = self
+            .metadata
             .catalog()
             .database(name)
             .cloned()
             .ok_or_else(|| Error::DatabaseNotFound {
                 name: name.to_owned(),
-            })
+            })?;
+        if retention_ns.is_some() {
+            self.retention.advance(Some(database.id)).await?;
+        }
+        Ok(database)
     }
 
     /// Commits new tables and columns. Identical existing definitions are accepted, and each
@@ -222,55 +221,6 @@ impl CatalogService {
         Ok(())
     }
 
-    /// Drops a database and removes the rows of its tables from all shards.
-    pub async fn drop_database(&self, name: &str) -> Result<()> {
-        let request_id = self.context.id_generator.lock().next_id();
-        match self
-            .metadata
-            .propose(Command::DropDatabase {
-                name: name.into(),
-                request_id,
-            })
-            .await?
-        {
-            CommandResult::Dropped { tables } => {
-                self.drop_rows(&tables).await;
-                Ok(())
-            }
-            other => other.into_result(name, None),
-        }
-    }
-
-    /// Drops a table and removes its rows from all shards.
-    pub async fn drop_table(&self, database: &str, table: &str) -> Result<()> {
-        let request_id = self.context.id_generator.lock().next_id();
-        let command = Command::DropTable {
-            database: database.into(),
-            table: table.into(),
-            request_id,
-        };
-        match self.metadata.propose(command).await? {
-            CommandResult::Dropped { tables } => {
-                self.drop_rows(&tables).await;
-                Ok(())
-            }
-            other => other.into_result(database, Some(table)),
-        }
-    }
-
-    /// Sets a database's retention period in nanoseconds. `None` retains rows forever.
-    pub async fn set_retention(&self, database: &str, retention_ns: Option<i64>) -> Result<()> {
-        let result = self
-            .metadata
-            .propose(Command::SetRetention {
-                database: database.into(),
-                retention_ns,
-            })
-            .await?;
-        result.into_result(database, None)?;
-        self.retention.advance(Some(database)).await
-    }
-
     /// Resumes the retention that a restore has paused, and returns the affected databases. Their
     /// expired rows are hidden on return.
     pub async fn resume_retention(&self) -> Result<Vec<Arc<str>>> {
@@ -279,30 +229,5 @@ impl CatalogService {
         self.metadata.propose(Command::ResumeRetention).await?;
         self.retention.advance(None).await?;
         Ok(paused)
-    }
-
-    /// Proposes a drop entry for `tables` to every shard.
-    ///
-    /// Failures are only logged. The rows are already invisible, a shard that is unavailable now
-    /// gets the entry from its next leader, and an error would make the client retry a drop that
-    /// has succeeded.
-    pub(super) async fn drop_rows(&self, tables: &[TableId]) {
-        let proposals = self
-            .replicas
-            .running_shards()
-            .into_iter()
-            .map(|shard| async move {
-                for entry in Entry::drop_tables(tables) {
-                    self.router.propose(shard, entry).await?;
-                }
-                Ok::<(), Error>(())
-            });
-        for error in join_all(proposals)
-            .await
-            .into_iter()
-            .filter_map(Result::err)
-        {
-            tracing::warn!(%error, "failed to propagate table drop to shard; will retry later");
-        }
     }
 }

@@ -1,21 +1,27 @@
 //! `ERASE DEVICE`: records an erasure, and reports its progress. `controller::erasure` performs it.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use model::point::routing_hash_of_tag;
-use model::{Epoch, Timestamp};
+use model::{Catalog, ColumnKind, DatabaseSchema, Epoch, Timestamp};
 
 use crate::context::NodeContext;
 use crate::controller::erasure::ErasureController;
 use crate::erased_devices::{ErasedDevices, ErasureListener};
 use crate::metadata::MetadataClient;
+use crate::shard_map::ShardMap;
 use crate::state::command::{Command, CommandResult};
-use crate::state::erasures::{Erasure, ErasureCommand, ErasureRequest, MAX_PENDING_ERASURES};
+use crate::state::erasures::{
+    Erasure, ErasureCommand, ErasureRequest, ErasureTarget, MAX_PENDING_ERASURES,
+};
 use crate::{Error, Result};
 
 /// Maximum number of devices in one erasure, which keeps its metadata entry small.
 const MAX_DEVICES: usize = 5_000;
+/// Maximum product of the numbers of devices and targets, which keeps a delete within its size limit.
+const MAX_HASHES_PER_DELETE: usize = 40_000;
 /// Time for which a request waits until every shard has deleted the rows.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -46,6 +52,9 @@ pub struct ErasureService {
 impl ErasureService {
     /// Deletes all rows of `database` whose routing tag is one of `devices`, and starts removing
     /// their bytes. Returns the id of the erasure once the rows are invisible.
+    ///
+    /// The erasure also covers the retention policies of `database`, and whatever was dropped
+    /// under one of these names and is not purged yet.
     ///
     /// # Errors
     ///
@@ -110,28 +119,22 @@ impl ErasureService {
     }
 
     fn new_request(&self, database: &str, devices: &[String]) -> Result<ErasureRequest> {
-        if devices.len() > MAX_DEVICES {
-            return Err(Error::InvalidRequest(format!(
-                "too many devices in one erasure (limit {MAX_DEVICES}): use several statements"
-            )));
-        }
-
-        let catalog = self.metadata.catalog();
-        let Some(database) = catalog.database(database) else {
+        let targets = find_targets(
+            &self.metadata.catalog(),
+            &self.metadata.shard_map(),
+            database,
+            devices,
+        );
+        if targets.is_empty() {
             let name = database.to_owned();
             return Err(Error::DatabaseNotFound { name });
-        };
-
-        let hashes: Vec<u64> = devices
-            .iter()
-            .map(|device| routing_hash_of_tag(database.id, device))
-            .collect();
-        // A shard that comes from a split may still have files with the rows of its sibling.
-        let shard_map = self.metadata.shard_map();
-        let unaffected = shard_map.ranges.iter().filter(|range| {
-            let is_owned = |hash: &u64| (range.start..=range.last).contains(hash);
-            range.version == Epoch(1) && !hashes.iter().any(is_owned)
-        });
+        }
+        let limit = MAX_DEVICES.min(MAX_HASHES_PER_DELETE / targets.len());
+        if devices.len() > limit {
+            return Err(Error::InvalidRequest(format!(
+                "too many devices in one erasure (limit {limit}): use several statements"
+            )));
+        }
 
         let next_id = || self.context.id_generator.lock().next_id();
         // A node that restarts with the same seed must not repeat a request id.
@@ -139,10 +142,9 @@ impl ErasureService {
         let key = next_id();
         Ok(ErasureRequest {
             request_id,
-            database: database.id,
-            database_name: database.name.clone(),
+            database_name: database.into(),
             devices: Some(Arc::new(ErasedDevices::new(key, devices))),
-            unaffected_shards: unaffected.map(|range| range.shard).collect(),
+            targets,
             requested_at: self.context.now(),
         })
     }
@@ -158,4 +160,78 @@ impl ErasureService {
             changes.changed().await.map_err(|_| Error::ShuttingDown)?;
         }
     }
+}
+
+/// Returns the tags that identify `devices` in the visible and hidden databases called `name`, and
+/// in their retention policies.
+fn find_targets(
+    catalog: &Catalog,
+    shard_map: &ShardMap,
+    name: &str,
+    devices: &[String],
+) -> Vec<ErasureTarget> {
+    let policy_prefix = format!("{name}/");
+    let named = || (catalog.stored_databases()).filter(|database| *database.name == *name);
+    let policies =
+        || (catalog.stored_databases()).filter(|policy| policy.name.starts_with(&policy_prefix));
+    let mut targets: Vec<ErasureTarget> = named()
+        .chain(policies())
+        .map(|database| routing_tag_target(database, shard_map, devices))
+        .collect();
+
+    // A policy that routes by another tag has the database's routing tag as an ordinary one.
+    let device_tags: BTreeSet<&str> = match catalog.database(name) {
+        Some(database) => BTreeSet::from([&*database.routing_tag]),
+        None => named().map(|database| &*database.routing_tag).collect(),
+    };
+    for policy in policies() {
+        for tag in &device_tags {
+            targets.extend(other_tag_targets(policy, tag));
+        }
+    }
+    targets
+}
+
+fn routing_tag_target(
+    database: &DatabaseSchema,
+    shard_map: &ShardMap,
+    devices: &[String],
+) -> ErasureTarget {
+    let hashes: Vec<u64> = devices
+        .iter()
+        .map(|device| routing_hash_of_tag(database.id, device))
+        .collect();
+    // A shard that comes from a split may still have files with the rows of its sibling.
+    let unaffected = shard_map.ranges.iter().filter(|range| {
+        let is_owned = |hash: &u64| (range.start..=range.last).contains(hash);
+        range.version == Epoch(1) && !hashes.iter().any(is_owned)
+    });
+    ErasureTarget {
+        database: database.id,
+        table: None,
+        position: 0,
+        unaffected_shards: unaffected.map(|range| range.shard).collect(),
+    }
+}
+
+/// Returns a target for each table and view of `database` that has `tag`, unless that is the
+/// routing tag.
+fn other_tag_targets(database: &DatabaseSchema, tag: &str) -> Vec<ErasureTarget> {
+    let mut targets = Vec::new();
+    for table in database.stored_tables() {
+        let kind = table.column(tag).map(|column| column.kind);
+        if let Some(ColumnKind::Tag {
+            position: position @ 1..,
+        }) = kind
+        {
+            let views = table.views.iter().map(|view| view.id);
+            targets.extend(views.chain([table.id]).map(|id| ErasureTarget {
+                database: database.id,
+                table: Some(id),
+                position,
+                unaffected_shards: BTreeSet::new(),
+            }));
+        }
+    }
+    targets
 }

@@ -3,6 +3,7 @@
 mod alter_table;
 pub(crate) mod catalog;
 pub(crate) mod delete;
+pub(crate) mod dropped;
 pub(crate) mod erasure;
 pub(crate) mod maintenance;
 pub(crate) mod placement;

@@ -1,4 +1,4 @@
-//! Creates and drops materialized views (decision 0035).
+//! Creates materialized views (decision 0035).
 
 use futures::future::try_join_all;
 use model::view::ViewDefinition;
@@ -8,6 +8,7 @@ use storage::manifest::ManifestEdit;
 use storage::materialized::ViewSpec;
 
 use super::catalog::CatalogService;
+use super::dropped::Removal;
 use crate::state::command::Command;
 use crate::{Error, Result};
 
@@ -21,6 +22,7 @@ impl CatalogService {
     /// Fails if the name is taken, a limit is reached or a shard is unavailable.
     pub async fn create_view(&self, source: &TableSchema, view: ViewDefinition) -> Result<TableId> {
         let name = view.name.clone();
+        let has_retention = view.retention_ns.is_some();
         let command = Command::CreateView {
             source: source.id,
             view,
@@ -42,18 +44,13 @@ impl CatalogService {
         });
         if let Err(error) = try_join_all(proposals).await {
             // Leave the name free for a retry.
-            self.drop_view(spec.id).await?;
+            self.drop_view(spec.id, Removal::Immediate).await?;
             return Err(error);
+        }
+        if has_retention {
+            self.retention.advance(Some(source.database)).await?;
         }
         self.metadata.wait_for_propagation().await;
         Ok(spec.id)
-    }
-
-    /// Drops a materialized view and removes its state from all shards. Succeeds if it has already
-    /// been dropped.
-    pub async fn drop_view(&self, id: TableId) -> Result<()> {
-        self.metadata.propose(Command::DropView { id }).await?;
-        self.drop_rows(&[id]).await;
-        Ok(())
     }
 }

@@ -74,7 +74,6 @@ pub(super) fn build(
     let retention = Arc::new(RetentionController::new(
         context.clone(),
         metadata.clone(),
-        replicas.clone(),
         router.clone(),
     ));
     let erasure_controller = Arc::new(ErasureController {
@@ -118,7 +117,6 @@ pub(super) fn build(
         },
         deletes: DeleteService {
             context: context.clone(),
-            metadata: metadata.clone(),
             router: router.clone(),
         },
         maintenance: MaintenanceService {

@@ -1,66 +1,53 @@
-//! The effect of `ALTER TABLE` on the cluster state, and the cutoffs of single tables.
-
-use std::sync::Arc;
+//! The effect of `ALTER TABLE` on the cluster state.
 
 use model::schema::SchemaError;
-use model::{TableChange, TableId, Timestamp};
+use model::{TableChange, TableId};
 
 use super::ClusterState;
 use super::command::CommandResult;
-use super::schema::table_size;
 
 impl ClusterState {
+    /// Alters a table. For the id of a view, the only possible change is a new name.
     pub(super) fn alter_table(&mut self, id: TableId, change: &TableChange) -> CommandResult {
-        let Some((database, old)) = self.catalog.table(id) else {
+        let Some((database, old)) =
+            (self.catalog.table(id)).filter(|_| self.catalog.is_visible(id))
+        else {
             return CommandResult::TableNotFound;
         };
-        let database_name = database.name.clone();
-        let old = old.clone();
-        let table = match old.changed(change, &database.routing_tag) {
+        let changed = match old.changed(change, &database.routing_tag) {
             Ok(Some(table)) => table,
             Ok(None) => return CommandResult::Done,
             Err(error) => return CommandResult::Schema(error),
         };
-
-        let is_taken =
-            |name: &str| database.tables.contains_key(name) || database.view(name).is_some();
-        if table.name != old.name && is_taken(&table.name) {
+        if changed.name != old.name && database.has_name(&changed.name) {
             return CommandResult::Schema(SchemaError::CannotAlter {
                 table: old.name.clone(),
-                reason: format!("table '{}' already exists; choose another name", table.name),
+                reason: format!(
+                    "table '{}' already exists; choose another name",
+                    changed.name
+                ),
             });
         }
 
-        if table.retention.is_some() {
-            // From now on, the database's cutoff advances without this table.
-            let cutoff = self.cutoffs.of(table.database, id);
-            Arc::make_mut(&mut self.cutoffs).advance(table.database, Some(id), cutoff);
-        }
-
-        self.schema_bytes = self.schema_bytes + table_size(&table) - table_size(&old);
-        let tables = &mut self.database_mut(&database_name).tables;
-        tables.remove(&old.name);
-        tables.insert(table.name.clone(), Arc::new(table));
-        CommandResult::Done
-    }
-
-    pub(super) fn advance_table_cutoff(&mut self, id: TableId, cutoff: Timestamp) -> CommandResult {
-        let Some((database, _)) = self.catalog.table(id) else {
-            return CommandResult::TableNotFound;
-        };
-        let cutoff = cutoff.max(self.cutoffs.of(database.id, id));
-        Arc::make_mut(&mut self.cutoffs).advance(database.id, Some(id), cutoff);
+        self.update_table(id, |table| match table.view_mut(id) {
+            Some(view) => {
+                view.definition.name = changed.name;
+                table.fence_earlier_versions();
+            }
+            None => *table = changed,
+        });
         CommandResult::Done
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use model::ColumnType;
     use model::schema::NewColumn;
-    use model::{ColumnType, DatabaseId, TableRetention};
 
     use super::*;
-    use crate::state::command::Command;
 
     /// Returns a state with the tables `a` (id 1) and `b` (id 2) in the database `d` (id 1).
     fn state_with_two_tables() -> ClusterState {
@@ -90,27 +77,5 @@ mod tests {
         assert_eq!(&*state.catalog.table(TableId(1)).unwrap().1.name, "longer");
         assert_eq!(state.catalog.databases["d"].tables.len(), 2);
         assert_eq!(state.clone().after_load(), state);
-    }
-
-    #[test]
-    fn table_with_its_own_retention_stops_following_the_database() {
-        let mut state = state_with_two_tables();
-        let database = DatabaseId(1);
-        let advance = |time| Command::AdvanceCutoff {
-            database,
-            cutoff: Timestamp(time),
-        };
-        state.apply(&advance(10));
-        let unlimited = TableChange::Retention(Some(TableRetention::Unlimited));
-        state.alter_table(TableId(1), &unlimited);
-        state.apply(&advance(20));
-
-        let json = serde_json::to_string(&state.cutoffs).unwrap();
-        assert_eq!(json, r#"{"1":20,"1.1":10}"#);
-        let cutoffs: model::Cutoffs = serde_json::from_str(&json).unwrap();
-        assert_eq!(
-            [1, 2].map(|id| cutoffs.of(database, TableId(id)).0),
-            [10, 20]
-        );
     }
 }

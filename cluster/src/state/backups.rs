@@ -101,7 +101,7 @@ impl ClusterState {
 
     /// Returns the names of the databases whose retention is paused.
     pub(crate) fn paused_databases(&self) -> Vec<Arc<str>> {
-        let databases = self.catalog.databases.values();
+        let databases = self.catalog.stored_databases();
         databases
             .filter(|database| self.paused_retention.contains(&database.id))
             .map(|database| database.name.clone())
@@ -111,7 +111,8 @@ impl ClusterState {
     /// Converts a backed-up state into that of a new cluster, in which `node` holds all shards.
     ///
     /// Database, table and shard ids stay the same, because files and routing hashes depend on
-    /// them. Retention is paused, or it would expire the rows of an old backup at startup.
+    /// them. Retention is paused, or it would expire the rows of an old backup at startup, and
+    /// purge its dropped objects.
     pub(crate) fn into_restored(mut self, cluster: u128, node: NodeInfo) -> ClusterState {
         // The groups exist already and must not be bootstrapped.
         let placement = Placement {
@@ -129,19 +130,13 @@ impl ClusterState {
         self.splits = Arc::default();
         self.operations = Arc::default();
         self.backups = Arc::default();
-        self.has_used_tier = false;
+        self.claims = Arc::default();
         Arc::make_mut(&mut self.erasures).restart();
         // The age of the backup is not downtime that the retention clock must catch up on.
         self.persisted_time = None;
 
-        let expiring = self.catalog.databases.values().filter(|database| {
-            database.retention_ns.is_some()
-                || database.tables.values().any(|table| {
-                    let mut views = table.views.iter();
-                    database.retention_of(table).is_some()
-                        || views.any(|view| view.definition.retention_ns.is_some())
-                })
-        });
+        let databases = self.catalog.stored_databases();
+        let expiring = databases.filter(|database| self.can_expire(database));
         self.paused_retention = Arc::new(expiring.map(|database| database.id).collect());
         self
     }

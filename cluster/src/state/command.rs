@@ -10,8 +10,8 @@ use bytes::Bytes;
 use model::schema::{ColumnChange, NewColumn, SchemaError};
 use model::view::ViewDefinition;
 use model::{
-    DatabaseId, DatabaseOption, DecodeError, Epoch, NodeId, ShardId, TableChange, TableId,
-    Timestamp,
+    DatabaseOption, DecodeError, Epoch, NodeId, ShardId, TableChange, TableId, Timestamp,
+    UndoWindow,
 };
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,9 @@ use crate::auth::Token;
 use crate::node_info::{NodeInfo, NodeState};
 use crate::shard_map::ShardMap;
 use crate::state::backups::BackupProgress;
+use crate::state::claims::Claim;
 use crate::state::erasures::ErasureCommand;
+use crate::state::retention::RetentionCommand;
 use crate::{Error, Result};
 
 const FORMAT: u8 = 2;
@@ -136,38 +138,46 @@ pub(crate) enum Command {
     /// Drops a database.
     DropDatabase {
         name: Arc<str>,
+        /// The period in which the drop can be undone. `None` purges the database at once.
+        window: Option<UndoWindow>,
         /// A random id chosen by the proposer. A retry with the same id gets the same result.
         request_id: u128,
     },
-    /// Drops a table.
+    /// Drops a table, like [`DropDatabase`](Command::DropDatabase).
     DropTable {
         database: Arc<str>,
         table: Arc<str>,
-        /// See [`DropDatabase`](Command::DropDatabase).
+        window: Option<UndoWindow>,
         request_id: u128,
     },
-    /// Sets a database's retention period.
-    SetRetention {
-        database: Arc<str>,
-        retention_ns: Option<i64>,
+    /// Drops a materialized view, like [`DropDatabase`](Command::DropDatabase).
+    DropView {
+        id: TableId,
+        window: Option<UndoWindow>,
+        request_id: u128,
     },
-    /// Advances the retention cutoff, before which rows are rejected and hidden. It never moves
-    /// back.
-    AdvanceCutoff {
-        database: DatabaseId,
-        cutoff: Timestamp,
+    /// Undoes a drop or a shortened retention. An object comes back under `name`, if that is set.
+    Undrop {
+        id: u64,
+        name: Option<Arc<str>>,
+        now: Timestamp,
+        request_id: u128,
     },
-    /// Like [`AdvanceCutoff`](Command::AdvanceCutoff), for a table that has its own cutoff.
-    AdvanceTableCutoff { table: TableId, cutoff: Timestamp },
-    /// Alters a table. Succeeds if the change has already been made.
+    /// Ends the undo window of a drop or a shortened retention.
+    Purge {
+        id: u64,
+        now: Timestamp,
+        request_id: u128,
+    },
+    /// Changes a retention period or its cutoffs.
+    Retention(RetentionCommand),
+    /// Alters a table, or renames a view. Succeeds if the change has already been made.
     AlterTable { table: TableId, change: TableChange },
     /// Creates a materialized view. Succeeds if an identical one exists.
     CreateView {
         source: TableId,
         view: ViewDefinition,
     },
-    /// Drops a materialized view. Succeeds if it does not exist.
-    DropView { id: TableId },
     /// Records the progress of a backup, and renews its lease.
     RecordBackup {
         progress: BackupProgress,
@@ -175,12 +185,12 @@ pub(crate) enum Command {
     },
     /// Resumes the retention that a restore has paused, in all databases.
     ResumeRetention,
-    /// Records that the object store may hold files of this cluster.
-    RecordTierUse,
+    /// Records a claim that is about to be written to the object store.
+    RecordClaim(Claim),
+    /// Makes all claims up to a sequence number count as those of this history.
+    AcceptClaims { through: u64 },
     /// Starts or advances an erasure.
     Erasure(ErasureCommand),
-    /// Persists the time of the retention clock, from which a restarted node resumes.
-    RecordTime { now: Timestamp },
     /// Creates an access token. Succeeds if an identical one exists.
     CreateToken { token: Token },
     /// Creates an access token, replacing any with the same name.
@@ -198,8 +208,13 @@ pub(crate) enum CommandResult {
     ColumnsAdded { rejected: Vec<SchemaError> },
     /// The split has started, and the child shard has this id.
     SplitStarted { child: ShardId },
-    /// These tables were dropped. A drop entry in every shard removes their rows.
-    Dropped { tables: Vec<TableId> },
+    /// Rows were hidden or released for removal.
+    Dropped {
+        /// The id under which the change can be undone.
+        id: Option<u64>,
+        /// The purged tables. A drop entry in every shard removes their rows.
+        tables: Vec<TableId>,
+    },
     /// A name is invalid, or a schema limit was reached.
     Schema(SchemaError),
     /// The database does not exist.
@@ -272,17 +287,17 @@ impl Command {
             | Command::SetDatabaseOptions { .. }
             | Command::DropDatabase { .. }
             | Command::DropTable { .. }
-            | Command::SetRetention { .. }
-            | Command::AdvanceCutoff { .. }
-            | Command::AdvanceTableCutoff { .. }
+            | Command::Undrop { .. }
+            | Command::Purge { .. }
+            | Command::Retention(_)
             | Command::AlterTable { .. }
             | Command::CreateView { .. }
             | Command::DropView { .. }
             | Command::RecordBackup { .. }
             | Command::ResumeRetention
-            | Command::RecordTierUse
+            | Command::RecordClaim(_)
+            | Command::AcceptClaims { .. }
             | Command::Erasure(_)
-            | Command::RecordTime { .. }
             | Command::CreateToken { .. }
             | Command::ResetToken { .. }
             | Command::RevokeToken { .. } => ClusterVersion::OLDEST,

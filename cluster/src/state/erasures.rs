@@ -7,15 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use model::{DatabaseId, NodeId, ShardId, Timestamp};
+use model::{DatabaseId, NodeId, ShardId, TableId, Timestamp};
 use serde::{Deserialize, Serialize};
+use storage::{Condition, DeletePredicate};
 
 use super::ClusterState;
 use super::command::CommandResult;
 use crate::erased_devices::ErasedDevices;
 
-/// Maximum number of pending erasures.
-pub(crate) const MAX_PENDING_ERASURES: usize = 1_000;
+/// Maximum number of pending erasures. Shards recognize the repeats of that many.
+pub(crate) const MAX_PENDING_ERASURES: usize = storage::idempotency::REMEMBERED_ERASURES;
 /// Number of hashes in pending erasures from which no further one is accepted.
 const MAX_PENDING_HASHES: usize = 100_000;
 /// Number of completed erasures that stay listed.
@@ -26,14 +27,25 @@ const MAX_COMPLETED_ERASURES: usize = 1_000;
 pub(crate) struct ErasureRequest {
     /// A random id that deduplicates retries of the request and of its delete.
     pub(crate) request_id: u128,
-    pub(crate) database: DatabaseId,
-    /// The name under which the database's files are stored.
+    /// The database that the statement named.
     pub(crate) database_name: Arc<str>,
     /// The devices; `None` once the erasure is complete.
     pub(crate) devices: Option<Arc<ErasedDevices>>,
-    /// Shards that have never held rows of the devices.
-    pub(crate) unaffected_shards: BTreeSet<ShardId>,
+    /// The tags that hold the ids; empty once the erasure is complete.
+    pub(crate) targets: Vec<ErasureTarget>,
     pub(crate) requested_at: Timestamp,
+}
+
+/// A tag whose value selects the rows to erase.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ErasureTarget {
+    pub(crate) database: DatabaseId,
+    /// The table or view, or `None` for all of them.
+    pub(crate) table: Option<TableId>,
+    /// The tag's position in the series key.
+    pub(crate) position: u16,
+    /// Shards that have never held such rows.
+    pub(crate) unaffected_shards: BTreeSet<ShardId>,
 }
 
 /// One erasure and its progress.
@@ -71,14 +83,47 @@ impl ErasureCommand {
     pub(crate) fn estimated_size(&self) -> usize {
         /// A `u128` in decimal, and a comma.
         const HASH_BYTES: usize = 40;
+        /// A target without its list of shards, and one shard of that list.
+        const TARGET_BYTES: usize = 80;
+        const SHARD_BYTES: usize = 5;
         match self {
-            ErasureCommand::Request(request) => request.hash_count() * HASH_BYTES,
+            ErasureCommand::Request(request) => {
+                let targets = (request.targets.iter())
+                    .map(|target| TARGET_BYTES + target.unaffected_shards.len() * SHARD_BYTES);
+                request.hash_count() * HASH_BYTES + targets.sum::<usize>()
+            }
             _ => 0,
         }
     }
 }
 
 impl ErasureRequest {
+    /// Returns the rows to delete in `shard`. An unaffected shard gets a predicate that matches
+    /// nothing, because its earlier tombstones may name the devices and must go first.
+    pub(crate) fn predicates(&self, shard: ShardId) -> Vec<DeletePredicate> {
+        let (Some(devices), Some(first)) = (&self.devices, self.targets.first()) else {
+            return Vec::new();
+        };
+        let predicate = |target: &ErasureTarget, hashes| DeletePredicate {
+            database: target.database,
+            table: target.table,
+            condition: Condition::DeviceHashes {
+                position: target.position,
+                key: devices.key,
+                hashes,
+            },
+        };
+
+        let mut predicates: Vec<DeletePredicate> = (self.targets.iter())
+            .filter(|target| !target.unaffected_shards.contains(&shard))
+            .map(|target| predicate(target, devices.hashes.clone()))
+            .collect();
+        if predicates.is_empty() {
+            predicates.push(predicate(first, BTreeSet::new()));
+        }
+        predicates
+    }
+
     fn hash_count(&self) -> usize {
         self.devices
             .as_ref()
@@ -110,6 +155,12 @@ impl Erasures {
         self.all().filter(|job| job.completed_at.is_none())
     }
 
+    /// Returns the id of the last completed erasure.
+    pub(crate) fn last_completed(&self) -> Option<u64> {
+        let completed = self.all().take_while(|job| job.completed_at.is_some());
+        completed.last().map(|job| job.id)
+    }
+
     /// Returns the erasures that `node` can purge and has not confirmed, oldest first. They include
     /// completed ones if the node was not waited for.
     pub(crate) fn due_on(&self, node: NodeId) -> impl Iterator<Item = &Erasure> {
@@ -122,10 +173,11 @@ impl Erasures {
         self.confirmed.get(&node).copied().unwrap_or(0)
     }
 
-    /// Starts the pending erasures again, for shards that may be older than this state.
+    /// Starts the purge of the pending erasures on a restored node. The restore has added their
+    /// deletes to the shards that lacked them.
     pub(crate) fn restart(&mut self) {
         for job in &mut self.jobs {
-            job.is_deleted &= job.completed_at.is_some();
+            job.is_deleted = true;
         }
         self.confirmed.clear();
     }
@@ -157,7 +209,7 @@ impl Erasures {
             let at = at.max(job.request.requested_at);
             job.completed_at.get_or_insert(at);
             job.request.devices = None;
-            job.request.unaffected_shards.clear();
+            job.request.targets.clear();
         }
         let completed = self.jobs.len() - self.pending().count();
         self.jobs
@@ -247,10 +299,9 @@ mod tests {
         });
         let request = ErasureCommand::Request(ErasureRequest {
             request_id: u128::MAX,
-            database: DatabaseId(1),
             database_name: "d".into(),
             devices: Some(Arc::new(ErasedDevices::new(7, &["w1".to_owned()]))),
-            unaffected_shards: BTreeSet::new(),
+            targets: Vec::new(),
             requested_at: Timestamp(1),
         });
         assert!(apply(&mut state, request.clone()) && apply(&mut state, request));

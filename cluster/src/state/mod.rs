@@ -5,11 +5,14 @@
 
 mod alter_table;
 pub(crate) mod backups;
+pub(crate) mod claims;
 pub(crate) mod command;
+mod dropped;
 pub(crate) mod erasures;
 pub(crate) mod move_slots;
 pub(crate) mod operations;
 pub(crate) mod placement_policy;
+pub(crate) mod retention;
 mod schema;
 mod shards;
 mod views;
@@ -18,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use model::schema::MAX_COLUMNS_PER_TABLE;
-use model::{Catalog, Cutoffs, NodeId, ShardId, TableId, Timestamp};
+use model::{Catalog, Cutoffs, DatabaseId, Expiries, NodeId, ShardId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use self::erasures::Erasures;
@@ -51,8 +54,14 @@ pub(crate) struct ClusterState {
     pub(crate) shards: Option<Arc<ShardMap>>,
     /// Databases, tables and columns.
     pub(crate) catalog: Arc<Catalog>,
-    /// The retention cutoffs: the earliest timestamp that each database and table retains.
-    pub(crate) cutoffs: Arc<Cutoffs>,
+    /// The retention cutoffs that the shards apply.
+    pub(crate) expiries: Arc<Expiries>,
+    /// The earliest timestamp that each database and table accepts.
+    pub(crate) write_cutoffs: Arc<Cutoffs>,
+    /// The databases whose cutoffs have yet to move back, each with the generation that requires it.
+    pub(crate) lengthened: Arc<BTreeMap<DatabaseId, u64>>,
+    /// Incremented on every change of a retention.
+    pub(crate) retention_generation: u64,
     /// The last persisted time of the retention clock (`clock`).
     pub(crate) persisted_time: Option<Timestamp>,
     /// Access tokens by name.
@@ -72,15 +81,17 @@ pub(crate) struct ClusterState {
     pub(crate) backups: Arc<Vec<backups::BackupRecord>>,
     /// The restored databases whose cutoffs do not advance until an operator resumes retention.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) paused_retention: Arc<BTreeSet<model::DatabaseId>>,
-    /// Whether an upload to the object store has ever begun, so that erasures must sweep it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_used_tier: bool,
+    pub(crate) paused_retention: Arc<BTreeSet<DatabaseId>>,
+    /// The claims on the object store. The first precedes the first upload.
+    #[serde(default)]
+    pub(crate) claims: Arc<claims::Claims>,
     /// Pending and recently completed erasures.
     #[serde(default, skip_serializing_if = "Erasures::is_empty")]
     pub(crate) erasures: Arc<Erasures>,
-    /// The most recent drops by request id, oldest first.
-    recent_drops: Arc<VecDeque<(u128, Vec<TableId>)>>,
+    /// The most recent results of commands with a request id, oldest first.
+    recent_results: Arc<VecDeque<(u128, CommandResult)>>,
+    /// The id of the latest entry in the list of dropped objects.
+    last_dropped: u64,
     next_database: u32,
     next_table: u32,
     /// The lower bound for new shard ids.
@@ -101,7 +112,10 @@ impl Default for ClusterState {
                 next_table: 1,
                 ..Catalog::default()
             }),
-            cutoffs: Arc::default(),
+            expiries: Arc::default(),
+            write_cutoffs: Arc::default(),
+            lengthened: Arc::default(),
+            retention_generation: 0,
             persisted_time: None,
             tokens: Arc::default(),
             nodes: Arc::default(),
@@ -111,9 +125,10 @@ impl Default for ClusterState {
             operations: Arc::default(),
             backups: Arc::default(),
             paused_retention: Arc::default(),
-            has_used_tier: false,
+            claims: Arc::default(),
             erasures: Arc::default(),
-            recent_drops: Arc::default(),
+            recent_results: Arc::default(),
+            last_dropped: 0,
             next_database: 1,
             next_table: 1,
             next_shard: 0,
@@ -128,8 +143,7 @@ impl ClusterState {
     pub(crate) fn after_load(mut self) -> ClusterState {
         self.schema_bytes = self
             .catalog
-            .databases
-            .values()
+            .stored_databases()
             .map(|database| database_size(database))
             .sum();
         self
@@ -354,42 +368,45 @@ impl ClusterState {
             Command::SetDatabaseOptions { database, options } => {
                 self.set_database_options(database, options)
             }
-            Command::DropDatabase { request_id, .. } | Command::DropTable { request_id, .. }
-                if self.previous_drop(*request_id).is_some() =>
-            {
-                CommandResult::Dropped {
-                    tables: self
-                        .previous_drop(*request_id)
-                        .expect("checked by the guard")
-                        .to_vec(),
-                }
-            }
-            Command::DropDatabase { name, request_id } => self.drop_database(name, *request_id),
+            Command::DropDatabase {
+                name,
+                window,
+                request_id,
+            } => self.apply_once(*request_id, |state| state.drop_database(name, *window)),
             Command::DropTable {
                 database,
                 table,
+                window,
                 request_id,
-            } => self.drop_table(database, table, *request_id),
-            Command::SetRetention {
-                database,
-                retention_ns,
-            } => self.set_retention(database, *retention_ns),
-            Command::AdvanceCutoff { database, cutoff } => {
-                if !self.catalog.databases.values().any(|d| d.id == *database) {
-                    return CommandResult::DatabaseNotFound;
-                }
-                Arc::make_mut(&mut self.cutoffs).advance(*database, None, *cutoff);
-                CommandResult::Done
-            }
-            Command::AdvanceTableCutoff { table, cutoff } => {
-                self.advance_table_cutoff(*table, *cutoff)
-            }
+            } => self.apply_once(*request_id, |state| {
+                state.drop_table(database, table, *window)
+            }),
+            Command::DropView {
+                id,
+                window,
+                request_id,
+            } => self.apply_once(*request_id, |state| state.drop_view(*id, *window)),
+            Command::Undrop {
+                id,
+                name,
+                now,
+                request_id,
+            } => self.apply_once(*request_id, |state| state.undrop(*id, name.as_ref(), *now)),
+            Command::Purge {
+                id,
+                now,
+                request_id,
+            } => self.apply_once(*request_id, |state| state.purge(*id, *now)),
+            Command::Retention(command) => self.apply_retention(command),
             Command::AlterTable { table, change } => self.alter_table(*table, change),
             Command::CreateView { source, view } => self.create_view(*source, view),
-            Command::DropView { id } => self.drop_view(*id),
             Command::RecordBackup { progress, at } => self.record_backup(progress, *at),
-            Command::RecordTierUse => {
-                self.has_used_tier = true;
+            Command::RecordClaim(claim) => {
+                Arc::make_mut(&mut self.claims).record(*claim);
+                CommandResult::Done
+            }
+            Command::AcceptClaims { through } => {
+                Arc::make_mut(&mut self.claims).accept_through(*through);
                 CommandResult::Done
             }
             Command::ResumeRetention => {
@@ -397,10 +414,6 @@ impl ClusterState {
                 CommandResult::Done
             }
             Command::Erasure(command) => self.apply_erasure(command),
-            Command::RecordTime { now } => {
-                self.persisted_time = self.persisted_time.max(Some(*now));
-                CommandResult::Done
-            }
             Command::CreateToken { token } => match self.tokens.get(&token.name) {
                 Some(existing) if **existing == *token => CommandResult::Done,
                 Some(_) => CommandResult::TokenExists,
@@ -415,14 +428,20 @@ impl ClusterState {
     /// lost. Skips all ids that may have been allocated, because shard entries and files may refer
     /// to them.
     pub(crate) fn prepare_recovery(&mut self, lost: &[NodeId]) {
+        Arc::make_mut(&mut self.claims).may_be_incomplete = true;
         self.next_database += SKIPPED_IDS;
         self.next_table += SKIPPED_IDS;
+        self.last_dropped += u64::from(SKIPPED_IDS);
+        self.retention_generation += u64::from(SKIPPED_IDS);
         self.next_shard = self.next_shard_id() + SKIPPED_SHARD_IDS;
         let next_table = self.next_table;
         let catalog = self.catalog_mut();
         catalog.next_table = next_table;
-        for database in catalog.databases.values_mut() {
-            for table in Arc::make_mut(database).tables.values_mut() {
+        for database in
+            (catalog.databases.values_mut()).chain(catalog.hidden_databases.values_mut())
+        {
+            let database = Arc::make_mut(database);
+            for table in (database.tables.values_mut()).chain(database.hidden_tables.values_mut()) {
                 // The limit that other nodes were configured with is unknown.
                 let limit =
                     MAX_COLUMNS_PER_TABLE.max(table.columns().len() + MIN_SKIPPED_COLUMN_IDS);

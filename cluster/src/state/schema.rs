@@ -14,9 +14,6 @@ use model::{Catalog, ColumnId, DatabaseId, DatabaseOption, DatabaseSchema, Table
 use super::ClusterState;
 use crate::state::command::{CommandResult, OVERHEAD_BYTES, view_size};
 
-/// Number of drops remembered for deduplication. Retries arrive within seconds.
-const MAX_RECENT_DROPS: usize = 64;
-
 impl ClusterState {
     /// Returns whether the schema size limit has been reached, so that no tables or columns can be
     /// added.
@@ -66,6 +63,7 @@ impl ClusterState {
             retention_ns,
             options: Default::default(),
             view_names: Default::default(),
+            hidden_tables: Default::default(),
             tables: BTreeMap::new(),
         };
         self.catalog_mut()
@@ -196,81 +194,37 @@ impl ClusterState {
         CommandResult::Done
     }
 
-    pub(super) fn drop_database(&mut self, name: &str, request_id: u128) -> CommandResult {
-        let Some(database) = self.catalog.databases.get(name) else {
-            return CommandResult::DatabaseNotFound;
-        };
-        let mut tables: Vec<TableId> = database.tables.values().map(|t| t.id).collect();
-        tables.extend(database.views().map(|(_, view)| view.id));
-        let id = database.id;
-        self.schema_bytes -= database_size(database);
-        self.catalog_mut().databases.remove(name);
-        Arc::make_mut(&mut self.cutoffs).retain(|database, _| database != id);
-        self.record_drop(request_id, &tables);
-        CommandResult::Dropped { tables }
+    /// Changes the visible or hidden table `id`. For the id of a view, changes its source table.
+    pub(super) fn update_table(&mut self, id: TableId, change: impl FnOnce(&mut TableSchema)) {
+        let (database, table) = self
+            .catalog
+            .table(id)
+            .expect("the caller checked the table");
+        let database = database.id;
+        let old = table.view_source.as_ref().unwrap_or(table).clone();
+        let mut table = TableSchema::clone(&old);
+        change(&mut table);
+        self.schema_bytes = self.schema_bytes + table_size(&table) - table_size(&old);
+
+        let database = self.stored_database_mut(database);
+        if let Some(hidden) = database.hidden_tables.get_mut(&old.id) {
+            *hidden = Arc::new(table);
+            return;
+        }
+        database.tables.remove(&old.name);
+        database.tables.insert(table.name.clone(), Arc::new(table));
+        let views = database.views();
+        database.view_names = views
+            .map(|(_, view)| view.definition.name.clone())
+            .collect();
     }
 
-    pub(super) fn drop_table(
-        &mut self,
-        database: &str,
-        table: &str,
-        request_id: u128,
-    ) -> CommandResult {
-        match self.catalog.databases.get(database) {
-            None => return CommandResult::DatabaseNotFound,
-            Some(d) if !d.tables.contains_key(table) => return CommandResult::TableNotFound,
-            Some(d) => {
-                if let Some(view) = d.tables[table].views.first() {
-                    return CommandResult::Schema(SchemaError::HasView {
-                        table: table.into(),
-                        view: view.definition.name.clone(),
-                    });
-                }
-            }
-        }
-
-        let dropped = self
-            .database_mut(database)
-            .tables
-            .remove(table)
-            .expect("checked above");
-        self.schema_bytes -= table_size(&dropped);
-        Arc::make_mut(&mut self.cutoffs).retain(|_, table| table != Some(dropped.id));
-        self.record_drop(request_id, &[dropped.id]);
-        CommandResult::Dropped {
-            tables: vec![dropped.id],
-        }
-    }
-
-    pub(super) fn set_retention(
-        &mut self,
-        database: &str,
-        retention_ns: Option<i64>,
-    ) -> CommandResult {
-        let Some(existing) = self.catalog.databases.get(database) else {
-            return CommandResult::DatabaseNotFound;
-        };
-        Arc::make_mut(&mut self.paused_retention).remove(&existing.id);
-        if existing.retention_ns != retention_ns {
-            self.database_mut(database).retention_ns = retention_ns;
-        }
-        CommandResult::Done
-    }
-
-    /// Returns the result of an earlier drop with the same request id.
-    pub(super) fn previous_drop(&self, request_id: u128) -> Option<&[TableId]> {
-        self.recent_drops
-            .iter()
-            .find(|(id, _)| *id == request_id)
-            .map(|(_, tables)| &tables[..])
-    }
-
-    fn record_drop(&mut self, request_id: u128, tables: &[TableId]) {
-        let drops = Arc::make_mut(&mut self.recent_drops);
-        drops.push_back((request_id, tables.to_vec()));
-        if drops.len() > MAX_RECENT_DROPS {
-            drops.pop_front();
-        }
+    pub(super) fn stored_database_mut(&mut self, id: DatabaseId) -> &mut DatabaseSchema {
+        let catalog = self.catalog_mut();
+        let mut databases =
+            (catalog.databases.values_mut()).chain(catalog.hidden_databases.values_mut());
+        let database = databases.find(|database| database.id == id);
+        Arc::make_mut(database.expect("the caller checked that the database exists"))
     }
 
     pub(super) fn catalog_mut(&mut self) -> &mut Catalog {
@@ -302,8 +256,7 @@ pub(super) fn table_size(table: &TableSchema) -> usize {
 
 pub(super) fn database_size(database: &DatabaseSchema) -> usize {
     database
-        .tables
-        .values()
+        .stored_tables()
         .map(|table| table_size(table))
         .sum()
 }

@@ -2,7 +2,7 @@ use model::schema::{
     DEFAULT_ROUTING_TAG, MAX_DATABASES, MAX_SCHEMA_BYTES, MAX_TABLES_PER_DATABASE, NewColumn,
     SchemaError,
 };
-use model::{ColumnType, Epoch, TableSchema};
+use model::{ColumnType, Epoch, TableId, TableSchema};
 
 use super::*;
 use crate::auth::{Permission, TokenHash};
@@ -115,11 +115,13 @@ fn ids_are_never_reused() {
     let table = state.catalog.databases["d"].tables["t"].id;
     let dropped = state.apply(&Command::DropDatabase {
         name: "d".into(),
+        window: None,
         request_id: 7,
     });
     assert_eq!(
         dropped,
         CommandResult::Dropped {
+            id: None,
             tables: vec![table]
         }
     );
@@ -169,6 +171,7 @@ fn invalid_and_reserved_names_are_rejected() {
     assert_eq!(
         state.apply(&Command::DropDatabase {
             name: "none".into(),
+            window: None,
             request_id: 8
         }),
         CommandResult::DatabaseNotFound
@@ -176,6 +179,7 @@ fn invalid_and_reserved_names_are_rejected() {
     let drop = Command::DropTable {
         database: "d".into(),
         table: "none".into(),
+        window: None,
         request_id: 9,
     };
     assert_eq!(state.apply(&drop), CommandResult::TableNotFound);
@@ -231,7 +235,7 @@ fn schema_size_limit_is_enforced() {
     assert_eq!(
         rejected(add(&mut state, "new", new))[0].to_string(),
         "the tables and columns of all databases would take more than 100663296 bytes (limit \
-         max_schema_bytes, fixed)"
+         max_schema_bytes, fixed); tables in system.dropped count until they are purged"
     );
     assert_eq!(
         rejected(add(&mut state, "t", &[("0007", None)])),
@@ -245,6 +249,7 @@ fn schema_size_limit_is_enforced() {
     state.apply(&Command::DropTable {
         database: "d".into(),
         table: "t".into(),
+        window: None,
         request_id: 1,
     });
     assert_eq!(
@@ -255,6 +260,7 @@ fn schema_size_limit_is_enforced() {
 
     state.apply(&Command::DropDatabase {
         name: "d".into(),
+        window: None,
         request_id: 2,
     });
     assert_eq!(state.schema_bytes, 0);
@@ -276,6 +282,7 @@ fn database_limit_is_enforced() {
     assert_eq!(create(&mut state, "d7"), CommandResult::Done);
     state.apply(&Command::DropDatabase {
         name: "d7".into(),
+        window: None,
         request_id: 1,
     });
     assert_eq!(create(&mut state, "one more"), CommandResult::Done);
@@ -315,6 +322,7 @@ fn table_lookup_by_id_is_current_after_every_command() {
     state.apply(&Command::DropTable {
         database: "d".into(),
         table: "a".into(),
+        window: None,
         request_id: 1,
     });
     add(&mut state, "a", v);
@@ -322,6 +330,7 @@ fn table_lookup_by_id_is_current_after_every_command() {
 
     state.apply(&Command::DropDatabase {
         name: "d".into(),
+        window: None,
         request_id: 2,
     });
     expect(&state, [None, None, None]);
@@ -343,25 +352,6 @@ fn routing_tag_cannot_change() {
         }
     );
     assert_eq!(create(&mut state, "d"), CommandResult::Done);
-}
-
-#[test]
-fn retention_cutoff_is_monotonic_and_dropped_with_its_database() {
-    let mut state = ClusterState::default();
-    create(&mut state, "d");
-    let id = state.catalog.databases["d"].id;
-    for (cutoff, expected) in [(10, 10), (5, 10), (20, 20)] {
-        state.apply(&Command::AdvanceCutoff {
-            database: id,
-            cutoff: Timestamp(cutoff),
-        });
-        assert_eq!(state.cutoffs.get(id, None), Some(Timestamp(expected)));
-    }
-    state.apply(&Command::DropDatabase {
-        name: "d".into(),
-        request_id: 7,
-    });
-    assert!(state.cutoffs.is_empty());
 }
 
 fn token(name: &str, permission: Permission) -> Token {
@@ -587,15 +577,10 @@ fn commands_and_state_round_trip() {
                 }],
             )],
         },
-        Command::SetRetention {
-            database: "d".into(),
-            retention_ns: None,
-        },
-        Command::AdvanceCutoff {
-            database: model::DatabaseId(1),
-            cutoff: Timestamp(-4),
-        },
-        Command::RecordTime { now: Timestamp(7) },
+        Command::Retention(retention::RetentionCommand::Advance {
+            now: Timestamp(7),
+            only: None,
+        }),
         Command::CreateToken {
             token: token("root", Permission::Admin),
         },

@@ -205,7 +205,7 @@ async fn node_with_a_full_metadata_log_starts_and_serves_reads() {
         .await
         .unwrap();
     node.catalog_service()
-        .set_retention(DATABASE, Some(Timestamp::DAY))
+        .set_retention(DATABASE, Some(Timestamp::DAY), cluster::Removal::Immediate)
         .await
         .unwrap();
 

@@ -167,7 +167,7 @@ async fn chunked_write_is_atomic() {
                     .await
                     .unwrap();
                 node.catalog_service()
-                    .drop_table(DATABASE, "other")
+                    .drop_table(DATABASE, "other", cluster::Removal::Immediate)
                     .await
                     .unwrap();
             }

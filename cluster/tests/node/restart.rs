@@ -203,7 +203,7 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
 
     let week = 7 * Timestamp::DAY;
     node.catalog_service()
-        .set_retention(DATABASE, Some(week))
+        .set_retention(DATABASE, Some(week), cluster::Removal::Immediate)
         .await
         .unwrap();
     node.catalog_service()
@@ -219,7 +219,7 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
     let node = Cluster::start(ahead).await.unwrap();
     // A newly set retention must be protected from a wrong clock just like an existing one.
     node.catalog_service()
-        .set_retention("other", Some(week))
+        .set_retention("other", Some(week), cluster::Removal::Immediate)
         .await
         .unwrap();
     node.shutdown().await;

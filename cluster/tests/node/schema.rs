@@ -173,11 +173,15 @@ async fn unknown_and_reserved_names_are_rejected() {
     assert!(matches!(other, Error::DatabaseExists { .. }));
 
     assert!(matches!(
-        node.catalog_service().drop_table(DATABASE, "none").await,
+        node.catalog_service()
+            .drop_table(DATABASE, "none", cluster::Removal::Immediate)
+            .await,
         Err(Error::TableNotFound { .. })
     ));
     assert!(matches!(
-        node.catalog_service().drop_database("none").await,
+        node.catalog_service()
+            .drop_database("none", cluster::Removal::Immediate)
+            .await,
         Err(Error::DatabaseNotFound { .. })
     ));
 }
@@ -197,7 +201,7 @@ async fn recreated_table_has_no_rows_of_the_dropped_one() {
         .unwrap();
 
     node.catalog_service()
-        .drop_table(DATABASE, TABLE)
+        .drop_table(DATABASE, TABLE, cluster::Removal::Immediate)
         .await
         .unwrap();
     // A writer with a stale schema is notified, and no rows are stored that no query could return.
@@ -317,7 +321,7 @@ async fn dropping_a_database_does_not_take_one_entry_per_table() {
     );
 
     node.catalog_service()
-        .drop_database(DATABASE)
+        .drop_database(DATABASE, cluster::Removal::Immediate)
         .await
         .unwrap();
     let after = node.status_service().shard_status().remove(0);
@@ -345,7 +349,7 @@ async fn retention_applies_immediately_and_survives_a_clock_regression() {
     let database = node.catalog().database(DATABASE).unwrap().clone();
     assert_eq!(node.metadata().retention_cutoff(&database), None);
     node.catalog_service()
-        .set_retention(DATABASE, Some(hour))
+        .set_retention(DATABASE, Some(hour), cluster::Removal::Immediate)
         .await
         .unwrap();
     let cutoff = node.metadata().retention_cutoff(&database).unwrap();

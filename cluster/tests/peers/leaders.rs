@@ -43,8 +43,11 @@ async fn retention_change_waits_only_once_for_a_leaderless_shard() {
     let node = cluster.node(1).clone();
     let result = tokio::time::timeout(
         TIMEOUT,
-        node.catalog_service()
-            .set_retention("fleet-0", Some(Timestamp::DAY)),
+        node.catalog_service().set_retention(
+            "fleet-0",
+            Some(Timestamp::DAY),
+            cluster::Removal::Immediate,
+        ),
     )
     .await;
     result
@@ -72,15 +75,18 @@ async fn retention_removed_during_a_process_pause_expires_nothing() {
     let other = cluster.node(1).clone();
     ON_NEXT_CLOCK_READ.set(Some(Box::new(move || {
         tokio::task::block_in_place(|| {
-            tokio::runtime::Handle::current()
-                .block_on(other.catalog_service().set_retention(DATABASE, None))
+            tokio::runtime::Handle::current().block_on(other.catalog_service().set_retention(
+                DATABASE,
+                None,
+                cluster::Removal::Immediate,
+            ))
         })
         .unwrap();
     })));
     cluster
         .node(0)
         .catalog_service()
-        .set_retention(DATABASE, Some(Timestamp::DAY))
+        .set_retention(DATABASE, Some(Timestamp::DAY), cluster::Removal::Immediate)
         .await
         .unwrap();
     assert!(ON_NEXT_CLOCK_READ.take().is_none(), "the clock was read");

@@ -204,6 +204,7 @@ impl TestCluster {
             last_cache_bytes: 1 << 20,
             max_queued_bytes: 16 << 20,
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
+            undo_window: std::time::Duration::from_hours(24),
             max_cluster_version: cluster::ClusterVersion::LATEST,
             tier: None,
             splits: Default::default(),

@@ -1282,7 +1282,7 @@ async fn drop_succeeds_with_an_unreachable_shard_and_reaches_it_later() {
     cluster
         .node(alive)
         .catalog_service()
-        .drop_database(DATABASE)
+        .drop_database(DATABASE, cluster::Removal::Immediate)
         .await
         .expect("drop commits");
 
@@ -1331,7 +1331,7 @@ async fn shard_that_missed_a_drop_rejects_writes_to_the_table() {
     cluster
         .node(alive)
         .catalog_service()
-        .drop_database(DATABASE)
+        .drop_database(DATABASE, cluster::Removal::Immediate)
         .await
         .expect("drop commits");
 

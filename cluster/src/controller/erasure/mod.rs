@@ -22,9 +22,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
-use model::{ReplicaId, ShardId};
+use model::{DatabaseId, ReplicaId, ShardId};
 use parking_lot::Mutex;
-use storage::{Condition, DeletePredicate};
+use storage::DeleteScope;
 
 use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
@@ -37,7 +37,7 @@ use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
 use crate::shard_map::ShardRange;
 use crate::state::command::Command;
-use crate::state::erasures::{Erasure, ErasureCommand, ErasureRequest};
+use crate::state::erasures::{Erasure, ErasureCommand};
 use crate::tier::ObjectSweeper;
 use crate::{Error, Result};
 
@@ -109,8 +109,11 @@ impl ErasureController {
                 return Ok(());
             };
             let request = &job.request;
-            let predicates_for = |range: &ShardRange| vec![predicate(request, range.shard)];
-            (self.router.delete_with(request.request_id, predicates_for)).await?;
+            let predicates_for = |range: &ShardRange| request.predicates(range.shard);
+            (self
+                .router
+                .delete_with(request.request_id, DeleteScope::AllRows, predicates_for))
+            .await?;
             self.propose(ErasureCommand::MarkDeleted { id: job.id })
                 .await?;
         }
@@ -161,9 +164,14 @@ impl ErasureController {
             let listeners = self.live_listeners();
             let request = request.clone();
             let forget = move || {
+                let databases: BTreeSet<DatabaseId> = request
+                    .targets
+                    .iter()
+                    .map(|target| target.database)
+                    .collect();
                 if let Some(devices) = &request.devices {
                     for listener in listeners {
-                        listener.forget_devices(&request.database_name, devices);
+                        listener.forget_devices(&databases, devices);
                     }
                 }
                 Ok(())
@@ -245,22 +253,6 @@ enum Step {
     Delete,
     Purge,
     Complete,
-}
-
-/// Returns the rows that `request` deletes in `shard`. An unaffected shard gets a tombstone that
-/// matches nothing, because its earlier tombstones may name the devices and must go first.
-fn predicate(request: &ErasureRequest, shard: ShardId) -> DeletePredicate {
-    let (key, hashes) = match &request.devices {
-        Some(devices) if !request.unaffected_shards.contains(&shard) => {
-            (devices.key, devices.hashes.clone())
-        }
-        _ => (0, BTreeSet::new()),
-    };
-    DeletePredicate {
-        database: request.database,
-        table: None,
-        condition: Condition::DeviceHashes { key, hashes },
-    }
 }
 
 /// Deletes what rebuilt replicas have set aside. Fails while a directory of a shard other than

@@ -3,7 +3,6 @@
 //!
 //! The log is wiped last, because manifest edits name the first and last series of their files.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use model::{LogIndex, ShardId};
@@ -33,7 +32,7 @@ impl ErasureController {
     /// Removes the bytes of `jobs`, whose deletes are committed, from the replica in `slot`.
     pub(super) async fn purge_replica(&self, slot: &ReplicaSlot, jobs: &[Erasure]) -> Result<()> {
         self.wait_for_rewrite(slot, jobs).await?;
-        self.sweep_files(slot, jobs).await?;
+        self.sweep_files(slot).await?;
         self.wipe_log(slot).await
     }
 
@@ -62,6 +61,19 @@ impl ErasureController {
         };
         let mut wait = self.start_wait(slot, "files to be rewritten or fetched");
         while !is_rewritten() {
+            for job in jobs {
+                store.ensure_delete_is_not_blocked(job.request.request_id)?;
+            }
+            wait.pause().await?;
+        }
+
+        // An erasure cannot name a purged database, whose files this shard may not have dropped yet.
+        let has_purged_files = || {
+            let catalog = self.metadata.catalog();
+            (store.files().iter()).any(|file| catalog.is_dropped(file.table))
+        };
+        let mut wait = self.start_wait(slot, "the files of purged tables to be dropped");
+        while has_purged_files() {
             wait.pause().await?;
         }
         Ok(())
@@ -83,15 +95,10 @@ impl ErasureController {
         result.unwrap_or(Err(Error::NoLeader { shard }))
     }
 
-    /// Deletes the files of the erased databases that are not live.
-    async fn sweep_files(&self, slot: &ReplicaSlot, jobs: &[Erasure]) -> Result<()> {
-        let mut databases: Vec<Arc<str>> = (jobs.iter())
-            .map(|job| job.request.database_name.clone())
-            .collect();
-        databases.sort_unstable();
-        databases.dedup();
+    /// Deletes the files that are not live.
+    async fn sweep_files(&self, slot: &ReplicaSlot) -> Result<()> {
         let store = slot.replica()?.store().clone();
-        let mut sweep = run_blocking(move || Ok(store.start_sweep(&databases)?)).await?;
+        let mut sweep = run_blocking(move || Ok(store.start_sweep()?)).await?;
         let mut wait = self.start_wait(slot, "queries and backups that read old files");
         loop {
             let store = slot.replica()?.store().clone();
