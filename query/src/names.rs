@@ -5,7 +5,7 @@ pub(crate) const CATALOG: &str = "alluvium";
 /// Name of the schema that contains the system tables.
 pub(crate) const SYSTEM: &str = "system";
 /// Names of all system tables.
-pub(crate) const SYSTEM_TABLES: [&str; 15] = [
+pub(crate) const SYSTEM_TABLES: [&str; 16] = [
     "nodes",
     "shards",
     "files",
@@ -21,4 +21,5 @@ pub(crate) const SYSTEM_TABLES: [&str; 15] = [
     "erasures",
     "backups",
     "materialized_views",
+    "dropped",
 ];

@@ -42,6 +42,12 @@ pub(crate) fn prepare(
         ));
     }
 
+    if options.previews_irreversible {
+        return Err(Error::sql(
+            "irreversible=preview is not supported in InfluxQL: use SQL",
+        ));
+    }
+
     // The generated SQL has no parameters, so that its plan can be cached.
     let parameters = std::mem::take(&mut options.parameters).into_iter();
     let parameters: BTreeMap<String, Value> = parameters

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use cluster::{Cluster, Permission};
-use model::DatabaseOption;
+use cluster::{Cluster, Permission, Removal};
 use model::schema::{is_default_policy, policy_database, validate_database_name};
+use model::{DatabaseOption, Timestamp};
 use query::{AccessMode, Error, Result};
 
 use crate::context::Context;
@@ -76,6 +76,15 @@ pub(crate) fn authorize(context: &Context, policy: &RetentionPolicy) -> Result<(
 pub(crate) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result<()> {
     let cluster = context.cluster();
     let name = &policy.name;
+    // InfluxDB has the same minimum. It also catches `6m` that was meant as months.
+    if let PolicyAction::SetDuration(Some(ns)) = policy.action
+        && ns < Timestamp::DAY / 24
+    {
+        return Err(Error::sql(
+            "retention policy duration must be at least 1h0m0s: m means minutes, so write months in weeks, such as 26w",
+        ));
+    }
+
     // Even a stale request needs the latest retention periods for the comparisons below.
     cluster.metadata().refresh().await?;
     let Some(default_retention) = retention_of(cluster, &policy.database) else {
@@ -110,7 +119,9 @@ pub(crate) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result
         (_, None) => return Err(Error::sql(format!("retention policy not found: {name}"))),
         (PolicyAction::SetDuration(requested), Some(_)) => {
             let service = cluster.catalog_service();
-            service.set_retention(&target, requested).await?;
+            service
+                .set_retention(&target, requested, Removal::AfterUndoWindow)
+                .await?;
             requested
         }
         (PolicyAction::Create(_) | PolicyAction::KeepDuration, Some(existing)) => existing,
@@ -137,7 +148,7 @@ pub(crate) async fn apply(context: &Context, policy: &RetentionPolicy) -> Result
 
     let service = cluster.catalog_service();
     service
-        .set_retention(&policy.database, retention_ns)
+        .set_retention(&policy.database, retention_ns, Removal::AfterUndoWindow)
         .await?;
     Ok(())
 }

@@ -45,6 +45,7 @@ fn catalog() -> Catalog {
         retention_ns: None,
         options: Default::default(),
         view_names: Default::default(),
+        hidden_tables: Default::default(),
         tables: [(table.name.clone(), Arc::new(table))].into(),
     };
     Catalog {
@@ -214,6 +215,37 @@ fn errors_name_the_statement_or_the_position() {
     ] {
         let error = parse(text).unwrap_err();
         assert!(error.starts_with(expected), "{text}: {error}");
+    }
+}
+
+#[test]
+fn predicate_values_are_text_as_written() {
+    for (text, expected) in [
+        (" ", ""),
+        ("id=007", "id=007"),
+        ("id = 1.50 and (a!=1e3 AND (b<>-0))", "id=1.50 a!=1e3 b!=-0"),
+        ("id=a--b AND on=TRUE AND t=60s", "id=a--b on=TRUE t=60s"),
+        (r#""a b"="x\"y" AND c='z'"#, r#"a b=x"y c=z"#),
+    ] {
+        let terms = syntax::parse_predicate(text).unwrap().into_iter();
+        let terms = terms.map(|term| format!("{}{}{}", term.key, term.operator.text(), term.value));
+        assert_eq!(terms.collect::<Vec<_>>().join(" "), expected);
+    }
+    for text in [
+        "a",
+        "a=",
+        "()",
+        "(a=1",
+        "a=1)",
+        "a=1 b=2",
+        "a=1 AND",
+        "a=1 OR b=2",
+        "a=1 -- AND b=2",
+        "a=~/x/",
+        "'a'=1",
+        r#"a="\1""#,
+    ] {
+        assert!(syntax::parse_predicate(text).is_err(), "{text}");
     }
 }
 

@@ -2,6 +2,8 @@
 
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
+use super::settings::READ_ONLY_SETTING;
+
 /// Maximum number of tokens that are examined. Control statements are short.
 const MAX_TOKENS: usize = 64;
 
@@ -92,11 +94,11 @@ pub(super) fn classify(tokens: &[TokenWithSpan]) -> StatementKind {
     let (tag_words, is_change, is_destructive) = match words[..] {
         ["flush" | "compact", ..] => (1, false, false),
         ["kill", _, ..] => (2, false, false),
-        ["insert", ..] => (1, true, false),
+        ["insert" | "undrop", ..] => (1, true, false),
         ["create", "materialized", _, ..] => (3, true, false),
-        ["drop", "materialized", _, ..] => (3, true, true),
+        ["drop" | "alter", "materialized", _, ..] => (3, true, true),
         ["create", _, ..] => (2, true, false),
-        ["delete" | "erase", ..] => (1, true, true),
+        ["delete" | "erase" | "purge", ..] => (1, true, true),
         ["drop" | "alter", _, ..] => (2, true, true),
         _ => return StatementKind::Query,
     };
@@ -137,6 +139,8 @@ fn parse_control(words: &[&str]) -> Option<Control> {
 
 fn parse_set(words: &[&str], is_local: bool) -> Option<Control> {
     let (name, value) = match words {
+        ["characteristics", .., "read", "only"] => (READ_ONLY_SETTING.to_owned(), &["on"][..]),
+        ["characteristics", .., "read", "write"] => (READ_ONLY_SETTING.to_owned(), &["off"][..]),
         ["transaction" | "characteristics" | "constraints", ..]
         | ["role", "none"]
         | ["authorization", "default"] => return Some(Control::NoOp("SET")),

@@ -1,8 +1,8 @@
 //! The settings of a session, under PostgreSQL's names.
 //!
-//! `statement_timeout` and `consistency` change how statements run. Settings that describe fixed
-//! behavior keep their value. Any other setting is only stored, because drivers set many that have
-//! no equivalent here.
+//! `statement_timeout`, `consistency` and `default_transaction_read_only` change how statements run.
+//! Settings that describe fixed behavior keep their value. Any other setting is only stored, because
+//! drivers set many that have no equivalent here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +17,8 @@ use crate::options::{Consistency, Dialect};
 const MAX_SETTINGS: usize = 256;
 /// Maximum size of the name and the value of a setting together, in bytes.
 const MAX_SETTING_BYTES: usize = 1_024;
+
+pub(super) const READ_ONLY_SETTING: &str = "default_transaction_read_only";
 
 /// The settings that cannot be changed. Clients choose their catalog queries by the version.
 const FIXED: [(&str, &str); 15] = [
@@ -43,7 +45,7 @@ const FIXED: [(&str, &str); 15] = [
 const DEFAULTS: [(&str, &str); 6] = [
     ("application_name", ""),
     ("consistency", "linearizable"),
-    ("default_transaction_read_only", "off"),
+    (READ_ONLY_SETTING, "off"),
     ("extra_float_digits", "1"),
     ("statement_timeout", "0"),
     ("transaction_read_only", "off"),
@@ -69,6 +71,14 @@ impl Session {
             .settings
             .get(&name.to_ascii_lowercase())
             .map(String::as_str)
+    }
+
+    /// Returns whether the client has requested that no statement changes data.
+    pub fn is_read_only(&self) -> bool {
+        let value = self.setting(READ_ONLY_SETTING).unwrap_or("off");
+        !["off", "false", "no", "0"]
+            .iter()
+            .any(|off| value.eq_ignore_ascii_case(off))
     }
 
     /// Changes a setting, or restores its default if `value` is `None`. Returns `false` if the

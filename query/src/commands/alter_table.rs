@@ -5,42 +5,52 @@
 //!                             | RENAME [COLUMN] a TO b
 //!                             | RENAME TO u
 //!                             | ALTER [COLUMN] c [SET DATA] TYPE DOUBLE
-//!                             | SET retention = '30d' | none | DEFAULT
+//!                             | SET retention = '30d' | none | DEFAULT [PURGE]
+//! ALTER MATERIALIZED VIEW [IF EXISTS] [d.]v RENAME TO w | SET retention = '5y' | none [PURGE]
 //! ```
 
+use cluster::Removal;
 use datafusion::sql::sqlparser::tokenizer::Token;
 use model::schema::TIME_COLUMN;
 use model::{ColumnId, ColumnType, TableChange, TableRetention, TableSchema};
 
 use super::columns::Role;
 use super::cursor::{TableName, TokenCursor};
-use super::database_syntax::{consume_name, parse_limit};
+use super::database_syntax::{consume_name, parse_retention_period};
 use super::table_syntax::role_of_type;
+use super::undo::parse_removal;
 use crate::Result;
 use crate::error::{Error, SqlErrorCause};
 
-/// An `ALTER TABLE` statement.
+/// An `ALTER TABLE` or `ALTER MATERIALIZED VIEW` statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AlterTable {
     pub name: TableName,
+    pub is_view: bool,
     pub if_exists: bool,
     pub action: Action,
 }
 
-/// A [`TableChange`] whose columns are given by name.
+/// A change of the retention, or a [`TableChange`] whose columns are given by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     DropColumn { column: String, if_exists: bool },
     RenameColumn { column: String, to: String },
     Rename { to: String },
     Widen { column: String },
-    Retention(Option<TableRetention>),
+    Retention(Option<TableRetention>, Removal),
 }
 
-/// Parses what follows `ALTER TABLE`.
-pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<AlterTable> {
+/// Parses what follows `ALTER TABLE`, or `ALTER MATERIALIZED VIEW` if `is_view` is set.
+pub(super) fn parse(cursor: &mut TokenCursor<'_>, is_view: bool) -> Result<AlterTable> {
     let if_exists = cursor.consume_keywords(&["IF", "EXISTS"]);
     let name = cursor.parse_table_name()?;
+
+    let is_view_action =
+        cursor.peek_keyword("SET") || cursor.clone().consume_keywords(&["RENAME", "TO"]);
+    if is_view && !is_view_action {
+        return Err(cursor.expected_error("RENAME TO or SET"));
+    }
 
     let action = if cursor.consume_keyword("DROP") {
         cursor.consume_keyword("COLUMN");
@@ -62,7 +72,7 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<AlterTable> {
         parse_double_type(cursor)?;
         Action::Widen { column }
     } else if cursor.consume_keyword("SET") {
-        Action::Retention(parse_retention(cursor)?)
+        Action::Retention(parse_retention(cursor)?, parse_removal(cursor))
     } else {
         return Err(cursor.expected_error(
             "DROP COLUMN, RENAME COLUMN, RENAME TO, ALTER COLUMN or SET (writes add new columns)",
@@ -71,6 +81,7 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<AlterTable> {
 
     Ok(AlterTable {
         name,
+        is_view,
         if_exists,
         action,
     })
@@ -95,7 +106,7 @@ fn parse_retention(cursor: &mut TokenCursor<'_>) -> Result<Option<TableRetention
     let retention = if cursor.consume_keyword("DEFAULT") {
         None
     } else {
-        Some(parse_limit(cursor)?.map_or(TableRetention::Unlimited, TableRetention::Period))
+        Some(TableRetention::from_period(parse_retention_period(cursor)?))
     };
     if is_parenthesized {
         cursor.expect_token(&Token::RParen)?;
@@ -116,7 +127,7 @@ impl Action {
             }
             Action::Rename { to } => TableChange::Rename(to.into()),
             Action::Widen { column } => TableChange::Widen(column_id(table, &column)?),
-            Action::Retention(retention) => TableChange::Retention(retention),
+            Action::Retention(..) => unreachable!("a retention is not a change of the schema"),
         }))
     }
 }

@@ -1,11 +1,12 @@
 //! The options of `CREATE DATABASE` and `ALTER DATABASE`.
 
 use datafusion::sql::sqlparser::tokenizer::Token;
-use model::{DatabaseOption, Timestamp};
-use sql::functions::time_bucket::parse_duration_nanos;
+use model::DatabaseOption;
+use model::period::{PeriodError, parse_period};
 
 use super::cursor::TokenCursor;
 use crate::Result;
+use crate::error::Error;
 
 /// The options that a statement lists.
 #[derive(Default)]
@@ -30,7 +31,7 @@ pub(super) fn parse_settings(
             let tag = tag.ok_or_else(|| cursor.expected_error("a tag name as a string"))?;
             settings.routing_tag = Some(tag);
         } else if consume_name(cursor, "retention")? {
-            settings.retention_ns = Some(parse_limit(cursor)?);
+            settings.retention_ns = Some(parse_retention_period(cursor)?);
         } else if consume_name(cursor, "strict_schema")? {
             let is_strict = parse_bool(cursor)?;
             settings
@@ -84,22 +85,27 @@ fn parse_bool(cursor: &mut TokenCursor<'_>) -> Result<bool> {
     })
 }
 
-/// Parses a duration in nanoseconds. A year has 365 days. `none`, `NULL` and `'none'` mean
-/// unlimited.
-pub(super) fn parse_limit(cursor: &mut TokenCursor<'_>) -> Result<Option<i64>> {
-    parse_value(
-        cursor,
-        "a duration such as '90d', or none",
-        |text| match text.to_ascii_lowercase().as_str() {
-            "none" | "null" | "inf" | "infinite" => Some(None),
-            // `parse_duration_nanos` has no years, because buckets of a year follow the calendar.
-            lowercase => match lowercase.strip_suffix('y') {
-                Some(years) => {
-                    let years = years.parse::<i64>().ok().filter(|years| *years > 0)?;
-                    years.checked_mul(365 * Timestamp::DAY).map(Some)
-                }
-                None => parse_duration_nanos(text).map(Some),
-            },
-        },
-    )
+/// Parses a retention period in nanoseconds, where `None` is unlimited. A mistake removes rows, so
+/// the unit `m` is rejected.
+pub(super) fn parse_retention_period(cursor: &mut TokenCursor<'_>) -> Result<Option<i64>> {
+    let error = cursor.expected_error("a duration such as '90d', '6 months' or '1y', or none");
+    let text = cursor.next_word().or_else(|| cursor.parse_literal());
+    match parse_period(text.as_deref().unwrap_or_default()) {
+        Ok(period) => Ok(period),
+        Err(PeriodError::Invalid) => Err(error),
+        Err(ambiguous) => Err(Error::sql(format!(
+            "invalid retention '{}': {ambiguous}",
+            text.unwrap_or_default()
+        ))),
+    }
+}
+
+/// Parses a duration in nanoseconds, where `None` is unlimited and `m` means minutes.
+fn parse_limit(cursor: &mut TokenCursor<'_>) -> Result<Option<i64>> {
+    let expected = "a duration such as '90d', or none";
+    parse_value(cursor, expected, |text| match parse_period(text) {
+        Ok(period) => Some(period),
+        Err(PeriodError::Ambiguous { as_minutes_ns }) => Some(Some(as_minutes_ns)),
+        Err(PeriodError::Invalid) => None,
+    })
 }

@@ -1,11 +1,12 @@
 //! The syntax of `DELETE FROM [d.]t [[AS] alias] [WHERE condition]`. The condition is left to
 //! DataFusion's parser.
 
-use datafusion::sql::sqlparser::tokenizer::Location;
+use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 
 use super::cursor::{TableName, TokenCursor};
 use super::table_syntax::text_from;
 use crate::Result;
+use crate::error::Error;
 
 /// The text that replaces the keyword `DELETE` and the space after it. It has the same length.
 const QUERY_START: &str = "SELECT*";
@@ -40,9 +41,38 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<Delete> {
         ahead.position += 1;
     }
     if ahead.peek_keyword("WHERE") {
+        check_intervals(ahead)?;
         cursor.position = cursor.tokens.len();
     } else if cursor.clone().expect_end().is_err() {
         return Err(cursor.expected_error("WHERE or the end of the statement"));
     }
     Ok(Delete { table, from })
+}
+
+/// Rejects `INTERVAL '6m'` and `INTERVAL '30'`. A query reads them as minutes and seconds, but a
+/// statement that removes old rows more likely means months and days.
+fn check_intervals(mut cursor: TokenCursor<'_>) -> Result<()> {
+    while let Some(token) = cursor.tokens.get(cursor.position) {
+        let has_prefix = cursor.consume_keyword("INTERVAL");
+        let Some(text) = cursor.parse_literal() else {
+            cursor.position += usize::from(!has_prefix);
+            continue;
+        };
+        let has_cast = (cursor.consume_token(&Token::DoubleColon) || cursor.consume_keyword("AS"))
+            && cursor.consume_keyword("INTERVAL");
+
+        let has_unit_keyword = matches!(cursor.peek(), Some(Token::Word(_)))
+            && !cursor.peek_keyword("AND")
+            && !cursor.peek_keyword("OR");
+        let unit = text.trim_matches(|c: char| !c.is_alphabetic() && c != ':');
+        let is_ambiguous = unit.eq_ignore_ascii_case("m") || (unit.is_empty() && !has_unit_keyword);
+        if (has_prefix || has_cast) && is_ambiguous {
+            let message = format!(
+                "ambiguous interval '{text:.40}', so nothing was deleted: write out the unit, such \
+                 as minutes, days or months"
+            );
+            return Err(Error::sql_at(message, token.span.start));
+        }
+    }
+    Ok(())
 }

@@ -1,15 +1,16 @@
-//! Execution of administrative statements, which `statement::parser` parses.
+//! Execution of administrative statements, which `parser` parses.
 
 use std::sync::Arc;
 
 use cluster::Cluster;
 use model::schema::{DEFAULT_DATABASE, NewColumn};
-use model::{DatabaseSchema, TableChange, TableId};
+use model::{DatabaseSchema, TableId};
 
-use super::alter_table::AlterTable;
+use super::alter_table::{Action, AlterTable};
 use super::columns::{self, ColumnDef, Role};
 use super::cursor::TableName;
 use super::parser::Command;
+use super::undo::{self, with_undo_hint};
 use crate::Result;
 use crate::catalog::materialized_view::materialize;
 use crate::error::Error;
@@ -91,17 +92,28 @@ pub(crate) async fn execute_command(
                 Err(Error::table_exists(&name.table))
             }
         }
-        Command::DropDatabase { name, if_exists } => {
+        Command::DropDatabase {
+            name,
+            if_exists,
+            removal,
+        } => {
             match find_database(cluster, &name).await {
                 Err(Error::DatabaseNotFound { .. }) if if_exists => {
                     return Ok(format!("database {name} does not exist"));
                 }
                 lookup => lookup?,
             };
-            cluster.catalog_service().drop_database(&name).await?;
-            Ok(format!("dropped database {name}"))
+            let dropped = cluster
+                .catalog_service()
+                .drop_database(&name, removal)
+                .await?;
+            Ok(with_undo_hint(format!("dropped database {name}"), dropped))
         }
-        Command::DropTable { name, if_exists } => {
+        Command::DropTable {
+            name,
+            if_exists,
+            removal,
+        } => {
             let table_database = name.database.as_deref().unwrap_or(database);
             let lookup = find_table(cluster, database, &name).await;
             let is_view = (cluster.catalog().database(table_database))
@@ -120,32 +132,44 @@ pub(crate) async fn execute_command(
                 lookup => lookup?,
             };
 
-            cluster
+            let dropped = cluster
                 .catalog_service()
-                .drop_table(table_database, &name.table)
+                .drop_table(table_database, &name.table, removal)
                 .await?;
-            Ok(format!("dropped table {}", name.table))
+            Ok(with_undo_hint(
+                format!("dropped table {}", name.table),
+                dropped,
+            ))
         }
         Command::AlterDatabase {
             database,
             retention_ns,
             options,
+            removal,
         } => {
             find_database(cluster, &database).await?;
             let catalog = cluster.catalog_service();
             catalog.set_database_options(&database, &options).await?;
+            let mut shortening = None;
             if let Some(retention_ns) = retention_ns {
-                catalog.set_retention(&database, retention_ns).await?;
+                shortening = catalog
+                    .set_retention(&database, retention_ns, removal)
+                    .await?;
                 materialize(cluster, &database, |_, _| true).await;
             }
 
-            Ok(if options.is_empty() {
+            let message = if options.is_empty() {
                 format!("set retention of database {database}")
             } else {
                 format!("altered database {database}")
-            })
+            };
+            Ok(with_undo_hint(message, shortening))
         }
-        Command::DropView { name, if_exists } => {
+        Command::DropView {
+            name,
+            if_exists,
+            removal,
+        } => {
             // Another node may just have created the view, or dropped and re-created it.
             cluster.metadata().refresh().await?;
             let database = name.database.as_deref().unwrap_or(database);
@@ -162,9 +186,14 @@ pub(crate) async fn execute_command(
                 };
             };
 
-            cluster.catalog_service().drop_view(id).await?;
-            Ok(format!("dropped materialized view {}", name.table))
+            let dropped = cluster.catalog_service().drop_view(id, removal).await?;
+            let message = format!("dropped materialized view {}", name.table);
+            Ok(with_undo_hint(message, dropped))
         }
+        Command::Undrop(statement) => {
+            undo::undrop(cluster, database, only_database, statement).await
+        }
+        Command::PurgeDropped { id } => undo::purge(cluster, only_database, id).await,
         Command::AlterTable(statement) => alter_table(cluster, database, statement).await,
         Command::KillQuery { id } => {
             if registry.kill(id).is_err() {
@@ -185,6 +214,7 @@ pub(crate) async fn execute_command(
 async fn alter_table(cluster: &Cluster, database: &str, statement: AlterTable) -> Result<String> {
     let AlterTable {
         name,
+        is_view,
         if_exists,
         action,
     } = statement;
@@ -192,27 +222,44 @@ async fn alter_table(cluster: &Cluster, database: &str, statement: AlterTable) -
     // Another node may just have given one of the names to another table or column.
     cluster.metadata().refresh().await?;
     let database = find_database(cluster, name.database.as_deref().unwrap_or(database)).await?;
-    let Some(table) = database.tables.get(&*name.table) else {
-        return match (database.view(&name.table), if_exists) {
-            (Some(_), _) => Err(Error::sql(format!(
-                "{} is a materialized view and cannot be altered: alter its table, or create \
-                 another view",
-                name.table
-            ))),
-            (None, true) => Ok(format!("table {} does not exist", name.table)),
-            (None, false) => Err(Error::table_not_found(&database.name, &name.table)),
-        };
+    let name = name.table;
+    let kind = if is_view {
+        "materialized view"
+    } else {
+        "table"
     };
-    let Some(change) = action.resolve(table)? else {
-        return Ok(format!("table {} has no such column", name.table));
+    let table = match (database.tables.get(&*name), database.view(&name)) {
+        (Some(table), _) if !is_view => table.clone(),
+        (_, Some((source, view))) if is_view => view.state_table(source),
+        (Some(_), _) => return Err(Error::sql(format!("{name} is a table: use ALTER TABLE"))),
+        (_, Some(_)) => {
+            return Err(Error::sql(format!(
+                "{name} is a materialized view: use ALTER MATERIALIZED VIEW to rename it or set \
+                 its retention"
+            )));
+        }
+        (None, None) if if_exists => return Ok(format!("{kind} {name} does not exist")),
+        (None, None) => return Err(Error::table_not_found(&database.name, &name)),
     };
 
-    let is_retention = matches!(change, TableChange::Retention(_));
-    cluster.catalog_service().alter_table(table, change).await?;
-    if is_retention {
-        materialize(cluster, &database.name, |source, _| source.id == table.id).await;
+    let catalog = cluster.catalog_service();
+    let message = format!("altered {kind} {name}");
+    if let Action::Retention(retention, removal) = action {
+        let shortening = catalog
+            .set_table_retention(&table, retention, removal)
+            .await?;
+        materialize(cluster, &database.name, |source, view| {
+            [source.id, view.id].contains(&table.id)
+        })
+        .await;
+        return Ok(with_undo_hint(message, shortening));
     }
-    Ok(format!("altered table {}", name.table))
+
+    let Some(change) = action.resolve(&table)? else {
+        return Ok(format!("table {name} has no such column"));
+    };
+    catalog.alter_table(&table, change).await?;
+    Ok(message)
 }
 
 /// Creates a table. Returns `false` if one of that name exists.

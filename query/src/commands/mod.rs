@@ -7,6 +7,7 @@
 //! | `table_syntax`, `database_syntax` | `CREATE TABLE` and `INSERT`; the options of a database |
 //! | `alter_table`, `delete_syntax` | `ALTER TABLE`; `DELETE` |
 //! | `erase` | `ERASE DEVICE` |
+//! | `undo` | `UNDROP`, `PURGE DROPPED` and the `PURGE` clause |
 //! | `view_syntax` | `CREATE MATERIALIZED VIEW` |
 //! | `columns` | the columns that a statement declares or writes |
 //! | `cursor` | a cursor over tokens |
@@ -20,4 +21,5 @@ pub(crate) mod erase;
 pub(crate) mod execute;
 pub(crate) mod parser;
 pub(crate) mod table_syntax;
+pub(crate) mod undo;
 pub(crate) mod view_syntax;

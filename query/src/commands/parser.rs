@@ -1,25 +1,27 @@
 //! Parser for the statements that alluvium handles itself rather than DataFusion.
-//! `statement::execute` and `execution::insert` run them.
+//! `execute` and `execution::insert` run them.
 //!
 //! ```text
 //! FLUSH [TABLE t]                          COMPACT [TABLE t]
 //! CREATE DATABASE [IF NOT EXISTS] d [WITH (option = value, …)]
-//! DROP DATABASE [IF EXISTS] d              DROP TABLE [IF EXISTS] [d.]t
-//! ALTER DATABASE d SET option = value, …
+//! DROP DATABASE [IF EXISTS] d [PURGE]      DROP TABLE [IF EXISTS] [d.]t [PURGE]
+//! UNDROP object [AS name]                  PURGE DROPPED id
+//! ALTER DATABASE d SET option = value, … [PURGE]
 //! CREATE TABLE [IF NOT EXISTS] [d.]t (column type, …) | AS query
 //! INSERT INTO [d.]t [(column, …)] query
 //! ALTER TABLE [IF EXISTS] [d.]t action
 //! DELETE FROM [d.]t [WHERE condition]
 //! ERASE DEVICE 'id' [, …] [WAIT]
 //! CREATE MATERIALIZED VIEW [IF NOT EXISTS] [d.]v [WITH (retention = '5y')] AS query
-//! DROP MATERIALIZED VIEW [IF EXISTS] [d.]v
+//! DROP MATERIALIZED VIEW [IF EXISTS] [d.]v [PURGE]
+//! ALTER MATERIALIZED VIEW [IF EXISTS] [d.]v action
 //! KILL QUERY n
 //! SHOW DATABASES | TABLES [FROM d] | COLUMNS FROM [d.]t | QUERIES
 //! ```
 //!
 //! `SHOW` is rewritten into a query on the system tables.
 
-use cluster::Permission;
+use cluster::{Permission, Removal};
 use datafusion::catalog::information_schema::{INFORMATION_SCHEMA, INFORMATION_SCHEMA_TABLES};
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use model::schema::DEFAULT_DATABASE;
@@ -33,6 +35,7 @@ use super::database_syntax::{DatabaseSettings, parse_settings};
 use super::delete_syntax::{self, Delete};
 use super::erase::{Erase, parse_erase};
 use super::table_syntax::{self, Destination, Insert};
+use super::undo::{Undrop, UndropTarget, parse_purge, parse_removal, parse_undrop};
 use super::view_syntax::{CreateView, parse_create_view};
 use crate::Result;
 use crate::catalog::is_readable;
@@ -65,16 +68,23 @@ pub(crate) enum Command {
     DropDatabase {
         name: String,
         if_exists: bool,
+        removal: Removal,
     },
     DropTable {
         name: TableName,
         if_exists: bool,
+        removal: Removal,
     },
     AlterDatabase {
         database: String,
         /// The new retention, if it changes. `Some(None)` is unlimited.
         retention_ns: Option<Option<i64>>,
         options: Vec<DatabaseOption>,
+        removal: Removal,
+    },
+    Undrop(Undrop),
+    PurgeDropped {
+        id: u64,
     },
     AlterTable(AlterTable),
     Delete(Delete),
@@ -83,6 +93,7 @@ pub(crate) enum Command {
     DropView {
         name: TableName,
         if_exists: bool,
+        removal: Removal,
     },
     KillQuery {
         id: u64,
@@ -164,6 +175,13 @@ impl Command {
             Command::CreateView(CreateView { name, .. }) | Command::DropView { name, .. } => {
                 (Permission::Admin, Some(database_of(name)))
             }
+            Command::Undrop(undrop) => match &undrop.target {
+                UndropTarget::Database(name) => (Permission::Admin, Some(name)),
+                UndropTarget::Table(_, name) => (Permission::Admin, Some(database_of(name))),
+                // The lookup of the id is limited to that database.
+                UndropTarget::Id(_) => (Permission::Admin, only_database),
+            },
+            Command::PurgeDropped { .. } => (Permission::Admin, only_database),
             Command::KillQuery { .. } => (Permission::Admin, None),
             Command::Show { .. } => (Permission::Read, Some(database)),
         }
@@ -183,6 +201,9 @@ impl Command {
             Command::DropDatabase { .. } => "DROP DATABASE",
             Command::DropTable { .. } => "DROP TABLE",
             Command::AlterDatabase { .. } => "ALTER DATABASE",
+            Command::Undrop(_) => "UNDROP",
+            Command::PurgeDropped { .. } => "PURGE DROPPED",
+            Command::AlterTable(AlterTable { is_view: true, .. }) => "ALTER MATERIALIZED VIEW",
             Command::AlterTable(_) => "ALTER TABLE",
             Command::Delete(_) => "DELETE",
             Command::Erase(_) => "ERASE DEVICE",
@@ -194,15 +215,15 @@ impl Command {
     }
 }
 
-/// Returns whether `sql` starts with `FLUSH`, `COMPACT`, `DELETE` or `ERASE`, whose duration depends
-/// on the amount of data.
+/// Returns whether `sql` starts with `FLUSH`, `COMPACT`, `DELETE`, `ERASE` or `ALTER`, whose
+/// duration can depend on the amount of data.
 pub(crate) fn is_maintenance(sql: &str) -> bool {
     let word = sql
         .trim_start()
         .split(|c: char| !c.is_ascii_alphabetic())
         .next()
         .unwrap_or_default();
-    ["FLUSH", "COMPACT", "DELETE", "ERASE"]
+    ["FLUSH", "COMPACT", "DELETE", "ERASE", "ALTER"]
         .iter()
         .any(|name| word.eq_ignore_ascii_case(name))
 }
@@ -283,6 +304,7 @@ pub(crate) fn parse(
             Command::DropDatabase {
                 name: cursor.parse_identifier("a database name")?,
                 if_exists,
+                removal: parse_removal(&mut cursor),
             }
         }
         "DROP" if cursor.consume_keyword("TABLE") => {
@@ -290,6 +312,7 @@ pub(crate) fn parse(
             Command::DropTable {
                 name: cursor.parse_table_name()?,
                 if_exists,
+                removal: parse_removal(&mut cursor),
             }
         }
         "ALTER" if cursor.consume_keyword("DATABASE") => {
@@ -301,6 +324,10 @@ pub(crate) fn parse(
             Command::AlterDatabase {
                 database,
                 retention_ns: settings.retention_ns,
+                removal: match settings.retention_ns {
+                    Some(_) => parse_removal(&mut cursor),
+                    None => Removal::AfterUndoWindow,
+                },
                 options: settings.options,
             }
         }
@@ -313,7 +340,14 @@ pub(crate) fn parse(
             Command::DropView {
                 name: cursor.parse_table_name()?,
                 if_exists,
+                removal: parse_removal(&mut cursor),
             }
+        }
+        "DROP" if cursor.peek_keyword("VIEW") => {
+            return Err(Error::NotAllowed {
+                statement: "DROP VIEW".to_owned(),
+                hint: "all views are materialized, so use DROP MATERIALIZED VIEW".to_owned(),
+            });
         }
         "KILL" => {
             cursor.expect_keyword("QUERY")?;
@@ -410,8 +444,15 @@ pub(crate) fn parse(
         "DELETE" => Command::Delete(delete_syntax::parse(&mut cursor)?),
         "ERASE" => Command::Erase(parse_erase(&mut cursor)?),
         "ALTER" if cursor.consume_keyword("TABLE") => {
-            Command::AlterTable(alter_table::parse(&mut cursor)?)
+            Command::AlterTable(alter_table::parse(&mut cursor, false)?)
         }
+        "ALTER" if cursor.consume_keywords(&["MATERIALIZED", "VIEW"]) => {
+            Command::AlterTable(alter_table::parse(&mut cursor, true)?)
+        }
+        "UNDROP" => Command::Undrop(parse_undrop(&mut cursor)?),
+        "PURGE" => Command::PurgeDropped {
+            id: parse_purge(&mut cursor)?,
+        },
         "TRUNCATE" => {
             return Err(Error::NotAllowed {
                 statement: "TRUNCATE".to_owned(),
@@ -492,6 +533,7 @@ mod tests {
             (
                 "DROP DATABASE IF EXISTS x",
                 Command::DropDatabase {
+                    removal: Removal::AfterUndoWindow,
                     name: "x".to_owned(),
                     if_exists: true,
                 },
@@ -499,6 +541,7 @@ mod tests {
             (
                 "DROP TABLE x.y",
                 Command::DropTable {
+                    removal: Removal::AfterUndoWindow,
                     name: table(Some("x"), "y"),
                     if_exists: false,
                 },
@@ -506,6 +549,7 @@ mod tests {
             (
                 "ALTER DATABASE x SET retention = '2w'",
                 Command::AlterDatabase {
+                    removal: Removal::AfterUndoWindow,
                     database: "x".to_owned(),
                     retention_ns: Some(Some(14 * DAY)),
                     options: Vec::new(),
@@ -514,6 +558,7 @@ mod tests {
             (
                 "ALTER DATABASE x SET (retention = none, strict_schema = TRUE, future_limit = '1d')",
                 Command::AlterDatabase {
+                    removal: Removal::AfterUndoWindow,
                     database: "x".to_owned(),
                     retention_ns: Some(None),
                     options: vec![

@@ -3,7 +3,7 @@
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 
 use super::cursor::{TableName, TokenCursor};
-use super::database_syntax::{consume_name, parse_limit};
+use super::database_syntax::{consume_name, parse_retention_period};
 use super::table_syntax::is_at_query;
 use crate::Result;
 
@@ -30,7 +30,7 @@ pub(super) fn parse_create_view(cursor: &mut TokenCursor<'_>) -> Result<CreateVi
         if !consume_name(cursor, "retention")? {
             return Err(cursor.expected_error("retention, the only option of a view"));
         }
-        retention_ns = parse_limit(cursor)?;
+        retention_ns = parse_retention_period(cursor)?;
         cursor.expect_token(&Token::RParen)?;
     }
 

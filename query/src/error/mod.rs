@@ -247,13 +247,13 @@ impl Error {
     /// Converts a storage error from a scan of `shard`.
     pub(crate) fn from_scan_error(shard: ShardId, e: storage::Error) -> Error {
         match e {
-            storage::Error::Corrupt { .. } | storage::Error::Repairing { .. } => {
-                Error::Corruption {
-                    shard,
-                    reason: e.to_string(),
-                    is_repairing: e.kind() == ErrorKind::Unavailable,
-                }
-            }
+            storage::Error::Corrupt { .. }
+            | storage::Error::Repairing { .. }
+            | storage::Error::ObjectLost { .. } => Error::Corruption {
+                shard,
+                reason: e.to_string(),
+                is_repairing: e.kind() == ErrorKind::Unavailable,
+            },
             other => other.into(),
         }
     }

@@ -141,6 +141,12 @@ impl QueryExecution {
             command.required_permission(&self.database, only_database.map(|name| &**name));
         access.check(permission, database)?;
 
+        if self.options.previews_irreversible
+            && let Some(preview) = self.preview(query_ctx, &command).boxed().await?
+        {
+            return Ok(preview);
+        }
+
         if let Command::Insert(insert) = &command {
             return self.run_insert(query_ctx, insert, tokens).boxed().await;
         }

@@ -58,6 +58,22 @@ impl QueryExecution {
         let catalog = cluster.catalog_service();
         let id = catalog.create_view(&source, definition).await?;
         materialize(cluster, database, |_, view| view.id == id).await;
-        Ok(CommandOutcome::Message(format!("created materialized view {name}")).into())
+
+        let mut message = format!("created materialized view {name}");
+        let hides_rows = |dropped: &&model::DroppedObject| {
+            let has_scope = match dropped.table {
+                Some(table) => table == source.id,
+                None => dropped.database == source.database && source.retention.is_none(),
+            };
+            dropped.kind.is_retention() && has_scope
+        };
+        if let Some(shortening) = cluster.catalog().dropped.values().find(hides_rows) {
+            message += &format!(
+                "; it lacks the rows that a shortened retention hides: to include them, run UNDROP \
+                 {} and shorten the retention again",
+                shortening.id
+            );
+        }
+        Ok(CommandOutcome::Message(message).into())
     }
 }

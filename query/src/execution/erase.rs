@@ -1,9 +1,11 @@
 //! `ERASE DEVICE`, and the removal of erased ids from the engine's memory (decision 0034).
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use cluster::{ErasedDevices, ErasureListener};
+use model::DatabaseId;
 
 use super::describe::describe_command;
 use super::output::PlanOutput;
@@ -34,7 +36,7 @@ impl QueryExecution {
         Ok(CommandOutcome::JobId(id as i64).into())
     }
 
-    fn resolve_device(&self, device: &DeviceId) -> Result<String> {
+    pub(super) fn resolve_device(&self, device: &DeviceId) -> Result<String> {
         let name = match device {
             DeviceId::Literal(id) => return Ok(id.clone()),
             DeviceId::Parameter(name) => name,
@@ -49,7 +51,7 @@ impl QueryExecution {
 }
 
 impl ErasureListener for Executor {
-    fn forget_devices(&self, _database: &str, devices: &Arc<ErasedDevices>) {
+    fn forget_devices(&self, _databases: &BTreeSet<DatabaseId>, devices: &Arc<ErasedDevices>) {
         // A statement can name the tables of any database.
         self.registry.redact_devices(devices);
         self.plan_cache.clear();

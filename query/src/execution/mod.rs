@@ -12,6 +12,7 @@
 //! | `insert` | stores the rows of a query in a table |
 //! | `delete` | deletes the rows that match a condition |
 //! | `erase` | starts an erasure of devices |
+//! | `preview` | reports what an irreversible statement would remove, if that is requested |
 //! | `create_view` | creates a materialized view |
 //! | `side_effects` | records what a statement has changed, which ends its retries |
 //! | `planner` | takes the plan from the cache, or parses, binds and plans the statement |
@@ -34,6 +35,7 @@ mod insert;
 pub(crate) mod outcome;
 mod output;
 mod planner;
+mod preview;
 mod retry;
 mod scalar_subqueries;
 mod side_effects;

@@ -32,8 +32,8 @@ pub struct QueryOptions {
     pub spill_bytes: u64,
     /// Maximum number of spill files. Each holds a file descriptor.
     pub spill_files: usize,
-    /// Timeout of a query that specifies none. `FLUSH`, `COMPACT`, `DELETE` and `ERASE` default to
-    /// `max_timeout` instead.
+    /// Timeout of a query that specifies none. `FLUSH`, `COMPACT`, `DELETE`, `ERASE` and `ALTER`
+    /// default to `max_timeout` instead.
     pub default_timeout: Duration,
     /// Maximum timeout that a query may request.
     pub max_timeout: Duration,
@@ -159,6 +159,9 @@ pub struct RunOptions {
     pub settings: Arc<BTreeMap<String, String>>,
     /// Whether to return only the schema of the result, without running the statement.
     pub describe_only: bool,
+    /// Whether a statement that cannot be undone only reports what it would remove, in
+    /// [`ResultStream::irreversible_effect`](crate::ResultStream::irreversible_effect).
+    pub previews_irreversible: bool,
     /// The client's key for the request. A `DELETE` that is repeated with the same key within 24
     /// hours does not remove the rows that were written in between.
     pub idempotency_key: Option<String>,

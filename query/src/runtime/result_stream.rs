@@ -19,6 +19,9 @@ use crate::runtime::context::{Lag, QueryContext};
 /// Number of batches buffered for a slow client.
 pub const RESULT_CHANNEL_CAPACITY: usize = 4;
 
+/// The key in the metadata of a result's schema that holds the effect of a previewed statement.
+pub(crate) const EFFECT_KEY: &str = "alluvium.irreversible";
+
 /// Time that a killed or timed-out query has to report its own error before the result stream
 /// reports it instead.
 const CANCELLATION_GRACE_PERIOD: Duration = Duration::from_millis(500);
@@ -77,6 +80,12 @@ impl ResultStream {
     /// Returns the schema of the result.
     pub fn schema(&self) -> &SchemaRef {
         &self.schema
+    }
+
+    /// Returns a sentence in ASCII about what the statement would remove, if it has not run because
+    /// of [`RunOptions::previews_irreversible`](crate::RunOptions::previews_irreversible).
+    pub fn irreversible_effect(&self) -> Option<&str> {
+        self.schema.metadata().get(EFFECT_KEY).map(String::as_str)
     }
 
     /// Returns the next batch, or `None` once the result is complete. The stream ends after an

@@ -176,7 +176,9 @@ impl ShardedTable {
                     ScanKind::All
                     | ScanKind::LatestIfCached
                     | ScanKind::LatestIfComplete
-                    | ScanKind::Buckets(BucketScope::History) => bounds.times(),
+                    | ScanKind::Buckets(BucketScope::History | BucketScope::Frozen) => {
+                        bounds.times()
+                    }
                     // The latest row is chosen over all time. A time filter applies to it afterwards.
                     ScanKind::Latest => i64::MIN..=i64::MAX,
                 },

@@ -73,12 +73,15 @@ pub(crate) fn table_query(
     } else {
         keys.push("time".to_owned());
 
-        // Every row has some field, so the filter is needless if all of them are read.
+        // Every row was written with some field, so the filter is needless if all that ever existed
+        // are read. With several fields, it would bypass the last-value cache.
         let is_covered = |name: &str| {
             let mut indexes = 0..inputs.len();
             indexes.any(|i| *plan.inputs[i].name == *name && inputs[i].is_some() && is_required(i))
         };
-        if !table.fields().all(|field| is_covered(&field.name)) {
+        let reads_all_fields =
+            !table.has_dropped_columns() && table.fields().all(|field| is_covered(&field.name));
+        if required.len() == 1 || !reads_all_fields {
             let tests: Vec<String> = required
                 .iter()
                 .map(|c| format!("{c} IS NOT NULL"))

@@ -23,8 +23,9 @@ pub(crate) fn state_provider(
     database: &Arc<DatabaseSchema>,
     source: &Arc<TableSchema>,
     view: &MaterializedView,
+    scope: BucketScope,
 ) -> Arc<dyn TableProvider> {
-    let kind = ScanKind::Buckets(BucketScope::History);
+    let kind = ScanKind::Buckets(scope);
     Arc::new(ShardedTable::new(
         database.clone(),
         view.state_table(source),
@@ -61,7 +62,7 @@ pub(crate) fn view_provider(
     }
 
     let name = TableReference::bare(definition.name.clone());
-    let states = provider_as_source(state_provider(database, source, view));
+    let states = provider_as_source(state_provider(database, source, view, BucketScope::History));
     let states = LogicalPlanBuilder::scan(name, states, None)?.build()?;
     let groups = merge.group_by(states, keys)?;
     let grouped = groups.schema().columns();
@@ -87,7 +88,7 @@ enum Output {
 
 /// Returns the key that maps stored buckets to those of the view. If they are the same, it is the
 /// plain time column, so that a filter on it prunes the scan.
-fn bucket_key(definition: &ViewDefinition) -> Result<Expr> {
+pub(crate) fn bucket_key(definition: &ViewDefinition) -> Result<Expr> {
     let text = ScalarValue::from(&*definition.interval);
     let interval = positive_interval(&text, "time_bucket")?;
     let nanoseconds =

@@ -129,7 +129,7 @@ impl<'a> AggregateQuery<'a> {
             self.calls.iter().all(|call| can_answer(view, *call))
                 && expressions.all(|expr| self.is_constant(expr, Some(view.definition.width_ns)))
         };
-        let exact = self.table.views.iter().filter(is_exact);
+        let exact = self.table.visible_views().filter(is_exact);
         let best = exact.max_by_key(|view| view.definition.width_ns);
         best.filter(|_| !needs_only_latest_rows).cloned()
     }

@@ -114,9 +114,9 @@ impl SystemTables {
                     return Err(Error::from(error).into_datafusion());
                 }
 
-                files.retain(|(_, file)| {
-                    query_ctx.only_database.is_none()
-                        || query_ctx.catalog.table(file.table).is_some()
+                files.retain(|(_, file)| match query_ctx.catalog.table(file.table) {
+                    Some(_) => query_ctx.catalog.is_visible(file.table),
+                    None => query_ctx.only_database.is_none(),
                 });
                 schemas::files(&files, &query_ctx.catalog, self.cluster.cluster_id())
             }
@@ -174,6 +174,12 @@ impl SystemTables {
                 let mut erasures = self.cluster.erasure_service().list();
                 erasures.retain(|erasure| query_ctx.can_see(&erasure.database));
                 schemas::erasures(&erasures)
+            }
+            "dropped" => {
+                if self.cluster.metadata().refresh().await.is_err() {
+                    tracing::info!("metadata group has no leader; listing cached drops");
+                }
+                schemas::dropped(&self.cluster.catalog(), |name| query_ctx.can_see(name))
             }
             "rejected_lines" => {
                 let mut lines = (self.sources.rejected_lines)();

@@ -297,6 +297,35 @@ pub(crate) fn materialized_views(catalog: &Catalog) -> Columns {
     ]
 }
 
+/// Lists the changes that can be undone in the databases for which `is_visible` holds.
+pub(crate) fn dropped(catalog: &Catalog, is_visible: impl Fn(&str) -> bool) -> Columns {
+    let all: Vec<_> = (catalog.dropped.values())
+        .filter_map(|dropped| Some((dropped, dropped.resolve(catalog)?)))
+        .filter(|(_, (database, _))| is_visible(&database.name))
+        .collect();
+    let objects = || all.iter().map(|(dropped, _)| *dropped);
+    let names = || all.iter().map(|(_, names)| *names);
+
+    vec![
+        ("id", counts(objects().map(|d| d.id))),
+        ("kind", strings(objects().map(|d| d.kind.name()))),
+        ("database", strings(names().map(|(d, _)| &*d.name))),
+        ("name", strings(names().map(|(_, name)| &**name))),
+        (
+            "dropped_at",
+            timestamps(objects().map(|d| d.window.dropped_at.0)),
+        ),
+        (
+            "purge_at",
+            timestamps(objects().map(|d| d.window.purge_at.0)),
+        ),
+        (
+            "undo",
+            strings(objects().map(|d| d.undo_statement(catalog))),
+        ),
+    ]
+}
+
 pub(crate) fn columns(catalog: &Catalog) -> Columns {
     struct ColumnRow<'a> {
         database: &'a str,

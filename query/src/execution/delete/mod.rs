@@ -6,28 +6,31 @@
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | `ambiguity` | conditions that are rejected, although a query may have them |
 //! | `condition` | the exact translation of a filter on tags and time |
 //! | `terms` | terms that a list of series or a time range can replace |
 //! | `matches` | the count of the matching rows, and their list for any other filter |
+//! | `view` | the frozen buckets that a `DELETE` from a materialized view matches |
 
+mod ambiguity;
 mod condition;
 mod matches;
 mod terms;
+mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use datafusion::common::ScalarValue;
-use datafusion::datasource::provider_as_source;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, ident, lit};
 use futures::TryStreamExt;
+use model::TableSchema;
 use model::schema::TIME_COLUMN;
-use model::{Catalog, TableSchema};
 use sql::limits;
 use sql::syntax::read_only;
-use storage::{Condition, DeletePredicate};
+use storage::{Condition, DeletePredicate, DeleteScope};
 use xxhash_rust::xxh3::xxh3_128;
 
 use self::matches::Matches;
@@ -35,9 +38,9 @@ use super::QueryExecution;
 use super::describe::{describe_command, parameter_fields};
 use super::insert::lineage::reads_table;
 use super::output::PlanOutput;
+use super::preview::{format_rows, preview_of};
 use super::side_effects::Progress;
 use crate::Result;
-use crate::catalog::materialized_view::provider::state_provider;
 use crate::commands::delete_syntax::Delete;
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
@@ -47,7 +50,9 @@ use crate::runtime::context::QueryContext;
 use crate::scan::plan_util::scanned_shards;
 
 /// The rows that a `DELETE` selects.
+#[derive(Clone)]
 struct Selection<'a> {
+    /// The table, or the state table of the view.
     table: &'a TableSchema,
     session: SessionState,
     /// The plan of all rows of the table.
@@ -56,45 +61,7 @@ struct Selection<'a> {
     conjuncts: Vec<Expr>,
 }
 
-impl<'a> Selection<'a> {
-    /// Returns the selection of the same series in each materialized view of the table. A series
-    /// whose rows have all expired exists only there.
-    fn in_views(&self, catalog: &Catalog) -> Result<Vec<Selection<'a>>> {
-        let (Some((database, source)), (Some(name), _)) = (
-            catalog.table(self.table.id),
-            self.scan.schema().qualified_field(0),
-        ) else {
-            return Ok(Vec::new());
-        };
-        let mut conjuncts = self.conjuncts.clone();
-        conjuncts.retain(|conjunct| terms::depends_only_on_tags(conjunct, self.table));
-        let mut selections = Vec::new();
-        for view in &source.views {
-            let states = provider_as_source(state_provider(database, source, view));
-            selections.push(Selection {
-                table: self.table,
-                session: self.session.clone(),
-                scan: LogicalPlanBuilder::scan(name.clone(), states, None)?.build()?,
-                conjuncts: conjuncts.clone(),
-            });
-        }
-        Ok(selections)
-    }
-
-    /// Returns the plan of the times, `offset_ns` after those of the selected rows, that satisfy
-    /// `terms`.
-    fn shifted_times(&self, offset_ns: i64, terms: &[Expr]) -> Result<LogicalPlan> {
-        let table = self.scan.schema().qualified_field(0).0.cloned();
-        let time = ident(TIME_COLUMN) + lit(ScalarValue::new_interval_mdn(0, 0, offset_ns));
-        let mut plan = LogicalPlanBuilder::from(self.filtered(&self.conjuncts)?)
-            .project([time.alias("shifted")])?
-            .project([ident("shifted").alias_qualified(table, TIME_COLUMN)])?;
-        for term in terms {
-            plan = plan.filter(term.clone())?;
-        }
-        Ok(plan.build()?)
-    }
-
+impl Selection<'_> {
     /// Returns the plan of the rows that satisfy `conjuncts`.
     fn filtered(&self, conjuncts: &[Expr]) -> Result<LogicalPlan> {
         let scan = self.scan.clone();
@@ -120,35 +87,92 @@ impl QueryExecution {
             ));
         }
         self.ensure_fresh_catalog(query_ctx).await?;
-        let mut selection = self.plan_selection(query_ctx, delete).await?;
+        let selection = self.plan_selection(query_ctx, delete).await?;
         if self.options.describe_only {
             let parameters = parameter_fields(&selection.filtered(&selection.conjuncts)?)?;
             return Ok(describe_command(&CommandOutcome::Rows(0), parameters));
         }
+        let selected = selection.filtered(&selection.conjuncts)?;
+        ambiguity::check(&selected, &selection.session)?;
+
+        let table = selection.table;
+        let mut matched = if table.as_view().is_some() {
+            Box::pin(self.match_frozen_buckets(query_ctx, &selection)).await
+        } else {
+            self.match_rows(query_ctx, selection.clone()).await
+        };
+        if !matches!(matched, Ok((1.., _)))
+            && let Ok(Some(lost)) = Box::pin(self.match_lost_rows(query_ctx, selection)).await
+        {
+            matched = Ok(lost);
+        }
+
+        let (rows, condition) = matched?;
+        if self.options.previews_irreversible {
+            return Ok(preview_of(&format!(
+                "DELETE removes {}",
+                format_rows(Some(rows))
+            )));
+        }
+
+        let id = self.delete_id(table);
+        // A delete flushes the memtables, so skip one that can have no effect, even on a retry.
+        if rows > 0 || id.is_some() {
+            let predicate = DeletePredicate {
+                database: table.database,
+                table: Some(table.id),
+                condition,
+            };
+            self.side_effects.set(Progress::Started);
+            let service = self.executor.cluster.delete_service();
+            service
+                .delete(id, DeleteScope::VisibleRows, vec![predicate])
+                .await?;
+        }
+        Ok(CommandOutcome::Rows(rows).into())
+    }
+
+    /// Returns the number of rows of a table that `selection` matches, and their condition.
+    async fn match_rows(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        mut selection: Selection<'_>,
+    ) -> Result<(u64, Condition)> {
         self.resolve_rounded_times(query_ctx, &mut selection)
             .await?;
         let mut matches = self.choose_form(query_ctx, &selection).await?;
         let rows = self.find(query_ctx, &selection, &mut matches).await?;
-        if let Matches::Series(..) = matches {
-            for frozen in selection.in_views(&query_ctx.catalog)? {
-                self.find(query_ctx, &frozen, &mut matches).await?;
-            }
+        Ok((rows, matches.into_condition()))
+    }
+
+    /// Returns an estimate of the matching rows and their condition, if it is on time alone and
+    /// reaches a lost object. Such a delete accepts the loss, so it must not depend on a count.
+    async fn match_lost_rows(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        mut selection: Selection<'_>,
+    ) -> Result<Option<(u64, Condition)>> {
+        let table = selection.table;
+        if !selection.conjuncts.iter().all(terms::is_plain) {
+            return Ok(None);
+        }
+        if let Some((source, view)) = table.as_view() {
+            selection = view::frozen_state(query_ctx, &selection, source, view)?;
         }
 
-        let table = selection.table;
-        let id = self.delete_id(selection.table);
-        // A delete flushes the memtables, so skip one that can have no effect, even on a retry.
-        if rows > 0 || id.is_some() || !table.views.is_empty() {
-            let predicate = DeletePredicate {
-                database: table.database,
-                table: Some(table.id),
-                condition: matches.into_condition(),
-            };
-            self.side_effects.set(Progress::Started);
-            let service = self.executor.cluster.delete_service();
-            service.delete(id, vec![predicate]).await?;
-        }
-        Ok(CommandOutcome::Rows(rows).into())
+        let conjuncts = &selection.conjuncts;
+        let condition = self.translate(query_ctx, &selection, conjuncts).await?;
+        let condition = match (condition, table.as_view()) {
+            (Some(condition), Some((_, view))) => Some(view::to_stored_times(condition, view)?),
+            (condition, _) => condition,
+        };
+        let Some(times) = condition.as_ref().and_then(Condition::times_in_all_series) else {
+            return Ok(None);
+        };
+
+        let status = self.executor.cluster.status_service();
+        let rows = status.estimate_rows_with_lost(table.id, &times).await;
+        Ok(rows.zip(condition))
     }
 
     async fn plan_selection<'a>(
@@ -167,13 +191,15 @@ impl QueryExecution {
         let (scan, conjuncts) = split_query(&plan).ok_or_else(|| {
             Error::sql("DELETE takes only a WHERE clause: move anything else into a subquery")
         })?;
-        let table = (query_ctx.catalog.database(database))
-            .and_then(|database| database.tables.get(name))
-            .filter(|table| reads_table(&scan, table.id))
+        let catalog = &query_ctx.catalog;
+        let table = (catalog.database(database))
+            .and_then(|database| match database.view(name) {
+                Some((_, view)) => catalog.table(view.id).map(|(_, state)| state),
+                None => (database.tables.get(name)).filter(|table| reads_table(&scan, table.id)),
+            })
             .ok_or_else(|| Error::NotAllowed {
                 statement: format!("DELETE FROM {name}"),
-                hint: "it is a view or a system table; delete from the table that holds the rows"
-                    .to_owned(),
+                hint: "it is a system table; delete from the table that holds the rows".to_owned(),
             })?;
         Ok(Selection {
             table,
@@ -184,7 +210,7 @@ impl QueryExecution {
     }
 
     /// Replaces terms such as `time::DATE = '2026-01-31'` by the range from the first to the last
-    /// matching row or bucket of a view. The terms hold at both ends, and thus throughout it.
+    /// matching row. The terms hold at both ends, and thus throughout it.
     async fn resolve_rounded_times(
         &self,
         query_ctx: &Arc<QueryContext>,
@@ -197,20 +223,9 @@ impl QueryExecution {
         let mut plain = selection.conjuncts.clone();
         plain.retain(terms::is_plain);
         let rows = selection.filtered(&plain)?;
-        let mut starts = vec![rows.clone()];
-        let mut ends = vec![rows];
-
-        plain.retain(terms::selects_an_interval);
-        let frozen = selection.in_views(&query_ctx.catalog)?;
-        for (mut buckets, view) in frozen.into_iter().zip(&selection.table.views) {
-            buckets.conjuncts.retain(terms::is_plain);
-            starts.push(buckets.shifted_times(0, &plain)?);
-            ends.push(buckets.shifted_times(view.definition.width_ns - 1, &plain)?);
-        }
-
-        let session = &selection.session;
-        let first = Box::pin(self.time_bound(query_ctx, session, "min", starts)).await?;
-        let last = Box::pin(self.time_bound(query_ctx, session, "max", ends)).await?;
+        let (first, last) = self
+            .time_bounds(query_ctx, &selection.session, &rows)
+            .await?;
 
         let conjuncts = &mut selection.conjuncts;
         conjuncts.retain(|conjunct| !terms::selects_an_interval(conjunct));
@@ -218,26 +233,34 @@ impl QueryExecution {
         Ok(())
     }
 
-    /// Returns the `min` or `max` of the times in all `inputs`, of which there is at least one.
-    async fn time_bound(
+    /// Returns the first and the last time of `rows`, which are NULL if there are none.
+    async fn time_bounds(
         &self,
         query_ctx: &Arc<QueryContext>,
         session: &SessionState,
+        rows: &LogicalPlan,
+    ) -> Result<(ScalarValue, ScalarValue)> {
+        let bound =
+            |name| self.aggregate(query_ctx, session, rows.clone(), name, ident(TIME_COLUMN));
+        Ok((bound("min").await?, bound("max").await?))
+    }
+
+    /// Returns the aggregate `function` of `argument` over `rows`.
+    async fn aggregate(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        rows: LogicalPlan,
         function: &str,
-        inputs: Vec<LogicalPlan>,
+        argument: Expr,
     ) -> Result<ScalarValue> {
-        let mut bound = ScalarValue::Null;
-        for input in inputs {
-            let call = session.aggregate_functions()[function].call(vec![ident(TIME_COLUMN)]);
-            let plan = LogicalPlanBuilder::from(input)
-                .aggregate(Vec::<Expr>::new(), [call])?
-                .build()?;
-            let time = self.evaluate_scalar(query_ctx, session, plan).await?;
-            if bound.is_null() || (!time.is_null() && (time < bound) == (function == "min")) {
-                bound = time;
-            }
-        }
-        Ok(bound)
+        let call = session.aggregate_functions()[function].call(vec![argument]);
+        let plan = LogicalPlanBuilder::from(rows)
+            .aggregate(Vec::<Expr>::new(), [call])?
+            .build()?;
+        // This rewrites and inlines the subqueries of the condition.
+        let (plan, ..) = Box::pin(self.physical_plan(query_ctx, session, plan)).await?;
+        Box::pin(self.evaluate_scalar(query_ctx, session, plan)).await
     }
 
     /// Chooses the most compact form that selects exactly the matching rows.

@@ -20,7 +20,6 @@ use datafusion::common::DataFusionError;
 use datafusion::execution::config::SessionConfig;
 use http::{HeaderValue, Response};
 use hyper::body::Incoming;
-use model::catalog::TableIndex;
 use model::{Catalog, Epoch, NodeId, ShardId, Timestamp};
 use parking_lot::Mutex;
 use sql::runtime::cancel::QueryCancellation;
@@ -147,7 +146,7 @@ impl QueryContext {
                 databases,
                 version: catalog.version,
                 next_table: catalog.next_table,
-                index: TableIndex::default(),
+                ..Catalog::default()
             });
         }
 

@@ -1,0 +1,212 @@
+//! The statements that undo or purge a drop or a shortened retention (decision 0045).
+//!
+//! ```text
+//! UNDROP TABLE [d.]t | [MATERIALIZED] VIEW [d.]v | DATABASE d | id   [AS name]
+//! PURGE DROPPED id
+//! ```
+
+use std::sync::Arc;
+
+use cluster::{Cluster, Removal};
+use model::{Catalog, DroppedKind, DroppedObject};
+
+use super::cursor::{TableName, TokenCursor};
+use crate::Result;
+use crate::catalog::materialized_view::materialize;
+use crate::error::Error;
+
+/// Maximum number of ids that the error for an ambiguous name lists.
+const MAX_LISTED_IDS: usize = 5;
+
+/// An `UNDROP` statement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Undrop {
+    pub target: UndropTarget,
+    pub new_name: Option<String>,
+}
+
+/// The object of an `UNDROP` statement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum UndropTarget {
+    /// An id of `system.dropped`.
+    Id(u64),
+    Database(String),
+    /// A table or a view.
+    Table(DroppedKind, TableName),
+}
+
+/// Consumes an optional `PURGE` clause.
+pub(super) fn parse_removal(cursor: &mut TokenCursor<'_>) -> Removal {
+    if cursor.consume_keyword("PURGE") {
+        Removal::Immediate
+    } else {
+        Removal::AfterUndoWindow
+    }
+}
+
+/// Parses what follows `UNDROP`.
+pub(super) fn parse_undrop(cursor: &mut TokenCursor<'_>) -> Result<Undrop> {
+    let target = if cursor.consume_keyword("TABLE") {
+        UndropTarget::Table(DroppedKind::Table, cursor.parse_table_name()?)
+    } else if cursor.consume_keyword("VIEW") || cursor.consume_keywords(&["MATERIALIZED", "VIEW"]) {
+        UndropTarget::Table(DroppedKind::View, cursor.parse_table_name()?)
+    } else if cursor.consume_keyword("DATABASE") {
+        UndropTarget::Database(cursor.parse_identifier("a database name")?)
+    } else {
+        let expected = "TABLE, VIEW, DATABASE or an id of system.dropped";
+        UndropTarget::Id(parse_id(cursor, expected)?)
+    };
+
+    let has_name = cursor.consume_keyword("AS");
+    let new_name = has_name.then(|| cursor.parse_identifier("a new name"));
+    Ok(Undrop {
+        target,
+        new_name: new_name.transpose()?,
+    })
+}
+
+/// Parses what follows `PURGE`.
+pub(super) fn parse_purge(cursor: &mut TokenCursor<'_>) -> Result<u64> {
+    cursor.expect_keyword("DROPPED")?;
+    parse_id(cursor, "an id of system.dropped")
+}
+
+fn parse_id(cursor: &mut TokenCursor<'_>, expected: &str) -> Result<u64> {
+    let error = cursor.expected_error(expected);
+    let id = cursor.parse_literal().and_then(|id| id.parse().ok());
+    id.ok_or(error)
+}
+
+/// Appends the way back to the `message` of a statement, if it can be undone.
+pub(super) fn with_undo_hint(message: String, dropped: Option<DroppedObject>) -> String {
+    let Some(DroppedObject {
+        id, kind, window, ..
+    }) = dropped
+    else {
+        return message;
+    };
+    let rows = if kind.is_retention() {
+        "older rows are hidden, and "
+    } else {
+        ""
+    };
+    let until = model::Timestamp(window.purge_at.0 - window.purge_at.0.rem_euclid(1_000_000_000));
+    format!(
+        "{message}; {rows}until {} this can be undone with UNDROP {id}",
+        until.to_rfc3339()
+    )
+}
+
+/// Runs `UNDROP` for a client that administers `only_database`, or all databases.
+pub(super) async fn undrop(
+    cluster: &Cluster,
+    database: &str,
+    only_database: Option<&Arc<str>>,
+    statement: Undrop,
+) -> Result<String> {
+    cluster.metadata().refresh().await?;
+    let catalog = cluster.catalog();
+    let dropped = match &statement.target {
+        UndropTarget::Id(id) => find_by_id(&catalog, *id, only_database)?,
+        UndropTarget::Database(name) => find_by_name(&catalog, DroppedKind::Database, name, name)?,
+        UndropTarget::Table(kind, name) => {
+            let database = name.database.as_deref().unwrap_or(database);
+            find_by_name(&catalog, *kind, database, &name.table)?
+        }
+    };
+
+    let new_name = statement.new_name.as_deref();
+    if let (DroppedKind::Database, Some(only), Some(name)) = (dropped.kind, only_database, new_name)
+        && name != &**only
+    {
+        return Err(Error::sql(format!(
+            "the token is restricted to database {only} and cannot create {name}: use an admin \
+             token for all databases"
+        )));
+    }
+
+    cluster
+        .catalog_service()
+        .undrop(dropped.id, new_name)
+        .await?;
+    let (database, name) = dropped.resolve(&catalog).expect("it is listed");
+    if dropped.kind.is_retention() {
+        materialize(cluster, &database.name, |_, _| true).await;
+        return Ok(format!("restored the retention of {name}"));
+    }
+    let name = new_name.unwrap_or(name);
+    Ok(format!("restored {} {name}", dropped.kind.name()))
+}
+
+/// Runs `PURGE DROPPED` for a client that administers `only_database`, or all databases.
+pub(super) async fn purge(
+    cluster: &Cluster,
+    only_database: Option<&Arc<str>>,
+    id: u64,
+) -> Result<String> {
+    cluster.metadata().refresh().await?;
+    let catalog = cluster.catalog();
+    let dropped = find_by_id(&catalog, id, only_database)?;
+    cluster.catalog_service().purge_dropped(id).await?;
+
+    let (database, name) = dropped.resolve(&catalog).expect("it is listed");
+    if dropped.kind.is_retention() {
+        materialize(cluster, &database.name, |_, _| true).await;
+        return Ok(format!("purged the expired rows of {name}"));
+    }
+    Ok(format!("purged {} {name}", dropped.kind.name()))
+}
+
+fn find_by_id(
+    catalog: &Catalog,
+    id: u64,
+    only_database: Option<&Arc<str>>,
+) -> Result<DroppedObject> {
+    let is_accessible = |dropped: &&DroppedObject| {
+        let database = dropped.resolve(catalog).map(|(database, _)| &database.name);
+        only_database.is_none() || database == only_database
+    };
+    let dropped = catalog.dropped.get(&id).filter(is_accessible).copied();
+    dropped.ok_or_else(|| not_listed(&format!("id {id}")))
+}
+
+/// Returns the only dropped object of this name.
+fn find_by_name(
+    catalog: &Catalog,
+    kind: DroppedKind,
+    database: &str,
+    name: &str,
+) -> Result<DroppedObject> {
+    let has_name = |dropped: &&DroppedObject| {
+        let names = dropped.resolve(catalog);
+        names.is_some_and(|(schema, own)| &*schema.name == database && &**own == name)
+    };
+    let of_kind = (catalog.dropped.values().rev()).filter(|dropped| dropped.kind == kind);
+    let newest_first: Vec<&DroppedObject> = of_kind.filter(has_name).collect();
+
+    let kind = kind.name();
+    match newest_first[..] {
+        [] if name == database => Err(not_listed(&format!("{kind} {name}"))),
+        [] => Err(not_listed(&format!("{kind} {database}.{name}"))),
+        [only] => Ok(*only),
+        [newest, ..] => {
+            let ids: Vec<String> = (newest_first.iter().take(MAX_LISTED_IDS))
+                .map(|d| format!("id {} at {}", d.id, d.window.dropped_at.to_rfc3339()))
+                .collect();
+            Err(Error::sql(format!(
+                "{kind} {name} is ambiguous, because it was dropped {} times ({}; see \
+                 system.dropped): for the latest one, run {}",
+                newest_first.len(),
+                ids.join(", "),
+                newest.undo_statement(catalog)
+            )))
+        }
+    }
+}
+
+fn not_listed(object: &str) -> Error {
+    Error::sql(format!(
+        "{object} is not in system.dropped, which lists what can be undone: it was never dropped, \
+         or its rows were purged and only a backup has them"
+    ))
+}
