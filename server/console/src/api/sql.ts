@@ -14,9 +14,14 @@ export interface Statement {
   params?: Record<string, string>;
   /** Whether the statement may change data. Otherwise it is sent with GET, which allows only reads. */
   mayWrite?: boolean;
+  /** Whether a statement that cannot be undone fails with {@link Unconfirmed} instead of running. */
+  needsConfirmation?: boolean;
   /** Whether to read from any replica, which works without a quorum. */
   isStale?: boolean;
 }
+
+/** A statement has not run because it cannot be undone. The message says what it would remove. */
+export class Unconfirmed extends Error {}
 
 /** One page of a result. */
 export interface Result {
@@ -36,11 +41,12 @@ export function send(
   format: string,
   signal?: AbortSignal,
 ): Promise<Response> {
-  const { db, sql, params, mayWrite, isStale } = statement;
+  const { db, sql, params, mayWrite, needsConfirmation, isStale } = statement;
   const parameters = {
     db,
     format,
     ...(params && { params: JSON.stringify(params) }),
+    ...(needsConfirmation && { irreversible: "preview" }),
     ...(isStale && { consistency: "stale" }),
   };
   return mayWrite
@@ -59,6 +65,9 @@ export async function runQuery(
 ): Promise<Result> {
   const started = performance.now();
   const response = await send(statement, "csv", signal);
+  const effect = response.headers.get("alluvium-irreversible");
+  if (effect) throw new Unconfirmed(effect);
+
   const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();
   const parser = new CsvParser();
   const rows: Cell[][] = [];

@@ -1,16 +1,20 @@
-// The Lifecycle page: backups, erasures, materialized views and the size of each storage tier.
+// The Lifecycle page: changes that can be undone, backups, erasures, materialized views and the
+// size of each storage tier.
 
+import { Undo2 } from "lucide";
 import type { ComponentChildren } from "preact";
+import { useState } from "preact/hooks";
 import { select } from "../api/sql";
 import { useResource } from "../state/resource";
+import { Button } from "../ui/controls";
 import { formatBytes, formatCount, formatDuration, formatTime } from "../ui/format";
-import { Badge, Card, Empty, Loaded, Scroller, type Tone } from "../ui/layout";
+import { Badge, Card, Empty, ErrorNotice, Loaded, Scroller, type Tone } from "../ui/layout";
 
 const INTERVAL_MS = 10_000;
 const TONES: Record<string, Tone> = { complete: "good", pending: "warning", failed: "bad" };
 
-/** Renders a value that is not NULL. */
-type Render = (value: string) => ComponentChildren;
+/** Renders a value that is not NULL. `run` executes a statement and reloads the page. */
+type Render = (value: string, run: (sql: string) => void) => ComponentChildren;
 
 interface Section {
   title: string;
@@ -25,8 +29,30 @@ const text: Render = (value) => value;
 const bytes: Render = (value) => formatBytes(Number(value));
 const period: Render = (nanoseconds) => formatDuration(Number(nanoseconds) / 1e6);
 const state: Render = (value) => <Badge tone={TONES[value] ?? "neutral"}>{value}</Badge>;
+const time: Render = (value) => formatTime(value);
+const count: Render = (value) => formatCount(value);
+const undo: Render = (sql, run) => (
+  <Button icon={Undo2} title={sql} onClick={() => run(sql)}>
+    {sql.includes(" AS ") ? `Undo as ${sql.slice(sql.indexOf(" AS ") + 4)}` : "Undo"}
+  </Button>
+);
 
 const SECTIONS: Section[] = [
+  {
+    title: "Can be undone",
+    sql: `SELECT id, kind, database, name, dropped_at, purge_at, undo FROM system.dropped
+      ORDER BY id DESC LIMIT 100`,
+    columns: [
+      ["Id", text],
+      ["Change", (kind) => (kind === "retention" ? "Shorter retention" : `Dropped ${kind}`)],
+      ["Database", text],
+      ["Name", text],
+      ["Made", time],
+      ["Rows are removed", time],
+      ["Action", undo],
+    ],
+    hint: "DROP TABLE t",
+  },
   {
     title: "Backups",
     sql: `SELECT id, state, started_at, bytes, copied_bytes FROM system.backups
@@ -34,7 +60,7 @@ const SECTIONS: Section[] = [
     columns: [
       ["Backup", text],
       ["State", state],
-      ["Started", formatTime],
+      ["Started", time],
       ["Size", bytes],
       ["Copied", bytes],
     ],
@@ -48,8 +74,8 @@ const SECTIONS: Section[] = [
       ["Erasure", text],
       ["State", state],
       ["Database", text],
-      ["Devices", formatCount],
-      ["Requested", formatTime],
+      ["Devices", count],
+      ["Requested", time],
       ["Waiting for", text],
     ],
     hint: "ERASE DEVICE 'id'",
@@ -85,17 +111,32 @@ const SECTIONS: Section[] = [
 ];
 
 export function LifecyclePage({ db }: { db: string }) {
+  const [changes, setChanges] = useState(0);
+  const [error, setError] = useState<Error>();
+  const run = async (sql: string) => {
+    setError(undefined);
+    await select({ db, sql, mayWrite: true }).catch(setError);
+    setChanges((earlier) => earlier + 1);
+  };
+
   return (
     <div class="page">
       <h1 class="visually-hidden">Lifecycle</h1>
+      {error && <ErrorNotice error={error} />}
       {SECTIONS.map((section) => (
-        <SectionCard key={section.title} db={db} section={section} />
+        <SectionCard key={`${section.title} ${changes}`} db={db} section={section} run={run} />
       ))}
     </div>
   );
 }
 
-function SectionCard({ db, section }: { db: string; section: Section }) {
+interface SectionProps {
+  db: string;
+  section: Section;
+  run: (sql: string) => void;
+}
+
+function SectionCard({ db, section, run }: SectionProps) {
   const { title, sql, columns, hint } = section;
   const load = (signal: AbortSignal) => select({ db, sql, isStale: true }, signal);
   const resource = useResource(load, [db, sql], INTERVAL_MS);
@@ -120,7 +161,7 @@ function SectionCard({ db, section }: { db: string; section: Section }) {
                     <tr key={index}>
                       {Object.values(row).map((value, i) => {
                         const [heading, render, ifNull = "–"] = columns[i]!;
-                        return <td key={heading}>{value ? render(value) : ifNull}</td>;
+                        return <td key={heading}>{value ? render(value, run) : ifNull}</td>;
                       })}
                     </tr>
                   ))}

@@ -4,11 +4,13 @@ import { Activity, ListTree, Play, ShieldAlert, Square } from "lucide";
 import { useLayoutEffect, useState } from "preact/hooks";
 import type { Catalog } from "../../api/catalog";
 import { ApiError } from "../../api/http";
+import { Unconfirmed } from "../../api/sql";
 import { linkTo } from "../../state/route";
 import { Button, Segmented } from "../../ui/controls";
 import { Empty, ErrorNotice, Loading, Scroller } from "../../ui/layout";
 import { RangePicker, RefreshPicker } from "../../ui/time-controls";
 import { NoData } from "../no-data";
+import { Confirmation } from "./confirmation";
 import { Editor } from "./editor";
 import { useExecution, usesRange } from "./execution";
 import { History, remember } from "./history";
@@ -26,7 +28,7 @@ export function QueryPage({
   onSchemaChange: () => void;
 }) {
   const execution = useExecution(catalog.db, onSchemaChange);
-  const { sql, result } = execution;
+  const { sql, result, question } = execution;
   const [draft, setDraft] = useState(sql);
   const [panel, setPanel] = useState("schema");
   useLayoutEffect(() => setDraft(sql), [sql]);
@@ -115,12 +117,21 @@ export function QueryPage({
           !result.error && <Loading />
         )}
       </section>
+      {question && (
+        <Confirmation
+          statement={question.statement}
+          effect={question.effect}
+          onAnswer={execution.answer}
+        />
+      )}
     </div>
   );
 }
 
 function Failure({ error, hasData }: { error: Error; hasData: boolean }) {
   if (!hasData && error.name === "AbortError") return <Empty icon={Square} title={error.message} />;
+  if (error instanceof Unconfirmed)
+    return <Empty icon={ShieldAlert} title="The statement has not run" detail={error.message} />;
   if (error instanceof ApiError && error.status === 405) {
     return (
       <Empty
