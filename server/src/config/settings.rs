@@ -356,6 +356,17 @@ pub struct Settings {
     #[arg(long, env = "ALLUVIUM_MAX_COLUMNS_PER_TABLE", value_name = "N", default_value_t = model::schema::MAX_COLUMNS_PER_TABLE as u16, help_heading = "Writes", value_parser = clap::value_parser!(u16).range(1..=30_000))]
     pub max_columns_per_table: u16,
 
+    /// Time for which a drop or a shortened retention can be undone; 0s removes rows at once. Use the
+    /// same value on all nodes
+    #[arg(
+        long,
+        env = "ALLUVIUM_UNDO_WINDOW",
+        value_name = "DURATION",
+        default_value = "24h",
+        help_heading = "Writes"
+    )]
+    pub undo_window: HumanDuration,
+
     /// Maximum total size of in-flight request bodies; further requests return 503
     #[arg(
         long,

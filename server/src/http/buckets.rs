@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, Request, State};
 use axum::response::Response;
-use cluster::{Access, Permission};
+use cluster::{Access, Permission, Removal};
 use http::{Method, StatusCode};
 use influxql::latest_or_cached_catalog;
 use model::DatabaseSchema;
@@ -173,7 +173,9 @@ pub(super) async fn get_or_update_bucket(
         if bucket.retention_rules.is_some() {
             let service = api.cluster.catalog_service();
             let retention_ns = bucket.retention_ns()?;
-            service.set_retention(&database.name, retention_ns).await?;
+            service
+                .set_retention(&database.name, retention_ns, Removal::AfterUndoWindow)
+                .await?;
         }
 
         let catalog = api.cluster.catalog();

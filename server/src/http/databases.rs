@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
-use cluster::Permission;
+use cluster::{Permission, Removal};
 use http::StatusCode;
 use influxql::latest_or_cached_catalog;
+use model::period::parse_period;
 use model::schema::validate_database_name;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -52,21 +53,12 @@ impl CreateDatabaseRequest {
 
     /// Returns the retention period in nanoseconds, or `None` if rows never expire.
     fn retention_ns(&self) -> Result<Option<i64>, ApiError> {
-        let Some(text) = self
-            .retention_period
-            .as_deref()
-            .filter(|text| !text.eq_ignore_ascii_case("none"))
-        else {
+        let Some(text) = &self.retention_period else {
             return Ok(None);
         };
-        let duration = humantime::parse_duration(text)
-            .ok()
-            .and_then(|duration| i64::try_from(duration.as_nanos()).ok());
-        let allowed = "use a duration such as 7d, 12h or 1month, or none";
-        let duration = duration
-            .filter(|ns| *ns > 0)
-            .ok_or_else(|| ApiError::invalid_parameter("retention_period", text, allowed))?;
-        Ok(Some(duration))
+        let allowed = "use a duration such as 7d, 12h or 1month, or none; write minutes as min";
+        parse_period(text)
+            .map_err(|_| ApiError::invalid_parameter("retention_period", text, allowed))
     }
 }
 
@@ -135,10 +127,13 @@ pub(super) async fn drop_database(
             ));
         }
         access.check(Permission::Admin, Some(&name))?;
-        Ok(api.cluster.catalog_service().drop_database(&name).await?)
+        let service = api.cluster.catalog_service();
+        Ok(service
+            .drop_database(&name, Removal::AfterUndoWindow)
+            .await?)
     };
     match dropped.await {
-        Ok(()) => StatusCode::OK.into_response(),
+        Ok(_) => StatusCode::OK.into_response(),
         Err(error) => api_error_response("drop database request", Dialect::InfluxV3, &error, id),
     }
 }

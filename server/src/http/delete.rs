@@ -70,6 +70,11 @@ async fn read_request(
     };
     let [name, id] =
         ["bucket", "bucketID"].map(|parameter| query_parameter(request.uri().query(), parameter));
+    let misplaced = query_parameter(request.uri().query(), "predicate");
+    if !misplaced.is_empty() {
+        let hint = "put the predicate into the JSON body";
+        return Err(ApiError::invalid_parameter("predicate", &misplaced, hint));
+    }
 
     let bytes = read_small(&mut request.into_body(), api.ingest.admission()).await?;
     let body = serde_json::from_slice(&bytes).map_err(|error| {

@@ -208,7 +208,7 @@ impl MessageWriter<'_> {
         let database = self.default_database();
         if self.access.allows(Permission::Write, Some(database)) {
             let ingest = &self.options.ingest;
-            ingest.record_rejected_body(database, payload, reason, &self.origin(topic));
+            ingest.record_unroutable_body(database, payload, reason, &self.origin(topic));
         }
     }
 

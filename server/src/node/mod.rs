@@ -383,6 +383,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         memtable_bytes: settings.memtable_bytes.0,
         last_cache_bytes: settings.last_cache_bytes.0 as usize,
         max_queued_bytes: settings.max_queued_bytes.0 as usize,
+        undo_window: settings.undo_window.0,
         max_columns_per_table: usize::from(settings.max_columns_per_table),
         max_cluster_version: settings.max_cluster_version,
         tier: (settings.object_store.0.clone()).map(|url| cluster::TierOptions {

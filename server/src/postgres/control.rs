@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use pgwire::messages::response::{EmptyQueryResponse, NoticeResponse};
+use query::CommandOutcome;
 use query::client_session::{Bound, Control, PreparedStatement, StatementKind};
 
 use super::connection::Connection;
@@ -46,13 +47,26 @@ impl Connection {
                 let tag = self.execute_control(control)?;
                 self.send_complete(tag)
             }
-            StatementKind::Command { tag, is_change, .. } => {
+            StatementKind::Command {
+                tag,
+                is_change,
+                is_destructive,
+            } => {
                 self.ensure_allowed_in_transaction(statement)?;
                 // The change is recorded first, because a cancel request drops this future.
                 let had_changes = self.has_changes();
                 self.set_has_changes(had_changes || *is_change);
                 match self.session.execute_command(bound).await {
-                    Ok(outcome) => self.send_complete(&complete_tag(tag, outcome.rows())),
+                    Ok(outcome) => {
+                        // The message says how the change can be undone, or what a view is missing.
+                        if let CommandOutcome::Message(message) = &outcome
+                            && (*is_destructive || tag == "CREATE MATERIALIZED VIEW")
+                        {
+                            let fields = response_fields("NOTICE", "00000", message);
+                            self.writer.send(NoticeResponse::new(fields))?;
+                        }
+                        self.send_complete(&complete_tag(tag, outcome.rows()))
+                    }
                     Err(error) => {
                         if !error.may_have_changed_rows() {
                             self.set_has_changes(had_changes);
@@ -64,12 +78,23 @@ impl Connection {
         }
     }
 
-    /// Rejects a statement that may remove data while a transaction block is open.
+    /// Rejects a statement that may remove data while a transaction block is open, and any change in
+    /// a read-only session.
     pub(super) fn ensure_allowed_in_transaction(
         &self,
         statement: &PreparedStatement,
     ) -> Result<()> {
         match statement.kind() {
+            StatementKind::Command {
+                tag,
+                is_change: true,
+                ..
+            } if self.session.is_read_only() => Err(PgError::new(
+                "25006",
+                format!(
+                    "cannot execute {tag} in a read-only session: SET default_transaction_read_only = off"
+                ),
+            )),
             StatementKind::Command {
                 tag,
                 is_destructive: true,

@@ -27,6 +27,8 @@ use super::request::idempotency_key;
 use super::request_id::RequestId;
 
 const QUERY_ID: HeaderName = HeaderName::from_static("alluvium-query-id");
+/// The effect of a statement that has not run because of `irreversible=preview`.
+const IRREVERSIBLE: HeaderName = HeaderName::from_static("alluvium-irreversible");
 /// Status of a killed query. Prometheus uses 499 for cancelled queries, and gRPC gateways use it
 /// for `CANCELLED`. A 5xx status would make clients retry, which would undo the kill.
 const KILLED: u16 = 499;
@@ -188,6 +190,11 @@ async fn run_query(
     };
 
     let results = engine.run(database, sql, options).await?;
+    if let Some(effect) = results.irreversible_effect().map(str::to_owned) {
+        results.collect().await?;
+        return Ok((StatusCode::NO_CONTENT, [(IRREVERSIBLE, effect)]).into_response());
+    }
+
     let id = results.id();
     let encoded = encoded_result::encode(engine, sql, results, format).await?;
 

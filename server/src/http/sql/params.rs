@@ -24,6 +24,7 @@ pub(in crate::http) struct SqlParams {
     partial: Option<String>,
     consistency: Option<String>,
     max_lag: Option<String>,
+    irreversible: Option<String>,
     /// Kept as raw JSON, because `serde_json` does not always parse to the nearest float.
     parameters: Option<Box<RawValue>>,
 }
@@ -72,6 +73,7 @@ impl SqlParams {
                 "partial" => self.partial = Some(value.into_owned()),
                 "consistency" => self.consistency = Some(value.into_owned()),
                 "max_lag" => self.max_lag = Some(value.into_owned()),
+                "irreversible" => self.irreversible = Some(value.into_owned()),
                 "params" => {
                     let params = serde_json::from_str(&value).map_err(|e| {
                         RequestError(
@@ -115,9 +117,10 @@ impl SqlParams {
                 ("partial", Value::String(s)) => self.partial = Some(s),
                 ("consistency", Value::String(s)) => self.consistency = Some(s),
                 ("max_lag", Value::String(s)) => self.max_lag = Some(s),
+                ("irreversible", Value::String(s)) => self.irreversible = Some(s),
                 (
                     "db" | "database" | "q" | "query" | "format" | "timeout" | "partial"
-                    | "consistency" | "max_lag",
+                    | "consistency" | "max_lag" | "irreversible",
                     _,
                 ) => {
                     return Err(bad_request(format!("{name} must be a string, not {raw}")));
@@ -192,6 +195,16 @@ impl SqlParams {
             ));
         }
 
+        let previews_irreversible = match self.irreversible.as_deref() {
+            None | Some("run") => false,
+            Some("preview") => true,
+            Some(other) => {
+                return Err(bad_request(format!(
+                    "invalid irreversible={other}: expected preview or run"
+                )));
+            }
+        };
+
         let parameters = match &self.parameters {
             None => BTreeMap::new(),
             Some(raw) => serde_json::from_str::<RawObject>(raw.get())
@@ -223,6 +236,7 @@ impl SqlParams {
             access_mode,
             consistency,
             max_lag,
+            previews_irreversible,
             ..RunOptions::default()
         })
     }

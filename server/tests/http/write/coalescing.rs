@@ -227,7 +227,7 @@ async fn rows_coalesced_with_a_dropped_table_are_stored_once() {
         .storage
         .cluster
         .catalog_service()
-        .drop_table("d", "old")
+        .drop_table("d", "old", cluster::Removal::AfterUndoWindow)
         .await
         .unwrap();
     let others: String = (0..20)

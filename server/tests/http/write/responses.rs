@@ -342,7 +342,7 @@ async fn rejected_lines_are_recorded_for_operators() {
 
     node.cluster
         .catalog_service()
-        .drop_database("d")
+        .drop_database("d", cluster::Removal::AfterUndoWindow)
         .await
         .expect("failed to drop the database");
     node.write("/write?db=d", "cpu v=1 1").await;

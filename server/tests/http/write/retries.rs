@@ -61,7 +61,7 @@ async fn retry_is_deduplicated_after_one_of_its_tables_is_dropped() {
     node.write_ok("/write?db=d", "cpu,device_id=a v=2 1").await;
     node.cluster
         .catalog_service()
-        .drop_table("d", "memory")
+        .drop_table("d", "memory", cluster::Removal::AfterUndoWindow)
         .await
         .unwrap();
     write_with_key(&node, "k", body).await;
@@ -72,7 +72,7 @@ async fn retry_is_deduplicated_after_one_of_its_tables_is_dropped() {
     // A re-created database has none of the rows, so the retry stores them.
     node.cluster
         .catalog_service()
-        .drop_database("d")
+        .drop_database("d", cluster::Removal::AfterUndoWindow)
         .await
         .unwrap();
     write_with_key(&node, "k", body).await;
@@ -135,7 +135,7 @@ async fn retry_fails_if_previously_rejected_lines_are_now_valid() {
     assert_eq!(response.status, 400, "{}", response.text());
     node.cluster
         .catalog_service()
-        .drop_table("d", "cpu")
+        .drop_table("d", "cpu", cluster::Removal::AfterUndoWindow)
         .await
         .unwrap();
     let response = node

@@ -21,7 +21,7 @@ async fn line_is_stored_after_conflicting_table_is_dropped() {
         .storage
         .cluster
         .catalog_service()
-        .drop_table("d", "cpu")
+        .drop_table("d", "cpu", cluster::Removal::AfterUndoWindow)
         .await
         .unwrap();
     nodes
@@ -34,7 +34,7 @@ async fn line_is_stored_after_conflicting_table_is_dropped() {
         .storage
         .cluster
         .catalog_service()
-        .drop_database("d")
+        .drop_database("d", cluster::Removal::AfterUndoWindow)
         .await
         .unwrap();
     nodes
@@ -69,7 +69,7 @@ async fn line_without_routing_tag_is_stored_after_table_is_recreated() {
             .storage
             .cluster
             .catalog_service()
-            .drop_table("d", &format!("t{host}"))
+            .drop_table("d", &format!("t{host}"), cluster::Removal::AfterUndoWindow)
             .await
             .unwrap();
 
@@ -105,7 +105,11 @@ async fn no_row_is_lost_when_database_is_recreated_during_a_split() {
         .await;
     nodes.pause_metadata_updates().await;
     let storage = &nodes.storage.cluster;
-    storage.catalog_service().drop_database("d").await.unwrap();
+    storage
+        .catalog_service()
+        .drop_database("d", cluster::Removal::AfterUndoWindow)
+        .await
+        .unwrap();
     storage
         .catalog_service()
         .create_database("d", None, None)
