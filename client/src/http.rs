@@ -37,6 +37,9 @@ pub struct Client {
     pub timeout: Option<Duration>,
     /// Whether queries may read from any replica (`consistency=stale`).
     pub stale: bool,
+    /// Whether a statement that cannot be undone only reports its effect, in the response header
+    /// `alluvium-irreversible` (`irreversible=preview`).
+    pub previews_irreversible: bool,
     token: Option<String>,
 }
 
@@ -73,6 +76,7 @@ impl Client {
             db: String::new(),
             timeout: None,
             stale: false,
+            previews_irreversible: false,
             token,
         })
     }
@@ -167,11 +171,17 @@ impl Client {
             .timeout
             .map(|timeout| format!("{}ms", timeout.as_millis().max(1)))
             .unwrap_or_default();
+        let irreversible = if self.previews_irreversible {
+            "preview"
+        } else {
+            ""
+        };
         let parameters = [
             ("db", self.db.as_str()),
             ("format", format),
             ("timeout", &timeout),
             ("consistency", consistency),
+            ("irreversible", irreversible),
         ];
 
         // `te: trailers` makes the server send the statistics of a streamed result after its rows.

@@ -85,7 +85,8 @@ pub(super) fn run(args: &PathArgs) -> anyhow::Result<()> {
         let live = manifest
             .files
             .values()
-            .filter(|file| !catalog.is_dropped(file.table) && !file.is_last_values());
+            .filter(|file| file.table.0 >= catalog.next_table || catalog.is_visible(file.table))
+            .filter(|file| !file.is_last_values());
         rows.extend(live.map(|file| file_row(&shard.dir, shard_id, file, &catalog)));
     }
 

@@ -15,7 +15,7 @@ use reedline::{Completer, CompletionResult, Span, Suggestion};
 
 use super::execute::fetch_rows;
 
-const KEYWORDS: [&str; 58] = [
+const KEYWORDS: [&str; 60] = [
     "ALTER",
     "ANALYZE",
     "AND",
@@ -64,6 +64,7 @@ const KEYWORDS: [&str; 58] = [
     "OR",
     "ORDER",
     "OVER",
+    "PURGE",
     "PARTITION",
     "QUERY",
     "SELECT",
@@ -71,6 +72,7 @@ const KEYWORDS: [&str; 58] = [
     "TABLE",
     "THEN",
     "TRUE",
+    "UNDROP",
     "UNION",
     "WHEN",
     "WHERE",

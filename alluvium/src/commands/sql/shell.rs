@@ -1,7 +1,7 @@
 //! Interactive SQL shell. Statements end with `;` and meta-commands start with `\`.
 //!
 //! Ctrl-C cancels the running query and any that follow it on the line, or clears the input. Ctrl-D
-//! or `\q` exits.
+//! or `\q` exits. A statement that cannot be undone runs only once the user has confirmed it.
 
 use std::borrow::Cow;
 use std::fs::{self, OpenOptions, Permissions};
@@ -23,7 +23,7 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::completion::{CatalogNames, SqlCompleter, refresh_names};
-use super::execute::{DisplayOptions, execute_and_print, fetch_rows};
+use super::execute::{DisplayOptions, Unconfirmed, execute_and_print, fetch_rows};
 use super::type_ahead::TypeAheadGuard;
 use super::{ResultFormat, splitter};
 use crate::exit::ExitError;
@@ -59,7 +59,12 @@ enum ShellAction {
     Quit,
 }
 
-pub(super) fn run(runtime: &Runtime, client: Client, format: ResultFormat) -> anyhow::Result<()> {
+pub(super) fn run(
+    runtime: &Runtime,
+    mut client: Client,
+    format: ResultFormat,
+) -> anyhow::Result<()> {
+    client.previews_irreversible = true;
     restore_terminal_on_sigterm(runtime)?;
     let mut type_ahead = TypeAheadGuard::new();
     let names: CatalogNames = Arc::new(RwLock::new(Vec::new()));
@@ -104,9 +109,7 @@ pub(super) fn run(runtime: &Runtime, client: Client, format: ResultFormat) -> an
 
     loop {
         drop(type_ahead.take());
-        let line = editor.read_line(&ShellPrompt {
-            database: shell.client.db.clone(),
-        })?;
+        let line = editor.read_line(&ShellPrompt::for_database(&shell.client.db))?;
         type_ahead = TypeAheadGuard::new();
         // Save the history now, because closing the terminal kills the shell without notice. A
         // failure to save it must not block the query.
@@ -179,7 +182,7 @@ impl Shell<'_> {
                 // Ctrl-C cancels the whole line, and may have arrived while the previous result was
                 // printed.
                 tokio::task::yield_now().await;
-                self.print_query_result(sql).await?;
+                self.run_statement(sql).await?;
                 self.last_query = Some(sql.to_owned());
                 if !sql
                     .get(..6)
@@ -266,12 +269,27 @@ impl Shell<'_> {
     /// Runs a query until it completes or Ctrl-C cancels it.
     fn run_query(&self, sql: &str) -> anyhow::Result<()> {
         self.runtime
-            .block_on(cancellable(self.print_query_result(sql)))
+            .block_on(cancellable(self.print_query_result(&self.client, sql)))
     }
 
-    async fn print_query_result(&self, sql: &str) -> anyhow::Result<()> {
+    /// Runs a statement, after a confirmation if it cannot be undone. Declining has the effect of
+    /// Ctrl-C.
+    async fn run_statement(&self, sql: &str) -> anyhow::Result<()> {
+        let Err(error) = self.print_query_result(&self.client, sql).await else {
+            return Ok(());
+        };
+        if !confirm(&error.downcast::<Unconfirmed>()?)? {
+            return Err(ExitError::Interrupted.into());
+        }
+
+        let mut client = self.client.clone();
+        client.previews_irreversible = false;
+        self.print_query_result(&client, sql).await
+    }
+
+    async fn print_query_result(&self, client: &Client, sql: &str) -> anyhow::Result<()> {
         let mut out = std::io::stdout().lock();
-        let summary = execute_and_print(&self.client, sql, self.display, &mut out).await?;
+        let summary = execute_and_print(client, sql, self.display, &mut out).await?;
         if self.timing {
             writeln!(
                 std::io::stderr(),
@@ -320,6 +338,21 @@ impl Shell<'_> {
             other => other,
         }
     }
+}
+
+/// Shows the effect of a statement, and returns whether the user agrees to it.
+fn confirm(effect: &Unconfirmed) -> anyhow::Result<bool> {
+    writeln!(std::io::stderr(), "{effect}")?;
+    let prompt = ShellPrompt {
+        label: "Continue? [y/N]".to_owned(),
+        indicator: " ",
+    };
+    // The main editor would wait for a semicolon, and add the answer to the history.
+    let mut editor = Reedline::create().with_ansi_colors(console::colors_enabled());
+    Ok(match editor.read_line(&prompt)? {
+        Signal::Success(answer) => matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"),
+        _ => false,
+    })
 }
 
 /// Runs `work` until it completes or Ctrl-C drops it. SIGTERM is not handled here: it exits the
@@ -482,15 +515,26 @@ impl Validator for EndsWithSemicolon {
 }
 
 struct ShellPrompt {
-    database: String,
+    label: String,
+    indicator: &'static str,
+}
+
+impl ShellPrompt {
+    fn for_database(database: &str) -> ShellPrompt {
+        let label = match database {
+            model::schema::DEFAULT_DATABASE => "alluvium".to_owned(),
+            name => format!("alluvium:{name}"),
+        };
+        ShellPrompt {
+            label,
+            indicator: "> ",
+        }
+    }
 }
 
 impl Prompt for ShellPrompt {
     fn render_prompt_left(&self) -> Cow<'_, str> {
-        match self.database.as_str() {
-            model::schema::DEFAULT_DATABASE => "alluvium".into(),
-            name => format!("alluvium:{name}").into(),
-        }
+        self.label.as_str().into()
     }
 
     fn render_prompt_right(&self) -> Cow<'_, str> {
@@ -498,7 +542,7 @@ impl Prompt for ShellPrompt {
     }
 
     fn render_prompt_indicator(&self, _mode: PromptEditMode) -> Cow<'_, str> {
-        "> ".into()
+        self.indicator.into()
     }
 
     fn render_prompt_multiline_indicator(&self) -> Cow<'_, str> {
