@@ -25,8 +25,8 @@ use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
 use crate::ledger::{Deletion, Rows};
-use crate::lifecycle;
 use crate::world::{Report, Shared};
+use crate::{archive, lifecycle};
 
 /// The peer port of every host.
 pub(crate) const PORT: u16 = 2559;
@@ -91,10 +91,17 @@ pub(crate) async fn run_process(
     spawn_local(monitor(shared.clone(), index, node.clone()));
     let client = node.clone();
     spawn_local(async move {
-        open_table(&client).await;
+        open_table(&client, DATABASE).await;
         let writes = send_requests(&shared, &client, seed);
         let reads = read_points(&shared, &client);
-        if let Err(error) = tokio::try_join!(writes, reads) {
+        // No fault stops the ingest node, so its client can finish every request.
+        let archives = async {
+            if client.this_node().roles.storage {
+                return Ok(());
+            }
+            archive::run(&shared, &client, seed).await
+        };
+        if let Err(error) = tokio::try_join!(writes, reads, archives) {
             shared
                 .borrow_mut()
                 .fail(error.context(format!("on {}", client.this_node().name)));
@@ -129,13 +136,13 @@ async fn monitor(shared: Shared, index: usize, node: Arc<Cluster>) {
     }
 }
 
-/// Returns the current schema of the table, creating it if necessary. A client that has missed a
+/// Returns the current schema of the table of `database`, creating it if necessary. A client that has missed a
 /// rename may create a second table, which is ignored.
-pub(crate) async fn open_table(node: &Cluster) -> Arc<TableSchema> {
+pub(crate) async fn open_table(node: &Cluster, database: &str) -> Arc<TableSchema> {
     loop {
         if let Some(table) = node
             .catalog()
-            .database(DATABASE)
+            .database(database)
             .and_then(|database| database.tables.values().min_by_key(|table| table.id))
         {
             return table.clone();
@@ -148,9 +155,9 @@ pub(crate) async fn open_table(node: &Cluster) -> Arc<TableSchema> {
                 }
             });
         let catalog = node.catalog_service();
-        if catalog.create_database(DATABASE, None, None).await.is_err()
+        if catalog.create_database(database, None, None).await.is_err()
             || catalog
-                .add_columns(DATABASE, vec![(TABLE.into(), columns.into())])
+                .add_columns(database, vec![(TABLE.into(), columns.into())])
                 .await
                 .is_err()
         {
@@ -159,10 +166,10 @@ pub(crate) async fn open_table(node: &Cluster) -> Arc<TableSchema> {
     }
 }
 
-fn routing_hash(node: &Cluster, device: &str) -> u64 {
+fn routing_hash(node: &Cluster, database: &str, device: &str) -> u64 {
     let database = node
         .catalog()
-        .database(DATABASE)
+        .database(database)
         .expect("the table exists")
         .id;
     routing_hash_of_tag(database, device)
@@ -186,7 +193,7 @@ impl Request {
     async fn send(&self, node: &Cluster, producer: u64) -> Result<()> {
         match self {
             Request::Write(sequence, rows) => {
-                write_until_acknowledged(node, producer, *sequence, rows).await
+                write_until_acknowledged(node, DATABASE, producer, *sequence, rows).await
             }
             Request::Delete(sequence, deletion) => {
                 let id = (u128::from(producer) << 64) | *sequence as u128;
@@ -259,7 +266,7 @@ async fn send_requests(shared: &Shared, node: &Cluster, seed: u64) -> Result<()>
                     .map(|time| ((device.clone(), time), sequence as f64))
                     .into();
                 shared.borrow_mut().ledger.record_sent(&rows);
-                write_until_acknowledged(node, seed, sequence, &rows).await?;
+                write_until_acknowledged(node, DATABASE, seed, sequence, &rows).await?;
                 shared.borrow_mut().record_acknowledged(&rows, now());
                 history.push(Request::Write(sequence, rows));
             }
@@ -292,18 +299,19 @@ fn batch_of(table: &TableSchema, device: &str, rows: &Rows) -> PointBatch {
 }
 
 /// Sends the `rows` of one device with the same idempotency key until they are stored.
-async fn write_until_acknowledged(
+pub(crate) async fn write_until_acknowledged(
     node: &Cluster,
+    database: &str,
     producer: u64,
     sequence: usize,
     rows: &Rows,
 ) -> Result<()> {
     let (device, _) = rows.keys().next().expect("a write has rows");
     loop {
-        let table = open_table(node).await;
+        let table = open_table(node, database).await;
         let range = node
             .shard_map()
-            .range_of(routing_hash(node, device))
+            .range_of(routing_hash(node, database, device))
             .clone();
         let write = ShardWrite {
             producer_id: producer.into(),
@@ -321,7 +329,7 @@ async fn write_until_acknowledged(
             .map(|result| result.outcome())
         {
             Ok(ApplyOutcome::Stored { .. }) => return Ok(()),
-            // The table is never dropped, so `TableDropped` means that it was altered.
+            // `TableDropped` also means that the table was altered.
             Ok(ApplyOutcome::WrongRange { .. } | ApplyOutcome::TableDropped) | Err(_) => {
                 sleep(RETRY_DELAY).await
             }
@@ -345,7 +353,7 @@ async fn read_points(shared: &Shared, node: &Cluster) -> Result<()> {
 }
 
 async fn check_read(shared: &Shared, node: &Cluster, shard: ShardId) -> Result<()> {
-    let table = open_table(node).await;
+    let table = open_table(node, DATABASE).await;
     let mut expected = shared.borrow().ledger.acknowledged.clone();
     let Ok(Ok(view)) = timeout(Duration::from_secs(1), node.router().read(shard)).await else {
         return Ok(());
@@ -359,7 +367,7 @@ async fn check_read(shared: &Shared, node: &Cluster, shard: ShardId) -> Result<(
     }
     expected
         .rows
-        .retain(|(device, _), _| map.range_of(routing_hash(node, device)).shard == shard);
+        .retain(|(device, _), _| map.range_of(routing_hash(node, DATABASE, device)).shard == shard);
     match scan(&view, &table) {
         Err(error) if is_power_loss(&error) || is_stale_schema(&error) => Ok(()),
         rows => shared.borrow().ledger.check(&expected, &rows?),

@@ -13,6 +13,7 @@
 //! | `ledger` | the record of acknowledged requests, against which every read is checked |
 //! | `entropy` | replaces the operating system's randomness |
 
+mod archive;
 mod entropy;
 mod host;
 mod ledger;

@@ -16,7 +16,7 @@ use crate::world::Shared;
 
 /// Sends a delete with the same id until it is acknowledged.
 pub(crate) async fn delete_until_acknowledged(node: &Cluster, id: u128, deletion: &Deletion) {
-    let table = open_table(node).await;
+    let table = open_table(node, DATABASE).await;
     let device = Condition::TagIn {
         position: 0,
         values: BTreeSet::from([Some(deletion.device.clone())]),
@@ -27,7 +27,11 @@ pub(crate) async fn delete_until_acknowledged(node: &Cluster, id: u128, deletion
         condition: Condition::And(vec![device, Condition::Time(deletion.times.clone())]),
     }];
     let service = node.delete_service();
-    while service.delete(Some(id), predicates.clone()).await.is_err() {
+    while service
+        .delete(Some(id), storage::DeleteScope::AllRows, predicates.clone())
+        .await
+        .is_err()
+    {
         sleep(RETRY_DELAY).await;
     }
 }
@@ -61,7 +65,7 @@ pub(crate) async fn erase(shared: &Shared, node: &Cluster, device: String) {
 /// Renames the table or its first field, or adds, widens or drops a second field. The change may
 /// fail, or conflict with that of another client.
 pub(crate) async fn change_schema(node: &Cluster, rng: &mut SmallRng) {
-    let table = open_table(node).await;
+    let table = open_table(node, DATABASE).await;
     let fields: Vec<_> = table.fields().map(|field| field.id).collect();
     let name = format!("n{:x}", rng.random::<u64>());
     let change = match (rng.random_range(0..6), fields.get(1)) {

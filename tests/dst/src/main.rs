@@ -64,11 +64,12 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<()> {
     println!("seed {seed}: {}", Schedule::generate(seed));
     let outcome = run_seed(seed, bug)?;
     println!(
-        "passed: {} writes, {} deletes, {} erasures and {} splits in {:.1?} of simulated time, \
-         trace {:016x}",
+        "passed: {} writes, {} deletes, {} erasures, {} undoable changes and {} splits in \
+         {:.1?} of simulated time, trace {:016x}",
         outcome.writes,
         outcome.deletes,
         outcome.erasures,
+        outcome.undoable_changes,
         outcome.splits,
         outcome.elapsed,
         outcome.trace

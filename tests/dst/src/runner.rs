@@ -27,6 +27,8 @@ pub struct Outcome {
     pub deletes: usize,
     /// The number of acknowledged erasures.
     pub erasures: usize,
+    /// The number of drops and changes of retention.
+    pub undoable_changes: usize,
     /// The number of completed splits, automatic or requested.
     pub splits: usize,
     /// A digest of all acknowledgements and their times.
@@ -55,6 +57,7 @@ pub fn run_seed(seed: u64, bug: Option<Bug>) -> Result<Outcome> {
                 damaged.push(host);
             }
         }
+        let undoable_changes = world.verify_archive()?;
         world.verify()?;
         ensure_nothing_was_rebuilt(world, &damaged)?;
         ensure_erased_bytes_are_gone(world, &damaged)?;
@@ -64,6 +67,7 @@ pub fn run_seed(seed: u64, bug: Option<Bug>) -> Result<Outcome> {
             writes: world.writes(),
             deletes,
             erasures,
+            undoable_changes,
             splits: world.splits(),
             trace: world.trace(),
         })

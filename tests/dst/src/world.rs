@@ -28,7 +28,8 @@ use tokio::sync::mpsc;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 
-use crate::host::{self, PORT, SimulatedNetwork};
+use crate::archive::{ARCHIVE, ArchiveModel};
+use crate::host::{self, DATABASE, PORT, SimulatedNetwork};
 use crate::ledger::{Ledger, Rows};
 
 /// The data directory on every host.
@@ -106,9 +107,11 @@ pub(crate) struct Process {
 pub(crate) struct State {
     pub(crate) hosts: Vec<Process>,
     pub(crate) ledger: Ledger,
+    pub(crate) archive: ArchiveModel,
     /// Whether the clients send new writes.
     pub(crate) is_writing: bool,
-    /// Whether the clients also delete points, erase devices and alter the table.
+    /// Whether the clients also delete points, erase devices, alter and drop tables, and change a
+    /// retention.
     pub(crate) has_lifecycle_requests: bool,
     /// The highest term in which each replica has led its shard, by host and shard.
     led_terms: BTreeMap<(usize, ShardId), Term>,
@@ -313,7 +316,8 @@ impl World {
         self.shared.borrow_mut().is_writing = is_writing;
     }
 
-    /// Makes the clients also delete points, erase devices and alter the table.
+    /// Makes the clients also delete points, erase devices, alter and drop tables, and change a
+    /// retention.
     pub fn enable_lifecycle_requests(&mut self) {
         self.shared.borrow_mut().has_lifecycle_requests = true;
     }
@@ -672,7 +676,7 @@ impl World {
         let rows = loop {
             self.run_for(Duration::from_secs(1))?;
             let expected = self.shared.borrow().ledger.acknowledged.clone();
-            match self.read_all_replicas() {
+            match self.read_all_replicas(DATABASE) {
                 Ok(found) => break (expected, found),
                 Err(error) if self.elapsed() > deadline => return Err(error),
                 Err(_) => {}
@@ -682,9 +686,35 @@ impl World {
         self.shared.borrow().ledger.check(&rows.0, &rows.1)
     }
 
+    /// Undoes all drops and shortened retentions, and checks that exactly the rows that were not
+    /// purged come back. Returns the number of such changes.
+    pub fn verify_archive(&mut self) -> Result<usize> {
+        self.shared.borrow_mut().archive.should_finish = true;
+        self.wait_until("the last retention is set", |world| {
+            world.shared.borrow().archive.has_finished
+        })?;
+
+        // A shard that was unavailable receives the cutoffs within a minute.
+        let expected = self.shared.borrow().archive.rows.clone();
+        let deadline = self.elapsed() + PROGRESS_TIMEOUT;
+        loop {
+            let found = self.read_all_replicas(ARCHIVE);
+            if found.as_ref().is_ok_and(|found| *found == expected) {
+                return Ok(self.shared.borrow().archive.changes);
+            }
+            if self.elapsed() > deadline {
+                let found = found?;
+                let missing = Vec::from_iter(expected.keys().filter(|k| !found.contains_key(*k)));
+                let extra = Vec::from_iter(found.keys().filter(|k| !expected.contains_key(*k)));
+                bail!("after undoing, {missing:?} are missing and {extra:?} came back");
+            }
+            self.run_for(Duration::from_secs(2))?;
+        }
+    }
+
     /// Returns the rows of all shards. Fails if two voters of a shard differ, or if a shard is
     /// split meanwhile.
-    fn read_all_replicas(&mut self) -> Result<Rows> {
+    fn read_all_replicas(&mut self, database: &'static str) -> Result<Rows> {
         self.wait_until_healthy()?;
         let mut all = Rows::new();
         let ingest = self.node(self.ingest());
@@ -708,7 +738,7 @@ impl World {
                 copies.push(self.call(host, async move |node| {
                     let view = node.router().read_stale(shard)?.0;
                     ensure!(view.range_version() == version, "shard {shard} was split");
-                    host::scan(&view, &host::open_table(&node).await)
+                    host::scan(&view, &host::open_table(&node, database).await)
                 })??);
             }
 
