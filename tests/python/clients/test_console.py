@@ -173,6 +173,33 @@ def test_link_does_not_change_data_until_run_is_pressed(server, console):
 
 
 @slow
+def test_irreversible_statement_runs_only_after_a_confirmation(server, console):
+    write(server, sensor_lines("a") + sensor_lines("b", minutes=7))
+    page = console.open("query")
+    dialog = page.get_by_role("dialog", name="Remove data permanently?")
+    count = "SELECT count(*) AS n FROM sensor"
+
+    # The focus is on Cancel.
+    for key in ("Enter", "Escape"):
+        console.run("DELETE FROM sensor WHERE device_id = 'b'")
+        expect(dialog).to_contain_text("DELETE removes 7 rows")
+        console.assert_accessible()
+        page.keyboard.press(key)
+        expect(dialog).to_have_count(0)
+        expect(page.get_by_text("The statement has not run")).to_be_visible()
+        assert server.sql(count) == [{"n": 127}]
+
+    console.button("Run").click()
+    console.button("Remove").click()
+    expect(page.locator(".grid tbody td").nth(1)).to_have_text("7")
+    assert server.sql(count) == [{"n": 120}]
+
+    # A confirmation holds for one run.
+    console.button("Run").click()
+    expect(dialog).to_contain_text("DELETE removes 0 rows")
+
+
+@slow
 def test_range_and_refresh_are_in_the_url_and_apply_to_the_query(server, console):
     write(server, sensor_lines("a", minutes=10) + sensor_lines("b", minutes=7, ago_s=7200))
     page = console.open("query", q="SELECT count(*) FROM sensor WHERE time BETWEEN $from AND $to")
@@ -462,6 +489,23 @@ def test_lifecycle_page_lists_backups_erasures_views_and_tiers(server, console, 
     ]:
         expect(page.get_by_role("region", name=title).last).to_contain_text(text)
     console.assert_accessible()
+
+
+@slow
+def test_lifecycle_page_undoes_a_drop(server, console):
+    write(server, sensor_lines("a"))
+    rows = server.sql("SELECT * FROM sensor ORDER BY time")
+    server.sql("DROP TABLE sensor")
+    write(server, sensor_lines("b"))
+
+    page = console.open("lifecycle")
+    section = page.get_by_role("region", name="Can be undone").last
+    expect(section).to_contain_text("Dropped table")
+    console.assert_accessible()
+
+    section.get_by_role("button", name="Undo as sensor_restored").click()
+    expect(page.get_by_text("Dropped table")).to_have_count(0)
+    assert server.sql("SELECT * FROM sensor_restored ORDER BY time") == rows
 
 
 @slow

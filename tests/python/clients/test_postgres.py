@@ -207,6 +207,33 @@ def test_transaction_block_never_pretends_to_undo(node):
         assert connection.execute("DROP DATABASE kept").statusmessage == "DROP DATABASE"
 
 
+@pytest.mark.parametrize(
+    "guard",
+    [
+        "SET default_transaction_read_only = on",
+        "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY",
+    ],
+)
+def test_read_only_session_changes_nothing(node, guard):
+    with node.connect() as connection:
+        connection.execute(guard)
+        for sql in ["DROP TABLE m", "DELETE FROM m", "ERASE DEVICE 'a'"]:
+            with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+                connection.execute(sql)
+        assert connection.execute("SELECT count(*) FROM m").fetchone() == (3,)
+
+
+def test_drop_sends_a_notice_with_the_way_back(node):
+    notices = []
+    with node.connect() as connection:
+        connection.add_notice_handler(lambda notice: notices.append(notice.message_primary))
+        connection.execute("CREATE DATABASE slip")
+        connection.execute("DROP DATABASE slip")
+        (notice,) = notices
+        assert connection.execute(notice[notice.index("UNDROP") :]).statusmessage == "UNDROP"
+        connection.execute("DROP DATABASE slip PURGE")
+
+
 def test_settings_are_set_shown_and_reset(node):
     with node.connect(application_name="first") as connection:
         warnings = []

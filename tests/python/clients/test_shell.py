@@ -52,9 +52,10 @@ class Terminal:
     def type(self, text):
         os.write(self.fd, text.encode())
 
-    def wait(self, text):
+    def wait(self, text, start=0):
+        """Waits until `text` appears in the output after the first `start` bytes."""
         with self.changed:
-            assert self.changed.wait_for(lambda: text.encode() in self.output, TIMEOUT_S), (
+            assert self.changed.wait_for(lambda: text.encode() in self.output[start:], TIMEOUT_S), (
                 self.output.decode()
             )
 
@@ -91,6 +92,27 @@ def test_commands_and_statements_may_be_pasted_together(server, shell):
     shell.type("\x1b[200~\\c home\nSELECT v FROM phone;\n\\q\x1b[201~\r")
     shell.wait("4711")
     assert shell.process.wait(TIMEOUT_S) == 0
+
+
+def test_shell_asks_before_it_removes_rows(server, shell):
+    server.request("/write", "t,device_id=a v=1 1\nt,device_id=a v=2 2\nt,device_id=b v=3 1")
+
+    def answer(statements, effect, keys, outcome):
+        start = len(shell.output)
+        shell.type(statements + "\r")
+        shell.wait(f"{effect}. This cannot be undone.", start)
+        shell.wait("Continue? [y/N]", start)
+        start = len(shell.output)
+        shell.type(keys)
+        shell.wait(outcome, start)
+        shell.wait("alluvium> ", start)
+        return [row["v"] for row in server.sql("SELECT v FROM t ORDER BY v")]
+
+    # Declining also skips the rest of the line.
+    for keys in ("\r", "no\r", "\x03"):
+        remaining = answer("DELETE FROM t; DROP TABLE t;", "removes 3 rows", keys, "cancelled")
+        assert remaining == [1, 2, 3]
+    assert answer("delete from t where v = 2;", "removes 1 row", "y\r", "count") == [1, 3]
 
 
 def test_lines_typed_while_a_query_runs_are_run_after_it(server, tmp_path):

@@ -4,6 +4,7 @@ The files are searched by this module and decoded by pyarrow, not by the server.
 checks that the search finds the id.
 """
 
+import gzip
 import json
 import os
 import pathlib
@@ -17,6 +18,7 @@ import pytest
 
 from harness import wait_until
 from harness.dev_cluster import DevCluster
+from harness.mqtt_clients import Publisher
 from harness.server import Server
 
 # These sort first and last, so they become the key bounds of files in manifests and edits.
@@ -63,8 +65,8 @@ def rows_per_device(sql, table):
     return {row["device_id"]: row["n"] for row in rows}
 
 
-def write(server, body):
-    status, _, response = server.request("/write", body, db="default")
+def write(server, body, db="default"):
+    status, _, response = server.request("/write", body, db=db)
     assert status == 204, response
 
 
@@ -133,6 +135,174 @@ def test_erased_devices_leave_every_file_and_system_table(start_server):
     assert rows_per_device(server.sql, "m") == {**dict.fromkeys(KEPT, 32), KEPT[0]: 1}
 
 
+def devices_in(server, table, db="default", tag="device_id"):
+    return {row[tag] for row in server.sql(f"SELECT DISTINCT {tag} FROM {table}", db)}
+
+
+def create_daily_view(server, name, table, db="default", tag="device_id"):
+    query = f"SELECT time_bucket('1d', time) AS time, {tag}, sum(v) AS v FROM {table} GROUP BY 1, 2"
+    server.sql(f"CREATE MATERIALIZED VIEW {name} AS {query}", db)
+
+
+def test_erasure_covers_retention_policies_and_rejected_messages(start_server):
+    server = start_server("--shards", 3, "--mqtt-listen", "127.0.0.1:0")
+    for db in ["default", "a", "a/week"]:
+        write(server, lines("m", range(2)) if db != "default" else "m v=1", db)
+    assert server.request("/write", f"m,device_id={ERASED[0]} v=", db="a", rp="week")[0] == 400
+    topics = [f"home/{ERASED[0]}/state", f"alluvium/a/m/{ERASED[1]}", f"alluvium/{ERASED[1]}"]
+    with Publisher(server.mqtt_port) as publisher:
+        publisher.publish([(topic, "{") for topic in [*topics, f"home/{KEPT[0]}/state"]])
+    assert len(server.sql("SELECT * FROM system.rejected_lines")) == 5
+
+    server.sql(ERASE + " WAIT", "a")
+
+    assert find_traces(server.data_dir) == []
+    assert devices_in(server, "m", "a") == devices_in(server, "m", "a/week") == set(KEPT)
+    [rejected] = server.sql("SELECT request_id FROM system.rejected_lines")
+    assert KEPT[0] in rejected["request_id"]
+
+    # Neither a similar name nor the database of a policy is covered.
+    write(server, lines("m", range(2)), "ab")
+    server.sql(f"ERASE DEVICE '{KEPT[0]}'", "a/week")
+    server.sql(ERASE, "a")
+    assert devices_in(server, "m", "a") == set(KEPT)
+    assert devices_in(server, "m", "ab") == set(ERASED + KEPT)
+
+
+def test_erasure_finds_the_device_in_a_policy_with_another_routing_tag(start_server):
+    server = start_server("--shards", 3)
+    server.sql("CREATE DATABASE a WITH (routing_tag = 'serial')")
+    server.sql("CREATE DATABASE \"a/week\" WITH (routing_tag = 'device_id')")
+    write(server, lines("m", range(2)).replace("device_id", "site=x,serial"), "a/week")
+    write(server, lines("own", range(2)), "a/week")
+    create_daily_view(server, "daily", "m", "a/week", "serial")
+
+    server.sql(ERASE + " WAIT", "a")
+
+    assert find_traces(server.data_dir) == []
+    assert devices_in(server, "own", "a/week") == set(KEPT)
+    for table in ["m", "daily"]:
+        assert devices_in(server, table, "a/week", "serial") == set(KEPT)
+
+
+def test_erasure_reaches_dropped_tables_and_views_and_hidden_rows(start_server):
+    server = start_server("--shards", 2)
+    for table in ["m", "dropped", "expired"]:
+        write(server, lines(table, range(2)))
+    create_daily_view(server, "frozen", "expired")
+    create_daily_view(server, "dropped_view", "expired")
+    server.sql("ALTER TABLE m SET retention = '1d'")
+    server.sql("ALTER TABLE expired SET retention = '1d' PURGE")
+    server.sql("COMPACT")
+    write(server, lines("dropped", range(2, 4)))
+    server.sql("DROP TABLE dropped")
+    server.sql("DROP MATERIALIZED VIEW dropped_view")
+
+    server.sql(ERASE + " WAIT")
+
+    assert find_traces(server.data_dir) == []
+    server.sql("UNDROP TABLE dropped")
+    server.sql("UNDROP MATERIALIZED VIEW dropped_view")
+    server.sql("ALTER TABLE m SET retention = none")
+    assert rows_per_device(server.sql, "m") == dict.fromkeys(KEPT, 2)
+    assert rows_per_device(server.sql, "dropped") == dict.fromkeys(KEPT, 4)
+    assert devices_in(server, "frozen") == devices_in(server, "dropped_view") == set(KEPT)
+
+
+@pytest.mark.parametrize("is_name_taken", [False, True])
+def test_erasure_reaches_dropped_databases(start_server, is_name_taken):
+    server = start_server("--shards", 2)
+    for db in ["a", "a/week"]:
+        write(server, lines("m", range(2)), db)
+        server.sql("FLUSH", db)
+        write(server, lines("m", range(2, 4)), db)
+    server.sql('DROP DATABASE "a/week"')
+    server.sql("DROP DATABASE a")
+    dropped = server.sql("SELECT id FROM system.dropped")
+    if is_name_taken:
+        write(server, lines("m", range(2)), "a")
+
+    server.sql(ERASE + " WAIT", "a")
+
+    assert find_traces(server.data_dir) == []
+    assert len(dropped) == 2
+    for row in dropped:
+        name = f"back{row['id']}"
+        server.sql(f"UNDROP {row['id']} AS {name}")
+        assert rows_per_device(server.sql, f"{name}.m") == dict.fromkeys(KEPT, 4)
+
+
+def test_erasure_follows_a_database_that_shares_its_old_directory(start_server):
+    server = start_server("--shards", 2)
+    write(server, lines("m", range(2)), "a")
+    server.sql("FLUSH", "a")
+    server.sql("DROP DATABASE a")
+    write(server, f"m,device_id={KEPT[0]} v=1", "a")
+    server.sql("FLUSH", "a")
+    server.sql("UNDROP DATABASE a AS b")
+    write(server, lines("m", range(2, 4)), "b")
+    server.sql("FLUSH", "b")
+
+    server.sql(f"ERASE DEVICE '{KEPT[1]}' WAIT", "a")
+    server.sql(f"{ERASE}, '{KEPT[0]}' WAIT", "b")
+
+    assert find_traces(server.data_dir) == []
+    assert rows_per_device(server.sql, "a.m") == {KEPT[0]: 1}
+    assert rows_per_device(server.sql, "b.m") == dict.fromkeys(KEPT[1:], 4)
+
+
+@pytest.mark.parametrize("older_shards", [0, 1, 2])
+def test_restore_completes_a_pending_erasure_and_keeps_later_rows(
+    start_server, tmp_path, older_shards
+):
+    server = start_server("--shards", 2)
+    target = tmp_path / "backups"
+    later = "later-device"
+
+    def back_up():
+        result = server.run("backup", "--url", server.url, "--to", target.as_uri())
+        assert result.returncode == 0, result.stderr
+        return target / "backups" / f"{result.stdout.strip()}.json.gz"
+
+    def read_index(path):
+        return json.loads(gzip.decompress(path.read_bytes()))
+
+    write(server, lines("m", range(2)) + f"\nm,device_id={later} v=0 {START_NS}")
+    create_daily_view(server, "daily", "m")
+    before = back_up()
+    # An erasure waits for the temporary files of queries.
+    (server.data_dir / "spill").mkdir(exist_ok=True)
+    (server.data_dir / "spill" / "in-use").touch()
+    server.sql(f"{ERASE}, '{later}'")
+    write(server, "\n".join(f"m,device_id={later} v=1 {START_NS + n}" for n in (1, 2, 3)))
+    during = back_up()
+    assert server.sql("SELECT state FROM system.erasures") == [{"state": "pending"}]
+
+    # Some shards take their snapshots before the delete reaches them.
+    index = read_index(during)
+    index["shards"][:older_shards] = read_index(before)["shards"][:older_shards]
+    during.write_bytes(gzip.compress(json.dumps(index).encode()))
+    before.unlink()
+    result = server.run("restore", "--from", target.as_uri(), "--data-dir", tmp_path / "restored")
+    assert result.returncode == 0, result.stderr
+
+    restored = Server(tmp_path / "restored")
+    try:
+        write(restored, f"m,device_id={later} v=1 {START_NS + 4}")
+        counts = rows_per_device(restored.sql, "m")
+        expected = {**dict.fromkeys(KEPT, 2), later: counts[later]}
+        assert counts == expected
+        assert counts[later] in [{4}, {1, 4}, {1}][older_shards]
+
+        pending = "SELECT id FROM system.erasures WHERE state = 'pending'"
+        wait_until("the erasure is complete", lambda: not restored.sql(pending))
+        assert find_traces(restored.data_dir) == []
+        assert rows_per_device(restored.sql, "m") == expected
+        assert devices_in(restored, "daily") == expected.keys()
+    finally:
+        restored.kill()
+
+
 @pytest.mark.slow
 def test_erasure_resumes_after_kills_at_random_times(start_server):
     seed = random.randrange(2**32)
@@ -164,7 +334,7 @@ def test_erasure_stays_pending_on_a_leader_without_the_object_store(start_server
     server.sql("ALTER DATABASE default SET tier_after = '1d'")
     server.sql("COMPACT")
     assert find_traces(store)
-    server.sql("DROP TABLE m")
+    server.sql("DROP TABLE m PURGE")
     server.kill()
 
     server = start_server("--shards", 1)

@@ -80,6 +80,11 @@ def node(tmp_path_factory):
     node.server.kill()
 
 
+def delete(db, target):
+    [result] = db.sql(f"DELETE FROM {target}")
+    return result["count"]
+
+
 def rows(db, sql):
     return sorted(json.dumps(row) for row in db.sql(sql))
 
@@ -219,7 +224,7 @@ def test_hourly_averages_outlive_the_raw_data(node):
     points = [("r1", 19, old + 9), ("r1", 5, old + HOUR), ("r2", 7, old), ("r3", 8, old)]
     points.append(("r1", 21, recent))
     node.write("\n".join(f"room,device_id={d} c={c} {t}" for d, c, t in points))
-    node.sql("ALTER TABLE room SET retention = '30d'")
+    node.sql("ALTER TABLE room SET retention = '30d' PURGE")
 
     history = "SELECT device_id, c FROM room_hourly ORDER BY 1, time"
     everything = [("r1", 18.5), ("r1", 5), ("r1", 21), ("r2", 7), ("r3", 8)]
@@ -231,10 +236,9 @@ def test_hourly_averages_outlive_the_raw_data(node):
     # Frozen buckets never serve a query on the table.
     assert values(node, "SELECT count(*), avg(c) FROM room") == [(1, 21)]
 
-    # A delete removes the frozen buckets that are wholly inside its condition, and no others.
     hours = f"time > {instant(old)} AND time < {instant(old + 2 * HOUR)}"
-    node.sql(f"DELETE FROM room WHERE device_id = 'r1' AND {hours}")
-    node.sql("DELETE FROM room WHERE upper(device_id) = 'R2'")
+    assert delete(node, f"room_hourly WHERE device_id = 'r1' AND {hours}") == 1
+    assert delete(node, "room_hourly WHERE upper(device_id) = 'R2'") == 1
     node.sql("ERASE DEVICE 'r3'")
     assert values(node, history) == [("r1", 18.5), ("r1", 21)]
     node.sql("COMPACT")
@@ -321,7 +325,125 @@ def test_delete_by_date_removes_frozen_buckets(node):
     )
     node.sql("ALTER TABLE pump SET retention = '30d'")
     node.sql("COMPACT")
-    node.sql("DELETE FROM pump WHERE time::date < current_date - 40")
+    assert delete(node, "pump_daily WHERE time::date < current_date - 40") == 2
     assert values(node, "SELECT v FROM pump_daily") == [(35,)]
     assert "DROP MATERIALIZED VIEW" in node.error("DROP TABLE pump_daily")
     assert "DELETE FROM" in node.error("TRUNCATE TABLE pump")
+
+
+def create_history(db, table, purge=""):
+    """Creates a table with 30 days of retention, and a daily view with ten frozen days."""
+    today = int(time.time()) // DAY * DAY
+    days = [*range(41, 51), 1, 2]
+    series = ["device_id=a,site=x", "device_id=b,site=x", "device_id=c,site=y"]
+    db.write("\n".join(f"{table},{s} v=1 {today - d * DAY + HOUR}" for s in series for d in days))
+    db.sql(
+        f"CREATE MATERIALIZED VIEW {table}_daily AS SELECT time_bucket('1d', time) AS day, "
+        f"site AS place, sum(v) AS v FROM {table} GROUP BY 1, 2"
+    )
+    db.sql(f"ALTER TABLE {table} SET retention = '30d' {purge}")
+    return today
+
+
+@pytest.mark.parametrize("purge", ["", "PURGE"])
+def test_delete_from_a_table_leaves_frozen_buckets(node, purge):
+    table = f"fan{len(purge)}"
+    today = create_history(node, table, purge)
+    history = f"SELECT * FROM {table}_daily WHERE day < {instant(today - 30 * DAY)}"
+    before = rows(node, history)
+    assert len(before) == 20
+
+    assert delete(node, f"{table} WHERE time < now() - INTERVAL '30 days'") == 0
+    assert delete(node, f"{table} WHERE device_id = 'a'") == 2
+    influxql = f"DROP SERIES FROM {table} WHERE device_id = 'b'"
+    assert b"error" not in node.server.request("/query", "", db="default", q=influxql)[2]
+    everything = {
+        "start": "1970-01-01T00:00:00Z",
+        "stop": "2200-01-01T00:00:00Z",
+        "predicate": f'_measurement="{table}"',
+    }
+    assert node.server.request("/api/v2/delete", json.dumps(everything), bucket="default")[0] == 204
+
+    assert values(node, f"SELECT count(*) FROM {table}") == [(0,)]
+    assert rows(node, f"SELECT * FROM {table}_daily") == before
+    node.disturb(None)
+    assert rows(node, f"SELECT * FROM {table}_daily") == before
+
+
+def check_deletes_from_a_view(db):
+    today = create_history(db, "vent")
+    total = "SELECT sum(v) FROM vent_daily"
+
+    # A bound inside a bucket selects what a query does: the buckets that start before it.
+    assert delete(db, f"vent_daily WHERE day < {instant(today - 49 * DAY + MINUTE)}") == 4
+    assert values(db, total) == [(30,)]
+    either = f"v.day = {instant(today - 45 * DAY)} OR v.day = {instant(today - 44 * DAY + 1)}"
+    assert delete(db, f"vent_daily v WHERE {either}") == 2
+    assert values(db, total) == [(27,)]
+    # The two recent days follow the table.
+    assert delete(db, "vent_daily WHERE place = 'x'") == 7
+    assert values(db, total) == [(13,)]
+    assert delete(db, "vent_daily WHERE place = 'nowhere'") == 0
+    db.disturb(random.Random(1))
+    assert values(db, total) == [(13,)]
+
+    # The table's hidden rows are untouched, and the view follows them once they are back.
+    assert delete(db, "vent_daily") == 7
+    db.sql("ALTER TABLE vent SET retention = none")
+    for _ in range(2):
+        assert values(db, total) == values(db, "SELECT sum(v) FROM vent") == [(36,)]
+        db.sql("COMPACT")
+
+
+def test_delete_from_a_view_removes_frozen_buckets(node):
+    check_deletes_from_a_view(node)
+
+
+@pytest.mark.slow
+@pytest.mark.serial
+def test_delete_from_a_view_removes_frozen_buckets_in_a_cluster(tmp_path):
+    cluster = Cluster(tmp_path / "cluster")
+    try:
+        check_deletes_from_a_view(cluster)
+    finally:
+        cluster.cluster.terminate()
+
+
+def test_delete_from_a_view_is_rejected_unless_it_is_exact(node):
+    create_history(node, "duct")
+    before = rows(node, "SELECT * FROM duct_daily")
+    for condition, reason in {
+        "v > 0": "use only its tags",
+        "date_part('dow', day) = 1": "use only its tags",
+        "device_id = 'a'": "device_id",
+        "day > now() - INTERVAL '7 days'": "delete from that table",
+    }.items():
+        assert reason in node.error(f"DELETE FROM duct_daily WHERE {condition}"), condition
+    assert rows(node, "SELECT * FROM duct_daily") == before
+
+
+def test_delete_from_a_view_never_removes_a_part_of_a_bucket(node):
+    now = int(time.time())
+    node.write("\n".join(f"gas,device_id=a v=1 {now - i * 6 * HOUR}" for i in range(600)))
+    node.sql(
+        "CREATE MATERIALIZED VIEW gas_monthly AS SELECT "
+        "time_bucket('1mo', time, 'Asia/Tokyo') AS time, sum(v) AS v FROM gas GROUP BY 1"
+    )
+    node.sql("ALTER TABLE gas SET retention = '2d'")
+    months = "SELECT * FROM gas_monthly ORDER BY time"
+    first, second, *rest = values(node, months)
+
+    assert delete(node, f"gas_monthly WHERE time = '{second[0]}'") == 1
+    assert values(node, months) == [first, *rest]
+    removed = delete(node, "gas_monthly")
+    assert values(node, months) == [first, *rest][removed:] != []
+
+
+def test_delete_leaves_the_rows_that_a_shortened_retention_hides(node):
+    now = int(time.time())
+    node.write(f"well,device_id=a v=1 {now - 40 * DAY}\nwell,device_id=a v=2 {now}")
+    node.sql("ALTER TABLE well SET retention = '30d'")
+    assert delete(node, "well WHERE device_id = 'a'") == 1
+    node.sql("COMPACT")
+    node.sql("ALTER TABLE well SET retention = none")
+    assert values(node, "SELECT v FROM well") == [(1,)]
