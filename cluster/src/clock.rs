@@ -13,10 +13,10 @@
 //! reading at startup.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use model::Timestamp;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// A source of wall-clock time. The binary provides the real one.
 pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
