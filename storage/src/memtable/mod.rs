@@ -42,7 +42,8 @@ const TABLE_OVERHEAD_BYTES: usize = 1024;
 const SERIES_OVERHEAD_BYTES: usize = 24;
 
 /// An immutable point-in-time view of the rows of all tables.
-pub(crate) type MemtableSnapshot = Arc<HashMap<TableId, Arc<TableRows>>>;
+/// The order of the tables is fixed, so that a simulation flushes them in the same order each time.
+pub(crate) type MemtableSnapshot = Arc<BTreeMap<TableId, Arc<TableRows>>>;
 
 /// The rows of all tables written since the last seal.
 #[derive(Debug, Default)]
