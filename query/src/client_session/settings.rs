@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::Permission;
+
 use super::Session;
 use crate::Result;
 use crate::error::Error;
@@ -89,6 +91,9 @@ impl Session {
     /// Fails if the value is invalid or too long, or if there are too many settings.
     pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<bool> {
         let name = name.to_ascii_lowercase();
+        if let ("search_path", Some(path)) = (name.as_str(), value) {
+            self.check_search_path(path)?;
+        }
         if let Some((_, fixed)) = FIXED.iter().find(|(fixed_name, _)| *fixed_name == name) {
             // `ISO` is a valid way to write `ISO, MDY`, and `UTF-8` to write `UTF8`.
             let simplify = |text: &str| text.to_ascii_lowercase().replace([' ', '-'], "");
@@ -129,6 +134,24 @@ impl Session {
 
         Arc::make_mut(&mut self.options.settings).insert(name, value);
         Ok(true)
+    }
+
+    /// Rejects a path that leads to another database before the session's own. Ignoring it would
+    /// apply the statements that follow, such as a `DELETE`, to tables that were not meant.
+    fn check_search_path(&self, path: &str) -> Result<()> {
+        let catalog = self.engine.catalog();
+        let other = (path.split(','))
+            .map(|schema| schema.trim().trim_matches(['"', '\'']))
+            .take_while(|&schema| schema != "public" && schema != self.database)
+            .filter(|&schema| self.options.access.allows(Permission::Read, Some(schema)))
+            .find(|&schema| catalog.databases.contains_key(schema));
+
+        match other {
+            Some(database) => Err(Error::sql(format!(
+                "search_path cannot select the database '{database}': connect to it instead"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Makes the current settings the ones that `RESET` restores.

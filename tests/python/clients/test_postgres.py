@@ -253,6 +253,15 @@ def test_settings_are_set_shown_and_reset(node):
         assert show("application_name") == "first"
 
 
+def test_search_path_cannot_select_another_database(node):
+    with node.connect() as connection:
+        for path in ["other", "'other'", '"$user", other, public']:
+            with pytest.raises(psycopg.Error, match="'other': connect to it instead"):
+                connection.execute(f"SET search_path TO {path}")
+        for path in ["''", "home", "public, other", "unknown, public"]:
+            connection.execute(f"SET search_path TO {path}")
+
+
 def test_errors_have_a_sqlstate_and_keep_the_session(node):
     with node.connect() as connection:
         for sql, expected in [
