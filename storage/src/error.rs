@@ -73,7 +73,7 @@ pub enum Error {
     },
     /// An object is missing or corrupt in a store that is reachable. No replica has another copy.
     #[error(
-        "lost object {object}: {reason}; put it back from a backup, or accept the loss by deleting \
+        "lost object {object}: {reason}; restore it from a backup, or accept the loss by deleting \
          the rows of its table WHERE {condition} ('alluvium cluster status' prints the DELETE \
          statement)"
     )]

@@ -16,7 +16,7 @@ use storage::manifest::{FileMeta, object_key};
 use storage::{LostFile, Shard};
 use tokio::time::Instant;
 
-use super::listing::Listing;
+use super::listing::ObjectLister;
 use crate::claimed_store::ClaimedStore;
 use crate::data_dir::blocking::run_blocking;
 use crate::replica_manager::ReplicaManager;
@@ -82,7 +82,7 @@ impl LostObject {
             min_time: Timestamp(file.min_time).to_rfc3339(),
             max_time: Timestamp(file.max_time).to_rfc3339(),
             remedy: format!(
-                "put it back (a backup has it as files/{:016x}-{}.parquet), or accept the loss \
+                "restore the object (a backup has it as files/{:016x}-{}.parquet), or accept the loss \
                  with: {acceptance}",
                 file.checksum, file.bytes
             ),
@@ -94,7 +94,7 @@ impl fmt::Display for LostObject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "lost object {}: {}. It held {} rows of {} from {} to {}; {}",
+            "lost object {}: {}. It has {} rows of {} from {} to {}; {}",
             self.object,
             self.reason,
             self.rows,
@@ -180,11 +180,11 @@ impl Auditor {
         }
 
         store.ensure_exists().await?;
-        let mut listing = Listing::start(&*store.client);
+        let mut lister = ObjectLister::start(&*store.client);
         let mut suspects = Vec::new();
         let mut listed = 0_u32;
         let list_error = |error| store.error("list", error);
-        while let Some(objects) = listing.next_batch().await.map_err(list_error)? {
+        while let Some(objects) = lister.next_batch().await.map_err(list_error)? {
             listed = listed.saturating_add(objects.len() as u32);
             for object in objects {
                 if let Some((key, entry)) = expected.remove_entry(&object.location.to_string())

@@ -12,11 +12,11 @@ pub(super) const BATCH_KEYS: usize = 10_000;
 const BATCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A listing in progress. It has every object that exists from its start to its end.
-pub(super) struct Listing(Chunks<BoxStream<'static, object_store::Result<ObjectMeta>>>);
+pub(super) struct ObjectLister(Chunks<BoxStream<'static, object_store::Result<ObjectMeta>>>);
 
-impl Listing {
-    pub(super) fn start(client: &dyn ObjectStore) -> Listing {
-        Listing(client.list(None).chunks(BATCH_KEYS))
+impl ObjectLister {
+    pub(super) fn start(client: &dyn ObjectStore) -> ObjectLister {
+        ObjectLister(client.list(None).chunks(BATCH_KEYS))
     }
 
     /// Returns the next objects, or `None` at the end.

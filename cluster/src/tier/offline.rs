@@ -13,7 +13,7 @@ use storage::tier::{MISSING, TRUNCATED};
 use storage::tombstone::is_file_deleted;
 
 use super::LostObject;
-use super::listing::Listing;
+use super::listing::ObjectLister;
 use crate::claimed_store::{RETRY_PERIOD, StoreConflict, list_claims};
 use crate::data_dir::identity::Identity;
 use crate::data_dir::state_file::{self, StateFileKind};
@@ -88,8 +88,8 @@ pub async fn check_object_store(
     let conflict = StoreConflict::find(&url, &claims, &state.claims);
 
     let mut sizes = BTreeMap::new();
-    let mut listing = Listing::start(&*client);
-    while let Some(objects) = (listing.next_batch().await).map_err(|e| list_error(&url, e))? {
+    let mut lister = ObjectLister::start(&*client);
+    while let Some(objects) = (lister.next_batch().await).map_err(|e| list_error(&url, e))? {
         sizes.extend(objects.iter().map(|o| (o.location.to_string(), o.size)));
     }
 

@@ -38,7 +38,7 @@ use tokio::time::Instant;
 
 use super::audit::Auditor;
 use super::claim_watcher::ClaimWatcher;
-use super::listing::{BATCH_KEYS, Listing};
+use super::listing::{BATCH_KEYS, ObjectLister};
 use crate::claimed_store::ClaimedStore;
 use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
@@ -187,8 +187,8 @@ impl ObjectSweeper {
             return Ok(());
         }
 
-        let mut listing = Listing::start(&*store.client);
-        while let Some(keys) = next_keys(store, &mut listing).await? {
+        let mut lister = ObjectLister::start(&*store.client);
+        while let Some(keys) = next_keys(store, &mut lister).await? {
             self.sweep(store, keys).await?;
         }
 
@@ -200,8 +200,8 @@ impl ObjectSweeper {
 
     /// Returns whether the store has an object that no shard references.
     pub(super) async fn has_unreferenced_objects(&self, store: &ClaimedStore) -> Result<bool> {
-        let mut listing = Listing::start(&*store.client);
-        while let Some(keys) = next_keys(store, &mut listing).await? {
+        let mut lister = ObjectLister::start(&*store.client);
+        while let Some(keys) = next_keys(store, &mut lister).await? {
             if !self.unreferenced(Keys::from_iter(keys)).await?.is_empty() {
                 return Ok(true);
             }
@@ -376,8 +376,8 @@ impl ObjectSweeper {
     }
 }
 
-async fn next_keys(store: &ClaimedStore, listing: &mut Listing) -> Result<Option<Vec<String>>> {
-    let objects = (listing.next_batch().await).map_err(|e| store.error("list", e))?;
+async fn next_keys(store: &ClaimedStore, lister: &mut ObjectLister) -> Result<Option<Vec<String>>> {
+    let objects = (lister.next_batch().await).map_err(|e| store.error("list", e))?;
     Ok(objects.map(|objects| objects.iter().map(|o| o.location.to_string()).collect()))
 }
 

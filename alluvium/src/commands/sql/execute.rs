@@ -99,15 +99,15 @@ impl fmt::Display for QuerySummary {
 /// The effect of a statement that has not run, because it cannot be undone and the client has
 /// requested a preview.
 #[derive(Debug)]
-pub(super) struct Unconfirmed(String);
+pub(super) struct ConfirmationRequest(String);
 
-impl fmt::Display for Unconfirmed {
+impl fmt::Display for ConfirmationRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Unconfirmed {}
+impl std::error::Error for ConfirmationRequest {}
 
 /// Executes `sql` and prints the result rows to `out`.
 pub(crate) async fn execute_and_print(
@@ -120,7 +120,7 @@ pub(crate) async fn execute_and_print(
     let format = display.format.wire_format();
     let response = client.sql(sql, format.name()).await?;
     if let Some(effect) = response.headers().get("alluvium-irreversible") {
-        return Err(Unconfirmed(effect.to_str()?.to_owned()).into());
+        return Err(ConfirmationRequest(effect.to_str()?.to_owned()).into());
     }
 
     let id = response

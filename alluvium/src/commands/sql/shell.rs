@@ -23,7 +23,7 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::completion::{CatalogNames, SqlCompleter, refresh_names};
-use super::execute::{DisplayOptions, Unconfirmed, execute_and_print, fetch_rows};
+use super::execute::{ConfirmationRequest, DisplayOptions, execute_and_print, fetch_rows};
 use super::type_ahead::TypeAheadGuard;
 use super::{ResultFormat, splitter};
 use crate::exit::ExitError;
@@ -278,7 +278,7 @@ impl Shell<'_> {
         let Err(error) = self.print_query_result(&self.client, sql).await else {
             return Ok(());
         };
-        if !confirm(&error.downcast::<Unconfirmed>()?)? {
+        if !confirm(&error.downcast::<ConfirmationRequest>()?)? {
             return Err(ExitError::Interrupted.into());
         }
 
@@ -341,7 +341,7 @@ impl Shell<'_> {
 }
 
 /// Shows the effect of a statement, and returns whether the user agrees to it.
-fn confirm(effect: &Unconfirmed) -> anyhow::Result<bool> {
+fn confirm(effect: &ConfirmationRequest) -> anyhow::Result<bool> {
     writeln!(std::io::stderr(), "{effect}")?;
     let prompt = ShellPrompt {
         label: "Continue? [y/N]".to_owned(),

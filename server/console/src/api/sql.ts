@@ -14,14 +14,14 @@ export interface Statement {
   params?: Record<string, string>;
   /** Whether the statement may change data. Otherwise it is sent with GET, which allows only reads. */
   mayWrite?: boolean;
-  /** Whether a statement that cannot be undone fails with {@link Unconfirmed} instead of running. */
+  /** Whether a statement that cannot be undone fails with {@link ConfirmationRequest} instead of running. */
   needsConfirmation?: boolean;
   /** Whether to read from any replica, which works without a quorum. */
   isStale?: boolean;
 }
 
 /** A statement has not run because it cannot be undone. The message says what it would remove. */
-export class Unconfirmed extends Error {}
+export class ConfirmationRequest extends Error {}
 
 /** One page of a result. */
 export interface Result {
@@ -66,7 +66,7 @@ export async function runQuery(
   const started = performance.now();
   const response = await send(statement, "csv", signal);
   const effect = response.headers.get("alluvium-irreversible");
-  if (effect) throw new Unconfirmed(effect);
+  if (effect) throw new ConfirmationRequest(effect);
 
   const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();
   const parser = new CsvParser();

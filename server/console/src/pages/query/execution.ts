@@ -5,7 +5,7 @@
 // confirmation.
 
 import { useRef, useState } from "preact/hooks";
-import { runQuery, type Statement, Unconfirmed } from "../../api/sql";
+import { runQuery, type Statement, ConfirmationRequest } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { route, setParams } from "../../state/route";
 import { rangeParams, refreshIntervalMs, selectedRange } from "../../state/time-range";
@@ -16,7 +16,7 @@ export function usesRange(sql: string): boolean {
 }
 
 /** A statement that waits for confirmation. */
-interface Question {
+interface PendingStatement {
   /** The run that it belongs to. */
   id: string;
   /** The statement with the parameter values for which the rows were counted. */
@@ -31,7 +31,7 @@ export function useExecution(db: string, onSchemaChange: () => void) {
   const [runs, setRuns] = useState(0);
   const approvedSql = useRef<string>(null);
   const confirmed = useRef<Statement>(null);
-  const [question, setQuestion] = useState<Question>();
+  const [pending, setPending] = useState<PendingStatement>();
   const id = JSON.stringify([db, sql, usesRange(sql) && range, runs]);
 
   // The first row of each page up to the current one. Pages of wide rows are shorter.
@@ -55,8 +55,8 @@ export function useExecution(db: string, onSchemaChange: () => void) {
 
       const page = await runQuery({ ...sent, mayWrite, needsConfirmation }, signal, offset).catch(
         (error) => {
-          if (error instanceof Unconfirmed)
-            setQuestion({ id, statement: sent, effect: error.message });
+          if (error instanceof ConfirmationRequest)
+            setPending({ id, statement: sent, effect: error.message });
           throw error;
         },
       );
@@ -79,12 +79,12 @@ export function useExecution(db: string, onSchemaChange: () => void) {
       setParams({ db, q: text });
       setRuns(runs + 1);
     },
-    question: question?.id === id ? question : undefined,
+    pending: pending?.id === id ? pending : undefined,
     answer(isConfirmed: boolean) {
-      setQuestion(undefined);
+      setPending(undefined);
       if (!isConfirmed) return;
       approvedSql.current = sql;
-      confirmed.current = question!.statement;
+      confirmed.current = pending!.statement;
       setRuns(runs + 1);
     },
     nextPage: () => setPaging({ id, offsets: [...offsets, offset + result.data!.rows.length] }),

@@ -4,7 +4,7 @@ import { Activity, ListTree, Play, ShieldAlert, Square } from "lucide";
 import { useLayoutEffect, useState } from "preact/hooks";
 import type { Catalog } from "../../api/catalog";
 import { ApiError } from "../../api/http";
-import { Unconfirmed } from "../../api/sql";
+import { ConfirmationRequest } from "../../api/sql";
 import { linkTo } from "../../state/route";
 import { Button, Segmented } from "../../ui/controls";
 import { Empty, ErrorNotice, Loading, Scroller } from "../../ui/layout";
@@ -28,7 +28,7 @@ export function QueryPage({
   onSchemaChange: () => void;
 }) {
   const execution = useExecution(catalog.db, onSchemaChange);
-  const { sql, result, question } = execution;
+  const { sql, result, pending } = execution;
   const [draft, setDraft] = useState(sql);
   const [panel, setPanel] = useState("schema");
   useLayoutEffect(() => setDraft(sql), [sql]);
@@ -117,10 +117,10 @@ export function QueryPage({
           !result.error && <Loading />
         )}
       </section>
-      {question && (
+      {pending && (
         <Confirmation
-          statement={question.statement}
-          effect={question.effect}
+          statement={pending.statement}
+          effect={pending.effect}
           onAnswer={execution.answer}
         />
       )}
@@ -130,7 +130,7 @@ export function QueryPage({
 
 function Failure({ error, hasData }: { error: Error; hasData: boolean }) {
   if (!hasData && error.name === "AbortError") return <Empty icon={Square} title={error.message} />;
-  if (error instanceof Unconfirmed)
+  if (error instanceof ConfirmationRequest)
     return <Empty icon={ShieldAlert} title="The statement has not run" detail={error.message} />;
   if (error instanceof ApiError && error.status === 405) {
     return (
