@@ -151,6 +151,7 @@ def test_ambiguous_sql_deletes_nothing(node):
         ("CAST(device_id AS INT) > 0 AND device_id = 007", "single quotes"),
         ('device_id = "007"', "single quotes"),
         ("'device_id' <> '7'", "double quotes"),
+        ("'Device_ID' <> '7'", "double quotes"),
         ("v > 0 AND 'time' > '2026-01-01'", "double quotes"),
         ("time < now() - INTERVAL '6m'", "ambiguous interval"),
         ("time < now() - '6 M'::interval", "ambiguous interval"),
