@@ -337,6 +337,8 @@ impl ClaimedStore {
         let stored = self.list().await?;
         let claims = self.claims();
         let Some(conflict) = StoreConflict::find(&self.url, &stored, &claims) else {
+            // A node without the storage role has no watcher that would end its report.
+            self.report(None);
             return Ok(stored);
         };
 
