@@ -21,6 +21,7 @@ pub mod error;
 pub mod json;
 pub mod line_protocol;
 pub mod metrics;
+mod partial_bodies;
 pub mod rejected_lines;
 mod time_text;
 pub mod timestamps;
