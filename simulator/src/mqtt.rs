@@ -1,4 +1,5 @@
-//! Publishes batches of lines to a node's MQTT port, each as one QoS 1 message.
+//! Publishes batches of lines to a node's MQTT port, each as one QoS 1 message, or as several if it
+//! exceeds the node's packet size limit.
 //!
 //! It uses MQTT 5, because version 3.1.1 also acknowledges the messages that it rejects.
 
@@ -18,6 +19,8 @@ use crate::sender::SendOptions;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The user property of CONNACK in which a node names its HTTP port.
 const HTTP_PORT_PROPERTY: &str = "http_port";
+/// Room in a packet for everything but the payload.
+const PACKET_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// The definitive refusal of a message.
 pub(crate) struct Rejection {
@@ -29,7 +32,13 @@ pub(crate) struct Rejection {
 /// A connection to one node, which is opened on demand and has one message in flight.
 pub(crate) struct Publisher {
     url: MqttUrl,
-    connection: Option<(AsyncClient, EventLoop)>,
+    connection: Option<Connection>,
+}
+
+struct Connection {
+    client: AsyncClient,
+    events: EventLoop,
+    max_payload_bytes: usize,
 }
 
 impl Publisher {
@@ -45,39 +54,92 @@ impl Publisher {
     pub(crate) async fn publish(
         &mut self,
         options: &SendOptions,
-        body: Bytes,
+        mut body: Bytes,
     ) -> Result<Option<Rejection>, RequestFailure> {
-        let (client, mut events) = match self.connection.take() {
+        let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => {
-                let (client, mut events) = create_client(&self.url, options);
-                let error = events.poll().await.err();
-                match error {
-                    None => (client, events),
-                    Some(ConnectionError::ConnectionRefused(
-                        ConnectReturnCode::BadUserNamePassword,
-                    )) => {
-                        return Ok(Some(Rejection {
-                            reason: "the access token is missing or invalid".to_owned(),
-                            is_partial: false,
-                        }));
-                    }
-                    Some(error) => return Err(connect_failure(&error)),
-                }
-            }
+            None => match Connection::open(&self.url, options).await {
+                Ok(connection) => connection,
+                Err(error) => return login_rejection(&error).map(Some),
+            },
         };
 
+        let is_split = body.len() > connection.max_payload_bytes;
+        let mut first_rejection = None;
+        while !body.is_empty() {
+            let payload = body.split_to(payload_len(&body, connection.max_payload_bytes));
+            let rejection = connection.publish(options, payload).await?;
+            first_rejection = first_rejection.or(rejection);
+        }
+        self.connection = Some(connection);
+
+        Ok(first_rejection.map(|rejection| Rejection {
+            is_partial: rejection.is_partial || is_split,
+            ..rejection
+        }))
+    }
+}
+
+/// Returns the length of the next message of `body`: as many lines as fit into `max_bytes`.
+fn payload_len(body: &[u8], max_bytes: usize) -> usize {
+    if body.len() <= max_bytes {
+        return body.len();
+    }
+    let last_newline = body[..max_bytes].iter().rposition(|&byte| byte == b'\n');
+    last_newline.map_or(body.len(), |position| position + 1)
+}
+
+/// Returns the rejection if the node refused the token, and otherwise a failure that is retried.
+fn login_rejection(error: &ConnectionError) -> Result<Rejection, RequestFailure> {
+    let reason = match error {
+        ConnectionError::ConnectionRefused(ConnectReturnCode::BadUserNamePassword) => {
+            "the access token is missing or invalid"
+        }
+        ConnectionError::ConnectionRefused(ConnectReturnCode::NotAuthorized) => {
+            "the access token may not write"
+        }
+        _ => return Err(connect_failure(error)),
+    };
+    Ok(Rejection {
+        reason: reason.to_owned(),
+        is_partial: false,
+    })
+}
+
+impl Connection {
+    async fn open(url: &MqttUrl, options: &SendOptions) -> Result<Connection, ConnectionError> {
+        let (client, mut events) = create_client(url, options);
+        let properties = match events.poll().await? {
+            Event::Incoming(Packet::ConnAck(ack)) => ack.properties,
+            _ => None,
+        };
+        let max_packet_bytes = properties
+            .and_then(|properties| properties.max_packet_size)
+            .map_or(usize::MAX, |bytes| bytes as usize);
+        Ok(Connection {
+            client,
+            events,
+            max_payload_bytes: max_packet_bytes.saturating_sub(PACKET_OVERHEAD_BYTES),
+        })
+    }
+
+    /// Publishes one message and waits for its acknowledgement.
+    async fn publish(
+        &mut self,
+        options: &SendOptions,
+        payload: Bytes,
+    ) -> Result<Option<Rejection>, RequestFailure> {
         let to_failure = |reason: String| RequestFailure {
             reason,
             stage: FailureStage::Response,
         };
         let topic = format!("alluvium/{}", options.database);
-        client
-            .try_publish(topic, QoS::AtLeastOnce, false, body)
+        self.client
+            .try_publish(topic, QoS::AtLeastOnce, false, payload)
             .map_err(|error| to_failure(error.to_string()))?;
 
         let ack = loop {
-            let event = tokio::time::timeout(RESPONSE_TIMEOUT, events.poll())
+            let event = tokio::time::timeout(RESPONSE_TIMEOUT, self.events.poll())
                 .await
                 .map_err(|_| to_failure(format!("no response within {RESPONSE_TIMEOUT:?}")))?
                 .map_err(|error| to_failure(root_cause(&error)))?;
@@ -85,7 +147,6 @@ impl Publisher {
                 break ack;
             }
         };
-        self.connection = Some((client, events));
 
         if ack.reason == PubAckReason::Success {
             return Ok(None);

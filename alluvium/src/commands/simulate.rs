@@ -89,7 +89,7 @@ pub(crate) struct SimulateArgs {
     offline: f64,
 
     /// Server URLs, used round-robin. With mqtt:// or mqtts:// URLs, each batch is one QoS 1
-    /// message, and any HTTP URLs in the list are used only by --verify
+    /// message (several if it is too large), and any HTTP URLs in the list are used only by --verify
     #[arg(
         long,
         env = "ALLUVIUM_URL",
