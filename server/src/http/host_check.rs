@@ -1,12 +1,14 @@
 //! Protection against DNS rebinding and cross-site requests while authentication is disabled.
 //!
 //! Any web page can make a local browser send requests to this node, for example through a hostname
-//! that resolves to 127.0.0.1. Such requests have a non-loopback `Host` or `Origin`. Images
-//! and links have no `Origin`, but the browser marks them as cross-site in `Sec-Fetch-Site`.
+//! that resolves to 127.0.0.1. Such requests have a non-loopback `Host`, or an `Origin` that differs
+//! from it. A page on another local port is a different origin too. Images and links have no
+//! `Origin`, but the browser marks them in `Sec-Fetch-Site`.
 
 use std::net::IpAddr;
 
-use http::{HeaderMap, HeaderName, Request, header};
+use http::uri::Authority;
+use http::{HeaderName, Request, header};
 use thiserror::Error;
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -15,8 +17,8 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 #[derive(Debug, Error)]
 #[error(
     "{header} '{value}' is not allowed: without access tokens, this node rejects unknown \
-     hostnames and cross-site requests; use http://127.0.0.1:PORT or http://localhost:PORT, or \
-     allow another hostname with --advertise HOST:PORT"
+     hostnames and requests from other web pages; use http://127.0.0.1:PORT or \
+     http://localhost:PORT, allow another hostname with --advertise HOST:PORT, or create a token"
 )]
 pub(super) struct ForeignOriginError {
     header: &'static str,
@@ -41,58 +43,30 @@ impl HostAllowlist {
         }
     }
 
-    /// Checks the request's `Origin`, `Sec-Fetch-Site` and host against the allowlist.
+    /// Checks that the request's host is in the allowlist, and that no other origin has caused it.
     pub(super) fn check<B>(&self, request: &Request<B>) -> Result<(), ForeignOriginError> {
         let headers = request.headers();
-        if let Some(origin) = headers.get(header::ORIGIN) {
-            let origin = origin.to_str().unwrap_or("?");
-            // `Origin: null` (a local file or a sandboxed page) is rejected too.
-            if !origin
-                .split_once("://")
-                .is_some_and(|(_, host)| self.is_allowed(host))
-            {
-                return Err(ForeignOriginError {
-                    header: "Origin",
-                    value: origin.to_owned(),
-                });
-            }
-        } else {
-            self.check_fetch_site(headers)?;
-        }
+        let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
+        let reject = |header, value: &str| {
+            let value = value.to_owned();
+            Err(ForeignOriginError { header, value })
+        };
 
         // HTTP/2 carries the host in the URI. An absolute URI in HTTP/1.1 overrides the header (RFC
         // 9112, section 3.2.2). HTTP/1.0 may omit the host, but browsers do not use HTTP/1.0.
-        let host = || {
-            headers
-                .get(header::HOST)
-                .map(|host| host.to_str().unwrap_or("?"))
-        };
-        match request.uri().authority().map(|a| a.as_str()).or_else(host) {
-            Some(host) if !self.is_allowed(host) => Err(ForeignOriginError {
-                header: "Host",
-                value: host.to_owned(),
-            }),
-            _ => Ok(()),
+        let authority = request.uri().authority().map(Authority::as_str);
+        let host = authority.or_else(|| text(header::HOST));
+        if let Some(host) = host.filter(|host| !self.is_allowed(host)) {
+            return reject("Host", host);
         }
-    }
 
-    /// Checks a request without an `Origin`. Rejects resources embedded in or linked from a
-    /// foreign page.
-    fn check_fetch_site(&self, headers: &HeaderMap) -> Result<(), ForeignOriginError> {
-        let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-        let site = text(SEC_FETCH_SITE);
-        let referer = text(header::REFERER);
-        let referer_host =
-            referer.and_then(|referer| referer.split_once("://")?.1.split(['/', '?', '#']).next());
-        match site {
-            // Browsers always send `Sec-Fetch-Site` to loopback hosts. A request through a
-            // plain-HTTP proxy has only a `Referer`, and is allowed.
-            None | Some("same-origin" | "none") => Ok(()),
-            _ if referer_host.is_some_and(|host| self.is_allowed(host)) => Ok(()),
-            Some(site) => Err(ForeignOriginError {
-                header: "Sec-Fetch-Site",
-                value: site.to_owned(),
-            }),
+        // Browsers always send `Sec-Fetch-Site` to loopback hosts. A request through a plain-HTTP
+        // proxy has neither header, and is allowed.
+        match (text(header::ORIGIN), text(SEC_FETCH_SITE)) {
+            (Some(origin), _) if host.is_some_and(|host| is_origin_of(origin, host)) => Ok(()),
+            (Some(origin), _) => reject("Origin", origin),
+            (None, None | Some("same-origin" | "none")) => Ok(()),
+            (None, Some(site)) => reject("Sec-Fetch-Site", site),
         }
     }
 
@@ -112,6 +86,18 @@ impl HostAllowlist {
             .iter()
             .any(|name| name.eq_ignore_ascii_case(host))
     }
+}
+
+/// Returns whether `origin` has the name and the port of `host`. The origin `null`, of a local file
+/// or a sandboxed page, matches no host.
+fn is_origin_of(origin: &str, host: &str) -> bool {
+    let (authority, default_port) = match origin.split_once("://") {
+        Some(("http", authority)) => (authority, ":80"),
+        Some(("https", authority)) => (authority, ":443"),
+        _ => return false,
+    };
+    let authority = authority.strip_suffix(default_port).unwrap_or(authority);
+    authority.eq_ignore_ascii_case(host.strip_suffix(default_port).unwrap_or(host))
 }
 
 /// Strips the port and brackets from `host`, `host:port`, `[v6]` or `[v6]:port`.
@@ -156,10 +142,13 @@ mod tests {
             assert_eq!(check_headers(&[("host", host)]), Ok(()), "{host}");
         }
         assert_eq!(check_headers(&[]), Ok(()));
-        assert_eq!(
-            check_headers(&[("host", "localhost"), ("origin", "http://localhost:3000")]),
-            Ok(())
-        );
+        for (host, origin) in [
+            ("localhost:2558", "http://LOCALHOST:2558"),
+            ("[::1]:2558", "https://[::1]:2558"),
+            ("localhost:80", "http://localhost"),
+        ] {
+            assert_eq!(check_headers(&[("host", host), ("origin", origin)]), Ok(()));
+        }
     }
 
     #[test]
@@ -181,6 +170,9 @@ mod tests {
         }
         for origin in [
             "http://evil.example",
+            "http://localhost:3000",
+            "http://localhost:443",
+            "http://127.0.0.1",
             "null",
             "",
             "https://localhost.evil.example:1",
@@ -221,11 +213,11 @@ mod tests {
                     (site, "cross-site"),
                     (referer, "http://localhost:3000/page"),
                 ],
-                None,
+                Some("Sec-Fetch-Site"),
             ),
             (
                 &[(site, "cross-site"), ("origin", "http://localhost:3000")],
-                None,
+                Some("Origin"),
             ),
             (&[(referer, "http://127.0.0.1:2558")], None),
         ] {
