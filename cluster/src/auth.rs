@@ -22,7 +22,7 @@ pub const MAX_TOKENS: usize = 1_000;
 pub const MAX_TOKEN_NAME_BYTES: usize = 255;
 
 /// The SHA-256 hash of a token's secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TokenHash(#[serde(with = "hexadecimal")] [u8; 32]);
 
 impl TokenHash {

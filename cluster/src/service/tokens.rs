@@ -72,6 +72,11 @@ impl TokenService {
         self.metadata.state().tokens.values().cloned().collect()
     }
 
+    /// Returns a receiver that is notified whenever this node's copy of the tokens may have changed.
+    pub fn subscribe(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.metadata.subscribe()
+    }
+
     /// Returns whether any token exists, in which case requests must present one.
     pub fn has_tokens(&self) -> bool {
         !self.metadata.state().tokens.is_empty()

@@ -7,10 +7,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use cluster::{Access, Cluster, Token, TokenHash, auth};
 
+use super::revocation::{self, Subscribers};
 use super::tokens::LocalToken;
 
 /// The reason why a client is not authenticated.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum AuthError {
     /// The request has no token.
     #[error(
@@ -25,7 +26,7 @@ pub(crate) enum AuthError {
 
 /// Credential with which a request was authenticated. A body can take minutes to arrive, and the
 /// token may be revoked meanwhile, so the credential can be verified again.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Credential {
     /// Authentication was disabled because no tokens existed.
     Anonymous,
@@ -48,19 +49,30 @@ pub(crate) struct TokenVerifier {
     local_tokens: Vec<LocalToken>,
     /// Whether the listener is bound to loopback, which is required for running without tokens.
     is_loopback: bool,
+    pub(super) subscribers: Subscribers,
 }
 
 impl TokenVerifier {
+    /// Creates a verifier, and spawns the task that reports revocations while it exists.
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         local_tokens: Vec<LocalToken>,
         is_loopback: bool,
-    ) -> TokenVerifier {
-        TokenVerifier {
+    ) -> Arc<TokenVerifier> {
+        let changes = cluster.token_service().subscribe();
+        let verifier = Arc::new(TokenVerifier {
             cluster,
             local_tokens,
             is_loopback,
-        }
+            subscribers: Subscribers::default(),
+        });
+        tokio::spawn(revocation::run_sweeps(Arc::downgrade(&verifier), changes));
+        verifier
+    }
+
+    /// Returns the cluster's tokens.
+    pub(super) fn cluster_tokens(&self) -> Vec<Arc<Token>> {
+        self.cluster.token_service().tokens()
     }
 
     /// Returns whether clients need no token.

@@ -15,8 +15,10 @@ use cluster::{Access, AuthorizationError, Cluster, Permission, TokenHash};
 use http::{HeaderMap, Request, Version, header};
 use thiserror::Error;
 
+use super::api_error::truncate_for_message;
 use super::host_check::{ForeignOriginError, HostAllowlist};
-use super::routes::{AuthRequirement, ROUTES};
+use super::revocation::ConnectionLogin;
+use super::routes::{self, AuthRequirement, ROUTES};
 use crate::auth::tokens::LocalToken;
 use crate::auth::verifier::{AuthError, Credential, TokenVerifier, parse_authorization};
 
@@ -38,7 +40,7 @@ pub(super) enum RequestRejection {
     /// The token is valid but does not have the required permission.
     #[error(transparent)]
     Forbidden(#[from] AuthorizationError),
-    /// The request is not a probe and arrived on an overflow connection.
+    /// The request would authenticate its connection, but the port is full.
     #[error("too many connections: the limit is {limit} (setting max_connections); retry later")]
     TooManyConnections {
         /// Connection limit.
@@ -54,7 +56,7 @@ pub(super) enum RequestRejection {
 
 /// Authenticates client requests.
 pub struct Authenticator {
-    tokens: TokenVerifier,
+    pub(super) tokens: Arc<TokenVerifier>,
     hosts: HostAllowlist,
 }
 
@@ -74,7 +76,21 @@ impl Authenticator {
     }
 
     /// Authenticates a request and returns its access rights. `route` is its index in [`ROUTES`].
+    /// Unless the route is public, the request also authenticates its connection.
     pub(super) fn authenticate<B>(
+        &self,
+        request: &Request<B>,
+        route: Option<usize>,
+        login: &ConnectionLogin,
+    ) -> Result<Access, RequestRejection> {
+        let access = self.determine_access(request, route)?;
+        if routes::is_protected(route) {
+            login.record(&self.tokens, &Credential::from_access(&access))?;
+        }
+        Ok(access)
+    }
+
+    fn determine_access<B>(
         &self,
         request: &Request<B>,
         route: Option<usize>,
@@ -94,7 +110,7 @@ impl Authenticator {
 
         let Some((_, requirement)) = route.map(|route| ROUTES[route]) else {
             return Err(RequestRejection::NotFound {
-                path: path.to_owned(),
+                path: truncate_for_message(path),
             });
         };
         if auth_disabled || requirement == AuthRequirement::Public {

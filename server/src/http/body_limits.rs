@@ -204,9 +204,9 @@ impl HttpBody for DrainOnDropBody {
             body, reservation, ..
         } = &mut *self;
         let body = body.as_mut().expect("the body is only taken on drop");
-        let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
-        match reservation.reserve(body.received as u64) {
-            Ok(()) => Poll::Ready(frame),
+        let frame = ready!(reservation.poll_sender(cx, |cx| Pin::new(&mut *body).poll_frame(cx)));
+        match frame.and_then(|frame| reservation.reserve(body.received as u64).map(|()| frame)) {
+            Ok(frame) => Poll::Ready(frame),
             Err(full) => Poll::Ready(Some(Err(full.into()))),
         }
     }

@@ -23,19 +23,22 @@ use super::error::{
 };
 use super::request_body::discard;
 use super::request_id::RequestId;
+use super::revocation::{ConnectionLogin, RevocableBody};
 use super::services::HttpServices;
 use super::{grpc, routes, write};
 use crate::auth::verifier::Credential;
 use crate::net::connection_state::RequestGuard;
 
+/// Maximum length of the method and of the path in a log line or a span.
+const MAX_LOGGED_BYTES: usize = 128;
+
 impl HttpServices {
-    /// Handles one request, including metrics, tracing and cancellation. `exceeded_limit` is the
-    /// connection limit if the request arrived on an overflow connection.
+    /// Handles one request, including metrics, tracing and cancellation.
     pub(super) async fn handle_request(
         &self,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
         body_timeouts: BodyTimeouts,
-        exceeded_limit: Option<u32>,
+        login: &ConnectionLogin,
         guard: RequestGuard,
     ) -> Response<TrackedResponseBody> {
         let uri = request.uri().clone();
@@ -50,6 +53,12 @@ impl HttpServices {
             .metrics
             .track_request(route, guard.clone(), Instant::now());
         let id = self.request_ids.next();
+
+        let auth_result = self.authenticator.authenticate(&request, route, login);
+        if auth_result.is_err() || !routes::is_protected(route) {
+            // A sampled trace is logged and exported, which only authenticated clients may cause.
+            request.headers_mut().remove(trace::TRACEPARENT);
+        }
         let (span, traceparent) = request_span(&request, is_write, id);
         let is_sampled = is_sampled(&request);
 
@@ -57,7 +66,7 @@ impl HttpServices {
         let mut dispatching = pin!(
             trace::with_trace(
                 traceparent,
-                self.dispatch(request, route, body_timeouts, exceeded_limit, guard, id)
+                self.dispatch(request, route, auth_result, body_timeouts, guard, id)
             )
             .instrument(span.clone())
         );
@@ -77,8 +86,9 @@ impl HttpServices {
 
         // If an `Expect` request fails, `100 Continue` may never have been sent. The next bytes
         // could then be either its body or a new request, so close the connection.
-        let should_close =
-            exceeded_limit.is_some() || (expects_continue && !response.status().is_success());
+        let has_failed_expectation = expects_continue && !response.status().is_success();
+        let is_beyond_limit = !login.slot.is_authenticated() && login.slot.slots().is_full();
+        let should_close = has_failed_expectation || is_beyond_limit;
         if should_close && !is_http2 {
             response
                 .headers_mut()
@@ -98,30 +108,29 @@ impl HttpServices {
         response.map(|body| TrackedResponseBody::new(body, tracker))
     }
 
-    /// Authenticates the request and routes it to its handler.
+    /// Rejects the request if its authentication failed, and otherwise routes it to its handler.
     async fn dispatch(
         &self,
         request: Request<Incoming>,
         route: Option<usize>,
+        auth_result: Result<Access, RequestRejection>,
         body_timeouts: BodyTimeouts,
-        exceeded_limit: Option<u32>,
         guard: RequestGuard,
         id: RequestId,
     ) -> Response<Body> {
-        let path = request.uri().path();
-        let is_write = write::is_write(request.method(), path);
-        let auth_result = match exceeded_limit.filter(|_| !routes::is_probe(path)) {
-            Some(limit) => Err(RequestRejection::TooManyConnections { limit }),
-            None => self.authenticator.authenticate(&request, route),
+        let is_write = write::is_write(request.method(), request.uri().path());
+        let is_grpc = grpc::is_grpc(request.headers());
+        let uri = request.uri().clone();
+        let reject = |rejection: RequestRejection| {
+            if is_grpc {
+                grpc::rejection_response(&rejection)
+            } else {
+                rejection_response(&uri, &rejection, id)
+            }
         };
 
         match auth_result {
             Err(rejection) => {
-                let response = if grpc::is_grpc(request.headers()) {
-                    grpc::rejection_response(&rejection)
-                } else {
-                    rejection_response(request.uri(), &rejection, id)
-                };
                 let (parts, body) = request.into_parts();
                 if !body.is_end_stream() {
                     discard(
@@ -130,11 +139,10 @@ impl HttpServices {
                         false,
                     );
                 }
-                response
+                reject(rejection)
             }
             Ok(access) => {
                 let credential = Credential::from_access(&access);
-                let uri = request.uri().clone();
                 let request = request.map(|body| {
                     RateCheckedBody::new(body, body_timeouts, guard)
                         .with_revalidation(&self.authenticator, credential.clone())
@@ -142,29 +150,19 @@ impl HttpServices {
 
                 let response = if is_write {
                     write::write(&self.ingest, request, access, id).await
+                } else if !routes::is_protected(route) || uri.path() == routes::TOKEN_PATH {
+                    // Creating the first token or revoking one's own must not cancel the request.
+                    self.route(request, access, id).await
                 } else {
-                    let (parts, body) = request.into_parts();
-                    let body = Body::new(DrainOnDropBody::new(
-                        body,
-                        &parts.headers,
-                        self.admission.empty_permit(),
-                    ));
-                    let mut request = Request::from_parts(parts, body);
-                    request.extensions_mut().insert::<Access>(access);
-                    request.extensions_mut().insert(id);
-
-                    let mut response = self
-                        .router
-                        .clone()
-                        .oneshot(request)
-                        .await
-                        .unwrap_or_else(|never| match never {});
-                    if response.status() == StatusCode::NO_CONTENT {
-                        // The router adds `Content-Length` to every HEAD response, but a 204 must
-                        // not have it (RFC 9110, section 8.6).
-                        response.headers_mut().remove(header::CONTENT_LENGTH);
-                    }
-                    response
+                    let verifier = &self.authenticator.tokens;
+                    let response = tokio::select! {
+                        biased;
+                        response = self.route(request, access, id) => response,
+                        error = verifier.wait_for_revocation(credential.clone()) => return reject(error.into()),
+                    };
+                    response.map(|body| {
+                        RevocableBody::wrap(body, verifier, credential.clone(), is_grpc)
+                    })
                 };
 
                 // If the credential is revoked mid-body, the handler sees only a failed read.
@@ -174,14 +172,37 @@ impl HttpServices {
                     StatusCode::BAD_REQUEST | StatusCode::SERVICE_UNAVAILABLE
                 );
                 if may_be_revoked
-                    && !routes::is_probe(uri.path())
+                    && routes::is_protected(route)
                     && let Err(rejection) = self.authenticator.revalidate(&credential)
                 {
-                    return rejection_response(&uri, &rejection, id);
+                    return reject(rejection);
                 }
                 response
             }
         }
+    }
+
+    /// Passes a request other than a write to the router.
+    async fn route(
+        &self,
+        request: Request<RateCheckedBody>,
+        access: Access,
+        id: RequestId,
+    ) -> Response<Body> {
+        let (parts, body) = request.into_parts();
+        let body = DrainOnDropBody::new(body, &parts.headers, self.admission.empty_permit());
+        let mut request = Request::from_parts(parts, Body::new(body));
+        request.extensions_mut().insert::<Access>(access);
+        request.extensions_mut().insert(id);
+
+        let routed = self.router.clone().oneshot(request).await;
+        let mut response = routed.unwrap_or_else(|never| match never {});
+        if response.status() == StatusCode::NO_CONTENT {
+            // The router adds `Content-Length` to every HEAD response, but a 204 must not have it
+            // (RFC 9110, section 8.6).
+            response.headers_mut().remove(header::CONTENT_LENGTH);
+        }
+        response
     }
 }
 
@@ -199,8 +220,8 @@ pub(super) fn request_span<B>(
     is_write: bool,
     id: RequestId,
 ) -> (Span, Option<HeaderValue>) {
-    let method = request.method();
-    let path = request.uri().path();
+    let method = truncate_for_log(request.method().as_str());
+    let path = truncate_for_log(request.uri().path());
     let client_traceparent = request
         .headers()
         .get(trace::TRACEPARENT)
@@ -217,6 +238,10 @@ pub(super) fn request_span<B>(
         span.record("trace_id", trace::trace_id(traceparent));
     }
     (span, traceparent.filter(|_| !is_untraced_write))
+}
+
+fn truncate_for_log(text: &str) -> &str {
+    &text[..text.floor_char_boundary(MAX_LOGGED_BYTES)]
 }
 
 /// Returns whether the client's `traceparent` has the sampled flag set.

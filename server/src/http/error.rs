@@ -175,13 +175,10 @@ pub(super) fn write_common_headers(id: RequestId, raw_headers: &mut Vec<u8>) {
 pub(super) fn rewrite_hyper_error(raw_headers: &str, id: RequestId) -> Vec<u8> {
     let (line, rest) = raw_headers.split_once("\r\n").unwrap_or((raw_headers, ""));
     let (code, message) = match line.get(9..12) {
-        Some("414") => (
-            "uri too long",
-            "URI too long: send long statements in the body of a POST request",
-        ),
         Some("431") => (
             "headers too large",
-            "request headers too large: send fewer or shorter headers",
+            "request headers too large: the limit is 100 headers and 64 KiB, including the URL; send \
+             fewer or shorter headers, and long statements in the body of a POST request",
         ),
         _ => (
             "invalid",

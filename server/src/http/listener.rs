@@ -4,8 +4,8 @@
 //! headers are late, if it is idle for too long, or if the client stops reading. A request body
 //! fails if it is too slow. This bounds how many sockets a slow client can hold, and for how long.
 //!
-//! Beyond the connection limit, a few short-lived overflow connections serve probes only, so that a
-//! busy node is not mistaken for a dead one.
+//! A connection counts against the limit from its first authenticated request (see `net::slots`).
+//! Probes are therefore served beyond the limit, so that a busy node is not mistaken for a dead one.
 //!
 //! Plain writes are served by `http::write::fast_path`. The first request of any other kind moves
 //! the connection to hyper permanently.
@@ -14,50 +14,42 @@
 //! shutdown deadline. A truncated response ends with a TCP reset, so that no client mistakes it for
 //! a complete one.
 
-use std::borrow::Cow;
 use std::convert::Infallible;
-use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::Request;
 use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::body_limits::{BodyTimeouts, BoxError, HTTP2_SEND_BUFFER_BYTES};
 use super::dispatch::request_is_http2;
+use super::revocation::ConnectionLogin;
 use super::services::HttpServices;
 use super::socket::TrackedSocket;
 use super::write::fast_path::serve_fast_path;
+use crate::net::accept::{AcceptedConnection, accept_connections, wait_for_shutdown};
 use crate::net::connection_state::{ConnectionAction, ConnectionState, SHUTDOWN_HEADER_GRACE};
 use crate::net::limits::ConnectionLimits;
-use crate::net::overflow_slots::OverflowSlots;
+use crate::net::slots::ConnectionSlots;
 use crate::net::tls_handshake::HandshakeLimiter;
 
-/// Maximum number of overflow connections. They are further limited to a tenth of the connection
-/// limit plus one, because they use file descriptors too.
-const MAX_OVERFLOW_CONNECTIONS: u32 = 100;
-/// Maximum lifetime of an overflow connection.
-const OVERFLOW_CONNECTION_LIFETIME: Duration = Duration::from_secs(2);
 /// Time allowed for sending error responses after the shutdown deadline.
 const FINAL_RESPONSE_GRACE: Duration = Duration::from_secs(1);
 
-/// Delay after a failed `accept`, for example when file descriptors are exhausted.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-
 /// Maximum number of concurrent streams per HTTP/2 connection.
 const HTTP2_MAX_STREAMS: u32 = 128;
-/// Maximum size of HTTP/2 request headers. Matches hyper's limit for HTTP/1.1.
-const HTTP2_MAX_HEADER_BYTES: u32 = 400 << 10;
+/// Maximum size of the headers of a request, including its URL.
+const MAX_HEADER_BYTES: u32 = 64 << 10;
 /// Interval between HTTP/2 keep-alive pings.
 const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -67,126 +59,81 @@ pub async fn serve(
     listener: TcpListener,
     services: HttpServices,
     limits: ConnectionLimits,
-    mut shutdown: watch::Receiver<Option<Instant>>,
+    shutdown: watch::Receiver<Option<Instant>>,
 ) {
     let services = Arc::new(services);
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    // Disable hyper's header timeout, which also runs while a connection is idle. `ConnectionState`
-    // distinguishes the two cases.
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(None)
-        .half_close(true);
-
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(HTTP2_MAX_STREAMS)
-        // A proxy may reset all of its streams while this process is paused.
-        .max_pending_accept_reset_streams(HTTP2_MAX_STREAMS as usize)
-        .max_send_buf_size(HTTP2_SEND_BUFFER_BYTES)
-        .max_header_list_size(HTTP2_MAX_HEADER_BYTES)
-        .keep_alive_interval(HTTP2_PING_INTERVAL);
-    let builder = Arc::new(builder);
-
+    let protocols = Arc::new(Protocols::new());
     let handshakes = Arc::new(HandshakeLimiter::new());
-    let slots = Arc::new(Semaphore::new(limits.connections as usize));
+    let slots = ConnectionSlots::new(limits.connections, services.metrics.evicted_connections());
     // At the connection limit, shorten the idle timeout to free up slots.
     let limits_when_full = ConnectionLimits {
         idle_timeout: limits.idle_timeout.min(limits.header_timeout),
         ..limits.clone()
     };
-    let mut overflow =
-        OverflowSlots::new(MAX_OVERFLOW_CONNECTIONS.min(limits.connections / 10 + 1));
 
-    let deadline = loop {
-        let accepted = tokio::select! {
-            biased;
-            deadline = wait_for_shutdown(&mut shutdown) => break deadline,
-            accepted = async {
-                let (stream, peer) = listener.accept().await?;
-                let (permit, exceeded_limit) = match slots.clone().try_acquire_owned() {
-                    Ok(permit) => (permit, None),
-                    Err(_) => (overflow.acquire().await, Some(limits.connections)),
-                };
-                Ok::<_, io::Error>((permit, exceeded_limit, stream, peer))
-            } => accepted,
+    let serve = |accepted: AcceptedConnection| {
+        let connection = Connection {
+            state: Arc::new(ConnectionState::new(Instant::now())),
+            login: Arc::new(ConnectionLogin::new(accepted.slot)),
+            services: services.clone(),
+            limits: limits.clone(),
+            limits_when_full: limits_when_full.clone(),
+            protocols: protocols.clone(),
+            handshakes: handshakes.clone(),
+            shutdown: accepted.shutdown,
         };
-
-        match accepted {
-            Ok((permit, exceeded_limit, stream, peer)) => {
-                let state = Arc::new(ConnectionState::new(Instant::now()));
-                let connection = Connection {
-                    state: state.clone(),
-                    services: services.clone(),
-                    limits: limits.clone(),
-                    limits_when_full: limits_when_full.clone(),
-                    slots: slots.clone(),
-                    exceeded_limit,
-                    builder: builder.clone(),
-                    handshakes: handshakes.clone(),
-                    shutdown: shutdown.clone(),
-                };
-
-                let task = tokio::spawn(async move {
-                    match exceeded_limit {
-                        None => connection.serve(stream, peer).await,
-                        // Box this cold path to keep the future of every other connection small.
-                        Some(_) => drop(
-                            tokio::time::timeout(
-                                OVERFLOW_CONNECTION_LIFETIME,
-                                Box::pin(connection.serve(stream, peer)),
-                            )
-                            .await,
-                        ),
-                    }
-                    drop(permit);
-                });
-                if exceeded_limit.is_some() {
-                    overflow.register(state, task.abort_handle());
-                }
-            }
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept connection");
-                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            }
-        }
+        connection.serve(accepted.stream, accepted.peer)
     };
+    let mut connections = accept_connections("HTTP", listener, slots, shutdown, serve).await;
 
-    drop(listener);
     services.ingest.drain();
-    let mut all_closed = pin!(slots.acquire_many(limits.connections));
-    if tokio::time::timeout_at(deadline, all_closed.as_mut())
-        .await
-        .is_err()
-    {
+    if !connections.wait_until_closed(Duration::ZERO).await {
         tracing::warn!("drain timeout exceeded; failing in-flight requests with 503");
-        // Each connection closes itself. Any that is late is closed by the process exit.
-        let _ = tokio::time::timeout_at(deadline + 2 * FINAL_RESPONSE_GRACE, all_closed).await;
+        connections
+            .wait_until_closed(2 * FINAL_RESPONSE_GRACE)
+            .await;
     }
 }
 
-/// Waits for shutdown to start and returns the drain deadline.
-async fn wait_for_shutdown(shutdown: &mut watch::Receiver<Option<Instant>>) -> Instant {
-    let shutdown_signal = shutdown
-        .wait_for(Option::is_some)
-        .await
-        .map(|deadline| *deadline);
-    // If the sender was dropped, shut down immediately.
-    shutdown_signal.ok().flatten().unwrap_or_else(Instant::now)
+/// hyper's settings for both versions of HTTP. Its builder that detects the version cannot limit
+/// the size of HTTP/1 headers.
+struct Protocols {
+    http1: http1::Builder,
+    http2: http2::Builder<TokioExecutor>,
+}
+
+impl Protocols {
+    fn new() -> Protocols {
+        let mut http1 = http1::Builder::new();
+        // Disable hyper's header timeout, which also runs while a connection is idle.
+        // `ConnectionState` distinguishes the two cases.
+        http1
+            .timer(TokioTimer::new())
+            .header_read_timeout(None)
+            .max_header_size(MAX_HEADER_BYTES as usize)
+            .half_close(true);
+
+        let mut http2 = http2::Builder::new(TokioExecutor::new());
+        http2
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(HTTP2_MAX_STREAMS)
+            // A proxy may reset all of its streams while this process is paused.
+            .max_pending_accept_reset_streams(HTTP2_MAX_STREAMS as usize)
+            .max_send_buf_size(HTTP2_SEND_BUFFER_BYTES)
+            .max_header_list_size(MAX_HEADER_BYTES)
+            .keep_alive_interval(HTTP2_PING_INTERVAL);
+        Protocols { http1, http2 }
+    }
 }
 
 struct Connection {
     state: Arc<ConnectionState>,
+    login: Arc<ConnectionLogin>,
     services: Arc<HttpServices>,
     limits: ConnectionLimits,
-    /// Limits that apply while `slots` is exhausted.
+    /// Limits that apply while the port is full.
     limits_when_full: ConnectionLimits,
-    slots: Arc<Semaphore>,
-    /// The connection limit, if this is an overflow connection.
-    exceeded_limit: Option<u32>,
-    builder: Arc<auto::Builder<TokioExecutor>>,
+    protocols: Arc<Protocols>,
     handshakes: Arc<HandshakeLimiter>,
     shutdown: watch::Receiver<Option<Instant>>,
 }
@@ -228,6 +175,7 @@ impl Connection {
             stream,
             tcp,
             state.clone(),
+            self.login.slot.clone(),
             self.services.clone()
         )));
         let mut check = pin!(tokio::time::sleep_until(state.first_check_at(&self.limits)));
@@ -257,7 +205,7 @@ impl Connection {
                     let now = Instant::now();
                     let action = match deadline {
                         Some(deadline) => state.check_shutdown(now, deadline),
-                        None if self.slots.available_permits() == 0 => state.check_timeouts(now, &self.limits_when_full),
+                        None if self.login.slot.slots().is_full() => state.check_timeouts(now, &self.limits_when_full),
                         None => state.check_timeouts(now, &self.limits),
                     };
                     match action {
@@ -287,23 +235,18 @@ impl Connection {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let mut builder = Cow::Borrowed(&*self.builder);
-        let drain_permit = Mutex::new(None);
-        if self.exceeded_limit.is_none() {
-            let Some(unprocessed) =
-                serve_fast_path(&mut TokioIo::new(&mut socket), &self.services, &self.state)
-                    .await?
-            else {
-                return Ok(());
-            };
-            socket.push_back(unprocessed.bytes);
-            *drain_permit.lock() = unprocessed.drain_permit;
-            if !unprocessed.is_first {
-                // The HTTP/2 preface is valid only at the start of a connection, not after a
-                // request that a proxy has forwarded.
-                builder = Cow::Owned(builder.into_owned().http1_only());
-            }
-        }
+        let Some(unprocessed) = serve_fast_path(
+            &mut TokioIo::new(&mut socket),
+            &self.services,
+            &self.state,
+            &self.login,
+        )
+        .await?
+        else {
+            return Ok(());
+        };
+        socket.push_back(unprocessed.bytes);
+        let drain_permit = Mutex::new(unprocessed.drain_permit);
 
         let service = service_fn(|mut request: Request<Incoming>| {
             if let Some(drain_permit) = drain_permit.lock().take() {
@@ -322,25 +265,41 @@ impl Connection {
                 window,
                 total,
             };
-            let exceeded_limit = self.exceeded_limit;
+            let login = self.login.clone();
             async move {
                 Ok::<_, Infallible>(
                     services
-                        .handle_request(request, body_timeouts, exceeded_limit, guard)
+                        .handle_request(request, body_timeouts, &login, guard)
                         .await,
                 )
             }
         });
 
         // Boxed, because device connections stay on the fast path and never need this large future.
-        let mut served = Box::pin(builder.serve_connection(socket, service));
+        if unprocessed.is_http2 {
+            let served = Box::pin(self.protocols.http2.serve_connection(socket, service));
+            self.run_hyper(served, |served| served.graceful_shutdown())
+                .await
+        } else {
+            let served = Box::pin(self.protocols.http1.serve_connection(socket, service));
+            self.run_hyper(served, |served| served.graceful_shutdown())
+                .await
+        }
+    }
+
+    /// Runs hyper's connection `served`, and calls `shut_down` on it once it should close.
+    async fn run_hyper<C: Future<Output = hyper::Result<()>>>(
+        &self,
+        mut served: Pin<Box<C>>,
+        shut_down: fn(Pin<&mut C>),
+    ) -> Result<(), BoxError> {
         // Poll hyper first, so that the pushed-back request is in flight before graceful shutdown
         // starts.
         tokio::select! {
             biased;
-            result = served.as_mut() => return result,
-            () = self.state.wait_closing() => served.as_mut().graceful_shutdown(),
+            result = served.as_mut() => return Ok(result?),
+            () = self.state.wait_closing() => shut_down(served.as_mut()),
         }
-        served.await
+        Ok(served.await?)
     }
 }

@@ -37,6 +37,7 @@ struct HttpMetricsInner {
     requests: Family<ResponseLabels, Counter>,
     seconds: Family<RouteLabel, Histogram, fn() -> Histogram>,
     connections: Gauge,
+    evicted_connections: Counter,
     /// One entry per route in [`ROUTES`], followed by one for all other paths.
     route_cache: Vec<RouteMetrics>,
 }
@@ -58,6 +59,7 @@ impl Default for HttpMetricsInner {
             requests: Family::default(),
             seconds: Family::new_with_constructor(seconds),
             connections: Gauge::default(),
+            evicted_connections: Counter::default(),
             route_cache: (0..=ROUTES.len())
                 .map(|_| RouteMetrics::default())
                 .collect(),
@@ -105,6 +107,16 @@ impl HttpMetrics {
             "Number of open client connections",
             self.0.connections.clone(),
         );
+        registry.register(
+            "alluvium_http_evicted_connections",
+            "Unauthenticated HTTP connections that were closed to make room for new ones",
+            self.evicted_connections(),
+        );
+    }
+
+    /// Returns the counter of evicted connections.
+    pub(super) fn evicted_connections(&self) -> Counter {
+        self.0.evicted_connections.clone()
     }
 
     /// Counts a connection as open until the returned guard is dropped.

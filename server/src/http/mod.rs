@@ -9,6 +9,7 @@
 //! | `startup_responder` | 503 responses while the node is starting |
 //! | `dispatch`, `router`, [`routes`] | the path of one request; routes and their access rules |
 //! | `auth`, `host_check` | token extraction; protection against DNS rebinding |
+//! | `revocation` | the effect of a revoked token on connections and responses |
 //! | `write` | the three write endpoints |
 //! | [`sql`], `influxql` | query endpoints |
 //! | `grpc` | passes gRPC calls to the Flight service |
@@ -44,6 +45,7 @@ mod probes;
 mod request;
 mod request_body;
 mod request_id;
+mod revocation;
 mod router;
 pub mod routes;
 mod services;

@@ -20,6 +20,9 @@ pub const FLIGHT_PATH_PREFIX: &str = "/arrow.flight.protocol.FlightService/";
 /// Path prefix of a single bucket, which its ID follows.
 pub const BUCKET_PATH_PREFIX: &str = "/api/v2/buckets/";
 
+/// Path of token administration.
+pub(super) const TOKEN_PATH: &str = "/api/v3/configure/token";
+
 /// All routes.
 pub static ROUTES: [(&str, AuthRequirement); 35] = [
     ("/write", AuthRequirement::Token),
@@ -30,7 +33,7 @@ pub static ROUTES: [(&str, AuthRequirement); 35] = [
     ("/api/v3/query_sql", AuthRequirement::Token),
     ("/api/v3/query_influxql", AuthRequirement::Token),
     ("/api/v3/configure/database", AuthRequirement::Token),
-    ("/api/v3/configure/token", AuthRequirement::GlobalAdmin),
+    (TOKEN_PATH, AuthRequirement::GlobalAdmin),
     ("/api/v2/delete", AuthRequirement::Token),
     ("/api/v2/orgs", AuthRequirement::Token),
     ("/api/v2/buckets", AuthRequirement::Token),
@@ -73,8 +76,8 @@ pub fn find(path: &str) -> Option<usize> {
     })
 }
 
-/// Returns whether `path` is a health or metrics probe. Probes are served even beyond the
-/// connection limit.
-pub(super) fn is_probe(path: &str) -> bool {
-    matches!(path, "/ping" | "/health" | "/ready" | "/metrics")
+/// Returns whether `route`, an index in [`ROUTES`], requires a token once tokens exist. The other
+/// routes are served even beyond the connection limit.
+pub(super) fn is_protected(route: Option<usize>) -> bool {
+    route.is_some_and(|route| ROUTES[route].1 != AuthRequirement::Public)
 }

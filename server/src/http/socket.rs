@@ -5,6 +5,7 @@
 //! client data is still unread.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -21,9 +22,13 @@ use tokio::time::Sleep;
 use super::error::rewrite_hyper_error;
 use super::services::HttpServices;
 use crate::net::connection_state::ConnectionState;
+use crate::net::slots::ConnectionSlot;
 
 /// Maximum duration of a lingering close.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of one read on an unauthenticated connection. hyper grows its buffer to 400 KiB if
+/// reads fill it, for example while a rejected body is discarded.
+const UNAUTHENTICATED_READ_BYTES: usize = 8 << 10;
 
 /// A response that is being written in place of another.
 struct Replacement {
@@ -40,6 +45,7 @@ pub(super) struct TrackedSocket<S> {
     /// Accessor for the underlying TCP stream.
     tcp: fn(&S) -> &TcpStream,
     state: Arc<ConnectionState>,
+    slot: Arc<ConnectionSlot>,
     services: Arc<HttpServices>,
     /// Bytes to return before reading from the socket again.
     pushed_back: Bytes,
@@ -75,12 +81,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TrackedSocket<S> {
         stream: S,
         tcp: fn(&S) -> &TcpStream,
         state: Arc<ConnectionState>,
+        slot: Arc<ConnectionSlot>,
         services: Arc<HttpServices>,
     ) -> TrackedSocket<S> {
         TrackedSocket {
             socket: TokioIo::new(stream),
             tcp,
             state,
+            slot,
             services,
             pushed_back: Bytes::new(),
             replacement: None,
@@ -92,6 +100,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TrackedSocket<S> {
     /// Pushes back `bytes`, so that the next reads return them first.
     pub(super) fn push_back(&mut self, bytes: Bytes) {
         self.pushed_back = bytes;
+    }
+
+    /// Reads at most [`UNAUTHENTICATED_READ_BYTES`]. Not inlined, so that other reads do not pay for
+    /// its stack buffer.
+    #[inline(never)]
+    fn poll_small_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut buffer: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut space = [const { MaybeUninit::<u8>::uninit() }; UNAUTHENTICATED_READ_BYTES];
+        let len = buffer.remaining().min(UNAUTHENTICATED_READ_BYTES);
+        let mut chunk = ReadBuf::uninit(&mut space[..len]);
+        ready!(Pin::new(self.socket.inner_mut()).poll_read(cx, &mut chunk))?;
+        buffer.put_slice(chunk.filled());
+        Poll::Ready(Ok(()))
     }
 
     /// Detects a half-close by the client and wakes the task, since hyper does not read while it
@@ -221,7 +245,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Read for TrackedSocket<S> {
         mut buffer: ReadBufCursor<'_>,
     ) -> Poll<io::Result<()>> {
         let read = if self.pushed_back.is_empty() {
-            Pin::new(&mut self.socket).poll_read(cx, buffer)
+            if self.slot.is_authenticated() {
+                Pin::new(&mut self.socket).poll_read(cx, buffer)
+            } else {
+                self.poll_small_read(cx, buffer)
+            }
         } else {
             let mut chunk = std::mem::take(&mut self.pushed_back);
             if chunk.len() > buffer.remaining() {

@@ -165,7 +165,10 @@ impl Codec {
         let size = 2 + last + body_bytes;
 
         let (limit, name) = if self.is_accepted {
-            (self.max_packet_bytes, "setting max_body_bytes")
+            (
+                self.max_packet_bytes,
+                "settings mqtt_max_packet_bytes and max_body_bytes",
+            )
         } else {
             (MAX_CONNECT_BYTES, "fixed")
         };
@@ -305,6 +308,7 @@ fn to_v3(response: Response, is_accepted: bool) -> Option<v3::Packet> {
             Reason::UnsupportedVersion => v3::ConnectAckReason::UnacceptableProtocolVersion,
             Reason::InvalidClientId => v3::ConnectAckReason::IdentifierRejected,
             Reason::BadCredentials => v3::ConnectAckReason::BadUserNameOrPassword,
+            Reason::NotAuthorized => v3::ConnectAckReason::NotAuthorized,
             Reason::ServerBusy => v3::ConnectAckReason::ServiceUnavailable,
             _ => return None,
         }),

@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use cluster::TokenHash;
+use cluster::{Permission, TokenHash};
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit};
 use tokio::time::timeout;
 
 use super::Services;
@@ -18,7 +17,8 @@ use super::codec::{MqttError, Publish, QoS, Reason, Request, Response};
 use super::store::{MessageWriter, Outcome};
 use super::transport::{Socket, Transport};
 use crate::auth::verifier::Credential;
-use crate::net::accept::{Shutdown, wait_for_shutdown};
+use crate::net::accept::{AcceptedConnection, Shutdown, wait_for_shutdown};
+use crate::net::slots::{ConnectionSlot, PortFullError};
 
 /// Time from the connection to the end of the login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,7 +35,6 @@ struct Connection<'a> {
     id: u64,
     client_id: String,
     credential: Credential,
-    _slot: SemaphorePermit<'a>,
 }
 
 impl Drop for Connection<'_> {
@@ -44,39 +43,59 @@ impl Drop for Connection<'_> {
     }
 }
 
-/// Serves one connection until the client disconnects, an error occurs or the node shuts down.
-pub(super) async fn serve_connection(
-    services: Arc<Services>,
-    stream: TcpStream,
-    _socket_slot: OwnedSemaphorePermit,
-    mut shutdown: Shutdown,
-) {
+/// Serves one connection until the client disconnects, an error occurs, its token is revoked or the
+/// node shuts down.
+pub(super) async fn serve_connection(services: Arc<Services>, accepted: AcceptedConnection) {
+    let AcceptedConnection {
+        stream,
+        slot,
+        mut shutdown,
+        ..
+    } = accepted;
+
     // The stages other than reading are boxed to keep the task of an idle connection small.
     let login = tokio::select! {
-        login = Box::pin(timeout(LOGIN_TIMEOUT, log_in(&services, stream))) => login,
+        login = Box::pin(timeout(LOGIN_TIMEOUT, log_in(&services, stream, &slot))) => login,
         _ = wait_for_shutdown(&mut shutdown) => return,
     };
     let Ok(Some(mut connection)) = login else {
         return;
     };
-    let error = connection.serve(&mut shutdown).await.err();
+
+    let credential = connection.credential.clone();
+    let error = tokio::select! {
+        biased;
+        error = services.options.verifier.wait_for_revocation(credential) => {
+            Some(MqttError::new(Reason::NotAuthorized, error.to_string()))
+        }
+        result = connection.serve(&mut shutdown) => result.err(),
+    };
+
+    slot.demote();
     Box::pin(connection.transport.close(error)).await;
 }
 
-async fn log_in(services: &Services, stream: TcpStream) -> Option<Connection<'_>> {
+async fn log_in<'a>(
+    services: &'a Services,
+    stream: TcpStream,
+    slot: &ConnectionSlot,
+) -> Option<Connection<'a>> {
     let options = &services.options;
     let socket = negotiate_tls(services, stream).await.ok()?;
-    let max_packet_bytes = options.ingest.max_body_bytes().min(MAX_PACKET_BYTES);
+    let max_packet_bytes = options
+        .max_packet_bytes
+        .min(options.ingest.max_body_bytes())
+        .min(MAX_PACKET_BYTES);
     let mut transport = Transport::new(socket, max_packet_bytes as usize);
     let id = services.next_connection_id.fetch_add(1, Relaxed);
 
     let accepted = match transport.wait_for_request(&options.ingest).await {
-        Ok(true) => accept_client(services, &mut transport, id),
+        Ok(true) => accept_client(services, &mut transport, slot, id),
         Ok(false) => return None,
         Err(error) => Err(error),
     };
     match accepted {
-        Ok((client_id, credential, slot)) => {
+        Ok((client_id, credential)) => {
             options.metrics.connections.inc();
             Some(Connection {
                 services,
@@ -84,7 +103,6 @@ async fn log_in(services: &Services, stream: TcpStream) -> Option<Connection<'_>
                 id,
                 client_id,
                 credential,
-                _slot: slot,
             })
         }
         Err(error) => {
@@ -115,12 +133,13 @@ async fn negotiate_tls(services: &Services, stream: TcpStream) -> io::Result<Box
     }
 }
 
-/// Handles the buffered CONNECT packet. Returns the client's id, credential and slot.
-fn accept_client<'a>(
-    services: &'a Services,
+/// Handles the buffered CONNECT packet. Returns the client's id and credential.
+fn accept_client(
+    services: &Services,
     transport: &mut Transport,
+    slot: &ConnectionSlot,
     connection_id: u64,
-) -> Result<(String, Credential, SemaphorePermit<'a>), MqttError> {
+) -> Result<(String, Credential), MqttError> {
     let options = &services.options;
     let Some(Request::Connect {
         client_id,
@@ -137,13 +156,17 @@ fn accept_client<'a>(
         }
         None => Credential::Anonymous,
     };
-    if options.verifier.verify(&credential).is_err() {
+    let Ok(access) = options.verifier.verify(&credential) else {
         let message = "authentication failed: use a valid access token as the password";
         return Err(MqttError::new(Reason::BadCredentials, message));
+    };
+    let database = access.only_database().map(|name| &**name);
+    if let Err(error) = access.check(Permission::Write, database) {
+        let message = format!("{error}: use a token with the write permission");
+        return Err(MqttError::new(Reason::NotAuthorized, message));
     }
 
-    let slot = services.client_slots.try_acquire().map_err(|_| {
-        let limit = options.max_connections;
+    slot.promote().map_err(|PortFullError { limit }| {
         let message = format!(
             "too many connections: the limit is {limit} (setting mqtt_max_connections); retry later"
         );
@@ -161,7 +184,7 @@ fn accept_client<'a>(
         assigned_client_id: assigned.clone(),
         http_port: options.http_port,
     })?;
-    Ok((assigned.unwrap_or(client_id), credential, slot))
+    Ok((assigned.unwrap_or(client_id), credential))
 }
 
 impl Connection<'_> {

@@ -30,23 +30,21 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 
 use self::receipts::Receipts;
 use crate::auth::verifier::TokenVerifier;
 use crate::net::accept::{Shutdown, accept_connections};
+use crate::net::slots::ConnectionSlots;
 use crate::net::tls::ReloadableTls;
 use crate::net::tls_handshake::HandshakeLimiter;
 use crate::topic::TopicTemplate;
-
-/// Number of connections that are accepted beyond the limit, in order to be refused with a reason.
-const OVERFLOW_CONNECTIONS: usize = 64;
 
 /// Metrics of the MQTT port.
 #[derive(Clone, Default)]
 pub(crate) struct MqttMetrics {
     connections: Gauge,
     rejected_connections: Counter,
+    evicted_connections: Counter,
     messages: Counter,
     rejected_messages: Counter,
     failed_messages: Counter,
@@ -63,6 +61,11 @@ impl MqttMetrics {
             "alluvium_mqtt_rejected_connections",
             "MQTT connections that failed to log in or exceeded the connection limit",
             self.rejected_connections.clone(),
+        );
+        registry.register(
+            "alluvium_mqtt_evicted_connections",
+            "MQTT connections that were closed before their login to make room for new ones",
+            self.evicted_connections.clone(),
         );
         registry.register(
             "alluvium_mqtt_messages",
@@ -86,7 +89,7 @@ impl MqttMetrics {
 pub(crate) struct MqttOptions {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) ingest: Arc<Ingest>,
-    pub(crate) verifier: TokenVerifier,
+    pub(crate) verifier: Arc<TokenVerifier>,
     /// If set, clients must use TLS.
     pub(crate) tls: Option<Arc<ReloadableTls>>,
     pub(crate) metrics: MqttMetrics,
@@ -94,6 +97,8 @@ pub(crate) struct MqttOptions {
     pub(crate) templates: Vec<TopicTemplate>,
     /// Maximum number of clients that have logged in.
     pub(crate) max_connections: u32,
+    /// Maximum size of a packet. The body size limit of `ingest` applies too.
+    pub(crate) max_packet_bytes: u64,
     /// The HTTP port of this node, which MQTT 5 clients are told.
     pub(crate) http_port: u16,
 }
@@ -101,7 +106,6 @@ pub(crate) struct MqttOptions {
 /// The state that all connections share.
 struct Services {
     options: MqttOptions,
-    client_slots: Semaphore,
     handshakes: HandshakeLimiter,
     receipts: Receipts,
     next_connection_id: AtomicU64,
@@ -110,23 +114,16 @@ struct Services {
 /// Serves clients until `shutdown` yields a deadline. Each connection is then closed as soon as the
 /// messages that it has read are acknowledged.
 pub(crate) async fn serve(listener: TcpListener, options: MqttOptions, shutdown: Shutdown) {
-    let max_connections = options.max_connections as usize;
+    let evictions = options.metrics.evicted_connections.clone();
+    let slots = ConnectionSlots::new(options.max_connections, evictions);
     let services = Arc::new(Services {
         options,
-        client_slots: Semaphore::new(max_connections),
         handshakes: HandshakeLimiter::new(),
         receipts: Receipts::default(),
         next_connection_id: AtomicU64::new(1),
     });
-    let slots = max_connections + OVERFLOW_CONNECTIONS;
-    accept_connections(
-        "MQTT",
-        listener,
-        slots,
-        shutdown,
-        move |stream, slot, shutdown| {
-            connection::serve_connection(services.clone(), stream, slot, shutdown)
-        },
-    )
-    .await;
+
+    let serve = move |accepted| connection::serve_connection(services.clone(), accepted);
+    let connections = accept_connections("MQTT", listener, slots, shutdown, serve).await;
+    connections.drain().await;
 }

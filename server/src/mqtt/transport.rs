@@ -15,7 +15,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::codec::{Codec, MqttError, Reason, Request, Response};
 use super::overload::{Backoff, retryable_error};
 
-/// Size of one read. The rest of a larger packet is read only after its admission.
+/// Size of one read. The rest of a larger packet is read only if the node has room for it, and is
+/// charged as it arrives.
 const READ_BYTES: usize = 32 << 10;
 /// Time from the first byte of a packet to its last.
 const PACKET_TIMEOUT: Duration = Duration::from_secs(120);
@@ -65,8 +66,9 @@ impl Transport {
         loop {
             match self.codec.packet_size(&self.input)? {
                 Some(size) if size <= self.input.len() => return Ok(true),
-                Some(size) if self.input.len() >= READ_BYTES && permit.is_none() => {
-                    let admitted = Box::pin(Backoff::default().admit(ingest, size)).await;
+                Some(_) if self.input.len() >= READ_BYTES && permit.is_none() => {
+                    let admitted =
+                        Box::pin(Backoff::default().admit(ingest, self.input.len())).await;
                     permit = Some(admitted.map_err(|error| retryable_error(&error))?);
                 }
                 _ => {}
@@ -77,18 +79,33 @@ impl Transport {
                 packet_deadline = Some(now + PACKET_TIMEOUT);
             }
             let idle_deadline = self.idle_timeout.map(|idle_timeout| now + idle_timeout);
+            let deadline = packet_deadline.into_iter().chain(idle_deadline).min();
 
-            let read = match packet_deadline.into_iter().chain(idle_deadline).min() {
-                Some(deadline) => timeout_at(deadline, self.read()).await.map_err(|_| {
-                    let message = "timed out waiting for a packet: send one within the keep-alive";
-                    MqttError::new(Reason::Timeout, message)
-                })?,
-                None => self.read().await,
+            let is_open = match &mut permit {
+                Some(permit) => {
+                    let read = permit.wait_for_sender(self.input.len(), self.read_before(deadline));
+                    // Box this cold path to keep the task of an idle connection small.
+                    let read = Box::pin(read).await;
+                    read.map_err(|error| retryable_error(&error))??
+                }
+                None => self.read_before(deadline).await?,
             };
-            if !matches!(read, Ok(1..)) {
+            if !is_open {
                 return Ok(false);
             }
         }
+    }
+
+    /// Reads once, and returns whether the connection is still open.
+    async fn read_before(&mut self, deadline: Option<Instant>) -> Result<bool, MqttError> {
+        let read = match deadline {
+            Some(deadline) => timeout_at(deadline, self.read()).await.map_err(|_| {
+                let message = "timed out waiting for a packet: send one within the keep-alive";
+                MqttError::new(Reason::Timeout, message)
+            })?,
+            None => self.read().await,
+        };
+        Ok(matches!(read, Ok(1..)))
     }
 
     /// Appends the available bytes to the input and returns their number.
@@ -114,9 +131,10 @@ impl Transport {
         if self.output.is_empty() {
             return true;
         }
-        let output = std::mem::take(&mut self.output);
+        // The unwritten bytes stay queued if this future is dropped.
         let write = async {
-            self.socket.write_all(&output).await?;
+            self.socket.write_all_buf(&mut self.output).await?;
+            self.output = BytesMut::new();
             self.socket.flush().await
         };
         matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
@@ -125,6 +143,7 @@ impl Transport {
     /// Sends the queued responses and `error`, and closes the connection.
     pub(super) async fn close(&mut self, error: Option<MqttError>) {
         let should_linger = error.is_some();
+        self.input = BytesMut::new();
         if let Some(error) = error {
             tracing::debug!(reason = %error.message, "closing MQTT connection");
             // The connection is closed with or without this packet.

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Connection limits and timeouts.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimits {
-    /// Maximum number of open connections.
+    /// Maximum number of authenticated connections.
     pub connections: u32,
     /// Timeout from the first byte of a request to the end of its headers.
     pub header_timeout: Duration,

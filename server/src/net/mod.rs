@@ -3,7 +3,7 @@
 pub(crate) mod accept;
 pub(crate) mod connection_state;
 pub mod limits;
-pub(crate) mod overflow_slots;
 pub mod runtime;
+pub(crate) mod slots;
 pub mod tls;
 pub(crate) mod tls_handshake;

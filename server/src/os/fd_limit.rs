@@ -8,6 +8,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Open file limit from which half of that last eighth goes to connections too.
 const HIGH_LIMIT: u64 = 16_384;
+/// Maximum number of spare sockets per client port.
+const MAX_SPARE_CONNECTIONS: u64 = 256;
 
 /// Limits on concurrent connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +68,14 @@ pub(crate) fn max_spill_files() -> usize {
         .map_or(usize::MAX, |files| {
             usize::try_from(files / 8).unwrap_or(usize::MAX)
         })
+}
+
+/// Returns the number of sockets that each client port may open beyond its connection limit, for
+/// clients that have not authenticated. Call it after the limit has been
+/// [raised](allocate_connection_budget).
+pub(crate) fn spare_connections() -> usize {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (files / 64).clamp(1, MAX_SPARE_CONNECTIONS) as usize
 }
 
 /// Fits `requested` into the share of `limit` descriptors that files leave. `None` means unlimited.

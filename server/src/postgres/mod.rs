@@ -25,28 +25,26 @@ mod wire;
 
 use std::sync::Arc;
 
+use ingest::admission::AdmissionController;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use query::Engine;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 
 use self::startup::CancelRegistry;
 use crate::auth::verifier::TokenVerifier;
 use crate::net::accept::{Shutdown, accept_connections, wait_for_shutdown};
+use crate::net::slots::ConnectionSlots;
 use crate::net::tls::ReloadableTls;
 use crate::net::tls_handshake::HandshakeLimiter;
-
-/// Maximum number of connections that have not logged in yet. They do not count against the
-/// connection limit, so that a cancel request works when that limit is reached.
-const MAX_STARTING_CONNECTIONS: usize = 64;
 
 /// Metrics of the PostgreSQL port.
 #[derive(Clone, Default)]
 pub(crate) struct PostgresMetrics {
     connections: Gauge,
     rejected_connections: Counter,
+    evicted_connections: Counter,
     errors: Counter,
 }
 
@@ -63,6 +61,11 @@ impl PostgresMetrics {
             self.rejected_connections.clone(),
         );
         registry.register(
+            "alluvium_pg_evicted_connections",
+            "PostgreSQL connections that were closed before their login to make room for new ones",
+            self.evicted_connections.clone(),
+        );
+        registry.register(
             "alluvium_pg_errors",
             "Errors sent to PostgreSQL sessions",
             self.errors.clone(),
@@ -73,7 +76,9 @@ impl PostgresMetrics {
 /// The dependencies and limits of the PostgreSQL port.
 pub(crate) struct PostgresOptions {
     pub(crate) engine: Arc<Engine>,
-    pub(crate) verifier: TokenVerifier,
+    pub(crate) verifier: Arc<TokenVerifier>,
+    /// Memory limit for incomplete messages.
+    pub(crate) admission: AdmissionController,
     /// If set, clients must use TLS.
     pub(crate) tls: Option<Arc<ReloadableTls>>,
     pub(crate) metrics: PostgresMetrics,
@@ -86,7 +91,6 @@ pub(crate) struct PostgresOptions {
 /// The state that all connections share.
 struct Services {
     options: PostgresOptions,
-    session_slots: Semaphore,
     handshakes: HandshakeLimiter,
     cancel_keys: CancelRegistry,
 }
@@ -94,21 +98,15 @@ struct Services {
 /// Serves clients until `shutdown` yields a deadline. Idle sessions are then closed at once, and
 /// the others when their statement ends or at the deadline.
 pub(crate) async fn serve(listener: TcpListener, options: PostgresOptions, shutdown: Shutdown) {
+    let evictions = options.metrics.evicted_connections.clone();
+    let slots = ConnectionSlots::new(options.max_connections, evictions);
     let services = Arc::new(Services {
-        session_slots: Semaphore::new(options.max_connections as usize),
         handshakes: HandshakeLimiter::new(),
         cancel_keys: CancelRegistry::new(options.seed),
         options,
     });
-    let slots = MAX_STARTING_CONNECTIONS;
-    accept_connections(
-        "PostgreSQL",
-        listener,
-        slots,
-        shutdown,
-        move |stream, slot, shutdown| {
-            startup::serve_connection(services.clone(), stream, slot, shutdown)
-        },
-    )
-    .await;
+
+    let serve = move |accepted| startup::serve_connection(services.clone(), accepted);
+    let connections = accept_connections("PostgreSQL", listener, slots, shutdown, serve).await;
+    connections.drain().await;
 }

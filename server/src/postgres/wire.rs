@@ -7,6 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut, TryGetError};
+use ingest::admission::AdmissionController;
 use pgwire::messages::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 
@@ -16,6 +17,8 @@ use super::error::{FEATURE_NOT_SUPPORTED, PROGRAM_LIMIT_EXCEEDED, PgError, Resul
 const HEADER_BYTES: usize = 5;
 /// Minimum free space in the buffer for a read.
 const READ_BYTES: usize = 8 << 10;
+/// An incomplete message is charged to admission control from this size.
+const UNMETERED_BYTES: usize = 16 << 10;
 /// Responses are buffered up to this size, unless the client waits for them.
 const WRITE_BYTES: usize = 64 << 10;
 /// Time within which a client must read one buffer of responses.
@@ -192,13 +195,18 @@ fn decode(kind: u8, body: &mut Bytes) -> Result<Request> {
 }
 
 /// Splits a connection. Messages may have `max_message_bytes` at first.
-pub(super) fn split(socket: Box<dyn Socket>, max_message_bytes: usize) -> (Reader, Writer) {
+pub(super) fn split(
+    socket: Box<dyn Socket>,
+    max_message_bytes: usize,
+    admission: AdmissionController,
+) -> (Reader, Writer) {
     let (input, output) = tokio::io::split(socket);
     (
         Reader {
             input,
             buffer: BytesMut::new(),
             max_message_bytes,
+            admission,
         },
         Writer {
             output,
@@ -212,16 +220,21 @@ pub(super) struct Reader {
     input: ReadHalf<Box<dyn Socket>>,
     buffer: BytesMut,
     pub(super) max_message_bytes: usize,
+    admission: AdmissionController,
 }
 
 impl Reader {
     /// Returns the next message, or `Terminate` if the client has disconnected. Errors are fatal.
     pub(super) async fn next(&mut self) -> Result<Request> {
+        let mut permit = self.admission.empty_permit();
         loop {
             if let Some(request) = self.take_message().map_err(PgError::fatal)? {
                 return Ok(request);
             }
-            if !self.fill().await {
+
+            let metered_bytes = self.buffer.len().saturating_sub(UNMETERED_BYTES);
+            let is_open = permit.wait_for_sender(metered_bytes, self.fill()).await;
+            if !is_open.map_err(|error| PgError::new("53200", error.to_string()).fatal())? {
                 return Ok(Request::Terminate);
             }
         }
@@ -273,6 +286,10 @@ impl Reader {
             .split_to(1 + length)
             .freeze()
             .slice(HEADER_BYTES..);
+        if length > UNMETERED_BYTES && self.buffer.len() <= UNMETERED_BYTES {
+            // Switch to a new buffer, so that the large allocation is freed with the message.
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
         decode(kind, &mut body).map(Some)
     }
 }

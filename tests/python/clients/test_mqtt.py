@@ -176,6 +176,14 @@ def test_simulator_verifies_what_it_published(node):
     assert sum(column(node, sql, db="fleet")) == 500
 
 
+def test_simulator_splits_batches_that_exceed_the_packet_limit(tmp_path):
+    with running(tmp_path, "--mqtt-max-packet-bytes", "8KiB") as server:
+        url = f"mqtt://127.0.0.1:{server.mqtt_port}"
+        result = server.run("simulate", "--url", url, "--points", 300, "--verify")
+        assert result.returncode == 0, result.stderr
+        assert "acknowledged 300 " in result.stdout and "lost 0 " in result.stdout
+
+
 def test_token_is_the_password_and_tls_is_required(tmp_path, monkeypatch):
     monkeypatch.setattr(
         "harness.server.READY_PATTERN", re.compile(r"ready.*?(https://\S+:([0-9]+))")
@@ -206,7 +214,7 @@ def test_token_is_the_password_and_tls_is_required(tmp_path, monkeypatch):
         with connect(V5, token) as publisher:
             assert [code for code, _ in publisher.publish(forbidden + allowed)] == [0x87, 0]
             run("token", "revoke", "device")
-            assert publisher.publish(allowed) == [None]
+            assert publisher.is_closed.wait(TIMEOUT_S)
         count = run("sql", "--db", "home", "--format", "csv", "SELECT count(*) AS n FROM m")
         assert count == "n\n2"
 

@@ -67,16 +67,24 @@ def text(value):
     return struct.pack(">H", len(value)) + value.encode()
 
 
+def fixed_header(first_byte, length):
+    """Builds the start of a packet whose body has `length` bytes."""
+    header = [first_byte]
+    while length >= 128:
+        header.append(length % 128 | 128)
+        length //= 128
+    return bytes([*header, length])
+
+
 def packet(first_byte, body=b""):
-    """Builds a packet whose body is shorter than 128 bytes."""
-    assert len(body) < 128
-    return bytes([first_byte, len(body)]) + body
+    return fixed_header(first_byte, len(body)) + body
 
 
-def connect_packet(client_id="raw", level=4, keep_alive=60):
+def connect_packet(client_id="raw", level=4, keep_alive=60, password=None):
     properties = b"\0" if level == 5 else b""
-    header = text("MQTT") + struct.pack(">BBH", level, 0, keep_alive)
-    return packet(0x10, header + properties + text(client_id))
+    header = text("MQTT") + struct.pack(">BBH", level, 0xC0 if password else 0, keep_alive)
+    login = text("any") + text(password) if password else b""
+    return packet(0x10, header + properties + text(client_id) + login)
 
 
 def publish_packet(topic, payload, packet_id, qos=1, dup=False):

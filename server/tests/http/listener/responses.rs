@@ -74,8 +74,8 @@ async fn malformed_request_gets_the_standard_error_body() {
         ("nonsense\r\n\r\n".to_owned(), 400, "invalid"),
         (
             format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(70_000)),
-            414,
-            "uri too long",
+            431,
+            "headers too large",
         ),
         (
             format!("GET / HTTP/1.1\r\n{headers}\r\n"),

@@ -153,9 +153,6 @@ async fn over_connection_limit_probes_succeed_and_writes_get_503() {
         "{response}"
     );
 
-    // An idle connection does not keep its overflow slot.
-    assert_eq!(read_until_close(&mut server.connect().await).await, "");
-
     drop(idle);
     let write = WRITE.replacen("\r\n\r\n", "\r\nConnection: close\r\n\r\n", 1);
     with_timeout(async {
@@ -172,11 +169,11 @@ async fn over_connection_limit_probes_succeed_and_writes_get_503() {
 async fn over_connection_limit_idle_connections_do_not_block_probes() {
     let server = TestServer::start(limits_with(|limits| limits.connections = 4)).await;
     let mut silent = Vec::new();
-    for _ in 0..100 {
+    for _ in 0..300 {
         silent.push(server.connect().await);
     }
     let response = server
-        .send_request("GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .send_request("GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         .await;
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
 }

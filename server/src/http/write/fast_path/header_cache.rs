@@ -13,8 +13,7 @@ use http::{HeaderName, HeaderValue, Method, Request, header};
 /// Maximum size of the headers on the fast path. `MAX_HEADERS` limits their number.
 const MAX_HEADER_BYTES: usize = 4 << 10;
 const MAX_HEADERS: usize = 32;
-/// Maximum body size on the fast path. The buffer for the whole body is allocated at once, but
-/// untouched capacity is only virtual memory.
+/// Maximum body size on the fast path.
 pub(super) const MAX_BODY_BYTES: usize = 4 << 20;
 const MAX_LENGTH_DIGITS: usize = MAX_BODY_BYTES.ilog10() as usize + 1;
 

@@ -23,6 +23,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use cluster::{Access, trace};
 use http::{Request, Response, StatusCode};
 use ingest::Ingest;
+use ingest::body::buffer_capacity;
 use model::Timestamp;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
@@ -33,6 +34,7 @@ use crate::auth::verifier::Credential;
 use crate::http::dispatch::{is_sampled, log_completion, request_span};
 use crate::http::error::{dialect_for_uri, error_response_in_dialect, write_common_headers};
 use crate::http::request_id::RequestId;
+use crate::http::revocation::ConnectionLogin;
 use crate::http::routes;
 use crate::http::services::HttpServices;
 use crate::net::connection_state::{ConnectionState, RequestGuard};
@@ -43,11 +45,12 @@ const READ_BUFFER_BYTES: usize = 8 << 10;
 /// Maximum time to wait for the body after the headers. Many clients send them separately, and
 /// Nagle's algorithm delays the body by 40 ms.
 const BODY_TIMEOUT: Duration = Duration::from_millis(50);
-/// Maximum size of a body that is read before admission control. hyper buffers more than this for
-/// headers alone.
+/// Maximum size of a body that is read before admission control. Headers may be as large.
 const UNMETERED_BODY_BYTES: usize = 64 << 10;
 /// A larger body may take one more millisecond for each of this many bytes.
 const BODY_BYTES_PER_MILLISECOND: usize = 8 << 10;
+/// The start of the HTTP/2 connection preface (RFC 9113, section 3.4).
+const HTTP2_PREFACE_START: &[u8] = b"PRI ";
 
 /// The connection's most recent request headers and everything derived from them.
 struct CachedRequest {
@@ -61,8 +64,9 @@ struct CachedRequest {
 /// Input that the fast path has read but not handled.
 pub(in crate::http) struct UnprocessedInput {
     pub(in crate::http) bytes: Bytes,
-    /// Whether these are the first bytes of the connection.
-    pub(in crate::http) is_first: bool,
+    /// Whether the connection starts with the HTTP/2 preface. It is not valid after a request, which
+    /// a proxy may have forwarded.
+    pub(in crate::http) is_http2: bool,
     /// Drain permit of the first request, if it was accepted and only its body was missing.
     pub(in crate::http) drain_permit: Option<DrainPermit>,
 }
@@ -73,6 +77,7 @@ pub(in crate::http) async fn serve_fast_path<S>(
     socket: &mut S,
     services: &HttpServices,
     state: &Arc<ConnectionState>,
+    login: &ConnectionLogin,
 ) -> io::Result<Option<UnprocessedInput>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -84,16 +89,24 @@ where
 
     while !received.is_empty() || wait_for_request(socket, &mut received, state).await? {
         let is_first = last.is_none();
+        if is_first && HTTP2_PREFACE_START.starts_with(&received) {
+            // These bytes do not yet determine the protocol.
+            if wait_for_request(socket, &mut received, state).await? {
+                continue;
+            }
+            break;
+        }
+
         let fall_back = |received: BytesMut, drain_permit| {
             Ok(Some(UnprocessedInput {
+                is_http2: is_first && received.starts_with(HTTP2_PREFACE_START),
                 bytes: received.freeze(),
-                is_first,
                 drain_permit,
             }))
         };
 
         let Some(((cached, lengths), drain_permit)) = services
-            .match_fast_path(&mut last, &received)
+            .match_fast_path(&mut last, &received, login)
             .zip(DrainPermit::acquire(&services.ingest).ok())
         else {
             return fall_back(received, None);
@@ -180,15 +193,23 @@ async fn read_body(
         timeout += Duration::from_millis((lengths.body / BODY_BYTES_PER_MILLISECOND) as u64);
     }
 
-    received.reserve(bytes - received.len());
     let buffer = &mut *received;
     let read_remaining = async move {
-        while buffer.len() < bytes && matches!(socket.read_buf(buffer).await, Ok(1..)) {
-            let body_bytes = (buffer.len().min(bytes) - lengths.headers) as u64;
-            if permit
-                .as_ref()
-                .is_some_and(|permit| permit.reserve(body_bytes).is_err())
-            {
+        while buffer.len() < bytes {
+            if buffer.capacity() < bytes.min(buffer.len() + READ_BUFFER_BYTES) {
+                let capacity = buffer_capacity(buffer.len().max(READ_BUFFER_BYTES), bytes);
+                buffer.reserve(capacity - buffer.len());
+            }
+
+            let body_bytes = buffer.len() - lengths.headers;
+            let read = socket.read_buf(buffer);
+            let is_open = match &mut permit {
+                Some(permit) => {
+                    matches!(permit.wait_for_sender(body_bytes, read).await, Ok(Ok(1..)))
+                }
+                None => matches!(read.await, Ok(1..)),
+            };
+            if !is_open {
                 break;
             }
         }
@@ -222,6 +243,7 @@ impl HttpServices {
         &self,
         last: &'a mut Option<CachedRequest>,
         bytes: &[u8],
+        login: &ConnectionLogin,
     ) -> Option<(&'a CachedRequest, RequestLengths)> {
         if let Some(lengths) = last
             .as_ref()
@@ -234,8 +256,12 @@ impl HttpServices {
         let lengths = template.match_request(bytes)?;
         let write = PreparedWrite::from_request(&request)?;
         let route = routes::find(request.uri().path());
-        let credential =
-            Credential::from_access(&self.authenticator.authenticate(&request, route).ok()?);
+        let credential = Credential::from_access(
+            &self
+                .authenticator
+                .authenticate(&request, route, login)
+                .ok()?,
+        );
 
         Some((
             last.insert(CachedRequest {
