@@ -9,6 +9,7 @@ use datafusion::optimizer::{Analyzer, AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use sql::asof_join::{PlanAsOfJoin, PushFilterBelowAsOfJoin};
 use sql::functions::operators::LimitOperators;
+use sql::functions::pattern_checks::LimitPatterns;
 use sql::functions::time_bucket::NormalizeBucketArguments;
 use sql::gap_fill::PlanGapFill;
 use sql::workarounds::{
@@ -28,6 +29,7 @@ use crate::options::Optimizations;
 /// Returns the analyzer rules.
 pub(super) fn analyzer() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     let mut rules = RuleList::new(Analyzer::new().rules, |rule| rule.name());
+    rules.add(Arc::new(LimitPatterns));
     rules.add(Arc::new(NormalizeBucketArguments));
     rules.add(Arc::new(PlanGapFill));
     rules.add(Arc::new(temporal::mixed_zones::RejectMixedZones));

@@ -3,8 +3,9 @@
 //! Each expression stays within the batch size limit, but an operator evaluates all of them before
 //! it emits a batch: a hundred casts to a 16 kB type take 13 GB. If a plan has more than a few such
 //! expressions, each is wrapped in a function that checks whether the query may continue. A string
-//! view is also checked before a cast materializes it.
+//! view or a dictionary is also checked before a cast materializes it.
 
+use datafusion::arrow::array::{Array, AsArray};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result, resources_err};
@@ -13,15 +14,18 @@ use datafusion::logical_expr::expr::{Cast, TryCast};
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{ColumnarValue, Expr, ExprSchemable, LogicalPlan};
 
-use crate::arrays::row_size::{is_copied_type, is_view_type, view_data_bytes};
+use crate::arrays::row_size::{CopySize, is_copied_type, is_view_type, view_data_bytes};
 use crate::expr_util::rewrite_node_exprs;
 use crate::functions::identity::IdentityFunction;
 use crate::limits::MAX_UNSPLITTABLE_BYTES;
+use crate::runtime::accounting::MemoryAccount;
 use crate::runtime::cancel::check_current;
 use crate::walk::{WalkPlan, WalkTree};
 
 /// Maximum number of copying expressions in a plan that needs no checks.
 const MAX_UNCHECKED_COPIES: usize = 4;
+/// Maximum size of a copy that is made without regard to the available memory.
+const MAX_UNCHECKED_BYTES: usize = 16 << 20;
 
 /// Registers the check function.
 pub(crate) fn register(session: &mut SessionState) {
@@ -113,16 +117,16 @@ fn copies_large_values(sub_expr: &Expr, schema: &DFSchema) -> bool {
     ) && sub_expr.get_type(schema).is_ok_and(is_large)
 }
 
-/// Returns whether an expression is a cast that copies shared view data for each row.
+/// Returns whether an expression is a cast that copies shared strings for each row.
 fn materializes_views(sub_expr: &Expr, schema: &DFSchema) -> bool {
     let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = sub_expr
     else {
         return false;
     };
     is_copied_type(field.data_type())
-        && expr
-            .get_type(schema)
-            .is_ok_and(|data_type| is_view_type(&data_type))
+        && expr.get_type(schema).is_ok_and(|data_type| {
+            is_view_type(&data_type) || matches!(data_type, DataType::Dictionary(..))
+        })
 }
 
 /// Identity function that fails if the query is cancelled or its argument is too large to
@@ -133,17 +137,35 @@ struct BudgetCheck;
 impl IdentityFunction for BudgetCheck {
     const NAME: &str = "alluvium.check_budget";
 
-    fn inspect(&self, values: &ColumnarValue) -> Result<()> {
+    fn inspect(&self, values: &ColumnarValue, rows: usize) -> Result<()> {
         check_current()?;
-        let ColumnarValue::Array(values) = values else {
-            return Ok(());
+        let bytes = match values {
+            ColumnarValue::Array(values) => shared_bytes(values),
+            // The result of the cast is repeated for every row.
+            ColumnarValue::Scalar(value) => shared_bytes(&value.to_array()?).saturating_mul(rows),
         };
-        match view_data_bytes(values) {
-            ..=MAX_UNSPLITTABLE_BYTES => Ok(()),
-            bytes => resources_err!(
-                "the strings of one batch would take {bytes} bytes, the limit is \
-                 {MAX_UNSPLITTABLE_BYTES}"
-            ),
+        if bytes <= MAX_UNCHECKED_BYTES {
+            return Ok(());
         }
+
+        let limit = MAX_UNSPLITTABLE_BYTES.min(MemoryAccount::current().available_bytes());
+        if bytes > limit {
+            return resources_err!(
+                "the strings of one batch would take {bytes} bytes, the limit is {limit}: remove \
+                 the cast, or shorten the strings first"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Returns the size of the strings that rows may share, counting each once per occurrence.
+fn shared_bytes(values: &dyn Array) -> usize {
+    match values.as_any_dictionary_opt() {
+        Some(dictionary) if !dictionary.values().is_empty() => {
+            let bytes_of = |key| CopySize::of_array(&dictionary.values().slice(key, 1)).total;
+            dictionary.normalized_keys().into_iter().map(bytes_of).sum()
+        }
+        _ => view_data_bytes(values),
     }
 }

@@ -21,8 +21,8 @@ pub(crate) trait IdentityFunction:
     /// Name in plans. It cannot be written in SQL without quotes.
     const NAME: &str;
 
-    /// Inspects the values. An error fails the query.
-    fn inspect(&self, _values: &ColumnarValue) -> Result<()> {
+    /// Inspects the values for a batch of `rows` rows. An error fails the query.
+    fn inspect(&self, _values: &ColumnarValue, _rows: usize) -> Result<()> {
         Ok(())
     }
 
@@ -70,7 +70,7 @@ impl<U: IdentityFunction> ScalarUDFImpl for IdentityUdf<U> {
     }
 
     fn invoke_with_args(&self, mut args: ScalarFunctionArgs) -> Result<ColumnarValue> {
-        self.inner.inspect(&args.args[0])?;
+        self.inner.inspect(&args.args[0], args.number_rows)?;
         Ok(args.args.swap_remove(0))
     }
 }

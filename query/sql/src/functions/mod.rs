@@ -5,7 +5,7 @@
 //! `generate_series` as scalars, `array_repeat`, `array_resize` and `arrays_zip`. The table
 //! functions `generate_series` and `range` stream their rows and remain available.
 //!
-//! Functions whose output can exceed their input are wrapped in [`LimitedUdf`], which estimates the
+//! Functions whose output can exceed their input are wrapped in `LimitedUdf`, which estimates the
 //! cost of a call from its arguments first. Even doubling counts, because a statement can repeat it
 //! thirty times. The same applies to the type of `struct(x, x)`, which the planner traverses field
 //! by field.
@@ -15,6 +15,7 @@
 //! | `time_bucket`, `buckets` | The `time_bucket` function, intervals and bucket boundaries |
 //! | `time_series` | Aggregate and window functions for time series |
 //! | `operators` | Limits for `\|\|`, `~` and `[a, b]` |
+//! | `pattern_checks` | Limits on the patterns of `~` and `LIKE` |
 //! | `regex`, `percentiles`, `casts` | Limits on regular expressions, centroids and cast types |
 //! | `call_budget` | Cancellation and memory checks between large expressions |
 //! | `cancellable_window` | Cancellation checks in window functions |
@@ -26,6 +27,7 @@ pub(crate) mod cancellable_window;
 pub mod casts;
 pub(crate) mod identity;
 pub mod operators;
+pub mod pattern_checks;
 mod percentiles;
 mod regex;
 pub mod time_bucket;
@@ -90,6 +92,7 @@ pub fn register(session: &mut SessionState) {
     time_series::register(session);
     casts::register(session);
     operators::register(session);
+    pattern_checks::register(session);
     percentiles::register(session);
     call_budget::register(session);
 }
@@ -190,7 +193,7 @@ fn limited_udf(inner: Arc<ScalarUDF>, cost_model: CostModel) -> Arc<ScalarUDF> {
     Arc::new(ScalarUDF::new_from_impl(LimitedUdf { inner, cost_model }))
 }
 
-/// Wraps the called function in [`LimitedUdf`] if it has a cost model and is not wrapped yet.
+/// Wraps the called function in `LimitedUdf` if it has a cost model and is not wrapped yet.
 pub(crate) fn limit_call(call: ScalarFunction) -> Transformed<Expr> {
     let is_limited = (call.func.inner().as_ref() as &dyn Any).is::<LimitedUdf>();
     let cost_model = LIMITED_FUNCTIONS

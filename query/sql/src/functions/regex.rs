@@ -7,19 +7,22 @@
 //! between chunks.
 //!
 //! Patterns read from a column stay compiled until the call ends, and each may take 25 MB. A chunk
-//! therefore contains few distinct patterns.
+//! therefore contains few distinct patterns. Each is checked against `limits::patterns` first.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use datafusion::arrow::array::{Array, ArrayRef, UInt32Array};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, UInt32Array};
 use datafusion::arrow::compute::{
     SortColumn, concat, lexsort_to_indices, partition, sort_to_indices, take,
 };
-use datafusion::common::{DataFusionError, Result};
+use datafusion::arrow::datatypes::DataType;
+use datafusion::common::{DataFusionError, Result, exec_err};
 use datafusion::logical_expr::{ColumnarValue, ScalarFunctionArgs, ScalarUDF};
 
 use super::value_sizes;
+use crate::limits::patterns::regex_cost;
+use crate::runtime::cancel::check_current;
 
 /// Maximum length of a string that is searched for all matches. The worst case takes about 30
 /// seconds.
@@ -48,22 +51,27 @@ fn finds_all_matches(function: &str, args: &[ColumnarValue]) -> bool {
     }
 }
 
-/// Returns the pattern and flags arguments that are columns rather than constants.
-fn pattern_columns(function: &str, args: &[ColumnarValue]) -> Vec<SortColumn> {
-    let flags_index = match function {
+/// Returns the position of a function's flags among its arguments.
+fn flags_index(function: &str) -> usize {
+    match function {
         "regexp_like" | "regexp_match" => 2,
         "regexp_instr" => 4,
         _ => 3,
-    };
-    let columns = [1, flags_index]
-        .into_iter()
-        .filter_map(|index| match args.get(index) {
-            Some(ColumnarValue::Array(values)) => Some(SortColumn {
-                values: values.clone(),
-                options: None,
-            }),
-            _ => None,
-        });
+    }
+}
+
+/// Returns the pattern and flags arguments that are columns rather than constants.
+fn pattern_columns(function: &str, args: &[ColumnarValue]) -> Vec<SortColumn> {
+    let columns =
+        [1, flags_index(function)]
+            .into_iter()
+            .filter_map(|index| match args.get(index) {
+                Some(ColumnarValue::Array(values)) => Some(SortColumn {
+                    values: values.clone(),
+                    options: None,
+                }),
+                _ => None,
+            });
     columns.collect()
 }
 
@@ -153,7 +161,7 @@ fn invoke_chunks(
 
     let chunks = split_into_chunks(&string_lengths, boundaries);
     if chunks.len() == 1 {
-        return function.invoke_with_args(args);
+        return invoke_checked(function, args);
     }
 
     let started = Instant::now();
@@ -168,15 +176,49 @@ fn invoke_chunks(
             );
             return Err(DataFusionError::Execution(message));
         }
-        results.push(
-            function
-                .invoke_with_args(slice_args(&args, chunk.clone()))?
-                .into_array(chunk.len())?,
-        );
+        let result = invoke_checked(function, slice_args(&args, chunk.clone()))?;
+        results.push(result.into_array(chunk.len())?);
     }
 
     let results: Vec<&dyn Array> = results.iter().map(|array| array.as_ref()).collect();
     Ok(ColumnarValue::Array(concat(&results)?))
+}
+
+/// Invokes the function on rows that are grouped by pattern, if all patterns are within the limits.
+fn invoke_checked(function: &ScalarUDF, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
+    let arguments = [1, flags_index(function.name())]
+        .into_iter()
+        .filter_map(|index| args.args.get(index))
+        .map(|argument| argument.cast_to(&DataType::Utf8View, None))
+        .collect::<Result<Vec<ColumnarValue>>>()?;
+    let columns = ColumnarValue::values_to_arrays(&arguments)?;
+    let flags = columns.get(1).map(|flags| flags.as_string_view());
+
+    let mut previous = None;
+    for (row, pattern) in columns[0].as_string_view().iter().enumerate() {
+        let flags = flags.filter(|flags| flags.is_valid(row));
+        let flags = flags.map_or("", |flags| flags.value(row));
+        if let Some(pattern) = pattern
+            && previous.replace((pattern, flags)) != Some((pattern, flags))
+        {
+            check_current()?;
+            check_pattern(pattern, flags)?;
+        }
+    }
+
+    function.invoke_with_args(args)
+}
+
+fn check_pattern(pattern: &str, flags: &str) -> Result<()> {
+    // DataFusion inserts the flags into the pattern without checking them.
+    if !flags.chars().all(|c| c.is_ascii_alphabetic() || c == '-') {
+        return exec_err!("invalid regular expression flags '{flags:.40}': use letters such as i");
+    }
+    let cost = match flags.replace('g', "").as_str() {
+        "" => regex_cost(pattern, false),
+        flags => regex_cost(&format!("(?{flags}){pattern}"), false),
+    };
+    cost.map(drop).map_err(DataFusionError::Execution)
 }
 
 /// Returns the arguments for a range of rows.

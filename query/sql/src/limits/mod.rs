@@ -19,6 +19,7 @@
 
 pub mod expr_expansion;
 pub mod name_expansion;
+pub mod patterns;
 mod pushdown_expansion;
 
 use std::collections::HashMap;
@@ -55,6 +56,9 @@ const MAX_RELATIONS: usize = 100;
 const MAX_CONSECUTIVE_WORDS: usize = 1_000;
 /// Maximum nesting depth of parentheses and brackets.
 const MAX_DEPTH: usize = 100;
+/// Maximum nesting depth of casts, as in `x::a::b`. The planner and the rewrites for PostgreSQL
+/// clients recurse over them.
+const MAX_CAST_DEPTH: usize = 500;
 /// Maximum number of types with angle brackets in a statement. They also nest without counting
 /// against the parser's limit.
 const MAX_NESTED_TYPES: usize = 100;
@@ -381,16 +385,19 @@ fn identifier_of(token: &Token) -> Option<String> {
     }
 }
 
-/// Rejects a statement whose lists are too long.
+/// Rejects a statement whose lists or chains of casts are too long.
 pub fn check_lists(statement: &Statement) -> Result<()> {
     statement
-        .visit_dyn(&mut ListCounter { items: 0 })
+        .visit_dyn(&mut ListCounter::default())
         .break_value()
         .map_or(Ok(()), Err)
 }
 
+#[derive(Default)]
 struct ListCounter {
     items: usize,
+    /// Number of casts around the current expression.
+    cast_depth: usize,
 }
 
 impl ListCounter {
@@ -475,6 +482,14 @@ impl Visitor for ListCounter {
 
     fn pre_visit_expr(&mut self, expression: &Expr) -> ControlFlow<Error> {
         match expression {
+            Expr::Cast { .. } => {
+                self.cast_depth += 1;
+                if self.cast_depth > MAX_CAST_DEPTH {
+                    let description = "casts are nested too deeply";
+                    return ControlFlow::Break(too_large(description, MAX_CAST_DEPTH, ""));
+                }
+                ControlFlow::Continue(())
+            }
             // These values are not columns, so they only count towards the total.
             Expr::InList { list, .. } => {
                 self.items += list.iter().filter(|value| is_computed(value)).count();
@@ -511,6 +526,11 @@ impl Visitor for ListCounter {
             }
             _ => ControlFlow::Continue(()),
         }
+    }
+
+    fn post_visit_expr(&mut self, expression: &Expr) -> ControlFlow<Error> {
+        self.cast_depth -= usize::from(matches!(expression, Expr::Cast { .. }));
+        ControlFlow::Continue(())
     }
 }
 

@@ -32,6 +32,7 @@ use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::parser::Parser;
 
 use super::temporal::{literal_without_seconds, zones};
+use crate::functions::pattern_checks::PatternChecker;
 use crate::walk::WalkTree;
 
 /// Relation planner for table functions. Otherwise equivalent to DataFusion's (datafusion-sql 55.2,
@@ -114,6 +115,8 @@ fn plan_argument(argument: &FunctionArg, context: &mut dyn RelationPlannerContex
     };
     let empty_schema = DFSchema::empty();
     let value = context.sql_expr_to_logical_expr(value.clone(), &empty_schema)?;
+    // The argument is evaluated before the analyzer runs.
+    let value = PatternChecker::default().check_all(value)?.data;
     Ok(value
         .transform_up_dyn(|expr| {
             zones::cast_via_utc(expr, &empty_schema)?

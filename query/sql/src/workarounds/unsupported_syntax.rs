@@ -369,6 +369,13 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 name.span(),
             );
         }
+        // Every row would hold its own copy of the predictions.
+        if call.over.is_some() && is_named(call, "forecast") {
+            return reject(
+                "forecast is not supported as a window function; use it with GROUP BY".to_owned(),
+                name.span(),
+            );
+        }
         if is_distinct_bivariate(call) {
             return reject(
                 format!(
@@ -424,6 +431,11 @@ fn as_literal(mut expression: &Expr) -> Option<&Value> {
     } else {
         None
     }
+}
+
+fn is_named(call: &Function, expected: &str) -> bool {
+    let name = call.name.0.last().and_then(|name| name.as_ident());
+    name.is_some_and(|name| name.value.eq_ignore_ascii_case(expected))
 }
 
 /// Returns whether `call` is a correlation, covariance or regression with `DISTINCT`.

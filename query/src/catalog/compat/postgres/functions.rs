@@ -5,7 +5,10 @@
 
 use std::ops::ControlFlow;
 
-use datafusion::sql::sqlparser::ast::{Array, DataType, Expr, Statement, Value, VisitorMut};
+use datafusion::sql::sqlparser::ast::{
+    Array, DataType, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Value,
+    VisitorMut,
+};
 use sql::walk::WalkSyntaxMut;
 
 use super::types::{TYPES, table_oid};
@@ -169,13 +172,18 @@ const SLASH_TO_BACKSLASH: &str =
     r"regexp_replace(replace(x, '\', '\\'), '/(.)', chr(92) || '${1}', 'g')";
 
 impl Expander<'_> {
-    fn expand_expr(&self, expr: &Expr) -> Result<Option<Expr>> {
-        let (name, arguments) = match expr {
-            Expr::Cast {
-                expr: operand,
-                data_type,
-                ..
-            } => return Ok(self.expand_cast(operand, data_type)),
+    /// Returns the replacement for `expr`, if it has one. Its operand may then have been moved.
+    fn expand_expr(&self, expr: &mut Expr) -> Result<Option<Expr>> {
+        if let Expr::Cast {
+            expr: operand,
+            data_type,
+            ..
+        } = expr
+        {
+            return Ok(self.expand_cast(operand, data_type));
+        }
+
+        let (name, arguments) = match &*expr {
             Expr::Identifier(name)
                 if name.quote_style.is_none() && is_variable(&name.value.to_ascii_lowercase()) =>
             {
@@ -208,8 +216,8 @@ impl Expander<'_> {
             Expansion::Setting => literal
                 .map(|name| self.setting(name, arguments.len() > 1))
                 .transpose()?,
-            Expansion::FormatType => first.map(format_type),
-            Expansion::QuoteIdent => first.map(quote_ident),
+            Expansion::FormatType => first_argument(expr).map(format_type),
+            Expansion::QuoteIdent => first_argument(expr).map(quote_ident),
             Expansion::ParseIdent => literal
                 .map(|name| array(parse_ident(name).iter().map(|part| string(part)).collect())),
             Expansion::TableOid => literal.map(|name| self.find_table(name)),
@@ -217,7 +225,7 @@ impl Expander<'_> {
         })
     }
 
-    fn expand_cast(&self, operand: &Expr, data_type: &DataType) -> Option<Expr> {
+    fn expand_cast(&self, operand: &mut Expr, data_type: &DataType) -> Option<Expr> {
         if !matches!(data_type, DataType::Regclass | DataType::Custom(..)) {
             return None;
         }
@@ -254,6 +262,20 @@ impl Expander<'_> {
     }
 }
 
+/// Returns the first positional argument of a function call.
+fn first_argument(expr: &mut Expr) -> Option<&mut Expr> {
+    let Expr::Function(call) = expr else {
+        return None;
+    };
+    let FunctionArguments::List(list) = &mut call.args else {
+        return None;
+    };
+    list.args.iter_mut().find_map(|argument| match argument {
+        FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) => Some(value),
+        _ => None,
+    })
+}
+
 fn is_placeholder(expr: &Expr) -> bool {
     match expr {
         Expr::Cast { expr: inner, .. } => is_placeholder(inner),
@@ -276,13 +298,13 @@ fn find_type(name: &str) -> Expr {
     oid_literal(found.map(|pg_type| pg_type.oid))
 }
 
-fn format_type(oid: &Expr) -> Expr {
+fn format_type(oid: &mut Expr) -> Expr {
     let branches = TYPES.map(|pg_type| format!("WHEN {} THEN '{}'", pg_type.oid, pg_type.sql_name));
     apply_template(&format!("CASE x {} END", branches.join(" ")), oid)
 }
 
 /// Quotes the name, removes the quotes if it is a plain word, and restores them if it is a keyword.
-fn quote_ident(name: &Expr) -> Expr {
+fn quote_ident(name: &mut Expr) -> Expr {
     let quoted = r#"'"' || replace(x, '"', '""') || '"'"#;
     let plain = format!(r#"regexp_replace({quoted}, '^"([a-z_][a-z0-9_]*)"$', '\1')"#);
     apply_template(

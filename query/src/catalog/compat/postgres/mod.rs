@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 
 use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
 use datafusion::sql::sqlparser::ast::{
-    Expr, Ident, Select, SelectItem, SelectItemQualifiedWildcardKind, Statement, VisitorMut,
+    Expr, Ident, Select, SelectItem, SelectItemQualifiedWildcardKind, Statement, Value, VisitorMut,
 };
 use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::keywords::Keyword;
@@ -162,7 +162,7 @@ fn name_columns(select: &mut Select, should_name: impl Fn(&Expr) -> bool) {
             && should_name(expr)
         {
             *item = SelectItem::ExprWithAlias {
-                expr: expr.clone(),
+                expr: take(expr),
                 alias: unique_name(name, position, &mut used),
             };
         }
@@ -212,16 +212,21 @@ fn unique_name(name: String, position: usize, used: &mut HashSet<String>) -> Ide
     }
 }
 
-/// Parses the built-in expression `template` and puts `argument` in place of its identifier `x`.
-/// A template uses `x` once, so nested expansions grow linearly.
-fn apply_template(template: &str, argument: &Expr) -> Expr {
+/// Moves `expr` out of its tree. Cloning would recurse over it without growing the stack.
+fn take(expr: &mut Expr) -> Expr {
+    std::mem::replace(expr, Expr::value(Value::Null))
+}
+
+/// Parses the built-in expression `template` and moves `argument` into the place of its identifier
+/// `x`. A template uses `x` once, so nested expansions grow linearly.
+fn apply_template(template: &str, argument: &mut Expr) -> Expr {
     let mut expr = Parser::new(&GenericDialect)
         .try_with_sql(template)
         .and_then(|mut parser| parser.parse_expr())
         .expect("built-in templates are valid SQL");
     let _ = visit_expressions_mut(&mut expr, |part| {
         if matches!(part, Expr::Identifier(name) if name.value == "x") {
-            *part = argument.clone();
+            *part = take(argument);
         }
         ControlFlow::<()>::Continue(())
     });
