@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use datafusion::arrow::datatypes::DataType;
 use serde::{Deserialize, Serialize};
 
+use super::kind::StatementKind;
 use super::prepared::{Placeholder, PreparedStatement, too_many_bytes};
 use crate::Result;
 use crate::error::Error;
@@ -47,6 +48,7 @@ pub struct Bound {
     pub(super) sql: String,
     pub(super) parameters: BTreeMap<String, Parameter>,
     pub(super) dialect: Dialect,
+    pub(super) is_query: bool,
 }
 
 pub(super) fn bind(
@@ -70,6 +72,7 @@ pub(super) fn bind_rows(
         sql: statement.sql[..start].to_owned(),
         parameters: BTreeMap::new(),
         dialect: statement.dialect,
+        is_query: *statement.kind() == StatementKind::Query,
     };
 
     let mut value_bytes = 0;
@@ -217,6 +220,7 @@ pub(super) fn with_typed_placeholders(
         sql,
         parameters: BTreeMap::new(),
         dialect: statement.dialect,
+        is_query: *statement.kind() == StatementKind::Query,
     }
 }
 

@@ -21,6 +21,7 @@ mod settings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cluster::Permission;
 use datafusion::arrow::array::RecordBatch;
@@ -47,8 +48,11 @@ use sql::runtime::cancel::AbortOnDrop;
 
 /// Number of items that [`Session::offload`] computes ahead of the client.
 const OFFLOAD_CHANNEL_CAPACITY: usize = 2;
+/// Maximum run time of a query whose token lacks `read`. Joins can make even a catalog query slow.
+const WRITE_ONLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client's database, permissions and settings.
+#[derive(Clone)]
 pub struct Session {
     engine: Arc<Engine>,
     database: String,
@@ -199,6 +203,22 @@ impl Session {
         self.describe_bound(&statement).await.map(drop)
     }
 
+    /// Calls `work` as [`Engine::process_input`] does. Protocols prepare and bind statements this way,
+    /// because both take time in proportion to their input.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Engine::process_input`].
+    pub async fn process_input<T: Send + 'static>(
+        &self,
+        input_bytes: usize,
+        work: impl FnOnce(&Session) -> T + Send + 'static,
+    ) -> Result<T> {
+        let session = self.clone();
+        let work = move || work(&session);
+        self.engine.process_input(input_bytes, work).await
+    }
+
     /// Splits `sql` at semicolons and prepares each statement. Omits empty statements.
     ///
     /// # Errors
@@ -313,19 +333,23 @@ impl Session {
     }
 
     async fn run(&self, statement: &Bound, describe_only: bool) -> Result<ResultStream> {
-        // Only PostgreSQL's dialect permits queries without data, such as a pool's `SELECT 1`, to a
-        // client that cannot read.
-        let dialect = if self.is_allowed(Permission::Read) {
-            statement.dialect
-        } else {
-            self.options.dialect
-        };
-        let options = RunOptions {
+        let mut options = RunOptions {
             parameters: statement.parameters.clone(),
-            dialect,
+            dialect: statement.dialect,
             describe_only,
             ..self.options.clone()
         };
+        if !self.is_allowed(Permission::Read) {
+            // Only PostgreSQL's dialect permits queries without data, such as a pool's `SELECT 1`.
+            options.dialect = self.options.dialect;
+            if statement.is_query {
+                let timeout = options
+                    .timeout
+                    .unwrap_or(self.engine.options().default_timeout);
+                options.timeout = Some(timeout.min(WRITE_ONLY_TIMEOUT));
+            }
+        }
+
         self.engine
             .run(&self.database, &statement.sql, options)
             .await

@@ -100,13 +100,7 @@ impl QueryExecution {
             .inspect_err(|_| self.count_rejection())?
         {
             None => {
-                // PostgreSQL drivers read the catalog before they write. The planner rejects all
-                // other tables for a client that cannot read.
-                if self.options.dialect != Dialect::Postgres
-                    || !access.allows(Permission::Write, Some(&self.database))
-                {
-                    access.check(Permission::Read, Some(&self.database))?;
-                }
+                self.authorize_query(query_ctx, tokens)?;
                 self.start_query(query_ctx, &self.sql, tokens).await
             }
             Some(Command::Show { sql, target }) => {

@@ -15,6 +15,7 @@
 //! | `preview` | reports what an irreversible statement would remove, if that is requested |
 //! | `create_view` | creates a materialized view |
 //! | `side_effects` | records what a statement has changed, which ends its retries |
+//! | `write_only` | restricts the queries of a token without `read` |
 //! | `planner` | takes the plan from the cache, or parses, binds and plans the statement |
 //! | `describe` | returns only the types of a statement, if that is requested |
 //! | `scalar_subqueries` | uncorrelated scalar subqueries, which the planner evaluates first |
@@ -39,6 +40,7 @@ mod preview;
 mod retry;
 mod scalar_subqueries;
 mod side_effects;
+mod write_only;
 
 use std::pin::pin;
 use std::sync::Arc;

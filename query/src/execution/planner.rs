@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use cluster::Permission;
 use datafusion::catalog::cte_worktable::CteWorkTable;
 use datafusion::common::ScalarValue;
+use datafusion::common::config::SqlParserOptions;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::datasource::source_as_provider;
 use datafusion::execution::session_state::SessionState;
@@ -36,10 +36,9 @@ use super::QueryExecution;
 use super::scalar_subqueries::{SubqueryResults, find_scalar_subqueries};
 use crate::Result;
 use crate::catalog::compat;
-use crate::catalog::compat::postgres::PG_CATALOG;
 use crate::distributed::{collect_remote_stats, explain_distributed};
 use crate::error::Error;
-use crate::options::{BATCH_ROWS, Dialect, Optimizations};
+use crate::options::{Dialect, Optimizations};
 use crate::planning::plan_cache::{Fingerprint, LiteralValues};
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
@@ -74,7 +73,7 @@ impl QueryExecution {
         tokens: &[TokenWithSpan],
     ) -> Option<CacheKey> {
         let has_default_options = query_ctx.optimizations == Optimizations::On
-            && query_ctx.batch_rows == BATCH_ROWS
+            && query_ctx.batch_rows == self.executor.options.batch_rows
             && query_ctx.dialect == Dialect::Native
             && self.options.parameters.is_empty();
         if !has_default_options {
@@ -208,29 +207,8 @@ impl QueryExecution {
             plan => plan?,
         };
         names.check(&plan)?;
-        self.check_read_permission(&plan)?;
+        self.authorize_plan(&plan)?;
         Ok(plan)
-    }
-
-    /// Rejects a plan that scans anything but PostgreSQL's catalog, unless the client may read.
-    fn check_read_permission(&self, plan: &LogicalPlan) -> Result<()> {
-        let access = &self.options.access;
-        let Err(forbidden) = access.check(Permission::Read, Some(&self.database)) else {
-            return Ok(());
-        };
-        let has_catalog = self.options.dialect == Dialect::Postgres;
-        let mut reads_data = false;
-        plan.apply_with_subqueries_dyn(|node| {
-            if let LogicalPlan::TableScan(scan) = node {
-                reads_data |= !has_catalog || scan.table_name.schema() != Some(PG_CATALOG);
-            }
-            Ok(TreeNodeRecursion::Continue)
-        })?;
-        if reads_data {
-            Err(forbidden.into())
-        } else {
-            Ok(())
-        }
     }
 
     fn parse_and_rewrite(
@@ -448,32 +426,36 @@ fn parse_with(
     input: ParserInput<'_>,
     rewrite: impl FnOnce(&mut ast::Statement) -> Result<()>,
 ) -> Result<Statement> {
+    let mut statement = parse_one(sql, input)?;
+    if let Some(ast) = sql_statement(&mut statement) {
+        limits::check_lists(ast)?;
+        rewrite(ast)?;
+        function_aliases::resolve(ast);
+        date_formats::translate_date_formats(ast)?;
+        floats::widen_float_casts(ast);
+        varchar_length::truncate_varchar_casts(ast);
+        unsupported_syntax::ensure_supported(ast, session)?;
+        asof_join::rewrite_asof_joins(ast)?;
+        named_windows::inline_named_windows(ast)?;
+        limits::expr_expansion::check(ast)?;
+        limits::name_expansion::check(ast)?;
+        using::resolve_join_columns(ast)?;
+        aliases::resolve_shadowed_names(ast, session);
+    }
+    Ok(statement)
+}
+
+/// Parses `input`, which must be exactly one statement. `sql` is its text.
+pub(super) fn parse_one(sql: &str, input: ParserInput<'_>) -> Result<Statement> {
     let mut statements = DFParserBuilder::new(input)
         .with_dialect(&AlluviumDialect::default())
-        .with_recursion_limit(session.config_options().sql_parser.recursion_limit.get())
+        .with_recursion_limit(SqlParserOptions::default().recursion_limit.get())
         .build()?
         .parse_statements()
         .map_err(|e| Error::from(e).with_eof_position(sql))?;
 
     match (statements.pop_front(), statements.is_empty()) {
-        (Some(mut statement), true) => {
-            if let Some(ast) = sql_statement(&mut statement) {
-                limits::check_lists(ast)?;
-                rewrite(ast)?;
-                function_aliases::resolve(ast);
-                date_formats::translate_date_formats(ast)?;
-                floats::widen_float_casts(ast);
-                varchar_length::truncate_varchar_casts(ast);
-                unsupported_syntax::ensure_supported(ast, session)?;
-                asof_join::rewrite_asof_joins(ast)?;
-                named_windows::inline_named_windows(ast)?;
-                limits::expr_expansion::check(ast)?;
-                limits::name_expansion::check(ast)?;
-                using::resolve_join_columns(ast)?;
-                aliases::resolve_shadowed_names(ast, session);
-            }
-            Ok(statement)
-        }
+        (Some(statement), true) => Ok(statement),
         (Some(_), false) => Err(Error::sql(
             "multiple statements are not supported: send one at a time",
         )),
@@ -483,7 +465,7 @@ fn parse_with(
 
 /// Returns the sqlparser statement, looking through `EXPLAIN`, or `None` for one of DataFusion's
 /// extension statements.
-fn sql_statement(statement: &mut Statement) -> Option<&mut ast::Statement> {
+pub(super) fn sql_statement(statement: &mut Statement) -> Option<&mut ast::Statement> {
     match statement {
         Statement::Statement(ast) => Some(ast.as_mut()),
         Statement::Explain(explain) => sql_statement(&mut explain.statement),
