@@ -8,18 +8,22 @@ use futures::stream::BoxStream;
 use query::{
     Consistency, Engine, Error, RESULT_CHANNEL_CAPACITY, Result, ResultStream, RunOptions,
 };
+use sql::limits::patterns::regex_cost;
 use sql::runtime::accounting::MemoryAccount;
-use sql::runtime::cancel::{AbandonOnDrop, AbortOnDrop, QueryCancellation};
+use sql::runtime::cancel::{AbandonOnDrop, AbortOnDrop, QueryCancellation, check_current};
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
 use crate::plan::Scope;
+use crate::syntax::Pattern;
 
 /// The engine and the options with which the statements of a request run.
 pub(crate) struct Context {
     pub engine: Arc<Engine>,
     pub options: RunOptions,
     pub scope: Scope,
+    /// The regular expressions in the statements.
+    pub patterns: Vec<Pattern>,
 }
 
 /// The sending half of a request's output.
@@ -56,12 +60,13 @@ impl Context {
         self.engine.run(database, sql, self.options.clone()).await
     }
 
-    /// Runs `work` on the query runtime and returns its output, followed by its error if it fails.
+    /// Compiles the request's regular expressions and then runs `work`, both on the query runtime.
+    /// Returns the output of `work`, followed by its error if it fails.
     ///
     /// The work has the timeout of a query, and its allocations count against the query memory
     /// limit. Its loops enforce both with `check_current`. Dropping the stream cancels it.
     pub(crate) fn spawn<T, F>(
-        self,
+        mut self,
         work: impl FnOnce(Context, Output<T>) -> F,
     ) -> BoxStream<'static, Result<T>>
     where
@@ -80,7 +85,12 @@ impl Context {
         let account = MemoryAccount::current_or_new(engine.memory_pool(), &cancellation);
 
         let (sender, receiver) = mpsc::channel(RESULT_CHANNEL_CAPACITY);
+        let patterns = std::mem::take(&mut self.patterns);
         let work = Box::pin(work(self, Output(sender)));
+        let work = async move {
+            compile_patterns(&patterns).await?;
+            work.await
+        };
         let task = async move {
             let work = account?.charge_future(work);
             match tokio::time::timeout(timeout, work).await {
@@ -99,6 +109,25 @@ impl Context {
             .fuse()
             .boxed()
     }
+}
+
+/// Returns the error for a request that is malformed.
+pub(crate) fn parse_error(reason: &str) -> Error {
+    Error::sql(format!("error parsing query: {reason}"))
+}
+
+async fn compile_patterns(patterns: &[Pattern]) -> Result<()> {
+    for pattern in patterns
+        .iter()
+        .filter(|pattern| pattern.literals().is_none())
+    {
+        check_current()?;
+        regex_cost(pattern.as_str(), false)
+            .and_then(|_| pattern.compile())
+            .map_err(|reason| parse_error(&reason))?;
+        tokio::task::yield_now().await;
+    }
+    Ok(())
 }
 
 /// The receiving half of a request's output.

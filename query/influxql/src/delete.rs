@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use chrono::DateTime;
 use cluster::Permission;
+use futures::TryStreamExt;
 use query::{AccessMode, Engine, Error, Result, RunOptions};
+use sql::runtime::cancel::check_current;
 
 use crate::condition::{conjuncts, from_where, quote_identifier};
-use crate::context::Context;
+use crate::context::{Context, Output};
 use crate::delete_checks::{check_condition, check_measurement, check_times};
 use crate::plan::{Scope, Table, TimeEvaluator, TimeRange};
 use crate::syntax::{self, Delete, Expr, Kind, Measurement, Operator, Qualifier, Value};
@@ -76,15 +78,19 @@ pub async fn delete_by_predicate(
 ) -> Result<()> {
     let context = Context {
         engine: engine.clone(),
-        options,
+        options: RunOptions {
+            // The duration of a delete depends on the amount of data.
+            timeout: Some(engine.options().max_timeout),
+            ..options
+        },
+        patterns: Vec::new(),
         scope: Scope {
             database: database.to_owned(),
             policy: String::new(),
         },
     };
 
-    let sources = [Measurement::all()];
-    authorize(&context, "DELETE", &sources)?;
+    authorize(&context, "DELETE", &[Measurement::all()])?;
 
     let range = TimeRange {
         start: parse_time("start", start)?,
@@ -93,10 +99,19 @@ pub async fn delete_by_predicate(
     if range.start > range.end {
         return Err(Error::sql("invalid time range: start is after stop"));
     }
+
+    let predicate = predicate.to_owned();
+    let mut output = context.spawn(move |context, _: Output<()>| async move {
+        delete_matches(&context, &predicate, range).await
+    });
+    output.try_next().await.map(drop)
+}
+
+async fn delete_matches(context: &Context, predicate: &str, range: TimeRange) -> Result<()> {
     let terms = syntax::parse_predicate(predicate)
         .map_err(|reason| Error::sql(format!("invalid predicate: {reason}")))?;
 
-    let mut tables = find_tables(&context, &sources).await?;
+    let mut tables = find_tables(context, &[Measurement::all()]).await?;
     for term in terms.iter().filter(|term| term.key == MEASUREMENT_KEY) {
         check_measurement(&tables, &term.value)?;
     }
@@ -126,7 +141,7 @@ pub async fn delete_by_predicate(
 
     let comparisons = comparisons.into_iter();
     let condition = comparisons.reduce(|left, right| Expr::binary(Operator::And, left, right));
-    delete_rows(&context, &tables, condition.as_ref(), range).await
+    delete_rows(context, &tables, condition.as_ref(), range).await
 }
 
 fn compare_tag(key: &str, operator: Operator, value: &str) -> Expr {
@@ -167,6 +182,7 @@ async fn delete_rows(
     }
     let mut statements = Vec::new();
     for table in tables {
+        check_current()?;
         if let Some(filters) = conjuncts(&table.schema, condition, range)? {
             let sql = format!("DELETE{}", from_where(&table.schema, &filters));
             statements.push((table, sql));

@@ -8,7 +8,7 @@ use cluster::{Cluster, Permission};
 use model::Catalog;
 use query::{Engine, Error, Parameter, PartialResults, Result, RunOptions};
 
-use crate::context::Context;
+use crate::context::{Context, parse_error};
 use crate::delete;
 use crate::plan::{Plan, Planner, Scope};
 use crate::policy;
@@ -20,8 +20,9 @@ use crate::syntax::{self, Measurement, Select, Sources, Statement, Value};
 /// Maximum time to wait for a catalog refresh before listing databases.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Parses the statements of a request and checks that the client may run all of them.
-pub(crate) fn prepare(
+/// Parses the statements of a request and checks that the client may run all of them. Their
+/// regular expressions are compiled later, by [`Context::spawn`].
+pub(crate) async fn prepare(
     engine: &Arc<Engine>,
     scope: Scope,
     text: &str,
@@ -49,22 +50,29 @@ pub(crate) fn prepare(
     }
 
     // The generated SQL has no parameters, so that its plan can be cached.
-    let parameters = std::mem::take(&mut options.parameters).into_iter();
-    let parameters: BTreeMap<String, Value> = parameters
-        .map(|(name, value)| (name, to_value(value)))
-        .collect();
-    let statements = syntax::parse(text, &parameters)
-        .map_err(|reason| Error::sql(format!("error parsing query: {reason}")))?;
+    let parameters = std::mem::take(&mut options.parameters);
+    let input_bytes = text.len() + parameters.len() * size_of::<Value>();
+    let text = text.to_owned();
+    let parse = move || {
+        let parameters: BTreeMap<String, Value> = parameters
+            .into_iter()
+            .map(|(name, value)| (name, to_value(value)))
+            .collect();
+        syntax::parse(&text, &parameters)
+    };
+    let request = engine.process_input(input_bytes, parse).await?;
+    let request = request.map_err(|reason| parse_error(&reason))?;
 
     let context = Context {
         engine: engine.clone(),
         options,
         scope,
+        patterns: request.patterns,
     };
-    for statement in &statements {
+    for statement in &request.statements {
         authorize(&context, statement)?;
     }
-    Ok((context, statements))
+    Ok((context, request.statements))
 }
 
 fn to_value(parameter: Parameter) -> Value {

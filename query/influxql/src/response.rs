@@ -51,7 +51,7 @@ impl InfluxQuery {
     ///
     /// Fails if a statement is malformed or not supported, or if `options.access` does not permit
     /// it.
-    pub fn parse(
+    pub async fn parse(
         engine: &Arc<Engine>,
         database: &str,
         policy: &str,
@@ -62,7 +62,7 @@ impl InfluxQuery {
             database: database.to_owned(),
             policy: policy.to_owned(),
         };
-        let (context, statements) = prepare(engine, scope, text, options)?;
+        let (context, statements) = prepare(engine, scope, text, options).await?;
         Ok(InfluxQuery {
             context,
             statements,

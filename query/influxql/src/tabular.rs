@@ -39,7 +39,7 @@ pub async fn execute_tabular(
     text: &str,
     options: RunOptions,
 ) -> Result<(SchemaRef, BoxStream<'static, Result<RecordBatch>>)> {
-    let (context, statement) = prepare_one(engine, database, text, options)?;
+    let (context, statement) = prepare_one(engine, database, text, options).await?;
     let mut batches =
         context.spawn(move |context, output| send_batches(context, statement, output));
     let first = batches.try_next().await?.ok_or_else(|| Error::Internal {
@@ -56,18 +56,18 @@ pub async fn execute_tabular(
 /// # Errors
 ///
 /// Fails if `text` is not exactly one valid statement, or if `options.access` does not permit it.
-pub fn encode_tabular(
+pub async fn encode_tabular(
     engine: &Arc<Engine>,
     database: &str,
     text: &str,
     options: RunOptions,
     format: Format,
 ) -> Result<BoxStream<'static, Result<Vec<u8>>>> {
-    let (context, statement) = prepare_one(engine, database, text, options)?;
+    let (context, statement) = prepare_one(engine, database, text, options).await?;
     Ok(context.spawn(move |context, output| send_encoded(context, statement, format, output)))
 }
 
-fn prepare_one(
+async fn prepare_one(
     engine: &Arc<Engine>,
     database: &str,
     text: &str,
@@ -77,7 +77,7 @@ fn prepare_one(
         database: database.to_owned(),
         policy: String::new(),
     };
-    let (context, mut statements) = prepare(engine, scope, text, options)?;
+    let (context, mut statements) = prepare(engine, scope, text, options).await?;
     match (statements.pop(), statements.is_empty()) {
         (Some(Statement::CreateDatabase { .. }), _) => Err(Error::NotAllowed {
             statement: "CREATE DATABASE".to_owned(),

@@ -21,7 +21,12 @@ fn parse(text: &str) -> Result<Vec<Statement>, String> {
         ("s".to_owned(), Value::string("it's")),
         ("n".to_owned(), Value::Integer(i64::MIN)),
     ]);
-    syntax::parse(text, &parameters)
+    let request = syntax::parse(text, &parameters)?;
+    request
+        .patterns
+        .iter()
+        .try_for_each(syntax::Pattern::compile)?;
+    Ok(request.statements)
 }
 
 /// Returns a catalog with the table `d.m`, which has the tag `h` and the fields `v` and `n`.

@@ -38,6 +38,7 @@ impl QueryExecution {
         permit: &mut QueryPermit,
     ) -> Option<Result<StartedQuery, FailedAttempt>> {
         let options = &self.options;
+        let access = &options.access;
         let has_default_options = options.optimizations == Optimizations::On
             && options.partial == PartialResults::Reject
             && options.dialect == Dialect::Native
@@ -46,13 +47,13 @@ impl QueryExecution {
         if self.execution_scope != ExecutionScope::Cluster
             || self.sql.len() > MAX_CACHED_SQL_BYTES
             || !has_default_options
+            || !access.allows(Permission::Read, Some(&self.database))
             || self.executor.route_cache.is_empty()
         {
             return None;
         }
 
         let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes).ok()?;
-        let access = &self.options.access;
         let (fingerprint, values) = Fingerprint::from_statement(
             &self.database,
             access.only_database(),
@@ -60,11 +61,7 @@ impl QueryExecution {
             &self.sql,
             self.now,
         )?;
-        if !self.executor.route_cache.contains(&fingerprint)
-            || access
-                .check(Permission::Read, Some(&self.database))
-                .is_err()
-        {
+        if !self.executor.route_cache.contains(&fingerprint) {
             return None;
         }
 

@@ -89,7 +89,7 @@ pub async fn encode(
 ) -> Result<EncodedResult, Error> {
     let source = match format {
         Format::LineProtocol | Format::Parquet => {
-            Box::pin(source_table(results.query_ctx(), sql)).await?
+            Box::pin(source_table(engine, results.query_ctx(), sql)).await?
         }
         _ => None,
     };
@@ -102,7 +102,11 @@ pub async fn encode(
 }
 
 /// Returns the table that `sql` read, if there is exactly one.
-async fn source_table(query_ctx: &QueryContext, sql: &str) -> Result<Option<SourceTable>, Error> {
+async fn source_table(
+    engine: &Engine,
+    query_ctx: &QueryContext,
+    sql: &str,
+) -> Result<Option<SourceTable>, Error> {
     let cluster = &query_ctx.cluster;
     // Another node may have planned the statement, with tags that this node does not know yet.
     if cluster.peers().is_some() && query_ctx.consistency != Consistency::Stale {
@@ -112,7 +116,11 @@ async fn source_table(query_ctx: &QueryContext, sql: &str) -> Result<Option<Sour
     if let Some(only) = &query_ctx.only_database {
         catalog.databases.retain(|name, _| name == only);
     }
-    Ok(find_source_table(sql, &catalog, &query_ctx.database))
+
+    let text = sql.to_owned();
+    let database = query_ctx.database.clone();
+    let find = move || find_source_table(&text, &catalog, &database);
+    engine.process_input(sql.len(), find).await
 }
 
 /// Encodes a small, already complete result on the current thread.

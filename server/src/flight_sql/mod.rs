@@ -46,6 +46,8 @@ use crate::auth::verifier::parse_authorization;
 
 /// The headers that name the database, as in InfluxDB 3.
 const DATABASE_HEADERS: [&str; 4] = ["database", "bucket", "bucket-name", "iox-namespace-name"];
+/// Maximum size of a metadata command, whose filters are applied on the thread that received it.
+const MAX_METADATA_COMMAND_BYTES: usize = 4 << 10;
 const CREATE_PREPARED_STATEMENT: &str = "CreatePreparedStatement";
 const CLOSE_PREPARED_STATEMENT: &str = "ClosePreparedStatement";
 
@@ -98,22 +100,42 @@ fn decode_command(bytes: &[u8]) -> Result<Command> {
     })
 }
 
-/// Returns the statement in a ticket or a descriptor, or else the command that it contains.
-fn decode_request(bytes: &[u8], caller: &Caller) -> Result<Result<Statement, Command>> {
+/// The content of a ticket or a descriptor.
+enum DecodedRequest {
+    Statement(Arc<Statement>),
+    /// A command that contains no statement.
+    Other(Command),
+}
+
+async fn decode_request(bytes: &Bytes, caller: &Caller) -> Result<DecodedRequest> {
+    let bytes = bytes.clone();
+    let database = caller.database.clone();
+    caller
+        .process_input(bytes.len(), move || decode_message(&bytes, database))
+        .await
+}
+
+fn decode_message(bytes: &[u8], database: String) -> Result<DecodedRequest> {
+    let query = |statement| Ok(DecodedRequest::Statement(Arc::new(statement)));
     if bytes.trim_ascii_start().starts_with(b"{") {
-        return Statement::decode(bytes).map(Ok);
+        return query(Statement::decode(bytes)?);
     }
-    Ok(Ok(match decode_command(bytes)? {
-        Command::CommandStatementQuery(command) => Statement::new(caller, command.query),
-        Command::CommandStatementUpdate(command) => Statement::new(caller, command.query),
+
+    match decode_command(bytes)? {
+        Command::CommandStatementQuery(command) => query(Statement::new(database, command.query)),
+        Command::CommandStatementUpdate(command) => query(Statement::new(database, command.query)),
         Command::CommandPreparedStatementQuery(command) => {
-            Statement::decode(&command.prepared_statement_handle)?
+            query(Statement::decode(&command.prepared_statement_handle)?)
         }
         Command::CommandPreparedStatementUpdate(command) => {
-            Statement::decode(&command.prepared_statement_handle)?
+            query(Statement::decode(&command.prepared_statement_handle)?)
         }
-        other => return Ok(Err(other)),
-    }))
+        _ if bytes.len() > MAX_METADATA_COMMAND_BYTES => Err(Status::invalid_argument(format!(
+            "the command is too long, the limit is {MAX_METADATA_COMMAND_BYTES} bytes: use \
+             shorter filters"
+        ))),
+        other => Ok(DecodedRequest::Other(other)),
+    }
 }
 
 fn unsupported(name: &str) -> Status {
@@ -199,12 +221,12 @@ impl Flight {
         Box::pin(async move {
             let caller = self.caller(&request)?;
             let descriptor = request.into_inner();
-            let (schema, ticket) = match decode_request(&descriptor.cmd, &caller)? {
-                Ok(statement) => {
+            let (schema, ticket) = match decode_request(&descriptor.cmd, &caller).await? {
+                DecodedRequest::Statement(statement) => {
                     let statement = statement.run_if_command(&caller).await?;
                     (statement.columns(&caller).await?, statement.encode())
                 }
-                Err(command) => (
+                DecodedRequest::Other(command) => (
                     metadata::fetch(&caller, command).await?.schema(),
                     descriptor.cmd.clone(),
                 ),
@@ -225,9 +247,9 @@ impl Flight {
         Box::pin(async move {
             let caller = self.caller(&request)?;
             let descriptor = request.into_inner();
-            let schema = match decode_request(&descriptor.cmd, &caller)? {
-                Ok(statement) => statement.columns(&caller).await?,
-                Err(command) => metadata::fetch(&caller, command).await?.schema(),
+            let schema = match decode_request(&descriptor.cmd, &caller).await? {
+                DecodedRequest::Statement(statement) => statement.columns(&caller).await?,
+                DecodedRequest::Other(command) => metadata::fetch(&caller, command).await?.schema(),
             };
             Ok(Response::new(SchemaResult {
                 schema: encode_schema(&schema)?,
@@ -242,13 +264,15 @@ impl Flight {
         Box::pin(async move {
             let caller = self.caller(&request)?;
             let ticket = request.into_inner().ticket;
-            Ok(Response::new(match decode_request(&ticket, &caller)? {
-                Ok(statement) => statement.fetch(&caller).await?,
-                Err(command) => {
-                    let batch = metadata::fetch(&caller, command).await?;
-                    encode_batches(batch.schema(), stream::iter([Ok(batch)]).boxed())
-                }
-            }))
+            Ok(Response::new(
+                match decode_request(&ticket, &caller).await? {
+                    DecodedRequest::Statement(statement) => statement.fetch(&caller).await?,
+                    DecodedRequest::Other(command) => {
+                        let batch = metadata::fetch(&caller, command).await?;
+                        encode_batches(batch.schema(), stream::iter([Ok(batch)]).boxed())
+                    }
+                },
+            ))
         })
     }
 
@@ -267,24 +291,25 @@ impl Flight {
                 .map(|descriptor| descriptor.cmd.clone())
                 .unwrap_or_default();
 
-            let Ok(mut statement) = decode_request(&command, &caller)? else {
+            let DecodedRequest::Statement(statement) = decode_request(&command, &caller).await?
+            else {
                 return Err(Status::unimplemented(
                     "DoPut supports only Flight SQL statements: use INSERT, or send line protocol to \
                  /write",
                 ));
             };
 
-            let batches = parameters::receive(first, messages).await?;
+            let batches = parameters::receive(&caller, first, messages).await?;
             let result = match decode_command(&command)? {
                 Command::CommandPreparedStatementQuery(_) => {
-                    statement.values = parameters::single_row(&batches)?;
+                    let statement = statement.with_values(&caller, batches).await?;
                     DoPutPreparedStatementResult {
                         prepared_statement_handle: Some(statement.encode()),
                     }
                     .encode_to_vec()
                 }
                 _ => {
-                    let record_count = statement.update(&caller, &batches).await?.cast_signed();
+                    let record_count = statement.update(&caller, batches).await?.cast_signed();
                     DoPutUpdateResult { record_count }.encode_to_vec()
                 }
             };
@@ -316,7 +341,7 @@ impl Flight {
                 ));
             };
 
-            let statement = Statement::new(&caller, create.query);
+            let statement = Arc::new(Statement::new(caller.database.clone(), create.query));
             let (parameters, columns) = statement.describe(&caller).await?;
             let result = ActionCreatePreparedStatementResult {
                 prepared_statement_handle: statement.encode(),

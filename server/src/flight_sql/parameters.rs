@@ -17,6 +17,7 @@ use tonic::{Status, Streaming};
 
 use super::Result;
 use super::results::arrow_status;
+use super::statement::Caller;
 use crate::result_cast::cast_column;
 
 /// Maximum size of the messages of a call, in bytes.
@@ -24,21 +25,16 @@ const MAX_CALL_BYTES: usize = 32 << 20;
 /// Number of values that are converted and executed at a time.
 const CHUNK_VALUES: usize = 4_096;
 /// Maximum size of the values that are decoded at a time.
-const MAX_VALUES_BYTES: usize = 8 << 20;
+pub(super) const MAX_VALUES_BYTES: usize = 8 << 20;
 
 /// Returns the batches of the call that starts with `first`. There are none if it binds nothing.
 pub(super) async fn receive(
+    caller: &Caller,
     first: FlightData,
     mut rest: Streaming<FlightData>,
 ) -> Result<Vec<RecordBatch>> {
-    let invalid = || {
-        Status::invalid_argument(
-            "invalid parameters: send plain Arrow batches, without compression or dictionaries",
-        )
-    };
-
+    let mut bytes = first.encoded_len();
     let mut messages = vec![first];
-    let mut bytes = 0;
     while let Some(message) = rest.message().await? {
         bytes += size_of::<FlightData>() + message.encoded_len();
         if bytes > MAX_CALL_BYTES {
@@ -48,6 +44,16 @@ pub(super) async fn receive(
         }
         messages.push(message);
     }
+
+    caller.process_input(bytes, move || decode(messages)).await
+}
+
+fn decode(mut messages: Vec<FlightData>) -> Result<Vec<RecordBatch>> {
+    let invalid = || {
+        Status::invalid_argument(
+            "invalid parameters: send plain Arrow batches, without compression or dictionaries",
+        )
+    };
 
     messages.retain(|message| !message.data_header.is_empty());
     if !messages.iter().all(is_plain) {
@@ -59,10 +65,9 @@ pub(super) async fn receive(
     // Arrow's reader panics if a buffer lies outside the message.
     let batches = AssertUnwindSafe(batches.try_collect::<Vec<RecordBatch>>())
         .catch_unwind()
-        .await;
+        .now_or_never();
     let mut batches = batches
-        .ok()
-        .and_then(|batches| batches.ok())
+        .and_then(|batches| batches.ok()?.ok())
         .ok_or_else(invalid)?;
 
     batches.retain(|batch| batch.num_columns() > 0);

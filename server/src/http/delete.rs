@@ -8,10 +8,12 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use cluster::Permission;
 use http::StatusCode;
 use influxql::delete_by_predicate;
 use model::schema::bucket_database;
-use query::RunOptions;
+use query::{Engine, RunOptions};
 use serde::Deserialize;
 
 use super::api_error::{ApiError, api_error_response};
@@ -44,9 +46,7 @@ pub(super) async fn handle_delete(
         Ok(parts) => parts,
         Err(error) => return api_error_response("delete", Dialect::InfluxV2, &error, id),
     };
-    let range = (body.start.as_str(), body.stop.as_str());
-    let predicate = body.predicate.as_deref().unwrap_or_default();
-    match delete_by_predicate(&api.engine, &database, range, predicate, options).await {
+    match delete(&api.engine, &database, body, options).await {
         Ok(()) => StatusCode::NO_CONTENT.into_response(),
         Err(error) => {
             let message = error.to_string();
@@ -58,11 +58,33 @@ pub(super) async fn handle_delete(
     }
 }
 
-/// Returns the database, the body and the options of a request.
+async fn delete(
+    engine: &Arc<Engine>,
+    database: &str,
+    body: Bytes,
+    options: RunOptions,
+) -> query::Result<()> {
+    let input_bytes = body.len();
+    let parse = move || serde_json::from_slice::<DeleteBody>(&body);
+    let body = engine
+        .process_input(input_bytes, parse)
+        .await?
+        .map_err(|error| {
+            query::Error::sql(format!(
+                "could not read the body: {error}; expected JSON with start, stop and predicate"
+            ))
+        })?;
+
+    let range = (body.start.as_str(), body.stop.as_str());
+    let predicate = body.predicate.as_deref().unwrap_or_default();
+    delete_by_predicate(engine, database, range, predicate, options).await
+}
+
+/// Returns the database, the body and the options of a request, if the client may delete there.
 async fn read_request(
     api: &ApiState,
     request: Request,
-) -> Result<(String, DeleteBody, RunOptions), ApiError> {
+) -> Result<(String, Bytes, RunOptions), ApiError> {
     let options = RunOptions {
         access: access_of(&request),
         idempotency_key: idempotency_key(request.headers())?.map(str::to_owned),
@@ -75,13 +97,6 @@ async fn read_request(
         let hint = "put the predicate into the JSON body";
         return Err(ApiError::invalid_parameter("predicate", &misplaced, hint));
     }
-
-    let bytes = read_small(&mut request.into_body(), api.ingest.admission()).await?;
-    let body = serde_json::from_slice(&bytes).map_err(|error| {
-        ApiError::Ingest(ingest::Error::InvalidBody {
-            reason: format!("{error}; expected JSON with start, stop and predicate"),
-        })
-    })?;
 
     let database = match (name.is_empty(), id.is_empty()) {
         (false, _) => bucket_database(&name).to_owned(),
@@ -96,6 +111,8 @@ async fn read_request(
             return Err(ApiError::invalid_parameter("bucket", "", hint));
         }
     };
+    options.access.check(Permission::Admin, Some(&database))?;
 
+    let body = read_small(&mut request.into_body(), api.ingest.admission()).await?;
     Ok((database, body, options))
 }

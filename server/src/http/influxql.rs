@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use http::request::Parts;
-use http::{HeaderValue, Method, StatusCode, header};
+use http::{HeaderValue, Method, StatusCode, Uri, header};
 use influxql::{Encoding, InfluxQuery, ResponseFormat};
 use ingest::Ingest;
 use model::schema::DEFAULT_DATABASE;
@@ -49,7 +49,17 @@ pub(super) async fn handle_query(
         Err(error) => return reject(error),
     };
 
-    let error = match run_query(&api, &parts, &form, encoding).await {
+    let uri = parts.uri.clone();
+    let input_bytes = uri.query().map_or(0, str::len) + form.len();
+    let decode = move || decode_request(&uri, &form, encoding);
+    let outcome = match api.engine.process_input(input_bytes, decode).await {
+        Ok(Ok(request)) => run_query(&api, &parts, request).await,
+        Ok(Err(DecodeError::Encoding(error))) => return reject(error),
+        Ok(Err(DecodeError::Request(error))) => Err(error.into()),
+        Err(error) => Err(error.into()),
+    };
+
+    let error = match outcome {
         Ok(response) => return response,
         Err(HandlerError::Query(Error::Forbidden(error))) => return reject(error.into()),
         Err(HandlerError::Query(Error::Cluster(error))) => return reject(error.into()),
@@ -76,42 +86,66 @@ pub(super) async fn handle_query(
     response
 }
 
-/// Returns the body if it is a form, after checking the encoding of all parameters.
+/// Returns the body if it is a form.
 async fn read_form(ingest: &Ingest, parts: &Parts, mut body: Body) -> Result<Bytes, ApiError> {
     let is_form = header_str(&parts.headers, &header::CONTENT_TYPE)
         .to_ascii_lowercase()
         .starts_with("application/x-www-form-urlencoded");
-    let form = if is_form {
-        read_small(&mut body, ingest.admission()).await?
+    if is_form {
+        read_small(&mut body, ingest.admission()).await
     } else {
-        Bytes::new()
-    };
-    check_encoding(parts.uri.query().unwrap_or_default().as_bytes())?;
-    check_encoding(&form)?;
-    Ok(form)
+        Ok(Bytes::new())
+    }
+}
+
+/// The parameters of a request to `/query`.
+struct QueryRequest {
+    params: SqlParams,
+    policy: String,
+    format: ResponseFormat,
+}
+
+/// The reason why the parameters of a request are invalid.
+enum DecodeError {
+    Encoding(ApiError),
+    Request(RequestError),
+}
+
+fn decode_request(uri: &Uri, form: &[u8], encoding: Encoding) -> Result<QueryRequest, DecodeError> {
+    // Values in the form override those in the URL.
+    let sources = [uri.query().unwrap_or_default().as_bytes(), form];
+    let mut params = SqlParams::default();
+    for source in sources {
+        check_encoding(source).map_err(DecodeError::Encoding)?;
+        params.parse_form(source).map_err(DecodeError::Request)?;
+    }
+
+    let (policy, format) = influx_v1_params(sources, encoding);
+    Ok(QueryRequest {
+        params,
+        policy,
+        format,
+    })
 }
 
 async fn run_query(
     api: &ApiState,
     parts: &Parts,
-    form: &[u8],
-    encoding: Encoding,
+    request: QueryRequest,
 ) -> Result<Response, HandlerError> {
-    // Values in the form override those in the URL.
-    let sources = [parts.uri.query().unwrap_or_default().as_bytes(), form];
-    let mut params = SqlParams::default();
-    for source in sources {
-        params.parse_form(source)?;
-    }
-    let (policy, format) = influx_v1_params(sources, encoding);
-    let (database, text, options) = statement(&params, parts)?;
-    let query = InfluxQuery::parse(&api.engine, database, &policy, text, options)?;
+    let QueryRequest {
+        mut params,
+        policy,
+        format,
+    } = request;
+    let (database, text, options) = statement(&mut params, parts)?;
+    let query = InfluxQuery::parse(&api.engine, database, &policy, text, options).await?;
     // The router dispatches HEAD requests to the GET handler.
     if parts.method == Method::HEAD && query.creates_database() {
         let message = "CREATE DATABASE is not allowed in a HEAD request: use POST";
         return Err(RequestError(StatusCode::BAD_REQUEST, message.to_owned()).into());
     }
-    Ok(body_response(query.execute(format), encoding.media_type()).await?)
+    Ok(body_response(query.execute(format), format.encoding.media_type()).await?)
 }
 
 /// Parses the parameters that only `/query` has. Returns the retention policy and the format.
@@ -166,26 +200,26 @@ pub(super) async fn handle_query_influxql(
 }
 
 async fn run_tabular(api: &ApiState, parts: &Parts, body: Body) -> Result<Response, HandlerError> {
-    let params = influx_v3_params(&api.engine, parts, body).await?;
+    let mut params = influx_v3_params(&api.engine, parts, body).await?;
     let format = params.format(&parts.headers)?;
-    let (database, text, options) = statement(&params, parts)?;
-    let bytes = influxql::encode_tabular(&api.engine, database, text, options, format)?;
+    let (database, text, options) = statement(&mut params, parts)?;
+    let bytes = influxql::encode_tabular(&api.engine, database, text, options, format).await?;
     Ok(body_response(bytes, format.media_type()).await?)
 }
 
 /// Returns the database, the text and the options of a request.
 fn statement<'a>(
-    params: &'a SqlParams,
+    params: &'a mut SqlParams,
     parts: &Parts,
 ) -> Result<(&'a str, &'a str, RunOptions), RequestError> {
+    let options = RunOptions {
+        access: parts.extensions.get().cloned().unwrap_or_default(),
+        ..params.take_run_options(&parts.method)?
+    };
     let text = params.sql.as_deref().ok_or_else(|| {
         let message = "missing required parameter \"q\"";
         RequestError(StatusCode::BAD_REQUEST, message.to_owned())
     })?;
-    let options = RunOptions {
-        access: parts.extensions.get().cloned().unwrap_or_default(),
-        ..params.run_options(&parts.method)?
-    };
     let database = params.database.as_deref().unwrap_or(DEFAULT_DATABASE);
     Ok((database, text, options))
 }

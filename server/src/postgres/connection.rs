@@ -8,6 +8,7 @@ use pgwire::messages::response::{
 };
 use pgwire::messages::startup::ParameterStatus;
 use query::client_session::Session;
+use tokio::task::coop::consume_budget;
 
 use super::control::Transaction;
 use super::error::{ADMIN_SHUTDOWN, INVALID_AUTHORIZATION, PgError, QUERY_CANCELED, Result};
@@ -15,7 +16,8 @@ use super::extended::{Portal, Statement};
 use super::rows::{Rows, wire_schema};
 use super::wire::{Formats, Reader, Request, Writer};
 use super::{Services, Shutdown, wait_for_shutdown};
-use crate::auth::verifier::Credential;
+use crate::auth::verifier::{AuthError, Credential};
+use crate::net::slots::ConnectionSlot;
 
 /// The settings that are sent to the client after the login, in PostgreSQL's spelling.
 const REPORTED_SETTINGS: [&str; 9] = [
@@ -62,9 +64,24 @@ impl Connection {
         }
     }
 
-    /// Serves the client until it disconnects, a fatal error occurs or the node shuts down.
-    pub(super) async fn serve(mut self, mut reader: Reader, mut shutdown: Shutdown) {
-        let outcome = self.serve_requests(&mut reader, &mut shutdown).await;
+    /// Serves the client until it disconnects, a fatal error occurs, its token is revoked or the
+    /// node shuts down. Its queries end with it.
+    pub(super) async fn serve(
+        mut self,
+        mut reader: Reader,
+        slot: &ConnectionSlot,
+        mut shutdown: Shutdown,
+    ) {
+        let verifier = self.services.options.verifier.clone();
+        let credential = self.credential.clone();
+        let outcome = tokio::select! {
+            biased;
+            error = verifier.wait_for_revocation(credential) => Err(revoked_error(&error)),
+            outcome = self.serve_requests(&mut reader, &mut shutdown) => outcome,
+        };
+
+        // Closing can take long if the client does not read.
+        slot.demote();
         self.portals.clear();
         match outcome {
             Ok(()) => self.writer.close().await,
@@ -88,6 +105,8 @@ impl Connection {
         let mut is_idle = true;
         let mut is_skipping = false;
         loop {
+            // Many buffered messages can be handled without waiting for the socket.
+            consume_budget().await;
             let request = tokio::select! {
                 biased;
                 _ = wait_for_shutdown(shutdown), if is_idle => {
@@ -130,19 +149,23 @@ impl Connection {
         }
     }
 
-    async fn handle(&mut self, request: Request) -> Result<()> {
-        // The token may have been revoked since the login.
+    /// Verifies the credential again, since the notification of a revocation may still be pending.
+    fn refresh_access(&mut self) -> Result<()> {
         let access = self.services.options.verifier.verify(&self.credential);
-        let access = access
-            .map_err(|error| PgError::new(INVALID_AUTHORIZATION, error.to_string()).fatal())?;
+        let access = access.map_err(|error| revoked_error(&error))?;
         self.session.set_access(access);
+        Ok(())
+    }
+
+    async fn handle(&mut self, request: Request) -> Result<()> {
+        self.refresh_access()?;
         match request {
-            Request::Query(sql) => self.simple_query(&sql).await,
+            Request::Query(sql) => self.simple_query(sql).await,
             Request::Parse {
                 name,
                 sql,
                 type_oids,
-            } => self.parse(name, &sql, &type_oids),
+            } => self.parse(name, sql, &type_oids).await,
             Request::Bind(bind) => self.bind(bind).await,
             Request::Describe(target) => self.describe(target).await,
             Request::Execute { portal, max_rows } => self.execute(portal, max_rows).await,
@@ -154,13 +177,17 @@ impl Connection {
     }
 
     /// Runs the statements of a Query message, up to the first that fails.
-    async fn simple_query(&mut self, sql: &str) -> Result<()> {
-        let statements = self.session.prepare_all(sql)?;
+    async fn simple_query(&mut self, sql: String) -> Result<()> {
+        let input_bytes = sql.len();
+        let prepare = move |session: &Session| session.prepare_all(&sql);
+        let statements = self.session.process_input(input_bytes, prepare).await??;
         if statements.is_empty() {
             return self.writer.send(EmptyQueryResponse::new());
         }
 
         for statement in &statements {
+            consume_budget().await;
+            self.refresh_access()?;
             let bound = self.session.bind(statement, &[])?;
             if statement.kind().returns_rows() {
                 self.ensure_allowed_in_transaction(statement)?;
@@ -197,4 +224,8 @@ impl Connection {
         self.writer.send(ReadyForQuery::new(status))?;
         self.writer.flush().await
     }
+}
+
+fn revoked_error(error: &AuthError) -> PgError {
+    PgError::new(INVALID_AUTHORIZATION, error.to_string()).fatal()
 }

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
 use arrow_pg::datatypes::into_pg_type;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use pgwire::api::Type;
 use pgwire::messages::data::{NoData, ParameterDescription};
@@ -73,6 +74,29 @@ impl Statement {
         session.describe(&self.prepared, &declared).await
     }
 
+    /// Decodes one value for each parameter, and binds them.
+    fn bind(
+        &self,
+        session: &Session,
+        inferred: &[DataType],
+        encoded: Vec<Option<Bytes>>,
+        formats: &Formats,
+    ) -> Result<Bound> {
+        let types = self.resolve_types(inferred);
+        let is_binary = formats.expand(encoded.len())?;
+        let mut values = Vec::with_capacity(encoded.len());
+        for (position, bytes) in encoded.into_iter().enumerate() {
+            values.push(parameters::decode(
+                position,
+                bytes,
+                &types[position],
+                is_binary[position],
+            )?);
+        }
+
+        Ok(session.bind(&self.prepared, &values)?)
+    }
+
     /// Returns the types of the parameters. The first call completes them from `inferred`.
     fn resolve_types(&self, inferred: &[DataType]) -> &[Type] {
         self.parameter_types.get_or_init(|| {
@@ -94,7 +118,12 @@ impl Statement {
 }
 
 impl Connection {
-    pub(super) fn parse(&mut self, name: String, sql: &str, type_oids: &[u32]) -> Result<()> {
+    pub(super) async fn parse(
+        &mut self,
+        name: String,
+        sql: String,
+        type_oids: &[u32],
+    ) -> Result<()> {
         if name.is_empty() {
             self.statements.remove("");
         } else if self.statements.contains_key(&name) {
@@ -104,7 +133,10 @@ impl Connection {
             ));
         }
 
-        let prepared = self.session.prepare(sql)?;
+        let input_bytes = sql.len();
+        let prepare = move |session: &Session| session.prepare(&sql);
+        let prepared = self.session.process_input(input_bytes, prepare).await??;
+
         let mut declared_types: Vec<Option<Type>> = type_oids
             .iter()
             .map(|&oid| Type::from_oid(oid).filter(|declared| *declared != Type::UNKNOWN))
@@ -177,19 +209,18 @@ impl Connection {
             }
         }
 
-        let types = statement.resolve_types(&inferred);
-        let is_binary = bind.parameter_formats.expand(given)?;
-        let mut values = Vec::with_capacity(given);
-        for (position, bytes) in bind.parameters.into_iter().enumerate() {
-            values.push(parameters::decode(
-                position,
-                bytes,
-                &types[position],
-                is_binary[position],
-            )?);
-        }
+        let values = bind.parameters;
+        let formats = bind.parameter_formats;
+        let value_bytes: usize = values.iter().flatten().map(Bytes::len).sum();
+        let input_bytes = statement.size_bytes + value_bytes;
+        let source = statement.clone();
+        let bind_values =
+            move |session: &Session| source.bind(session, &inferred, values, &formats);
+        let bound = self
+            .session
+            .process_input(input_bytes, bind_values)
+            .await??;
 
-        let bound = self.session.bind(&statement.prepared, &values)?;
         let portal = Portal {
             statement,
             bound,

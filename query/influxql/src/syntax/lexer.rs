@@ -66,7 +66,7 @@ pub(super) fn tokenize<'a>(
                 patterns += 1;
                 check_limit(patterns, MAX_PATTERNS, "regular expressions", "max_regexes")?;
                 let (text, length) = quoted(rest, first)?;
-                (Token::Regex(Pattern::new(&text)?), length)
+                (Token::Regex(Pattern::new(&text)), length)
             }
             '$' => {
                 let name = prefix(&rest[1..], is_word_char);

@@ -1,14 +1,18 @@
 //! Matchers for names and tag values: regular expressions, lists and their negations.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use regex::{Regex, RegexBuilder};
 
-/// Maximum size in bytes of a compiled regular expression, and separately of its DFA cache.
+/// Maximum size in bytes of a short regular expression once compiled, and of every DFA cache.
 const MAX_PATTERN_BYTES: usize = 1 << 20;
+/// Maximum size in bytes of a long one, such as an alternation of thousands of values, as in SQL.
+const MAX_LONG_PATTERN_BYTES: usize = 10 << 20;
+/// Compiled bytes that each byte of a long regular expression may take.
+const MAX_EXPANSION: usize = 128;
 
-/// A compiled regular expression.
+/// A regular expression. Parsing does not compile it, because that must follow authorization.
 #[derive(Clone, Debug)]
 pub(crate) struct Pattern {
     text: String,
@@ -19,18 +23,29 @@ pub(crate) struct Pattern {
 enum Program {
     /// All strings that match. Thousands of them would exceed the size limit as a regex.
     Literals(BTreeSet<String>),
-    Regex(Regex),
+    Regex(OnceLock<Result<Regex, String>>),
 }
 
 impl Pattern {
-    /// Compiles the text between the slashes of a regex literal.
-    pub(crate) fn new(text: &str) -> Result<Pattern, String> {
+    /// Creates the pattern for the text between the slashes of a regex literal.
+    pub(crate) fn new(text: &str) -> Pattern {
         let text = from_go_syntax(text);
         let program = Arc::new(match parse_literals(&text) {
             Some(literals) => Program::Literals(literals),
-            None => Program::Regex(compile(&text)?),
+            None => Program::Regex(OnceLock::new()),
         });
-        Ok(Pattern { text, program })
+        Pattern { text, program }
+    }
+
+    /// Compiles the pattern and all of its clones. An invalid pattern matches nothing.
+    pub(crate) fn compile(&self) -> Result<(), String> {
+        match &*self.program {
+            Program::Literals(_) => Ok(()),
+            Program::Regex(regex) => {
+                let compiled = regex.get_or_init(|| compile(&self.text));
+                compiled.as_ref().map(drop).map_err(String::clone)
+            }
+        }
     }
 
     /// Returns the pattern in the syntax of SQL's `~`.
@@ -41,7 +56,10 @@ impl Pattern {
     pub(crate) fn matches(&self, text: &str) -> bool {
         match &*self.program {
             Program::Literals(literals) => literals.contains(text),
-            Program::Regex(regex) => regex.is_match(text),
+            Program::Regex(regex) => {
+                let compiled = regex.get_or_init(|| compile(&self.text));
+                compiled.as_ref().is_ok_and(|regex| regex.is_match(text))
+            }
         }
     }
 
@@ -56,8 +74,9 @@ impl Pattern {
 }
 
 fn compile(text: &str) -> Result<Regex, String> {
+    let max_bytes = (text.len() * MAX_EXPANSION).clamp(MAX_PATTERN_BYTES, MAX_LONG_PATTERN_BYTES);
     let compiled = RegexBuilder::new(text)
-        .size_limit(MAX_PATTERN_BYTES)
+        .size_limit(max_bytes)
         .dfa_size_limit(MAX_PATTERN_BYTES)
         .build();
     compiled.map_err(|error| {
@@ -192,10 +211,10 @@ mod tests {
     #[test]
     fn invalid_or_oversized_pattern_is_rejected() {
         assert_eq!(
-            Pattern::new("a[").unwrap_err(),
+            Pattern::new("a[").compile().unwrap_err(),
             "invalid regular expression: unclosed character class"
         );
-        let error = Pattern::new(r"\w{500}{500}").unwrap_err();
+        let error = Pattern::new(r"\w{500}{500}").compile().unwrap_err();
         assert!(error.contains("exceeds size limit"), "{error}");
     }
 }

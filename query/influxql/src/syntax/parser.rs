@@ -20,6 +20,14 @@ const OBJECTS: &str = "analyze cardinality continuous database diagnostics exact
                        groups key measurement password policy queries query retention series \
                        shard shards stats subscription subscriptions tag user users values";
 
+/// The statements of a request.
+#[derive(Debug, PartialEq)]
+pub(crate) struct ParsedRequest {
+    pub statements: Vec<Statement>,
+    /// The regular expressions in the statements. They have not been compiled or validated yet.
+    pub patterns: Vec<Pattern>,
+}
+
 /// Parses semicolon-separated statements. `parameters` are the values of `$name`.
 ///
 /// # Errors
@@ -28,7 +36,7 @@ const OBJECTS: &str = "analyze cardinality continuous database diagnostics exact
 pub(crate) fn parse(
     query: &str,
     parameters: &BTreeMap<String, Value>,
-) -> Result<Vec<Statement>, String> {
+) -> Result<ParsedRequest, String> {
     let mut parser = Parser::new(query, parameters)?;
     let mut statements = Vec::new();
     while parser.peek().is_some() {
@@ -43,7 +51,18 @@ pub(crate) fn parse(
             parser.expect(";")?;
         }
     }
-    Ok(statements)
+
+    let patterns = parser
+        .lexemes
+        .into_iter()
+        .filter_map(|lexeme| match lexeme.token {
+            Token::Regex(pattern) => Some(pattern),
+            _ => None,
+        });
+    Ok(ParsedRequest {
+        statements,
+        patterns: patterns.collect(),
+    })
 }
 
 fn is_one_of(word: &str, list: &str) -> bool {

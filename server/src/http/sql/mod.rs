@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{RawQuery, Request, State};
+use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER};
@@ -21,9 +21,9 @@ use query::{Engine, Error, RunOptions};
 use serde_json::json;
 
 pub(super) use self::params::{RequestError, SqlParams};
-use self::params::{decode_utf8, read_body};
+use self::params::{decode_utf8, read_params};
 use self::response::result_response;
-use super::request::idempotency_key;
+use super::request::{header_str, idempotency_key};
 use super::request_id::RequestId;
 
 const QUERY_ID: HeaderName = HeaderName::from_static("alluvium-query-id");
@@ -66,25 +66,18 @@ async fn method_not_allowed(request: Request) -> Response {
 }
 
 /// Handles `GET /sql?q=` and `POST /sql`. The body is the statement, whatever its content type.
-async fn handle_sql(
-    State(engine): State<Arc<Engine>>,
-    RawQuery(query): RawQuery,
-    request: Request,
-) -> Response {
+async fn handle_sql(State(engine): State<Arc<Engine>>, request: Request) -> Response {
     let (request_parts, body) = request.into_parts();
-    let params = async {
-        let mut params = SqlParams::default();
-        params.parse_form(query.unwrap_or_default().as_bytes())?;
-        let body = read_body(&engine, &request_parts.headers, body).await?;
+    let params = read_params(&engine, &request_parts, body, |params, body| {
         // curl labels any body as a form by default, so check the content: no statement starts with
         // `q=`.
         if body.starts_with(b"q=") {
-            params.parse_form(&body)?;
+            params.parse_form(body)?;
         } else if !body.is_empty() {
-            params.sql = Some(decode_utf8(&body)?);
+            params.sql = Some(decode_utf8(body)?);
         }
-        Ok(params)
-    };
+        Ok(())
+    });
     respond(&engine, &request_parts, params.await).await
 }
 
@@ -100,23 +93,18 @@ pub(super) async fn influx_v3_params(
     engine: &Engine,
     request_parts: &http::request::Parts,
     body: Body,
-) -> Result<SqlParams, RequestError> {
-    let mut params = SqlParams::default();
-    params.parse_form(request_parts.uri.query().unwrap_or_default().as_bytes())?;
-    let body = read_body(engine, &request_parts.headers, body).await?;
-    let content_type = request_parts
-        .headers
-        .get(CONTENT_TYPE)
-        .and_then(|v| v.to_str().ok())
-        .unwrap_or("");
-    if content_type.starts_with("application/x-www-form-urlencoded")
-        && !body.trim_ascii_start().starts_with(b"{")
-    {
-        params.parse_form(&body)?;
-    } else if !body.is_empty() {
-        params.parse_json(&body)?;
-    }
-    Ok(params)
+) -> Result<SqlParams, HandlerError> {
+    let is_form = header_str(&request_parts.headers, &CONTENT_TYPE)
+        .starts_with("application/x-www-form-urlencoded");
+    let params = read_params(engine, request_parts, body, move |params, body| {
+        if is_form && !body.trim_ascii_start().starts_with(b"{") {
+            params.parse_form(body)?;
+        } else if !body.is_empty() {
+            params.parse_json(body)?;
+        }
+        Ok(())
+    });
+    params.await
 }
 
 /// Returns the request id that the listener assigned, or an empty string.
@@ -129,7 +117,7 @@ fn request_id(extensions: &Extensions) -> &str {
 async fn respond(
     engine: &Engine,
     request_parts: &http::request::Parts,
-    params: Result<SqlParams, RequestError>,
+    params: Result<SqlParams, HandlerError>,
 ) -> Response {
     let error_id = request_id(&request_parts.extensions);
     match run_query(engine, request_parts, params).await {
@@ -170,9 +158,9 @@ impl From<Error> for HandlerError {
 async fn run_query(
     engine: &Engine,
     request_parts: &http::request::Parts,
-    params: Result<SqlParams, RequestError>,
+    params: Result<SqlParams, HandlerError>,
 ) -> Result<Response, HandlerError> {
-    let params = params?;
+    let mut params = params?;
     let format = params.format(&request_parts.headers)?;
     let access = request_parts.extensions.get().cloned().unwrap_or_default();
     let options = RunOptions {
@@ -180,7 +168,7 @@ async fn run_query(
         idempotency_key: idempotency_key(&request_parts.headers)
             .map_err(|error| RequestError(StatusCode::BAD_REQUEST, error.to_string()))?
             .map(str::to_owned),
-        ..params.run_options(&request_parts.method)?
+        ..params.take_run_options(&request_parts.method)?
     };
 
     let database = params.database.as_deref().unwrap_or(DEFAULT_DATABASE);

@@ -1,5 +1,6 @@
 //! Parameters of a SQL request, parsed from its query string, body and headers.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::time::Duration;
@@ -7,11 +8,13 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use flate2::read::MultiGzDecoder;
 use http::header::{ACCEPT, CONTENT_ENCODING};
+use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode};
 use query::{AccessMode, Consistency, Engine, Format, Parameter, PartialResults, RunOptions};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::HandlerError;
 use super::accept::negotiate_format;
 
 /// The raw parameters of a request, from any of these sources.
@@ -25,11 +28,10 @@ pub(in crate::http) struct SqlParams {
     consistency: Option<String>,
     max_lag: Option<String>,
     irreversible: Option<String>,
-    /// Kept as raw JSON, because `serde_json` does not always parse to the nearest float.
-    parameters: Option<Box<RawValue>>,
+    parameters: BTreeMap<String, Parameter>,
 }
 
-/// A JSON object with unparsed values.
+/// A JSON object with unparsed values. `serde_json` does not always parse to the nearest float.
 type RawObject = BTreeMap<String, Box<RawValue>>;
 
 /// An invalid request: the status code and the error message.
@@ -38,6 +40,11 @@ pub(in crate::http) struct RequestError(pub StatusCode, pub String);
 impl SqlParams {
     /// Parses `a=b&c=d`. Empty values count as absent, and unknown names are ignored.
     pub(in crate::http) fn parse_form(&mut self, text: &[u8]) -> Result<(), RequestError> {
+        let has_encoded_replacement = LazyCell::new(|| {
+            text.windows(9)
+                .any(|received| received.eq_ignore_ascii_case(b"%EF%BF%BD"))
+        });
+
         for (name, value) in form_urlencoded::parse(text) {
             if value.is_empty() {
                 continue;
@@ -49,13 +56,7 @@ impl SqlParams {
             );
             // Invalid UTF-8 decodes to the replacement character, which would silently change the
             // query.
-            if is_text
-                && value.contains(char::REPLACEMENT_CHARACTER)
-                && !text
-                    .to_ascii_uppercase()
-                    .windows(9)
-                    .any(|received| received == b"%EF%BF%BD")
-            {
+            if is_text && value.contains(char::REPLACEMENT_CHARACTER) && !*has_encoded_replacement {
                 return Err(RequestError(
                     StatusCode::BAD_REQUEST,
                     format!(
@@ -75,13 +76,13 @@ impl SqlParams {
                 "max_lag" => self.max_lag = Some(value.into_owned()),
                 "irreversible" => self.irreversible = Some(value.into_owned()),
                 "params" => {
-                    let params = serde_json::from_str(&value).map_err(|e| {
+                    let params: &RawValue = serde_json::from_str(&value).map_err(|e| {
                         RequestError(
                             StatusCode::BAD_REQUEST,
                             format!("params is not a JSON object: {e}"),
                         )
                     })?;
-                    self.parameters = Some(params);
+                    self.parameters = parse_parameters(params)?;
                 }
                 _ => {}
             }
@@ -109,7 +110,7 @@ impl SqlParams {
                 (_, Value::String(s)) if s.is_empty() => {}
                 ("timeout", Value::Number(seconds)) => self.timeout = Some(seconds.to_string()),
                 ("max_lag", Value::Number(seconds)) => self.max_lag = Some(seconds.to_string()),
-                ("params", _) => self.parameters = Some(raw),
+                ("params", _) => self.parameters = parse_parameters(&raw)?,
                 ("db" | "database", Value::String(s)) => self.database = Some(s),
                 ("q" | "query", Value::String(s)) => self.sql = Some(s),
                 ("format", Value::String(s)) => self.format = Some(s),
@@ -151,7 +152,11 @@ impl SqlParams {
         Ok(negotiate_format(&accepted.join(",")))
     }
 
-    pub(in crate::http) fn run_options(&self, method: &Method) -> Result<RunOptions, RequestError> {
+    /// Returns the options of the request, and moves the values of its parameters into them.
+    pub(in crate::http) fn take_run_options(
+        &mut self,
+        method: &Method,
+    ) -> Result<RunOptions, RequestError> {
         let bad_request = |message: String| RequestError(StatusCode::BAD_REQUEST, message);
         let timeout = match &self.timeout {
             None => None,
@@ -205,20 +210,6 @@ impl SqlParams {
             }
         };
 
-        let parameters = match &self.parameters {
-            None => BTreeMap::new(),
-            Some(raw) => serde_json::from_str::<RawObject>(raw.get())
-                .map_err(|_| bad_request("params is not a JSON object".to_owned()))?
-                .iter()
-                .map(|(name, value)| {
-                    Ok((
-                        name.trim_start_matches('$').to_owned(),
-                        parse_parameter(name, value)?,
-                    ))
-                })
-                .collect::<Result<_, RequestError>>()?,
-        };
-
         let access_mode = if method == Method::POST {
             AccessMode::ReadWrite
         } else {
@@ -231,7 +222,7 @@ impl SqlParams {
 
         Ok(RunOptions {
             timeout,
-            parameters,
+            parameters: std::mem::take(&mut self.parameters),
             partial,
             access_mode,
             consistency,
@@ -265,6 +256,20 @@ fn parse_duration(text: &str) -> Option<Duration> {
         .and_then(|s| Duration::try_from_secs_f64(s).ok())
 }
 
+fn parse_parameters(raw: &RawValue) -> Result<BTreeMap<String, Parameter>, RequestError> {
+    let values: RawObject = serde_json::from_str(raw.get()).map_err(|_| {
+        RequestError(
+            StatusCode::BAD_REQUEST,
+            "params is not a JSON object".to_owned(),
+        )
+    })?;
+    let parameters = values.iter().map(|(name, value)| {
+        let parameter = parse_parameter(name, value)?;
+        Ok((name.trim_start_matches('$').to_owned(), parameter))
+    });
+    parameters.collect()
+}
+
 fn parse_parameter(name: &str, raw: &RawValue) -> Result<Parameter, RequestError> {
     let value = parse_shallow(raw)
         .map_err(|e| RequestError(StatusCode::BAD_REQUEST, format!("parameter {name}: {e}")))?;
@@ -292,27 +297,55 @@ fn parse_parameter(name: &str, raw: &RawValue) -> Result<Parameter, RequestError
     })
 }
 
-/// Reads and decompresses the body. It may be about twice the maximum statement length, to allow
-/// for JSON escapes.
-pub(super) async fn read_body(
+/// Reads the parameters from the query string, and then from the body with `parse_body`.
+///
+/// The body may be about twice the maximum statement length, to allow for JSON escapes.
+pub(super) async fn read_params(
     engine: &Engine,
-    headers: &HeaderMap,
+    request_parts: &Parts,
     body: Body,
-) -> Result<Bytes, RequestError> {
-    let is_gzip = is_gzip(headers)?;
-    let limit = engine.max_sql_bytes();
-    let max_body_bytes = 2 * limit + (64 << 10);
-    let too_long = || {
-        RequestError(
-            StatusCode::BAD_REQUEST,
-            format!(
-                "the statement is too long, the limit is {limit} bytes (setting \
-                 query_max_sql_bytes)"
-            ),
-        )
-    };
+    parse_body: impl FnOnce(&mut SqlParams, &[u8]) -> Result<(), RequestError> + Send + 'static,
+) -> Result<SqlParams, HandlerError> {
+    let is_gzip = is_gzip(&request_parts.headers)?;
+    let max_sql_bytes = engine.max_sql_bytes();
+    let received = read_body(body, max_sql_bytes).await?;
+    let is_compressed = is_gzip && !received.is_empty();
 
-    let received = axum::body::to_bytes(body, max_body_bytes)
+    let uri = request_parts.uri.clone();
+    let input_bytes = if is_compressed {
+        max_body_bytes(max_sql_bytes)
+    } else {
+        uri.query().map_or(0, str::len) + received.len()
+    };
+    let parse = move || -> Result<SqlParams, RequestError> {
+        let mut params = SqlParams::default();
+        params.parse_form(uri.query().unwrap_or_default().as_bytes())?;
+        if is_compressed {
+            parse_body(&mut params, &inflate(&received, max_sql_bytes)?)?;
+        } else {
+            parse_body(&mut params, &received)?;
+        }
+        Ok(params)
+    };
+    Ok(engine.process_input(input_bytes, parse).await??)
+}
+
+fn max_body_bytes(max_sql_bytes: usize) -> usize {
+    2 * max_sql_bytes + (64 << 10)
+}
+
+fn too_long(max_sql_bytes: usize) -> RequestError {
+    RequestError(
+        StatusCode::BAD_REQUEST,
+        format!(
+            "the statement is too long, the limit is {max_sql_bytes} bytes (setting \
+             query_max_sql_bytes)"
+        ),
+    )
+}
+
+async fn read_body(body: Body, max_sql_bytes: usize) -> Result<Bytes, RequestError> {
+    axum::body::to_bytes(body, max_body_bytes(max_sql_bytes))
         .await
         .map_err(|e| {
             let mut source: &dyn std::error::Error = &e;
@@ -320,7 +353,7 @@ pub(super) async fn read_body(
                 source = inner;
             }
             if source.is::<http_body_util::LengthLimitError>() {
-                too_long()
+                too_long(max_sql_bytes)
             } else {
                 // The transfer broke or timed out. The query itself is not at fault.
                 RequestError(
@@ -328,19 +361,18 @@ pub(super) async fn read_body(
                     format!("incomplete request body: {source}: retry the request"),
                 )
             }
-        })?;
+        })
+}
 
-    if !is_gzip || received.is_empty() {
-        return Ok(received);
-    }
-
+fn inflate(received: &[u8], max_sql_bytes: usize) -> Result<Bytes, RequestError> {
+    let max_body_bytes = max_body_bytes(max_sql_bytes);
     let mut inflated = Vec::new();
-    let result = MultiGzDecoder::new(&received[..])
+    let result = MultiGzDecoder::new(received)
         .take(max_body_bytes as u64 + 1)
         .read_to_end(&mut inflated);
     result.map_err(|e| RequestError(StatusCode::BAD_REQUEST, format!("invalid gzip body: {e}")))?;
     if inflated.len() > max_body_bytes {
-        Err(too_long())
+        Err(too_long(max_sql_bytes))
     } else {
         Ok(inflated.into())
     }
