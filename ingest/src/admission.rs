@@ -3,18 +3,30 @@
 //! A body is charged from the moment its bytes arrive (after decompression) until its outcome is
 //! known. Parsed values are charged too when they may be much larger than the text. Requests over
 //! the limit are rejected immediately, never queued: a queue in front of an overloaded server
-//! delays responses, and late responses cause retries. A body that is alone in flight is always
-//! admitted, up to the body size limit.
+//! delays responses, and late responses cause retries. A request that could never fit is
+//! rejected as too large instead. Large requests leave a part of the limit to small ones, so that
+//! they cannot lock out a fleet of devices.
+//!
+//! A body that is waiting for its sender never causes a rejection. It is evicted instead when
+//! another body needs its share of the limit (see `partial_bodies`).
 
 use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::task::{Context, Poll, Waker};
 
 use crate::error::Error;
+use crate::partial_bodies::{PartialBodies, Progress};
 
 /// Reservations grow in multiples of this size, so that a large body does not update the shared
 /// counter for every chunk.
 const STEP_BYTES: u64 = 64 * 1024;
+/// The limit divided by this number is left to requests of up to [`STEP_BYTES`].
+const SMALL_REQUEST_DIVISOR: u64 = 32;
+/// A request of up to this size is admitted if it is alone in flight, however low the limit is.
+const MIN_REQUEST_LIMIT_BYTES: u64 = 1 << 20;
 
 /// Tracks the bytes in flight against a limit. Clones share the same counter.
 #[derive(Clone, Debug)]
@@ -24,7 +36,9 @@ pub struct AdmissionController {
 
 #[derive(Debug)]
 struct AdmissionState {
+    /// The reserved bytes, except for those in `partial`.
     in_flight: AtomicU64,
+    partial: PartialBodies,
     limit: u64,
 }
 
@@ -34,6 +48,7 @@ impl AdmissionController {
         AdmissionController {
             state: Arc::new(AdmissionState {
                 in_flight: AtomicU64::new(0),
+                partial: PartialBodies::default(),
                 limit,
             }),
         }
@@ -41,13 +56,24 @@ impl AdmissionController {
 
     /// Returns the number of bytes currently in flight.
     pub fn in_flight(&self) -> u64 {
+        self.active_bytes() + self.state.partial.bytes()
+    }
+
+    /// Returns the bytes in flight of the bodies that are not waiting for their senders.
+    fn active_bytes(&self) -> u64 {
         self.state.in_flight.load(Relaxed)
+    }
+
+    /// Evicts the waiting bodies that do not fit alongside `active_bytes`.
+    fn evict_partial_bodies(&self, active_bytes: u64) {
+        let available = self.state.limit.saturating_sub(active_bytes);
+        self.state.partial.evict_to_fit(available);
     }
 
     /// Returns whether more than half of the limit is in use. The remainder is not given to bodies
     /// that would only wait for a stalled shard.
     pub(crate) fn is_half_full(&self) -> bool {
-        self.in_flight() > self.state.limit / 2
+        self.active_bytes() > self.state.limit / 2
     }
 
     /// Admits a body with a declared length of `declared_len` bytes (0 if unknown).
@@ -57,10 +83,12 @@ impl AdmissionController {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Overloaded`] if the body would not fit alongside those in flight.
+    /// Returns [`Error::RequestTooLarge`] if the body could never fit, and [`Error::Overloaded`] if
+    /// it would not fit alongside those in flight.
     pub fn admit(&self, declared_len: u64) -> Result<AdmissionPermit, Error> {
-        let in_flight = self.in_flight();
-        if in_flight > 0 && in_flight.saturating_add(declared_len) > self.state.limit {
+        self.ensure_can_fit(declared_len)?;
+        let in_flight = self.active_bytes();
+        if in_flight > 0 && in_flight + declared_len > self.limit_for(declared_len) {
             return Err(self.overloaded_error());
         }
         Ok(self.empty_permit())
@@ -71,7 +99,30 @@ impl AdmissionController {
         AdmissionPermit {
             admission: self.clone(),
             reserved: Cell::new(0),
+            progress: None,
+            is_waiting: false,
         }
+    }
+
+    /// Returns the limit on all bytes in flight that applies to a request of `bytes`.
+    fn limit_for(&self, bytes: u64) -> u64 {
+        let limit = self.state.limit;
+        if bytes <= STEP_BYTES {
+            limit
+        } else {
+            limit - limit / SMALL_REQUEST_DIVISOR
+        }
+    }
+
+    /// Fails if a request of `bytes` is too large even for an idle node. The maximum allows for
+    /// some small requests, so that they do not turn this error into a retryable one.
+    fn ensure_can_fit(&self, bytes: u64) -> Result<(), Error> {
+        let margin = self.state.limit / SMALL_REQUEST_DIVISOR * 2;
+        let limit = (self.state.limit - margin).max(MIN_REQUEST_LIMIT_BYTES);
+        if bytes > limit {
+            return Err(Error::RequestTooLarge { limit });
+        }
+        Ok(())
     }
 
     fn overloaded_error(&self) -> Error {
@@ -87,6 +138,10 @@ pub struct AdmissionPermit {
     admission: AdmissionController,
     /// A `Cell` because the parser grows the reservation through a shared reference in its options.
     reserved: Cell<u64>,
+    /// The body's key among the partial bodies, once it has waited for its sender.
+    progress: Option<Progress>,
+    /// Whether the reservation has moved to the partial bodies.
+    is_waiting: bool,
 }
 
 impl AdmissionPermit {
@@ -94,14 +149,15 @@ impl AdmissionPermit {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Overloaded`] if the limit is exceeded while other bodies are in flight. The
-    /// bytes remain reserved until the permit is dropped.
+    /// As for [`admit`](AdmissionController::admit). The reservation is unchanged after an error.
     pub fn reserve(&self, bytes: u64) -> Result<(), Error> {
         let reserved = self.reserved.get();
         if bytes <= reserved {
             return Ok(());
         }
-        let new_reserved = if reserved == 0 {
+        self.ensure_can_fit(bytes)?;
+
+        let new_reserved = if reserved == 0 || bytes < STEP_BYTES {
             bytes
         } else {
             bytes.next_multiple_of(STEP_BYTES)
@@ -112,12 +168,81 @@ impl AdmissionPermit {
             .state
             .in_flight
             .fetch_add(additional, Relaxed);
-        self.reserved.set(new_reserved);
-        let others = (before + additional).saturating_sub(new_reserved);
-        if others > 0 && before + additional > self.admission.state.limit {
+        let has_others = before > reserved;
+        if has_others && before + additional > self.admission.limit_for(bytes) {
+            let in_flight = &self.admission.state.in_flight;
+            in_flight.fetch_sub(additional, Relaxed);
             return Err(self.admission.overloaded_error());
         }
+        self.reserved.set(new_reserved);
+        self.admission.evict_partial_bodies(before + additional);
         Ok(())
+    }
+
+    /// Polls for more of the body with `poll`. While that is pending, other bodies may evict this
+    /// one.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Overloaded`] after an eviction. The caller must then drop its buffer.
+    pub fn poll_sender<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<Result<T, Error>> {
+        if !self.stop_waiting() {
+            return Poll::Ready(Err(self.admission.overloaded_error()));
+        }
+        let polled = poll(cx);
+        if polled.is_pending() && self.reserved.get() > 0 {
+            self.start_waiting(cx.waker());
+        }
+        polled.map(Ok)
+    }
+
+    /// Charges the `buffered_bytes` of an incomplete message and awaits `read`, which receives more
+    /// of it. Fails only as [`poll_sender`](Self::poll_sender) does.
+    pub async fn wait_for_sender<T>(
+        &mut self,
+        buffered_bytes: usize,
+        read: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        self.charge((buffered_bytes as u64).saturating_sub(self.reserved.get()));
+        let mut read = pin!(read);
+        poll_fn(|cx| self.poll_sender(cx, |cx| read.as_mut().poll(cx))).await
+    }
+
+    /// Grows the reservation by `bytes` without checking the limit.
+    fn charge(&self, bytes: u64) {
+        self.admission.state.in_flight.fetch_add(bytes, Relaxed);
+        self.reserved.set(self.reserved.get() + bytes);
+    }
+
+    fn start_waiting(&mut self, waker: &Waker) {
+        let state = &self.admission.state;
+        let bytes = self.reserved.take();
+        let active_bytes = state.in_flight.fetch_sub(bytes, Relaxed) - bytes;
+        self.progress = Some(state.partial.insert(self.progress, bytes, waker.clone()));
+        self.is_waiting = true;
+        self.admission.evict_partial_bodies(active_bytes);
+    }
+
+    /// Takes the reservation back from the partial bodies. Returns `false` if it has been evicted.
+    fn stop_waiting(&mut self) -> bool {
+        let Some(key) = self.progress.filter(|_| self.is_waiting) else {
+            return true;
+        };
+        let Some(bytes) = self.admission.state.partial.remove(key) else {
+            return false;
+        };
+        self.is_waiting = false;
+        self.charge(bytes);
+        true
+    }
+
+    /// Fails if the reservation could never grow to `bytes`.
+    pub(crate) fn ensure_can_fit(&self, bytes: u64) -> Result<(), Error> {
+        self.admission.ensure_can_fit(bytes)
     }
 
     /// Grows the reservation by `bytes`.
@@ -144,12 +269,15 @@ impl AdmissionPermit {
         AdmissionPermit {
             admission: self.admission.clone(),
             reserved: Cell::new(self.reserved.take()),
+            progress: None,
+            is_waiting: false,
         }
     }
 }
 
 impl Drop for AdmissionPermit {
     fn drop(&mut self) {
+        self.stop_waiting();
         self.admission
             .state
             .in_flight
@@ -220,7 +348,30 @@ mod tests {
     }
 
     #[test]
-    fn single_body_is_admitted_regardless_of_size() {
+    fn request_that_can_never_fit_is_too_large_even_if_alone() {
+        const MAX: u64 = 30 << 20;
+        let admission = AdmissionController::new(32 << 20);
+        let is_too_large = |error| matches!(error, Error::RequestTooLarge { limit: MAX });
+        assert!(is_too_large(admission.admit(MAX + 1).unwrap_err()));
+
+        let permit = admission.admit(MAX).unwrap();
+        permit.reserve(MAX).unwrap();
+        assert!(is_too_large(permit.reserve_more(1).unwrap_err()));
+        assert_eq!(admission.in_flight(), MAX);
+    }
+
+    #[test]
+    fn large_requests_leave_room_for_small_ones() {
+        let admission = AdmissionController::new(32 << 20);
+        let [first, second, small] = [(); 3].map(|()| admission.empty_permit());
+        first.reserve(30 << 20).unwrap();
+        second.reserve(1 << 20).unwrap();
+        assert!(second.reserve_more(1).is_err());
+        assert!(small.reserve(STEP_BYTES).is_ok());
+    }
+
+    #[test]
+    fn moderate_body_is_admitted_alone_under_any_limit() {
         let admission = AdmissionController::new(10);
         let permit = admission.admit(1_000).unwrap();
         permit.reserve(1_000).unwrap();

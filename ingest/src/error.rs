@@ -20,6 +20,15 @@ pub enum Error {
         /// Either `as sent` or `when inflated`.
         stage: &'static str,
     },
+    /// The body and its decoded values exceed the memory that one request may use.
+    #[error(
+        "the request is too large: with its decoded values, it needs more than {limit} bytes of \
+         memory (settings memory_bytes and max_in_flight_bytes); send fewer lines at a time"
+    )]
+    RequestTooLarge {
+        /// The limit in bytes.
+        limit: u64,
+    },
     /// The database that represents a retention policy does not exist, and auto-creation is
     /// disabled. The message must not say "database not found", or Telegraf would keep re-creating
     /// the base database.
@@ -47,11 +56,11 @@ pub enum Error {
          retention period; retry the request later"
     )]
     ClockBehind,
-    /// The body has few values across many rows and columns. Nulls also take space in a columnar
-    /// batch.
+    /// The decoded values are out of proportion to the body. Nulls also take space in a columnar
+    /// batch, and so does every use of a dictionary entry.
     #[error(
-        "the body is too sparse: it has too few values for its number of rows and columns; send \
-         fewer lines at a time"
+        "the body is too sparse or too repetitive: its decoded values, including absent ones, \
+         exceed 128 times its size; send fewer lines at a time"
     )]
     TooSparse,
     /// The body is malformed or cannot be decompressed.
@@ -112,6 +121,7 @@ impl Error {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::BodyTooLarge { .. }
+            | Error::RequestTooLarge { .. }
             | Error::RetentionPolicyNotFound { .. }
             | Error::IdempotencyConflict
             | Error::TooSparse
@@ -127,6 +137,14 @@ impl Error {
             | Error::SchemaChanging { .. } => ErrorKind::Unavailable,
             Error::Cluster(error) => error.kind(),
         }
+    }
+
+    /// Returns whether the request may succeed if it is sent in smaller parts.
+    pub fn is_too_large(&self) -> bool {
+        matches!(
+            self,
+            Error::BodyTooLarge { .. } | Error::RequestTooLarge { .. } | Error::TooSparse
+        )
     }
 
     /// Returns whether the error is backpressure from any layer: admission control, a shard queue

@@ -3,6 +3,7 @@
 use arrow::array::{
     Array, ArrayRef, AsArray, BooleanArray, Float64Array, Int64Array, StringViewArray, UInt64Array,
 };
+use arrow::buffer::NullBuffer;
 use arrow::compute::{CastOptions, cast_with_options};
 use arrow::datatypes::{DataType, Float64Type, Int64Type, TimeUnit, UInt64Type};
 use arrow::error::ArrowError;
@@ -16,6 +17,48 @@ pub(super) enum Cells {
     U64(UInt64Array),
     Bool(BooleanArray),
     Str(StringViewArray),
+    Dictionary(TextDictionary),
+}
+
+/// A column of dictionary-encoded text. It is read in place, because a cast would take time for
+/// every entry of the dictionary, however few rows there are.
+pub(super) struct TextDictionary {
+    keys: Vec<usize>,
+    nulls: Option<NullBuffer>,
+    values: ArrayRef,
+}
+
+impl TextDictionary {
+    /// Returns `None` unless `array` is a dictionary of text that has entries.
+    fn new(array: &ArrayRef) -> Option<TextDictionary> {
+        let dictionary = array.as_any_dictionary_opt()?;
+        let values = dictionary.values();
+        (is_text(values.data_type()) && !values.is_empty()).then(|| TextDictionary {
+            keys: dictionary.normalized_keys(),
+            nulls: array.logical_nulls(),
+            values: values.clone(),
+        })
+    }
+
+    fn is_null(&self, row: usize) -> bool {
+        self.nulls.as_ref().is_some_and(|nulls| nulls.is_null(row))
+    }
+
+    /// Returns the text of a row that is not null.
+    pub(super) fn value(&self, row: usize) -> &str {
+        let key = self.keys[row];
+        match self.values.data_type() {
+            DataType::Utf8 => self.values.as_string::<i32>().value(key),
+            DataType::LargeUtf8 => self.values.as_string::<i64>().value(key),
+            _ => self.values.as_string_view().value(key),
+        }
+    }
+
+    /// Returns the total length of the text of all rows.
+    pub(super) fn expanded_bytes(&self) -> u64 {
+        let rows = (0..self.keys.len()).filter(|&row| !self.is_null(row));
+        rows.map(|row| self.value(row).len() as u64).sum()
+    }
 }
 
 /// Returns whether a column of this type can be stored.
@@ -53,7 +96,7 @@ fn cast(array: &ArrayRef, target: &DataType) -> Result<ArrayRef, ArrowError> {
     )
 }
 
-/// Expands a dictionary, unless it holds text, which is cast to views without being copied.
+/// Expands a dictionary, unless it holds text.
 fn unpack(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
     match array.data_type() {
         DataType::Dictionary(_, values) if !is_text(values) => cast(array, values),
@@ -64,6 +107,10 @@ fn unpack(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
 impl Cells {
     /// Converts a column to text. Timestamps become RFC 3339 in UTC.
     pub(super) fn text(array: &ArrayRef) -> Result<Cells, ArrowError> {
+        if let Some(dictionary) = TextDictionary::new(array) {
+            return Ok(Cells::Dictionary(dictionary));
+        }
+
         let mut array = unpack(array)?;
         if let DataType::Timestamp(unit, _) = *array.data_type() {
             array = cast(&array, &DataType::Timestamp(unit, Some("+00:00".into())))?;
@@ -130,6 +177,7 @@ impl Cells {
             Cells::U64(array) => array.is_null(row),
             Cells::Bool(array) => array.is_null(row),
             Cells::Str(array) => array.is_null(row),
+            Cells::Dictionary(dictionary) => dictionary.is_null(row),
         }
     }
 
@@ -141,6 +189,7 @@ impl Cells {
             Cells::U64(array) => array.value(row).to_string(),
             Cells::Bool(array) => array.value(row).to_string(),
             Cells::Str(array) => format!("{:.64}", array.value(row)),
+            Cells::Dictionary(dictionary) => format!("{:.64}", dictionary.value(row)),
         }
     }
 }

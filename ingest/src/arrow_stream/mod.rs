@@ -22,6 +22,11 @@ use crate::line_protocol::record::{Record, Span, Value};
 use crate::line_protocol::{Decoder, MAX_ORIGINAL_LINE_BYTES, Precision, RecordSink};
 use crate::time_text::parse_time;
 
+/// Number of values that are cast at a time. A value of one bit can become a string view.
+const SLICE_VALUES: usize = 1 << 17;
+/// Minimum number of rows that are cast at a time, which amortizes the cost per column.
+const MIN_SLICE_ROWS: usize = 16;
+
 /// Decodes an Arrow IPC stream without buffer compression.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArrowDecoder {
@@ -48,6 +53,10 @@ impl Decoder for ArrowDecoder {
     fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
         let mut reader = ipc::open(body)?;
         let layout = Layout::new(self, &reader.schema(), sink)?;
+        let mut shared_bytes = ipc::viewed_bytes(body, &reader.schema())?;
+        sink.ensure_can_fit(shared_bytes)?;
+
+        let slice_rows = (SLICE_VALUES / layout.columns.len().max(1)).max(MIN_SLICE_ROWS);
         let mut rows = 0;
         while !sink.is_done()
             && let Some(batch) = ipc::next_batch(&mut reader)?
@@ -58,7 +67,18 @@ impl Decoder for ArrowDecoder {
                     "the stream has more rows than bytes: add a time column",
                 ));
             }
-            layout.append_batch(&batch, rows, sink)?;
+
+            for start in (0..batch.num_rows()).step_by(slice_rows) {
+                let slice = batch.slice(start, slice_rows.min(batch.num_rows() - start));
+                let columns = layout.cast_columns(&slice)?;
+                shared_bytes += dictionary_bytes(&columns);
+                sink.ensure_can_fit(shared_bytes)?;
+
+                layout.append_rows(&columns, slice.num_rows(), rows + start, sink);
+                if sink.is_done() {
+                    break;
+                }
+            }
             rows += batch.num_rows();
         }
         Ok(())
@@ -84,6 +104,24 @@ struct BatchColumn {
     name: Span,
     role: Role,
     cells: Cells,
+}
+
+/// Returns the total length of the text that the dictionary columns expand to.
+fn dictionary_bytes(columns: &[BatchColumn]) -> u64 {
+    let expanded = columns.iter().map(|column| match &column.cells {
+        Cells::Dictionary(dictionary) => dictionary.expanded_bytes(),
+        _ => 0,
+    });
+    expanded.sum()
+}
+
+/// Copies a string into `record`, unless that would exceed `max_bytes`.
+#[inline]
+fn copy_text(record: &mut Record, text: &str, max_bytes: usize) -> Result<Value, LineError> {
+    if record.copied_bytes() + text.len() > max_bytes {
+        return Err(LineError::record_too_long(max_bytes));
+    }
+    Ok(Value::Str(record.copy(text)))
 }
 
 /// The names and roles of the columns of a stream.
@@ -141,21 +179,21 @@ impl Layout {
         })
     }
 
-    /// Appends the rows of `batch`, which follows `preceding_rows` rows in the stream.
-    fn append_batch(
+    /// Appends the `rows` rows of `columns`, which follow `preceding_rows` rows in the stream.
+    fn append_rows(
         &self,
-        batch: &RecordBatch,
+        columns: &[BatchColumn],
+        rows: usize,
         preceding_rows: usize,
         sink: &mut RecordSink<'_>,
-    ) -> Result<(), Error> {
-        let columns = self.cast_columns(batch)?;
+    ) {
         let max_bytes = sink.options().limits.line_bytes;
-        for row in 0..batch.num_rows() {
+        for row in 0..rows {
             let number = preceding_rows + row + 1;
-            let filled = self.fill(sink.begin_record(), &columns, row, max_bytes);
+            let filled = self.fill(sink.begin_record(), columns, row, max_bytes);
             if let Err(error) = filled.and_then(|()| sink.append(&self.names, number)) {
                 let original = if sink.reports_rejections() {
-                    self.describe(&columns, row)
+                    self.describe(columns, row)
                 } else {
                     String::new()
                 };
@@ -165,7 +203,6 @@ impl Layout {
                 break;
             }
         }
-        Ok(())
     }
 
     fn cast_columns(&self, batch: &RecordBatch) -> Result<Vec<BatchColumn>, Error> {
@@ -214,10 +251,8 @@ impl Layout {
                 Cells::I64(array) => Value::I64(array.value(row)),
                 Cells::U64(array) => Value::U64(array.value(row)),
                 Cells::Bool(array) => Value::Bool(array.value(row)),
-                Cells::Str(array) if record.copied_bytes() + array.value(row).len() > max_bytes => {
-                    return Err(LineError::record_too_long(max_bytes));
-                }
-                Cells::Str(array) => Value::Str(record.copy(array.value(row))),
+                Cells::Str(array) => copy_text(record, array.value(row), max_bytes)?,
+                Cells::Dictionary(texts) => copy_text(record, texts.value(row), max_bytes)?,
             };
 
             match (*role, value) {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use arrow::array::{
-    ArrayRef, BinaryArray, BooleanArray, DictionaryArray, Float32Array, Int16Array, NullArray,
-    StringArray, TimestampMillisecondArray, UInt8Array,
+    ArrayRef, BinaryArray, BooleanArray, DictionaryArray, Float32Array, Int16Array,
+    LargeStringArray, NullArray, StringArray, TimestampMillisecondArray, UInt8Array,
 };
 use arrow::datatypes::Int8Type;
 
@@ -98,6 +98,23 @@ fn unsupported_type_fails_the_body_and_names_the_column() {
         .decode(&decoder(), &body, &TestDatabase::default().options())
         .unwrap_err();
     assert!(error.to_string().contains("column 'blob'"), "{error}");
+}
+
+#[test]
+fn rows_keep_their_numbers_and_values_across_slices() {
+    let rows = SLICE_VALUES / 2 + 2;
+    let keys = (0..rows).map(|row| i8::from(row + 1 == rows));
+    let values = LargeStringArray::from(vec![Some("a"), None]);
+    let texts = DictionaryArray::<Int8Type>::new(keys.collect(), Arc::new(values));
+    let times = TimestampMillisecondArray::from_iter_values(0..rows as i64);
+    let body = stream(vec![
+        ("time", Arc::new(times) as ArrayRef),
+        ("s", Arc::new(texts) as ArrayRef),
+    ]);
+
+    let (stored, rejected) = TestDatabase::default().write(&decoder(), body);
+    assert_eq!(stored.len(), rows - 1);
+    assert!(matches!(&rejected[..], [(number, _)] if *number == rows));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use model::{ColumnKind, TableSchema};
 
 use super::conflicts::{ConflictRules, Resolution};
 use super::line_error::{LineError, validate_name};
-use super::{ParseOptions, Parser};
+use super::{NEW_COLUMN_CELLS, ParseOptions, Parser};
 
 impl Parser {
     /// Fills `tags` and `bound_fields` from the current record, and returns the index of its table.
@@ -127,6 +127,7 @@ impl Parser {
             }
         }
 
+        let new_cells = new_columns.len() * NEW_COLUMN_CELLS;
         for (index, generated) in renames {
             let span = self.record.copy(&generated);
             match index.checked_sub(self.record.tags.len()) {
@@ -134,6 +135,8 @@ impl Parser {
                 Some(index) => self.record.fields[index].0 = span,
             }
         }
+
+        self.consume_cells(new_cells, options);
         Ok(())
     }
 

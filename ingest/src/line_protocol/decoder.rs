@@ -160,6 +160,18 @@ impl<'a> RecordSink<'a> {
         Ok(())
     }
 
+    /// Fails if decoded values of `bytes` in total could never be accepted. A decoder calls it
+    /// before it expands values that are stored once and used many times.
+    pub(crate) fn ensure_can_fit(&self, bytes: u64) -> Result<(), Error> {
+        if let Some(permit) = self.options.permit {
+            permit.ensure_can_fit(bytes)?;
+        }
+        if bytes / CELL_BYTES as u64 > self.parser.max_cells as u64 {
+            return Err(Error::TooSparse);
+        }
+        Ok(())
+    }
+
     /// Returns whether the text of the next rejected record would be reported.
     pub(crate) fn reports_rejections(&self) -> bool {
         self.parser.parsed.rejected.len() < MAX_REPORTED_REJECTIONS

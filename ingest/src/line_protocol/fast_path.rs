@@ -99,7 +99,9 @@ impl Parser {
             return None;
         }
 
-        self.available_cells = self.available_cells.checked_sub(cells)?;
+        if !self.consume_cells(cells, options) {
+            return None;
+        }
         let slot = match buffer.filter(|&buffer| {
             self.tables.get(table_index).buffers[buffer].builder.rows() < MAX_ROWS
         }) {

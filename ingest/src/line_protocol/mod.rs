@@ -83,13 +83,24 @@ pub const MAX_BODY_BYTES: usize = 1 << 30;
 /// cell per four bytes, and even a sparse one stays within a fixed multiple of its text. Eight
 /// bytes of a series key count as one cell.
 const MAX_CELLS: usize = 1 << 27;
-/// Number of cells (8 MiB) that are exempt from admission control. The rest are charged as bytes in
-/// flight.
-const UNMETERED_CELLS: usize = 1 << 20;
+/// Number of cells (8 MiB) that a body may have in addition to those of `CELLS_PER_BYTE`.
+const BASE_CELLS: usize = 1 << 20;
 const CELLS_PER_BYTE: usize = 16;
 const CELL_BYTES: usize = 8;
+/// The charge for a body's text also covers cells of the same total size, and this many more. The
+/// rest are charged as bytes in flight.
+const UNMETERED_CELLS: usize = 1 << 12;
 /// Minimum number of cells reserved from admission control at a time.
-const CELL_RESERVATION_STEP: usize = 1 << 16;
+const CELL_RESERVATION_STEP: usize = 1 << 13;
+
+/// Cells charged per row, for its timestamp and series index.
+const ROW_CELLS: usize = 2;
+/// Cells charged per series of a batch, for its entries in the series cache.
+const SERIES_CELLS: usize = 12;
+/// Cells charged per column of a batch, for its buffers.
+const COLUMN_CELLS: usize = 16;
+/// Cells charged per column that a body adds to the schema.
+const NEW_COLUMN_CELLS: usize = 32;
 
 /// Maximum size in bytes of a series key, excluding absent tags (fixed limit
 /// `max_series_key_bytes`). Every WAL record and in-memory structure that contains the series
@@ -240,6 +251,8 @@ pub struct Parser {
     available_cells: usize,
     /// Number of additional cells that the current body may reserve.
     reservable_cells: usize,
+    /// Number of cells that the current body may have in total.
+    max_cells: usize,
     /// The error that fails the whole body, once one has occurred.
     body_error: Option<Error>,
     /// Size of the current body in bytes.
@@ -343,10 +356,21 @@ impl Parser {
         }
         self.lookahead.clear();
         self.batch_epoch += 1;
-        self.available_cells = UNMETERED_CELLS;
-        self.reservable_cells =
-            MAX_CELLS.min(UNMETERED_CELLS + CELLS_PER_BYTE * body_bytes) - UNMETERED_CELLS;
         self.body_bytes = body_bytes;
+        let max_cells = MAX_CELLS.min(BASE_CELLS + CELLS_PER_BYTE * body_bytes);
+        self.set_cell_budget(body_bytes, max_cells);
+    }
+
+    /// Allows `max_cells` cells for a text of `text_bytes`, which admission control has charged.
+    fn set_cell_budget(&mut self, text_bytes: usize, max_cells: usize) {
+        self.max_cells = max_cells;
+        self.available_cells = max_cells.min(UNMETERED_CELLS + text_bytes / CELL_BYTES);
+        self.reservable_cells = max_cells - self.available_cells;
+    }
+
+    /// Returns the approximate memory in bytes that the caches retain between bodies.
+    fn retained_bytes(&self) -> usize {
+        self.series.allocated_bytes() + self.tables.retained_bytes()
     }
 
     fn finish(&mut self) -> ParsedBody {

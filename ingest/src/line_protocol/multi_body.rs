@@ -78,7 +78,7 @@ impl Parser {
         // again without the failed bodies.
         loop {
             self.begin(0, options);
-            self.available_cells = MAX_COMBINED_CELLS;
+            self.set_cell_budget(text.len(), MAX_COMBINED_CELLS);
             let mut accepted = Vec::with_capacity(bodies.len());
             let mut shard_indexes = Vec::with_capacity(bodies.len());
             for (body, range) in bodies.iter().zip(&mut ranges) {

@@ -11,8 +11,10 @@ use model::{TableSchema, Timestamp, keyed_hash, routing_hash};
 use super::column_builder::Cell;
 use super::line_error::{LineError, RejectionKind};
 use super::record::Value;
-use super::table_cache::CachedTable;
-use super::{CELL_BYTES, CELL_RESERVATION_STEP, MAX_SERIES_KEY_BYTES, ParseOptions, Parser};
+use super::table_cache::{CachedTable, cells_for_first_row};
+use super::{
+    CELL_BYTES, CELL_RESERVATION_STEP, MAX_SERIES_KEY_BYTES, ParseOptions, Parser, SERIES_CELLS,
+};
 use crate::error::Error;
 
 impl Parser {
@@ -106,13 +108,14 @@ impl Parser {
             .cells_for_row(buffer, new_columns, values)
             .unwrap_or_else(|| {
                 self.start_new_batches();
-                values
+                cells_for_first_row(values)
             });
         self.consume_cells(cells, options)
     }
 
     /// Takes `cells` from the budget. Returns `false` if it is exhausted, which fails the whole
     /// body.
+    #[inline]
     pub(super) fn consume_cells(&mut self, cells: usize, options: &ParseOptions<'_>) -> bool {
         if cells > self.available_cells {
             self.reserve_cells(cells - self.available_cells, options);
@@ -314,7 +317,7 @@ impl Parser {
                 .push_series(key),
         );
         // Omitted tags take no space in the text but one byte each in the key.
-        let cells = key.len() / CELL_BYTES;
+        let cells = SERIES_CELLS + key.len() / CELL_BYTES;
         self.series.set_slot(series, self.batch_epoch, slot);
         self.consume_cells(cells, options);
         slot

@@ -101,6 +101,14 @@ impl SeriesCache {
         *self = SeriesCache::default();
     }
 
+    /// Returns the allocated capacity in bytes.
+    pub(super) fn allocated_bytes(&self) -> usize {
+        self.entries.capacity() * size_of::<SeriesEntry>()
+            + self.bytes.capacity()
+            + self.by_text.capacity() * size_of::<TextEntry>()
+            + self.by_key.capacity() * size_of::<u32>()
+    }
+
     /// Enforces the size limits. Called between bodies.
     pub(super) fn enforce_limits(&mut self) {
         // The series of formats other than line protocol have no text.

@@ -9,7 +9,7 @@ use model::{ColumnId, ColumnKind, ColumnType, DatabaseSchema, TableSchema};
 use super::column_builder::{BatchBuilder, RawCell};
 use super::numbers::{load_word, low_bytes_mask};
 use super::series_text::TagPrediction;
-use super::{CELLS_PER_BYTE, ParsedBatch};
+use super::{CELLS_PER_BYTE, COLUMN_CELLS, ParsedBatch, ROW_CELLS};
 
 /// Maximum number of cached tables. Above it, the cache is cleared at the next schema change.
 const MAX_CACHED_TABLES: usize = 16_384;
@@ -266,14 +266,14 @@ impl CachedTable {
         values: usize,
     ) -> Option<usize> {
         let Some(buffer) = buffer else {
-            return Some(new_columns);
+            return Some(cells_for_first_row(new_columns));
         };
         let builder = &self.buffers[buffer].builder;
         let rows = builder.rows();
         let columns = builder.columns();
         let max_cells = BASE_CELLS_PER_BATCH + CELLS_PER_VALUE * (builder.values() + values);
         ((rows + 1) * (columns + new_columns) <= max_cells)
-            .then_some(columns + new_columns * (rows + 1))
+            .then_some(ROW_CELLS + columns + new_columns * (COLUMN_CELLS + rows + 1))
     }
 
     /// Counts the fields in `cells` that are not yet in `buffer` (`None` if not started).
@@ -288,6 +288,12 @@ impl CachedTable {
                 .count(),
         }
     }
+}
+
+/// Returns the number of cells of a batch that has one row with `values` values.
+#[inline]
+pub(super) fn cells_for_first_row(values: usize) -> usize {
+    ROW_CELLS + values * (COLUMN_CELLS + 1)
 }
 
 /// The tables of one database that a parser has seen.
@@ -400,6 +406,11 @@ impl TableCache {
                 .for_each(|table| table.buffers = Vec::new());
             self.retained_bytes = 0;
         }
+    }
+
+    /// Returns the capacity in bytes that the shard buffers retain.
+    pub(super) fn retained_bytes(&self) -> usize {
+        self.retained_bytes
     }
 
     /// Returns the number of tables in the schema.

@@ -852,10 +852,7 @@ fn body_over_its_cell_budget_fails_entirely() {
     let database = TestDatabase::default();
     let mut parser = Parser::new();
     parser.begin(1_000, &database.options());
-    assert!(parser.consume_cells(
-        UNMETERED_CELLS + 1_000 * CELLS_PER_BYTE,
-        &database.options()
-    ));
+    assert!(parser.consume_cells(BASE_CELLS + 1_000 * CELLS_PER_BYTE, &database.options()));
     assert!(!parser.consume_cells(1, &database.options()));
     assert!(matches!(parser.body_error, Some(Error::TooSparse)));
 }
@@ -866,7 +863,7 @@ fn cells_beyond_the_unmetered_amount_are_charged_to_admission() {
     let mut database = TestDatabase::default();
     let mut parser = Parser::new();
     let columns: String = (0..1000).map(|i| format!("m c{i}=1 1\n")).collect();
-    let few = database.parse(&mut parser, columns.as_bytes());
+    database.parse(&mut parser, columns.as_bytes());
 
     let fields = |i: usize| {
         (0..20)
@@ -879,83 +876,33 @@ fn cells_beyond_the_unmetered_amount_are_charged_to_admission() {
     assert_eq!((expected.rows, expected.rejected_count), (LINES, 0));
 
     for mut parser in [parser, Parser::without_fast_path()] {
-        let admission = AdmissionController::new(200_000);
-        let permit = admission.admit(0).unwrap();
-        assert_eq!(
-            parser
-                .parse(
-                    columns.as_bytes(),
-                    &ParseOptions {
-                        permit: Some(&permit),
-                        ..database.options()
-                    }
-                )
-                .unwrap(),
-            few
-        );
-        assert_eq!(
-            admission.in_flight(),
-            0,
-            "the first million cells are not charged"
-        );
+        let mut parse = |body: &str, permit: &AdmissionPermit| {
+            let options = ParseOptions {
+                permit: Some(permit),
+                ..database.options()
+            };
+            parser.parse(body.as_bytes(), &options)
+        };
 
-        // A body that is alone in flight is admitted regardless of its size.
+        let admission = AdmissionController::new(16 << 20);
+        let permit = admission.empty_permit();
+        parse("m c1=1 1", &permit).unwrap();
+        assert_eq!(admission.in_flight(), 0, "a small body is not charged");
+
+        // A second parse releases the cells of the first.
         for _ in 0..2 {
-            assert_eq!(
-                parser
-                    .parse(
-                        sparse.as_bytes(),
-                        &ParseOptions {
-                            permit: Some(&permit),
-                            ..database.options()
-                        }
-                    )
-                    .unwrap(),
-                expected
-            );
-            let reserved = (LINES * 1000 - UNMETERED_CELLS) * CELL_BYTES
-                ..(LINES * 1000 - UNMETERED_CELLS + 2 * CELL_RESERVATION_STEP) * CELL_BYTES;
-            assert!(
-                reserved.contains(&(admission.in_flight() as usize)),
-                "{} bytes",
-                admission.in_flight()
-            );
+            assert_eq!(parse(&sparse, &permit).unwrap(), expected);
+            let cells = admission.in_flight() as usize / CELL_BYTES;
+            assert!((LINES * 950..LINES * 1_050).contains(&cells), "{cells}");
         }
 
-        drop(permit);
-        assert_eq!(admission.in_flight(), 0);
+        let overloaded = parse(&sparse, &admission.empty_permit()).unwrap_err();
+        assert!(matches!(overloaded, Error::Overloaded { .. }));
 
-        let other = admission.admit(0).unwrap();
-        other.reserve(1).unwrap();
-        let permit = admission.admit(0).unwrap();
-        let rejected = parser
-            .parse(
-                sparse.as_bytes(),
-                &ParseOptions {
-                    permit: Some(&permit),
-                    ..database.options()
-                },
-            )
-            .unwrap_err();
-        assert!(
-            matches!(rejected, Error::Overloaded { limit: 200_000 }),
-            "{rejected}"
-        );
-
-        assert_eq!(
-            parser
-                .parse(
-                    columns.as_bytes(),
-                    &ParseOptions {
-                        permit: Some(&permit),
-                        ..database.options()
-                    }
-                )
-                .unwrap(),
-            few
-        );
-        drop(permit);
-        assert_eq!(admission.in_flight(), 1);
+        let alone = AdmissionController::new(4 << 20).empty_permit();
+        let too_large = parse(&sparse, &alone).unwrap_err();
+        assert!(matches!(too_large, Error::RequestTooLarge { .. }));
+        assert_eq!(parse("m c1=1 1", &alone).unwrap().rows, 1);
     }
 }
 
@@ -984,7 +931,7 @@ fn omitted_tags_are_charged_by_key_size() {
             assert!(keys > LINES * 998);
             let reserved = admission.in_flight() as usize;
             assert!(
-                reserved + UNMETERED_CELLS * CELL_BYTES >= keys,
+                reserved + body.len() >= keys,
                 "{reserved} bytes reserved for {keys} bytes of keys"
             );
         }

@@ -184,12 +184,14 @@ impl Ingest {
             return bodies.into_iter().for_each(|body| body.complete(None));
         };
 
+        // The permits of the bodies cover their text. This one covers values that outgrow it.
+        let permit = self.admission.empty_permit();
         let map = self.cluster.shard_map();
         let ParsedBodies {
             batches,
             accepted,
             shard_indexes,
-        } = self.parse_group(&database, &map, &bodies);
+        } = self.parse_group(&database, &map, &bodies, &permit);
 
         let mut proposed = Vec::with_capacity(bodies.len());
         for (body, accepted) in bodies.into_iter().zip(accepted) {
@@ -233,6 +235,7 @@ impl Ingest {
         database: &Arc<DatabaseSchema>,
         map: &ShardMap,
         bodies: &[PendingBody],
+        permit: &AdmissionPermit,
     ) -> ParsedBodies {
         let bodies: Vec<BodyInput<'_>> = bodies
             .iter()
@@ -255,6 +258,7 @@ impl Ingest {
             },
         );
         options.table_cutoffs = table_cutoffs.as_deref();
+        options.permit = Some(permit);
 
         let mut parser = self.parsers.acquire(database.id);
         let parsed = parser.parse_bodies(&bodies, &options);

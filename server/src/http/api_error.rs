@@ -207,9 +207,9 @@ fn status_and_code(error: &ApiError) -> (StatusCode, &'static str) {
     };
     match error {
         ApiError::NonWriteBodyTooLarge { .. }
-        | ApiError::Ingest(Error::BodyTooLarge { .. } | Error::TooSparse) => {
-            (StatusCode::PAYLOAD_TOO_LARGE, "request too large")
-        }
+        | ApiError::Ingest(
+            Error::BodyTooLarge { .. } | Error::RequestTooLarge { .. } | Error::TooSparse,
+        ) => (StatusCode::PAYLOAD_TOO_LARGE, "request too large"),
         ApiError::LengthRequired => (StatusCode::LENGTH_REQUIRED, "length required"),
         ApiError::UnsupportedEncoding { .. }
         | ApiError::UnsupportedCharset { .. }

@@ -56,9 +56,7 @@ async fn write_batch(
 fn to_write_error(error: ingest::Error) -> WriteError {
     let message = error.to_string();
     match error {
-        ingest::Error::BodyTooLarge { .. } | ingest::Error::TooSparse => {
-            WriteError::TooLarge(message)
-        }
+        _ if error.is_too_large() => WriteError::TooLarge(message),
         _ if error.is_overload() => WriteError::Overloaded(message),
         _ => WriteError::Failed(error.kind(), message),
     }
