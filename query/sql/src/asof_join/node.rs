@@ -29,7 +29,7 @@ use crate::boxed_future::ready;
 use crate::functions::identity::IdentityFunction;
 use crate::walk::WalkPlan;
 
-/// Analyzer rule that replaces marked left joins with [`AsOfJoin`] nodes. It must run after type
+/// Analyzer rule that replaces marked left joins with `AsOfJoin` nodes. It must run after type
 /// coercion, which gives both sides of each comparison the same type.
 #[derive(Debug)]
 pub struct PlanAsOfJoin;
@@ -208,7 +208,7 @@ impl UserDefinedLogicalNodeCore for AsOfJoin {
     }
 }
 
-/// Plans [`AsOfJoin`] nodes.
+/// Plans `AsOfJoin` nodes.
 pub struct AsOfJoinPlanner;
 
 impl AsOfJoinPlanner {

@@ -26,7 +26,7 @@ use crate::runtime::cancel::QueryCancellation;
 use crate::walk::{WalkPlan, WalkTree};
 use crate::workarounds::window::sliding;
 
-/// Wraps every window aggregate of an optimized plan in a [`CancellableAggregate`]. Window
+/// Wraps every window aggregate of an optimized plan in a `CancellableAggregate`. Window
 /// functions are never sent to another node.
 pub fn with_cancellable_window_aggregates(
     plan: LogicalPlan,

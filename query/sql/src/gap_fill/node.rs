@@ -24,7 +24,7 @@ use crate::error::Error;
 use crate::functions::buckets::{Alignment, Buckets};
 use crate::functions::time_bucket::positive_interval;
 
-/// The part of a [`GapFill`] node that optimization does not change.
+/// The part of a `GapFill` node that optimization does not change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct GapFillSpec {
     /// The input columns to output, and their roles.
@@ -106,7 +106,7 @@ impl UserDefinedLogicalNodeCore for GapFill {
     }
 }
 
-/// Plans [`GapFill`] nodes.
+/// Plans `GapFill` nodes.
 pub struct GapFillPlanner {
     /// Maximum number of buckets in the range.
     pub max_buckets: usize,

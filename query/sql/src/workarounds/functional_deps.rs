@@ -19,8 +19,8 @@
 //!   dependent columns to a `GROUP BY`, including every set of a `ROLLUP`.
 //! - Before optimization, DataFusion accepts a scalar subquery that selects one value of a key. For
 //!   this check, invalid keys are wrapped in an opaque function.
-//! - Optimizer rules keep deriving new keys, so the rules that would act on them [run without
-//!   any](rewrite_without_dependencies).
+//! - Optimizer rules keep deriving new keys, so the rules that would act on them run without
+//!   any.
 //!
 //! Further cases:
 //!

@@ -16,7 +16,7 @@
 //! - [`GuardFilteredArguments`] wraps fallible aggregate arguments in a `CASE`.
 //! - [`short_circuit_predicates`] does the same for predicates after optimization. Infallible terms
 //!   get their own filter, and the others are evaluated in sequence.
-//! - [`move_fallible_terms_last`] reorders terms before common subexpression elimination. That rule
+//! - `move_fallible_terms_last` reorders terms before common subexpression elimination. That rule
 //!   computes a repeated subexpression, such as the cast in `x::INT BETWEEN 1 AND 3`, below the
 //!   filter unless an earlier term may short-circuit it.
 //!

@@ -43,7 +43,7 @@ pub(crate) fn register(session: &mut SessionState) {
         .expect("registering a function cannot fail");
 }
 
-/// Analyzer rule that substitutes [`DatePartUdf`] for DataFusion's `date_part`.
+/// Analyzer rule that substitutes `DatePartUdf` for DataFusion's `date_part`.
 #[derive(Debug)]
 pub struct WrapDatePart;
 

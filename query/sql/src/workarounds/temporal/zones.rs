@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Here a comparison strips the zone before type coercion, and `time AT TIME ZONE 'z'` first
-//! assigns UTC. Neither changes the point in time. Only a [local time](is_local), as in `TIMESTAMP
+//! assigns UTC. Neither changes the point in time. Only a local time, as in `TIMESTAMP
 //! '…' AT TIME ZONE 'z'`, is read as wall-clock time in that zone, as in PostgreSQL.
 //!
 //! Unknown zones are rejected here, because DataFusion validates the name only when it computes
