@@ -82,6 +82,11 @@ impl Cluster {
         })
     }
 
+    /// Returns the node's current timeouts for requests to other nodes.
+    pub fn timeouts(&self) -> &crate::rpc::Timeouts {
+        &self.services.context.timeouts
+    }
+
     /// Returns this node's id.
     pub fn node_id(&self) -> NodeId {
         self.services.context.local_node.id

@@ -24,7 +24,7 @@ use crate::health::Health;
 use crate::metrics::Metrics;
 use crate::node_info::NodeInfo;
 use crate::raft::group::{GroupId, GroupMember};
-use crate::rpc::PeerClient;
+use crate::rpc::{PeerClient, Timeouts};
 
 /// Resources shared by all Raft groups of this node.
 pub(crate) struct NodeContext {
@@ -34,6 +34,7 @@ pub(crate) struct NodeContext {
     pub(crate) health: Arc<Health>,
     /// `None` on a standalone node.
     pub(crate) peers: Option<Arc<PeerClient>>,
+    pub(crate) timeouts: Arc<Timeouts>,
     /// `None` on a standalone node.
     pub(crate) histories: Option<Arc<DiskHistories>>,
     pub(crate) disk_space: Arc<DiskSpaceMonitor>,

@@ -872,6 +872,7 @@ mod tests {
                 PeerSecurity::default(),
                 Arc::new(crate::rpc::TcpNetwork),
                 Runtimes::current(),
+                Arc::default(),
             );
             let disk = Arc::new(FaultInjectionFileSystem::new(id));
             let dir = PathBuf::from("/data");
@@ -979,6 +980,7 @@ mod tests {
             PeerSecurity::default(),
             Arc::new(crate::rpc::TcpNetwork),
             Runtimes::current(),
+            Arc::default(),
         );
         client.set_address(node.id, &node.rpc);
         client.set_cluster_id(7);

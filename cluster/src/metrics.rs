@@ -1,5 +1,7 @@
 //! Prometheus metrics for consensus, Raft logs and maintenance.
 
+use std::sync::atomic::AtomicU64;
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -13,6 +15,8 @@ pub struct Metrics {
     pub(crate) propose_seconds: Histogram,
     pub(crate) queued_bytes: Gauge,
     pub(crate) leaderless_requests: Gauge,
+    pub(crate) elections: Counter,
+    pub(crate) election_timeout_seconds: Gauge<f64, AtomicU64>,
     pub(crate) memtable_bytes: Gauge,
     pub(crate) writes_rejected: Counter,
     pub(crate) applied_rows: Counter,
@@ -51,6 +55,8 @@ impl Metrics {
             propose_seconds: seconds(),
             queued_bytes: Gauge::default(),
             leaderless_requests: Gauge::default(),
+            elections: Counter::default(),
+            election_timeout_seconds: Gauge::default(),
             memtable_bytes: Gauge::default(),
             writes_rejected: Counter::default(),
             applied_rows: Counter::default(),
@@ -112,6 +118,16 @@ impl Metrics {
             "alluvium_leaderless_requests",
             "Requests waiting for their shard to elect a leader",
             self.leaderless_requests.clone(),
+        );
+        r.register(
+            "alluvium_elections",
+            "Elections that this node has started because a leader was silent",
+            self.elections.clone(),
+        );
+        r.register(
+            "alluvium_election_timeout_seconds",
+            "Current election timeout, which exceeds the setting while the node or its peers are slow",
+            self.election_timeout_seconds.clone(),
         );
         r.register_with_unit(
             "alluvium_memtable",

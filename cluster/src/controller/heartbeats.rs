@@ -1,117 +1,201 @@
-//! Node heartbeats: one message per follower node for all the shards that this node leads
-//! (`raft::lease`, decision 0041).
+//! The timer of all Raft groups of a node, which replaces openraft's (decisions 0041 and 0046).
 //!
-//! This task also switches each group's openraft timers, which would wake it several times a second.
-//! They are off on a leader, and on a follower that receives its leader's heartbeats.
+//! Each round sends one message per follower node for all the shards that this node leads
+//! (`raft::lease`), starts the campaigns that are due (`raft::election`), and adjusts the timeouts to
+//! the delays that it has seen (`rpc::timeouts`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use model::{NodeId, ShardId};
 use openraft::async_runtime::WatchReceiver;
+use openraft::storage::RaftStateMachine;
 use openraft::{Raft, RaftMetrics};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::Error;
+use crate::error::TransportFailure;
+use crate::metrics::Metrics;
 use crate::raft::codec;
-use crate::raft::group::{
-    ELECTION_MAX_MS, ELECTION_MIN_MS, GroupId, HEARTBEAT_INTERVAL, LEADER_LEASE, TypeConfig,
-};
-use crate::raft::lease::{ShardHeartbeat, raft_ack_age};
+use crate::raft::election::Campaigns;
+use crate::raft::group::{GroupId, TypeConfig};
+use crate::raft::lease::ShardHeartbeat;
 use crate::raft::log_store::RaftLog;
-use crate::replica::state_machine::ShardStateMachine;
 use crate::replica_manager::groups::{GroupHandle, GroupRegistry};
-use crate::rpc::{ConnectionClass, PeerClient};
+use crate::rpc::{ConnectionClass, PeerClient, Timeouts};
 
-/// For this long after a shard's last entry, openraft's lease is renewed in the background, so that
-/// the next write does not wait for that.
-const ACTIVE_PERIOD: Duration = Duration::from_secs(3);
-/// Age of openraft's lease at which it is renewed in the background. Frequent writes keep it
-/// younger.
-const REFRESH_AGE: Duration = Duration::from_millis(250);
+/// Maximum number of unanswered heartbeats and probes per node. More would only add to the load of a
+/// slow one.
+const MAX_CALLS_PER_NODE: usize = 4;
+/// Number of heartbeat intervals after which a silent leader's port is probed.
+const INTERVALS_BEFORE_PROBE: u32 = 2;
+/// All leaders are probed once in this many rounds. One without inbound connections considers itself
+/// unreachable (`controller::node_health`).
+const ROUNDS_PER_FULL_PROBE: u64 = 5;
 
-type ShardRaft = Raft<TypeConfig, ShardStateMachine>;
 /// The heartbeats of one round, by receiving node.
 type Messages = BTreeMap<NodeId, Vec<ShardHeartbeat>>;
+
+/// What one round has found.
+struct Round {
+    started_at: Instant,
+    previous_started_at: Instant,
+    messages: Messages,
+    /// The time without a message after which a leader is probed.
+    max_silence: Duration,
+    silent_leaders: BTreeSet<NodeId>,
+}
 
 /// Sends this node's heartbeats.
 #[derive(Clone)]
 pub(crate) struct HeartbeatSender {
-    pub(crate) groups: Arc<GroupRegistry>,
-    pub(crate) peers: Arc<PeerClient>,
+    groups: Arc<GroupRegistry>,
+    peers: Arc<PeerClient>,
+    campaigns: Arc<Campaigns>,
 }
 
 impl HeartbeatSender {
     /// Runs until the task is aborted.
-    pub(crate) async fn run(self) {
-        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
+    pub(crate) async fn run(groups: Arc<GroupRegistry>, peers: Arc<PeerClient>, metrics: Metrics) {
+        let timeouts = peers.timeouts().clone();
+        let sender = HeartbeatSender {
+            campaigns: Campaigns::new(peers.clone(), metrics.elections.clone()),
+            groups,
+            peers,
+        };
+
+        let mut ticks = tokio::time::interval(timeouts.heartbeat_interval());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut exchanges = JoinSet::new();
-        loop {
-            ticks.tick().await;
-            while exchanges.try_join_next().is_some() {}
-            let mut messages = Messages::new();
-            let now = Instant::now();
-            self.groups.for_each_shard(|shard, raft, log| {
-                let needs_timers = self.poll_group(shard, raft, log, now, &mut messages);
-                raft.runtime_config().tick(needs_timers);
-            });
-            for (node, heartbeats) in messages {
-                exchanges.spawn(self.clone().exchange(node, heartbeats, now));
-            }
+        let mut tasks = JoinSet::new();
+        let mut call_slots = BTreeMap::new();
+        let mut previous_started_at = Instant::now();
+        for number in 0u64.. {
+            timeouts.record_wakeup(ticks.tick().await);
+            timeouts.update(previous_started_at.elapsed());
+            (metrics.election_timeout_seconds).set(timeouts.election().as_secs_f64());
+            while tasks.try_join_next().is_some() {}
+
+            let mut round = Round {
+                started_at: Instant::now(),
+                previous_started_at,
+                messages: Messages::new(),
+                max_silence: if number.is_multiple_of(ROUNDS_PER_FULL_PROBE) {
+                    Duration::ZERO
+                } else {
+                    timeouts.heartbeat_interval() * INTERVALS_BEFORE_PROBE
+                },
+                silent_leaders: BTreeSet::new(),
+            };
+            sender
+                .groups
+                .for_each(|group, member| match &member.handle {
+                    GroupHandle::Metadata(raft) => {
+                        sender.poll_group(group, raft, &member.log, &mut round, &mut tasks)
+                    }
+                    GroupHandle::Shard(raft) => {
+                        sender.poll_group(group, raft, &member.log, &mut round, &mut tasks)
+                    }
+                });
+
+            previous_started_at = round.started_at;
+            sender.send(round, &mut call_slots, &mut tasks);
         }
     }
 
-    /// Adds a group's heartbeats to `messages`, and returns whether it needs its own timers.
-    fn poll_group(
+    /// Starts a follower's campaign if it is due, or adds a leader's heartbeats to `round`.
+    fn poll_group<SM: RaftStateMachine<TypeConfig>>(
         &self,
-        shard: ShardId,
-        raft: &ShardRaft,
-        log: &RaftLog,
-        now: Instant,
-        messages: &mut Messages,
-    ) -> bool {
+        group: GroupId,
+        raft: &Raft<TypeConfig, SM>,
+        log: &Arc<RaftLog>,
+        round: &mut Round,
+        tasks: &mut JoinSet<()>,
+    ) {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         evict_replicated_entries(&metrics, log);
 
-        let needs_refresh =
-            metrics.state.is_leader() && should_refresh_raft_lease(&metrics, log, now);
-        let has_expired = raft_ack_age(&metrics).is_none_or(|age| age >= LEADER_LEASE);
-        (log.lease()).record_lease_missing(needs_refresh && has_expired, now);
+        let timeouts = self.peers.timeouts();
+        let lease = log.lease();
+        lease.check_wal(log.is_busy(), metrics.last_log_index, timeouts);
+        let is_unconfirmed = lease.check_quorum(
+            &metrics,
+            log.is_sole_voter(),
+            round.previous_started_at,
+            timeouts,
+        );
 
-        if metrics.running_state.is_err() || log.is_stopped() {
-            return true;
+        if let Some(campaign) = self.campaigns.poll(group, raft, &metrics, log) {
+            tasks.spawn(campaign);
         }
         if !metrics.state.is_leader() {
-            let lease_end = log.lease().granted_until(log.vote());
-            return lease_end.is_none_or(|end| now >= end + election_timeout(shard, metrics.id));
+            let leader = lease.silent_leader(log.vote(), round.max_silence);
+            round.silent_leaders.extend(leader);
+            return;
         }
 
         // A leader that cannot do its work stays silent, so that it is replaced.
-        if !log.is_busy()
-            && !log.lease().has_transferred(metrics.current_term)
-            && !log.lease().should_stay_silent()
+        if metrics.running_state.is_err()
+            || log.is_stopped()
+            || lease.is_wal_stuck()
+            || lease.has_transferred(metrics.current_term)
+            || lease.should_stay_silent()
         {
-            add_heartbeats(shard, &metrics, log, messages);
-            if needs_refresh {
-                trigger_raft_heartbeat(raft);
+            return;
+        }
+
+        if let GroupId::Shard(shard) = group {
+            add_heartbeats(shard, &metrics, log, timeouts, &mut round.messages);
+        }
+        if is_unconfirmed || group == GroupId::Metadata {
+            trigger_raft_heartbeat(raft);
+        }
+    }
+
+    /// Starts the calls of a round.
+    fn send(
+        &self,
+        round: Round,
+        call_slots: &mut BTreeMap<NodeId, Arc<Semaphore>>,
+        tasks: &mut JoinSet<()>,
+    ) {
+        call_slots.retain(|_, slots| slots.available_permits() < MAX_CALLS_PER_NODE);
+        let mut take_slot = |node| {
+            let new = || Arc::new(Semaphore::new(MAX_CALLS_PER_NODE));
+            let slots = call_slots.entry(node).or_insert_with(new);
+            slots.clone().try_acquire_owned().ok()
+        };
+
+        for (node, heartbeats) in round.messages {
+            if let Some(slot) = take_slot(node) {
+                let exchange = self.clone().exchange(node, heartbeats, round.started_at);
+                tasks.spawn(exchange.map(|()| drop(slot)));
             }
         }
-        false
+        for node in round.silent_leaders {
+            if let Some(slot) = take_slot(node) {
+                tasks.spawn(self.clone().probe(node).map(|()| drop(slot)));
+            }
+        }
     }
 
     /// Sends one node its heartbeats, which were collected at `sent_at`, and records the response.
     async fn exchange(self, node: NodeId, heartbeats: Vec<ShardHeartbeat>, sent_at: Instant) {
+        let timeouts = self.peers.timeouts();
         let body = codec::encode_heartbeats(&heartbeats);
         let call =
             (self.peers).call_batched(node, ConnectionClass::Votes, "/peer/v1/heartbeats", body);
         // The lag of the voters reports a node that does not respond.
-        let Ok(Ok(confirmations)) = tokio::time::timeout(LEADER_LEASE, call).await else {
+        let Ok(Ok(confirmations)) = tokio::time::timeout(timeouts.max_election(), call).await
+        else {
             return;
         };
+        timeouts.record_delay(sent_at.elapsed());
+
         for (heartbeat, confirmation) in heartbeats.iter().zip(confirmations) {
             let Some(member) = self.groups.get(GroupId::Shard(heartbeat.shard)) else {
                 continue;
@@ -126,6 +210,20 @@ impl HeartbeatSender {
             }
         }
     }
+
+    /// Shortens the leases of a silent leader whose port is closed. Its process has ended, and leads
+    /// nothing after a restart (`raft::group`).
+    async fn probe(self, node: NodeId) {
+        let attempted_at = Instant::now();
+        let connected = self.peers.ensure_connected(node, ConnectionClass::Votes);
+        if let Err(Error::Unreachable {
+            cause: TransportFailure::ConnectionRefused,
+            ..
+        }) = connected.await
+        {
+            (self.groups).for_each(|_, member| member.log.lease().record_exit(node, attempted_at));
+        }
+    }
 }
 
 /// Adds a heartbeat for each other member of a group that this node leads.
@@ -133,6 +231,7 @@ fn add_heartbeats(
     shard: ShardId,
     metrics: &RaftMetrics<TypeConfig>,
     log: &RaftLog,
+    timeouts: &Timeouts,
     messages: &mut Messages,
 ) {
     let term = metrics.current_term;
@@ -142,7 +241,7 @@ fn add_heartbeats(
         && log
             .lease()
             .quorum_ack_age(metrics)
-            .is_some_and(|age| age < LEADER_LEASE);
+            .is_some_and(|age| age < timeouts.min_election());
 
     for (node, matched) in metrics.replication.iter().flatten() {
         if *node != metrics.id
@@ -163,19 +262,8 @@ fn add_heartbeats(
     }
 }
 
-/// Returns whether a leader is likely to propose soon, and openraft's lease is about to run out.
-fn should_refresh_raft_lease(
-    metrics: &RaftMetrics<TypeConfig>,
-    log: &RaftLog,
-    now: Instant,
-) -> bool {
-    let is_active = log.lease().idle_time(metrics.last_log_index, now) < ACTIVE_PERIOD
-        || metrics.last_applied.map(|id| id.index) < metrics.last_log_index;
-    is_active && !log.is_sole_voter() && raft_ack_age(metrics).is_none_or(|age| age >= REFRESH_AGE)
-}
-
 /// Makes openraft send one round of its own heartbeats.
-fn trigger_raft_heartbeat(raft: &ShardRaft) {
+fn trigger_raft_heartbeat<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>) {
     let raft = raft.clone();
     tokio::spawn(async move {
         // A stopped group reports its failure elsewhere.
@@ -196,11 +284,4 @@ fn evict_replicated_entries(metrics: &RaftMetrics<TypeConfig>, log: &RaftLog) {
     if let Some(index) = indexes.min().flatten() {
         log.evict_through(index);
     }
-}
-
-/// Returns the time from the end of the lease until a follower campaigns. It differs between the
-/// members of a group, so that they do not split the vote.
-fn election_timeout(shard: ShardId, node: u64) -> Duration {
-    let hash = xxh3_64_with_seed(&shard.0.to_le_bytes(), node);
-    Duration::from_millis(ELECTION_MIN_MS + hash % (ELECTION_MAX_MS - ELECTION_MIN_MS))
 }

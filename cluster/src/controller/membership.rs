@@ -32,9 +32,8 @@ use crate::metadata::{self, MetadataClient};
 use crate::node_info::NodeInfo;
 use crate::node_info::NodeState;
 use crate::raft::group::{self, GroupId, GroupMember, Membership, TypeConfig};
-use crate::raft::lease;
 use crate::raft::status::{is_caught_up, is_superseded};
-use crate::replica::{PARTITION_TIMEOUT, Replica};
+use crate::replica::Replica;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::probe::PeerProbe;
 use crate::state::command::Command;
@@ -121,13 +120,14 @@ impl MembershipController {
             .map(|node| node.0)
             .collect();
 
+        let timeouts = &*self.context.timeouts;
         let shards = self.replicas.running().into_iter().map(|replica| {
             let candidates = &candidates;
-            async move { group::transfer_leadership(replica.raft(), candidates).await }
+            async move { group::transfer_leadership(replica.raft(), candidates, timeouts).await }
         });
         let metadata = async {
             if let Some(local) = self.metadata.local_replica() {
-                group::transfer_leadership(&local.raft, &candidates).await;
+                group::transfer_leadership(&local.raft, &candidates, timeouts).await;
             }
         };
         futures::future::join(join_all(shards), metadata).await;
@@ -177,8 +177,11 @@ impl MembershipController {
             // A stopped replica serves no requests, and while it is the leader its followers cannot
             // either.
             if replica.stop_reason().is_some() || !replica.is_in_membership() {
-                replica.raft().runtime_config().elect(false);
-                group::transfer_leadership(replica.raft(), &BTreeSet::new()).await;
+                if replica.stop_reason().is_some() {
+                    replica.log().election_timer().abstain();
+                }
+                let timeouts = &self.context.timeouts;
+                group::transfer_leadership(replica.raft(), &BTreeSet::new(), timeouts).await;
                 continue;
             }
 
@@ -248,7 +251,7 @@ impl MembershipController {
             };
 
             let timed_out = || Err(Error::NoLeader { shard });
-            let step = tokio::time::timeout(STEP_TIMEOUT, step)
+            let step = tokio::time::timeout(self.context.timeouts.for_request(STEP_TIMEOUT), step)
                 .await
                 .unwrap_or_else(|_| timed_out());
             if let Err(error) = step {
@@ -346,7 +349,7 @@ impl MembershipController {
                 component: Component::Other(format!("membership change of group {group}")),
                 reason,
             };
-            lease::renew(raft).await;
+            self.ensure_quorum(raft, group).await?;
             raft.change_membership(change, false)
                 .await
                 .map_err(|e| to_error(e.to_string()))?;
@@ -385,7 +388,7 @@ impl MembershipController {
         // reported, so a stalled move would never be reverted.
         if is_joint && !target_ids.is_subset(&voters) {
             let finish_joint_change = ChangeMembers::AddVoterIds(BTreeSet::from([local_id.0]));
-            lease::renew(raft).await;
+            self.ensure_quorum(raft, group).await?;
             return raft
                 .change_membership(finish_joint_change, false)
                 .await
@@ -411,7 +414,7 @@ impl MembershipController {
                 rpc: info.rpc.clone(),
             };
             tracing::info!(%group, node = info.name, "adding learner");
-            lease::renew(raft).await;
+            self.ensure_quorum(raft, group).await?;
             raft.add_learner(new_node.0, member, false)
                 .await
                 .map_err(|e| to_error("learner addition", e.to_string()))?;
@@ -444,7 +447,7 @@ impl MembershipController {
                 && (!grows_from_two || self.voters_have_expected_replicas(group, &membership).await)
             {
                 let change = ChangeMembers::ReplaceAllVoters(next_voters.clone());
-                lease::renew(raft).await;
+                self.ensure_quorum(raft, group).await?;
                 raft.change_membership(change, false)
                     .await
                     .map_err(|e| to_error("membership change", e.to_string()))?;
@@ -458,7 +461,7 @@ impl MembershipController {
             .iter()
             .find(|id| !is_joint && !next_voters.contains(id) && !voters.contains(id))
         {
-            lease::renew(raft).await;
+            self.ensure_quorum(raft, group).await?;
             raft.change_membership(
                 ChangeMembers::RemoveNodes(BTreeSet::from([*obsolete_member])),
                 false,
@@ -494,8 +497,6 @@ impl MembershipController {
         SM: RaftStateMachine<TypeConfig>,
     {
         let metrics = raft.metrics().borrow_watched().clone();
-        let is_confirmed =
-            lease::raft_ack_age(&metrics).is_some_and(|age| age <= PARTITION_TIMEOUT);
         let is_voter = |node: NodeId| {
             metrics
                 .membership_config
@@ -514,7 +515,7 @@ impl MembershipController {
             {
                 // This node may have transferred leadership already without having learned of its
                 // successor.
-                if !(is_confirmed || (raft.is_leader() && lease::renew(raft).await)) {
+                if !group::confirm_leadership(raft, &self.context.timeouts).await {
                     break;
                 }
 
@@ -542,6 +543,22 @@ impl MembershipController {
             }
         }
         Ok(None)
+    }
+
+    /// Fails unless a quorum confirms this leader. Without one, a change of membership would stay in
+    /// its log uncommitted.
+    async fn ensure_quorum<SM: RaftStateMachine<TypeConfig>>(
+        &self,
+        raft: &Raft<TypeConfig, SM>,
+        group: GroupId,
+    ) -> Result<()> {
+        if group::confirm_leadership(raft, &self.context.timeouts).await {
+            return Ok(());
+        }
+        Err(Error::Unavailable(format!(
+            "no quorum confirms the leader of {}",
+            group.name()
+        )))
     }
 
     /// Returns `true` if the other reachable voters form a quorum.

@@ -5,7 +5,6 @@
 pub(crate) mod auto_split;
 pub(crate) mod balancer;
 pub(crate) mod erasure;
-pub(crate) mod failure_detector;
 pub(crate) mod gossip;
 pub(crate) mod heartbeats;
 pub(crate) mod membership;

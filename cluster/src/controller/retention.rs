@@ -201,9 +201,10 @@ impl RetentionController {
                 "/peer/v1/clock",
                 Bytes::new(),
             );
-            let response = tokio::time::timeout(CLOCK_REQUEST_TIMEOUT, call)
-                .await
-                .ok()?
+            let response = peers
+                .timeouts()
+                .run(CLOCK_REQUEST_TIMEOUT, call)
+                .await?
                 .ok()?;
             std::str::from_utf8(&response)
                 .ok()?

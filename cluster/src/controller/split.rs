@@ -74,14 +74,14 @@ pub(crate) fn is_membership_frozen(replica: &Replica, state: &ClusterState) -> b
 /// Campaigns for leadership of a new child shard on the parent's leader, so that it is elected as
 /// soon as the other replicas exist, without waiting for an election timeout. If this fails, a
 /// regular election follows.
-async fn campaign(replica: Arc<Replica>) {
+async fn campaign(replica: Arc<Replica>, timeouts: Arc<crate::rpc::Timeouts>) {
     let raft = replica.raft();
     for _ in 0..MAX_ELECTION_ATTEMPTS {
         if raft.trigger().elect(false).await.is_err() {
             return;
         }
         let elected = raft
-            .wait(Some(ELECTION_INTERVAL))
+            .wait(Some(timeouts.scale(ELECTION_INTERVAL)))
             .metrics(|m| m.current_leader.is_some(), "child shard has a leader")
             .await;
         if elected.is_ok() {
@@ -481,7 +481,10 @@ impl SplitController {
             .open_shard(child, Placement::default())
             .await?;
         if parent.raft().is_leader() {
-            self.context.runtime.spawn(campaign(opened.replica.clone()));
+            self.context.runtime.spawn(campaign(
+                opened.replica.clone(),
+                self.context.timeouts.clone(),
+            ));
         }
         tracing::info!(shard = %parent.shard(), %child, "bootstrapped child shard");
         self.replicas.insert(ReplicaSlot {

@@ -262,9 +262,12 @@ impl DiskHistories {
         let start = || {
             let histories = self.clone();
             let task = self.peers.runtime().spawn(async move {
-                let result = tokio::time::timeout(EXCHANGE_TIMEOUT, histories.exchange(peer)).await;
+                let timeouts = histories.peers.timeouts();
+                let result = timeouts
+                    .run(EXCHANGE_TIMEOUT, histories.exchange(peer))
+                    .await;
                 histories.state.lock().exchanges.remove(&peer);
-                result.unwrap_or_else(|_| Err(Error::unreachable(peer, "request timed out")))
+                result.unwrap_or_else(|| Err(Error::unreachable(peer, "request timed out")))
             });
             task.map(|result| result.unwrap_or(Err(Error::ShuttingDown)).map_err(Arc::new))
                 .boxed()

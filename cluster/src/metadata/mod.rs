@@ -27,9 +27,9 @@ use futures::FutureExt;
 use futures::future::join_all;
 use model::schema::NewColumn;
 use model::{NodeId, ShardId, Timestamp};
+use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
-use openraft::{Raft, ReadPolicy};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -45,7 +45,7 @@ use crate::raft::lag::{LagTracker, VoterLag};
 use crate::raft::log_store::RaftLog;
 use crate::raft::read_index::LeadershipChecker;
 use crate::rpc::transport_error::is_peer_down;
-use crate::rpc::{ConnectionClass, PeerClient};
+use crate::rpc::{ConnectionClass, PeerClient, Timeouts};
 use crate::state::ClusterState;
 use crate::state::command::{
     Command, CommandResult, MAX_ENTRY_NAME_BYTES, estimated_size, split_columns,
@@ -93,6 +93,7 @@ pub(crate) struct ProposeResponse {
 pub struct MetadataClient {
     pub(crate) member: Option<MetadataReplica>,
     pub(crate) peers: Option<Arc<PeerClient>>,
+    timeouts: Arc<Timeouts>,
     /// The member that last responded as leader.
     leader: Mutex<Option<CachedLeader>>,
     /// Round-robin position for guessing the leader. Each search resumes where the previous one
@@ -139,6 +140,7 @@ impl MetadataClient {
     ) -> Arc<MetadataClient> {
         Arc::new(MetadataClient {
             member,
+            timeouts: (peers.as_ref()).map_or_else(Arc::default, |peers| peers.timeouts().clone()),
             peers,
             leader: Mutex::default(),
             next_candidate: AtomicUsize::new(0),
@@ -377,6 +379,10 @@ impl MetadataClient {
             LOG_SLACK_BYTES
         };
 
+        if !member.log.lease().admit_request() {
+            return Err(self.not_leader_error(None));
+        }
+
         let proposal = Proposal::metadata(commands);
         if let Err(error) = member.log.reserve(proposal.bytes().len() + slack) {
             // On a follower, redirect the caller instead of reporting that the local disk is full.
@@ -455,7 +461,7 @@ impl MetadataClient {
                         "request timed out",
                     ))
                 };
-                tokio::time::timeout(READ_TIMEOUT, reading)
+                tokio::time::timeout(self.timeouts.scale(READ_TIMEOUT), reading)
                     .await
                     .unwrap_or_else(timed_out)
             })
@@ -474,7 +480,9 @@ impl MetadataClient {
         if member.leadership.confirm(&member.raft, &member.log).await {
             return Ok(self.published.next_index());
         }
-        match member.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
+        member.log.lease().admit_request();
+        let option = group::read_index_option(&self.timeouts);
+        match member.raft.ensure_linearizable(option).await {
             Ok(_) => Ok(self.published.next_index()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
                 Err(self.not_leader_error(to.leader_id))
@@ -585,7 +593,7 @@ impl MetadataClient {
         F: Fn(MetadataLeaderLocation<'a>) -> Fut,
         Fut: Future<Output = Result<T>>,
     {
-        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let deadline = Instant::now() + self.timeouts.for_request(LEADER_TIMEOUT);
         let mut attempt = 0;
         let mut hinted = None;
 
@@ -695,7 +703,7 @@ impl MetadataClient {
     async fn wait_for_index(&self, next_index: u64) -> Result<()> {
         let mut applied = self.published.next_index.subscribe();
         match tokio::time::timeout(
-            LOCAL_APPLY_TIMEOUT,
+            self.timeouts.for_request(LOCAL_APPLY_TIMEOUT),
             applied.wait_for(|&applied| applied >= next_index),
         )
         .await
@@ -749,9 +757,8 @@ impl MetadataClient {
                     }
                 }
             };
-            let is_caught_up = tokio::time::timeout(PROPAGATION_TIMEOUT, caught_up)
-                .await
-                .unwrap_or(false);
+            let is_caught_up =
+                peers.timeouts().run(PROPAGATION_TIMEOUT, caught_up).await == Some(true);
             (!is_caught_up).then_some(node.name.as_str())
         });
 

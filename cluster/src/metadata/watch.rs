@@ -221,6 +221,7 @@ mod tests {
             PeerSecurity::default(),
             Arc::new(crate::rpc::TcpNetwork),
             Runtimes::current(),
+            Arc::default(),
         );
         let before = NodeInfo {
             rpc: "n7:2559".to_owned(),

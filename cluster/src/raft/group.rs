@@ -6,7 +6,7 @@
 //! change between its alpha releases, so its `serde` feature is disabled.
 //!
 //! See `raft::network` for the transport, `raft::lease` for heartbeats, `raft::read_index` for
-//! leadership confirmation, and `controller::failure_detector` for dead-leader detection.
+//! leadership confirmation, and `raft::election` for the replacement of a leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,18 +20,21 @@ use http::HeaderValue;
 use model::{LogIndex, NodeId, ReplicaId, ShardId, Term};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
+use openraft::raft::linearizable_read::LinearizerOption;
 use openraft::raft::responder::Responder;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use openraft::{
-    Config, EntryPayload, OptionalSend, Raft, RaftMetrics, RaftTypeConfig, SnapshotPolicy,
+    Config, EntryPayload, OptionalSend, Raft, RaftMetrics, RaftTypeConfig, ReadPolicy,
+    SnapshotPolicy,
 };
 use storage::log_entry::{ApplyOutcome, Entry};
 
 use super::network::{GroupNetwork, LocalMemberState};
 use crate::error::Component;
 use crate::raft::log_store::{LogStore, RaftLog};
+use crate::rpc::Timeouts;
 use crate::state::command::{Command, CommandResult};
 use crate::{Error, Result};
 
@@ -284,17 +287,12 @@ pub(crate) enum BootstrapMode {
     Join,
 }
 
-/// Heartbeat interval. Followers wait several times as long before they start an election.
-const HEARTBEAT_MS: u64 = 100;
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
-/// The range of the election timeout, which starts when the leader lease ends.
-pub(crate) const ELECTION_MIN_MS: u64 = 350;
-pub(crate) const ELECTION_MAX_MS: u64 = 700;
-/// The leader lease: a member rejects candidates for this long after a message from its leader.
-/// openraft uses the maximum election timeout.
-pub(crate) const LEADER_LEASE: Duration = Duration::from_millis(ELECTION_MAX_MS);
+/// The length of openraft's leader lease in milliseconds: ten years. `raft::lease` replaces it.
+const ENDLESS_LEASE_MS: u64 = 10 * 365 * 86_400_000;
 /// Maximum time to wait for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which the other initial voters bootstrap a group themselves.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before an unreachable member is retried.
 const BACKOFF: &str = "200ms";
 
@@ -319,11 +317,16 @@ where
         reason,
     };
 
+    let timeouts = network.timeouts();
+    let rpc_timeout_ms = timeouts.max_election().as_millis() as u64;
     let config = Config {
         cluster_name: name.to_owned(),
-        heartbeat_interval: HEARTBEAT_MS,
-        election_timeout_min: ELECTION_MIN_MS,
-        election_timeout_max: ELECTION_MAX_MS,
+        // `controller::heartbeats` replaces openraft's timers. The next two settings then only limit
+        // the wait for the response to a heartbeat and to a vote request.
+        enable_tick: false,
+        heartbeat_interval: rpc_timeout_ms,
+        election_timeout_min: rpc_timeout_ms + 1,
+        election_timeout_max: ENDLESS_LEASE_MS,
         backoff: BACKOFF.to_owned(),
         max_payload_entries: 64,
         max_append_entries: Some(64),
@@ -331,10 +334,6 @@ where
         // Only `purge` removes log entries, and only up to the persisted state. A snapshot may
         // reflect in-memory state that a crash would lose.
         max_in_snapshot_log_to_keep: u64::MAX,
-        enable_pre_vote: Some(true),
-        // Elections stay disabled until the membership contains this replica; see
-        // `enable_elections_once_member`.
-        enable_elect: false,
         // A leader that was killed does not know the commit index. If it resumed its term, it could
         // serve reads that miss acknowledged writes. It must be re-elected instead, and the first
         // entry of the new term establishes the commit index.
@@ -347,15 +346,7 @@ where
 
     let raft_log = log.log();
     let local_member = network.local.clone();
-    let is_standalone = network.peers.is_none();
-    let mut config = config.validate().expect("the Raft configuration is valid");
-    if network.group != GroupId::Metadata {
-        // `controller::heartbeats` paces the heartbeats of a shard, but openraft also uses the
-        // interval as their timeout. With a shorter one than that of node heartbeats, a slow leader
-        // would keep its followers and yet never obtain the lease that proposals need.
-        config.heartbeat_interval = ELECTION_MAX_MS;
-    }
-    let config = Arc::new(config);
+    let config = Arc::new(config.validate().expect("the Raft configuration is valid"));
 
     let (applied, _) = state_machine
         .applied_state()
@@ -400,7 +391,6 @@ where
     match bootstrap {
         BootstrapMode::Initialize(members) if !initialized => {
             is_sole_voter = members.len() == 1;
-            raft.runtime_config().elect(true);
             raft.initialize(members)
                 .await
                 .map_err(|e| stopped_error(e.to_string()))?;
@@ -427,46 +417,8 @@ where
         raft.wait_for_recovery(None)
             .await
             .map_err(|e| stopped_error(e.to_string()))?;
-        // Without peers, the leader never changes and sends no heartbeats.
-        raft.runtime_config().tick(!is_standalone);
-    }
-
-    if is_in_membership {
-        raft.runtime_config().elect(true)
-    } else {
-        drop(tokio::spawn(enable_elections_once_member(
-            raft.clone(),
-            raft_log,
-        )))
     }
     Ok(raft)
-}
-
-/// Enables elections once the membership in the log contains this replica.
-///
-/// A replica with an empty directory receives the log from the start, which may contain a
-/// membership with an earlier replica of this node, possibly as the sole voter. Electing itself
-/// under that membership would create a separate group that acknowledges writes no other replica
-/// has.
-async fn enable_elections_once_member<SM: RaftStateMachine<TypeConfig>>(
-    raft: Raft<TypeConfig, SM>,
-    log: Arc<RaftLog>,
-) {
-    let mut metrics = raft.metrics();
-    loop {
-        {
-            let current = metrics.borrow_watched();
-            if log.is_in_membership(current.membership_config.membership()) {
-                return raft.runtime_config().elect(true);
-            }
-            if current.running_state.is_err() {
-                return;
-            }
-        }
-        if metrics.changed().await.is_err() {
-            return;
-        }
-    }
 }
 
 /// Waits until the member's Raft task ends. Returns the cause, such as a panic, unless the member was
@@ -483,7 +435,7 @@ pub(crate) async fn wait_for_failure<SM: RaftStateMachine<TypeConfig>>(
         .filter(|error| *error != Fatal::Stopped)
 }
 
-/// Bootstraps a group if its first initial voter has not done so within `timeout`.
+/// Bootstraps a group if its first initial voter has not done so in time.
 ///
 /// That node may have died before bootstrapping, or after winning the election but before
 /// replicating any entry. Every initial voter starts with an identical first entry.
@@ -491,12 +443,12 @@ pub(crate) async fn bootstrap_after_timeout<SM>(
     raft: Raft<TypeConfig, SM>,
     log: Arc<RaftLog>,
     initial_voters: BTreeMap<u64, GroupMember>,
-    timeout: Duration,
+    timeouts: Arc<Timeouts>,
 ) where
     SM: RaftStateMachine<TypeConfig, SnapshotData = Bytes>,
 {
     loop {
-        tokio::time::sleep(timeout).await;
+        tokio::time::sleep(timeouts.scale(BOOTSTRAP_TIMEOUT)).await;
         if log.last().is_some() {
             return;
         }
@@ -507,6 +459,7 @@ pub(crate) async fn bootstrap_after_timeout<SM>(
         else {
             return;
         };
+        let timeout = timeouts.scale(BOOTSTRAP_TIMEOUT);
         if last_contact.is_none_or(|at| openraft::Instant::elapsed(&at) >= timeout) {
             break;
         }
@@ -588,6 +541,7 @@ pub(crate) async fn purge<SM: RaftStateMachine<TypeConfig>>(
 pub(crate) async fn transfer_leadership<SM: RaftStateMachine<TypeConfig>>(
     raft: &Raft<TypeConfig, SM>,
     preferred: &BTreeSet<u64>,
+    timeouts: &Timeouts,
 ) {
     if !raft.is_leader() {
         return;
@@ -606,10 +560,31 @@ pub(crate) async fn transfer_leadership<SM: RaftStateMachine<TypeConfig>>(
         let has_new_leader =
             |m: &RaftMetrics<TypeConfig>| m.current_leader.is_some_and(|leader| leader != me);
         let _ = raft
-            .wait(Some(TRANSFER_TIMEOUT))
+            .wait(Some(timeouts.scale(TRANSFER_TIMEOUT)))
             .metrics(has_new_leader, "another member becomes leader")
             .await;
     }
+}
+
+/// Returns the option with which openraft confirms leadership by a round of heartbeats.
+pub(crate) fn read_index_option(timeouts: &Timeouts) -> LinearizerOption {
+    LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeouts.election())
+}
+
+/// Returns whether a quorum confirms that this member leads its group.
+pub(crate) async fn confirm_leadership<SM: RaftStateMachine<TypeConfig>>(
+    raft: &Raft<TypeConfig, SM>,
+    timeouts: &Timeouts,
+) -> bool {
+    let option = read_index_option(timeouts);
+    raft.get_read_linearizer(option).await.is_ok()
+}
+
+/// Returns whether `members` form a quorum of every voter set in effect.
+pub(crate) fn is_quorum(configs: &[BTreeSet<u64>], members: &BTreeSet<u64>) -> bool {
+    configs
+        .iter()
+        .all(|voters| voters.intersection(members).count() * 2 > voters.len())
 }
 
 /// Returns the current term if this member considers itself the leader and has applied an entry of
@@ -752,7 +727,13 @@ mod tests {
         let first = VoteRequest::new(Vote::new(5, 2), Some(log_id(Term(0), LogIndex(0))));
         assert!(raft.vote(first).await.unwrap().vote_granted);
 
-        bootstrap_after_timeout(raft.clone(), log, members([1]), Duration::from_millis(1)).await;
+        bootstrap_after_timeout(
+            raft.clone(),
+            log,
+            members([1]),
+            Arc::new(Timeouts::new(Duration::from_millis(1))),
+        )
+        .await;
         raft.wait(Some(Duration::from_secs(60)))
             .metrics(
                 |current| current.current_leader == Some(1),
@@ -790,7 +771,7 @@ mod tests {
             raft.clone(),
             log,
             members([1, 2, 3]),
-            Duration::from_millis(1),
+            Arc::new(Timeouts::new(Duration::from_millis(1))),
         )
         .await;
         assert!(resolves_conflict_with_first_leader(&raft).await);

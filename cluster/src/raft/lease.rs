@@ -1,34 +1,29 @@
-//! Leader leases under node heartbeats (decision 0041).
+//! Leader leases (decisions 0041 and 0046).
 //!
 //! A shard's group sends no heartbeats of its own. Each node sends one message for all the shards
 //! that it leads (`controller::heartbeats`), and the receiver answers without waking their Raft
-//! tasks (`rpc_server::heartbeats`). [`NodeLease`] records these exchanges for one group. It takes
-//! over what openraft's lease does: members reject candidates while it is valid, and it bounds the
-//! staleness of a leader's data. Raft's safety and linearizable reads depend on neither lease.
-//!
-//! openraft's own lease expires on an idle shard, and its leader then rejects proposals. Call
-//! [`renew`] before proposing.
+//! tasks (`rpc_server::heartbeats`). [`NodeLease`] records these exchanges for one group, and
+//! openraft's own messages. It takes over what openraft's lease does: members reject candidates
+//! while it is valid, a leader rejects proposals without it, and it bounds the staleness of a
+//! leader's data. Raft's safety and linearizable reads do not depend on it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use model::{ReplicaId, ShardId};
-use openraft::async_runtime::WatchReceiver;
-use openraft::storage::RaftStateMachine;
-use openraft::{Raft, RaftMetrics, ReadPolicy};
+use model::{NodeId, ReplicaId, ShardId};
+use openraft::RaftMetrics;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::group::{HEARTBEAT_INTERVAL, LEADER_LEASE, LogId, TypeConfig, Vote};
+use super::group::{LogId, TypeConfig, Vote};
+use crate::rpc::Timeouts;
 
-/// Age at which openraft's lease is renewed before a proposal. The rest of the lease is the time
-/// that the proposal has to reach the Raft task.
-const RENEWAL_AGE: Duration = Duration::from_millis(400);
-/// Heartbeat intervals after which a renewal fails. A longer wait would let a lease expire that the
-/// replication of the waiting proposals could have renewed.
-const RENEWAL_ATTEMPTS: usize = 4;
-/// Length of the alternating periods in which a leader that cannot renew its lease sends and
-/// withholds heartbeats. It exceeds the lease plus the election timeout.
+/// Time after a request at which a leader sends openraft's heartbeats, unless a quorum has
+/// acknowledged some other message of openraft since.
+const PROBE_DELAY: Duration = Duration::from_millis(250);
+/// Length of the alternating periods in which a leader that no quorum acknowledges sends and
+/// withholds heartbeats. It exceeds the time that an election takes.
 const SILENCE_PERIOD: Duration = Duration::from_secs(3);
 
 /// The part of a node heartbeat that concerns one shard.
@@ -46,14 +41,20 @@ pub(crate) struct ShardHeartbeat {
     pub(crate) is_commit_current: bool,
 }
 
-/// The node heartbeats that one group's local member has exchanged.
+/// The messages that one group's local member has exchanged with its leader or its followers.
 #[derive(Debug, Default)]
-pub(crate) struct NodeLease(Mutex<LeaseState>);
+pub(crate) struct NodeLease {
+    state: Mutex<LeaseState>,
+    /// Whether a request has needed a quorum since the last [`NodeLease::check_quorum`].
+    has_request: AtomicBool,
+    has_lost_quorum: AtomicBool,
+    is_silent: AtomicBool,
+    is_wal_stuck: AtomicBool,
+}
 
 #[derive(Debug, Default)]
 struct LeaseState {
-    /// The vote of the leader that this member last confirmed, and the end of its lease.
-    granted: Option<(Vote, Instant)>,
+    granted: Option<Grant>,
     last_arrival: Option<Instant>,
     /// The arrival of the first heartbeat after the last long gap.
     resumed_at: Option<Instant>,
@@ -63,54 +64,89 @@ struct LeaseState {
     confirmations: BTreeMap<u64, Instant>,
     /// The last term in which this member started a leadership transfer.
     transferred_term: Option<u64>,
-    /// The last log index seen by [`NodeLease::idle_time`], and since when.
-    log_end: Option<(Option<u64>, Instant)>,
-    /// The time since which this leader has needed openraft's lease without having it.
-    lease_missing_since: Option<Instant>,
+    /// The time since which this leader has waited for a quorum to acknowledge openraft.
+    waiting_since: Option<Instant>,
+    /// The last log index while the WAL has been locked at every check, and since when.
+    wal_locked: Option<(Option<u64>, Instant)>,
+}
+
+/// The last message from a leader.
+#[derive(Clone, Copy, Debug)]
+struct Grant {
+    vote: Vote,
+    at: Instant,
+    /// Whether the leader's process is known to have ended since, and is thus not merely slow.
+    has_exited: bool,
 }
 
 impl NodeLease {
-    /// Records that this member has confirmed a heartbeat of the leader with `vote`.
-    pub(crate) fn grant(&self, vote: Vote, now: Instant) {
-        self.0.lock().granted = Some((vote, now + LEADER_LEASE));
+    /// Records a message from the leader with `vote`. The gap before it counts as a delay.
+    pub(crate) fn grant(&self, vote: Vote, timeouts: &Timeouts) {
+        let now = Instant::now();
+        let granted = &mut self.state.lock().granted;
+        match *granted {
+            Some(last) if last.vote.leader_id.term > vote.leader_id.term => return,
+            Some(last) if last.vote == vote => {
+                timeouts.record_delay((now - last.at).saturating_sub(timeouts.heartbeat_interval()))
+            }
+            _ => {}
+        }
+
+        *granted = Some(Grant {
+            vote,
+            at: now,
+            has_exited: false,
+        });
     }
 
-    /// Ends the lease of the leader with `vote`, which has given up its leadership.
-    pub(crate) fn revoke(&self, vote: Vote, now: Instant) {
-        let mut state = self.0.lock();
-        if let Some((_, end)) = state.granted.as_mut().filter(|(leader, _)| *leader == vote) {
-            *end = now.min(*end);
+    /// Records that `node` refused a connection that was attempted at `attempted_at`.
+    pub(crate) fn record_exit(&self, node: NodeId, attempted_at: Instant) {
+        if let Some(grant) = &mut self.state.lock().granted {
+            grant.has_exited |= grant.vote.leader_id.voted_for == node.0 && grant.at < attempted_at;
         }
     }
 
     /// Returns the end of the lease that this member has granted to the leader of its current
     /// `vote`.
-    pub(crate) fn granted_until(&self, vote: Option<Vote>) -> Option<Instant> {
-        let (leader, end) = self.0.lock().granted?;
-        (Some(leader) == vote).then_some(end)
+    pub(crate) fn granted_until(&self, vote: Option<Vote>, timeouts: &Timeouts) -> Option<Instant> {
+        let grant = (self.state.lock().granted).filter(|grant| Some(grant.vote) == vote)?;
+        Some(if grant.has_exited {
+            grant.at + timeouts.min_election()
+        } else {
+            grant.at + timeouts.election()
+        })
     }
 
     /// Returns whether the leader of this member's current `vote` holds a lease from it.
-    pub(crate) fn is_granted(&self, vote: Option<Vote>) -> bool {
-        self.granted_until(vote)
+    pub(crate) fn is_granted(&self, vote: Option<Vote>, timeouts: &Timeouts) -> bool {
+        self.granted_until(vote, timeouts)
             .is_some_and(|end| Instant::now() < end)
+    }
+
+    /// Returns the leader of this member's current `vote` if it has sent nothing for `silence`,
+    /// and its process may still be running.
+    pub(crate) fn silent_leader(&self, vote: Option<Vote>, silence: Duration) -> Option<NodeId> {
+        let grant = self.state.lock().granted?;
+        (Some(grant.vote) == vote && grant.at.elapsed() >= silence && !grant.has_exited)
+            .then_some(NodeId(grant.vote.leader_id.voted_for))
     }
 
     /// Records the arrival of any heartbeat, and returns whether it can be taken as recent. Those
     /// that end a long gap may have waited in a socket while this process was paused.
-    pub(crate) fn record_arrival(&self, now: Instant) -> bool {
-        let mut state = self.0.lock();
-        if (state.last_arrival.replace(now)).is_some_and(|last| now - last > LEADER_LEASE) {
+    pub(crate) fn record_arrival(&self, now: Instant, timeouts: &Timeouts) -> bool {
+        let mut state = self.state.lock();
+        let previous = state.last_arrival.replace(now);
+        if previous.is_some_and(|last| now - last > timeouts.min_election()) {
             state.resumed_at = Some(now);
         }
         state
             .resumed_at
-            .is_none_or(|at| now - at >= HEARTBEAT_INTERVAL)
+            .is_none_or(|at| now - at >= timeouts.heartbeat_interval())
     }
 
     /// Records that `member` has confirmed a heartbeat of `term` that was sent at `sent_at`.
     pub(crate) fn record_confirmation(&self, term: u64, member: u64, sent_at: Instant) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if term > state.term {
             state.term = term;
             state.confirmations.clear();
@@ -123,7 +159,7 @@ impl NodeLease {
 
     /// Returns the send time of the last heartbeat of `term` that `member` confirmed.
     pub(crate) fn confirmed_at(&self, term: u64, member: u64) -> Option<Instant> {
-        let state = self.0.lock();
+        let state = self.state.lock();
         state
             .confirmations
             .get(&member)
@@ -143,18 +179,63 @@ impl NodeLease {
         ages.chain(raft_ack_age(metrics)).min()
     }
 
-    /// Records whether the local member is a leader that needs openraft's lease and lacks it.
-    pub(crate) fn record_lease_missing(&self, is_missing: bool, now: Instant) {
-        let since = &mut self.0.lock().lease_missing_since;
-        *since = is_missing.then(|| since.unwrap_or(now));
+    /// Records that a request needs a quorum, and returns whether the leader still has one.
+    pub(crate) fn admit_request(&self) -> bool {
+        self.has_request.store(true, Ordering::Relaxed);
+        !self.has_lost_quorum.load(Ordering::Relaxed)
+    }
+
+    /// Determines whether the local member is a leader that has lost its quorum (CheckQuorum;
+    /// Ongaro's dissertation, section 6.2). Returns whether it should send openraft's heartbeats to
+    /// find out. `last_check` is the time of the previous call.
+    pub(crate) fn check_quorum(
+        &self,
+        metrics: &RaftMetrics<TypeConfig>,
+        is_sole_voter: bool,
+        last_check: Instant,
+        timeouts: &Timeouts,
+    ) -> bool {
+        let needs_quorum = metrics.state.is_leader() && !is_sole_voter;
+        let is_lost = needs_quorum
+            && (self.quorum_ack_age(metrics)).is_some_and(|age| age > timeouts.election());
+        self.has_lost_quorum.store(is_lost, Ordering::Relaxed);
+
+        // Node heartbeats bypass the Raft tasks, so only openraft's messages show that those work.
+        let waiting_since = &mut self.state.lock().waiting_since;
+        if self.has_request.swap(false, Ordering::Relaxed) {
+            waiting_since.get_or_insert(last_check);
+        }
+        let ack_age = raft_ack_age(metrics);
+        waiting_since.take_if(|at| !needs_quorum || ack_age.is_some_and(|age| age <= at.elapsed()));
+
+        let waited = waiting_since.map_or(Duration::ZERO, |at| at.elapsed());
+        let periods = waited.as_millis() / timeouts.scale(SILENCE_PERIOD).as_millis();
+        self.is_silent.store(periods % 2 == 1, Ordering::Relaxed);
+        waited > timeouts.scale(PROBE_DELAY)
     }
 
     /// Returns whether the local leader must withhold its heartbeats, so that its followers can
-    /// replace it. They may still receive them although no response returns in time (CheckQuorum;
-    /// Ongaro's dissertation, section 6.2). It resumes periodically, in case the election fails.
+    /// replace it. They may still receive them although no response returns. It resumes
+    /// periodically, in case the election fails.
     pub(crate) fn should_stay_silent(&self) -> bool {
-        let since = self.0.lock().lease_missing_since;
-        since.is_some_and(|at| at.elapsed().as_millis() / SILENCE_PERIOD.as_millis() % 2 == 1)
+        self.is_silent.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the WAL is locked at this instant, while the log ends at `last_index`.
+    pub(crate) fn check_wal(&self, is_locked: bool, last_index: Option<u64>, timeouts: &Timeouts) {
+        let locked = &mut self.state.lock().wal_locked;
+        locked.take_if(|(index, _)| !is_locked || *index != last_index);
+        if is_locked {
+            locked.get_or_insert((last_index, Instant::now()));
+        }
+
+        let is_stuck = locked.is_some_and(|(_, since)| since.elapsed() >= timeouts.election());
+        self.is_wal_stuck.store(is_stuck, Ordering::Relaxed);
+    }
+
+    /// Returns whether one write to the WAL has taken an entire election timeout, as on a hung disk.
+    pub(crate) fn is_wal_stuck(&self) -> bool {
+        self.is_wal_stuck.load(Ordering::Relaxed)
     }
 
     /// Returns the latest time since which `leader` and the members that confirmed it form a quorum
@@ -165,7 +246,7 @@ impl NodeLease {
         leader: u64,
         voter_sets: &[BTreeSet<u64>],
     ) -> Option<Instant> {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let has_quorum = |since: &Instant| {
             let has_confirmed =
                 |voter: &&u64| **voter == leader || state.confirmations.get(*voter) >= Some(since);
@@ -186,53 +267,19 @@ impl NodeLease {
     /// no further proposals in that term, so its followers must elect a leader if the transfer
     /// fails.
     pub(crate) fn record_transfer(&self, term: u64) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.transferred_term = state.transferred_term.max(Some(term));
     }
 
     pub(crate) fn has_transferred(&self, term: u64) -> bool {
-        self.0.lock().transferred_term == Some(term)
-    }
-
-    /// Restarts the [idle time](Self::idle_time), because something waits for openraft's heartbeats.
-    pub(crate) fn mark_active(&self) {
-        self.0.lock().log_end = None;
-    }
-
-    /// Returns the time for which calls have seen the log end at `last_index`.
-    pub(crate) fn idle_time(&self, last_index: Option<u64>, now: Instant) -> Duration {
-        let mut state = self.0.lock();
-        state.log_end.take_if(|(index, _)| *index != last_index);
-        now - state.log_end.get_or_insert((last_index, now)).1
+        self.state.lock().transferred_term == Some(term)
     }
 }
 
-/// Returns the age of openraft's own lease, if the member is a leader and has had one.
+/// Returns the time since a quorum acknowledged a message of openraft, if the member is a leader.
 pub(crate) fn raft_ack_age(metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
     let acknowledged = metrics.last_quorum_acked?;
     Some(openraft::Instant::elapsed(&acknowledged.into_inner()))
-}
-
-/// Returns whether the member is a leader that may reject a proposal for lack of a lease.
-pub(crate) fn needs_renewal<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>) -> bool {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    metrics.state.is_leader() && raft_ack_age(&metrics).is_none_or(|age| age >= RENEWAL_AGE)
-}
-
-/// Renews openraft's lease with a round of heartbeats if that is needed. Returns `false` if it
-/// fails; the proposal that follows then reports the cause.
-pub(crate) async fn renew<SM: RaftStateMachine<TypeConfig>>(raft: &Raft<TypeConfig, SM>) -> bool {
-    for _ in 0..RENEWAL_ATTEMPTS {
-        if !needs_renewal(raft) {
-            return true;
-        }
-        let confirmation = raft.get_read_linearizer(ReadPolicy::ReadIndex);
-        if let Ok(confirmed) = tokio::time::timeout(HEARTBEAT_INTERVAL, confirmation).await {
-            return confirmed.is_ok();
-        }
-    }
-    false
 }
 
 #[cfg(test)]
@@ -270,7 +317,8 @@ mod tests {
     fn backlog_of_heartbeats_after_a_pause_is_not_recent() {
         let lease = NodeLease::default();
         let start = Instant::now();
-        let is_recent = |ms| lease.record_arrival(start + Duration::from_millis(ms));
+        let timeouts = Timeouts::default();
+        let is_recent = |ms| lease.record_arrival(start + Duration::from_millis(ms), &timeouts);
         assert_eq!(
             [0, 100, 9_000, 9_001, 9_100].map(is_recent),
             [true, true, false, false, true]
@@ -278,16 +326,25 @@ mod tests {
     }
 
     #[test]
-    fn granted_lease_ends_with_a_new_vote_or_a_transfer() {
+    fn lease_of_a_slow_node_is_long_unless_its_leader_has_exited() {
+        let timeouts = Timeouts::default();
+        timeouts.record_delay(timeouts.election());
+        timeouts.update(Duration::ZERO);
+
         let lease = NodeLease::default();
-        let now = Instant::now();
         let leader = Vote::new_committed(3, 1);
-        let successor = Vote::new(4, 2);
-        lease.grant(leader, now);
-        lease.revoke(successor, now);
-        assert_eq!(lease.granted_until(Some(leader)), Some(now + LEADER_LEASE));
-        assert_eq!(lease.granted_until(Some(successor)), None);
-        lease.revoke(leader, now);
-        assert!(!lease.is_granted(Some(leader)));
+        lease.grant(leader, &timeouts);
+        lease.grant(Vote::new_committed(2, 2), &timeouts);
+        let end = lease.granted_until(Some(leader), &timeouts).unwrap();
+        assert_eq!(lease.granted_until(Some(Vote::new(4, 2)), &timeouts), None);
+
+        lease.record_exit(NodeId(2), end);
+        assert_eq!(lease.granted_until(Some(leader), &timeouts), Some(end));
+        lease.record_exit(NodeId(1), end);
+        let shortened = end - timeouts.min_election();
+        assert_eq!(
+            lease.granted_until(Some(leader), &timeouts),
+            Some(shortened)
+        );
     }
 }

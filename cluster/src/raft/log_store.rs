@@ -24,10 +24,12 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 use storage::log_entry::{Entry, ShardWrite};
+use storage::memory::BudgetShare;
 use storage::wal::{NewRecord, Wal, WalOptions, WalReader, WalSpace};
 use tokio::sync::watch;
 use tracing::Span;
 
+use super::election::ElectionTimer;
 use super::lease::NodeLease;
 use super::log_codec::{HardState, decode_entry, encode_payload};
 use crate::data_dir::blocking::run_blocking_in_place;
@@ -75,6 +77,7 @@ pub(crate) struct RaftLog {
     /// The index of the most recently requested purge.
     purge_target: watch::Sender<u64>,
     lease: Arc<NodeLease>,
+    election_timer: ElectionTimer,
     node: u64,
     replica: ReplicaId,
     failure_reporter: Arc<FailureReporter>,
@@ -113,6 +116,8 @@ struct EntryCache {
     entries: VecDeque<RaftEntry>,
     bytes: usize,
     overhead: usize,
+    /// A further limit on `bytes` and `overhead` together.
+    share: Option<BudgetShare>,
     last: Option<LogId>,
 }
 
@@ -129,7 +134,10 @@ impl EntryCache {
         self.bytes += decoded_bytes(&entry);
         self.overhead += overhead_bytes(&entry);
         self.entries.push_back(entry);
+
+        let share = self.share.as_ref().map_or(usize::MAX, BudgetShare::bytes);
         while (self.bytes > CACHE_BYTES
+            || self.bytes + self.overhead > share
             || (self.overhead > CACHE_OVERHEAD_BYTES && self.entries.len() > MIN_CACHED_ENTRIES))
             && let Some(oldest) = self.entries.pop_front()
         {
@@ -309,6 +317,7 @@ impl LogStore {
             is_sole_voter: AtomicBool::new(false),
             purge_target: watch::Sender::new(0),
             lease: Arc::default(),
+            election_timer: ElectionTimer::default(),
             node: me.0,
             replica: me.1,
             failure_reporter: Arc::new(FailureReporter {
@@ -342,6 +351,11 @@ impl RaftLog {
         &self.lease
     }
 
+    /// Returns the state of the member's elections.
+    pub(crate) fn election_timer(&self) -> &ElectionTimer {
+        &self.election_timer
+    }
+
     /// Returns whether the group has stopped because of an error.
     pub(crate) fn is_stopped(&self) -> bool {
         self.failure_reporter.health.group.stop_reason().is_some()
@@ -350,6 +364,11 @@ impl RaftLog {
     /// Returns whether the Raft task is writing to the WAL, where a hung disk would block it.
     pub(crate) fn is_busy(&self) -> bool {
         self.wal.is_locked()
+    }
+
+    /// Limits the entry cache to a share of the node's budget.
+    pub(crate) fn limit_cache(&self, share: BudgetShare) {
+        self.cache.lock().share = Some(share);
     }
 
     /// Evicts the cached entries up to and including `index`.

@@ -1,6 +1,7 @@
-//! The integration with openraft: groups, the log store, the network and read indexes.
+//! The integration with openraft: groups, elections, the log store, the network and read indexes.
 
 pub(crate) mod codec;
+pub(crate) mod election;
 pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod lease;

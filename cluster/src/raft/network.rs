@@ -37,15 +37,13 @@ use openraft::raft::{
 use openraft::{Instant, OptionalSend, RaftMetrics};
 use tokio::sync::{oneshot, watch};
 
-use super::group::{
-    GroupId, GroupMember, LEADER_LEASE, Membership, Snapshot, TypeConfig, Vote, voter_sets,
-};
+use super::group::{GroupId, GroupMember, Membership, Snapshot, TypeConfig, Vote, voter_sets};
 use super::lease::NodeLease;
 use super::replication::AppendPipeline;
 use crate::Error;
 use crate::raft::codec;
 use crate::rpc::link::LinkCall;
-use crate::rpc::{ConnectionClass, PeerClient};
+use crate::rpc::{ConnectionClass, PeerClient, Timeouts};
 
 /// Delay before retrying a replication stream that could not be opened.
 const STREAM_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -61,6 +59,13 @@ pub(crate) struct GroupNetwork {
     pub(crate) group: GroupId,
     pub(crate) peers: Option<Arc<PeerClient>>,
     pub(crate) local: Arc<OnceLock<LocalMemberState>>,
+}
+
+impl GroupNetwork {
+    /// Returns the node's timeouts.
+    pub(crate) fn timeouts(&self) -> Arc<Timeouts> {
+        (self.peers.as_ref()).map_or_else(Arc::default, |peers| peers.timeouts().clone())
+    }
 }
 
 /// State of the local member, available once it has started.
@@ -128,15 +133,28 @@ pub(crate) fn rpc_path(group: GroupId, method: &str, replica: Option<ReplicaId>)
     }
 }
 
+/// Sends a vote request or a heartbeat to the member of `group` on `node`.
+pub(super) async fn call_member(
+    peers: &Arc<PeerClient>,
+    group: GroupId,
+    node: NodeId,
+    path: &str,
+    body: Bytes,
+) -> crate::Result<Bytes> {
+    let class = ConnectionClass::Votes;
+    match group {
+        GroupId::Shard(_) => peers.call_batched(node, class, path, body).await,
+        GroupId::Metadata => peers.call(node, class, path, body).await,
+    }
+}
+
 impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
     type Network = MemberNetwork;
 
     async fn new_client(&mut self, target: u64, node: &GroupMember) -> MemberNetwork {
         let target = NodeId(target);
-        if let Some(peers) = &self.peers
-            && peers.address(target).is_none()
-        {
-            peers.set_address(target, &node.rpc);
+        if let Some(peers) = &self.peers {
+            peers.set_default_address(target, &node.rpc);
         }
         let peers = self.peers.clone();
         let local = self.local.clone();
@@ -173,7 +191,8 @@ impl MemberNetwork {
             .local
             .get()
             .and_then(|local| local.metrics.borrow_watched().last_quorum_acked);
-        acknowledged.is_some_and(|at| at.into_inner().elapsed() < LEADER_LEASE)
+        (acknowledged.zip(self.peers.as_ref()))
+            .is_some_and(|(at, peers)| at.into_inner().elapsed() < peers.timeouts().min_election())
     }
 
     /// Returns the path of an RPC to the target, restricted to its required replica.
@@ -278,15 +297,7 @@ impl MemberNetwork {
 
     async fn call(&self, method: &str, body: Bytes, option: &RPCOption) -> RpcResult<Bytes> {
         let path = self.path(method);
-        let peers = self.peers()?;
-        let class = ConnectionClass::Votes;
-        let call = async {
-            if self.uses_link() {
-                peers.call_batched(self.target, class, &path, body).await
-            } else {
-                peers.call(self.target, class, &path, body).await
-            }
-        };
+        let call = call_member(self.peers()?, self.group, self.target, &path, body);
         match tokio::time::timeout(option.hard_ttl(), call).await {
             Ok(response) => response.map_err(unreachable),
             Err(_) => Err(unreachable(format!(
@@ -307,7 +318,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         // Reads trigger heartbeats too, which would keep the followers from electing a leader.
         if (self.local.get()).is_some_and(|local| local.lease.should_stay_silent()) {
-            return Err(unreachable("this leader cannot renew its lease"));
+            return Err(unreachable("this leader has lost its quorum"));
         }
 
         // Followers derive their staleness from the commit index in heartbeats
@@ -413,18 +424,6 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         codec::decode_vote_response(
             self.call("vote", codec::encode_vote_request(&rpc), &option)
-                .await?,
-        )
-        .map_err(unreachable)
-    }
-
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
-        codec::decode_vote_response(
-            self.call("pre-vote", codec::encode_vote_request(&rpc), &option)
                 .await?,
         )
         .map_err(unreachable)
@@ -618,6 +617,7 @@ mod tests {
             PeerSecurity::default(),
             Arc::new(crate::rpc::TcpNetwork),
             crate::rpc::client::Runtimes::current(),
+            Arc::default(),
         );
         let mut group = GroupNetwork {
             group: GroupId::Metadata,
@@ -654,6 +654,7 @@ mod tests {
             },
             Arc::new(crate::rpc::TcpNetwork),
             crate::rpc::client::Runtimes::current(),
+            Arc::default(),
         );
         let mut group = GroupNetwork {
             group: GroupId::Metadata,

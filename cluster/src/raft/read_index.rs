@@ -24,7 +24,7 @@ use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 
-use super::group::{GroupId, TypeConfig, Vote, leader_term};
+use super::group::{GroupId, TypeConfig, Vote, is_quorum, leader_term};
 use super::network::{required_replica, rpc_path};
 use crate::raft::codec;
 use crate::raft::log_store::RaftLog;
@@ -163,17 +163,9 @@ impl LeadershipChecker {
             true
         };
 
-        tokio::time::timeout(CONFIRM_TIMEOUT, wait_for_quorum)
-            .await
-            .unwrap_or(false)
+        let confirmed = peers.timeouts().run(CONFIRM_TIMEOUT, wait_for_quorum);
+        confirmed.await.unwrap_or(false)
     }
-}
-
-/// Returns whether `members` form a quorum of every voter set in effect.
-fn is_quorum(configs: &[BTreeSet<u64>], members: &BTreeSet<u64>) -> bool {
-    configs
-        .iter()
-        .all(|voters| voters.intersection(members).count() * 2 > voters.len())
 }
 
 /// Shares one confirmation round among all callers that arrived before it started. Callers that

@@ -564,7 +564,6 @@ where
         reason,
     };
 
-    raft.runtime_config().elect(true);
     if !(raft.voter_ids().eq([id]) && log.is_in_membership(&group::membership(raft))) {
         let term = min_term
             .0
@@ -584,6 +583,8 @@ where
         log.record_membership(&single_voter);
     }
 
+    let campaign = raft.trigger().elect(false).await;
+    campaign.map_err(|e| to_error(e.to_string()))?;
     let elected = raft
         .wait(Some(RECOVERY_TIMEOUT))
         .metrics(

@@ -6,12 +6,11 @@ use model::{NodeId, Term};
 use openraft::async_runtime::WatchReceiver;
 
 use super::Replica;
-use crate::Error;
-use crate::raft::group::{self, LEADER_LEASE};
-use crate::raft::lease;
+use crate::raft::group;
+use crate::{Error, Result};
 
 /// A leader that no quorum has acknowledged for this long is considered partitioned.
-pub(crate) const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);
+const PARTITION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Replica {
     /// Returns the group's leader, as far as this replica knows.
@@ -33,31 +32,26 @@ impl Replica {
     pub(crate) fn leader_staleness(&self) -> Option<Duration> {
         let age = group::quorum_ack_age(&self.parts.raft, &self.parts.log)?;
         // No other leader can have been elected within the lease.
-        Some(if age < LEADER_LEASE {
+        Some(if age < self.parts.timeouts.min_election() {
             Duration::ZERO
         } else {
             age
         })
     }
 
-    /// Prepares a leader that has been idle for a proposal (`raft::lease`). One that has lost its
-    /// quorum does not wait, so that its writers look for another leader at once.
-    pub(super) async fn renew_lease(&self) {
-        if self.log().is_sole_voter() || !lease::needs_renewal(self.raft()) {
-            return;
-        }
-        // Keep renewing in the background, and make way for another leader if that fails.
-        self.log().lease().mark_active();
-        if self.leader_staleness().is_none_or(|age| age.is_zero()) {
-            // Box this cold path to keep the write future small.
-            Box::pin(lease::renew(self.raft())).await;
+    /// Fails on a leader that has lost its quorum, so that its writers look for another at once.
+    pub(super) fn ensure_quorum(&self) -> Result<()> {
+        if self.log().lease().admit_request() {
+            Ok(())
+        } else {
+            Err(self.not_leader_error())
         }
     }
 
     /// Returns whether this replica considers itself the leader but has lost contact with a quorum.
     pub(crate) fn is_partitioned(&self) -> bool {
         self.leader_staleness()
-            .is_some_and(|age| age > PARTITION_TIMEOUT)
+            .is_some_and(|age| age > self.parts.timeouts.scale(PARTITION_TIMEOUT))
     }
 
     /// Returns the error for a request that only the leader can serve.

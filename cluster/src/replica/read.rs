@@ -14,12 +14,11 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use model::NodeId;
-use openraft::ReadPolicy;
 use openraft::errors::{Fatal, LinearizableReadError, RaftError};
 use storage::ReadView;
 
 use crate::error::Component;
-use crate::raft::group::leader_term;
+use crate::raft::group::{leader_term, read_index_option};
 use crate::replica::Replica;
 use crate::{Error, Result};
 
@@ -117,9 +116,10 @@ impl Replica {
 
     /// Confirms leadership through openraft, which also reports the cause of a failure.
     pub(super) async fn ensure_leadership(&self) -> Result<()> {
-        // openraft sends one round of heartbeats. Further rounds follow only on an active shard.
-        self.log().lease().mark_active();
-        let result = self.raft().ensure_linearizable(ReadPolicy::ReadIndex).await;
+        // openraft sends one round of heartbeats. Further rounds follow while a request waits.
+        self.log().lease().admit_request();
+        let option = read_index_option(&self.parts.timeouts);
+        let result = self.raft().ensure_linearizable(option).await;
         result.map(|_| ()).map_err(|error| match error {
             RaftError::APIError(LinearizableReadError::ForwardToLeader(to)) => Error::NotLeader {
                 shard: self.shard(),

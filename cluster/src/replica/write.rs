@@ -56,7 +56,7 @@ impl Replica {
         self.wait_for_memory()
             .await
             .map_err(|error| self.error_or_redirect(error))?;
-        self.renew_lease().await;
+        self.ensure_quorum()?;
 
         // Use the leader's clock. There are many routing nodes, and one of them always has a wrong
         // clock.
@@ -174,7 +174,7 @@ impl Replica {
             .log
             .reserve(bytes.len() + WRITE_OVERHEAD_BYTES)
             .map_err(|error| self.error_or_redirect(error))?;
-        self.renew_lease().await;
+        self.ensure_quorum()?;
 
         let stopped_error = |reason: String| Error::Stopped {
             component: Component::Shard(self.shard()),

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use model::ShardId;
 use openraft::Raft;
 use parking_lot::{Mutex, RwLock};
 
@@ -72,15 +71,10 @@ impl GroupRegistry {
         self.groups.write().remove(&group);
     }
 
-    /// Calls `visit` for the local member of each shard. It must not use the registry.
-    pub(crate) fn for_each_shard(
-        &self,
-        mut visit: impl FnMut(ShardId, &Raft<TypeConfig, ShardStateMachine>, &RaftLog),
-    ) {
+    /// Calls `visit` for the local member of each group. It must not use the registry.
+    pub(crate) fn for_each(&self, mut visit: impl FnMut(GroupId, &RegisteredGroup)) {
         for (group, member) in self.groups.read().iter() {
-            if let (GroupId::Shard(shard), GroupHandle::Shard(raft)) = (group, &member.handle) {
-                visit(*shard, raft, &member.log);
-            }
+            visit(*group, member);
         }
     }
 

@@ -13,9 +13,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use model::ShardId;
 use storage::{Delete, DeletePredicate, DeleteScope, Entry, HashRange};
-use tokio::time::Instant;
 
-use super::{LEADER_TIMEOUT, LeaderLocation, ShardRouter, with_deadline};
+use super::{LeaderLocation, ShardRouter, with_deadline};
 use crate::rpc::ConnectionClass;
 use crate::shard_map::ShardRange;
 use crate::{Error, Result};
@@ -80,7 +79,7 @@ impl ShardRouter {
         let shard = range.shard;
         let delete = &delete;
         // A partitioned leader may never respond.
-        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let deadline = self.leader_deadline();
         let attempt =
             |location| with_deadline(shard, deadline, self.send_delete(shard, location, delete));
         if self.with_leader(shard, attempt).await? {

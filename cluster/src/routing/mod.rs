@@ -46,7 +46,7 @@ use crate::rpc::ConnectionClass;
 use crate::{Error, Result};
 
 /// Maximum time for a request to find a leader that accepts it; long enough for a few elections.
-pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a leader lookup on one node.
 const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// After one node has named a leader, the time to wait for other nodes to name a newer one.
@@ -80,6 +80,11 @@ impl ShardRouter {
             batchers: Mutex::default(),
             retry_queues: RetryQueues::default(),
         }
+    }
+
+    /// Returns the time until which a request that starts now looks for a leader.
+    fn leader_deadline(&self) -> Instant {
+        Instant::now() + self.context.timeouts.for_request(LEADER_TIMEOUT)
     }
 
     /// Returns the shard's leader, if this node knows it.
@@ -122,12 +127,15 @@ impl ShardRouter {
             .collect();
 
         let mut latest = None::<ReplicaStatus>;
-        let mut deadline = Instant::now() + LEADER_LOOKUP_TIMEOUT;
+        let started_at = Instant::now();
+        let mut deadline = started_at + peers.timeouts().scale(LEADER_LOOKUP_TIMEOUT);
         // Once a leader has been named, do not wait long for unresponsive nodes.
         while let Ok(Some(response)) = tokio::time::timeout_at(deadline, lookups.next()).await {
             let Some(status) = response.filter(|status| status.leader.is_some()) else {
                 continue;
             };
+            // A node without replicas has no heartbeats from which to learn that its peers are slow.
+            peers.timeouts().record_delay(started_at.elapsed());
             if latest
                 .as_ref()
                 .is_none_or(|latest| latest.term < status.term)
@@ -225,7 +233,7 @@ impl ShardRouter {
         shard_write: ShardWrite,
     ) -> Result<ApplyResult> {
         // A partitioned leader may never complete the write.
-        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let deadline = self.leader_deadline();
 
         // The write is encoded only for a remote leader, and at most once.
         let write = &shard_write;
@@ -301,7 +309,7 @@ impl ShardRouter {
         F: FnMut(LeaderLocation) -> Fut,
         Fut: Future<Output = Result<T>>,
     {
-        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let deadline = self.leader_deadline();
         let mut maybe_stored = None;
         let mut queue = None;
         // A stopped replica is replaced as leader by another one, if the shard has any.
@@ -432,7 +440,7 @@ impl ShardRouter {
                         }
                     }
                 };
-                with_deadline(shard, Instant::now() + LEADER_TIMEOUT, attempt).await
+                with_deadline(shard, self.leader_deadline(), attempt).await
             }
         })
         .await

@@ -68,13 +68,8 @@ impl PeerProbe {
         }
         let peers = self.context.peers.as_ref()?;
         let path = format!("/peer/v1/shards/{shard}/leader");
-        let response = tokio::time::timeout(
-            timeout,
-            peers.call(node, ConnectionClass::Requests, &path, ""),
-        )
-        .await
-        .ok()?
-        .ok()?;
+        let call = peers.call(node, ConnectionClass::Requests, &path, "");
+        let response = peers.timeouts().run(timeout, call).await?.ok()?;
         serde_json::from_slice(&response).ok()
     }
 
@@ -85,7 +80,7 @@ impl PeerProbe {
         }
         let peers = self.context.peers.as_ref()?;
         let call = peers.call(node, ConnectionClass::Requests, "/peer/v1/load", "");
-        let response = tokio::time::timeout(LOAD_TIMEOUT, call).await.ok()?.ok()?;
+        let response = peers.timeouts().run(LOAD_TIMEOUT, call).await?.ok()?;
         serde_json::from_slice(&response).ok()
     }
 
@@ -150,7 +145,7 @@ impl PeerProbe {
         )))
     }
 
-    /// Returns `true` if `node` responds to a liveness probe within one second.
+    /// Returns `true` if `node` responds to a liveness probe in time.
     pub async fn is_reachable(&self, node: NodeId) -> bool {
         node == self.context.node_id() || self.liveness(node, PROBE_TIMEOUT).await.is_some()
     }
@@ -187,7 +182,7 @@ impl PeerProbe {
                 .peers
                 .as_ref()?
                 .call(node, ConnectionClass::Votes, "/peer/v1/alive", "");
-        let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
+        let response = self.context.timeouts.run(timeout, call).await?.ok()?;
         serde_json::from_slice(&response).ok()
     }
 }

@@ -23,7 +23,7 @@ use storage::log_entry::{ApplyOutcome, Entry, ShardWrite};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{LEADER_TIMEOUT, ShardRouter};
+use super::ShardRouter;
 use crate::replica::batching::{BatchItem, take_batch};
 use crate::rpc::ConnectionClass;
 use crate::rpc::error_codec::RpcError;
@@ -169,7 +169,7 @@ impl ShardRouter {
     /// Polls until a node other than the unresponsive `node` leads the shard. Returns `None` on
     /// timeout.
     async fn wait_for_new_leader(&self, shard: ShardId, node: NodeId) -> Option<NodeId> {
-        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let deadline = self.leader_deadline();
         while Instant::now() + LEADER_POLL_INTERVAL < deadline {
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             if let Some(leader) = self

@@ -3,8 +3,9 @@
 //!
 //! Connection classes isolate latency-sensitive traffic from bulk transfers. Votes and heartbeats,
 //! log replication, files, client-driven requests, statements and query plans each use a separate
-//! connection to every node. A connection whose peer is unresponsive for about a second is closed,
-//! and its pending requests fail. The client never resends a request; retries are up to the caller.
+//! connection to every node. A connection whose peer is unresponsive for about a second, as scaled
+//! by [`Timeouts`], is closed, and its pending requests fail. The client never resends a request;
+//! retries are up to the caller.
 //!
 //! An address may be reassigned to another process. A connection on which the peer rejects this
 //! node or its target is therefore replaced, which also resolves the name again.
@@ -23,7 +24,7 @@ use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, header};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use model::NodeId;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
@@ -34,6 +35,7 @@ use crate::ClusterVersion;
 use crate::error::TransportFailure;
 use crate::rpc::Network;
 use crate::rpc::link::{Link, LinkDriver};
+use crate::rpc::timeouts::{ScaledTimer, Timeouts};
 use crate::rpc::transport_error::classify;
 use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, MAX_FORMAT_HEADER, NODE_HEADER, PeerBody, PeerSecurity,
@@ -113,11 +115,11 @@ impl ConnectionClass {
     /// Returns the keep-alive ping interval and timeout.
     fn keep_alive(self) -> (Duration, Duration) {
         let (interval_ms, timeout_ms) = match self {
-            // Detect a hung leader before its lease expires (`controller::failure_detector`).
-            ConnectionClass::Votes => (150, 350),
             // Clients are waiting, and a new leader has been elected by the time the connection
             // breaks.
-            ConnectionClass::Requests | ConnectionClass::Statements => (250, 500),
+            ConnectionClass::Votes | ConnectionClass::Requests | ConnectionClass::Statements => {
+                (250, 500)
+            }
             ConnectionClass::Log
             | ConnectionClass::Files
             | ConnectionClass::Moves
@@ -157,6 +159,7 @@ pub struct PeerClient {
     runtimes: Runtimes,
     security: PeerSecurity,
     network: Arc<dyn Network>,
+    timeouts: Arc<Timeouts>,
     cluster: ArcSwapOption<HeaderValue>,
     gate: OnceLock<Weak<dyn PeerGate>>,
     /// The cluster version in use, and the latest one that this node supports.
@@ -234,8 +237,6 @@ type OpenConnection = (SendRequest<PeerBody>, Instant);
 
 #[derive(Default)]
 struct ConnectionSlot {
-    /// Number of connections opened so far.
-    opened: AtomicU64,
     /// Number of failed connection attempts so far.
     failed: AtomicU64,
     sender: Arc<tokio::sync::Mutex<Option<OpenConnection>>>,
@@ -267,12 +268,14 @@ impl PeerClient {
         security: PeerSecurity,
         network: Arc<dyn Network>,
         runtimes: Runtimes,
+        timeouts: Arc<Timeouts>,
     ) -> Arc<PeerClient> {
         Arc::new(PeerClient {
             me,
             runtimes,
             security,
             network,
+            timeouts,
             cluster: ArcSwapOption::empty(),
             gate: OnceLock::new(),
             versions: RwLock::new(
@@ -288,6 +291,11 @@ impl PeerClient {
     /// Returns this node's id.
     pub fn me(&self) -> NodeId {
         self.me
+    }
+
+    /// Returns the node's timeouts.
+    pub fn timeouts(&self) -> &Arc<Timeouts> {
+        &self.timeouts
     }
 
     /// Returns the Raft runtime.
@@ -341,6 +349,20 @@ impl PeerClient {
         {
             self.addresses.write().insert(node, address.to_owned());
         }
+    }
+
+    /// Records a node's RPC address unless one is known, which may be more recent.
+    pub(crate) fn set_default_address(&self, node: NodeId, address: &str) {
+        if self.address(node).is_none() {
+            self.set_address(node, address);
+        }
+    }
+
+    /// Returns the times at which the current connections were opened.
+    #[cfg(test)]
+    pub(crate) fn connection_times(&self) -> Vec<Instant> {
+        let opened_at = |slot: &Arc<ConnectionSlot>| Some(slot.sender.try_lock().ok()?.as_ref()?.1);
+        self.slots.lock().values().filter_map(opened_at).collect()
     }
 
     /// Returns the connection classes requested so far, in the order of [`ConnectionClass`].
@@ -553,13 +575,12 @@ impl PeerClient {
         read_response(&endpoint.to_string(), response).await
     }
 
-    /// Ensures that a connection to `node` is open and returns its generation, which changes on
-    /// every reconnect.
+    /// Ensures that a connection to `node` is open.
     pub(crate) async fn ensure_connected(
         &self,
         node: NodeId,
         class: ConnectionClass,
-    ) -> Result<u64> {
+    ) -> Result<()> {
         let unknown_address = || Error::unreachable(node, "address is unknown");
         let address = self.address(node).ok_or_else(unknown_address)?;
         let endpoint = Endpoint::new(&address, Some(node));
@@ -569,9 +590,7 @@ impl PeerClient {
             .entry((endpoint.clone(), class))
             .or_default()
             .clone();
-        self.get_sender(&slot, &endpoint, class)
-            .await
-            .map(|_| slot.opened.load(Ordering::Relaxed))
+        self.get_sender(&slot, &endpoint, class).await.map(drop)
     }
 
     /// Returns a sender for the slot's connection, reconnecting if it is broken.
@@ -600,39 +619,33 @@ impl PeerClient {
             ));
         }
 
-        // Connect in a separate task. Heartbeats time out after 100 ms, and a slower connection
-        // attempt must survive for the next one.
+        // Connect in a separate task, so that the attempt survives a caller that gives up.
         let slot = slot.clone();
         let endpoint = endpoint.clone();
         let security = self.security.clone();
         let network = self.network.clone();
+        let timeouts = self.timeouts.clone();
         let connecting = self.runtimes.for_class(class).spawn(async move {
-            let opened = match tokio::time::timeout(
-                CONNECT_TIMEOUT,
-                connect(&*network, endpoint, class, security),
-            )
-            .await
-            {
-                Ok(opened) => opened.map_err(|e| Error::Unreachable {
+            let timer = ScaledTimer(timeouts.clone());
+            let attempt = connect(&*network, endpoint, class, security, timer);
+            let opened = match timeouts.run(CONNECT_TIMEOUT, attempt).await {
+                Some(opened) => opened.map_err(|e| Error::Unreachable {
                     node: name,
                     cause: classify(&e),
                     reason: e.to_string(),
                 }),
-                Err(_) => Err(Error::unreachable(
+                None => Err(Error::unreachable(
                     name,
                     format!(
                         "connection timed out after {} ms",
-                        CONNECT_TIMEOUT.as_millis()
+                        timeouts.scale(CONNECT_TIMEOUT).as_millis()
                     ),
                 )),
             };
 
-            let counter = if opened.is_ok() {
-                &slot.opened
-            } else {
-                &slot.failed
-            };
-            counter.fetch_add(1, Ordering::Relaxed);
+            if opened.is_err() {
+                slot.failed.fetch_add(1, Ordering::Relaxed);
+            }
             *sender = opened
                 .as_ref()
                 .ok()
@@ -649,13 +662,14 @@ async fn connect(
     endpoint: Endpoint,
     class: ConnectionClass,
     security: PeerSecurity,
+    timer: ScaledTimer,
 ) -> io::Result<SendRequest<PeerBody>> {
     let address = endpoint
         .address
         .map_or_else(|| endpoint.name.clone(), |address| address.to_string());
     let stream = network.connect(address).await?;
     match &security.tls {
-        None => handshake(TokioIo::new(stream), endpoint, class).await,
+        None => handshake(TokioIo::new(stream), endpoint, class, timer).await,
         Some(tls) => {
             let host = endpoint
                 .name
@@ -667,7 +681,7 @@ async fn connect(
             let stream = tokio_rustls::TlsConnector::from(tls.load_full())
                 .connect(name, stream)
                 .await?;
-            handshake(TokioIo::new(stream), endpoint, class).await
+            handshake(TokioIo::new(stream), endpoint, class, timer).await
         }
     }
 }
@@ -676,6 +690,7 @@ async fn handshake<T>(
     io: TokioIo<T>,
     endpoint: Endpoint,
     class: ConnectionClass,
+    timer: ScaledTimer,
 ) -> io::Result<SendRequest<PeerBody>>
 where
     T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
@@ -683,7 +698,7 @@ where
     let (stream_window, connection_window) = class.windows();
     let (ping_interval, ping_timeout) = class.keep_alive();
     let (sender, connection) = http2::Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
+        .timer(timer)
         .initial_stream_window_size(stream_window)
         .initial_connection_window_size(connection_window)
         .max_frame_size(FRAME_BYTES)
@@ -760,6 +775,7 @@ mod tests {
             PeerSecurity::default(),
             Arc::new(crate::rpc::TcpNetwork),
             Runtimes::current(),
+            Arc::default(),
         );
         peers.set_address(NodeId(2), &listener.local_addr().unwrap().to_string());
         assert!(

@@ -20,7 +20,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -30,6 +30,7 @@ use crate::rpc::Connection;
 use crate::rpc::client::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW_BYTES,
 };
+use crate::rpc::timeouts::ScaledTimer;
 use crate::rpc::transport_error::{certificate_hint, classify};
 use crate::rpc::{PeerBody, PeerServer};
 
@@ -204,13 +205,14 @@ where
     F: Fn(Request<Incoming>) -> Fut + Clone + Send + Sync + 'static,
     Fut: Future<Output = Response<PeerBody>> + Send + 'static,
 {
+    let timer = ScaledTimer(auth.server.timeouts());
     let service = service_fn(move |request| {
         auth.observe(&request);
         let response = handler(request);
         async move { Ok::<_, Infallible>(response.await) }
     });
     http2::Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
+        .timer(timer)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES)
@@ -260,16 +262,19 @@ mod tests {
             security,
             Arc::new(crate::rpc::TcpNetwork),
             Runtimes::current(),
+            Arc::default(),
         );
         peers.set_address(node, &address.to_string());
         peers
             .call(node, ConnectionClass::Log, "/", "")
             .await
             .unwrap();
-        let before = peers
+        peers
             .ensure_connected(node, ConnectionClass::Log)
             .await
             .unwrap();
+        let before = peers.connection_times();
+        assert!(!before.is_empty());
 
         let mut silent = Vec::new();
         for _ in 0..3 {
@@ -285,12 +290,12 @@ mod tests {
             .call(node, ConnectionClass::Files, "/", "")
             .await
             .unwrap();
-        assert_eq!(
-            peers
-                .ensure_connected(node, ConnectionClass::Log)
-                .await
-                .unwrap(),
-            before,
+        peers
+            .ensure_connected(node, ConnectionClass::Log)
+            .await
+            .unwrap();
+        assert!(
+            peers.connection_times().contains(&before[0]),
             "an authenticated connection stays open"
         );
     }

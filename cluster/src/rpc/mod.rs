@@ -29,6 +29,7 @@ pub mod listener;
 mod network;
 pub(crate) mod server;
 pub(crate) mod streamed;
+mod timeouts;
 pub(crate) mod transport_error;
 
 use std::fmt;
@@ -41,6 +42,7 @@ pub use self::client::{ConnectionClass, PeerClient};
 pub use self::link::serve as serve_link;
 pub use self::network::{Connection, Network, TcpNetwork};
 pub use self::server::{PeerIdentity, PeerServer};
+pub use self::timeouts::Timeouts;
 
 /// The cluster id, in hexadecimal.
 pub(crate) const CLUSTER_HEADER: &str = "alluvium-cluster";

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::ClusterVersion;
 use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, MAX_FORMAT_HEADER, NODE_HEADER, PeerBody, PeerSecurity,
-    TO_HEADER, WRONG_SECRET, error_codec, full_body,
+    TO_HEADER, Timeouts, WRONG_SECRET, error_codec, full_body,
 };
 use crate::{Error, Result, trace};
 
@@ -46,6 +46,9 @@ pub(crate) trait RequestHandler: Send + Sync {
 
     /// Returns the latest cluster version that this node supports.
     fn max_cluster_version(&self) -> ClusterVersion;
+
+    /// Returns this node's timeouts.
+    fn timeouts(&self) -> Arc<Timeouts>;
 
     /// Returns the name of a node, if it is known.
     fn node_name(&self, node: NodeId) -> Option<String>;
@@ -104,6 +107,11 @@ impl PeerServer {
                 last_closed_at: Instant::now(),
             }),
         })
+    }
+
+    /// Returns the node's timeouts, or the defaults until it has a handler.
+    pub(crate) fn timeouts(&self) -> Arc<Timeouts> {
+        (self.handler.get()).map_or_else(Arc::default, |handler| handler.timeouts())
     }
 
     pub(crate) fn track_connection(self: &Arc<PeerServer>) -> ConnectionGuard {

@@ -191,6 +191,7 @@ mod tests {
                 security("another"),
                 std::sync::Arc::new(crate::rpc::TcpNetwork),
                 Runtimes::current(),
+                Default::default(),
             );
             peers
                 .call_address(&address, ConnectionClass::Votes, "/peer/v1/hello", "")

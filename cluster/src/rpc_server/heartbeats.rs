@@ -46,7 +46,7 @@ fn confirm(
         let metrics = metrics.borrow_watched();
         (metrics.running_state.is_ok(), metrics.local_committed)
     };
-    let is_healthy = is_running && !log.is_stopped() && !log.is_busy();
+    let is_healthy = is_running && !log.is_stopped() && !log.lease().is_wal_stuck();
     // A member with an empty log relies on openraft's heartbeats (`group::bootstrap_after_timeout`).
     let has_log = log
         .last()
@@ -55,9 +55,10 @@ fn confirm(
         return false;
     }
 
-    let now = Instant::now();
-    log.lease().grant(vote, now);
-    let is_current = log.lease().record_arrival(now) && heartbeat.is_commit_current;
+    let timeouts = handlers.peers().timeouts();
+    log.lease().grant(vote, timeouts);
+    let is_current =
+        log.lease().record_arrival(Instant::now(), timeouts) && heartbeat.is_commit_current;
     let current_commit = heartbeat.commit.filter(|_| is_current);
     member
         .staleness

@@ -15,6 +15,8 @@ use http::Response;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use model::ReplicaId;
+use openraft::RaftMetrics;
+use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
@@ -24,8 +26,8 @@ use tokio::time::Instant;
 
 use super::handlers::PeerHandlers;
 use crate::error::Component;
-use crate::raft::codec;
-use crate::raft::group::{GroupId, GroupKind, LEADER_LEASE, Snapshot, TypeConfig, Vote};
+use crate::raft::group::{GroupId, GroupKind, Snapshot, TypeConfig, Vote};
+use crate::raft::{codec, election};
 use crate::replica::file_transfer;
 use crate::replica_manager::groups::{GroupHandle, RegisteredGroup};
 use crate::rpc::PeerBody;
@@ -66,23 +68,6 @@ impl Recipient {
         handlers.ensure_not_removed(peer.node)?;
         Ok(Recipient { group, member })
     }
-
-    /// Returns the rejection of a candidate if node heartbeats show that the group has a leader.
-    /// openraft does not see them.
-    fn reject_candidate(
-        &self,
-        request: &VoteRequest<TypeConfig>,
-    ) -> Option<VoteResponse<TypeConfig>> {
-        let (GroupHandle::Shard(raft), log) = (&self.member.handle, &self.member.log) else {
-            return None;
-        };
-        let vote = log.vote()?;
-        let ack_age = log.lease().quorum_ack_age(&raft.metrics().borrow_watched());
-        let has_leader =
-            log.lease().is_granted(Some(vote)) || ack_age.is_some_and(|age| age < LEADER_LEASE);
-        (has_leader && !request.leadership_transfer)
-            .then(|| VoteResponse::new(vote, log.last(), false))
-    }
 }
 
 fn stopped_error(group: GroupId, reason: String) -> Error {
@@ -111,6 +96,7 @@ pub(crate) async fn route(
             let is_rejected = Arc::new(AtomicBool::new(false));
             let rejected_flag = is_rejected.clone();
             let appends = decode_append_stream(group.kind(), body).take_while(move |request| {
+                (member.log.lease()).grant(request.vote, admission.peers().timeouts());
                 let is_admitted = admission
                     .admit_entries(group, &member, &request.entries)
                     .is_ok();
@@ -181,6 +167,12 @@ pub(crate) async fn call(
     let member = &recipient.member;
     let malformed = |e: io::Error| malformed_request(peer, e);
     let stopped = |reason: String| stopped_error(group, reason);
+    let log = &member.log;
+    let timeouts = handlers.peers().timeouts();
+    let own_response = |is_granted| {
+        let vote = log.vote().unwrap_or_else(|| Vote::new(0, 0));
+        VoteResponse::new(vote, log.last(), is_granted)
+    };
 
     match method {
         // An `append` is a heartbeat, and a `replicate` is part of the log (`raft::replication`).
@@ -190,6 +182,7 @@ pub(crate) async fn call(
                 .ok_or_else(|| malformed_request(peer, "truncated message"))?;
             let previous = request.prev_log_id;
             let last = request.entries.last().map(|e| e.log_id).or(previous);
+            log.lease().grant(request.vote, timeouts);
             handlers.admit_entries(group, member, &request.entries)?;
 
             let committed = request.leader_commit.as_ref().map(|id| id.index);
@@ -197,7 +190,7 @@ pub(crate) async fn call(
             // Only a heartbeat vouches for its commit index. That of a deposed leader is stale.
             if method == "append"
                 && matches!(response, AppendEntriesResponse::Success)
-                && member.log.lease().record_arrival(Instant::now())
+                && log.lease().record_arrival(Instant::now(), timeouts)
             {
                 member.staleness.record_heartbeat(committed);
             }
@@ -209,13 +202,24 @@ pub(crate) async fn call(
             );
             Ok(bytes.freeze())
         }
-        "vote" | "pre-vote" => {
+        "pre-vote" => {
             let request = codec::decode_vote_request(body).map_err(malformed)?;
-            let response = match recipient.reject_candidate(&request) {
-                Some(rejection) => rejection,
-                None if method == "vote" => member.handle.vote(request).await.map_err(stopped)?,
-                None => member.handle.pre_vote(request).await.map_err(stopped)?,
-            };
+            let metrics = member.handle.metrics();
+            let is_granted =
+                election::grants_pre_vote(&request, &metrics.borrow_watched(), log, timeouts);
+            Ok(codec::encode_vote_response(&own_response(is_granted)))
+        }
+        "vote" => {
+            let mut request = codec::decode_vote_request(body).map_err(malformed)?;
+            let metrics = member.handle.metrics();
+            let has_leader = election::has_leader(&metrics.borrow_watched(), log, timeouts);
+            if has_leader && !request.leadership_transfer {
+                return Ok(codec::encode_vote_response(&own_response(false)));
+            }
+
+            // This makes openraft ignore its own lease, which never ends.
+            request.leadership_transfer = true;
+            let response = member.handle.vote(request).await.map_err(stopped)?;
             Ok(codec::encode_vote_response(&response))
         }
         "current-vote" => {
@@ -226,10 +230,8 @@ pub(crate) async fn call(
         }
         "transfer" => {
             let request = codec::decode_transfer(body).map_err(malformed)?;
-            member
-                .log
-                .lease()
-                .revoke(*request.from_leader(), Instant::now());
+            // The successor gets an election timeout to itself. Its requests override the lease.
+            log.lease().grant(*request.from_leader(), timeouts);
             member.handle.transfer(request).await.map_err(stopped)?;
             Ok(Bytes::new())
         }
@@ -277,6 +279,10 @@ macro_rules! either {
 }
 
 impl GroupHandle {
+    fn metrics(&self) -> WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>> {
+        either!(self, raft => raft.metrics())
+    }
+
     fn stream_append(
         &self,
         appends: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
@@ -296,13 +302,6 @@ impl GroupHandle {
         request: VoteRequest<TypeConfig>,
     ) -> std::result::Result<VoteResponse<TypeConfig>, String> {
         either!(self, raft => raft.vote(request).await.map_err(|e| e.to_string()))
-    }
-
-    async fn pre_vote(
-        &self,
-        request: VoteRequest<TypeConfig>,
-    ) -> std::result::Result<VoteResponse<TypeConfig>, String> {
-        either!(self, raft => raft.pre_vote(request).await.map_err(|e| e.to_string()))
     }
 
     async fn transfer(

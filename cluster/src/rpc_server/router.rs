@@ -57,6 +57,10 @@ impl RequestHandler for PeerHandlers {
         self.peers().me()
     }
 
+    fn timeouts(&self) -> Arc<crate::rpc::Timeouts> {
+        self.peers().timeouts().clone()
+    }
+
     fn cluster_id(&self) -> Option<u128> {
         self.discovery.cluster()
     }

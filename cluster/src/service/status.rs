@@ -370,7 +370,7 @@ impl StatusService {
                     "/peer/v1/status",
                     request,
                 );
-                let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
+                let response = peers.timeouts().run(timeout, call).await?.ok()?;
                 Some((
                     node.name,
                     serde_json::from_slice::<NodeStats>(&response).ok()?,

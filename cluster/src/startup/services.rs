@@ -9,7 +9,6 @@ use crate::context::NodeContext;
 use crate::controller::auto_split::AutoSplitController;
 use crate::controller::balancer::Balancer;
 use crate::controller::erasure::ErasureController;
-use crate::controller::failure_detector::FailureDetector;
 use crate::controller::membership::MembershipController;
 use crate::controller::node_health::NodeHealth;
 use crate::controller::replicas::ReplicaController;
@@ -180,7 +179,7 @@ pub(super) fn spawn_controllers(services: &Services, tasks: &mut JoinSet<()>) {
     };
     tasks.spawn(auto_splits.run());
 
-    if let Some(peers) = &services.context.peers {
+    if services.context.peers.is_some() {
         let balancer = Balancer {
             context: services.context.clone(),
             metadata: services.metadata.clone(),
@@ -188,11 +187,6 @@ pub(super) fn spawn_controllers(services: &Services, tasks: &mut JoinSet<()>) {
             probe: services.probe.clone(),
             node_health: services.node_health.clone(),
             membership: services.membership.clone(),
-        };
-        let failure_detector = FailureDetector {
-            metadata: services.metadata.clone(),
-            replicas: services.replicas.clone(),
-            peers: peers.clone(),
         };
 
         tasks.spawn(services.membership.clone().run());
@@ -204,6 +198,5 @@ pub(super) fn spawn_controllers(services: &Services, tasks: &mut JoinSet<()>) {
                 .stop(format!("the node must be started again: {ROLLED_BACK}"));
         });
         tasks.spawn(balancer.run());
-        tasks.spawn(failure_detector.run());
     }
 }

@@ -62,31 +62,30 @@ async fn retention_change_waits_only_once_for_a_leaderless_shard() {
     );
 }
 
+/// Makes `other` remove the retention when `paused` first reads its clock after it has created the
+/// database.
+fn remove_retention_at_a_clock_read(paused: Arc<Cluster>, other: Arc<Cluster>) {
+    ON_NEXT_CLOCK_READ.set(Some(Box::new(move || {
+        if paused.catalog().database(DATABASE).is_none() {
+            return remove_retention_at_a_clock_read(paused, other);
+        }
+
+        let service = other.catalog_service();
+        let removal = service.set_retention(DATABASE, None, cluster::Removal::Immediate);
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(removal))
+            .unwrap();
+    })));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_removed_during_a_process_pause_expires_nothing() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
+    remove_retention_at_a_clock_read(cluster.node(0).clone(), cluster.node(1).clone());
     let database = cluster
         .node(0)
         .catalog_service()
-        .create_database(DATABASE, None, None)
-        .await
-        .unwrap();
-    let other = cluster.node(1).clone();
-    ON_NEXT_CLOCK_READ.set(Some(Box::new(move || {
-        tokio::task::block_in_place(|| {
-            tokio::runtime::Handle::current().block_on(other.catalog_service().set_retention(
-                DATABASE,
-                None,
-                cluster::Removal::Immediate,
-            ))
-        })
-        .unwrap();
-    })));
-    cluster
-        .node(0)
-        .catalog_service()
-        .set_retention(DATABASE, Some(Timestamp::DAY), cluster::Removal::Immediate)
+        .create_database(DATABASE, None, Some(Timestamp::DAY))
         .await
         .unwrap();
     assert!(ON_NEXT_CLOCK_READ.take().is_none(), "the clock was read");

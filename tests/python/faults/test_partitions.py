@@ -193,11 +193,23 @@ def test_idle_shards_accept_writes_despite_slow_round_trips(cluster, slow_links)
 
     write_until_acknowledged(range(100))
     cluster.network.links = slow_links(leaders(cluster, "query-1")[0])
-    # A leader stops renewing its lease for proposals after three seconds without a write.
+    # Let the shards become idle.
     time.sleep(5)
     write_until_acknowledged(range(100, 200), timeout_s=20)
     cluster.heal()
     assert read_values(cluster, "query-1") == set(range(200))
+
+
+def test_schema_changes_and_failover_work_at_a_round_trip_time_of_250_ms(cluster):
+    cluster.network.links = all_links(Link(delay_s=0.125))
+    for number, node in enumerate(cluster.nodes_with_role("query")):
+        create = f"CREATE TABLE t{number} (time timestamp, device_id text, v double)"
+        assert cluster.request(node, "/sql", create)[0] == 200
+    assert cluster.request("ingest-1", "/write?db=default", lines(range(100)))[0] == 204
+
+    cluster.kill(leaders(cluster, "query-1")[0])
+    assert cluster.request("ingest-2", "/write?db=default", lines(range(100, 200)))[0] == 204
+    assert read_values(cluster, "query-2") == set(range(200))
 
 
 def test_results_stay_correct_under_random_link_faults_and_clients_resume_after_healing(cluster):

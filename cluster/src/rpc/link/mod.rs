@@ -110,6 +110,7 @@ mod tests {
             PeerSecurity::default(),
             network,
             Runtimes::current(),
+            Arc::default(),
         )
     }
 
