@@ -7,6 +7,7 @@ import collections
 import contextlib
 import json
 import secrets
+import time
 
 from harness.dev_cluster import DevCluster
 from harness.ports import free_ports
@@ -15,6 +16,8 @@ from suite.progress import step
 from suite.server import DATABASE, Server
 
 MIB = 1 << 20
+# Some clusters never stop holding elections.
+MAX_SETTLE_S = 45
 
 
 def copy_data(source, destination):
@@ -114,6 +117,29 @@ def start_cluster(context, *flags, build=None):
         for node in nodes:
             node.retry("the start", node.check_ready)
         yield nodes
+
+
+def read_terms(node):
+    """Returns the Raft term of each shard, once all of them have a leader."""
+
+    def attempt():
+        shards = node.request_json("GET", "/cluster/v1/status")[1]["shards"]
+        if leaderless := sum(not (shard.get("leader") and shard.get("term")) for shard in shards):
+            raise BenchmarkError(f"{leaderless} shards have no leader")
+        return [shard["term"] for shard in shards]
+
+    return node.retry("electing leaders", attempt)
+
+
+def settle(node, stable_s):
+    """Returns the terms of the shards once none has changed for `stable_s` seconds."""
+    terms = read_terms(node)
+    deadline = time.monotonic() + MAX_SETTLE_S
+    while True:
+        time.sleep(stable_s)
+        previous, terms = terms, read_terms(node)
+        if terms == previous or time.monotonic() > deadline:
+            return terms
 
 
 @contextlib.contextmanager

@@ -1,5 +1,7 @@
 """The error type of all cases, and the functions that run and observe other programs."""
 
+import contextlib
+import os
 import subprocess
 import time
 
@@ -40,3 +42,13 @@ def total_bytes(paths):
     """Returns the size of the files among `paths`, without the holes of sparse files."""
     stats = [path.stat() for path in paths if path.is_file()]
     return sum(min(stat.st_size, stat.st_blocks * 512) for stat in stats)
+
+
+@contextlib.contextmanager
+def busy_loops(per_core):
+    """Runs busy loops at normal priority. They end by themselves if this process is killed."""
+    command = ["sh", "-c", "while kill -0 $PPID; do :; done"]
+    with contextlib.ExitStack() as processes:
+        for _ in range(per_core * len(os.sched_getaffinity(0))):
+            processes.callback(processes.enter_context(subprocess.Popen(command)).terminate)
+        yield

@@ -1,17 +1,15 @@
 """The cost of many shards on three nodes, under writes and while idle."""
 
-import contextlib
 import os
 import statistics
-import subprocess
-import sys
 import time
 
-from suite.process import BenchmarkError, expect
+from suite.node import read_terms, settle
+from suite.process import busy_loops, expect
 from suite.scale.curve import ScaleCase
 
-# A cluster has settled once no term has changed for this long. Some never do.
-STABLE_S, MAX_SETTLE_S = 5, 45
+# A cluster has settled once no term has changed for this long.
+STABLE_S = 5
 # The further time in which the timers and threads of the last write expire.
 COOL_DOWN_S = 5
 IDLE_S, BUSY_S = 15, 10
@@ -19,27 +17,10 @@ BUSY_LOOPS_PER_CORE = 2
 THREAD_SAMPLES = 10
 
 
-def read_terms(node):
-    """Returns the Raft term of each shard, once all of them have a leader."""
-
-    def attempt():
-        shards = node.request_json("GET", "/cluster/v1/status")[1]["shards"]
-        if leaderless := sum(not (shard.get("leader") and shard.get("term")) for shard in shards):
-            raise BenchmarkError(f"{leaderless} shards have no leader")
-        return [shard["term"] for shard in shards]
-
-    return node.retry("electing leaders", attempt)
-
-
 def warm_up(run, nodes, path):
     """Writes `path`, and returns the terms once the elections and leader transfers have ended."""
     nodes[0].retry("the first write", lambda: nodes[0].load(path))
-    terms, deadline = read_terms(nodes[0]), time.monotonic() + MAX_SETTLE_S
-    while True:
-        time.sleep(run.scaled(STABLE_S, minimum=1))
-        previous, terms = terms, read_terms(nodes[0])
-        if terms == previous or time.monotonic() > deadline:
-            return terms
+    return settle(nodes[0], run.scaled(STABLE_S, minimum=1))
 
 
 def total_cpu_seconds(nodes):
@@ -76,14 +57,6 @@ def measure_writes(run):
     run.measure_points(measure)
 
 
-def occupy_all_cores(seconds):
-    """Runs busy loops at normal priority. They end by themselves if this process is killed."""
-    loop = f"import time\nend = time.monotonic() + {seconds}\nwhile time.monotonic() < end: pass"
-    with contextlib.ExitStack() as processes:
-        for _ in range(BUSY_LOOPS_PER_CORE * len(os.sched_getaffinity(0))):
-            processes.enter_context(subprocess.Popen([sys.executable, "-c", loop]))
-
-
 def observe_idle(nodes, seconds):
     """Returns the figures of the average node over `seconds` without requests."""
     started, cpu_before, threads = time.monotonic(), total_cpu_seconds(nodes), []
@@ -110,7 +83,8 @@ def measure_idle(run):
             expect("the number of shards", len(terms), point.size)
             time.sleep(run.scaled(COOL_DOWN_S, minimum=0))
             point.add(**observe_idle(nodes, run.scaled(IDLE_S, minimum=1)))
-            occupy_all_cores(run.scaled(BUSY_S, minimum=1))
+            with busy_loops(BUSY_LOOPS_PER_CORE):
+                time.sleep(run.scaled(BUSY_S, minimum=1))
             point.add(elections=sum(read_terms(nodes[0])) - sum(terms))
             lines.check(nodes[0])
             for node in nodes:
