@@ -245,7 +245,7 @@ impl DirectWriter {
             dir: dir.join("data"),
             shard: ShardId(0),
             replica: ReplicaId(1),
-            last_cache_bytes: LAST_CACHE_BYTES,
+            memory: storage::ShardMemory::with_last_cache(LAST_CACHE_BYTES),
             compaction_budget: Default::default(),
             tier: None,
         })

@@ -31,10 +31,12 @@ pub struct ClusterOptions {
     /// Memory budget in bytes for the memtables of all local replicas. If a replica's share is too
     /// small for `flush_bytes`, it seals earlier.
     pub memtable_bytes: u64,
-    /// Size of the last-value cache per shard, in bytes.
+    /// Memory budget in bytes for the last-value caches of all local replicas.
     pub last_cache_bytes: usize,
     /// Maximum bytes of pending writes per shard.
     pub max_queued_bytes: usize,
+    /// The other memory budgets of the local replicas.
+    pub memory: MemoryOptions,
     /// Maximum number of columns of a table to which this node adds columns.
     pub max_columns_per_table: usize,
     /// Time for which the drops and shortened retentions that this node commits can be undone.
@@ -66,6 +68,7 @@ impl ClusterOptions {
             memtable_bytes: u64::MAX,
             last_cache_bytes: 1 << 20,
             max_queued_bytes: 64 << 20,
+            memory: MemoryOptions::default(),
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             undo_window: Duration::from_hours(24),
             max_cluster_version: ClusterVersion::LATEST,
@@ -73,6 +76,29 @@ impl ClusterOptions {
             splits: SplitOptions::default(),
             moves: MoveOptions::default(),
             peers: None,
+        }
+    }
+}
+
+/// Memory budgets in bytes, each for all replicas of a node together.
+#[derive(Clone, Copy, Debug)]
+pub struct MemoryOptions {
+    /// Pending writes. A shard that has none accepts one regardless, so that stalled shards do not
+    /// block the others.
+    pub write_queue_bytes: usize,
+    /// Decoded log entries that await apply or replication.
+    pub log_cache_bytes: usize,
+    /// Working memory of flushes and compactions.
+    pub maintenance_bytes: usize,
+}
+
+impl Default for MemoryOptions {
+    /// Returns no limits.
+    fn default() -> MemoryOptions {
+        MemoryOptions {
+            write_queue_bytes: usize::MAX,
+            log_cache_bytes: usize::MAX,
+            maintenance_bytes: usize::MAX,
         }
     }
 }
@@ -148,6 +174,9 @@ pub struct PeerOptions {
     pub bootstrap_expect: Option<u32>,
     /// The replication factor of a new cluster.
     pub replicas: Option<u32>,
+    /// Time without a message from a leader after which it is replaced, while the node is not slow.
+    /// All timeouts between nodes derive from it; see [`DEFAULT_ELECTION_TIMEOUT`].
+    pub election_timeout: Duration,
     /// Time after which an unreachable node is considered dead; see [`DEFAULT_DEAD_NODE_TIMEOUT`].
     pub dead_node_timeout: Duration,
     /// Minimum bytes of a shard's log retained for lagging replicas; see
@@ -159,6 +188,8 @@ pub struct PeerOptions {
     pub network: Arc<dyn Network>,
 }
 
+/// Default election timeout. A failover takes slightly longer.
+pub const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(700);
 /// Default time after which an unreachable node is considered dead. Its replicas are rebuilt
 /// elsewhere, and a node without replicas is deleted from the metadata.
 pub const DEFAULT_DEAD_NODE_TIMEOUT: Duration = Duration::from_secs(600);

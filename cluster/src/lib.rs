@@ -73,8 +73,8 @@ pub use claimed_store::StoreConflict;
 pub use clock::Clock;
 pub use cluster::Cluster;
 pub use config::{
-    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, MoveOptions,
-    PeerOptions, SplitOptions, TierOptions,
+    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_ELECTION_TIMEOUT,
+    DEFAULT_RETAINED_LOG_BYTES, MemoryOptions, MoveOptions, PeerOptions, SplitOptions, TierOptions,
 };
 pub use disk_history::accept_rollback;
 pub use erased_devices::{ErasedDevices, ErasureListener, REDACTED};

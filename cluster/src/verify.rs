@@ -353,6 +353,7 @@ mod tests {
             memtable_bytes: u64::MAX,
             last_cache_bytes: 1 << 20,
             max_queued_bytes: 16 << 20,
+            memory: crate::MemoryOptions::default(),
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             undo_window: std::time::Duration::from_hours(24),
             max_cluster_version: crate::ClusterVersion::LATEST,

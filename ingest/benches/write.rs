@@ -66,6 +66,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         max_body_bytes: 32 << 20,
         max_line_bytes: 1 << 20,
         max_in_flight_bytes: 256 << 20,
+        series_cache_bytes: usize::MAX,
         clock,
         producer_id: 1,
     };

@@ -52,8 +52,11 @@ impl ChunkSource for std::vec::IntoIter<Bytes> {
 }
 
 /// Maximum initial buffer capacity for a body with a declared length. The buffer grows beyond it as
-/// bytes arrive. Untouched capacity is only virtual memory.
+/// bytes arrive.
 const MAX_INITIAL_CAPACITY: usize = 4 << 20;
+/// Maximum capacity of a buffer per byte received. Untouched capacity is only virtual memory, and a
+/// large factor avoids copies.
+const CAPACITY_PER_RECEIVED_BYTE: usize = 64;
 /// Decompressed bytes after which the task yields to the runtime.
 const BYTES_PER_YIELD: usize = 1 << 20;
 /// Weight of a compressed byte, in decompressed bytes, towards `BYTES_PER_YIELD`. Some input is
@@ -74,6 +77,11 @@ pub fn declared_length(body: &impl ChunkSource, limit: u64) -> Result<Option<u64
         Some(bytes) if bytes > limit => Err(too_large_as_sent(limit)),
         declared_len => Ok(declared_len),
     }
+}
+
+/// Returns the buffer capacity for a message of `declared` bytes, of which `received` have arrived.
+pub fn buffer_capacity(received: usize, declared: usize) -> usize {
+    declared.min(received.saturating_mul(CAPACITY_PER_RECEIVED_BYTE))
 }
 
 /// Reads and decompresses `body`, charging its bytes to `permit`.
@@ -110,16 +118,26 @@ async fn read_identity(
         return Ok(first);
     }
     let capacity = declared_len
-        .map_or(first.len() * 2, |bytes| bytes as usize)
+        .map_or(first.len() * 2, |bytes| {
+            buffer_capacity(first.len(), bytes as usize)
+        })
         .min(MAX_INITIAL_CAPACITY.max(first.len()));
     let mut buffer = Vec::with_capacity(capacity);
     buffer.extend_from_slice(&first);
     drop(first);
-    while let Some(chunk) = poll_fn(|cx| body.poll_chunk(cx)).await? {
+    while let Some(chunk) = next_chunk(body, permit).await? {
         reserve_within_limit(permit, buffer.len() + chunk.len(), limit)?;
         buffer.extend_from_slice(&chunk);
     }
     Ok(buffer.into())
+}
+
+/// Waits for the next chunk. Fails if the body is evicted meanwhile.
+async fn next_chunk(
+    body: &mut impl ChunkSource,
+    permit: &mut AdmissionPermit,
+) -> Result<Option<Bytes>, Error> {
+    poll_fn(|cx| permit.poll_sender(cx, |cx| body.poll_chunk(cx))).await?
 }
 
 fn reserve_within_limit(
@@ -147,7 +165,7 @@ async fn read_gzip(
 
     let mut received = 0;
     let mut work_since_yield = 0;
-    while let Some(chunk) = poll_fn(|cx| body.poll_chunk(cx)).await? {
+    while let Some(chunk) = next_chunk(body, members.decoder().get_mut().permit).await? {
         received += chunk.len() as u64;
         if received > limit {
             return Err(too_large_as_sent(limit));

@@ -7,6 +7,7 @@
 //! `sql::cancellation`).
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use cluster::Cluster;
 use datafusion::execution::memory_pool::MemoryPool;
@@ -14,6 +15,7 @@ use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use futures::future::BoxFuture;
 use model::{Catalog, Timestamp};
+use sql::runtime::cancel::AbortOnDrop;
 use tokio::runtime::{Handle, Runtime};
 
 use crate::Result;
@@ -40,6 +42,11 @@ const STACK_BYTES: usize = 32 << 20;
 /// Maximum number of threads for blocking disk reads. Scans queue for them and never hold one while
 /// their consumer is slow.
 const BLOCKING_THREADS: usize = 64;
+/// Maximum size of an input that is processed on the thread that received it. For short inputs,
+/// switching threads takes longer than the work.
+const MAX_INLINE_INPUT_BYTES: usize = 4 << 10;
+/// Duration of such work after which its task yields.
+const MAX_INLINE_DURATION: Duration = Duration::from_micros(200);
 
 /// The SQL engine. Each node has one.
 pub struct Engine {
@@ -113,6 +120,7 @@ impl Engine {
         let sessions = Arc::new(SessionCache::new(env.clone(), &options, scan_resources));
         let distributed = DistributedRuntime::new(cluster.clone(), sessions.clone(), env);
 
+        let plan_cache = PlanCache::new(options.plan_cache_bytes);
         let executor = Executor {
             cluster,
             options,
@@ -121,7 +129,7 @@ impl Engine {
             sessions,
             system_tables: Arc::new(system_tables),
             distributed: Arc::new(distributed),
-            plan_cache: PlanCache::default(),
+            plan_cache,
             route_cache: RouteCache::default(),
         };
         let executor = Arc::new(executor);
@@ -176,6 +184,33 @@ impl Engine {
     /// read.
     pub fn max_sql_bytes(&self) -> usize {
         self.executor.options.max_sql_bytes
+    }
+
+    /// Runs `work`, which decodes, splits or parses `input_bytes` bytes of a request. Unless the
+    /// input is short, it runs on the query runtime, so that it delays no write and no probe.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `work` panics on the query runtime, or if that runtime is shut down.
+    pub async fn process_input<T: Send + 'static>(
+        &self,
+        input_bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        if input_bytes > MAX_INLINE_INPUT_BYTES {
+            let mut task = AbortOnDrop(self.handle().spawn(async move { work() }));
+            return (&mut task.0).await.map_err(|error| Error::Internal {
+                message: format!("failed to process the request: {error}"),
+            });
+        }
+
+        // A client can pipeline many short inputs.
+        let started = Instant::now();
+        let output = work();
+        if started.elapsed() > MAX_INLINE_DURATION {
+            tokio::task::yield_now().await;
+        }
+        Ok(output)
     }
 
     /// Runs one statement, on this node and on any others that it needs. Returns once the first

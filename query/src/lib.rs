@@ -47,8 +47,8 @@ pub use options::system_sources::{
     IngestSampleRow, NodeRow, RejectedLineRow, SettingRow, SystemSources,
 };
 pub use options::{
-    AccessMode, BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Dialect, Optimizations, Parameter,
-    PartialResults, QueryOptions, RunOptions,
+    AccessMode, BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Dialect, Optimizations, PARTITION_BYTES,
+    Parameter, PartialResults, QueryOptions, RunOptions,
 };
 pub use output::formats::{Encoder, Format};
 pub use runtime::context::Lag;

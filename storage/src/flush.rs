@@ -226,7 +226,7 @@ impl DayPartitionedWriter {
             .flatten()
             .map(FileWriter::buffered_bytes)
             .sum::<usize>()
-            < MAX_BUFFERED_BYTES
+            < MAX_BUFFERED_BYTES.min(self.files.maintenance_bytes())
         {
             return Ok(());
         }

@@ -29,6 +29,7 @@
 //! | `series_keys` | Series keys from tag columns |
 //! | [`schema_fence`] | Rejection of requests that predate an `ALTER TABLE` |
 //! | [`idempotency`] | Deduplication of retried writes |
+//! | [`memory`] | Memory limits that the shards of a node share |
 //! | [`thread_priority`] | Scheduling priority of threads |
 //! | [`error`] | The error type |
 
@@ -44,6 +45,7 @@ pub mod log_entry;
 pub mod manifest;
 mod manifest_log;
 pub mod materialized;
+pub mod memory;
 mod memtable;
 pub mod merge;
 pub mod overlap;
@@ -66,6 +68,7 @@ pub use error::Error;
 pub use hash_range::{HashRange, Split};
 pub use log_entry::{ApplyOutcome, Entry, ShardWrite};
 pub use manifest::SplitChild;
+pub use memory::ShardMemory;
 pub use scan::{FieldFilter, ReadView, ScanColumn, ScanRequest, Statistic, TagFilter};
 pub use shard::{
     CatchUpResult, FileReceiver, FileSender, LocalSize, LostFile, Scrubber, Shard, ShardOptions,

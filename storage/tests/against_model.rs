@@ -98,7 +98,7 @@ fn open_as(dir: &tempfile::TempDir, last_cache_bytes: usize, replica: ReplicaId)
         dir: dir.path().join("shard"),
         shard: ShardId(0),
         replica,
-        last_cache_bytes,
+        memory: storage::ShardMemory::with_last_cache(last_cache_bytes),
         compaction_budget: Default::default(),
         tier: None,
     };

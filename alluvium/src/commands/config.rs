@@ -3,12 +3,12 @@
 
 use std::ffi::OsString;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::exit::ExitError;
-use server::config::{self, EffectiveSetting, LoadedConfig, Settings};
+use server::config::{self, EffectiveSetting, LoadedConfig, MemoryBudgets, Settings};
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
@@ -17,12 +17,13 @@ use server::config::{self, EffectiveSetting, LoadedConfig, Settings};
          alluvium config check alluvium.toml")]
 pub(crate) struct ConfigArgs {
     #[command(subcommand)]
-    command: ConfigCommand,
+    command: Option<ConfigCommand>,
 }
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Print the effective value and source of every setting; accepts the same flags as 'serve'
+    /// Print the effective value and source of every setting, and the division of memory; accepts
+    /// the same flags as 'serve'
     Show(Box<ShowArgs>),
     /// Print a configuration file with every setting commented out at its default value
     #[command(after_help = "Examples:\n  alluvium config default > alluvium.toml")]
@@ -69,9 +70,16 @@ struct CheckArgs {
 
 pub(crate) fn run(args: &ConfigArgs, argv: &[OsString]) -> anyhow::Result<()> {
     match &args.command {
-        ConfigCommand::Show(args) => show(args, argv),
-        ConfigCommand::Default => Ok(write!(std::io::stdout(), "{}", config::default_file())?),
-        ConfigCommand::Check(args) => check(args, argv),
+        None => {
+            let file = std::env::var_os("ALLUVIUM_CONFIG").filter(|path| !path.is_empty());
+            let loaded = config::load_without_flags(file.as_ref().map(Path::new))?;
+            Ok(write!(std::io::stdout(), "{}", format_toml(&loaded))?)
+        }
+        Some(ConfigCommand::Show(args)) => show(args, argv),
+        Some(ConfigCommand::Default) => {
+            Ok(write!(std::io::stdout(), "{}", config::default_file())?)
+        }
+        Some(ConfigCommand::Check(args)) => check(args, argv),
     }
 }
 
@@ -98,7 +106,19 @@ fn format_toml(loaded: &LoadedConfig) -> String {
         .iter()
         .zip(lines)
         .map(|(setting, line)| format!("{line:widest$}  # {}\n", setting.source))
+        .chain([format_memory_division(&loaded.settings)])
         .collect()
+}
+
+/// Formats the memory budgets as a block of comments.
+fn format_memory_division(settings: &Settings) -> String {
+    let budgets = MemoryBudgets::new(settings);
+    let parts = budgets.parts().into_iter().filter(|(_, bytes)| *bytes > 0);
+    let rows: String = parts
+        .chain([("total", budgets.total())])
+        .map(|(name, bytes)| format!("# {:>8} MiB  {name}\n", bytes.div_ceil(1 << 20)))
+        .collect();
+    format!("\n# Division of memory_bytes, for all shards together:\n{rows}")
 }
 
 fn format_toml_line(setting: &EffectiveSetting) -> String {

@@ -35,7 +35,6 @@ pub(crate) const PARENT_PID_ENV: &str = "ALLUVIUM_DEV_PARENT";
 pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     exit_with_parent()?;
     server::os::sys::disable_huge_pages();
-    server::os::sys::extend_purge_delay();
 
     let loaded = config::load(
         &super::command_line(),
@@ -44,6 +43,7 @@ pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
         args.config.as_deref(),
     )?;
     ensure_cluster_is_discoverable(&loaded.settings)?;
+    server::os::sys::configure_allocator(loaded.settings.memory_bytes.0);
 
     let runtime = server::net::runtime::build_runtime()?;
     let traces = {

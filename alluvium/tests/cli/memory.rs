@@ -11,7 +11,8 @@ fn long_string_rows(rows: usize) -> String {
 }
 
 fn start(dir: &tempfile::TempDir) -> RunningNode {
-    RunningNode::start(dir.path(), &["--query-memory-bytes", "64MiB"])
+    let flags = ["--memory-bytes", "8GiB", "--query-memory-bytes", "64MiB"];
+    RunningNode::start(dir.path(), &flags)
 }
 
 /// Returns the peak RSS of the node in bytes.

@@ -3,10 +3,12 @@
 from suite.cases import (
     asof,
     backup,
+    busy,
     capacity,
     delete,
     failover,
     imports,
+    memory,
     mqtt,
     ndjson,
     protocols,
@@ -31,7 +33,9 @@ CASES = {
     "tier": tier.CASE,
     "asof": asof.CASE,
     "protocols": protocols.CASE,
+    "memory": memory.CASE,
     "failover": failover.CASE,
+    "busy": busy.CASE,
     "query-node": query_node.CASE,
     "capacity": capacity.CASE,
 }

@@ -14,6 +14,8 @@ use super::MaintenanceJob;
 
 /// Minimum concurrency, so that one job can run while another waits for the disk.
 const MIN_CONCURRENCY: usize = 2;
+/// Typical working memory of one flush and one compaction together.
+const JOB_PAIR_BYTES: usize = 64 << 20;
 /// Short jobs mostly wait for the disk, so this many times as many may run.
 const SHORT_JOB_FACTOR: usize = 4;
 /// Minimum time between the periodic rounds of different shards.
@@ -31,12 +33,14 @@ pub(crate) struct JobLimiter {
 }
 
 impl JobLimiter {
-    /// Creates limits for a machine with `cores` CPU cores.
-    pub(crate) fn new(cores: usize) -> JobLimiter {
+    /// Creates limits for a machine with `cores` CPU cores, and `memory_bytes` for its flushes and
+    /// compactions.
+    pub(crate) fn new(cores: usize, memory_bytes: usize) -> JobLimiter {
         let concurrency = cores.max(MIN_CONCURRENCY);
+        let jobs = (memory_bytes / JOB_PAIR_BYTES).clamp(1, concurrency);
         JobLimiter {
-            flushes: Semaphore::new(concurrency),
-            compactions: Semaphore::new(concurrency),
+            flushes: Semaphore::new(jobs),
+            compactions: Semaphore::new(jobs),
             uploads: Semaphore::new(concurrency),
             short_jobs: Semaphore::new(SHORT_JOB_FACTOR * concurrency),
             next_poll: Mutex::new(Instant::now()),
@@ -91,7 +95,7 @@ mod tests {
 
     #[test]
     fn compactions_do_not_block_flushes() {
-        let limiter = JobLimiter::new(1);
+        let limiter = JobLimiter::new(1, usize::MAX);
         let acquire = |job| limiter.acquire(job).now_or_never();
         let first = acquire(MaintenanceJob::Compact).unwrap();
         let _second = acquire(MaintenanceJob::Compact).unwrap();

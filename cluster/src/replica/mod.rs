@@ -32,7 +32,6 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, RwLock};
 
 use self::backpressure::AppendRejection;
-pub(crate) use self::membership::PARTITION_TIMEOUT;
 use self::throttle::MoveBandwidth;
 use self::write_queue::WriteQueue;
 use crate::clock::Clock;
@@ -67,7 +66,10 @@ pub(crate) struct ReplicaParts {
     pub(crate) metrics: Metrics,
     pub(crate) clock: Clock,
     pub(crate) max_queued_bytes: usize,
+    /// The limit for the write queues of all local replicas together.
+    pub(crate) max_node_queued_bytes: usize,
     pub(crate) move_bandwidth: Arc<MoveBandwidth>,
+    pub(crate) timeouts: Arc<crate::rpc::Timeouts>,
 }
 
 /// A member of one shard's Raft group.

@@ -418,7 +418,7 @@ mod tests {
                 dir: "data".into(),
                 shard: ShardId(0),
                 replica: ReplicaId(1),
-                last_cache_bytes: 0,
+                memory: storage::ShardMemory::with_last_cache(0),
                 compaction_budget: Default::default(),
                 tier: None,
             };

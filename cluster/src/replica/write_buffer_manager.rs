@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 /// that flushes cannot keep up with writes.
 const MAX_MEMTABLES: u64 = 4;
 /// Minimum share. Smaller memtables would produce files that are mostly Parquet footer.
-const MIN_SHARE_BYTES: u64 = 2 << 20;
+const MIN_SHARE_BYTES: u64 = 256 << 10;
 
 /// The memtable budget of all replicas of a node.
 #[derive(Debug)]
@@ -112,7 +112,7 @@ mod tests {
             (4, 128, 512),
             (8, 128, 256),
             (64, 16, 32),
-            (4_096, 1, 2),
+            (1_024, 1, 2),
             (2, 128, 512),
         ] {
             others.resize_with(replicas - 1, || manager.allocate_share());

@@ -6,8 +6,8 @@
 //! proposes immediately, and a busy one in larger groups. Each writer receives its own outcome from
 //! the task that applied the entry.
 //!
-//! The queue is limited in bytes. A write that exceeds the limit is rejected immediately, and
-//! nothing of it is stored.
+//! The queue is limited in bytes, and so are all queues of the node together. A write that exceeds
+//! a limit is rejected immediately, and nothing of it is stored.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -113,14 +113,12 @@ impl Replica {
             if queue.closed {
                 return Err(Error::ShuttingDown);
             }
-            // A single request may exceed the limit; it is admitted when the queue is empty.
-            if queue.bytes > 0 && queue.bytes + total > self.parts.max_queued_bytes {
+            // A single request may exceed the limits; it is admitted when the queue is empty.
+            if queue.bytes > 0
+                && let Some(error) = self.queue_overflow(queue.bytes, total)
+            {
                 self.parts.metrics.writes_rejected.inc();
-                let resource = format!("the write queue of {}", self.parts.name);
-                return Err(Error::Overloaded {
-                    resource,
-                    limit: self.parts.max_queued_bytes as u64,
-                });
+                return Err(error);
             }
 
             queue.bytes += total;
@@ -132,6 +130,23 @@ impl Replica {
         Ok(is_first.then(|| FormGroupGuard {
             replica: self.clone(),
         }))
+    }
+
+    /// Returns the error for adding `bytes` to this queue, which holds `queued` bytes, if that
+    /// exceeds the limit of the shard or of the node.
+    fn queue_overflow(&self, queued: usize, bytes: usize) -> Option<Error> {
+        let node_queued = self.parts.metrics.queued_bytes.get().max(0) as usize;
+        let (resource, limit) = if queued + bytes > self.parts.max_queued_bytes {
+            let resource = format!("the write queue of {}", self.parts.name);
+            (resource, self.parts.max_queued_bytes)
+        } else if node_queued + bytes > self.parts.max_node_queued_bytes {
+            let resource = "the write queue budget of the node".to_owned();
+            (resource, self.parts.max_node_queued_bytes)
+        } else {
+            return None;
+        };
+        let limit = limit as u64;
+        Some(Error::Overloaded { resource, limit })
     }
 
     /// Proposes all groups that are ready, on the calling task. Groups are submitted strictly in

@@ -19,6 +19,7 @@ use arc_swap::ArcSwap;
 use model::{Epoch, ErrorKind, ShardId};
 use parking_lot::Mutex;
 use storage::compaction::CompactionBudget;
+use storage::memory::{ShardMemory, SharedBudget};
 
 use self::groups::GroupRegistry;
 use crate::claimed_store::ClaimedStore;
@@ -101,6 +102,8 @@ pub(crate) struct ReplicaManager {
     groups: Option<Arc<GroupRegistry>>,
     compaction_budget: CompactionBudget,
     write_buffer_manager: Arc<WriteBufferManager>,
+    shard_memory: ShardMemory,
+    log_cache_budget: SharedBudget,
     job_limiter: Arc<JobLimiter>,
     move_bandwidth: Arc<MoveBandwidth>,
     /// `None` without an object store.
@@ -129,6 +132,11 @@ impl ReplicaManager {
                 context.options.flush_bytes as u64,
                 context.metrics.memtable_bytes.clone(),
             ),
+            shard_memory: ShardMemory {
+                last_cache: SharedBudget::new(context.options.last_cache_bytes),
+                maintenance_bytes: context.options.memory.maintenance_bytes,
+            },
+            log_cache_budget: SharedBudget::new(context.options.memory.log_cache_bytes),
             move_bandwidth: Arc::new(MoveBandwidth::new(context.options.moves.bytes_per_second)),
             object_store: ClaimedStore::new(&context, &metadata),
             context,

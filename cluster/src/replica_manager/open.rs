@@ -2,7 +2,6 @@
 //! member.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use model::{LogIndex, ReplicaId, ShardId};
 use storage::{Shard, ShardOptions};
@@ -34,9 +33,6 @@ const MIN_SEGMENT_LIMIT_BYTES: u64 = 4 << 20;
 const SEGMENTS_PER_FLUSH: u64 = 2;
 /// Upper bound on the size of a group's bootstrap entries.
 const BOOTSTRAP_BYTES: usize = 64 << 10;
-/// Time for which the other initial voters wait for the first one to bootstrap the group before
-/// they do so themselves.
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl ReplicaManager {
     /// Opens or creates the shard's directory, and starts its Raft member and maintenance tasks.
@@ -109,6 +105,7 @@ impl ReplicaManager {
         )?;
 
         let raft_log = log.log();
+        raft_log.limit_cache(self.log_cache_budget.allocate_share());
         let state = self.metadata.state().clone();
         let voter_nodes = placement
             .initial_voters
@@ -154,7 +151,7 @@ impl ReplicaManager {
                 raft.clone(),
                 raft_log.clone(),
                 initial_voters,
-                BOOTSTRAP_TIMEOUT,
+                self.context.timeouts.clone(),
             ));
         }
 
@@ -182,7 +179,9 @@ impl ReplicaManager {
             metrics: self.context.metrics.clone(),
             clock: self.context.options.clock.clone(),
             max_queued_bytes: self.context.options.max_queued_bytes,
+            max_node_queued_bytes: self.context.options.memory.write_queue_bytes,
             move_bandwidth: self.move_bandwidth.clone(),
+            timeouts: self.context.timeouts.clone(),
         });
 
         let maintenance = ShardMaintenance::start(
@@ -252,7 +251,7 @@ impl ReplicaManager {
             dir: dir.join("data"),
             shard,
             replica,
-            last_cache_bytes: options.last_cache_bytes,
+            memory: self.shard_memory.clone(),
             compaction_budget: self.compaction_budget.clone(),
             tier: self.context.tier.clone(),
         })?;

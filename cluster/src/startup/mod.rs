@@ -44,8 +44,8 @@ use crate::metadata::MetadataClient;
 use crate::metrics::Metrics;
 use crate::node_info::{NodeInfo, NodeState, Roles};
 use crate::replica_manager::ReplicaManager;
-use crate::rpc::PeerClient;
 use crate::rpc::client::Runtimes;
+use crate::rpc::{PeerClient, Timeouts};
 use crate::rpc_server::handlers::PeerHandlers;
 use crate::service::Services;
 
@@ -131,19 +131,19 @@ async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<(Arc<Servic
     let (peer_handlers, discovery_outcome) = node.discover_cluster(runtimes).await?;
     let context = Arc::new(node.into_context(peer_handlers.as_deref(), runtime)?);
 
+    // Each group takes part in elections as soon as it is open.
+    let mut controllers = JoinSet::new();
+    if let Some(handlers) = &peer_handlers {
+        let groups = handlers.groups.clone();
+        let peers = handlers.peers().clone();
+        controllers.spawn(HeartbeatSender::run(groups, peers, context.metrics.clone()));
+    }
+
     let metadata_startup = MetadataStartup {
         context: context.clone(),
         peer_handlers: peer_handlers.clone(),
     };
     let metadata = metadata_startup.run(discovery_outcome).await?;
-
-    let mut controllers = JoinSet::new();
-    // Opening many replicas takes a while, and the first ones already take part in their groups.
-    if let Some(handlers) = &peer_handlers {
-        let groups = handlers.groups.clone();
-        let peers = handlers.peers().clone();
-        controllers.spawn(HeartbeatSender { groups, peers }.run());
-    }
 
     let services = open_replicas(context, metadata, peer_handlers.as_deref()).await;
     services::spawn_controllers(&services, &mut controllers);
@@ -223,6 +223,7 @@ impl LocalNode {
             options.server.security().clone(),
             options.network.clone(),
             runtimes,
+            Arc::new(Timeouts::new(options.election_timeout)),
         );
         peers.set_versions(ClusterVersion::OLDEST, self.info.max_cluster_version);
 
@@ -295,6 +296,8 @@ impl LocalNode {
             cluster_id,
             health,
             peers: handlers.map(|handlers| handlers.peers().clone()),
+            timeouts: handlers
+                .map_or_else(Arc::default, |handlers| handlers.peers().timeouts().clone()),
             histories: handlers.map(|handlers| handlers.histories.clone()),
             disk_space: self.disk_space,
             watchdog,
@@ -317,7 +320,7 @@ async fn open_replicas(
         metadata.clone(),
         handlers.map(|handlers| handlers.groups.clone()),
         CompactionBudget::new(RESERVE_BYTES),
-        JobLimiter::new(core_count()),
+        JobLimiter::new(core_count(), context.options.memory.maintenance_bytes),
     );
     let services = Arc::new(services::build(context, metadata, Arc::new(replicas)));
     if let Some(handlers) = handlers {

@@ -19,15 +19,25 @@ struct IdleParser {
     database: DatabaseId,
     thread: ThreadId,
     parser: Box<Parser>,
+    /// The memory of its caches.
+    bytes: usize,
 }
 
 /// Idle parsers, least recently used first.
-#[derive(Default)]
 pub(crate) struct ParserPool {
     idle: Mutex<Vec<IdleParser>>,
+    max_bytes: usize,
 }
 
 impl ParserPool {
+    /// Creates a pool whose parsers cache up to `max_bytes`. The latest one is retained regardless.
+    pub(crate) fn new(max_bytes: usize) -> ParserPool {
+        ParserPool {
+            idle: Mutex::default(),
+            max_bytes,
+        }
+    }
+
     /// Takes a parser for `database`. Prefers the one that this thread used last, whose memory is
     /// likely in the CPU cache, then the most recently used one, and otherwise creates one.
     pub(crate) fn acquire(&self, database: DatabaseId) -> Box<Parser> {
@@ -48,17 +58,27 @@ impl ParserPool {
         drop(parsers);
     }
 
-    /// Returns a parser to the pool. Evicts the least recently used one if the pool is full.
+    /// Returns a parser to the pool. Evicts the least recently used ones if the pool is full.
     pub(crate) fn release(&self, database: DatabaseId, parser: Box<Parser>) {
-        let mut idle = self.idle.lock();
-        let evicted = (idle.len() == MAX_IDLE_PARSERS).then(|| idle.remove(0));
-        idle.push(IdleParser {
+        let released = IdleParser {
             database,
             thread: thread::current().id(),
+            bytes: parser.retained_bytes(),
             parser,
-        });
+        };
+        let is_overfull = |idle: &[IdleParser]| {
+            let bytes: usize = idle.iter().map(|entry| entry.bytes).sum();
+            idle.len() > MAX_IDLE_PARSERS || bytes > self.max_bytes
+        };
+
+        let mut evicted = Vec::new();
+        let mut idle = self.idle.lock();
+        idle.push(released);
+        while idle.len() > 1 && is_overfull(&idle) {
+            evicted.push(idle.remove(0));
+        }
         drop(idle);
-        // Free the evicted parser outside the lock, because its caches may be large.
+        // Free the evicted parsers outside the lock, because their caches may be large.
         drop(evicted);
     }
 }
@@ -69,7 +89,7 @@ mod tests {
 
     #[test]
     fn pool_prefers_the_parser_last_used_by_this_thread() {
-        let parsers = ParserPool::default();
+        let parsers = ParserPool::new(usize::MAX);
         let one = parsers.acquire(DatabaseId(1));
         let two = parsers.acquire(DatabaseId(1));
         let last: *const Parser = &*two;

@@ -30,6 +30,8 @@ pub struct IngestOptions {
     /// Maximum total size in bytes of the bodies in flight. Writes beyond it are rejected
     /// immediately.
     pub max_in_flight_bytes: u64,
+    /// Memory in bytes that idle parsers retain for their series caches and buffers.
+    pub series_cache_bytes: usize,
     /// Wall clock, used for points without a timestamp.
     pub clock: Clock,
     /// Identifies this process among all that ever write to the cluster. Choose it at random.
@@ -71,7 +73,7 @@ impl Ingest {
             admission,
             next_sequence: AtomicU64::new(1),
             draining: AtomicBool::new(false),
-            parsers: ParserPool::default(),
+            parsers: ParserPool::new(options.series_cache_bytes),
             coalescer: WriteCoalescer::default(),
             timestamps: TimestampAllocator::default(),
             rejected_log: RejectedLineLog::default(),

@@ -82,8 +82,8 @@ spec:
               value: 60s
             # The shared settings are sized for larger pods. These values must fit the memory limit
             # and the emptyDir below.
-            - name: ALLUVIUM_QUERY_MEMORY_BYTES
-              value: 256MiB
+            - name: ALLUVIUM_MEMORY_BYTES
+              value: 800MiB
             - name: ALLUVIUM_QUERY_SPILL_BYTES
               value: 512MiB
             # Used by commands that run in this container: the preStop hook and kubectl exec.

@@ -80,6 +80,9 @@ spec:
             # running compaction would use all of it.
             - name: ALLUVIUM_DRAIN_TIMEOUT
               value: 60s
+            # About 80 % of the memory limit below.
+            - name: ALLUVIUM_MEMORY_BYTES
+              value: 3200MiB
             # Used by commands that run in this container: the preStop hook and kubectl exec.
             - name: ALLUVIUM_TOKEN
               valueFrom:

@@ -136,11 +136,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           # The memory request equals the limit because memory, unlike CPU, cannot be safely
-          # overcommitted. Memtables use a quarter of the memory (half if a follower cannot fetch
-          # its leader's files), and each shard's last-value cache uses 64 MiB. Queries use
-          # query_memory_bytes and are aborted at twice that. Open files use 256 MiB, and the page
-          # cache a tenth of the memory. With 12 shards the total is 5.8 GiB, or 7.8 GiB in the
-          # worst case.
+          # overcommitted. Change memory_bytes in alluvium.toml together with it.
           resources:
             requests:
               cpu: 1

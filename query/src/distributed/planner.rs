@@ -399,7 +399,8 @@ fn pin_scan(
         .for_each(|(index, shard)| shards[task_of(index, *shard)].push(*shard));
 
     // At least two partitions; see `ensure_no_ordered_shuffle`.
-    let partitions = shards.iter().map(Vec::len).max().unwrap_or(0).max(2);
+    let most_shards = shards.iter().map(Vec::len).max().unwrap_or(0);
+    let partitions = most_shards.min(scan_config.partitions).max(2);
     let variant = |shards: Vec<ShardId>| {
         let nodes = shards
             .iter()

@@ -2,8 +2,9 @@
 //! started and the statement has changed nothing.
 //!
 //! It is retried once after a lost node, a few times after shard splits, and for some seconds if
-//! the schema is newer than the plan or a shard has moved or has no leader. Once the response has
-//! started, an error ends it (docs/design/guarantees.md#10).
+//! the schema is newer than the plan or a shard has moved or has no leader. If it ran out of memory
+//! beside other queries, it waits for them. Once the response has started, an error ends it
+//! (docs/design/guarantees.md#10).
 
 use std::collections::{BTreeSet, HashMap};
 use std::mem::Discriminant;
@@ -12,16 +13,18 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use model::{NodeId, ShardId};
+use sql::runtime::accounting::MemoryAccount;
 
 use super::output::{CancellableRunner, ContextGuard, StartedQuery, with_affected_shards};
 use super::side_effects::Progress;
 use super::{ExecutionScope, FailedAttempt, QueryExecution};
 use crate::Result;
 use crate::error::Error;
-use crate::options::{BATCH_ROWS, Consistency, PartialResults};
+use crate::options::{Consistency, PartialResults};
 use crate::planning::batch_limits;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::{Exclusions, choose_stale_replica};
+use crate::runtime::memory::pool::MemoryRetry;
 use crate::runtime::registry::QueryPermit;
 
 /// Total time that a query waits for its shards to elect leaders. It is shorter than the timeout of
@@ -53,9 +56,10 @@ impl QueryExecution {
     ) -> Result<StartedQuery> {
         let runner = CancellableRunner(permit.cancellation.clone());
         let mut exclusions = Exclusions::default();
-        let mut batch_rows = BATCH_ROWS;
+        let mut batch_rows = self.executor.options.batch_rows;
         let mut batch_reductions = 0;
         let mut stale_replica = None;
+        let mut memory_retry = MemoryRetry::default();
         // Count each kind of failure separately, so that a moved shard does not use up the retries
         // for a lost node.
         let mut failures_by_kind: HashMap<Discriminant<Error>, FailureHistory> = HashMap::new();
@@ -100,6 +104,16 @@ impl QueryExecution {
                 continue;
             }
 
+            if self.may_have_lost_memory_to_others(&e, permit) {
+                let wait = self.wait_for_memory(&query_ctx, &mut memory_retry);
+                if runner.run(permit, Box::pin(wait)).await? {
+                    tracing::debug!(error = %e, "retrying query after waiting for memory");
+                    self.executor.metrics.retries.inc();
+                    MemoryAccount::current().clear_failure();
+                    continue;
+                }
+            }
+
             // Each excluded node or shard is progress and earns another attempt.
             let extra_attempts =
                 (exclusions.nodes.len() + exclusions.shards.len()) as u32 + batch_reductions;
@@ -108,6 +122,8 @@ impl QueryExecution {
                 .or_insert_with(|| FailureHistory {
                     count: 0,
                     since: Instant::now(),
+                    leader_timeout: (self.executor.cluster.timeouts())
+                        .for_request(LEADER_WAIT_TIMEOUT),
                 });
 
             let is_retryable = failures.allows_retry(&e, extra_attempts)
@@ -137,6 +153,20 @@ impl QueryExecution {
             self.executor.metrics.retries.inc();
         }
         unreachable!("the retry loop only exits by returning")
+    }
+
+    /// Returns whether `e` is a lack of memory that other queries may have caused.
+    fn may_have_lost_memory_to_others(&self, e: &Error, permit: &QueryPermit) -> bool {
+        matches!(e, Error::MemoryLimitExceeded { .. })
+            && self.execution_scope == ExecutionScope::Cluster
+            && self.executor.registry.has_competitors(permit.id)
+    }
+
+    /// Waits until another attempt is likely to get enough memory. Returns `false` otherwise.
+    async fn wait_for_memory(&self, query_ctx: &QueryContext, retry: &mut MemoryRetry) -> bool {
+        let remaining = query_ctx.cancellation.time_remaining();
+        let deadline = tokio::time::Instant::now() + remaining.saturating_sub(DEADLINE_MARGIN);
+        retry.wait(self.executor.sessions.pool(), deadline).await
     }
 
     /// Returns whether another attempt may succeed after `e`, given the earlier `failures` of the
@@ -309,6 +339,8 @@ impl QueryExecution {
 struct FailureHistory {
     count: u32,
     since: Instant,
+    /// The time after `since` for which the query waits for leaders.
+    leader_timeout: Duration,
 }
 
 impl FailureHistory {
@@ -323,7 +355,7 @@ impl FailureHistory {
             // elected. Until then, each attempt fails quickly.
             Error::ShardMoved { .. }
             | Error::Cluster(cluster::Error::NotLeader { .. } | cluster::Error::NoLeader { .. }) => {
-                self.count < 5 + extra_attempts || self.since.elapsed() < LEADER_WAIT_TIMEOUT
+                self.count < 5 + extra_attempts || self.since.elapsed() < self.leader_timeout
             }
             // More columns may be added, or a shard may be split again, in the meantime.
             Error::StaleSchema { .. } | Error::Storage(storage::Error::StaleSchema { .. }) => {
@@ -337,7 +369,7 @@ impl FailureHistory {
     /// Returns the deadline for waiting for a leader. It precedes the query's deadline, so that the
     /// error names the shard.
     fn leader_wait_deadline(&self, query_ctx: &QueryContext) -> Instant {
-        let deadline = (self.since + LEADER_WAIT_TIMEOUT).max(Instant::now() + MIN_LEADER_WAIT);
+        let deadline = (self.since + self.leader_timeout).max(Instant::now() + MIN_LEADER_WAIT);
         deadline.min(
             query_ctx
                 .cancellation

@@ -17,6 +17,9 @@ use crate::options::batch_writer::BatchWriter;
 pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(600);
 /// Default batch size in rows. It is reduced for very wide rows (see `crate::planning::batch_limits`).
 pub const BATCH_ROWS: usize = 8_192;
+/// Memory that a thread or partition of a query needs, which is enough for a sort to merge its spill
+/// files.
+pub const PARTITION_BYTES: usize = 32 << 20;
 
 /// Resource limits of the query engine.
 #[derive(Clone)]
@@ -26,6 +29,13 @@ pub struct QueryOptions {
     pub memory_bytes: usize,
     /// Size of the cache of decoded pages, in bytes. 0 switches it off.
     pub page_cache_bytes: usize,
+    /// Approximate size of the cache of physical plans, in bytes.
+    pub plan_cache_bytes: usize,
+    /// Memory in bytes that the open files of one scan may use. A scan that would need more reads
+    /// its shards and files one after the other, in no declared order.
+    pub scan_bytes: usize,
+    /// Rows per batch, unless they are very wide. The memory of most operators is proportional to it.
+    pub batch_rows: usize,
     /// Directory for spill files. It is emptied when the engine starts.
     pub spill_dir: PathBuf,
     /// Maximum total size of the spill files, in bytes.
@@ -62,6 +72,9 @@ impl QueryOptions {
         QueryOptions {
             memory_bytes: 512 << 20,
             page_cache_bytes: 128 << 20,
+            plan_cache_bytes: 40 << 20,
+            scan_bytes: usize::MAX,
+            batch_rows: BATCH_ROWS,
             spill_dir,
             spill_bytes: 10 << 30,
             spill_files: 256,

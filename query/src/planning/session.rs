@@ -80,6 +80,7 @@ impl SessionCache {
         let scan_resources = Arc::new(scan_resources);
         let mut base_config = SessionConfig::new()
             .with_target_partitions(partitions)
+            .with_batch_size(options.batch_rows)
             .with_extension(scan_resources.clone());
         spill::configure(base_config.options_mut(), memory_bytes);
         SessionCache {

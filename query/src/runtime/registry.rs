@@ -236,6 +236,12 @@ impl QueryRegistry {
         })
     }
 
+    /// Returns whether another query is running, or has been admitted since query `id`.
+    pub(crate) fn has_competitors(&self, id: u64) -> bool {
+        let state = self.state.lock();
+        state.running.len() > 1 || state.last_id != id
+    }
+
     /// Signals a running query to stop.
     pub(crate) fn kill(&self, id: u64) -> Result<()> {
         match self.state.lock().running.get(&id) {

@@ -249,7 +249,7 @@ impl ScanSpec {
             Some(statistics) => summary_schema(&table, statistics),
             None => schema,
         };
-        if self.partitions < self.shards.len() {
+        if self.partitions < self.shards.len() && (self.ordered || self.partitions == 0) {
             return Err(Error::Internal {
                 message: "invalid scan from peer: more shards than partitions".to_owned(),
             });
@@ -295,6 +295,7 @@ impl ScanSpec {
             nodes: self.nodes,
             row_estimates: Vec::new(),
             local_decoders: None,
+            can_merge: false,
             limit: self.limit,
             ordered: self.ordered,
             time_order: self.newest_first.map(|newest| {

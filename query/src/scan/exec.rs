@@ -1,5 +1,5 @@
 //! The leaf operator of every plan. It reads some columns of one table, with one partition per
-//! shard.
+//! shard. If there is not enough memory for that, each partition reads several shards in turn.
 //!
 //! Local shards are read directly (`scan::local`) and remote shards over RPC (`rpc::client`), so a
 //! plan can run on any node. Rows are ordered by tags and time, and the scan declares that ordering
@@ -34,7 +34,7 @@ use datafusion::physical_plan::metrics::{
     BaselineMetrics, Count, ExecutionPlanMetricsSet, MetricBuilder, MetricsSet,
 };
 use datafusion::physical_plan::statistics::StatisticsArgs;
-use datafusion::physical_plan::stream::{EmptyRecordBatchStream, RecordBatchStreamAdapter};
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, TryStreamExt};
@@ -74,7 +74,8 @@ pub(crate) struct ScanConfig {
     /// set, `schema` has their columns instead of those of the projection.
     pub summary: Option<Arc<[Statistic]>>,
     pub schema: SchemaRef,
-    /// The shards, one per partition. Any further partitions are empty.
+    /// The shards, which are assigned to the partitions in turn. A scan with more shards than
+    /// partitions must not be `ordered`.
     pub shards: Vec<ShardId>,
     /// Range version of each shard at planning time.
     pub versions: BTreeMap<ShardId, Epoch>,
@@ -86,6 +87,8 @@ pub(crate) struct ScanConfig {
     /// Number of column decoders that reading in series order needs. It is known only on the node
     /// that planned the scan, and only if all shards were on that node.
     pub local_decoders: Option<usize>,
+    /// Whether the node has the memory to read in series order.
+    pub can_merge: bool,
     pub limit: Option<usize>,
     /// Whether the scan declares its ordering by tags and time. Ignored for a time-ordered scan.
     pub ordered: bool,
@@ -93,6 +96,18 @@ pub(crate) struct ScanConfig {
     pub time_order: Option<ScanDirection>,
     /// Dynamic filters from the operators above. Only a time-ordered scan uses them.
     pub time_filter: DynamicTimeFilter,
+}
+
+impl ScanConfig {
+    /// Returns whether the partitions can read all shards in the declared order.
+    fn has_enough_partitions(&self) -> bool {
+        self.shards.len() <= self.partitions || (self.partitions > 0 && !self.ordered)
+    }
+
+    /// Returns the indexes of the shards that `partition` reads.
+    fn shards_of(&self, partition: usize) -> impl Iterator<Item = usize> + use<> {
+        (partition..self.shards.len()).step_by(self.partitions.max(1))
+    }
 }
 
 /// Scans one table in a set of shards.
@@ -109,6 +124,7 @@ impl ShardScanExec {
     /// Creates the scan for a query that is being planned on this node.
     pub(crate) async fn plan(
         query_ctx: &QueryContext,
+        resources: &ScanResources,
         name: String,
         kind: ScanKind,
         request: ScanRequest,
@@ -137,13 +153,16 @@ impl ShardScanExec {
             });
         }
 
+        let partitions = shards.len().min(resources.max_partitions);
+        let has_partition_per_shard = partitions == shards.len();
+        let can_merge = has_partition_per_shard && decoders <= resources.max_decoders;
         let config = ScanConfig {
             name,
             kind,
             request,
             summary: None,
             schema,
-            partitions: shards.len(),
+            partitions,
             shards,
             versions,
             nodes: BTreeMap::new(),
@@ -151,10 +170,12 @@ impl ShardScanExec {
                 .iter()
                 .all(Option::is_some)
                 .then_some(decoders),
+            can_merge,
             row_estimates,
             limit: None,
             ordered: query_ctx.optimizations == Optimizations::On
                 && kind == ScanKind::All
+                && has_partition_per_shard
                 && query_ctx.declares_order.load(Relaxed),
             time_order: None,
             time_filter: DynamicTimeFilter::default(),
@@ -166,7 +187,8 @@ impl ShardScanExec {
             .output_ordering()
             .and_then(|order| order.first().expr.downcast_ref::<Column>())
             .is_some_and(|tag| query_ctx.sort_keys.lock().contains(tag.name()));
-        let is_worth_merging = decoders <= MAX_DECODERS_FOR_SORT
+        let is_worth_merging = can_merge
+            && decoders <= MAX_DECODERS_FOR_SORT
             && (is_sorted_by_tag || !query_ctx.optimizations.enables("unordered_groups"));
 
         // An ordered scan merges all sources at once; an unordered one reads them one at a time.
@@ -186,8 +208,8 @@ impl ShardScanExec {
     /// Creates a scan from its configuration.
     pub(crate) fn new(config: ScanConfig, cluster: Arc<Cluster>) -> ShardScanExec {
         assert!(
-            config.shards.len() <= config.partitions,
-            "each shard has a partition"
+            config.has_enough_partitions(),
+            "each shard of an ordered scan has a partition"
         );
 
         let mut equivalence = if config.ordered && config.time_order.is_none() {
@@ -269,6 +291,7 @@ impl ShardScanExec {
         let is_possible = config.kind == ScanKind::All
             && config.summary.is_none()
             && config.time_order.is_none()
+            && config.can_merge
             && config.local_decoders? <= MAX_DECODERS;
         is_possible.then(|| {
             let config = ScanConfig {
@@ -361,6 +384,75 @@ impl ShardScanExec {
             },
             skips_sorting: optimizations.enables("unsorted_memtables"),
         })
+    }
+
+    /// Returns the rows of one shard. Reading starts when the stream is first polled.
+    fn scan_shard(
+        &self,
+        shard: ShardId,
+        partition: usize,
+        context: &TaskContext,
+    ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
+        let query_ctx = QueryContext::from_config(context.session_config())?;
+        let baseline = BaselineMetrics::new(&self.metrics, partition);
+        let scanned = MetricBuilder::new(&self.metrics).counter(ROWS_SCANNED, partition);
+        let limiter = OutputLimiter {
+            query_ctx: query_ctx.clone(),
+            remaining: self.config.limit.unwrap_or(usize::MAX),
+            baseline,
+            scanned,
+        };
+
+        let node = self
+            .config
+            .nodes
+            .get(&shard)
+            .copied()
+            .or_else(|| query_ctx.placement().node_of(shard));
+        let rows: BoxStream<'static, Result<RecordBatch>> = match node {
+            Some(node) if node == query_ctx.placement().local_node() => {
+                let lag = MetricBuilder::new(&self.metrics).gauge(LAG_MS, partition);
+                let version = self.config.versions.get(&shard).copied();
+                let resources = context.session_config().get_extension::<ScanResources>();
+                let resources = resources.unwrap_or_default();
+                let optimizations = query_ctx.optimizations;
+                let page_cache = resources.page_cache.clone();
+                let read = LocalScan {
+                    query_ctx,
+                    shard,
+                    version,
+                    kind: self.config.kind,
+                    order: self.read_order(optimizations, resources.threads),
+                    request: ScanRequest {
+                        page_cache: page_cache.filter(|_| optimizations.enables("page_cache")),
+                        ..self.config.request.clone()
+                    },
+                    summary: self.config.summary.clone(),
+                    time_order: self.time_ordered_params(),
+                    limiter,
+                    lag,
+                    memory: MemoryConsumer::new(format!("ShardScan[{shard}]"))
+                        .register(context.memory_pool()),
+                    pool: context.memory_pool().clone(),
+                };
+                stream::once(read.start()).try_flatten().boxed()
+            }
+            Some(node) => {
+                let spec = ScanSpec::for_shard(&self.config, shard, node);
+                stream::once(scan_remote(query_ctx, shard, node, spec, limiter))
+                    .try_flatten()
+                    .boxed()
+            }
+            None if query_ctx.partial == PartialResults::Allow => {
+                query_ctx
+                    .skip_shard(shard)
+                    .map_err(|e| query_ctx.wrap_error(e))?;
+                stream::empty().boxed()
+            }
+            None => return Err(query_ctx.wrap_error(cluster::Error::NoLeader { shard }.into())),
+        };
+
+        Ok(rows)
     }
 
     /// Describes the location of the shards, for `EXPLAIN`.
@@ -515,7 +607,9 @@ impl ExecutionPlan for ShardScanExec {
     ) -> Result<Arc<Statistics>> {
         let mut statistics = Statistics::new_unknown(&self.schema());
         let rows: Option<u64> = match args.partition() {
-            Some(i) => self.config.row_estimates.get(i).copied().flatten(),
+            Some(partition) => (self.config.shards_of(partition))
+                .map(|i| self.config.row_estimates.get(i).copied().flatten())
+                .sum(),
             None if self.config.row_estimates.len() == self.config.shards.len() => {
                 self.config.row_estimates.iter().copied().sum()
             }
@@ -575,71 +669,11 @@ impl ExecutionPlan for ShardScanExec {
         partition: usize,
         context: Arc<TaskContext>,
     ) -> Result<SendableRecordBatchStream> {
-        let query_ctx = QueryContext::from_config(context.session_config())?;
-        let schema = self.schema();
-        let Some(&shard) = self.config.shards.get(partition) else {
-            return Ok(Box::pin(EmptyRecordBatchStream::new(schema)));
-        };
-
-        let baseline = BaselineMetrics::new(&self.metrics, partition);
-        let scanned = MetricBuilder::new(&self.metrics).counter(ROWS_SCANNED, partition);
-        let limiter = OutputLimiter {
-            query_ctx: query_ctx.clone(),
-            remaining: self.config.limit.unwrap_or(usize::MAX),
-            baseline,
-            scanned,
-        };
-
-        let node = self
-            .config
-            .nodes
-            .get(&shard)
-            .copied()
-            .or_else(|| query_ctx.placement().node_of(shard));
-        let rows: BoxStream<'static, Result<RecordBatch>> = match node {
-            Some(node) if node == query_ctx.placement().local_node() => {
-                let lag = MetricBuilder::new(&self.metrics).gauge(LAG_MS, partition);
-                let version = self.config.versions.get(&shard).copied();
-                let resources = context.session_config().get_extension::<ScanResources>();
-                let resources = resources.unwrap_or_default();
-                let optimizations = query_ctx.optimizations;
-                let page_cache = resources.page_cache.clone();
-                let read = LocalScan {
-                    query_ctx,
-                    shard,
-                    version,
-                    kind: self.config.kind,
-                    order: self.read_order(optimizations, resources.threads),
-                    request: ScanRequest {
-                        page_cache: page_cache.filter(|_| optimizations.enables("page_cache")),
-                        ..self.config.request.clone()
-                    },
-                    summary: self.config.summary.clone(),
-                    time_order: self.time_ordered_params(),
-                    limiter,
-                    lag,
-                    memory: MemoryConsumer::new(format!("ShardScan[{shard}]"))
-                        .register(context.memory_pool()),
-                    pool: context.memory_pool().clone(),
-                };
-                stream::once(read.start()).try_flatten().boxed()
-            }
-            Some(node) => {
-                let spec = ScanSpec::for_shard(&self.config, shard, node);
-                stream::once(scan_remote(query_ctx, shard, node, spec, limiter))
-                    .try_flatten()
-                    .boxed()
-            }
-            None if query_ctx.partial == PartialResults::Allow => {
-                query_ctx
-                    .skip_shard(shard)
-                    .map_err(|e| query_ctx.wrap_error(e))?;
-                stream::empty().boxed()
-            }
-            None => return Err(query_ctx.wrap_error(cluster::Error::NoLeader { shard }.into())),
-        };
-
-        Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))
+        let shards = (self.config.shards_of(partition))
+            .map(|i| self.scan_shard(self.config.shards[i], partition, &context))
+            .collect::<Result<Vec<_>>>()?;
+        let rows = stream::iter(shards).flatten();
+        Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), rows)))
     }
 }
 

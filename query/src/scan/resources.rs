@@ -5,15 +5,33 @@ use std::sync::Arc;
 use sql::runtime::accounting::MemoryAccount;
 use storage::page_cache::{PageCache, PageCacheMetrics};
 
-use crate::options::QueryOptions;
+use crate::options::{PARTITION_BYTES, QueryOptions};
 
-/// The page cache and the threads of a node.
-#[derive(Debug, Default)]
+/// Memory for the decoder of one column of a file.
+const DECODER_BYTES: usize = 256 << 10;
+
+/// The page cache, the threads and the limits for the scans of a node.
+#[derive(Debug)]
 pub(crate) struct ScanResources {
     /// `None` if the cache is switched off.
     pub(crate) page_cache: Option<Arc<PageCache>>,
     /// Number of threads that one scan may keep busy, over all its shards.
     pub(crate) threads: usize,
+    /// Maximum number of shards that one scan reads at a time.
+    pub(crate) max_partitions: usize,
+    /// Maximum number of column decoders that one scan opens in order to merge its files.
+    pub(crate) max_decoders: usize,
+}
+
+impl Default for ScanResources {
+    fn default() -> ScanResources {
+        ScanResources {
+            page_cache: None,
+            threads: 0,
+            max_partitions: usize::MAX,
+            max_decoders: usize::MAX,
+        }
+    }
 }
 
 impl ScanResources {
@@ -24,6 +42,9 @@ impl ScanResources {
         ScanResources {
             page_cache: (bytes > 0).then(|| Arc::new(cache)),
             threads: options.threads,
+            // With a single partition, DataFusion omits the operators that combine partitions.
+            max_partitions: (options.scan_bytes / PARTITION_BYTES).max(options.threads.max(2)),
+            max_decoders: options.scan_bytes / DECODER_BYTES,
         }
     }
 }

@@ -22,6 +22,7 @@ use crate::runtime::context::QueryContext;
 use crate::scan::exec::ShardScanExec;
 use crate::scan::pruning::{self, ScanBounds};
 use crate::scan::pushdown::{exactly_filtered_tag, field_filter};
+use crate::scan::resources::ScanResources;
 
 /// The rows that a scan returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,8 +191,12 @@ impl ShardedTable {
             };
 
             let name = format!("{}.{}", self.database.name, self.table.name);
-            let scan =
-                ShardScanExec::plan(&query_ctx, name, self.kind, request, schema, shards).await?;
+            let resources = state.config().get_extension::<ScanResources>();
+            let resources = resources.unwrap_or_default();
+            let scan = ShardScanExec::plan(
+                &query_ctx, &resources, name, self.kind, request, schema, shards,
+            )
+            .await?;
             let limit = limit.filter(|_| filters.is_empty());
             Ok(Arc::new(scan.with_limit(limit)))
         })

@@ -6,6 +6,7 @@
 //! setting could, for example, put the data directory on the wrong disk.
 
 mod file;
+mod memory;
 mod settings;
 mod values;
 
@@ -20,6 +21,7 @@ use clap::{Arg, ArgMatches, Command, FromArgMatches};
 
 pub use self::file::{default_file, toml_value};
 use self::file::{parse_file, setting_specs, settings_command};
+pub use self::memory::{MIN_MEMORY_BYTES, MemoryBudgets, default_memory_bytes};
 pub use self::settings::Settings;
 pub use self::values::{AddressList, ByteCount, HumanDuration, OptionalValue};
 
@@ -231,6 +233,13 @@ fn merge_sources(
 
     let settings = Settings::from_arg_matches(&matches).map_err(|e| Error(first_error_line(&e)))?;
     settings.validate().map_err(Error)?;
+    let budgets = MemoryBudgets::new(&settings);
+    for setting in effective.iter_mut().filter(|s| s.value.is_empty()) {
+        if let Some(bytes) = budgets.setting(&setting.key) {
+            setting.value = bytes.to_string();
+        }
+    }
+
     Ok(LoadedConfig {
         settings,
         effective,

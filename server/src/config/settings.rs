@@ -15,6 +15,7 @@ use cluster::ClusterVersion;
 use cluster::ObjectStoreUrl;
 use cluster::Roles;
 
+use super::memory::{default_memory_bytes, parse_memory_bytes};
 use super::values::{
     self, AddressList, ByteCount, HumanDuration, OptionalValue, parse_address, parse_body_bytes,
     parse_line_bytes, parse_log_filter,
@@ -139,6 +140,18 @@ pub struct Settings {
     )]
     pub shards: u32,
 
+    /// Memory for this node (at least 128MiB). All memory budgets derive from it; 'alluvium config
+    /// show' prints them [default: 80% of the memory of the cgroup or machine]
+    #[arg(
+        long,
+        env = "ALLUVIUM_MEMORY_BYTES",
+        value_name = "BYTES",
+        default_value_t = default_memory_bytes(1),
+        hide_default_value = true,
+        value_parser = parse_memory_bytes
+    )]
+    pub memory_bytes: ByteCount,
+
     /// Roles of this node: any combination of ingest, storage and query
     #[arg(
         long,
@@ -189,6 +202,17 @@ pub struct Settings {
         help_heading = "Cluster"
     )]
     pub zone: OptionalValue<String>,
+
+    /// Time without a heartbeat after which a leader is replaced (100ms to 1m). All timeouts between
+    /// nodes derive from it, and stretch while a node is slow; use the same value on all nodes
+    #[arg(
+        long,
+        env = "ALLUVIUM_ELECTION_TIMEOUT",
+        value_name = "DURATION",
+        default_value = "700ms",
+        help_heading = "Cluster"
+    )]
+    pub election_timeout: HumanDuration,
 
     /// Time after which an unreachable node is considered dead, and its replicas are rebuilt on other
     /// nodes if there are any; use the same value on all storage nodes
@@ -367,25 +391,29 @@ pub struct Settings {
     )]
     pub undo_window: HumanDuration,
 
-    /// Maximum total size of in-flight request bodies; further requests return 503
+    /// Maximum total size of in-flight request bodies and their decoded values; further requests
+    /// return 503, and one that can never fit returns 413 [default: from memory_bytes]
     #[arg(
         long,
         env = "ALLUVIUM_MAX_IN_FLIGHT_BYTES",
         value_name = "BYTES",
-        default_value = "256MiB",
+        default_value = "",
+        hide_default_value = true,
         help_heading = "Writes"
     )]
-    pub max_in_flight_bytes: ByteCount,
+    pub max_in_flight_bytes: OptionalValue<ByteCount>,
 
-    /// Maximum total size of queued writes per shard; further writes return 503
+    /// Maximum total size of queued writes per shard; further writes return 503 [default: from
+    /// memory_bytes]
     #[arg(
         long,
         env = "ALLUVIUM_MAX_QUEUED_BYTES",
         value_name = "BYTES",
-        default_value = "64MiB",
+        default_value = "",
+        hide_default_value = true,
         help_heading = "Writes"
     )]
-    pub max_queued_bytes: ByteCount,
+    pub max_queued_bytes: OptionalValue<ByteCount>,
 
     /// Memtable size at which a shard is flushed to Parquet files
     #[arg(
@@ -398,22 +426,28 @@ pub struct Settings {
     pub flush_bytes: ByteCount,
 
     /// Memory limit for the memtables of all shards; shards are flushed early to stay within it
-    /// [default: 25% of memory]
+    /// [default: from memory_bytes]
     #[arg(
-        long, env = "ALLUVIUM_MEMTABLE_BYTES", value_name = "BYTES", default_value_t = default_memtable_bytes(), hide_default_value = true,
+        long,
+        env = "ALLUVIUM_MEMTABLE_BYTES",
+        value_name = "BYTES",
+        default_value = "",
+        hide_default_value = true,
         help_heading = "Storage"
     )]
-    pub memtable_bytes: ByteCount,
+    pub memtable_bytes: OptionalValue<ByteCount>,
 
-    /// Memory limit per shard for the last-value cache, which holds the latest row of each series
+    /// Memory limit for the last-value caches of all shards, which hold the latest row of each
+    /// series [default: from memory_bytes]
     #[arg(
         long,
         env = "ALLUVIUM_LAST_CACHE_BYTES",
         value_name = "BYTES",
-        default_value = "64MiB",
+        default_value = "",
+        hide_default_value = true,
         help_heading = "Storage"
     )]
-    pub last_cache_bytes: ByteCount,
+    pub last_cache_bytes: OptionalValue<ByteCount>,
 
     /// Size of a shard's local files above which it is split; 0 switches this off. Use the same
     /// split settings on all storage nodes
@@ -482,24 +516,29 @@ pub struct Settings {
     )]
     pub object_cache_bytes: ByteCount,
 
-    /// Memory limit for all queries combined; beyond it, queries spill to disk or fail with 507.
-    /// Allocations that cannot spill may use the same amount again (at least 512MiB)
+    /// Memory limit for all queries combined; beyond it, queries spill to disk, wait for each other
+    /// or fail with 507 [default: from memory_bytes]
     #[arg(
         long,
         env = "ALLUVIUM_QUERY_MEMORY_BYTES",
         value_name = "BYTES",
-        default_value = "1GiB",
+        default_value = "",
+        hide_default_value = true,
         help_heading = "Queries"
     )]
-    pub query_memory_bytes: ByteCount,
+    pub query_memory_bytes: OptionalValue<ByteCount>,
 
     /// Memory for decoded pages of Parquet files, which makes repeated queries faster; 0 switches
-    /// the cache off [default: 10% of memory]
+    /// the cache off [default: from memory_bytes]
     #[arg(
-        long, env = "ALLUVIUM_PAGE_CACHE_BYTES", value_name = "BYTES", default_value_t = default_page_cache_bytes(), hide_default_value = true,
+        long,
+        env = "ALLUVIUM_PAGE_CACHE_BYTES",
+        value_name = "BYTES",
+        default_value = "",
+        hide_default_value = true,
         help_heading = "Queries"
     )]
-    pub page_cache_bytes: ByteCount,
+    pub page_cache_bytes: OptionalValue<ByteCount>,
 
     /// Default query timeout, used if the request does not set one; queries that exceed it return
     /// 408
@@ -579,7 +618,7 @@ pub struct Settings {
     )]
     pub drain_timeout: HumanDuration,
 
-    /// Maximum number of client connections, capped at about half the open file limit; beyond it, only
+    /// Maximum number of authenticated HTTP connections, capped at about half the open file limit; beyond it, only
     /// /health and other probes are served
     #[arg(
         long, env = "ALLUVIUM_MAX_CONNECTIONS", value_name = "N", default_value_t = 10_000, help_heading = "Connections",
@@ -608,6 +647,17 @@ pub struct Settings {
         value_parser = values::parse_count
     )]
     pub mqtt_max_connections: u32,
+
+    /// Maximum size of an MQTT packet, up to --max-body-bytes; a larger one closes its connection
+    #[arg(
+        long,
+        env = "ALLUVIUM_MQTT_MAX_PACKET_BYTES",
+        value_name = "BYTES",
+        default_value = "1MiB",
+        help_heading = "Connections",
+        value_parser = parse_body_bytes
+    )]
+    pub mqtt_max_packet_bytes: ByteCount,
 }
 
 impl Settings {
@@ -640,6 +690,10 @@ impl Settings {
                     "{present} is set but {missing} is not; set both or neither"
                 ));
             }
+        }
+
+        if !(100..=60_000).contains(&self.election_timeout.0.as_millis()) {
+            return Err("election_timeout must be between 100ms and 1m".to_owned());
         }
 
         if self.split_interval.0.as_secs() == 0 {
@@ -682,15 +736,6 @@ impl Settings {
     pub fn is_clustered(&self) -> bool {
         !self.join.0.is_empty() || self.bootstrap_expect.0.is_some() || self.roles != Roles::ALL
     }
-}
-
-/// Returns a quarter of the available memory, rounded up to a multiple of 1 MiB for readability.
-fn default_memtable_bytes() -> ByteCount {
-    ByteCount((host::memory_bytes() / 4).next_multiple_of(1 << 20))
-}
-
-fn default_page_cache_bytes() -> ByteCount {
-    ByteCount((host::memory_bytes() / 10).next_multiple_of(1 << 20))
 }
 
 fn parse_node_name(text: &str) -> Result<String, String> {

@@ -36,7 +36,7 @@ pub use self::error::Error;
 use self::ports::OptionalPort;
 use self::services::ClientEndpoint;
 use crate::auth::tokens::{self, LocalToken};
-use crate::config::{LoadedConfig, Settings};
+use crate::config::{LoadedConfig, MemoryBudgets, Settings};
 use crate::http::{RequestIdGenerator, startup_responder};
 use crate::os::fd_limit::{self, ConnectionBudget};
 use crate::peer::PeerListener;
@@ -182,6 +182,7 @@ impl Node {
             .as_ref()
             .map_or_else(standalone_address, |peer_options| peer_options.http.clone());
 
+        apply_process_memory_limits(settings);
         let clock: Clock = Arc::new(now);
         let disk: Arc<dyn FileSystem> = Arc::new(LocalFileSystem);
         let cluster = tokio::select! {
@@ -371,7 +372,22 @@ async fn retry_while_in_use<T, E>(
     }
 }
 
+/// Applies the memory budgets that are global to the process.
+fn apply_process_memory_limits(settings: &Settings) {
+    let budgets = MemoryBudgets::new(settings);
+    storage::sst::set_footer_cache_bytes(budgets.footers as usize);
+    query::accounting::set_headroom_bytes(budgets.query_headroom as usize);
+    if budgets.total() > settings.memory_bytes.0 {
+        tracing::warn!(
+            budgets = budgets.total(),
+            memory_bytes = settings.memory_bytes.0,
+            "individual memory settings exceed memory_bytes; see 'alluvium config show'"
+        );
+    }
+}
+
 fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock) -> ClusterOptions {
+    let budgets = MemoryBudgets::new(settings);
     ClusterOptions {
         node: settings.node_id.clone(),
         data_dir: settings.data_dir.clone(),
@@ -380,9 +396,14 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         clock,
         seed: seed(),
         flush_bytes: settings.flush_bytes.0 as usize,
-        memtable_bytes: settings.memtable_bytes.0,
-        last_cache_bytes: settings.last_cache_bytes.0 as usize,
-        max_queued_bytes: settings.max_queued_bytes.0 as usize,
+        memtable_bytes: budgets.memtables,
+        last_cache_bytes: budgets.last_caches as usize,
+        max_queued_bytes: budgets.shard_write_queue as usize,
+        memory: cluster::MemoryOptions {
+            write_queue_bytes: budgets.write_queues as usize,
+            log_cache_bytes: budgets.log_caches as usize,
+            maintenance_bytes: budgets.maintenance as usize,
+        },
         undo_window: settings.undo_window.0,
         max_columns_per_table: usize::from(settings.max_columns_per_table),
         max_cluster_version: settings.max_cluster_version,

@@ -269,6 +269,7 @@ pub(super) fn peer_options(
         join: settings.join.0.clone(),
         bootstrap_expect: settings.bootstrap_expect.0.map(NonZeroU32::get),
         replicas: settings.replicas.0.map(NonZeroU32::get),
+        election_timeout: settings.election_timeout.0,
         dead_node_timeout: settings.dead_node_timeout.0,
         retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
         network: Arc::new(cluster::rpc::TcpNetwork),

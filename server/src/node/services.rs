@@ -17,13 +17,14 @@ use super::batch_writer::IngestWriter;
 use super::{Error, seed};
 use crate::auth::tokens::LocalToken;
 use crate::auth::verifier::TokenVerifier;
-use crate::config::LoadedConfig;
+use crate::config::{LoadedConfig, MemoryBudgets};
 use crate::http::{
     Authenticator, HostAllowlist, HttpMetrics, HttpServices, RequestIdGenerator, router, serve,
 };
 use crate::mqtt::{self, MqttMetrics, MqttOptions};
 use crate::net::limits::ConnectionLimits;
 use crate::net::tls::ReloadableTls;
+use crate::os::host;
 use crate::peer::PeerListener;
 use crate::postgres::{self, PostgresMetrics, PostgresOptions};
 use crate::telemetry::{self, ingest_history::IngestHistory, shard_metrics::ShardMetrics};
@@ -57,21 +58,27 @@ pub(super) fn start_services(
     shutdown: watch::Receiver<Option<tokio::time::Instant>>,
 ) -> Result<(Arc<Ingest>, JoinHandle<()>), Error> {
     let settings = &config.settings;
+    let budgets = MemoryBudgets::new(settings);
     let ingest = Ingest::new(
         cluster.clone(),
         IngestOptions {
             auto_create_databases: settings.auto_create_databases,
             max_body_bytes: settings.max_body_bytes.0,
             max_line_bytes: settings.max_line_bytes.0 as usize,
-            max_in_flight_bytes: settings.max_in_flight_bytes.0,
+            max_in_flight_bytes: budgets.in_flight,
+            series_cache_bytes: budgets.series_caches as usize,
             clock: clock.clone(),
             producer_id: u128::from(seed()) << 64 | u128::from(seed()),
         },
     );
 
     let options = QueryOptions {
-        memory_bytes: settings.query_memory_bytes.0 as usize,
-        page_cache_bytes: settings.page_cache_bytes.0 as usize,
+        memory_bytes: budgets.queries as usize,
+        page_cache_bytes: budgets.page_cache as usize,
+        plan_cache_bytes: budgets.plan_cache as usize,
+        batch_rows: budgets.query_batch_rows,
+        scan_bytes: budgets.queries as usize,
+        threads: budgets.max_query_threads.min(host::cores() as usize),
         spill_bytes: settings.query_spill_bytes.0,
         spill_files: crate::os::fd_limit::max_spill_files(),
         default_timeout: settings.query_timeout.0,
@@ -134,15 +141,18 @@ pub(super) fn start_services(
                 .filter_map(|template| template.0.clone())
                 .collect(),
             max_connections: endpoint.mqtt_max_connections,
+            max_packet_bytes: settings.mqtt_max_packet_bytes.0,
             http_port: endpoint.http.port(),
         };
         mqtt::serve(listener, options, shutdown.clone())
     });
 
+    let admission = AdmissionController::new(budgets.in_flight);
     let serve_postgres = endpoint.pg_listener.map(|listener| {
         let options = PostgresOptions {
             engine: engine.clone(),
             verifier: verifier_for(&listener),
+            admission: admission.clone(),
             tls: endpoint.tls.clone(),
             metrics: pg_metrics,
             max_connections: endpoint.pg_max_connections,
@@ -179,7 +189,6 @@ pub(super) fn start_services(
         endpoint.http.ip().is_loopback(),
     ));
 
-    let admission = AdmissionController::new(settings.max_in_flight_bytes.0);
     let services = HttpServices {
         ingest: ingest.clone(),
         router,

@@ -4,7 +4,9 @@
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::ops::RangeInclusive;
 use std::ptr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use mimalloc::MiMalloc;
 use query::accounting::{self, AccountId};
@@ -18,6 +20,23 @@ pub struct TrackingAllocator;
 #[inline]
 fn layout_with_tag(size: usize, align: usize) -> Option<Layout> {
     Layout::from_size_align(size.checked_add(size_of::<AccountId>())?, align).ok()
+}
+
+/// The sizes that mimalloc takes from pages of 4 MiB. Each thread has its own page for each size,
+/// which stays resident while any block in it is in use. Arrow buffers have these sizes.
+const LARGE_PAGE_SIZES: RangeInclusive<usize> = (80 << 10) + 1..=512 << 10;
+/// Whether blocks of those sizes are allocated singly instead, so that each is returned when freed.
+static AVOIDS_LARGE_PAGES: AtomicBool = AtomicBool::new(false);
+
+/// Returns the layout to request from mimalloc for a new block. Padding is never touched, so it
+/// takes only address space.
+#[inline]
+fn padded(layout: Layout) -> Layout {
+    if LARGE_PAGE_SIZES.contains(&layout.size()) && AVOIDS_LARGE_PAGES.load(Relaxed) {
+        Layout::from_size_align(LARGE_PAGE_SIZES.end() + 1, layout.align()).unwrap_or(layout)
+    } else {
+        layout
+    }
 }
 
 /// Charges a new block of `size` bytes to the current query and writes its tag.
@@ -38,7 +57,7 @@ unsafe fn write_tag(block: *mut u8, size: usize) -> *mut u8 {
     block
 }
 
-/// Returns the tag of a block and the layout with which mimalloc allocated it.
+/// Returns the tag of a block and its layout including the tag.
 ///
 /// # Safety
 /// `block` must have been allocated by this allocator with `layout`.
@@ -59,7 +78,8 @@ unsafe fn read_tag(block: *mut u8, layout: Layout) -> (AccountId, Layout) {
 
 // SAFETY: every block is allocated by mimalloc with the requested alignment and extended by a tag,
 // which lies beyond the bytes that the caller may access. The `accounting` functions neither
-// allocate nor unwind.
+// allocate nor unwind. mimalloc ignores the old size in `dealloc` and `realloc`, so they need not
+// know whether a block was padded.
 unsafe impl GlobalAlloc for TrackingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -67,7 +87,7 @@ unsafe impl GlobalAlloc for TrackingAllocator {
             return ptr::null_mut();
         };
         // SAFETY: `tagged_layout` has a non-zero size and includes space for the tag.
-        unsafe { write_tag(MiMalloc.alloc(tagged_layout), layout.size()) }
+        unsafe { write_tag(MiMalloc.alloc(padded(tagged_layout)), layout.size()) }
     }
 
     #[inline]
@@ -75,8 +95,18 @@ unsafe impl GlobalAlloc for TrackingAllocator {
         let Some(tagged_layout) = layout_with_tag(layout.size(), layout.align()) else {
             return ptr::null_mut();
         };
-        // SAFETY: as in `alloc`.
-        unsafe { write_tag(MiMalloc.alloc_zeroed(tagged_layout), layout.size()) }
+        // SAFETY: as in `alloc`. Only bytes of the new block are zeroed.
+        unsafe {
+            if padded(tagged_layout) == tagged_layout {
+                return write_tag(MiMalloc.alloc_zeroed(tagged_layout), layout.size());
+            }
+            // mimalloc would touch the padding too.
+            let block = self.alloc(layout);
+            if !block.is_null() {
+                block.write_bytes(0, layout.size());
+            }
+            block
+        }
     }
 
     #[inline]
@@ -97,7 +127,7 @@ unsafe impl GlobalAlloc for TrackingAllocator {
         // SAFETY: as in `dealloc`. If reallocation fails, the old block and its tag are unchanged.
         unsafe {
             let (tag, tagged_layout) = read_tag(block, layout);
-            let block = MiMalloc.realloc(block, tagged_layout, new_layout.size());
+            let block = MiMalloc.realloc(block, tagged_layout, padded(new_layout).size());
             if !block.is_null() {
                 accounting::record_dealloc(tag, layout.size());
             }
@@ -110,19 +140,25 @@ unsafe impl GlobalAlloc for TrackingAllocator {
 const PURGE_DELAY_OPTION: libc::c_int = 15;
 /// Time for which freed memory is kept for reuse, in milliseconds.
 const PURGE_DELAY_MS: libc::c_long = 10_000;
+/// A node with less memory than this cannot spare any for the allocator's reuse.
+const SMALL_NODE_BYTES: u64 = 1 << 30;
 
 unsafe extern "C" {
     fn mi_option_set_default(option: libc::c_int, value: libc::c_long);
 }
 
-/// Makes the allocator keep freed memory for ten seconds instead of one, unless the environment
-/// variable `MIMALLOC_PURGE_DELAY` is set. Call it before starting threads.
+/// Configures the allocator for a node with `memory_bytes`. Call it before starting threads.
 ///
-/// Under load, the next memtable and flush need the memory of the previous ones within seconds. If
-/// it has been returned, the kernel must zero and map each page again.
-pub fn extend_purge_delay() {
+/// A large node keeps freed memory for ten seconds. Under load, the next memtable and flush need
+/// the memory of the previous ones within seconds. If it has been returned, the kernel must zero and
+/// map each page again. A small node returns it immediately. The environment variable
+/// `MIMALLOC_PURGE_DELAY` overrides the delay.
+pub fn configure_allocator(memory_bytes: u64) {
+    let is_small = memory_bytes < SMALL_NODE_BYTES;
+    AVOIDS_LARGE_PAGES.store(is_small, Relaxed);
+    let delay_ms = if is_small { 0 } else { PURGE_DELAY_MS };
     // SAFETY: mimalloc is linked, and the call only stores an integer in its table of options.
-    unsafe { mi_option_set_default(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
+    unsafe { mi_option_set_default(PURGE_DELAY_OPTION, delay_ms) };
 }
 
 /// Disables transparent huge pages for this process and its children. Has no effect on kernels
@@ -193,7 +229,7 @@ mod tests {
         // SAFETY: the call only reads mimalloc's table of options.
         let delay_ms = || unsafe { mi_option_get(PURGE_DELAY_OPTION) };
         assert_eq!(delay_ms(), 1_000, "mimalloc's default");
-        extend_purge_delay();
+        configure_allocator(SMALL_NODE_BYTES);
         assert_eq!(delay_ms(), PURGE_DELAY_MS);
     }
 

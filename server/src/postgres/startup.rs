@@ -21,14 +21,15 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
 use super::connection::Connection;
 use super::error::{FEATURE_NOT_SUPPORTED, INVALID_AUTHORIZATION, PgError, Result};
 use super::wire::{self, Reader, Request, Socket, Writer, get_string};
-use super::{Services, Shutdown, wait_for_shutdown};
+use super::{Services, wait_for_shutdown};
 use crate::auth::verifier::Credential;
+use crate::net::accept::AcceptedConnection;
+use crate::net::slots::{ConnectionSlot, PortFullError};
 
 /// Time from the connection to the end of the login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,13 +71,15 @@ impl CancelRegistry {
 struct Registration<'a> {
     services: &'a Services,
     key: CancelKey,
-    _slot: SemaphorePermit<'a>,
 }
 
 impl<'a> Registration<'a> {
-    fn new(services: &'a Services, session: &Session) -> Result<Registration<'a>> {
-        let slot = services.session_slots.try_acquire().map_err(|_| {
-            let limit = services.options.max_connections;
+    fn new(
+        services: &'a Services,
+        slot: &ConnectionSlot,
+        session: &Session,
+    ) -> Result<Registration<'a>> {
+        slot.promote().map_err(|PortFullError { limit }| {
             PgError::new(
                 "53300",
                 format!(
@@ -95,11 +98,7 @@ impl<'a> Registration<'a> {
             .insert(key, session.cancel_handle());
         services.options.metrics.connections.inc();
 
-        Ok(Registration {
-            services,
-            key,
-            _slot: slot,
-        })
+        Ok(Registration { services, key })
     }
 }
 
@@ -118,13 +117,14 @@ struct StartupConnection {
     packet: Result<Bytes>,
 }
 
-/// Serves one connection. `startup_slot` is released after the login.
-pub(super) async fn serve_connection(
-    services: Arc<Services>,
-    stream: TcpStream,
-    startup_slot: OwnedSemaphorePermit,
-    mut shutdown: Shutdown,
-) {
+/// Serves one connection.
+pub(super) async fn serve_connection(services: Arc<Services>, accepted: AcceptedConnection) {
+    let AcceptedConnection {
+        stream,
+        slot,
+        mut shutdown,
+        ..
+    } = accepted;
     let deadline = Instant::now() + LOGIN_TIMEOUT;
     let negotiated = tokio::select! {
         negotiated = timeout_at(deadline, negotiate(&services, stream)) => negotiated,
@@ -139,8 +139,22 @@ pub(super) async fn serve_connection(
         return;
     };
 
-    let (mut reader, mut writer) = wire::split(socket, MAX_STARTUP_BYTES);
-    let login = async { log_in(&services, packet?, is_encrypted, &mut reader, &mut writer).await };
+    let (mut reader, mut writer) = wire::split(
+        socket,
+        MAX_STARTUP_BYTES,
+        services.options.admission.clone(),
+    );
+    let login = async {
+        log_in(
+            &services,
+            &slot,
+            packet?,
+            is_encrypted,
+            &mut reader,
+            &mut writer,
+        )
+        .await
+    };
     let timed_out = || {
         PgError::protocol(format!(
             "the login did not complete within {LOGIN_TIMEOUT:?}"
@@ -158,10 +172,9 @@ pub(super) async fn serve_connection(
         }
     };
 
-    drop(startup_slot);
     reader.max_message_bytes = services.options.engine.max_sql_bytes() + MESSAGE_SLACK_BYTES;
     Connection::new(services.clone(), session, credential, writer)
-        .serve(reader, shutdown)
+        .serve(reader, &slot, shutdown)
         .await;
 }
 
@@ -223,6 +236,7 @@ async fn read_packet(socket: &mut impl Socket) -> Result<Bytes> {
 /// Handles the startup packet. Returns `None` if the connection ends without a session.
 async fn log_in<'a>(
     services: &'a Services,
+    slot: &ConnectionSlot,
     mut packet: Bytes,
     is_encrypted: bool,
     reader: &mut Reader,
@@ -259,7 +273,7 @@ async fn log_in<'a>(
     };
 
     let session = open_session(services, &credential, &parameters).await?;
-    let registration = Registration::new(services, &session)?;
+    let registration = Registration::new(services, slot, &session)?;
     let (process_id, secret) = registration.key;
     writer.send(Authentication::Ok)?;
     writer.send(BackendKeyData::new(process_id, SecretKey::I32(secret)))?;

@@ -26,6 +26,7 @@ async fn every_route_has_an_access_rule() {
         max_body_bytes: 1 << 20,
         max_line_bytes: 1 << 20,
         max_in_flight_bytes: 64 << 20,
+        series_cache_bytes: usize::MAX,
         clock: clock.clone(),
         producer_id: 1,
     };

@@ -174,7 +174,7 @@ impl ShardFixture {
             dir: dir.path().to_owned(),
             shard: ShardId(0),
             replica: ReplicaId(1),
-            last_cache_bytes: 64 << 20,
+            memory: storage::ShardMemory::with_last_cache(64 << 20),
             compaction_budget: Default::default(),
             tier: None,
         };

@@ -3,7 +3,7 @@
 //!
 //! Inputs are read in write order and merged by the same function that scans use, so the last write
 //! wins field by field. Memory is bounded in bytes regardless of row size: two 4 MiB batches and
-//! one page per column, or one band, for each input, and 256 MiB for the row groups of all outputs.
+//! one page per column, or one band, for each input, and up to 256 MiB for the row groups of outputs.
 //! Expired and deleted rows are dropped. Outputs are verified and durable before they are returned,
 //! and a failed compaction leaves no files behind.
 

@@ -84,7 +84,7 @@ impl Shard {
                     id,
                     &view,
                     newest.map(Arc::new),
-                    self.options.last_cache_bytes,
+                    self.last_cache_share.bytes(),
                     stale_loads,
                 ),
                 Err(error) => {
@@ -114,7 +114,7 @@ impl Shard {
         let table = &request.table;
         let columns = &request.projection;
         let merged = merge(table, columns, columns, sources, MAINTENANCE_BATCH_ROWS);
-        TableLastCache::from_sorted_rows(table, merged, self.options.last_cache_bytes)
+        TableLastCache::from_sorted_rows(table, merged, self.last_cache_share.bytes())
     }
 
     /// Finds the latest row of each series in a table's files. Returns `None` if the result exceeds
@@ -140,7 +140,7 @@ impl Shard {
             TableLastCache::from_sorted_rows(
                 &full_request.table,
                 merged,
-                self.options.last_cache_bytes,
+                self.last_cache_share.bytes(),
             )
         };
         let Some(mut cached) = build_cache(Vec::new())? else {
@@ -268,7 +268,7 @@ impl Shard {
         catalog: &Catalog,
     ) -> Result<HashMap<TableId, Option<Arc<TableLastCache>>>> {
         let mut caches = HashMap::new();
-        let mut remaining_bytes = self.options.last_cache_bytes;
+        let mut remaining_bytes = self.last_cache_share.bytes();
         for (&id, rows) in sealed.tables.iter() {
             let Some((_, schema)) = catalog.table(id) else {
                 continue;
@@ -370,7 +370,7 @@ mod tests {
             dir: "shard".into(),
             shard: ShardId(1),
             replica: ReplicaId(1),
-            last_cache_bytes: 1 << 20,
+            memory: crate::ShardMemory::with_last_cache(1 << 20),
             compaction_budget: Default::default(),
             tier: None,
         };

@@ -58,6 +58,7 @@ use crate::fs::FileSystem;
 use crate::log_entry::{ApplyOutcome, Entry};
 use crate::manifest::{FileMeta, ManifestEdit};
 use crate::manifest_log::{ManifestLog, ManifestUpdate};
+use crate::memory::{BudgetShare, ShardMemory};
 use crate::scan::live_files::TableFiles;
 use crate::scan::{ReadView, ScanRequest};
 use crate::schema_fence::SchemaFences;
@@ -85,8 +86,8 @@ pub struct ShardOptions {
     pub shard: ShardId,
     /// The replica id, which is part of the name of every file it writes.
     pub replica: ReplicaId,
-    /// Maximum size of the last-value cache in bytes.
-    pub last_cache_bytes: usize,
+    /// The memory limits, shared by all shards of the node.
+    pub memory: ShardMemory,
     /// The compaction space budget, shared by all shards on the disk.
     pub compaction_budget: CompactionBudget,
     /// The node's tier. Without one, no file is moved to the object store or read from it.
@@ -134,6 +135,8 @@ pub enum CatchUpResult {
 /// on other threads.
 pub struct Shard {
     options: ShardOptions,
+    /// The size limit of the last-value cache.
+    last_cache_share: BudgetShare,
     parquet: Arc<ParquetFiles>,
     flush_lock: Mutex<()>,
     /// Holds the table that was compacted last, for round-robin selection.
@@ -181,7 +184,13 @@ impl Shard {
             tier.mark_in_use();
         }
 
-        let parquet = ParquetFiles::with_tier(fs.clone(), dir.clone(), options.replica, tier);
+        let parquet = ParquetFiles::with_tier(
+            fs.clone(),
+            dir.clone(),
+            options.replica,
+            tier,
+            options.memory.maintenance_bytes,
+        );
         parquet.remove_empty_dirs()?;
         let paths = parquet.list()?;
         let orphans = manifest
@@ -203,6 +212,7 @@ impl Shard {
         );
 
         Ok(Shard {
+            last_cache_share: options.memory.last_cache.allocate_share(),
             parquet,
             flush_lock: Mutex::default(),
             compaction_lock: Mutex::default(),
@@ -403,7 +413,7 @@ impl Shard {
         sealed.idempotency_bytes();
         let mut state = self.state.lock();
         state.stage_written(&files);
-        state.set_pending_flush(end, &view, last_cache, self.options.last_cache_bytes);
+        state.set_pending_flush(end, &view, last_cache, self.last_cache_share.bytes());
 
         Ok(Some(ManifestEdit::Flush {
             start,
@@ -478,6 +488,7 @@ impl Shard {
             rewrite: view.files_to_rewrite(mode),
             deleted: view.deleted_files(),
             view_tables: view.view_tables(),
+            max_input_files: self.options.memory.max_input_files(),
             ..CompactionConstraints::default()
         };
 

@@ -46,6 +46,11 @@ impl<T> FileCache<T> {
         }
     }
 
+    /// Changes the memory limit, with effect from the next insertion.
+    pub(super) fn set_max_bytes(&mut self, max_bytes: usize) {
+        self.max_bytes = max_bytes;
+    }
+
     /// Returns an open file and marks it as recently used.
     pub(super) fn get(&mut self, key: &FileCacheKey) -> Option<Arc<T>> {
         let Some(entry) = self.entries.get_mut(key) else {

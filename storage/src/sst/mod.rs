@@ -57,13 +57,18 @@ pub use writer::{FileSpec, FileWriter};
 /// The file cache may use `1 / FD_LIMIT_DIVISOR` of the process's file descriptors. Connections and
 /// WALs need the rest, and a WAL that cannot open a file cannot continue.
 const FD_LIMIT_DIVISOR: usize = 4;
-/// Maximum bytes of footers and indexes cached across all shards.
-const MAX_FOOTER_BYTES: usize = 256 << 20;
+/// Bytes of footers and indexes cached across all shards, until [`set_footer_cache_bytes`] is called.
+const DEFAULT_FOOTER_BYTES: usize = 256 << 20;
 /// The file cache, shared by all shards.
 static FILE_CACHE: LazyLock<Mutex<FileCache<ParquetFile>>> =
-    LazyLock::new(|| Mutex::new(FileCache::new(max_open_files(), MAX_FOOTER_BYTES)));
+    LazyLock::new(|| Mutex::new(FileCache::new(max_open_files(), DEFAULT_FOOTER_BYTES)));
 /// The next owner id for a [`ParquetFiles`].
 static NEXT_OWNER_ID: AtomicU64 = AtomicU64::new(0);
+
+/// Sets the memory for the footers and indexes of the open files of this process.
+pub fn set_footer_cache_bytes(bytes: usize) {
+    FILE_CACHE.lock().set_max_bytes(bytes);
+}
 
 /// The Parquet files of one shard replica.
 #[derive(Debug)]
@@ -80,20 +85,23 @@ pub struct ParquetFiles {
     closing: Arc<AtomicBool>,
     tier: Option<Arc<Tier>>,
     tiling: Mutex<TilingPolicy>,
+    /// See [`ShardMemory::maintenance_bytes`](crate::ShardMemory::maintenance_bytes).
+    maintenance_bytes: usize,
 }
 
 impl ParquetFiles {
     /// Creates a handle for the files under the shard directory `dir`. It cannot read tiered files.
     pub fn new(fs: Arc<dyn FileSystem>, dir: PathBuf, replica: ReplicaId) -> Arc<ParquetFiles> {
-        ParquetFiles::with_tier(fs, dir, replica, None)
+        ParquetFiles::with_tier(fs, dir, replica, None, usize::MAX)
     }
 
-    /// Like [`new`](ParquetFiles::new), with the node's tier.
+    /// Like [`new`](ParquetFiles::new), with the node's tier and its memory for maintenance.
     pub(crate) fn with_tier(
         fs: Arc<dyn FileSystem>,
         dir: PathBuf,
         replica: ReplicaId,
         tier: Option<Arc<Tier>>,
+        maintenance_bytes: usize,
     ) -> Arc<ParquetFiles> {
         // Start at a random file number, because other replicas may know the files of an earlier
         // process by name. If the RNG fails, names are still unique locally.
@@ -110,6 +118,7 @@ impl ParquetFiles {
             closing: Arc::default(),
             tier,
             tiling: Mutex::default(),
+            maintenance_bytes,
         })
     }
 
@@ -126,6 +135,11 @@ impl ParquetFiles {
     /// See [`Shard::closing`](crate::Shard::closing).
     pub(crate) fn closing(&self) -> &Arc<AtomicBool> {
         &self.closing
+    }
+
+    /// Returns the working memory in bytes that a flush or compaction may use.
+    pub(crate) fn maintenance_bytes(&self) -> usize {
+        self.maintenance_bytes
     }
 
     /// Sets the policy for the compacted files that are created from now on.

@@ -560,7 +560,7 @@ fn opening_a_shard_removes_empty_day_directories() {
         dir: dir.path().to_owned(),
         shard: ShardId(1),
         replica: ReplicaId(1),
-        last_cache_bytes: 1 << 20,
+        memory: storage::ShardMemory::with_last_cache(1 << 20),
         compaction_budget: Default::default(),
         tier: None,
     };

@@ -83,7 +83,7 @@ fn open_child(disk: &FaultInjectionFileSystem, replica: u128) -> Shard {
         dir: PathBuf::from(CHILD),
         shard: ShardId(9),
         replica: ReplicaId(replica),
-        last_cache_bytes: 1 << 20,
+        memory: storage::ShardMemory::with_last_cache(1 << 20),
         compaction_budget: Default::default(),
         tier: None,
     };

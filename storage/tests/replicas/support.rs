@@ -93,7 +93,7 @@ pub(crate) fn open_on(disk: &FaultInjectionFileSystem, replica: u128) -> Result<
         dir: PathBuf::from(DIR),
         shard: ShardId(3),
         replica: ReplicaId(replica),
-        last_cache_bytes: 1 << 20,
+        memory: storage::ShardMemory::with_last_cache(1 << 20),
         compaction_budget: Default::default(),
         tier: None,
     })

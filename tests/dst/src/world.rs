@@ -411,6 +411,7 @@ impl World {
             join,
             bootstrap_expect: (index < initial_nodes).then_some(initial_nodes as u32),
             replicas: Some(self.topology.replicas),
+            election_timeout: cluster::DEFAULT_ELECTION_TIMEOUT,
             dead_node_timeout: self.topology.dead_node_timeout,
             // With this and `flush_bytes`, flushes, compactions and snapshots happen within seconds.
             retained_log_bytes: 16 << 10,

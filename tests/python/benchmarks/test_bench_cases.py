@@ -19,6 +19,7 @@ NODE_CASES = {
     "tier": (f"{SMALL} --rounds 1", "one_device_share_of_day"),
     "asof": (f"{SMALL} --rounds 1", "ratio_to_duckdb"),
     "protocols": (f"{SMALL} --rounds 1", "flight_to_http_arrow"),
+    "memory": (SMALL, "peak_anonymous_mib"),
 }
 CLUSTER_CASES = {
     "failover": ("--kills 1 --hangs 1 --transfers 0 --rolling 1", "events"),
@@ -43,6 +44,14 @@ def measure(directory, command, *flags):
 def test_case_reports_its_figure(case, tmp_path):
     flags, figure = (NODE_CASES | CLUSTER_CASES)[case]
     assert measure(tmp_path, f"{case} {flags}")[case][figure]
+
+
+@pytest.mark.serial
+def test_leaders_and_writes_survive_32_busy_loops_per_core(tmp_path):
+    level = measure(tmp_path, "busy --loops 32 --seconds 30")["busy"]["loops_per_core"]["32"]
+
+    assert level["writes"] >= 3
+    assert level["elections"] <= 64
 
 
 def test_write_workloads_run_by_default_and_store_every_row(tmp_path):

@@ -246,9 +246,7 @@ def test_settings_are_accepted_and_fit_the_pods(objects, tmp_path):
                 )
         assert any(effective["data_dir"].startswith(mount) for mount in mounts)
         memory = main["resources"]["limits"]["memory"]
-        assert 2 * parse_size(effective["query_memory_bytes"]) <= parse_size(memory), (
-            f"queries of {workload['metadata']['name']} may use over half of {memory}"
-        )
+        assert 0.75 <= parse_size(effective["memory_bytes"]) / parse_size(memory) <= 0.8
         for volume in template(workload)["spec"]["volumes"]:
             if "emptyDir" in volume and volume["name"] == "data":
                 assert parse_size(effective["query_spill_bytes"]) < parse_size(

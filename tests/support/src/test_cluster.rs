@@ -119,6 +119,7 @@ impl TestCluster {
                 join: addresses.clone(),
                 bootstrap_expect: roles.storage.then_some(voters),
                 replicas: Some(replicas),
+                election_timeout: cluster::DEFAULT_ELECTION_TIMEOUT,
                 dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
                 retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
                 zone: None,

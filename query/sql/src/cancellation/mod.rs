@@ -4,7 +4,7 @@
 //! DataFusion's operators yield between batches, where a query can be dropped. Two cases do not
 //! yield: an operator that produces many batches from one (a join) feeding one that consumes them
 //! all (an aggregate), and a join whose filter rejects every row. [`make_cancellable`] makes joins
-//! take part in cooperative scheduling and wraps their filters in a [`CancellableFilter`], which
+//! take part in cooperative scheduling and wraps their filters in a `CancellableFilter`, which
 //! checks before every evaluation. A filter that occupies its thread for long hands the thread's
 //! other tasks to another thread, so that concurrent queries make progress.
 //!

@@ -12,29 +12,36 @@
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicIsize, AtomicU32, AtomicUsize};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU32, AtomicUsize};
 
 use datafusion::common::Result;
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::execution::memory_pool::{MemoryLimit, MemoryPool};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::{StreamExt, future, stream};
+use parking_lot::Mutex;
 
 use crate::error::Error;
 use crate::runtime::cancel::QueryCancellation;
 
 /// Maximum number of open accounts.
 const SLOTS: usize = 1 << 14;
-/// Minimum headroom above the pool's limit. For a larger pool, the headroom equals its limit.
-const MIN_HEADROOM_BYTES: usize = 512 << 20;
 /// Bytes that a thread accumulates locally before it updates the shared counter.
 const FLUSH_THRESHOLD_BYTES: usize = 256 << 10;
 /// Growth of an account after which the total of all accounts is checked again.
 const CHECK_INTERVAL_BYTES: usize = 4 << 20;
 /// The largest account fails early, by the total limit divided by this number.
 const LARGEST_MARGIN_DIVISOR: usize = 16;
+
+/// Bytes by which all accounts together may exceed the pool's limit.
+static HEADROOM_BYTES: AtomicUsize = AtomicUsize::new(512 << 20);
+
+/// Sets the bytes by which the queries of this process may exceed the limit of their pool.
+pub fn set_headroom_bytes(bytes: usize) {
+    HEADROOM_BYTES.store(bytes, Relaxed);
+}
 
 /// Identifies the account that an allocation is charged to. An id is only reused after 2³² others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,9 +131,11 @@ struct AccountState {
     limit: usize,
     /// Lowest usage of this account since it last checked the total.
     low_watermark: AtomicUsize,
-    /// The error, once the limit is exceeded. It is sticky, because the planner ignores failures in
-    /// constant folding.
-    failure: OnceLock<String>,
+    /// Whether the limit was exceeded. It stays set until the query restarts, because the planner
+    /// ignores failures in constant folding.
+    has_failed: AtomicBool,
+    /// The error message while `has_failed` is set.
+    failure: Mutex<String>,
     /// Cancellation state of the account's query.
     cancellation: Arc<QueryCancellation>,
 }
@@ -154,7 +163,8 @@ impl AccountState {
             id,
             limit,
             low_watermark: AtomicUsize::new(0),
-            failure: OnceLock::new(),
+            has_failed: AtomicBool::new(false),
+            failure: Mutex::default(),
             cancellation,
         }))
     }
@@ -164,8 +174,8 @@ impl AccountState {
     /// Any growing account fails, because the ones that grew earlier may be blocked on slow
     /// clients. The largest fails slightly earlier, since it is usually the cause.
     fn check(&self) -> std::result::Result<(), String> {
-        if let Some(reason) = self.failure.get() {
-            return Err(reason.clone());
+        if self.has_failed.load(Acquire) {
+            return Err(self.failure.lock().clone());
         }
 
         let own = self.id.slot().used_bytes();
@@ -197,12 +207,12 @@ impl AccountState {
             "this query uses {own} MiB and all queries on the node use {total} MiB, the limit is \
              {limit} MiB"
         );
-        Err(self
-            .failure
-            .get_or_init(|| {
-                format!("{usage}: select fewer rows or groups, or raise query_memory_bytes")
-            })
-            .clone())
+        let reason = format!(
+            "{usage}: select fewer rows or groups, or raise memory_bytes or query_memory_bytes"
+        );
+        self.failure.lock().clone_from(&reason);
+        self.has_failed.store(true, Release);
+        Err(reason)
     }
 }
 
@@ -253,7 +263,7 @@ impl MemoryAccount {
         match (MemoryAccount::current(), pool.memory_limit()) {
             (MemoryAccount(None), MemoryLimit::Finite(pool_limit)) => {
                 Ok(MemoryAccount(Some(AccountState::open(
-                    pool_limit.saturating_add(pool_limit.max(MIN_HEADROOM_BYTES)),
+                    pool_limit.saturating_add(HEADROOM_BYTES.load(Relaxed)),
                     cancellation.clone(),
                 )?)))
             }
@@ -264,6 +274,20 @@ impl MemoryAccount {
     /// Returns the cancellation state of the account's query.
     pub fn cancellation(&self) -> Option<&QueryCancellation> {
         self.0.as_ref().map(|account| &*account.cancellation)
+    }
+
+    /// Returns the number of bytes by which all accounts together may still grow.
+    pub(crate) fn available_bytes(&self) -> usize {
+        self.0.as_ref().map_or(usize::MAX, |account| {
+            account.limit.saturating_sub(total_used_bytes())
+        })
+    }
+
+    /// Lets the account grow again after it has exceeded the limit, for a restart of its query.
+    pub fn clear_failure(&self) {
+        if let Some(account) = &self.0 {
+            account.has_failed.store(false, Relaxed);
+        }
     }
 
     /// Runs `work` and charges its allocations to this account.
@@ -312,8 +336,6 @@ impl Drop for RestoreAccount {
 
 #[cfg(test)]
 mod tests {
-    use parking_lot::Mutex;
-
     use super::*;
 
     const MIB: usize = 1 << 20;

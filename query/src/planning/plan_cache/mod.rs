@@ -49,18 +49,27 @@ use crate::runtime::context::QueryContext;
 /// Maximum number of cached plans. A full cache is cleared, which costs one planning pass per
 /// fingerprint.
 const MAX_PLANS: usize = 1_024;
-/// Maximum number of columns over all operators of all cached plans. Each takes a few hundred
-/// bytes.
-const MAX_TOTAL_COLUMNS: usize = 128 << 10;
+/// Approximate memory per column of an operator in a cached plan.
+const COLUMN_BYTES: usize = 320;
 
 /// Cached plans by fingerprint.
-#[derive(Default)]
 pub(crate) struct PlanCache {
     plans: Mutex<HashMap<Fingerprint, CachedPlan>>,
     options: ConfigOptions,
+    /// Maximum number of columns over all operators of all cached plans.
+    max_columns: usize,
 }
 
 impl PlanCache {
+    /// Creates a cache of about `bytes`.
+    pub(crate) fn new(bytes: usize) -> PlanCache {
+        PlanCache {
+            plans: Mutex::default(),
+            options: ConfigOptions::default(),
+            max_columns: bytes / COLUMN_BYTES,
+        }
+    }
+
     /// Returns a plan for one execution with `values` bound, if a valid one is cached.
     pub(crate) fn get(
         &self,
@@ -127,7 +136,7 @@ impl PlanCache {
         let columns = count_columns(&plan);
         let mut plans = self.plans.lock();
         if plans.len() >= MAX_PLANS
-            || plans.values().map(|cached| cached.columns).sum::<usize>() >= MAX_TOTAL_COLUMNS
+            || plans.values().map(|cached| cached.columns).sum::<usize>() >= self.max_columns
         {
             plans.clear();
         }

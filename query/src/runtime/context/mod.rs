@@ -28,7 +28,7 @@ use tokio::sync::{OnceCell, SetOnce};
 use crate::error::Error;
 use crate::error::wire::WireError;
 use crate::options::{
-    BATCH_ROWS, Consistency, DEFAULT_MAX_LAG, Dialect, Optimizations, PartialResults, RunOptions,
+    Consistency, DEFAULT_MAX_LAG, Dialect, Optimizations, PartialResults, RunOptions,
 };
 use crate::runtime::context::placement::Placement;
 use crate::runtime::registry::QueryStats;
@@ -224,7 +224,7 @@ impl QueryContext {
     /// Attaches this context to a session configuration.
     pub(crate) fn attach_to(self: &Arc<QueryContext>, config: &mut SessionConfig) {
         config.set_extension(self.clone());
-        if self.batch_rows != BATCH_ROWS {
+        if self.batch_rows != config.batch_size() {
             *config = config.clone().with_batch_size(self.batch_rows);
         }
     }

@@ -7,9 +7,11 @@
 //! spill, and grants small reservations while any memory is left.
 //!
 //! Memory is never revoked: an operator spills when its next request fails. A scan can neither
-//! spill nor run with less memory, so it [waits](resize_when_free) for others to finish.
+//! spill nor run with less memory, so it [waits](resize_when_free) for others to finish. Any other
+//! operator fails its query, which then [waits](MemoryRetry) and starts again.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use datafusion::common::{Result, human_readable_size, resources_datafusion_err};
@@ -17,8 +19,9 @@ use datafusion::execution::memory_pool::{
     MemoryConsumer, MemoryLimit, MemoryPool, MemoryReservation,
 };
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+use sql::runtime::accounting::total_used_bytes;
+use tokio::sync::{Notify, OwnedMutexGuard};
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// The pool size divided by this number is withheld from operators that can spill.
 const HEADROOM_DIVISOR: usize = 4;
@@ -32,6 +35,12 @@ const MAX_WAIT: Duration = Duration::from_secs(20);
 /// scan.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Number of restarts with enough free memory after which a query is considered too large for the
+/// node. The first needs half of the pool to be free, and each further one halves the usage.
+const MAX_IDLE_RESTARTS: u32 = 3;
+/// Interval at which a query that waits to restart checks the usage.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// DataFusion's consumer name for the merge of a sort's spill files. The merge opens as many files
 /// as it gets memory for, so it may not use the headroom once it holds that much.
 const SORT_MERGE_CONSUMER: &str = "ExternalSorterMerge";
@@ -42,6 +51,8 @@ pub(crate) struct QueryMemoryPool {
     capacity: usize,
     usage: Mutex<PoolUsage>,
     released: Notify,
+    /// Held by the one query that may restart after running out of memory.
+    restart_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +81,14 @@ impl QueryMemoryPool {
             capacity,
             usage: Mutex::default(),
             released: Notify::new(),
+            restart_turn: Arc::default(),
+        }
+    }
+
+    /// Waits until all queries together reserve and use at most `bytes`.
+    async fn wait_for_usage(&self, bytes: usize) {
+        while self.reserved() > bytes || total_used_bytes() > bytes {
+            tokio::time::sleep(IDLE_POLL_INTERVAL).await;
         }
     }
 
@@ -142,6 +161,41 @@ pub(crate) async fn resize_when_free(
     }
 }
 
+/// The restarts of one query that ran out of memory while others were running.
+///
+/// Such queries restart one at a time, in the order of their failures, so that they do not take the
+/// memory from each other again. The turn ends when this value is dropped.
+#[derive(Default)]
+pub(crate) struct MemoryRetry {
+    turn: Option<OwnedMutexGuard<()>>,
+    idle_restarts: u32,
+}
+
+impl MemoryRetry {
+    /// Waits for the query's turn, and then for free memory, but at most [`MAX_WAIT`] for the
+    /// latter. Returns `false` if the query should fail instead, at the latest at `deadline`.
+    pub(crate) async fn wait(&mut self, pool: &dyn MemoryPool, deadline: Instant) -> bool {
+        let Some(pool) = pool.downcast_ref::<QueryMemoryPool>() else {
+            return false;
+        };
+        if self.idle_restarts == MAX_IDLE_RESTARTS || Instant::now() >= deadline {
+            return false;
+        }
+
+        let wait = async {
+            if self.turn.is_none() {
+                self.turn = Some(pool.restart_turn.clone().lock_owned().await);
+            }
+            let max_usage = pool.capacity >> (1 + self.idle_restarts);
+            let is_idle = timeout(MAX_WAIT, pool.wait_for_usage(max_usage))
+                .await
+                .is_ok();
+            self.idle_restarts += u32::from(is_idle);
+        };
+        timeout_at(deadline, wait).await.is_ok()
+    }
+}
+
 impl MemoryPool for QueryMemoryPool {
     fn name(&self) -> &str {
         "query_memory_bytes"
@@ -203,8 +257,6 @@ impl fmt::Display for QueryMemoryPool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use futures::FutureExt;
 
     use super::*;
@@ -257,6 +309,27 @@ mod tests {
                 .is_err()
         );
         assert_eq!(pool.reserved(), 1_000);
+    }
+
+    #[tokio::test]
+    async fn queries_restart_one_at_a_time_once_the_pool_is_idle() {
+        let pool: Arc<dyn MemoryPool> = Arc::new(QueryMemoryPool::new(1_000));
+        let [other] = reservations(&pool, false);
+        let deadline = Instant::now() + 10 * MAX_WAIT;
+        let mut first = MemoryRetry::default();
+        let mut second = MemoryRetry::default();
+
+        other.grow(900);
+        assert_eq!(first.wait(&*pool, deadline).now_or_never(), None);
+        other.free();
+        assert_eq!(second.wait(&*pool, deadline).now_or_never(), None);
+        for _ in 0..MAX_IDLE_RESTARTS {
+            assert!(first.wait(&*pool, deadline).await);
+        }
+        assert!(!first.wait(&*pool, deadline).await);
+
+        drop(first);
+        assert!(second.wait(&*pool, deadline).await);
     }
 
     #[test]

@@ -98,6 +98,7 @@ impl TestServer {
                 max_body_bytes: 1 << 20,
                 max_line_bytes: 1 << 20,
                 max_in_flight_bytes: 64 << 20,
+                series_cache_bytes: usize::MAX,
                 clock,
                 producer_id: 1,
             },

@@ -136,6 +136,8 @@ pub struct CompactionConstraints {
     pub corrupt_files: BTreeSet<String>,
     /// Maximum total size in bytes of the inputs of one compaction.
     pub max_input_bytes: u64,
+    /// Maximum number of inputs of one compaction, other than one of small days.
+    pub max_input_files: usize,
     /// Paths of files that must be rewritten, alone if they are not merged with others.
     pub rewrite: BTreeSet<String>,
     /// Paths of files whose rows are all deleted. They are dropped without being read.
@@ -153,6 +155,7 @@ impl Default for CompactionConstraints {
         CompactionConstraints {
             corrupt_files: BTreeSet::new(),
             max_input_bytes: u64::MAX,
+            max_input_files: usize::MAX,
             rewrite: BTreeSet::new(),
             deleted: BTreeSet::new(),
             first_local_days: BTreeMap::new(),
@@ -188,7 +191,10 @@ pub fn pick_compaction<'a>(
             && !constraints.corrupt_files.contains(&file.path)
             && file.bytes <= constraints.max_input_bytes
     };
-    let max_bytes = MAX_BYTES.min(constraints.max_input_bytes);
+    let limits = InputLimits {
+        bytes: MAX_BYTES.min(constraints.max_input_bytes),
+        files: MAX_INPUTS.min(constraints.max_input_files),
+    };
 
     tables.into_iter().find_map(|(table, mut files)| {
         files.sort_by_key(|f| (f.from, f.to));
@@ -203,26 +209,39 @@ pub fn pick_compaction<'a>(
             if constraints.view_tables.contains(&table) {
                 None
             } else {
-                small_days::pick_small_days(&files, mode, first_local_day, max_bytes, is_eligible)
+                small_days::pick_small_days(
+                    &files,
+                    mode,
+                    first_local_day,
+                    limits.bytes,
+                    is_eligible,
+                )
             }
         });
-        let candidate = candidate.or_else(|| pick_late(&files, mode, max_bytes, is_eligible));
-        let candidate = candidate.or_else(|| pick_day_files(&files, mode, max_bytes, is_eligible));
+        let candidate = candidate.or_else(|| pick_late(&files, mode, limits, is_eligible));
+        let candidate = candidate.or_else(|| pick_day_files(&files, mode, limits, is_eligible));
         let candidate = candidate.or_else(|| pick_partly_expired(&files, cutoffs, is_eligible));
         let candidate =
             candidate.or_else(|| pick_rewrite(&files, range, &constraints.rewrite, is_eligible));
         let candidate = candidate
-            .or_else(|| tier::pick_for_tier(&files, first_local_day?, max_bytes, is_eligible));
+            .or_else(|| tier::pick_for_tier(&files, first_local_day?, limits, is_eligible));
 
         let is_eligible_when_idle = |file: &FileMeta| !file.is_tiered() && is_eligible(file);
         candidate
-            .or_else(|| pick_idle(&files, mode, max_bytes, is_eligible_when_idle))
+            .or_else(|| pick_idle(&files, mode, limits, is_eligible_when_idle))
             .map(|(inputs, action)| CompactionPlan {
                 table,
                 inputs,
                 action,
             })
     })
+}
+
+/// The limits on the inputs of one compaction.
+#[derive(Clone, Copy)]
+struct InputLimits {
+    bytes: u64,
+    files: usize,
 }
 
 type Candidate = (Vec<FileMeta>, CompactionAction);
@@ -316,16 +335,16 @@ fn pick_rewrite(
 fn pick_late(
     files: &[&FileMeta],
     mode: CompactionMode,
-    max_bytes: u64,
+    limits: InputLimits,
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
     let late = small_days::unsettled_late_files(files, mode);
     late.split(|f| !is_eligible(f)).find_map(|run| {
         let run = match mode {
             CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
-                &run[find_similar_size_run(run, FAN_IN, max_bytes)?]
+                &run[find_similar_size_run(run, FAN_IN, limits)?]
             }
-            CompactionMode::Full { .. } => &run[..run.len().min(MAX_INPUTS)],
+            CompactionMode::Full { .. } => &run[..run.len().min(limits.files)],
         };
 
         let separate_days: BTreeSet<i32> = match run {
@@ -384,7 +403,7 @@ fn group_by_day<'a>(files: &[&'a FileMeta]) -> BTreeMap<i32, Vec<&'a FileMeta>> 
 fn pick_day_files(
     files: &[&FileMeta],
     mode: CompactionMode,
-    max_bytes: u64,
+    limits: InputLimits,
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
     group_by_day(files)
@@ -395,10 +414,10 @@ fn pick_day_files(
             runs.filter(|run| !run.is_empty()).find_map(|run| {
                 let candidate = match mode {
                     CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
-                        find_similar_size_run(run, FAN_IN, max_bytes)?
+                        find_similar_size_run(run, FAN_IN, limits)?
                     }
                     CompactionMode::Full { .. } if run.len() > 1 || run[0].level == 0 => {
-                        0..run.len().min(MAX_INPUTS)
+                        0..run.len().min(limits.files)
                     }
                     CompactionMode::Full { .. } => return None,
                 };
@@ -412,7 +431,7 @@ fn pick_day_files(
 fn pick_idle(
     files: &[&FileMeta],
     mode: CompactionMode,
-    max_bytes: u64,
+    limits: InputLimits,
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
     let CompactionMode::IncludeIdleDays { since } = mode else {
@@ -425,12 +444,12 @@ fn pick_idle(
     let day_candidate = idle_days.find_map(|(day, day_files)| {
         let runs = day_files.split(|f| f.day.is_none() || !is_eligible(f));
         let mut longest_first = runs.flat_map(|run| {
-            (1..=run.len().min(MAX_INPUTS))
+            (1..=run.len().min(limits.files))
                 .rev()
                 .flat_map(|files| run.windows(files))
         });
         longest_first
-            .find(|files| is_worth_idle_compaction(files, max_bytes))
+            .find(|files| is_worth_idle_compaction(files, limits.bytes))
             .map(|files| (clone_files(files), CompactionAction::Merge(day)))
     });
 
@@ -480,7 +499,7 @@ fn size_class(rows: u64) -> u32 {
 fn find_similar_size_run(
     files: &[&FileMeta],
     min_files: usize,
-    max_bytes: u64,
+    limits: InputLimits,
 ) -> Option<Range<usize>> {
     let largest = files.iter().map(|f| size_class(weight(f))).max()?;
     (0..=largest).find_map(|limit| {
@@ -491,9 +510,9 @@ fn find_similar_size_run(
             let mut end = start;
             while let Some(file) = files
                 .get(end)
-                .filter(|f| end - start < MAX_INPUTS && size_class(weight(f)) <= limit)
+                .filter(|f| end - start < limits.files && size_class(weight(f)) <= limit)
             {
-                if total_weight + weight(file) > MAX_ROWS || bytes + file.bytes > max_bytes {
+                if total_weight + weight(file) > MAX_ROWS || bytes + file.bytes > limits.bytes {
                     break;
                 }
                 total_weight += weight(file);
@@ -513,7 +532,7 @@ fn find_similar_size_run(
 
             // A run of the maximum length always qualifies, since it cannot grow to include more
             // files of the class.
-            let has_enough = same_class >= min_files || end - start == MAX_INPUTS;
+            let has_enough = same_class >= min_files || end - start == limits.files;
             if has_enough && heaviest * 2 <= total_weight {
                 return Some(start..end);
             }

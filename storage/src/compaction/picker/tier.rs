@@ -7,7 +7,8 @@
 use model::LogIndex;
 
 use super::{
-    Candidate, CompactionAction, CompactionMode, MAX_DAYS_TO_SPLIT, clone_files, pick_idle,
+    Candidate, CompactionAction, CompactionMode, InputLimits, MAX_DAYS_TO_SPLIT, clone_files,
+    pick_idle,
 };
 use crate::manifest::FileMeta;
 
@@ -16,7 +17,7 @@ use crate::manifest::FileMeta;
 pub(super) fn pick_for_tier(
     files: &[&FileMeta],
     first_local_day: i32,
-    max_bytes: u64,
+    limits: InputLimits,
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
     let is_due = |file: &FileMeta| {
@@ -41,7 +42,7 @@ pub(super) fn pick_for_tier(
     let since = LogIndex(u64::MAX);
     late.or_else(|| {
         let mode = CompactionMode::IncludeIdleDays { since };
-        pick_idle(files, mode, max_bytes, |file| {
+        pick_idle(files, mode, limits, |file| {
             file.day.is_some() && is_due(file)
         })
     })
@@ -70,7 +71,11 @@ mod tests {
     }
 
     fn pick(files: &[&FileMeta]) -> Option<Candidate> {
-        pick_for_tier(files, FIRST_LOCAL_DAY, u64::MAX, |_| true)
+        let limits = InputLimits {
+            bytes: u64::MAX,
+            files: super::super::MAX_INPUTS,
+        };
+        pick_for_tier(files, FIRST_LOCAL_DAY, limits, |_| true)
     }
 
     #[test]

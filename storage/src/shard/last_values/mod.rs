@@ -136,7 +136,7 @@ impl Shard {
             later_files: later.len(),
             later_rows: later.iter().map(|file| file.rows).sum(),
             is_cached: refresh.cache.is_some(),
-            last_cache_bytes: self.options.last_cache_bytes,
+            last_cache_bytes: self.options.memory.last_cache.total_bytes(),
         };
         if backlog.is_overdue() {
             return true;

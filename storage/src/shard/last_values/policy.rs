@@ -24,7 +24,7 @@ pub(super) struct Backlog {
     pub(super) later_rows: u64,
     /// Whether queries are served by the last-value cache, so that only its next load reads files.
     pub(super) is_cached: bool,
-    /// The size limit of that cache in bytes.
+    /// The size limit of the node's last-value caches in bytes.
     pub(super) last_cache_bytes: usize,
 }
 

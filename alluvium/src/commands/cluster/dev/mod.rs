@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Args;
+use server::config::{self, SettingSource};
 use storage::fs::DirLock;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -39,7 +40,8 @@ use topology::{ClusterFile, Member, Topology};
          alluvium cluster dev --ingest 1 --query 1 --shards 6 --base-port 4000\n  \
          kill -9 PID                                     kill a node to observe failover\n  \
          alluvium cluster dev --restart storage-2        restart it from another terminal\n\n\
-         Nodes read their settings from DIR/alluvium.toml. The only ALLUVIUM_* environment \
+         Nodes read their settings from DIR/alluvium.toml, and share the machine's memory unless \
+         it sets memory_bytes. The only ALLUVIUM_* environment \
          variables that they inherit are ALLUVIUM_ADMIN_TOKEN* and ALLUVIUM_LOG*.")]
 pub(super) struct DevArgs {
     /// Number of ingest nodes [default: 3 for a new cluster, otherwise unchanged]
@@ -87,6 +89,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const CONFIG_FILE_HEADER: &str = "# Settings shared by all nodes of this cluster. Run 'alluvium \
      config default' to list all settings.\n\
      # Node names, addresses, roles and data directories are set by 'alluvium cluster dev'.\n";
+
+/// Returns the flag that divides the machine's memory among `nodes` nodes, unless the cluster's
+/// configuration file sets `memory_bytes`. The nodes report an invalid file themselves.
+fn memory_flag(dir: &Path, nodes: usize) -> Option<String> {
+    let loaded = config::load_file_only(Some(&dir.join("alluvium.toml"))).ok()?;
+    let bytes = config::default_memory_bytes(nodes as u64);
+    (*loaded.source("memory_bytes") == SettingSource::Default)
+        .then(|| format!("--memory-bytes={bytes}"))
+}
 
 pub(super) async fn run(args: DevArgs) -> anyhow::Result<()> {
     if let Some(id) = &args.restart {
@@ -324,6 +335,7 @@ impl DevCluster {
         }
         command
             .args(member.serve_arguments(&self.dir, &self.topology, &members))
+            .args(memory_flag(&self.dir, members.len()))
             .env(PARENT_PID_ENV, std::process::id().to_string())
             .stdin(Stdio::null())
             .stdout(Stdio::null())

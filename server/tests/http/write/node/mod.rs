@@ -120,6 +120,7 @@ impl IngestNode {
             max_body_bytes: 64 << 20,
             max_line_bytes: 1 << 20,
             max_in_flight_bytes: 256 << 20,
+            series_cache_bytes: usize::MAX,
             clock,
             producer_id: 1,
         };

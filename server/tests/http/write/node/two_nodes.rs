@@ -206,6 +206,7 @@ async fn start(
         join: join.to_vec(),
         bootstrap_expect,
         replicas: None,
+        election_timeout: cluster::DEFAULT_ELECTION_TIMEOUT,
         dead_node_timeout: cluster::DEFAULT_DEAD_NODE_TIMEOUT,
         retained_log_bytes: cluster::DEFAULT_RETAINED_LOG_BYTES,
         zone: None,

@@ -1,0 +1,95 @@
+//! The memory limits that the shards of a node share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+/// Memory for the decoders and batches of one input file of a compaction.
+const INPUT_FILE_BYTES: usize = 4 << 20;
+/// A compaction may have this many inputs however little memory there is.
+const MIN_INPUT_FILES: usize = 8;
+
+/// A node-wide number of bytes that is divided equally among its users. Clones refer to the same
+/// budget.
+#[derive(Clone, Debug)]
+pub struct SharedBudget {
+    bytes: usize,
+    shares: Arc<AtomicUsize>,
+}
+
+impl SharedBudget {
+    /// Creates a budget of `bytes`.
+    pub fn new(bytes: usize) -> SharedBudget {
+        SharedBudget {
+            bytes,
+            shares: Arc::default(),
+        }
+    }
+
+    /// Returns the size of the whole budget in bytes.
+    pub fn total_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Allocates another share. The other shares shrink until it is dropped.
+    pub fn allocate_share(&self) -> BudgetShare {
+        self.shares.fetch_add(1, Relaxed);
+        BudgetShare(self.clone())
+    }
+}
+
+/// One user's part of a [`SharedBudget`].
+#[derive(Debug)]
+pub struct BudgetShare(SharedBudget);
+
+impl BudgetShare {
+    /// Returns the current size of the share in bytes.
+    pub fn bytes(&self) -> usize {
+        self.0.bytes / self.0.shares.load(Relaxed)
+    }
+}
+
+impl Drop for BudgetShare {
+    fn drop(&mut self) {
+        self.0.shares.fetch_sub(1, Relaxed);
+    }
+}
+
+/// The memory limits of the shards of a node, other than that of their memtables.
+#[derive(Clone, Debug)]
+pub struct ShardMemory {
+    /// The budget of the last-value caches.
+    pub last_cache: SharedBudget,
+    /// Working memory in bytes of the flushes and compactions. Most jobs need a fraction of it, so
+    /// each may use all, and the caller limits their number.
+    pub maintenance_bytes: usize,
+}
+
+impl ShardMemory {
+    /// Returns limits that restrict only the last-value caches.
+    pub fn with_last_cache(bytes: usize) -> ShardMemory {
+        ShardMemory {
+            last_cache: SharedBudget::new(bytes),
+            maintenance_bytes: usize::MAX,
+        }
+    }
+
+    /// Returns the number of files that a compaction has the memory to merge.
+    pub(crate) fn max_input_files(&self) -> usize {
+        (self.maintenance_bytes / INPUT_FILE_BYTES).max(MIN_INPUT_FILES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_add_up_to_the_budget() {
+        let budget = SharedBudget::new(120);
+        let first = budget.allocate_share();
+        let others = [budget.allocate_share(), budget.clone().allocate_share()];
+        assert_eq!(first.bytes(), 40);
+        drop(others);
+        assert_eq!(first.bytes(), 120);
+    }
+}
