@@ -115,7 +115,7 @@ impl Importer {
     /// Returns the numbers of records by outcome.
     pub fn counts(&self) -> Counts {
         Counts {
-            unsent: self.queued.load(Relaxed) + self.buffered.load(Relaxed),
+            unsent: self.counts.unsent + self.queued.load(Relaxed) + self.buffered.load(Relaxed),
             ..self.counts
         }
     }
@@ -158,7 +158,7 @@ impl Sink {
             Item::Batch(batch) => {
                 report.emit(Event::Batch(batch.target.format));
                 match self {
-                    Sink::Server(sender) => sender.write(&batch, report).await?,
+                    Sink::Server(sender) => sender.write(batch, report).await?,
                     Sink::DryRun(dry_run) => dry_run.check(&batch, report)?,
                 }
             }

@@ -13,6 +13,7 @@
 //! |---|---|
 //! | `importer` | [`Importer`]: passes the output of a reader to the destination |
 //! | `sender`, `dry_run` | send batches to the server, or decode them locally |
+//! | `split` | halves a batch that the server finds too large |
 //! | `existing` | the server's schema of the target table |
 //! | `input` | decompression and format detection |
 //! | `line_protocol`, `csv`, `json`, `parquet` | the readers |
@@ -39,6 +40,7 @@ mod line_protocol;
 mod parquet;
 mod progress;
 mod sender;
+mod split;
 
 pub use self::error::Error;
 pub use self::importer::{Destination, Importer};

@@ -9,9 +9,10 @@ use client::{Body, Client, RejectedLines};
 use http::{Method, Response, StatusCode};
 use serde_json::Value;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::item::{Batch, BodyFormat};
 use crate::progress::{Event, Report};
+use crate::split;
 
 /// Timeout for one request. The server aborts a body after ten minutes and a write within seconds,
 /// so no response can arrive later than this.
@@ -63,8 +64,28 @@ impl Sender {
         }
     }
 
-    /// Writes a batch and reports the records that the server rejects.
-    pub(crate) async fn write(&mut self, batch: &Batch, report: &mut Report<'_>) -> Result<()> {
+    /// Writes a batch and reports the records that the server rejects. A batch that is too large for
+    /// the server is sent in halves.
+    pub(crate) async fn write(&mut self, batch: Batch, report: &mut Report<'_>) -> Result<()> {
+        report.counts.unsent = batch.records;
+        let mut remaining = vec![batch];
+        while let Some(batch) = remaining.pop() {
+            report.counts.unsent -= batch.records;
+            match self.write_whole(&batch, report).await {
+                Err(Error::Client(client::Error::Rejected(response)))
+                    if response.status == StatusCode::PAYLOAD_TOO_LARGE
+                        && split::can_halve(&batch) =>
+                {
+                    report.counts.unsent += batch.records;
+                    remaining.extend(split::halve(&batch)?.into_iter().rev());
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_whole(&mut self, batch: &Batch, report: &mut Report<'_>) -> Result<()> {
         let target = &batch.target;
         let (path, content_type) = match target.format {
             BodyFormat::LineProtocol => ("/api/v3/write_lp", "text/plain; charset=utf-8"),
