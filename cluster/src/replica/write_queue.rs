@@ -27,6 +27,9 @@ use crate::raft::group::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
 use crate::replica::write::ApplyResult;
 use crate::{Error, Result, trace};
 
+/// A full queue still admits this fraction of its limit, so that one large write does not cause the
+/// rejection of small ones.
+const RESERVE_DIVISOR: usize = 32;
 /// Maximum number of groups in flight per shard: one is synced while the other is copied and
 /// applied.
 const MAX_GROUPS_IN_FLIGHT: usize = 2;
@@ -42,6 +45,8 @@ pub(super) struct WriteQueue {
     /// Bytes of cancelled writes that were dropped from the queue but not yet subtracted from the
     /// metric.
     abandoned_bytes: usize,
+    /// Bytes of small writes that were admitted since the queue was last within its limits.
+    reserve_used: usize,
     in_flight: usize,
     /// Whether a group has been dequeued but not yet submitted to Raft. The next group must not
     /// overtake it.
@@ -117,8 +122,13 @@ impl Replica {
             if queue.bytes > 0
                 && let Some(error) = self.queue_overflow(queue.bytes, total)
             {
-                self.parts.metrics.writes_rejected.inc();
-                return Err(error);
+                if queue.reserve_used + total > self.parts.max_queued_bytes / RESERVE_DIVISOR {
+                    self.parts.metrics.writes_rejected.inc();
+                    return Err(error);
+                }
+                queue.reserve_used += total;
+            } else {
+                queue.reserve_used = 0;
             }
 
             queue.bytes += total;
