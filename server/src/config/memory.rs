@@ -28,6 +28,11 @@ const PREFERRED_HEADROOM_BYTES: u64 = 512 * MIB;
 /// concurrent sorts would otherwise take all of it.
 const FULL_BATCH_QUERY_BYTES: u64 = 256 * MIB;
 
+/// Memory of the node for each unauthenticated HTTP connection, which can take a tenth of this.
+const BYTES_PER_UNAUTHENTICATED_CONNECTION: u64 = MIB;
+/// With fewer, a burst of new clients would evict each other.
+const MIN_UNAUTHENTICATED_CONNECTIONS: u64 = 256;
+
 /// The weight of one budget, in percent on a storage node.
 #[derive(Clone, Copy)]
 struct Share {
@@ -148,6 +153,8 @@ pub struct MemoryBudgets {
     pub max_query_threads: usize,
     /// Rows per batch of a query.
     pub query_batch_rows: usize,
+    /// Number of HTTP connections that may be open without having authenticated.
+    pub max_unauthenticated_connections: u32,
 }
 
 impl MemoryBudgets {
@@ -187,6 +194,10 @@ impl MemoryBudgets {
             footers: derived(FOOTERS),
             max_query_threads: query_threads.max(2),
             query_batch_rows,
+            max_unauthenticated_connections: (settings.memory_bytes.0
+                / BYTES_PER_UNAUTHENTICATED_CONNECTION)
+                .clamp(MIN_UNAUTHENTICATED_CONNECTIONS, u32::MAX.into())
+                as u32,
         }
     }
 

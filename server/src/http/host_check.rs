@@ -18,7 +18,8 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 #[error(
     "{header} '{value}' is not allowed: without access tokens, this node rejects unknown \
      hostnames and requests from other web pages; use http://127.0.0.1:PORT or \
-     http://localhost:PORT, allow another hostname with --advertise HOST:PORT, or create a token"
+     http://localhost:PORT, allow another hostname with --advertise HOST:PORT, make a \
+     proxy forward the Host header with its port, or create a token"
 )]
 pub(super) struct ForeignOriginError {
     header: &'static str,

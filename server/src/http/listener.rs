@@ -64,7 +64,11 @@ pub async fn serve(
     let services = Arc::new(services);
     let protocols = Arc::new(Protocols::new());
     let handshakes = Arc::new(HandshakeLimiter::new());
-    let slots = ConnectionSlots::new(limits.connections, services.metrics.evicted_connections());
+    let slots = ConnectionSlots::new(
+        limits.connections,
+        limits.unauthenticated_connections,
+        services.metrics.evicted_connections(),
+    );
     // At the connection limit, shorten the idle timeout to free up slots.
     let limits_when_full = ConnectionLimits {
         idle_timeout: limits.idle_timeout.min(limits.header_timeout),

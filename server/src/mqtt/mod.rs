@@ -115,7 +115,7 @@ struct Services {
 /// messages that it has read are acknowledged.
 pub(crate) async fn serve(listener: TcpListener, options: MqttOptions, shutdown: Shutdown) {
     let evictions = options.metrics.evicted_connections.clone();
-    let slots = ConnectionSlots::new(options.max_connections, evictions);
+    let slots = ConnectionSlots::new(options.max_connections, u32::MAX, evictions);
     let services = Arc::new(Services {
         options,
         handshakes: HandshakeLimiter::new(),

@@ -7,6 +7,8 @@ use std::time::Duration;
 pub struct ConnectionLimits {
     /// Maximum number of authenticated connections.
     pub connections: u32,
+    /// Maximum number of connections that have not authenticated. Must not be zero.
+    pub unauthenticated_connections: u32,
     /// Timeout from the first byte of a request to the end of its headers.
     pub header_timeout: Duration,
     /// Timeout for a connection without requests.
@@ -26,6 +28,7 @@ impl Default for ConnectionLimits {
     fn default() -> ConnectionLimits {
         ConnectionLimits {
             connections: 10_000,
+            unauthenticated_connections: u32::MAX,
             header_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(120),
             body_window: Duration::from_secs(30),

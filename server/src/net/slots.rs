@@ -27,6 +27,8 @@ const EVICTION_GRACE: Duration = Duration::from_millis(100);
 pub(crate) struct ConnectionSlots {
     /// Maximum number of authenticated connections.
     limit: u32,
+    /// Maximum number of other connections, whose buffers no client can be charged for.
+    max_unauthenticated: usize,
     /// One permit for each open socket, including the spare slots.
     sockets: Arc<Semaphore>,
     table: Mutex<SlotTable>,
@@ -58,12 +60,17 @@ impl SlotTable {
 }
 
 impl ConnectionSlots {
-    /// Creates the slots for `limit` authenticated connections. Evictions are counted in
-    /// `evictions`.
-    pub(crate) fn new(limit: u32, evictions: Counter) -> Arc<ConnectionSlots> {
+    /// Creates the slots for `limit` authenticated connections, of which `max_unauthenticated` can
+    /// be lent to others. Evictions are counted in `evictions`.
+    pub(crate) fn new(
+        limit: u32,
+        max_unauthenticated: u32,
+        evictions: Counter,
+    ) -> Arc<ConnectionSlots> {
         let sockets = limit as usize + fd_limit::spare_connections();
         Arc::new(ConnectionSlots {
             limit,
+            max_unauthenticated: max_unauthenticated as usize,
             sockets: Arc::new(Semaphore::new(sockets)),
             table: Mutex::default(),
             evictions,
@@ -77,6 +84,13 @@ impl ConnectionSlots {
 
     /// Waits for room for another socket, and evicts a connection if there is none.
     pub(super) async fn acquire(&self) -> OwnedSemaphorePermit {
+        while self.table.lock().unauthenticated.len() >= self.max_unauthenticated {
+            let retry_at = self.evict_oldest(Instant::now());
+            if self.table.lock().unauthenticated.len() >= self.max_unauthenticated {
+                tokio::time::sleep_until(retry_at).await;
+            }
+        }
+
         loop {
             if let Ok(permit) = self.sockets.clone().try_acquire_owned() {
                 return permit;
@@ -236,7 +250,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_oldest_unauthenticated_connection_is_evicted() {
-        let slots = ConnectionSlots::new(2, Counter::default());
+        let slots = ConnectionSlots::new(2, u32::MAX, Counter::default());
         let client = connect(&slots).await;
         client.promote().unwrap();
         let mut silent = Vec::new();

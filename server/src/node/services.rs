@@ -179,6 +179,8 @@ pub(super) fn start_services(
     );
     let limits = ConnectionLimits {
         connections: endpoint.max_connections,
+        unauthenticated_connections: crate::config::MemoryBudgets::new(settings)
+            .max_unauthenticated_connections,
         ..ConnectionLimits::default()
     };
 

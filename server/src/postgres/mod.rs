@@ -99,7 +99,7 @@ struct Services {
 /// the others when their statement ends or at the deadline.
 pub(crate) async fn serve(listener: TcpListener, options: PostgresOptions, shutdown: Shutdown) {
     let evictions = options.metrics.evicted_connections.clone();
-    let slots = ConnectionSlots::new(options.max_connections, evictions);
+    let slots = ConnectionSlots::new(options.max_connections, u32::MAX, evictions);
     let services = Arc::new(Services {
         handshakes: HandshakeLimiter::new(),
         cancel_keys: CancelRegistry::new(options.seed),

@@ -1,15 +1,18 @@
 """Writes that decode to far more than their size, and the division of memory_bytes."""
 
 import concurrent.futures
+import contextlib
 import gzip
 import json
 import pathlib
 import re
+import socket
 import struct
 import subprocess
 import tomllib
 
 import pyarrow
+import pyarrow.parquet
 import pytest
 
 from harness import BINARY
@@ -175,6 +178,54 @@ def test_queries_that_fit_only_one_at_a_time_wait_for_each_other(tmp_path):
     try:
         with Bystander(server), concurrent.futures.ThreadPoolExecutor(4) as pool:
             assert [len(rows) for rows in pool.map(server.sql, [median] * 4)] == [8] * 4
+    finally:
+        server.kill()
+
+
+@pytest.fixture
+def smallest(tmp_path):
+    server = Server(tmp_path / "data", "--shards", 2, "--memory-bytes", "128MiB")
+    yield server
+    server.kill()
+
+
+def test_sparse_write_that_fills_the_queues_leaves_room_for_small_ones(smallest):
+    lines = "".join(f"m,device_id=d{i % 20} f{i % 600}=1.5 {i}\n" for i in range(5000))
+    with Bystander(smallest):
+        for _ in range(3):
+            assert smallest.request("/write", lines, db="d")[0] == 204
+
+
+def test_unfinished_headers_take_bounded_memory(smallest):
+    with Bystander(smallest), contextlib.ExitStack() as sockets:
+        before = peak_mib(smallest)
+        for _ in range(900):
+            client = sockets.enter_context(socket.create_connection(("127.0.0.1", smallest.port)))
+            with contextlib.suppress(ConnectionError):
+                client.sendall(b"GET /ping HTTP/1.1\r\nHost: a\r\nX: " + b"x" * 63_000)
+        assert smallest.request("/ping")[0] == 204
+        assert peak_mib(smallest) - before < 50
+
+
+@pytest.mark.parametrize("suffix", ["lp", "csv", "ndjson", "json", "parquet"])
+def test_import_halves_the_batches_that_are_too_large_for_the_node(tmp_path, suffix):
+    rows = [{"time": 1767225600 + n, "device_id": f"d{n % 7}", "v": n + 0.5} for n in range(999)]
+    path = tmp_path / f"m.{suffix}"
+    if suffix == "parquet":
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
+    else:
+        templates = {"lp": "# note\nm,device_id={1} v={2} {0}\n", "csv": "{0},{1},{2}\n"}
+        lines = (templates.get(suffix, "{3}\n").format(*r.values(), json.dumps(r)) for r in rows)
+        header = "time,device_id,v\n" if suffix == "csv" else ""
+        path.write_text(json.dumps(rows) if suffix == "json" else header + "".join(lines))
+
+    server = Server(tmp_path / "data", "--max-body-bytes", "4KiB")
+    try:
+        table = [] if suffix == "lp" else ["--table", "m"]
+        result = server.run("write", "--url", server.url, "--precision", "s", *table, path)
+        assert result.returncode == 0, result.stderr
+        stored = server.sql("SELECT to_unixtime(time) AS time, device_id, v FROM m ORDER BY 1")
+        assert stored == rows
     finally:
         server.kill()
 
