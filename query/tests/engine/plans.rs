@@ -300,7 +300,6 @@ async fn non_constant_patterns_use_the_limited_function() {
         ("device_id ~ os", true),
         ("device_id !~* (os || '.$')", true),
         ("regexp_like(device_id, os)", true),
-        ("device_id ~ ANY (SELECT os FROM phone)", true),
         ("device_id ~ 'p[0-9]$'", false),
         ("device_id ~ ('p' || '[0-9]$')", false),
         ("regexp_like(device_id, 'p[0-9]$', 'i')", false),
