@@ -78,6 +78,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         precision: Precision::Nanosecond,
         accept_partial: true,
         idempotency_key: None,
+        base_timestamp: None,
     };
 
     // Generate up to a million rows and send them repeatedly. The cost of a write does not depend

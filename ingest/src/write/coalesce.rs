@@ -100,9 +100,10 @@ impl Ingest {
     ///
     /// Idempotency keys and traces apply to the shard writes of a single body. Under memory
     /// pressure each body must be checked individually for stalled shards.
-    pub(super) fn can_coalesce(&self, body: &[u8], key: Option<&str>) -> bool {
+    pub(super) fn can_coalesce(&self, body: &[u8], request: &WriteRequest<'_>) -> bool {
         body.len() <= MAX_COALESCED_BODY_BYTES
-            && key.is_none()
+            && request.idempotency_key.is_none()
+            && request.base_timestamp.is_none()
             && cluster::trace::current().is_none()
             && !self.admission.is_half_full()
     }

@@ -101,6 +101,7 @@ mod tests {
             precision: Precision::Auto,
             accept_partial: true,
             idempotency_key,
+            base_timestamp: None,
         };
         IdempotencyTracker::new(&request, b"cpu v=1")
     }

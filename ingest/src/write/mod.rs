@@ -72,7 +72,7 @@ impl Ingest {
         let started = Instant::now();
         let arrived_at = (self.options.clock)();
 
-        let coalesced = if self.can_coalesce(&body, request.idempotency_key) {
+        let coalesced = if self.can_coalesce(&body, request) {
             self.write_coalesced(request, body.clone(), arrived_at, permit)
                 .await?
         } else {
@@ -86,6 +86,7 @@ impl Ingest {
                 ..
             }) if stale.is_empty() => WriteSummary {
                 arrived_at,
+                base_timestamp: accepted.base_timestamp,
                 lines: accepted.rows.len() as u64,
                 rejected_count: 0,
                 rejected: Vec::new(),
@@ -140,6 +141,7 @@ impl Ingest {
             precision: Precision::Nanosecond,
             accept_partial,
             idempotency_key: None,
+            base_timestamp: None,
         };
         self.write(&request, body, &mut permit).await
     }
@@ -156,7 +158,7 @@ impl Ingest {
     ) -> Result<WriteSummary, Error> {
         let arrival = Arrival {
             at: arrived_at,
-            base_timestamp: None,
+            base_timestamp: request.base_timestamp,
         };
         let write = &mut DirectWrite {
             request,

@@ -53,7 +53,7 @@ impl Ingest {
             )?,
             _ => self.parse_blocking(write, database, map).await?,
         };
-        write.arrival.base_timestamp = parsed.base_timestamp;
+        write.arrival.base_timestamp = parsed.base_timestamp.or(write.request.base_timestamp);
         Ok(parsed)
     }
 

@@ -19,13 +19,18 @@ pub struct WriteRequest<'a> {
     pub accept_partial: bool,
     /// Repeating the same body with the same key within a day stores nothing again.
     pub idempotency_key: Option<&'a str>,
+    /// If set, points without a timestamp are stored just after this time instead of their arrival.
+    pub base_timestamp: Option<Timestamp>,
 }
 
 /// The outcome of writing one body.
 #[derive(Debug)]
 pub struct WriteSummary {
-    /// Arrival time of the body, which is also the basis for points without a timestamp.
+    /// Arrival time of the body.
     pub arrived_at: Timestamp,
+    /// Set if there were points without a timestamp. Each is stored at this time plus its line
+    /// number in nanoseconds.
+    pub base_timestamp: Option<Timestamp>,
     /// Number of lines or records, excluding blank lines and comments.
     pub lines: u64,
     /// Number of lines rejected because of their content.
@@ -41,6 +46,7 @@ impl WriteSummary {
     pub(super) fn new(arrived_at: Timestamp, parsed: &ParsedBody) -> WriteSummary {
         WriteSummary {
             arrived_at,
+            base_timestamp: parsed.base_timestamp,
             lines: (parsed.rows + parsed.rejected_count) as u64,
             rejected_count: parsed.rejected_count as u64,
             rejected: parsed.rejected.clone(),

@@ -174,6 +174,7 @@ impl Ingest {
         };
         WriteSummary {
             arrived_at: self.now(),
+            base_timestamp: None,
             lines: 1,
             rejected_count: 1,
             rejected: vec![line],

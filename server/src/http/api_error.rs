@@ -1,7 +1,7 @@
 //! Errors of the InfluxDB-compatible endpoints, with their status codes and log levels.
 
 use std::num::NonZeroU64;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::response::Response;
 use http::{HeaderValue, StatusCode, header};
@@ -12,13 +12,13 @@ use tracing::Level;
 
 use super::dialect::Dialect;
 use super::error_body::{json_response, request_error_body, set_error_header};
-use super::log_limiter::LogLimiter;
 use super::request_id::RequestId;
+use crate::telemetry::log_limiter::LogLimiter;
 
 /// Rate limiter for warnings. It is global, like the log itself.
-static WARNING_LIMITER: LogLimiter = LogLimiter::new();
+static WARNING_LIMITER: LogLimiter = LogLimiter::new(Duration::from_secs(1));
 /// Errors have their own limiter so that warnings about an unavailable shard cannot suppress them.
-static ERROR_LIMITER: LogLimiter = LogLimiter::new();
+static ERROR_LIMITER: LogLimiter = LogLimiter::new(Duration::from_secs(1));
 
 /// An error that fails a whole request.
 #[derive(Debug, thiserror::Error)]

@@ -20,7 +20,7 @@
 //! | `probes` | `/ping`, `/health`, `/ready` and `/settings` |
 //! | `request`, `request_body`, `body_limits` | parameters; reading bodies, and their limits |
 //! | `api_error`, `error`, `error_body`, `dialect` | status codes and error bodies |
-//! | `services`, `request_id`, `metrics`, `log_limiter` | shared state and instrumentation |
+//! | `services`, `request_id`, `metrics` | shared state and instrumentation |
 
 mod admin;
 mod api_error;
@@ -39,7 +39,6 @@ mod grpc;
 mod host_check;
 mod influxql;
 mod listener;
-mod log_limiter;
 mod metrics;
 mod probes;
 mod request;

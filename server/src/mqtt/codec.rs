@@ -56,7 +56,7 @@ impl MqttError {
     }
 
     /// Returns the message as a reason string, which must not contain control characters.
-    fn reason_string(&self) -> String {
+    pub(super) fn reason_string(&self) -> String {
         let end = self.message.floor_char_boundary(MAX_REASON_BYTES);
         self.message[..end].replace(char::is_control, " ")
     }
@@ -73,6 +73,23 @@ impl From<DecodeError> for MqttError {
     }
 }
 
+/// The message that a client leaves for the case that its connection breaks.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Will {
+    pub(super) topic: String,
+    pub(super) payload: Bytes,
+}
+
+impl Will {
+    /// Copies both parts, so that they do not keep the input buffer alive.
+    fn new(topic: &str, payload: &[u8]) -> Will {
+        Will {
+            topic: topic.to_owned(),
+            payload: Bytes::copy_from_slice(payload),
+        }
+    }
+}
+
 /// A packet from the client.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Request {
@@ -80,16 +97,20 @@ pub(super) enum Request {
         client_id: String,
         password: Option<Bytes>,
         keep_alive_secs: u16,
+        will: Option<Will>,
     },
     Publish(Box<Publish>),
     /// PUBREL.
     Release(NonZeroU16),
-    /// The packet id and the number of topic filters.
-    Subscribe(NonZeroU16, usize),
+    /// The packet id and the QoS of each topic filter.
+    Subscribe(NonZeroU16, Vec<QoS>),
     /// The packet id and the number of topic filters.
     Unsubscribe(NonZeroU16, usize),
     Ping,
-    Disconnect,
+    Disconnect {
+        /// Whether an MQTT 5 client gave any reason but a normal disconnection.
+        keeps_will: bool,
+    },
 }
 
 /// A packet to the client.
@@ -103,8 +124,8 @@ pub(super) enum Response {
     Acknowledge(NonZeroU16, QoS, Option<MqttError>),
     /// PUBCOMP.
     Complete(NonZeroU16),
-    /// A SUBACK that refuses the given number of topic filters.
-    RefuseSubscribe(NonZeroU16, usize),
+    /// A SUBACK that grants the given QoS for each topic filter.
+    Subscribed(NonZeroU16, Vec<QoS>),
     /// An UNSUBACK for the given number of topic filters.
     Unsubscribed(NonZeroU16, usize),
     Pong,
@@ -245,19 +266,23 @@ fn from_v3(packet: v3::Packet) -> Option<Request> {
             client_id: connect.client_id.to_string(),
             password: connect.password.clone(),
             keep_alive_secs: connect.keep_alive,
+            will: (connect.last_will.as_ref()).map(|will| Will::new(&will.topic, &will.message)),
         },
         v3::Packet::Publish(publish) => Request::Publish(publish),
         v3::Packet::PublishRelease { packet_id } => Request::Release(packet_id),
         v3::Packet::Subscribe {
             packet_id,
             topic_filters,
-        } => Request::Subscribe(packet_id, topic_filters.len()),
+        } => {
+            let levels = topic_filters.iter().map(|(_, qos)| *qos);
+            Request::Subscribe(packet_id, levels.collect())
+        }
         v3::Packet::Unsubscribe {
             packet_id,
             topic_filters,
         } => Request::Unsubscribe(packet_id, topic_filters.len()),
         v3::Packet::PingRequest => Request::Ping,
-        v3::Packet::Disconnect => Request::Disconnect,
+        v3::Packet::Disconnect => Request::Disconnect { keeps_will: false },
         _ => return None,
     })
 }
@@ -268,17 +293,21 @@ fn from_v5(packet: v5::Packet) -> Option<Request> {
             client_id: connect.client_id.to_string(),
             password: connect.password.clone(),
             keep_alive_secs: connect.keep_alive,
+            will: (connect.last_will.as_ref()).map(|will| Will::new(&will.topic, &will.message)),
         },
         v5::Packet::Publish(publish) => Request::Publish(publish),
         v5::Packet::PublishRelease(release) => Request::Release(release.packet_id),
         v5::Packet::Subscribe(request) => {
-            Request::Subscribe(request.packet_id, request.topic_filters.len())
+            let levels = request.topic_filters.iter().map(|(_, options)| options.qos);
+            Request::Subscribe(request.packet_id, levels.collect())
         }
         v5::Packet::Unsubscribe(request) => {
             Request::Unsubscribe(request.packet_id, request.topic_filters.len())
         }
         v5::Packet::PingRequest => Request::Ping,
-        v5::Packet::Disconnect(_) => Request::Disconnect,
+        v5::Packet::Disconnect(request) => Request::Disconnect {
+            keeps_will: request.reason_code != v5::DisconnectReasonCode::NormalDisconnection,
+        },
         _ => return None,
     })
 }
@@ -297,9 +326,12 @@ fn to_v3(response: Response, is_accepted: bool) -> Option<v3::Packet> {
         }
         Response::Acknowledge(packet_id, ..) => v3::Packet::PublishAck { packet_id },
         Response::Complete(packet_id) => v3::Packet::PublishComplete { packet_id },
-        Response::RefuseSubscribe(packet_id, count) => v3::Packet::SubscribeAck {
+        Response::Subscribed(packet_id, levels) => v3::Packet::SubscribeAck {
             packet_id,
-            status: vec![v3::SubscribeReturnCode::Failure; count],
+            status: levels
+                .into_iter()
+                .map(v3::SubscribeReturnCode::Success)
+                .collect(),
         },
         Response::Unsubscribed(packet_id, _) => v3::Packet::UnsubscribeAck { packet_id },
         Response::Pong => v3::Packet::PingResponse,
@@ -313,6 +345,14 @@ fn to_v3(response: Response, is_accepted: bool) -> Option<v3::Packet> {
             _ => return None,
         }),
     })
+}
+
+fn granted_v5(qos: QoS) -> v5::SubscribeAckReason {
+    match qos {
+        QoS::AtMostOnce => v5::SubscribeAckReason::GrantedQos0,
+        QoS::AtLeastOnce => v5::SubscribeAckReason::GrantedQos1,
+        QoS::ExactlyOnce => v5::SubscribeAckReason::GrantedQos2,
+    }
 }
 
 fn to_v5(
@@ -357,18 +397,18 @@ fn to_v5(
             packet_id,
             ..Default::default()
         }),
-        Response::RefuseSubscribe(packet_id, count) => v5::Packet::SubscribeAck(v5::SubscribeAck {
+        Response::Subscribed(packet_id, levels) => v5::Packet::SubscribeAck(v5::SubscribeAck {
             packet_id,
             properties: Vec::new(),
             reason_string: None,
-            status: vec![v5::SubscribeAckReason::ImplementationSpecificError; count],
+            status: levels.into_iter().map(granted_v5).collect(),
         }),
         Response::Unsubscribed(packet_id, count) => {
             v5::Packet::UnsubscribeAck(v5::UnsubscribeAck {
                 packet_id,
                 properties: Vec::new(),
                 reason_string: None,
-                status: vec![v5::UnsubscribeAckReason::NoSubscriptionExisted; count],
+                status: vec![v5::UnsubscribeAckReason::Success; count],
             })
         }
         Response::Pong => v5::Packet::PingResponse,

@@ -4,6 +4,7 @@
 //! CONNACK never reports one.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -12,10 +13,11 @@ use cluster::{Permission, TokenHash};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::Services;
 use super::codec::{MqttError, Publish, QoS, Reason, Request, Response};
-use super::store::{MessageWriter, Outcome};
+use super::store::{Activity, MessageWriter, Outcome};
 use super::transport::{Socket, Transport};
+use super::will::PendingWill;
+use super::{Services, log};
 use crate::auth::verifier::Credential;
 use crate::net::accept::{AcceptedConnection, Shutdown, wait_for_shutdown};
 use crate::net::slots::{ConnectionSlot, PortFullError};
@@ -27,17 +29,24 @@ const MAX_BATCH_MESSAGES: usize = 256;
 /// The largest packet that MQTT can encode.
 const MAX_PACKET_BYTES: u64 = (1 << 28) - 1;
 
-/// A client that has logged in.
+/// The connection of a client that has logged in.
 struct Connection<'a> {
-    services: &'a Services,
+    client: Client<'a>,
     transport: Transport,
-    /// Unique within the process.
-    id: u64,
-    client_id: String,
-    credential: Credential,
+    will: Option<PendingWill<'a>>,
 }
 
-impl Drop for Connection<'_> {
+/// A client that has logged in.
+struct Client<'a> {
+    services: &'a Services,
+    /// Unique within the process.
+    connection_id: u64,
+    id: String,
+    credential: Credential,
+    activity: Activity,
+}
+
+impl Drop for Client<'_> {
     fn drop(&mut self) {
         self.services.options.metrics.connections.dec();
     }
@@ -48,21 +57,21 @@ impl Drop for Connection<'_> {
 pub(super) async fn serve_connection(services: Arc<Services>, accepted: AcceptedConnection) {
     let AcceptedConnection {
         stream,
+        peer,
         slot,
         mut shutdown,
-        ..
     } = accepted;
 
     // The stages other than reading are boxed to keep the task of an idle connection small.
     let login = tokio::select! {
-        login = Box::pin(timeout(LOGIN_TIMEOUT, log_in(&services, stream, &slot))) => login,
+        login = Box::pin(timeout(LOGIN_TIMEOUT, log_in(&services, stream, peer, &slot))) => login,
         _ = wait_for_shutdown(&mut shutdown) => return,
     };
     let Ok(Some(mut connection)) = login else {
         return;
     };
 
-    let credential = connection.credential.clone();
+    let credential = connection.client.credential.clone();
     let error = tokio::select! {
         biased;
         error = services.options.verifier.wait_for_revocation(credential) => {
@@ -71,13 +80,13 @@ pub(super) async fn serve_connection(services: Arc<Services>, accepted: Accepted
         result = connection.serve(&mut shutdown) => result.err(),
     };
 
-    slot.demote();
-    Box::pin(connection.transport.close(error)).await;
+    Box::pin(connection.close(error, &slot)).await;
 }
 
 async fn log_in<'a>(
     services: &'a Services,
     stream: TcpStream,
+    peer: SocketAddr,
     slot: &ConnectionSlot,
 ) -> Option<Connection<'a>> {
     let options = &services.options;
@@ -85,28 +94,23 @@ async fn log_in<'a>(
     let max_packet_bytes = options
         .max_packet_bytes
         .min(options.ingest.max_body_bytes())
-        .min(MAX_PACKET_BYTES);
-    let mut transport = Transport::new(socket, max_packet_bytes as usize);
-    let id = services.next_connection_id.fetch_add(1, Relaxed);
+        .min(MAX_PACKET_BYTES) as usize;
+    let mut transport = Transport::new(socket, max_packet_bytes);
 
     let accepted = match transport.wait_for_request(&options.ingest).await {
-        Ok(true) => accept_client(services, &mut transport, slot, id),
+        Ok(true) => accept_client(services, &mut transport, slot, max_packet_bytes),
         Ok(false) => return None,
         Err(error) => Err(error),
     };
     match accepted {
-        Ok((client_id, credential)) => {
-            options.metrics.connections.inc();
-            Some(Connection {
-                services,
-                transport,
-                id,
-                client_id,
-                credential,
-            })
-        }
+        Ok((client, will)) => Some(Connection {
+            client,
+            transport,
+            will,
+        }),
         Err(error) => {
             options.metrics.rejected_connections.inc();
+            log::rejected_login(peer, &error);
             transport.close(Some(error)).await;
             None
         }
@@ -133,18 +137,19 @@ async fn negotiate_tls(services: &Services, stream: TcpStream) -> io::Result<Box
     }
 }
 
-/// Handles the buffered CONNECT packet. Returns the client's id and credential.
-fn accept_client(
-    services: &Services,
+/// Handles the buffered CONNECT packet. Returns the client and its will.
+fn accept_client<'a>(
+    services: &'a Services,
     transport: &mut Transport,
     slot: &ConnectionSlot,
-    connection_id: u64,
-) -> Result<(String, Credential), MqttError> {
+    max_packet_bytes: usize,
+) -> Result<(Client<'a>, Option<PendingWill<'a>>), MqttError> {
     let options = &services.options;
     let Some(Request::Connect {
         client_id,
         password,
         keep_alive_secs,
+        will,
     }) = transport.buffered_request()?
     else {
         return Err(MqttError::new(Reason::ProtocolError, "expected CONNECT"));
@@ -166,6 +171,8 @@ fn accept_client(
         return Err(MqttError::new(Reason::NotAuthorized, message));
     }
 
+    let will = will.map(|will| services.wills.admit(will, max_packet_bytes));
+    let will = will.transpose()?;
     slot.promote().map_err(|PortFullError { limit }| {
         let message = format!(
             "too many connections: the limit is {limit} (setting mqtt_max_connections); retry later"
@@ -177,6 +184,7 @@ fn accept_client(
     let idle_timeout = Duration::from_millis(u64::from(keep_alive_secs) * 1_500);
     transport.idle_timeout = (keep_alive_secs > 0).then_some(idle_timeout);
 
+    let connection_id = services.next_connection_id.fetch_add(1, Relaxed);
     let assigned = client_id
         .is_empty()
         .then(|| format!("auto-{connection_id}"));
@@ -184,12 +192,22 @@ fn accept_client(
         assigned_client_id: assigned.clone(),
         http_port: options.http_port,
     })?;
-    Ok((assigned.unwrap_or(client_id), credential))
+
+    options.metrics.connections.inc();
+    let client = Client {
+        services,
+        connection_id,
+        id: assigned.unwrap_or(client_id),
+        credential,
+        activity: Activity::default(),
+    };
+    client.record_packet();
+    Ok((client, will))
 }
 
 impl Connection<'_> {
     async fn serve(&mut self, shutdown: &mut Shutdown) -> Result<(), MqttError> {
-        let services = self.services;
+        let services = self.client.services;
         while self.transport.flush().await {
             let is_open = tokio::select! {
                 biased;
@@ -199,7 +217,7 @@ impl Connection<'_> {
                 }
                 is_open = self.transport.wait_for_request(&services.options.ingest) => is_open,
             };
-            let is_open = is_open.inspect_err(|error| self.record_invalid_packet(error))?;
+            let is_open = is_open.inspect_err(|error| self.client.record_invalid_packet(error))?;
             if !is_open || !Box::pin(self.handle_buffered_requests()).await? {
                 break;
             }
@@ -209,6 +227,7 @@ impl Connection<'_> {
 
     /// Handles all complete requests in order. Returns `false` after DISCONNECT.
     async fn handle_buffered_requests(&mut self) -> Result<bool, MqttError> {
+        self.client.record_packet();
         let mut batch: Vec<Publish> = Vec::new();
         loop {
             let request = self.transport.buffered_request();
@@ -216,19 +235,24 @@ impl Connection<'_> {
                 self.store(std::mem::take(&mut batch)).await?;
             }
 
-            let response = match request.inspect_err(|error| self.record_invalid_packet(error))? {
+            let request = request.inspect_err(|error| self.client.record_invalid_packet(error))?;
+            let response = match request {
                 None => return Ok(true),
                 // The codec rejects a second CONNECT.
-                Some(Request::Disconnect | Request::Connect { .. }) => return Ok(false),
+                Some(Request::Connect { .. }) => return Ok(false),
+                Some(Request::Disconnect { keeps_will }) => {
+                    self.will = self.will.take().filter(|_| keeps_will);
+                    return Ok(false);
+                }
                 Some(Request::Publish(message)) => {
                     batch.push(*message);
                     continue;
                 }
                 Some(Request::Release(id)) => {
-                    self.services.receipts.release(&self.client_id, id);
+                    self.client.services.receipts.release(&self.client.id, id);
                     Response::Complete(id)
                 }
-                Some(Request::Subscribe(id, count)) => Response::RefuseSubscribe(id, count),
+                Some(Request::Subscribe(id, levels)) => Response::Subscribed(id, levels),
                 Some(Request::Unsubscribe(id, count)) => Response::Unsubscribed(id, count),
                 Some(Request::Ping) => Response::Pong,
             };
@@ -242,14 +266,14 @@ impl Connection<'_> {
             return Ok(());
         }
 
-        let services = self.services;
-        let client_id = self.client_id.as_str();
-        let id = self.id;
+        let services = self.client.services;
+        let client_id = self.client.id.as_str();
+        let id = self.client.connection_id;
         let receipts = &services.receipts;
         let metrics = &services.options.metrics;
 
         metrics.messages.inc_by(batch.len() as u64);
-        let writer = message_writer(services, &self.credential, client_id).inspect_err(|_| {
+        let writer = self.client.message_writer().inspect_err(|_| {
             metrics.rejected_messages.inc_by(batch.len() as u64);
         })?;
 
@@ -269,16 +293,55 @@ impl Connection<'_> {
             } else {
                 Outcome::Stored
             };
-            match outcome {
-                Outcome::Stored => receipts.insert(client_id, id, message),
-                Outcome::Rejected(_) => _ = metrics.rejected_messages.inc(),
-                Outcome::Failed(_) => _ = metrics.failed_messages.inc(),
+            writer.record_outcome(&message.topic, &outcome);
+            if matches!(outcome, Outcome::Stored) {
+                receipts.insert(client_id, id, message);
             }
             if result.is_ok() {
                 result = acknowledge(&mut self.transport, message, outcome);
             }
         }
         result
+    }
+
+    /// Sends `error`, closes the connection and stores its will, unless the node is shutting down.
+    async fn close(&mut self, error: Option<MqttError>, slot: &ConnectionSlot) {
+        let is_shutdown = matches!(&error, Some(error) if error.reason == Reason::ShuttingDown);
+        let will = self.will.take().filter(|_| !is_shutdown);
+        let client = &self.client;
+
+        let store_will = async {
+            if let Some(will) = will
+                && let Ok(mut writer) = client.message_writer()
+            {
+                writer.base_timestamp = Some(client.activity.latest());
+                will.store(&writer).await;
+            }
+            // A demoted connection can be evicted, which would lose the will.
+            slot.demote();
+        };
+        tokio::join!(biased; store_will, self.transport.close(error));
+    }
+}
+
+impl Client<'_> {
+    /// Records that a packet has arrived.
+    fn record_packet(&self) {
+        self.activity.advance_to(self.services.options.ingest.now());
+    }
+
+    /// Returns a writer with the client's current rights. Fails if its token has been revoked.
+    fn message_writer(&self) -> Result<MessageWriter<'_>, MqttError> {
+        let options = &self.services.options;
+        let access = options.verifier.verify(&self.credential);
+        Ok(MessageWriter {
+            options,
+            access: access
+                .map_err(|error| MqttError::new(Reason::NotAuthorized, error.to_string()))?,
+            client_id: &self.id,
+            activity: &self.activity,
+            base_timestamp: None,
+        })
     }
 
     /// Counts and records `error` if a packet was at fault.
@@ -289,7 +352,8 @@ impl Connection<'_> {
             MalformedPacket | PacketTooLarge | ProtocolError
         ) {
             self.services.options.metrics.rejected_messages.inc();
-            if let Ok(writer) = message_writer(self.services, &self.credential, &self.client_id) {
+            log::rejected_message(&self.id, "", error);
+            if let Ok(writer) = self.message_writer() {
                 writer.record_unroutable("", &[], &error.message);
             }
         }
@@ -304,20 +368,6 @@ fn can_join(batch: &[Publish], next: &Publish) -> bool {
             .iter()
             .any(|message| message.packet_id == next.packet_id);
     batch.len() < MAX_BATCH_MESSAGES && !is_repeated
-}
-
-/// Returns a writer with the client's current rights. Fails if its token has been revoked.
-fn message_writer<'a>(
-    services: &'a Services,
-    credential: &Credential,
-    client_id: &'a str,
-) -> Result<MessageWriter<'a>, MqttError> {
-    let access = services.options.verifier.verify(credential);
-    Ok(MessageWriter {
-        options: &services.options,
-        access: access.map_err(|error| MqttError::new(Reason::NotAuthorized, error.to_string()))?,
-        client_id,
-    })
 }
 
 /// Queues the acknowledgement of `message`, or returns the error that closes the connection.

@@ -1,4 +1,4 @@
-//! The MQTT port: versions 3.1, 3.1.1 and 5, publish only (decision 0028).
+//! The MQTT port: versions 3.1, 3.1.1 and 5 (decision 0028). It stores messages and delivers none.
 //!
 //! A connection reads the packets that have arrived, stores their messages, acknowledges them in
 //! order, and only then reads again. A slow or overloaded node therefore stops reading.
@@ -6,20 +6,24 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `connection` | the login and the packet loop |
+//! | `will` | the message that is stored when a connection breaks |
 //! | `store` | routing of messages by topic, and their writes |
 //! | `receipts` | deduplication for QoS 2 |
 //! | `transport` | buffers and timeouts of a socket |
 //! | `overload` | waiting for admission |
+//! | `log` | log lines about rejections, at a limited rate |
 //! | `codec` | the packets of all versions, on top of rmqtt-codec |
 
 mod codec;
 mod connection;
+mod log;
 mod overload;
 mod receipts;
 mod store;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod will;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -32,6 +36,7 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
 use self::receipts::Receipts;
+use self::will::WillBudget;
 use crate::auth::verifier::TokenVerifier;
 use crate::net::accept::{Shutdown, accept_connections};
 use crate::net::slots::ConnectionSlots;
@@ -108,6 +113,7 @@ struct Services {
     options: MqttOptions,
     handshakes: HandshakeLimiter,
     receipts: Receipts,
+    wills: WillBudget,
     next_connection_id: AtomicU64,
 }
 
@@ -120,6 +126,7 @@ pub(crate) async fn serve(listener: TcpListener, options: MqttOptions, shutdown:
         options,
         handshakes: HandshakeLimiter::new(),
         receipts: Receipts::default(),
+        wills: WillBudget::new(),
         next_connection_id: AtomicU64::new(1),
     });
 

@@ -1,22 +1,21 @@
 //! Routes messages by their topic and writes them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use bytes::Bytes;
 use cluster::{Access, Permission};
 use futures::future::join_all;
 use ingest::line_protocol::Precision;
 use ingest::{Decoder, JsonDecoder, LineProtocolDecoder, WriteRequest, WriteSummary};
-use model::ErrorKind;
 use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG, validate_database_name, validate_name};
+use model::{ErrorKind, Timestamp};
 
 use super::MqttOptions;
 use super::codec::{MqttError, Publish, Reason};
+use super::log::{self, truncate};
 use super::overload::{Backoff, retryable_error};
 use crate::topic::{Bodies, group_by_topic, wrap_bare_value};
-
-/// Maximum number of bytes of a topic or client id that are quoted.
-const MAX_QUOTED_BYTES: usize = 200;
 
 /// The result of writing one message.
 #[derive(Clone)]
@@ -40,6 +39,25 @@ pub(super) struct MessageWriter<'a> {
     pub(super) options: &'a MqttOptions,
     pub(super) access: Access,
     pub(super) client_id: &'a str,
+    /// The connection's last activity, which each write advances past the times that it assigns.
+    pub(super) activity: &'a Activity,
+    /// If set, points without a timestamp are stored just after this time.
+    pub(super) base_timestamp: Option<Timestamp>,
+}
+
+/// The time of a connection's last packet, or the last time that was assigned to one of its points
+/// if that is later.
+#[derive(Default)]
+pub(super) struct Activity(AtomicI64);
+
+impl Activity {
+    pub(super) fn advance_to(&self, time: Timestamp) {
+        self.0.fetch_max(time.0, Relaxed);
+    }
+
+    pub(super) fn latest(&self) -> Timestamp {
+        Timestamp(self.0.load(Relaxed))
+    }
 }
 
 impl MessageWriter<'_> {
@@ -61,7 +79,7 @@ impl MessageWriter<'_> {
     }
 
     /// Returns one outcome for each of `payloads`.
-    async fn write_topic(&self, topic: &str, mut payloads: Vec<Bytes>) -> Vec<Outcome> {
+    pub(super) async fn write_topic(&self, topic: &str, mut payloads: Vec<Bytes>) -> Vec<Outcome> {
         let count = payloads.len();
         let route = self.route(topic);
         let database = route
@@ -138,13 +156,21 @@ impl MessageWriter<'_> {
             precision: Precision::Auto,
             accept_partial,
             idempotency_key: None,
+            base_timestamp: self.base_timestamp,
         };
 
         let mut backoff = Backoff::default();
         loop {
             let mut permit = backoff.admit(ingest, body.len()).await?;
             let error = match ingest.write(&request, body.clone(), &mut permit).await {
-                Ok(summary) => return Ok(summary),
+                Ok(summary) => {
+                    if let Some(base) = summary.base_timestamp {
+                        // A body has no more lines than bytes.
+                        let end = base.0.saturating_add(body.len() as i64);
+                        self.activity.advance_to(Timestamp(end));
+                    }
+                    return Ok(summary);
+                }
                 Err(error) => error,
             };
 
@@ -203,6 +229,18 @@ impl MessageWriter<'_> {
         })
     }
 
+    /// Counts and logs a message that was not stored.
+    pub(super) fn record_outcome(&self, topic: &str, outcome: &Outcome) {
+        let metrics = &self.options.metrics;
+        let (counter, error) = match outcome {
+            Outcome::Stored => return,
+            Outcome::Rejected(error) => (&metrics.rejected_messages, error),
+            Outcome::Failed(error) => (&metrics.failed_messages, error),
+        };
+        counter.inc();
+        log::rejected_message(self.client_id, topic, error);
+    }
+
     /// Records input that names no database in `system.rejected_lines`, if the client may write.
     pub(super) fn record_unroutable(&self, topic: &str, payload: &[u8], reason: &str) {
         let database = self.default_database();
@@ -234,8 +272,4 @@ fn describe_rejected_records(summary: &WriteSummary) -> String {
         Some(first) => format!("{counts}; record {}: {}", first.line_number, first.reason),
         None => counts,
     }
-}
-
-fn truncate(text: &str) -> &str {
-    &text[..text.floor_char_boundary(MAX_QUOTED_BYTES)]
 }

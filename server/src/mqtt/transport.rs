@@ -126,7 +126,10 @@ impl Transport {
         encoded.map_err(|error| MqttError::new(Reason::Unspecified, error.to_string()))
     }
 
-    /// Writes the queued responses. Returns `false` if the client is gone or does not read them.
+    /// Writes the queued responses. Returns `false` if the client does not read them.
+    ///
+    /// They are discarded if the client is gone. Its last packets can still be read then, and may
+    /// include the DISCONNECT that revokes its will.
     pub(super) async fn flush(&mut self) -> bool {
         if self.output.is_empty() {
             return true;
@@ -134,10 +137,13 @@ impl Transport {
         // The unwritten bytes stay queued if this future is dropped.
         let write = async {
             self.socket.write_all_buf(&mut self.output).await?;
-            self.output = BytesMut::new();
             self.socket.flush().await
         };
-        matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(())))
+        let is_finished = timeout(WRITE_TIMEOUT, write).await.is_ok();
+        if is_finished {
+            self.output = BytesMut::new();
+        }
+        is_finished
     }
 
     /// Sends the queued responses and `error`, and closes the connection.

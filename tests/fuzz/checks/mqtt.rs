@@ -57,9 +57,9 @@ fn respond(request: &Request) -> Option<Response> {
             Response::Acknowledge(message.packet_id?, message.qos, Some(error))
         }
         Request::Release(id) => Response::Complete(*id),
-        Request::Subscribe(id, count) => Response::RefuseSubscribe(*id, *count),
+        Request::Subscribe(id, levels) => Response::Subscribed(*id, levels.clone()),
         Request::Unsubscribe(id, count) => Response::Unsubscribed(*id, *count),
         Request::Ping => Response::Pong,
-        Request::Disconnect => return None,
+        Request::Disconnect { .. } => return None,
     })
 }

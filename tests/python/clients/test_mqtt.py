@@ -2,10 +2,12 @@
 
 import contextlib
 import json
+import queue
 import re
 import subprocess
 
 import pytest
+from paho.mqtt.client import MQTTv31
 
 from harness import ROOT, TIMEOUT_S, wait_until
 from harness.dev_cluster import DevCluster
@@ -18,7 +20,6 @@ from harness.mqtt_clients import (
     needs_mosquitto,
     packet,
     publish_packet,
-    text,
 )
 from harness.server import Server
 
@@ -42,6 +43,7 @@ def running(directory, *flags):
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     templates = ["tele/{device_id}/SENSOR=home.tasmota", "{room}/+/state/#=home.switch"]
+    templates.append("tele/{device_id}/LWT=home.status")
     flags = [f"--mqtt-topic={template}" for template in templates]
     with running(tmp_path_factory.mktemp("mqtt"), *flags) as server:
         yield server
@@ -135,10 +137,84 @@ def test_qos_2_message_is_stored_once_until_it_is_released(node):
     assert column(node, "SELECT count(*) FROM once") == [2]
 
 
-def test_subscription_is_refused_and_the_connection_stays_open(node):
-    subscribe = packet(0x82, b"\0\x01" + text("cmnd/#") + b"\x01")
-    received = exchange(node.mqtt_port, connect_packet() + subscribe + packet(0xC0))
-    assert received == CONNACK + packet(0x90, b"\0\x01\x80") + packet(0xD0)
+@pytest.mark.parametrize("version", [MQTTv31, V3, V5])
+def test_subscription_is_granted_and_delivers_nothing(node, version):
+    events = queue.Queue()
+    with Publisher(node.mqtt_port, version) as publisher:
+        client = publisher.client
+        client.on_subscribe = client.on_unsubscribe = lambda _c, _u, _mid, codes, _p: events.put(
+            [code.value for code in codes]
+        )
+        client.on_message = lambda _c, _u, message: events.put(message.topic)
+        client.subscribe([("cmnd/plug/#", 0), ("tele/+/SENSOR", 1), ("#", 2)])
+        assert events.get(timeout=TIMEOUT_S) == [0, 1, 2]
+        assert publisher.publish([("alluvium/home", "subscribed v=1")]) == [STORED]
+        client.unsubscribe("#")
+        assert events.get(timeout=TIMEOUT_S) == ([0] if version == V5 else [])
+
+
+def states(server, device):
+    return column(server, f"SELECT value FROM status WHERE device_id = '{device}' ORDER BY time")
+
+
+@pytest.mark.parametrize("version", [MQTTv31, V3, V5])
+def test_will_follows_the_last_message_of_a_broken_connection(node, version):
+    device = f"broken{int(version)}"
+    topic = f"tele/{device}/LWT"
+    with Publisher(node.mqtt_port, version, will=(topic, "Offline")) as publisher:
+        assert publisher.publish([(topic, "Online")] * 30) == [STORED] * 30
+        publisher.break_connection()
+    wait_until("the will is stored", lambda: len(states(node, device)) == 31)
+    assert states(node, device) == ["Online"] * 30 + ["Offline"]
+
+
+def test_message_of_a_new_connection_supersedes_a_late_will(node):
+    topic = "tele/rebooted/LWT"
+    with Publisher(node.mqtt_port, will=(topic, "Offline")) as old:
+        old.publish([(topic, "Online")])
+        with Publisher(node.mqtt_port, will=(topic, "Offline")) as new:
+            new.publish([(topic, "Online")])
+            old.break_connection()
+            wait_until("the will is stored", lambda: len(states(node, "rebooted")) == 3)
+    assert states(node, "rebooted") == ["Online", "Offline", "Online"]
+
+
+def test_only_a_normal_disconnect_revokes_the_will(tmp_path):
+    endings = {
+        "normal3": (4, packet(0xE0)),
+        "normal5": (5, packet(0xE0, b"\0")),
+        "requested": (5, packet(0xE0, b"\x04")),
+        "failed": (5, packet(0xE0, b"\x80")),
+        "garbage": (4, b"\0\0"),
+        "closed": (4, b""),
+    }
+    with running(tmp_path, "--mqtt-max-packet-bytes", "1KiB") as server:
+        for name, (level, ending) in endings.items():
+            will = ("alluvium/default", f"wills,device_id={name} v=1")
+            exchange(server.mqtt_port, connect_packet(level=level, will=will) + ending)
+        too_large = connect_packet(level=5, will=("alluvium/default", "x" * 2_000))
+        assert b"will too large" in exchange(server.mqtt_port, too_large)
+        exchange(server.mqtt_port, connect_packet("lost", will=("unmapped", "Offline")))
+        wait_until("it is rejected", lambda: rejections(server, "mqtt client=lost topic=unmapped"))
+        wait_until("all are stored", lambda: metric(server, "mqtt_connections") == 0)
+
+        with Publisher(server.mqtt_port, will=("alluvium/default", "wills,device_id=open v=1")):
+            assert server.stop() == 0
+        server.start()
+        stored = column(server, "SELECT device_id FROM wills ORDER BY 1", db="default")
+        assert stored == ["closed", "failed", "garbage", "requested"]
+
+
+def test_rejections_are_logged_at_a_limited_rate(tmp_path):
+    with running(tmp_path) as server:
+        with Publisher(server.mqtt_port, V3) as publisher:
+            publisher.publish([("un/mapped", "1")] * 200)
+        for _ in range(50):
+            exchange(server.mqtt_port, connect_packet(level=9))
+        assert server.stop() == 0
+    messages = [line for line in server.output if "MQTT message rejected" in line]
+    assert 10 <= len(messages) <= 30 and "unknown topic 'un/mapped'" in messages[0]
+    assert 10 <= "".join(server.output).count("MQTT connection rejected") <= 30
 
 
 def test_bad_packet_closes_the_connection_with_a_reason(node):
@@ -164,7 +240,14 @@ def test_bad_packet_closes_the_connection_with_a_reason(node):
 @pytest.mark.slow
 @pytest.mark.serial
 def test_silent_client_is_disconnected_after_its_keep_alive(node):
-    assert exchange(node.mqtt_port, connect_packet(keep_alive=1), half_close=False) == CONNACK
+    topic = "tele/silent/LWT"
+    data = connect_packet(keep_alive=1, will=(topic, "Offline")) + publish_packet(topic, "On", 1)
+    assert exchange(node.mqtt_port, data, half_close=False) == CONNACK + packet(0x40, b"\0\x01")
+    wait_until("the will is stored", lambda: states(node, "silent") == ["On", "Offline"])
+    sql = (
+        "SELECT max(time) < min(time) + INTERVAL '1 second' FROM status WHERE device_id = 'silent'"
+    )
+    assert column(node, sql) == [True]
 
 
 def test_simulator_verifies_what_it_published(node):
@@ -198,8 +281,8 @@ def test_token_is_the_password_and_tls_is_required(tmp_path, monkeypatch):
             assert result.returncode == 0, result.stderr
             return result.stdout.strip()
 
-        def connect(version, password):
-            return Publisher(server.mqtt_port, version, password, ca_file)
+        def connect(version, password, will=None):
+            return Publisher(server.mqtt_port, version, password, ca_file, will)
 
         run("sql", "CREATE DATABASE home")
         token = run("token", "create", "device", "--permissions", "write", "--db", "home")
@@ -208,15 +291,16 @@ def test_token_is_the_password_and_tls_is_required(tmp_path, monkeypatch):
         for version, password in [(V3, None), (V5, "wrong")]:
             with connect(version, password) as publisher:
                 assert publisher.connack == 0x86
-        with connect(V3, token) as publisher:
+        with connect(V3, token, will=forbidden[0]) as publisher:
             assert publisher.publish(allowed) == [STORED]
             assert publisher.publish(forbidden) == [None]
-        with connect(V5, token) as publisher:
+        with connect(V5, token, will=allowed[0]) as publisher:
             assert [code for code, _ in publisher.publish(forbidden + allowed)] == [0x87, 0]
             run("token", "revoke", "device")
             assert publisher.is_closed.wait(TIMEOUT_S)
         count = run("sql", "--db", "home", "--format", "csv", "SELECT count(*) AS n FROM m")
         assert count == "n\n2"
+        assert "other" not in run("sql", "SHOW DATABASES")
 
 
 def test_port_stays_on_loopback_without_a_token(node, tmp_path):

@@ -22,7 +22,7 @@ needs_mosquitto = pytest.mark.skipif(
 class Publisher:
     """A paho-mqtt client that records every acknowledgement and does not reconnect."""
 
-    def __init__(self, port, version=V5, password=None, ca_file=None):
+    def __init__(self, port, version=V5, password=None, ca_file=None, will=None):
         self.acks = {}
         self.is_closed = threading.Event()
         connacks = queue.Queue()
@@ -36,6 +36,8 @@ class Publisher:
         )
         if password:
             self.client.username_pw_set("any", password)
+        if will:
+            self.client.will_set(*will)
         if ca_file:
             self.client.tls_set(str(ca_file))
         self.client.connect("127.0.0.1", port)
@@ -48,6 +50,11 @@ class Publisher:
     def __exit__(self, *_):
         self.client.disconnect()
         self.client.loop_stop()
+
+    def break_connection(self):
+        """Closes the socket without DISCONNECT."""
+        self.client.socket().shutdown(socket.SHUT_RDWR)
+        assert self.is_closed.wait(TIMEOUT_S)
 
     def send(self, messages, qos=1):
         """Queues (topic, payload) pairs and returns their message ids."""
@@ -80,11 +87,13 @@ def packet(first_byte, body=b""):
     return fixed_header(first_byte, len(body)) + body
 
 
-def connect_packet(client_id="raw", level=4, keep_alive=60, password=None):
+def connect_packet(client_id="raw", level=4, keep_alive=60, password=None, will=None):
     properties = b"\0" if level == 5 else b""
-    header = text("MQTT") + struct.pack(">BBH", level, 0xC0 if password else 0, keep_alive)
+    flags = (0xC0 if password else 0) | (0x04 if will else 0)
+    header = text("MQTT") + struct.pack(">BBH", level, flags, keep_alive)
+    last_will = properties + text(will[0]) + text(will[1]) if will else b""
     login = text("any") + text(password) if password else b""
-    return packet(0x10, header + properties + text(client_id) + login)
+    return packet(0x10, header + properties + text(client_id) + last_will + login)
 
 
 def publish_packet(topic, payload, packet_id, qos=1, dup=False):

@@ -268,6 +268,7 @@ where
         precision: params.precision,
         accept_partial: params.accept_partial,
         idempotency_key: write_headers.key.as_deref(),
+        base_timestamp: None,
     };
     let summary = ingest.write(&request, text, &mut permit).await?;
 

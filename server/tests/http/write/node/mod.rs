@@ -31,6 +31,7 @@ pub(crate) fn write_request(database: &str, precision: Precision) -> WriteReques
         precision,
         accept_partial: true,
         idempotency_key: None,
+        base_timestamp: None,
     }
 }
 

@@ -1,5 +1,5 @@
-//! Rate limiter for logging failed requests. When a shard is unavailable, thousands of requests
-//! fail with the same error.
+//! Rate limiter for log lines. When a shard is unavailable or a fleet is misconfigured, thousands of
+//! requests fail with the same error.
 
 use std::time::{Duration, Instant};
 
@@ -7,11 +7,12 @@ use parking_lot::Mutex;
 
 /// Maximum number of messages logged per window.
 const MAX_PER_WINDOW: u64 = 10;
-/// Length of a rate-limiting window.
-const WINDOW: Duration = Duration::from_secs(1);
 
 /// A fixed-window log rate limiter that counts suppressed messages.
-pub(super) struct LogLimiter(Mutex<WindowCounts>);
+pub struct LogLimiter {
+    window: Duration,
+    counts: Mutex<WindowCounts>,
+}
 
 struct WindowCounts {
     window_start: Option<Instant>,
@@ -20,21 +21,23 @@ struct WindowCounts {
 }
 
 impl LogLimiter {
-    pub(super) const fn new() -> LogLimiter {
-        LogLimiter(Mutex::new(WindowCounts {
+    /// Creates a limiter that allows ten messages in each `window`.
+    pub const fn new(window: Duration) -> LogLimiter {
+        let counts = Mutex::new(WindowCounts {
             window_start: None,
             logged: 0,
             suppressed: 0,
-        }))
+        });
+        LogLimiter { window, counts }
     }
 
     /// Returns `None` if the message must be suppressed. Otherwise returns the number of messages
     /// suppressed since the last one that was logged.
-    pub(super) fn try_acquire(&self, now: Instant) -> Option<u64> {
-        let mut counts = self.0.lock();
+    pub fn try_acquire(&self, now: Instant) -> Option<u64> {
+        let mut counts = self.counts.lock();
         if counts
             .window_start
-            .is_none_or(|window_start| now >= window_start + WINDOW)
+            .is_none_or(|window_start| now >= window_start + self.window)
         {
             (counts.window_start, counts.logged) = (Some(now), 0);
         }
@@ -53,7 +56,8 @@ mod tests {
 
     #[test]
     fn next_logged_message_reports_suppressed_count() {
-        let limiter = LogLimiter::new();
+        let window = Duration::from_secs(1);
+        let limiter = LogLimiter::new(window);
         let now = Instant::now();
         assert_eq!(
             (0..1_000)
@@ -62,7 +66,7 @@ mod tests {
             [0; 10]
         );
         assert_eq!(
-            [(); 2].map(|()| limiter.try_acquire(now + WINDOW)),
+            [(); 2].map(|()| limiter.try_acquire(now + window)),
             [Some(990), Some(0)]
         );
     }
