@@ -67,10 +67,10 @@ def subscribe(node, broker, tmp_path):
     """Starts the guide's command, with another table."""
     started = []
 
-    def start(table):
+    def start(table, *flags):
         command = re.search(r"^alluvium (subscribe .*)", GUIDE.read_text(), re.MULTILINE)[1]
         command = command.replace(":1883", f":{broker.port}").replace("tasmota", table)
-        command = [BINARY, *shlex.split(command), "--url", node.url]
+        command = [BINARY, *shlex.split(command), "--url", node.url, *flags]
         started.append(Process(command, tmp_path / "subscriber.log", "subscribed to"))
         return started[-1]
 
@@ -100,6 +100,41 @@ def test_messages_are_stored_and_invalid_ones_reported(node, broker, subscribe):
     assert select(node, "SELECT count(*) FROM system.rejected_lines") == [1]
     subscriber.process.terminate()
     assert subscriber.process.wait(TIMEOUT_S) == 0
+
+
+def test_retained_message_is_not_stored_again_after_a_restart(node, broker, subscribe):
+    def wait_until_caught_up(n):
+        publisher.publish(readings([n]))
+        wait_until("it is stored", lambda: select(node, "SELECT max(n) FROM rain") == [n])
+
+    def stop():
+        # A message that the broker has not seen acknowledged would be delivered again.
+        wait_until_caught_up(next(numbers))
+        subscriber.kill()
+
+    numbers = iter(range(100))
+    subscriber = subscribe("rain")
+    with Publisher(broker.port, V3) as publisher:
+        publisher.client.publish("tele/gauge/SENSOR", '{"mm": 2}', qos=1, retain=True)
+        wait_until_caught_up(next(numbers))
+        for _ in range(2):
+            stop()
+            subscriber.start()
+            subscriber.wait_for("skipped the retained message on 'tele/gauge/SENSOR'")
+        stop()
+        assert select(node, "SELECT sum(mm) FROM rain") == [2]
+
+        subscribe("rain", "--retained")
+        wait_until("it is stored", lambda: select(node, "SELECT sum(mm) FROM rain") == [4])
+
+
+def test_rejections_are_printed_at_a_limited_rate(node, broker, subscribe):
+    subscriber = subscribe("noisy")
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish([(f"tele/x{n}/SENSOR", '{"v": ') for n in range(60)])
+    sql = "SELECT count(*) >= 60 FROM system.rejected_lines"
+    wait_until("all are rejected", lambda: select(node, sql) == [True])
+    assert 10 <= subscriber.log.read_text().count("rejected a message") <= 30
 
 
 @pytest.mark.parametrize("victim", ["subscriber", "server"])

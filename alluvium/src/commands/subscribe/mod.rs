@@ -7,7 +7,7 @@
 mod writer;
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::Args;
@@ -16,6 +16,7 @@ use rumqttc::{
     AsyncClient, ConnectReturnCode, ConnectionError, Event, EventLoop, MqttOptions, Packet,
     Publish, QoS, SubscribeFilter, SubscribeReasonCode, TlsConfiguration, Transport,
 };
+use server::telemetry::log_limiter::LogLimiter;
 use server::topic::TopicTemplate;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
@@ -37,6 +38,12 @@ const MAX_BATCH_MESSAGES: usize = 1_000;
 /// waits for the event loop.
 const MAX_QUEUED_REQUESTS: usize = (1 << 16) + 1;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+const LOG_WINDOW: Duration = Duration::from_secs(10);
+
+/// The limiters of the lines about single messages. Each kind has its own, so that the retained
+/// messages at the start do not hide a rejection.
+static REJECTION_LIMITER: LogLimiter = LogLimiter::new(LOG_WINDOW);
+static RETAINED_LIMITER: LogLimiter = LogLimiter::new(LOG_WINDOW);
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
@@ -50,6 +57,10 @@ pub(crate) struct SubscribeArgs {
     /// Topics to subscribe to, and their table; each name in braces becomes a tag. Can be repeated
     #[arg(long, value_name = "TEMPLATE=DB.TABLE", required = true)]
     topic: Vec<TopicTemplate>,
+
+    /// Also store the retained messages, which the broker sends again at every start
+    #[arg(long)]
+    retained: bool,
 
     /// Client id, under which the broker keeps the session [default: derived from --topic]
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -105,7 +116,7 @@ async fn subscribe(args: &SubscribeArgs) -> anyhow::Result<()> {
                 sender,
                 &queued_bytes
             ),
-            store_messages(&writer, &client, receiver),
+            store_messages(args, &writer, &client, receiver),
         )?;
 
         let reason = format!(
@@ -218,20 +229,42 @@ async fn receive_messages<'a>(
 
 /// Writes and acknowledges the queued messages in order, until the queue is closed and empty.
 async fn store_messages(
+    args: &SubscribeArgs,
     writer: &Writer<'_>,
     client: &AsyncClient,
     mut queue: mpsc::Receiver<QueuedMessage<'_>>,
 ) -> anyhow::Result<()> {
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, MAX_BATCH_MESSAGES).await > 0 {
-        let messages: Vec<&Publish> = batch.iter().map(|(message, _)| message).collect();
+        let mut messages: Vec<&Publish> = Vec::with_capacity(batch.len());
+        for (message, _) in &batch {
+            // The broker sets the flag only on an old message that it sends for a new subscription.
+            if message.retain && !args.retained {
+                let topic = &message.topic;
+                let line =
+                    format!("skipped the retained message on '{topic}': --retained stores it");
+                report_limited(&RETAINED_LIMITER, &line);
+            } else {
+                messages.push(message);
+            }
+        }
         writer.write_all(&messages).await?;
+
         for (message, _permit) in batch.drain(..) {
             // This fails if the connection is lost. The broker then delivers the message again.
             let _ = client.ack(&message).await;
         }
     }
     Ok(())
+}
+
+/// Prints a status line unless `limiter` suppresses it.
+fn report_limited(limiter: &LogLimiter, line: &str) {
+    match limiter.try_acquire(Instant::now()) {
+        None => {}
+        Some(0) => report(line),
+        Some(suppressed) => report(&format!("{line} ({suppressed} earlier lines suppressed)")),
+    }
 }
 
 /// Prints a status line, which may quote a topic or a payload.

@@ -11,7 +11,7 @@ use http::{Method, StatusCode};
 use rumqttc::Publish;
 use server::topic::{Bodies, TopicTemplate, group_by_topic, wrap_bare_value};
 
-use super::report;
+use super::{REJECTION_LIMITER, report, report_limited};
 
 /// Maximum number of topics that are written at the same time.
 const MAX_CONCURRENT_REQUESTS: usize = 64;
@@ -53,9 +53,8 @@ impl<'a> Writer<'a> {
         else {
             // The session may still hold the subscriptions of an earlier run.
             let count = payloads.len();
-            report(&format!(
-                "skipped {count} messages on '{topic}': no --topic matches"
-            ));
+            let line = format!("skipped {count} messages on '{topic}': no --topic matches");
+            report_limited(&REJECTION_LIMITER, &line);
             return Ok(());
         };
 
@@ -76,7 +75,8 @@ impl<'a> Writer<'a> {
                 None => {}
                 Some(Rejection::Body(_)) if messages.len() > 1 => bodies.split(messages),
                 Some(Rejection::Body(reason) | Rejection::Records(reason)) => {
-                    report(&format!("rejected a message on '{topic}': {reason}"));
+                    let line = format!("rejected a message on '{topic}': {reason}");
+                    report_limited(&REJECTION_LIMITER, &line);
                 }
             }
         }
