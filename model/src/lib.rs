@@ -14,6 +14,7 @@
 //! | [`catalog`] | [`DatabaseSchema`] and [`Catalog`] |
 //! | [`cutoffs`] | [`Cutoffs`], the retention cutoffs of databases and tables |
 //! | [`dropped`] | [`DroppedObject`], a drop or a shortened retention that can be undone |
+//! | [`duplicates`] | Detects rows of a file or statement that would overwrite each other |
 //! | [`period`] | The text form of retention periods |
 //! | [`view`] | Materialized views and the schema of their state |
 //! | [`escape`] | Escaping for programs that write line protocol |
@@ -25,6 +26,7 @@ pub mod batch;
 pub mod catalog;
 pub mod cutoffs;
 pub mod dropped;
+pub mod duplicates;
 pub mod error;
 pub mod escape;
 pub mod ids;
