@@ -6,6 +6,7 @@
 //! | [`mod@write`] | the [`Ingest`] service and the stages of a write |
 //! | [`line_protocol`] | parses text into batches and reports rejected lines; the [`Decoder`] interface |
 //! | [`json`], [`arrow_stream`] | the decoders of the other formats |
+//! | [`mapping`] | the options that map messages and files to rows; times and numbers in text |
 //! | [`body`] | reads and decompresses a body within its size limit and admission permit |
 //! | [`admission`] | limits the bytes in flight and rejects the excess immediately |
 //! | [`timestamps`] | assigns timestamps to points that have none |
@@ -20,6 +21,7 @@ pub mod body;
 pub mod error;
 pub mod json;
 pub mod line_protocol;
+pub mod mapping;
 pub mod metrics;
 mod partial_bodies;
 pub mod rejected_lines;
