@@ -5,6 +5,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | [`bucket_steps`] | division of the steps of `increase` and its relatives between time buckets |
 //! | [`asof_join`], [`gap_fill`] | `ASOF JOIN`; `time_bucket_gapfill`, `locf` and `interpolate` |
 //! | [`cancellation`] | cancellation checks in operators and rules that do not yield |
 //! | [`workarounds`] | fixes for cases in which DataFusion deviates from SQL semantics |
@@ -18,6 +19,7 @@
 pub mod arrays;
 pub mod asof_join;
 pub mod boxed_future;
+pub mod bucket_steps;
 pub mod cancellation;
 pub mod expr_util;
 pub mod functions;

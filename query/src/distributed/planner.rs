@@ -40,6 +40,7 @@ use futures::future::BoxFuture;
 use http::HeaderMap;
 use model::{NodeId, ShardId};
 use sql::boxed_future::ready;
+use sql::bucket_steps::BucketStepsExec;
 use sql::gap_fill::GapFillExec;
 use sql::walk::WalkTree;
 
@@ -300,14 +301,16 @@ fn ensure_serializable(plan: &Arc<dyn ExecutionPlan>, session: &SessionState) ->
     ensure_encodable(&stage::task_plan(stages, 0)?, &codec)
 }
 
-/// Serializes `plan`, except for gap filling on the coordinator and the operators above it. Those
-/// are never sent.
+/// Serializes `plan`, except for gap filling and the division of steps on the coordinator, and the
+/// operators above them. Those are never sent.
 fn ensure_encodable(
     plan: &Arc<dyn ExecutionPlan>,
     codec: &dyn PhysicalExtensionCodec,
 ) -> Result<()> {
     if !plan.is_network_boundary()
-        && plan.exists_dyn(|operator| Ok(operator.is::<GapFillExec>()))?
+        && plan.exists_dyn(|operator| {
+            Ok(operator.is::<GapFillExec>() || operator.is::<BucketStepsExec>())
+        })?
     {
         let mut inputs = plan.children().into_iter();
         return inputs.try_for_each(|input| ensure_encodable(input, codec));

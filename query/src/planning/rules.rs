@@ -8,6 +8,7 @@ use std::sync::Arc;
 use datafusion::optimizer::{Analyzer, AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use sql::asof_join::{PlanAsOfJoin, PushFilterBelowAsOfJoin};
+use sql::bucket_steps::PlanBucketSteps;
 use sql::functions::operators::LimitOperators;
 use sql::functions::pattern_checks::LimitPatterns;
 use sql::functions::time_bucket::NormalizeBucketArguments;
@@ -73,6 +74,7 @@ pub(super) fn logical(optimizations: Optimizations) -> Vec<Arc<dyn OptimizerRule
     let mut rules = RuleList::new(disabled_rules::optimizer_rules(), |rule| rule.name());
     rules.add_builtin_before("push_down_filter");
 
+    rules.add(Arc::new(PlanBucketSteps));
     if optimizations == Optimizations::On {
         rules.add(Arc::new(UseMaterializedViews));
     }

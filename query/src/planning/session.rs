@@ -22,6 +22,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sql::asof_join;
 use sql::asof_join::AsOfJoinPlanner;
+use sql::bucket_steps::BucketStepsPlanner;
 use sql::cancellation::{make_cancellable, planner_rules, with_cancellable_window_aggregates};
 use sql::functions;
 use sql::functions::call_budget::insert_budget_checks;
@@ -269,6 +270,7 @@ impl AlluviumQueryPlanner {
             let max_buckets = self.max_gap_fill_buckets;
             let planner = DefaultPhysicalPlanner::with_extension_planners(vec![
                 Arc::new(GapFillPlanner { max_buckets }),
+                Arc::new(BucketStepsPlanner),
                 Arc::new(AsOfJoinPlanner),
             ]);
             let plan = planner.create_physical_plan(&logical, session).await?;

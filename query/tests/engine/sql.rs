@@ -230,6 +230,11 @@ async fn time_series_functions_order_by_time_and_skip_nulls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn steps_are_divided_at_bucket_boundaries() {
+    check_script("bucket_steps.slt", &MEMORY_AND_COMPACTED).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn gap_filling_returns_every_bucket_of_the_range() {
     check_script("gap_fill.slt", &MEMORY_AND_COMPACTED).await;
 }

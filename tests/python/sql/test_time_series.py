@@ -8,6 +8,7 @@ import datetime
 import itertools
 import json
 import math
+import os
 import random
 import statistics
 import zoneinfo
@@ -87,11 +88,14 @@ class Database:
         self.request = request
 
     def load(self, write):
-        lines = all_lines()
-        write("\n".join(lines[::2]))
-        self.rows("FLUSH")
-        write("\n".join(lines[1::2]))
+        self.write = write
+        self.write_in_halves(all_lines())
         return self
+
+    def write_in_halves(self, lines):
+        self.write("\n".join(lines[::2]))
+        self.rows("FLUSH")
+        self.write("\n".join(lines[1::2]))
 
     def rows(self, sql):
         status, body = self.request("/sql?format=json", sql)
@@ -190,13 +194,28 @@ def test_time_bucket_in_a_zone_follows_the_local_calendar(db, zone, width, label
     assert_rows(actual, [(iso(group[0]), len(group)) for _, group in grouped(times, local)])
 
 
+def counter_readings(points, strict=False):
+    """Returns the (time, total) pairs of a counter after removing jitter, reboots and resets."""
+    totals = [(points[0][0], 0)]
+    maximum = points[0][1]
+    for (time, value), following in zip(points[1:], [*points[2:], None], strict=False):
+        floor = maximum if strict else min(maximum, 0.99 * maximum)
+        if value >= floor:
+            totals.append((time, totals[-1][1] + max(0, value - maximum)))
+            maximum = max(maximum, value)
+        elif strict or following is None or following[1] < floor:
+            totals.append((time, totals[-1][1] + value))
+            maximum = value
+    return totals
+
+
 def series_aggregates(points):
     """Returns the results of AGGREGATES for (time, value) pairs in time order."""
     if not points:
         return (None,) * 9
     (start, first), (end, last) = points[0], points[-1]
     steps = [(a, b, u - t) for (t, a), (u, b) in itertools.pairwise(points)]
-    increase = sum(b - a if b >= a else b for a, b, _ in steps)
+    increase = counter_readings(points)[-1][1]
     area = sum((a + b) / 2 * seconds for a, b, seconds in steps)
     held = sum(a * seconds for a, _, seconds in steps)
     per_second = [total / (end - start) if steps else None for total in (increase, area, held)]
@@ -212,7 +231,6 @@ AGGREGATES = (
 GROUP_KEYS = {
     "device_id": lambda row: row["device_id"],
     "site": lambda row: row["site"],
-    "time_bucket('30m', time)": lambda row: iso(row["time"] // 1800 * 1800),
 }
 
 
@@ -225,6 +243,131 @@ def test_aggregates_match_python(db, key, field):
         for group, rows in grouped(METER, GROUP_KEYS[key])
     ]
     assert_rows(actual, expected)
+
+
+STEP_AGGREGATES = (
+    "delta(x, time) AS d, increase(x, time) AS i, increase(x, time, 'strict') AS s, "
+    "integral(x, time, '1h') AS a, integral(x, time, '1h', '2h') AS g, rate(x, time) AS r, "
+    "time_weighted_avg(x, time) AS w, time_weighted_avg(x, time, 'locf') AS h"
+)
+
+
+def random_counter(rng, times):
+    """Returns the points of a counter with idle times, jitter, reboots and resets."""
+    level = rng.choice([0, 5000])
+    points = []
+    for time in times:
+        event = rng.random()
+        level = rng.randrange(20) if event < 0.03 else level + rng.choice([0, 1, 1, 40])
+        factor = rng.choice([1] * 9 + [0.999, 0.992, 0.985, 0])
+        points.append((time, round(level * factor, 3)))
+    return points
+
+
+def random_buckets(rng):
+    """Yields GROUP BY keys, each with a function from a time to the end of its bucket."""
+
+    def fixed(width, origin=0):
+        return lambda time: time + width - (time - origin) % width
+
+    def local(zone, months):
+        def end(time):
+            day = datetime.datetime.fromtimestamp(time, zoneinfo.ZoneInfo(zone))
+            day = day.replace(hour=0, minute=0, second=0)
+            if months:
+                return (day.replace(day=1) + datetime.timedelta(32)).replace(day=1).timestamp()
+            return (day + datetime.timedelta(1)).timestamp()
+
+        return end
+
+    for longest in [60, HOUR, 6 * HOUR, 100 * HOUR]:
+        width = rng.randint(1, longest)
+        origin = START + rng.randrange(HOUR)
+        yield f"time_bucket('{width}s', time)", fixed(width)
+        yield f"date_bin(INTERVAL '{width} seconds', time, '{iso(origin)}')", fixed(width, origin)
+    yield "date_trunc('hour', time)", fixed(HOUR)
+    yield "time::DATE", fixed(24 * HOUR)
+    yield "floor(extract(epoch FROM date_trunc('second', time)) / 900)", fixed(900)
+    zone = rng.choice(["Europe/Stockholm", "Asia/Kathmandu", "America/New_York"])
+    yield f"time_bucket('1d', time, '{zone}')", local(zone, months=False)
+    yield f"(time AT TIME ZONE '{zone}')::DATE", local(zone, months=False)
+    yield f"time_bucket('1mo', time, '{zone}')", local(zone, months=True)
+    yield f"date_trunc('month', time AT TIME ZONE '{zone}')", local(zone, months=True)
+
+
+def steps_between(points, start, end):
+    """Returns the results of STEP_AGGREGATES for the curve through `points` between two times."""
+
+    def pieces(curve):
+        for (t, a), (u, b) in itertools.pairwise(curve):
+            low, high = max(t, start), min(u, end)
+            if low < high:
+                first, last = (a + (b - a) * (time - t) / (u - t) for time in (low, high))
+                yield first, last, high - low, u - t, a
+
+    def growth(curve):
+        return float(sum(last - first for first, last, *_ in pieces(curve)))
+
+    def area(max_gap):
+        kept = (piece for piece in pieces(points) if piece[3] <= max_gap)
+        return sum((first + last) / 2 * seconds for first, last, seconds, *_ in kept)
+
+    increase = growth(counter_readings(points))
+    strict = growth(counter_readings(points, strict=True))
+    held = sum(value * seconds for _, _, seconds, _, value in pieces(points))
+    averages = [x / (end - start) if end > start else None for x in (increase, area(1e9), held)]
+    return (growth(points), increase, strict, area(1e9) / HOUR, area(2 * HOUR) / HOUR, *averages)
+
+
+def test_buckets_of_any_width_add_up(db):
+    seed = int(os.environ.get("SEED", random.randrange(2**32)))
+    print(f"SEED={seed}")
+    rng = random.Random(seed)
+
+    # The readings of a site come from several devices, so they interleave across shards.
+    sites = {}
+    for site in ["s0", "s1", "s2"]:
+        gaps = [rng.randint(1, rng.choice([30, 900, 900, 9 * HOUR])) for _ in range(200)]
+        sites[site] = random_counter(rng, itertools.accumulate(gaps, initial=START))
+    lines = [
+        f"counter,device_id=d{rng.randrange(8)},site={site} x={value} {time}"
+        for site, points in sites.items()
+        for time, value in points
+    ]
+    rng.shuffle(lines)
+    db.write_in_halves(lines)
+
+    totals = db.rows(f"SELECT {STEP_AGGREGATES} FROM counter GROUP BY site ORDER BY site")
+    expected = [steps_between(points, START, points[-1][0]) for points in sites.values()]
+    assert_rows(totals, expected)
+
+    for key, bucket_end in random_buckets(rng):
+        print(key)
+        query = f"SELECT site, min(time) AS t, {STEP_AGGREGATES} FROM counter GROUP BY site, {key}"
+        expected = []
+        for site, points in sites.items():
+            start = START
+            for end, inside in itertools.groupby((time for time, _ in points), bucket_end):
+                end = min(end, points[-1][0])
+                expected.append((site, iso(next(inside)), *steps_between(points, start, end)))
+                start = end
+        assert_rows(db.rows(f"{query} ORDER BY site, t"), expected)
+
+        sums = "sum(d), sum(i), sum(s), sum(a), sum(g)"
+        sums = db.rows(f"SELECT {sums} FROM ({query}) GROUP BY site ORDER BY site")
+        assert_rows(sums, [total[:5] for total in totals])
+
+
+@pytest.mark.parametrize("db", ["node"], indirect=True)
+def test_view_does_not_change_the_steps_of_its_table(db):
+    db.write_in_halves([f"plug,device_id=p wh={250 * n} {START + 900 * n}" for n in range(9)])
+    db.rows(
+        "CREATE MATERIALIZED VIEW plug_1h AS SELECT time_bucket('1h', time) AS time, device_id, "
+        "first(wh, time) AS wh, last(wh, time) AS last_wh FROM plug GROUP BY 1, 2"
+    )
+    hourly = "SELECT increase(wh, time) FROM {} GROUP BY date_trunc('hour', time) ORDER BY 1"
+    assert db.rows(hourly.format("plug")) == [(0,), (1000,), (1000,)]
+    assert db.rows(hourly.format("plug_1h")) == [(0,), (1000,), (1000,)]
 
 
 @pytest.mark.parametrize("field", ["mode", *FIELDS])

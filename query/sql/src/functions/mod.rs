@@ -31,7 +31,7 @@ pub mod pattern_checks;
 mod percentiles;
 mod regex;
 pub mod time_bucket;
-mod time_series;
+pub(crate) mod time_series;
 
 use std::any::Any;
 use std::sync::Arc;

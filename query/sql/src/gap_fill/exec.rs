@@ -323,8 +323,8 @@ fn sort_rows(rows: &RecordBatch, config: &GapFillConfig) -> Result<RecordBatch> 
     Ok(take_record_batch(rows, &lexsort_to_indices(&keys, None)?)?)
 }
 
-/// Returns the groups of sorted rows that have a row in the range. Without keys there is always
-/// one group, as for any aggregate.
+/// Returns the groups of sorted rows, including those whose rows all precede the range. Without
+/// keys there is always one group, as for any aggregate.
 fn find_groups(rows: &RecordBatch, config: &GapFillConfig) -> Result<Vec<Group>> {
     let flags = config.in_range.map(|index| rows.column(index).as_boolean());
     let group = |run: Range<usize>| {
@@ -338,6 +338,5 @@ fn find_groups(rows: &RecordBatch, config: &GapFillConfig) -> Result<Vec<Group>>
     if keys.is_empty() {
         return Ok(vec![group(0..rows.num_rows())]);
     }
-    let groups = partition(&keys)?.ranges().into_iter().map(group);
-    Ok(groups.filter(|group| !group.in_range.is_empty()).collect())
+    Ok(partition(&keys)?.ranges().into_iter().map(group).collect())
 }

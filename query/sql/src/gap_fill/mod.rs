@@ -18,6 +18,7 @@ mod rewrite;
 pub use self::exec::GapFillExec;
 pub use self::markers::register;
 pub use self::node::GapFillPlanner;
+pub(crate) use self::rewrite::IN_RANGE;
 pub use self::rewrite::PlanGapFill;
 
 /// The role of an output column, which determines its value in a bucket without rows.

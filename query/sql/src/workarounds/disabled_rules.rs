@@ -250,8 +250,8 @@ fn push_down_filter(
         .transform_data(|plan| push_down_unless_aggregate(rule, plan, config))
 }
 
-/// Keeps constant predicates above an ungrouped aggregate, and all predicates above grouping sets
-/// and extension nodes.
+/// Keeps constant predicates above an ungrouped aggregate or an extension node, and all predicates
+/// above grouping sets.
 fn push_down_unless_aggregate(
     rule: &LogicalRule,
     plan: LogicalPlan,
@@ -270,7 +270,10 @@ fn push_down_unless_aggregate(
     }
 
     // The rule would copy a predicate without columns, even `random() < 0.5`, into every input.
-    if matches!(below, LogicalPlan::Extension(_)) {
+    let is_constant = |term: &Expr| term.column_refs().is_empty();
+    let has_constant =
+        |predicate: &&Expr| split_conjunction(predicate).into_iter().any(is_constant);
+    if matches!(below, LogicalPlan::Extension(_)) && predicates.iter().any(has_constant) {
         return Ok(Transformed::no(LogicalPlan::Filter(filter)));
     }
     let LogicalPlan::Aggregate(Aggregate { group_expr, .. }) = below else {
@@ -283,7 +286,6 @@ fn push_down_unless_aggregate(
         return Ok(Transformed::no(LogicalPlan::Filter(filter)));
     }
 
-    let is_constant = |term: &Expr| term.column_refs().is_empty();
     if !group_expr.is_empty()
         || !predicates
             .into_iter()

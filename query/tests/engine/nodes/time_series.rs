@@ -8,6 +8,9 @@ use super::{assert_matches_standalone, explain, populate};
 const GAP_FILL: &str = "SELECT time_bucket_gapfill('20m', time, 'Asia/Kolkata') AS t, os, \
      count(*) AS n, locf(max(steps), true) AS s, interpolate(min(celsius)) AS c FROM phone WHERE \
      time >= '1970-01-01T02:30:00Z' AND time < '1970-01-01T06:00:00Z' GROUP BY 1, 2 ORDER BY 1, 2";
+const BUCKET_STEPS: &str = "SELECT os, time_bucket('20m', time) AS t, increase(steps, time) AS i, \
+     delta(steps, time) AS d, integral(celsius, time, '1h', INTERVAL '30 minutes') AS a FROM phone \
+     GROUP BY 1, 2 ORDER BY 1, 2";
 const ASOF_JOIN: &str = "SELECT p.device_id, p.time, w.time AS seen, w.pulse FROM phone p ASOF \
      JOIN watch w MATCH_CONDITION (p.time >= w.time) ON p.device_id = w.device_id";
 const LAST_PER_DEVICE: &str =
@@ -35,6 +38,7 @@ async fn time_series_queries_match_a_standalone_node() {
          (PARTITION BY device_id ORDER BY time) ORDER BY device_id, time",
         LAST_PER_DEVICE,
         GAP_FILL,
+        BUCKET_STEPS,
         format!("{ASOF_JOIN} ORDER BY 1, 2").as_str(),
     ] {
         assert_matches_standalone(&standalone, &test_cluster, [0, 3], sql).await;
@@ -45,6 +49,18 @@ async fn time_series_queries_match_a_standalone_node() {
     assert!(
         plan.contains("GapFillExec") && plan.contains("Network"),
         "the partial aggregates should run next to the shards:\n{plan}"
+    );
+    let plan = explain(coordinator, BUCKET_STEPS).await;
+    assert!(
+        plan.contains("BucketStepsExec") && plan.contains("Network"),
+        "the partial aggregates should run next to the shards:\n{plan}"
+    );
+    let one_device = "SELECT * FROM (SELECT device_id, increase(steps, time) FROM phone GROUP BY \
+         1, time::DATE) WHERE device_id = 'p2'";
+    let plan = explain(coordinator, one_device).await;
+    assert!(
+        plan.contains("device_id in ('p2')"),
+        "the scan should be pruned:\n{plan}"
     );
     let plan = explain(
         coordinator,

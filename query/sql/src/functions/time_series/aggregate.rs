@@ -16,10 +16,10 @@ use datafusion::logical_expr::{
 use super::accumulator::{GroupedAccumulator, SingleAccumulator};
 use super::forecast::{self, MAX_STEPS};
 use super::selector::Selector;
-use super::series::{SECOND, SeriesAggregation, SeriesOutput, Statistic};
+use super::series::{SeriesAggregation, SeriesOutput};
+use super::steps::Statistic;
 use super::{coerce_number, coerce_time, constant, invalid_arguments};
 use crate::arrays::sort_keys::SortKeyEncoding;
-use crate::functions::time_bucket::fixed_duration_nanos;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum AggregateKind {
@@ -31,6 +31,7 @@ enum AggregateKind {
     Integral,
     TimeWeightedAvg,
     Forecast,
+    Summary,
 }
 
 /// The name of each aggregate, and its arguments as error messages show them.
@@ -38,9 +39,17 @@ const AGGREGATES: [(AggregateKind, &str, &str); 8] = [
     (AggregateKind::First, "first", "value, time"),
     (AggregateKind::Last, "last", "value, time"),
     (AggregateKind::Delta, "delta", "number, time"),
-    (AggregateKind::Increase, "increase", "number, time"),
-    (AggregateKind::Rate, "rate", "number, time"),
-    (AggregateKind::Integral, "integral", "number, time [, '1h']"),
+    (
+        AggregateKind::Increase,
+        "increase",
+        "number, time [, 'strict']",
+    ),
+    (AggregateKind::Rate, "rate", "number, time [, 'strict']"),
+    (
+        AggregateKind::Integral,
+        "integral",
+        "number, time [, '1h' [, max_gap]]",
+    ),
     (
         AggregateKind::TimeWeightedAvg,
         "time_weighted_avg",
@@ -51,17 +60,28 @@ const AGGREGATES: [(AggregateKind, &str, &str); 8] = [
 
 /// Registers the aggregates.
 pub(super) fn register(session: &mut SessionState) {
-    for (kind, name, usage) in AGGREGATES {
-        let function = TimeSeriesUdaf {
-            kind,
-            name,
-            usage,
-            signature: Signature::user_defined(Volatility::Immutable),
-        };
+    let functions = AGGREGATES.map(|(kind, name, usage)| new_udaf(kind, name, usage));
+    for function in functions.into_iter().chain([summary_udaf()]) {
         session
-            .register_udaf(Arc::new(AggregateUDF::new_from_impl(function)))
+            .register_udaf(function)
             .expect("registering a function cannot fail");
     }
+}
+
+/// Returns the internal aggregate that computes the [`Summary`](super::Summary) of a bucket. The
+/// value and the time may be followed by the name and the options of the aggregate that it is for.
+pub(crate) fn summary_udaf() -> Arc<AggregateUDF> {
+    let usage = "number, time [, function, options]";
+    new_udaf(AggregateKind::Summary, "alluvium.summary", usage)
+}
+
+fn new_udaf(kind: AggregateKind, name: &'static str, usage: &'static str) -> Arc<AggregateUDF> {
+    Arc::new(AggregateUDF::new_from_impl(TimeSeriesUdaf {
+        kind,
+        name,
+        usage,
+        signature: Signature::user_defined(Volatility::Immutable),
+    }))
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -89,40 +109,31 @@ impl TimeSeriesUdaf {
         }
 
         let data_type = args.expr_fields[0].data_type().clone();
-        let option = args.exprs.get(2).map(|option| constant(self.name, option));
-        let option = option.transpose()?;
+        let options = args.exprs.iter().skip(2);
+        let options = options.map(|option| constant(self.name, option));
+        let options = options.collect::<Result<Vec<_>>>()?;
 
         let selector = |order| Selector::new(order, &data_type).map(Computation::Selector);
         let output = match self.kind {
             AggregateKind::First => return selector(Ordering::Less),
             AggregateKind::Last => return selector(Ordering::Greater),
-            AggregateKind::Delta => SeriesOutput::Statistic(Statistic::Delta),
-            AggregateKind::Increase => SeriesOutput::Statistic(Statistic::Increase),
-            AggregateKind::Rate => SeriesOutput::Statistic(Statistic::Rate),
-            AggregateKind::Integral => SeriesOutput::Statistic(Statistic::Integral(match option {
-                Some(unit) => fixed_duration_nanos(unit, self.name)? as f64,
-                None => SECOND,
-            })),
-            AggregateKind::TimeWeightedAvg => SeriesOutput::Statistic(parse_method(option)?),
-            AggregateKind::Forecast => SeriesOutput::Forecast(parse_steps(option)?),
+            AggregateKind::Forecast => {
+                SeriesOutput::Forecast(parse_steps(options.first().copied())?)
+            }
+            AggregateKind::Summary => SeriesOutput::Summary(match options.split_first() {
+                Some((function, options)) => Statistic::parse(&function.to_string(), options)?,
+                None => None,
+            }),
+            _ => {
+                let statistic = Statistic::parse(self.name, &options)?;
+                SeriesOutput::Statistic(statistic.expect("the other aggregates are statistics"))
+            }
         };
 
         match SortKeyEncoding::for_type(&data_type) {
             Some(encoding) => Ok(Computation::Series(SeriesAggregation { output, encoding })),
             None => invalid_arguments(self.name, &[data_type], self.usage),
         }
-    }
-}
-
-/// Parses the third argument of `time_weighted_avg`.
-fn parse_method(method: Option<&ScalarValue>) -> Result<Statistic> {
-    let Some(method) = method else {
-        return Ok(Statistic::LinearAverage);
-    };
-    match method.to_string().to_ascii_lowercase().as_str() {
-        "linear" => Ok(Statistic::LinearAverage),
-        "locf" => Ok(Statistic::LocfAverage),
-        _ => plan_err!("invalid method '{method}' for time_weighted_avg; use 'linear' or 'locf'"),
     }
 }
 
@@ -145,7 +156,9 @@ impl AggregateUDFImpl for TimeSeriesUdaf {
 
     fn coerce_types(&self, arg_types: &[DataType]) -> Result<Vec<DataType>> {
         let arity: std::ops::RangeInclusive<usize> = match self.kind {
-            AggregateKind::Integral | AggregateKind::TimeWeightedAvg => 2..=3,
+            AggregateKind::Increase | AggregateKind::Rate | AggregateKind::TimeWeightedAvg => 2..=3,
+            AggregateKind::Integral => 2..=4,
+            AggregateKind::Summary => 2..=5,
             AggregateKind::Forecast => 3..=3,
             _ => 2..=2,
         };
@@ -165,6 +178,7 @@ impl AggregateUDFImpl for TimeSeriesUdaf {
         Ok(match self.kind {
             AggregateKind::First | AggregateKind::Last => arg_types[0].clone(),
             AggregateKind::Forecast => DataType::List(forecast::list_element()),
+            AggregateKind::Summary => DataType::LargeBinary,
             _ => DataType::Float64,
         })
     }

@@ -9,7 +9,9 @@
 //! | `aggregate` | Signatures and arguments of the aggregates |
 //! | `accumulator` | The accumulators that the aggregates share |
 //! | `selector` | `first` and `last` |
-//! | `series` | `delta`, `increase`, `rate`, `integral` and `time_weighted_avg` |
+//! | `series` | The aggregates that collect the points of a group |
+//! | `summary` | The summary of a bucket, from which steps between buckets are computed |
+//! | `steps` | `delta`, `increase`, `rate`, `integral` and `time_weighted_avg` |
 //! | `forecast` | `forecast` |
 //! | `window` | `session_number`, `state_number` and `anomaly_score` |
 
@@ -18,6 +20,8 @@ mod aggregate;
 mod forecast;
 mod selector;
 mod series;
+mod steps;
+mod summary;
 mod window;
 
 use std::sync::Arc;
@@ -27,6 +31,10 @@ use datafusion::common::{Result, ScalarValue, plan_err};
 use datafusion::execution::session_state::SessionState;
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::Literal;
+
+pub(crate) use self::aggregate::summary_udaf;
+pub(crate) use self::steps::{Point, Statistic, Totals};
+pub(crate) use self::summary::Summary;
 
 /// Registers the functions.
 pub(super) fn register(session: &mut SessionState) {
@@ -65,10 +73,10 @@ fn invalid_arguments<T>(function: &str, actual: &[DataType], usage: &str) -> Res
     )
 }
 
-/// Returns the value of the last argument of `function`, which must be a constant.
+/// Returns the value of an option of `function`, which must be a constant.
 fn constant<'a>(function: &str, argument: &'a Arc<dyn PhysicalExpr>) -> Result<&'a ScalarValue> {
     match argument.downcast_ref::<Literal>() {
         Some(literal) => Ok(literal.value()),
-        None => plan_err!("the last argument of {function} must be a constant"),
+        None => plan_err!("the arguments of {function} after the time must be constants"),
     }
 }

@@ -61,6 +61,14 @@ pub(crate) fn make_opaque(value: Expr) -> Expr {
     OpaqueUdf.wrap(value)
 }
 
+/// Returns the argument of a call of [`make_opaque`], and any other expression unchanged.
+pub(crate) fn without_opaque(value: &Expr) -> &Expr {
+    match value {
+        Expr::ScalarFunction(call) if call.name() == OpaqueUdf::NAME => &call.args[0],
+        other => other,
+    }
+}
+
 /// Identity function that acts as an optimization barrier.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct OpaqueUdf;

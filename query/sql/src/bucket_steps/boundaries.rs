@@ -1,0 +1,144 @@
+//! Finds the time at which a bucket ends, by evaluating its `GROUP BY` keys between two rows.
+//!
+//! A search needs no knowledge of widths, origins, months or zones, so it cannot disagree with the
+//! function that has formed the groups.
+
+use std::sync::Arc;
+
+use datafusion::arrow::array::{
+    Array, ArrayRef, RecordBatch, TimestampNanosecondArray, make_comparator,
+};
+use datafusion::arrow::compute::SortOptions;
+use datafusion::common::Result;
+use datafusion::physical_expr::PhysicalExpr;
+
+use super::keys::time_schema;
+use crate::runtime::cancel::check_current;
+
+/// An hour, a minute, a second and a nanosecond. Most boundaries are at round times.
+const UNITS: [i64; 4] = [3_600_000_000_000, 60_000_000_000, 1_000_000_000, 1];
+
+/// A bucket key of the input.
+#[derive(Debug)]
+pub(super) struct BucketColumn {
+    pub(super) index: usize,
+    /// Computes the key from a batch of [`time_schema`].
+    pub(super) function: Arc<dyn PhysicalExpr>,
+}
+
+/// The time between two consecutive points that are in different buckets.
+#[derive(Debug)]
+pub(super) struct Crossing {
+    /// The input rows of the two buckets.
+    pub(super) rows: [usize; 2],
+    /// A time in the earlier bucket.
+    pub(super) inside: i64,
+    /// A later time that is not in that bucket.
+    pub(super) outside: i64,
+}
+
+impl Crossing {
+    /// Returns the next time to test, or `None` if `outside` is the boundary.
+    fn next_probe(&self) -> Option<i64> {
+        if self.outside <= self.inside.saturating_add(1) {
+            return None;
+        }
+        UNITS.into_iter().find_map(|unit| {
+            let first = self.inside.div_euclid(unit) + 1;
+            let last = (self.outside - 1).div_euclid(unit);
+            if first <= last {
+                Some(first.midpoint(last) * unit)
+            } else {
+                (self.outside % unit == 0).then_some(self.outside - 1)
+            }
+        })
+    }
+}
+
+/// Narrows each crossing until its `outside` is the end of the earlier bucket.
+pub(super) fn find_boundaries(
+    crossings: &mut [Crossing],
+    keys: &[BucketColumn],
+    input: &RecordBatch,
+) -> Result<()> {
+    let mut open: Vec<&mut Crossing> = crossings.iter_mut().collect();
+    loop {
+        check_current()?;
+        open.retain(|crossing| crossing.next_probe().is_some());
+        if open.is_empty() {
+            return Ok(());
+        }
+
+        let probes: Vec<i64> = open.iter().filter_map(|open| open.next_probe()).collect();
+        let insides: Vec<i64> = open.iter().map(|crossing| crossing.inside).collect();
+        let mut is_outside = vec![false; open.len()];
+        for key in keys {
+            let compare = make_comparator(
+                &evaluate(key, &insides)?,
+                &evaluate(key, &probes)?,
+                SortOptions::default(),
+            )?;
+            // A key that is not in the grouping set is NULL in both rows.
+            let column = input.column(key.index);
+            for (index, crossing) in open.iter().enumerate() {
+                let is_grouped = crossing.rows.iter().any(|row| column.is_valid(*row));
+                is_outside[index] |= is_grouped && compare(index, index).is_ne();
+            }
+        }
+
+        for ((crossing, probe), is_outside) in open.iter_mut().zip(probes).zip(is_outside) {
+            if is_outside {
+                crossing.outside = probe;
+            } else {
+                crossing.inside = probe;
+            }
+        }
+    }
+}
+
+/// Returns the value of `key` at each time.
+fn evaluate(key: &BucketColumn, times: &[i64]) -> Result<ArrayRef> {
+    let schema = Arc::new(time_schema());
+    let column = TimestampNanosecondArray::from(times.to_vec())
+        .with_data_type(schema.field(0).data_type().clone());
+    let batch = RecordBatch::try_new(schema, vec![Arc::new(column)])?;
+    key.function.evaluate(&batch)?.into_array(times.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of probes that find `boundary`.
+    fn count_probes(inside: i64, boundary: i64, outside: i64) -> usize {
+        let mut crossing = Crossing {
+            rows: [0, 1],
+            inside,
+            outside,
+        };
+        let mut probes = 0;
+        while let Some(probe) = crossing.next_probe() {
+            probes += 1;
+            if probe < boundary {
+                crossing.inside = probe;
+            } else {
+                crossing.outside = probe;
+            }
+        }
+        assert_eq!(crossing.outside, boundary);
+        probes
+    }
+
+    #[test]
+    fn whole_hour_takes_two_probes() {
+        let [hour, minute, ..] = UNITS;
+        assert_eq!(count_probes(hour - 7 * minute - 3, hour, hour + minute), 2);
+    }
+
+    #[test]
+    fn any_boundary_is_found() {
+        for boundary in [i64::MIN + 1, -UNITS[1], -1, 0, 123_456_789, i64::MAX] {
+            assert!(count_probes(i64::MIN, boundary, i64::MAX) < 75);
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! The logical plan node that divides steps, and its conversion to a [`BucketStepsExec`].
+
+use std::cmp::Ordering;
+use std::collections::HashSet;
+use std::fmt;
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, Field};
+use datafusion::catalog::Session;
+use datafusion::common::{Column, DFSchema, DFSchemaRef, Result};
+use datafusion::logical_expr::physical_planning_context::PhysicalPlanningContext;
+use datafusion::logical_expr::{
+    Expr, LogicalPlan, UserDefinedLogicalNode, UserDefinedLogicalNodeCore,
+};
+use datafusion::physical_plan::ExecutionPlan;
+use datafusion::physical_planner::{ExtensionPlanner, PhysicalPlanner};
+use futures::future::BoxFuture;
+
+use super::boundaries::BucketColumn;
+use super::divide::{Division, SummaryColumn};
+use super::exec::BucketStepsExec;
+use super::keys::time_schema;
+use crate::arrays::sort_keys::SortKeyEncoding;
+use crate::boxed_future::ready;
+use crate::functions::time_series::Statistic;
+
+/// A `GROUP BY` key that depends only on the time.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct BucketKey {
+    pub(super) column: Column,
+    /// The key as an expression over [`time_schema`].
+    pub(super) function: Expr,
+}
+
+/// The keys of an aggregate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Grouping {
+    pub(super) series: Vec<Column>,
+    pub(super) buckets: Vec<BucketKey>,
+}
+
+/// A column that holds summaries in the input, and a statistic in the output.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Call {
+    pub(super) column: Column,
+    pub(super) statistic: Statistic,
+    pub(super) encoding: SortKeyEncoding,
+}
+
+/// Replaces the summaries of buckets with their statistics.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct BucketSteps {
+    input: LogicalPlan,
+    grouping: Grouping,
+    calls: Vec<Call>,
+    schema: DFSchemaRef,
+}
+
+impl BucketSteps {
+    pub(super) fn try_new(
+        input: LogicalPlan,
+        grouping: Grouping,
+        calls: Vec<Call>,
+    ) -> Result<BucketSteps> {
+        let mut fields: Vec<_> = (input.schema().iter())
+            .map(|(table, field)| (table.cloned(), field.clone()))
+            .collect();
+        for call in &calls {
+            let index = input.schema().index_of_column(&call.column)?;
+            fields[index].1 = Arc::new(Field::new(&call.column.name, DataType::Float64, true));
+        }
+
+        let schema = DFSchema::new_with_metadata(fields, input.schema().metadata().clone())?;
+        Ok(BucketSteps {
+            input,
+            grouping,
+            calls,
+            schema: Arc::new(schema),
+        })
+    }
+}
+
+impl PartialOrd for BucketSteps {
+    fn partial_cmp(&self, other: &BucketSteps) -> Option<Ordering> {
+        (self == other).then_some(Ordering::Equal)
+    }
+}
+
+impl UserDefinedLogicalNodeCore for BucketSteps {
+    fn name(&self) -> &str {
+        "BucketSteps"
+    }
+
+    fn inputs(&self) -> Vec<&LogicalPlan> {
+        vec![&self.input]
+    }
+
+    fn schema(&self) -> &DFSchemaRef {
+        &self.schema
+    }
+
+    fn expressions(&self) -> Vec<Expr> {
+        Vec::new()
+    }
+
+    /// Lets only conditions that select whole series pass.
+    fn prevent_predicate_push_down_columns(&self) -> HashSet<String> {
+        let columns = self.schema.columns().into_iter();
+        columns
+            .filter(|column| !self.grouping.series.contains(column))
+            .map(|column| column.name)
+            .collect()
+    }
+
+    fn fmt_for_explain(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let series = self.grouping.series.iter().map(Column::flat_name);
+        let series = series.collect::<Vec<_>>().join(", ");
+        let buckets = self.grouping.buckets.iter();
+        let buckets: Vec<String> = buckets.map(|key| key.column.flat_name()).collect();
+        let buckets = buckets.join(", ");
+        write!(f, "BucketSteps: series=[{series}], buckets=[{buckets}]")
+    }
+
+    fn with_exprs_and_inputs(
+        &self,
+        _exprs: Vec<Expr>,
+        mut inputs: Vec<LogicalPlan>,
+    ) -> Result<BucketSteps> {
+        let input = inputs.swap_remove(0);
+        BucketSteps::try_new(input, self.grouping.clone(), self.calls.clone())
+    }
+}
+
+/// Plans `BucketSteps` nodes.
+pub struct BucketStepsPlanner;
+
+impl BucketStepsPlanner {
+    fn plan(
+        planner: &dyn PhysicalPlanner,
+        node: &dyn UserDefinedLogicalNode,
+        physical_inputs: &[Arc<dyn ExecutionPlan>],
+        session: &dyn Session,
+        context: &PhysicalPlanningContext,
+    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
+        let (Some(node), [input]) = (node.as_any().downcast_ref::<BucketSteps>(), physical_inputs)
+        else {
+            return Ok(None);
+        };
+        let index_of = |column: &Column| node.input.schema().index_of_column(column);
+
+        let time_schema = DFSchema::try_from(time_schema())?;
+        let mut buckets = Vec::new();
+        for BucketKey { column, function } in &node.grouping.buckets {
+            buckets.push(BucketColumn {
+                index: index_of(column)?,
+                function: planner.create_physical_expr(function, &time_schema, session, context)?,
+            });
+        }
+
+        let mut summaries = Vec::new();
+        for call in &node.calls {
+            summaries.push(SummaryColumn {
+                index: index_of(&call.column)?,
+                statistic: call.statistic,
+                encoding: call.encoding,
+            });
+        }
+
+        let series = node.grouping.series.iter().map(index_of);
+        let division = Division {
+            series: series.collect::<Result<_>>()?,
+            buckets,
+            summaries,
+        };
+        let exec = BucketStepsExec::new(input.clone(), Arc::new(division));
+        Ok(Some(Arc::new(exec)))
+    }
+}
+
+impl ExtensionPlanner for BucketStepsPlanner {
+    fn plan_extension<'a, 'b, 'c, 'd, 'e, 'g, 'h, 'i, 'f>(
+        &'a self,
+        planner: &'b dyn PhysicalPlanner,
+        node: &'c dyn UserDefinedLogicalNode,
+        _logical_inputs: &'d [&'e LogicalPlan],
+        physical_inputs: &'g [Arc<dyn ExecutionPlan>],
+        session: &'h dyn Session,
+        context: &'i PhysicalPlanningContext,
+    ) -> BoxFuture<'f, Result<Option<Arc<dyn ExecutionPlan>>>>
+    where
+        'a: 'f,
+        'b: 'f,
+        'c: 'f,
+        'd: 'f,
+        'e: 'f,
+        'g: 'f,
+        'h: 'f,
+        'i: 'f,
+        Self: 'f,
+    {
+        ready(Self::plan(planner, node, physical_inputs, session, context))
+    }
+}
