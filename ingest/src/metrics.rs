@@ -18,6 +18,8 @@ pub struct Metrics {
     pub(crate) lines: Counter,
     /// Lines rejected because of their content.
     pub(crate) rejected_lines: Counter,
+    /// Fields that were left out because they are null or a placeholder.
+    pub(crate) absent_values: Counter,
     /// Bytes of write bodies received, after decompression.
     pub(crate) bytes: Counter,
     /// Requests rejected because of backpressure.
@@ -34,6 +36,7 @@ impl Metrics {
         Metrics {
             lines: Counter::default(),
             rejected_lines: Counter::default(),
+            absent_values: Counter::default(),
             bytes: Counter::default(),
             overloaded: Counter::default(),
             // From 50 µs (an fsync on a fast disk) to 26 s (a stalled shard).
@@ -54,6 +57,11 @@ impl Metrics {
             "alluvium_ingest_rejected_lines",
             "Lines permanently rejected as invalid",
             self.rejected_lines.clone(),
+        );
+        registry.register(
+            "alluvium_ingest_absent_values",
+            "Fields of messages that were null, NaN or a placeholder such as 'unavailable'",
+            self.absent_values.clone(),
         );
         registry.register_with_unit(
             "alluvium_ingest",

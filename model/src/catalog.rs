@@ -35,6 +35,20 @@ pub struct DatabaseSchema {
 }
 
 impl DatabaseSchema {
+    /// Creates a schema without tables, retention or options.
+    pub fn empty(id: DatabaseId, name: &str, routing_tag: &str) -> DatabaseSchema {
+        DatabaseSchema {
+            id,
+            name: name.into(),
+            routing_tag: routing_tag.into(),
+            retention_ns: None,
+            options: DatabaseOptions::default(),
+            view_names: Default::default(),
+            hidden_tables: Default::default(),
+            tables: BTreeMap::new(),
+        }
+    }
+
     /// Returns the tables that have rows in the shards: the visible ones, and then the hidden ones.
     pub fn stored_tables(&self) -> impl Iterator<Item = &Arc<TableSchema>> {
         self.tables.values().chain(self.hidden_tables.values())

@@ -11,6 +11,7 @@ mod tests;
 use arrow::array::{Array, RecordBatch};
 use arrow::datatypes::{DataType, Schema};
 use hashbrown::HashSet;
+use model::Timestamp;
 use model::schema::TIME_COLUMN;
 
 use self::cells::Cells;
@@ -20,7 +21,7 @@ use crate::error::Error;
 use crate::line_protocol::line_error::LineError;
 use crate::line_protocol::record::{Record, Span, Value};
 use crate::line_protocol::{Decoder, MAX_ORIGINAL_LINE_BYTES, Precision, RecordSink};
-use crate::time_text::parse_time;
+use crate::mapping::TimeParser;
 
 /// Number of values that are cast at a time. A value of one bit can become a string view.
 const SLICE_VALUES: usize = 1 << 17;
@@ -130,6 +131,7 @@ struct Layout {
     names: String,
     table: Span,
     columns: Vec<(Span, Role)>,
+    arrival: Timestamp,
 }
 
 impl Layout {
@@ -176,6 +178,7 @@ impl Layout {
             names,
             table: Span::new(0, decoder.table.len()),
             columns,
+            arrival: sink.options().arrival,
         })
     }
 
@@ -260,7 +263,17 @@ impl Layout {
                 (Role::Tag | Role::Time(_), Value::Str(text)) if text.bytes() == 0 => {}
                 (Role::Tag, Value::Str(text)) => record.tags.push((*name, text)),
                 (Role::Time(unit), Value::Str(text)) => {
-                    record.time = Some(parse_time(record.text(&self.names, text), unit)?)
+                    let times = TimeParser {
+                        format: None,
+                        zone: None,
+                        precision: unit,
+                        now: self.arrival,
+                    };
+                    let text = record.text(&self.names, text);
+                    let time = times.parse(text).map_err(|error| {
+                        LineError::parse(format!("invalid time '{text:.64}': {error}"))
+                    })?;
+                    record.time = Some((time.earliest().0, Precision::Nanosecond));
                 }
                 (Role::Time(unit), Value::I64(raw)) => record.time = Some((raw, unit)),
                 _ => unreachable!("tags are cast to text, and times to text or integers"),

@@ -1,84 +1,107 @@
-//! The JSON decoder: each object is one point of a fixed table.
+//! The JSON decoder: each row of a message is one point of a fixed table.
 //!
-//! `records` splits a body into objects and `scanner` lists their members. This module flattens the
-//! members into tags, fields and the time, as specified in `docs/reference/json.md`.
+//! `records` splits a body into objects and `scanner` lists their members. `rows` flattens them, and
+//! `senml` resolves SenML. This module turns the rows into tags, fields and the time, as specified
+//! in `docs/reference/json.md`.
 
 mod records;
+mod rows;
 mod scanner;
+mod senml;
 #[cfg(test)]
 mod tests;
 
-use std::borrow::Cow;
-
-use hashbrown::HashMap;
-use model::schema::{MAX_EXACT_INTEGER, TIME_COLUMN};
+use model::duplicates::{DuplicateCheck, suggest_tag};
+use model::{ColumnType, Timestamp};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::records::Records;
-use self::scanner::{Kind, Member, Token};
+use self::rows::Leaf;
+pub use self::rows::{FALLBACK_TIME_KEY, Role, Row, RowValue, Rows, ValueKind};
+pub use self::senml::SenmlTime;
 use crate::error::Error;
 use crate::line_protocol::line_error::LineError;
-use crate::line_protocol::numbers::{parse_float, parse_integer, parse_unsigned};
-use crate::line_protocol::record::{Record, Span, Value};
+use crate::line_protocol::record::{Record, Value};
 use crate::line_protocol::{Decoder, Precision, RecordSink};
-use crate::time_text::parse_time;
+use crate::mapping::{Mapping, ParsedTime, RepeatedHour, TimeParser};
+
+/// Number of rows of one message within which conflicting rows are detected.
+const DUPLICATE_WINDOW_ROWS: usize = 20_000;
 
 /// Decodes an object, an array of objects or newline-delimited objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JsonDecoder {
     /// The table of all records.
     pub table: String,
-    /// The flattened keys that are tags, in addition to the routing tag and the table's tags.
-    pub tag_keys: Vec<String>,
-    /// The flattened key of the timestamp.
-    pub time_key: String,
+    /// The options that select the rows, the tags and the time. They name flattened keys.
+    pub mapping: Mapping,
     /// Tags of every record, as (name, value). A key with such a name is ignored if it has the same
     /// value, and is a field otherwise.
     pub constant_tags: Vec<(String, String)>,
 }
 
 impl JsonDecoder {
-    /// Creates a decoder for `table` with no declared tags and the time key `time`.
+    /// Creates a decoder for `table` with the default mapping.
     pub fn new(table: &str) -> JsonDecoder {
         JsonDecoder {
             table: table.to_owned(),
-            tag_keys: Vec::new(),
-            time_key: TIME_COLUMN.to_owned(),
+            mapping: Mapping::default(),
             constant_tags: Vec::new(),
         }
     }
 
-    /// Returns the text of each record of `body`, valid or not, as decoding numbers them.
+    /// Returns the text of each object of `body`, valid or not.
     pub fn split_records(body: &[u8]) -> impl Iterator<Item = &[u8]> {
         let mut records = Records::new(body, body.len());
         let mut members = Vec::new();
         std::iter::from_fn(move || Some(records.next_record(&mut members)?.0))
     }
+
+    /// Returns the value of the constant tag `name`.
+    #[inline]
+    fn constant(&self, name: &str) -> Option<&str> {
+        let mut tags = self.constant_tags.iter();
+        let (_, value) = tags.find(|(tag, value)| tag == name && !value.is_empty())?;
+        Some(value)
+    }
 }
 
 impl Decoder for JsonDecoder {
     fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
-        let mut flattener = Flattener::new(self, sink.implied_tags(&self.table), sink);
-        let mut records = Records::new(body, flattener.max_bytes);
-        let mut members = Vec::with_capacity(16);
-        let mut number = 0;
+        let options = sink.options();
+        let constant_names = self.constant_tags.iter().map(|(name, _)| name.as_str());
+        let tags = sink.implied_tags(&self.table).into_iter();
+        let max_bytes = options.limits.line_bytes;
+        let mut rows = Rows::new(body, &self.mapping, tags.chain(constant_names), max_bytes);
+
+        let mut builder = RecordBuilder {
+            decoder: self,
+            times: TimeParser::new(&self.mapping, options.precision, options.arrival),
+            time_parts: self.mapping.time_keys().count().max(1),
+            is_strict: sink.is_strict(),
+            repeated_hour: RepeatedHour::default(),
+            duplicates: None,
+            number: 0,
+        };
         while !sink.is_done()
-            && let Some((raw, syntax)) = records.next_record(&mut members)
+            && let Some((raw, flattened)) = rows.advance()
         {
-            number += 1;
-            let appended = match syntax {
-                Ok(()) => flattener.append_object(raw, &members, number, sink),
-                Err(reason) => Err(LineError::parse(reason)),
-            };
-            if let Err(error) = appended {
-                sink.reject(raw, number, error);
+            builder.number += 1;
+            sink.charge_bytes(rows.row().shared_bytes);
+            if let Err(error) = flattened.and_then(|()| builder.append(&rows, sink)) {
+                sink.reject(raw, builder.number, error);
             }
         }
         Ok(())
     }
 
     fn settings(&self) -> Vec<&str> {
-        let mut settings = vec!["json", self.table.as_str(), self.time_key.as_str()];
-        settings.extend(self.tag_keys.iter().map(String::as_str));
+        let mut settings = vec!["json", self.table.as_str()];
+        settings.extend(
+            self.mapping
+                .options()
+                .flat_map(|(name, value)| [name, value]),
+        );
         for (name, value) in &self.constant_tags {
             settings.extend(["=", name.as_str(), value.as_str()]);
         }
@@ -86,86 +109,110 @@ impl Decoder for JsonDecoder {
     }
 }
 
-/// The meaning of a key that is not a field.
-#[derive(Clone, Copy)]
-enum Role<'a> {
-    Time,
-    Tag,
-    /// The name of a constant tag, with its value.
-    Constant(&'a str),
-}
-
-/// Converts the objects of one body to records.
-struct Flattener<'a> {
+/// Converts the rows of one body to records.
+struct RecordBuilder<'a> {
     decoder: &'a JsonDecoder,
-    roles: HashMap<&'a str, Role<'a>>,
-    precision: Precision,
-    max_bytes: usize,
-    /// The keys of the enclosing objects, each followed by `_`.
-    prefix: String,
-    /// The length of `prefix` after each of those keys.
-    prefix_ends: Vec<usize>,
-    /// The names in the current record.
-    names: Vec<ColumnName>,
+    times: TimeParser<'a>,
+    /// Number of keys that make up the time.
+    time_parts: usize,
+    is_strict: bool,
+    repeated_hour: RepeatedHour,
+    /// The rows of the current message, if messages can have several.
+    duplicates: Option<DuplicateCheck>,
+    /// The 1-based position of the current row in the body.
+    number: usize,
 }
 
-/// The name of a column in a record.
-struct ColumnName {
-    span: Span,
-    /// Whether the name was generated from the keys of nested objects.
-    is_generated: bool,
-}
+impl RecordBuilder<'_> {
+    #[inline]
+    fn append(&mut self, rows: &Rows<'_>, sink: &mut RecordSink<'_>) -> Result<(), LineError> {
+        let row = rows.row();
+        let (time, is_fallback_time) = match row.senml_time {
+            Some(time) => (Some(self.senml_time(time, row, sink)?), false),
+            None => self.time_of(row, sink)?,
+        };
+        let time = time.map(|time| {
+            let is_batch = self.number > 1 || rows.has_more();
+            let arrival = self.times.now;
+            (self.repeated_hour).resolve_on_arrival(time, arrival, is_batch, || series_hash(row))
+        });
+        if self.decoder.mapping.records.is_some() || self.decoder.mapping.is_senml {
+            self.check_duplicate(row, time)?;
+        }
 
-impl<'a> Flattener<'a> {
-    fn new(
-        decoder: &'a JsonDecoder,
-        implied_tags: Vec<&'a str>,
+        let record = sink.begin_record();
+        // The spans of the row stay valid, because the record's buffer is empty.
+        record.copy(&row.buffer);
+        record.time = time.map(|time| (time.0, Precision::Nanosecond));
+        self.add_constants(record);
+        for leaf in &row.leaves {
+            match leaf.role {
+                Role::Time(_) if row.senml_time.is_none() => {}
+                Role::FallbackTime if is_fallback_time => {}
+                Role::Tag => self.add_tag(record, row, leaf)?,
+                _ => self.add_field(record, row, leaf)?,
+            }
+        }
+
+        sink.append(row.source, self.number)
+    }
+
+    /// Returns the time of `row`, and whether it is the value of [`FALLBACK_TIME_KEY`].
+    #[inline]
+    fn time_of(
+        &self,
+        row: &Row<'_>,
         sink: &RecordSink<'_>,
-    ) -> Flattener<'a> {
-        let mut roles = HashMap::with_capacity(implied_tags.len() + decoder.tag_keys.len() + 4);
-        let declared_tags = decoder.tag_keys.iter().map(String::as_str);
-        roles.extend(
-            implied_tags
-                .into_iter()
-                .chain(declared_tags)
-                .map(|name| (name, Role::Tag)),
-        );
-        for (name, value) in decoder
-            .constant_tags
-            .iter()
-            .filter(|(_, value)| !value.is_empty())
-        {
-            roles.insert(name.as_str(), Role::Constant(value.as_str()));
-        }
-        roles.insert(decoder.time_key.as_str(), Role::Time);
+    ) -> Result<(Option<ParsedTime>, bool), LineError> {
+        let find = |role: Role| {
+            let mut leaves = row.leaves.iter().rev();
+            let leaf = leaves.find(|leaf| leaf.role == role && leaf.kind != ValueKind::Null)?;
+            Some(row.text(leaf.value))
+        };
+        let parse = |text: &str| self.times.parse(text).map_err(|error| error.reject(text));
 
-        Flattener {
-            decoder,
-            roles,
-            precision: sink.options().precision,
-            max_bytes: sink.options().limits.line_bytes,
-            prefix: String::new(),
-            prefix_ends: Vec::new(),
-            names: Vec::new(),
+        if self.time_parts > 1 {
+            let roles = (0..=u8::MAX).take(self.time_parts).map(Role::Time);
+            let parts: Vec<&str> = roles.filter_map(find).collect();
+            return match parts.len() {
+                0 => Ok((None, false)),
+                count if count == self.time_parts => Ok((Some(parse(&parts.join(" "))?), false)),
+                _ => Err(LineError::parse(
+                    "invalid time: the record has only some of the keys in time_key".to_owned(),
+                )),
+            };
         }
+        if let Some(text) = find(Role::Time(0)) {
+            return Ok((Some(parse(text)?), false));
+        }
+
+        let fallback = find(Role::FallbackTime)
+            .filter(|_| !sink.has_column(&self.decoder.table, FALLBACK_TIME_KEY))
+            .and_then(|text| self.times.parse(text).ok())
+            .filter(|time| self.times.is_plausible(time.earliest()));
+        Ok((fallback, fallback.is_some()))
     }
 
-    /// Validates the length and encoding of a record, and returns its text.
-    fn text_of<'b>(&self, raw: &'b [u8]) -> Result<&'b str, LineError> {
-        if raw.len() > self.max_bytes {
-            return Err(LineError::record_too_long(self.max_bytes));
-        }
-        std::str::from_utf8(raw).map_err(|error| {
-            LineError::parse(format!(
-                "invalid UTF-8 at byte {} of the record",
-                error.valid_up_to() + 1
-            ))
-        })
+    fn senml_time(
+        &self,
+        time: SenmlTime,
+        row: &Row<'_>,
+        sink: &mut RecordSink<'_>,
+    ) -> Result<ParsedTime, LineError> {
+        Ok(ParsedTime::Unique(match time {
+            SenmlTime::Absolute(time) => time,
+            SenmlTime::Relative(offset) => {
+                // The records of a pack share the arrival time of its first one.
+                let arrival = sink.arrival_of(self.number - row.index);
+                Timestamp(arrival.0.saturating_add(offset))
+            }
+        }))
     }
 
-    /// Adds the table and the constant tags to an empty record.
+    /// Adds the table and the constant tags to a record.
+    #[inline]
     fn add_constants(&self, record: &mut Record) {
-        record.has_untyped_numbers = true;
+        record.is_untyped = true;
         record.table = record.copy(&self.decoder.table);
         for (name, value) in &self.decoder.constant_tags {
             if !value.is_empty() {
@@ -175,157 +222,97 @@ impl<'a> Flattener<'a> {
         }
     }
 
-    fn append_object(
-        &mut self,
-        raw: &[u8],
-        members: &[Member],
-        number: usize,
-        sink: &mut RecordSink<'_>,
-    ) -> Result<(), LineError> {
-        let text = self.text_of(raw)?;
-        let record = sink.begin_record();
-        self.add_constants(record);
-
-        self.names.clear();
-        for Member { key, value, depth } in members {
-            self.prefix_ends.truncate(*depth);
-            self.prefix
-                .truncate(self.prefix_ends.last().copied().unwrap_or(0));
-            if value.kind == Kind::Object {
-                self.prefix.push_str(&unquote(text, key)?);
-                self.prefix.push('_');
-                self.prefix_ends.push(self.prefix.len());
-            } else if value.kind != Kind::Null {
-                let name = self.flattened_name(record, text, key)?;
-                self.names.push(ColumnName {
-                    span: name,
-                    is_generated: *depth > 0,
-                });
-                self.add_member(record, text, name, value)?;
-            }
-        }
-
-        self.check_generated_names(record, text)?;
-        sink.append(text, number)
-    }
-
-    fn flattened_name(
-        &self,
-        record: &mut Record,
-        text: &str,
-        key: &Token,
-    ) -> Result<Span, LineError> {
-        if self.prefix.is_empty() {
-            return span_of(record, text, key);
-        }
-        let start = record.copied_bytes();
-        if start > self.max_bytes {
-            return Err(LineError::record_too_long(self.max_bytes));
-        }
-        record.copy(&self.prefix);
-        record.copy(&unquote(text, key)?);
-        Ok(record.copied_since(start))
-    }
-
-    /// Adds a value that is neither null nor an object to `record`, according to its role.
-    fn add_member(
-        &self,
-        record: &mut Record,
-        text: &str,
-        name: Span,
-        value: &Token,
-    ) -> Result<(), LineError> {
-        match self.roles.get(record.text(text, name)).copied() {
-            Some(Role::Time) => {
-                record.time = Some(parse_time(&unquote(text, value)?, self.precision)?)
-            }
-            Some(Role::Tag) => {
-                let value = span_of(record, text, value)?;
-                if value.bytes() > 0 {
-                    record.tags.push((name, value));
-                }
-            }
-            Some(Role::Constant(constant)) if unquote(text, value)? == constant => {}
-            Some(Role::Constant(_)) | None => {
-                let value = match value.kind {
-                    Kind::Bool(value) => Value::Bool(value),
-                    Kind::Number { is_integer } => {
-                        number_value(&text[value.range.clone()], is_integer)?
-                    }
-                    _ => Value::Str(span_of(record, text, value)?),
-                };
-                record.fields.push((name, value));
-            }
-        }
-        Ok(())
-    }
-
-    /// Rejects a record in which a flattened name equals another name.
-    fn check_generated_names(&mut self, record: &Record, text: &str) -> Result<(), LineError> {
-        if !self.names.iter().any(|name| name.is_generated) {
+    #[inline]
+    fn add_tag(&self, record: &mut Record, row: &Row<'_>, leaf: &Leaf) -> Result<(), LineError> {
+        if leaf.kind == ValueKind::Null {
             return Ok(());
         }
-        self.names
-            .sort_unstable_by_key(|name| record.text(text, name.span));
-        for pair in self.names.windows(2) {
-            let name = record.text(text, pair[0].span);
-            if (pair[0].is_generated || pair[1].is_generated)
-                && name == record.text(text, pair[1].span)
-            {
-                return Err(LineError::parse(format!(
-                    "name collision: two keys are flattened to '{name:.255}'; rename one of them"
-                )));
+        match self.decoder.constant(row.text(leaf.name)) {
+            Some(constant) if constant != row.text(leaf.value) => {
+                return self.add_field(record, row, leaf);
             }
+            None if leaf.value.bytes() > 0 => record.tags.push((leaf.name, leaf.value)),
+            _ => {}
         }
         Ok(())
     }
-}
 
-/// Returns the contents of a string, or the JSON text of any other value.
-fn unquote<'a>(text: &'a str, token: &Token) -> Result<Cow<'a, str>, LineError> {
-    let literal = &text[token.range.clone()];
-    match token.kind {
-        Kind::String { has_escapes: false } => Ok(Cow::Borrowed(&literal[1..literal.len() - 1])),
-        Kind::String { has_escapes: true } => serde_json::from_str::<String>(literal)
-            .map(Cow::Owned)
-            .map_err(|_| {
-                LineError::parse(format!(
-                    "invalid JSON: the string {literal:.64} has an invalid \\u escape"
-                ))
-            }),
-        _ => Ok(Cow::Borrowed(literal)),
+    #[inline]
+    fn add_field(&self, record: &mut Record, row: &Row<'_>, leaf: &Leaf) -> Result<(), LineError> {
+        let value = match leaf.kind {
+            ValueKind::Null | ValueKind::Placeholder => None,
+            ValueKind::Bool(value) => Some(Value::Bool(value)),
+            ValueKind::Number { is_integer } => {
+                Value::parse_number(row.text(leaf.value), is_integer)
+            }
+            ValueKind::Text => Some(Value::Str(leaf.value)),
+        };
+
+        match value {
+            Some(value) => record.fields.push((leaf.name, value)),
+            None if self.is_strict && leaf.kind != ValueKind::Null => {
+                return Err(LineError::strict(format!(
+                    "field '{:.255}' is {:.64}, and the database has strict_schema: send a finite \
+                     number or null",
+                    row.text(leaf.name),
+                    row.text(leaf.value)
+                )));
+            }
+            None => record.absent_values += 1,
+        }
+        Ok(())
+    }
+
+    /// Rejects a row that would overwrite a value of an earlier row of the same message.
+    fn check_duplicate(&mut self, row: &Row<'_>, time: Option<Timestamp>) -> Result<(), LineError> {
+        if row.index == 0 {
+            self.duplicates = None;
+        }
+        let Some(time) = time else { return Ok(()) };
+        let new_check = || DuplicateCheck::new(DUPLICATE_WINDOW_ROWS);
+        let check = self.duplicates.get_or_insert_with(new_check);
+
+        let id_of = |value: &RowValue<'_>| xxh3_64(value.name.as_bytes()) as u32;
+        for value in row.values() {
+            match (value.role, value.kind) {
+                (Role::Time(_), _) | (_, ValueKind::Null) => {}
+                (Role::Tag, _) => check.tag(id_of(&value), value.text.as_bytes()),
+                (_, ValueKind::Placeholder) => {}
+                _ => check.field(id_of(&value), value.text.as_bytes()),
+            }
+        }
+        let Err(conflict) = check.finish_row(time) else {
+            return Ok(());
+        };
+
+        let differs = |value: &RowValue<'_>| conflict.columns.binary_search(&id_of(value)).is_ok();
+        let differing = row.values().filter(differs);
+        let remedy = match suggest_tag(differing.map(|value| (value.name, value.column_type()))) {
+            Some(tag) => format!("add tags={tag:.255}"),
+            None => "name the key that tells them apart with tags or time_key".to_owned(),
+        };
+        Err(LineError::parse(format!(
+            "duplicate row: an earlier row of the message has the same time and tags, and other \
+             values; {remedy}"
+        )))
     }
 }
 
-/// Returns the span of what [`unquote`] returns, and copies it only if it has escapes.
-#[inline]
-fn span_of(record: &mut Record, text: &str, token: &Token) -> Result<Span, LineError> {
-    let start = token.range.start;
-    let end = token.range.end;
-    Ok(match token.kind {
-        Kind::String { has_escapes: false } => Span::new(start + 1, end - 1),
-        Kind::String { has_escapes: true } => record.copy(&unquote(text, token)?),
-        _ => Span::new(start, end),
-    })
-}
-
-/// Parses a number. A whole number becomes an integer, so that it is exact in an integer column and
-/// does not widen it.
-#[inline]
-fn number_value(literal: &str, is_integer: bool) -> Result<Value, LineError> {
-    let bytes = literal.as_bytes();
-    if is_integer {
-        let signed = parse_integer(bytes).map(Value::I64);
-        if let Ok(integer) = signed.or_else(|_| parse_unsigned(bytes).map(Value::U64)) {
-            return Ok(integer);
+impl RowValue<'_> {
+    /// Returns the type that the value has as it is written.
+    pub fn column_type(&self) -> ColumnType {
+        match self.kind {
+            ValueKind::Number { is_integer: true } => ColumnType::I64,
+            ValueKind::Bool(_) => ColumnType::Bool,
+            ValueKind::Text => ColumnType::Str,
+            _ => ColumnType::F64,
         }
     }
-    let float = parse_float(bytes)
-        .map_err(|_| LineError::parse(format!("number {literal:.64} is out of range")))?;
-    let whole = float as i64;
-    if whole as f64 == float && whole.unsigned_abs() < MAX_EXACT_INTEGER {
-        Ok(Value::I64(whole))
-    } else {
-        Ok(Value::F64(float))
-    }
+}
+
+fn series_hash(row: &Row<'_>) -> u64 {
+    let tags = row.values().filter(|value| value.role == Role::Tag);
+    let hashes =
+        tags.map(|tag| xxh3_64_with_seed(tag.text.as_bytes(), xxh3_64(tag.name.as_bytes())));
+    hashes.fold(0, u64::wrapping_add)
 }

@@ -3,6 +3,7 @@
 //! A body is a sequence of objects, usually one or one per line, or of arrays of objects.
 
 use super::scanner::{Kind, Member, Scanner, skip_whitespace};
+use crate::line_protocol::line_error::LineError;
 
 /// The syntactic position between two records.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -17,25 +18,44 @@ enum Position {
 }
 
 /// The text of a record, and its syntax error if it has one.
-pub(super) type RawRecord<'a> = (&'a [u8], Result<(), String>);
+pub(super) type RawRecord<'a> = (&'a [u8], Result<(), LineError>);
 
 /// A cursor over the records of a body.
 pub(super) struct Records<'a> {
     body: &'a [u8],
     at: usize,
     position: Position,
+    /// Whether the latest record is alone or the first of its array.
+    is_first: bool,
     max_bytes: usize,
 }
 
 impl<'a> Records<'a> {
-    /// Creates a cursor. The members of a record longer than `max_bytes` are incomplete.
+    /// Creates a cursor. `max_bytes` limits the number of members of a record.
     pub(super) fn new(body: &'a [u8], max_bytes: usize) -> Records<'a> {
         Records {
             body,
             at: 0,
             position: Position::Start,
+            is_first: true,
             max_bytes,
         }
+    }
+
+    /// Returns the position of the end of the latest record.
+    pub(super) fn offset(&self) -> usize {
+        self.at
+    }
+
+    /// Returns whether the latest record is alone or the first of its array.
+    pub(super) fn is_first(&self) -> bool {
+        self.is_first
+    }
+
+    /// Returns whether a record may follow the latest one.
+    #[inline]
+    pub(super) fn has_more(&self) -> bool {
+        !matches!(self.body[self.at..].trim_ascii(), b"" | b"]")
     }
 
     /// Returns the next record. If it is valid, `members` holds its members, with offsets from the
@@ -47,18 +67,15 @@ impl<'a> Records<'a> {
         let is_in_array = !matches!(self.position, Position::Start | Position::Sequence);
         if rest.is_empty() {
             self.position = Position::Start;
-            return is_in_array.then(|| {
-                (
-                    rest,
-                    Err("invalid JSON: the array has no closing ']'".to_owned()),
-                )
-            });
+            let reason = "invalid JSON: the array has no closing ']'";
+            return is_in_array.then(|| (rest, Err(LineError::parse(reason.to_owned()))));
         }
+        self.is_first = !is_in_array || self.position == Position::ArrayStart;
 
         let scanned = match self.position {
-            Position::AfterElement => {
-                Err("invalid JSON: expected ',' or ']' before the record".to_owned())
-            }
+            Position::AfterElement => Err(LineError::parse(
+                "invalid JSON: expected ',' or ']' before the record".to_owned(),
+            )),
             _ => Scanner::scan(rest, members, self.max_bytes),
         };
         self.position = if is_in_array {
@@ -69,8 +86,8 @@ impl<'a> Records<'a> {
 
         let (len, result) = match scanned {
             Ok(token) if token.kind == Kind::Object => (token.range.end, Ok(())),
-            Ok(_) => self.skip_record(rest, "expected a JSON object".to_owned()),
-            Err(reason) => self.skip_record(rest, reason),
+            Ok(_) => self.skip_record(rest, LineError::parse("expected a JSON object".to_owned())),
+            Err(error) => self.skip_record(rest, error),
         };
         self.at += len;
         Some((&rest[..len], result))
@@ -91,20 +108,17 @@ impl<'a> Records<'a> {
     }
 
     /// Returns the length and the error of the invalid record at the start of `rest`.
-    fn skip_record(&mut self, rest: &[u8], reason: String) -> (usize, Result<(), String>) {
+    fn skip_record(&mut self, rest: &[u8], error: LineError) -> (usize, Result<(), LineError>) {
         if self.position == Position::Sequence {
-            return (line_record_len(rest), Err(reason));
+            return (line_record_len(rest), Err(error));
         }
         match element_len(rest) {
-            Some(len) => (len, Err(reason)),
+            Some(len) => (len, Err(error)),
             None => {
                 self.position = Position::Start;
-                (
-                    rest.len(),
-                    Err(format!(
-                        "{reason} (it includes the rest of the body, which was not stored)"
-                    )),
-                )
+                let reason =
+                    format!("{error} (it includes the rest of the body, which was not stored)");
+                (rest.len(), Err(LineError::parse(reason)))
             }
         }
     }

@@ -6,18 +6,39 @@
 
 use std::ops::Range;
 
+use crate::line_protocol::line_error::LineError;
+use crate::mapping::is_placeholder;
+
 /// Maximum nesting depth of objects and arrays in a record.
 const MAX_DEPTH: usize = 32;
+/// Maximum number of elements of an array that is flattened.
+const MAX_LISTED_ELEMENTS: u8 = 16;
+/// Maximum number of columns that a flattened array yields.
+const MAX_LISTED_COLUMNS: usize = 64;
+/// A record may have one member per this many bytes of its size limit.
+const BYTES_PER_MEMBER: usize = 5;
 
-/// The type of a JSON value.
+/// The type of a JSON value or key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Null,
+    /// A word such as `NaN`, which JSON does not allow but firmware and Python write.
+    Placeholder,
     Bool(bool),
-    Number { is_integer: bool },
-    String { has_escapes: bool },
-    Array,
+    Number {
+        is_integer: bool,
+    },
+    String {
+        has_escapes: bool,
+    },
+    /// An array. Its elements are listed if it is small enough to be flattened.
+    Array {
+        is_listed: bool,
+        is_empty: bool,
+    },
     Object,
+    /// The key of an array element. It has no text.
+    Index(u8),
 }
 
 /// A value and its position, which includes any quotes or brackets.
@@ -27,11 +48,11 @@ pub(super) struct Token {
     pub(super) range: Range<usize>,
 }
 
-/// A member of an object that is not inside an array. A nested object precedes its members.
+/// A member of an object, or an element of a listed array. A value precedes its own members.
 pub(super) struct Member {
     pub(super) key: Token,
     pub(super) value: Token,
-    /// Number of enclosing objects, excluding the record.
+    /// Number of enclosing objects and arrays, excluding the record.
     pub(super) depth: usize,
 }
 
@@ -40,8 +61,11 @@ pub(super) struct Scanner<'a> {
     bytes: &'a [u8],
     at: usize,
     members: &'a mut Vec<Member>,
-    /// Members after this offset are not listed, because the record will be rejected as too long.
-    max_bytes: usize,
+    max_members: usize,
+    /// Whether a member was left out because of `max_members`.
+    has_overflowed: bool,
+    /// Number of columns that the listed members yield.
+    columns: usize,
 }
 
 impl Scanner<'_> {
@@ -49,28 +73,33 @@ impl Scanner<'_> {
     ///
     /// # Errors
     ///
-    /// Returns a description of the first syntax error, with its position.
+    /// Describes the first syntax error, with its position. Also fails if the value has more
+    /// members than a record of `max_bytes` may have.
     pub(super) fn scan(
         bytes: &[u8],
         members: &mut Vec<Member>,
         max_bytes: usize,
-    ) -> Result<Token, String> {
+    ) -> Result<Token, LineError> {
         members.clear();
         let mut scanner = Scanner {
             bytes,
             at: 0,
             members,
-            max_bytes,
+            max_members: (max_bytes / BYTES_PER_MEMBER).max(MAX_LISTED_COLUMNS),
+            has_overflowed: false,
+            columns: 0,
         };
-        scanner.value(0, true).map_err(|reason| {
-            format!(
+        match scanner.value(0, true) {
+            Ok(_) if scanner.has_overflowed => Err(LineError::record_too_long(max_bytes)),
+            Ok(token) => Ok(token),
+            Err(reason) => Err(LineError::parse(format!(
                 "invalid JSON at byte {} of the record: {reason}",
                 scanner.at + 1
-            )
-        })
+            ))),
+        }
     }
 
-    /// Scans a value inside `depth` objects and arrays. `is_listed` is whether none is an array.
+    /// Scans a value inside `depth` objects and arrays, and lists its members if `is_listed`.
     fn value(&mut self, depth: usize, is_listed: bool) -> Result<Token, &'static str> {
         let first = self.peek();
         let start = self.at;
@@ -79,18 +108,44 @@ impl Scanner<'_> {
                 return Err("nested more than 32 levels deep (limit max_json_depth, fixed)");
             }
             Some(b'{') => self.object(depth, is_listed)?,
-            Some(b'[') => self.array(depth)?,
+            Some(b'[') => self.array(depth, is_listed)?,
             Some(b'"') => self.string()?,
-            Some(b'-' | b'0'..=b'9') => self.number()?,
+            Some(b'0'..=b'9') => self.number()?,
+            Some(b'-') if self.bytes.get(start + 1).is_some_and(u8::is_ascii_digit) => {
+                self.number()?
+            }
             _ if self.consume(b"true") => Kind::Bool(true),
             _ if self.consume(b"false") => Kind::Bool(false),
             _ if self.consume(b"null") => Kind::Null,
-            _ => return Err("expected a value"),
+            _ => self.placeholder()?,
         };
         Ok(Token {
             kind,
             range: start..self.at,
         })
+    }
+
+    /// Scans the value of `key`, which is in a container at `depth`.
+    #[inline]
+    fn member(&mut self, key: Token, depth: usize, is_listed: bool) -> Result<(), &'static str> {
+        let index = self.members.len();
+        if !is_listed || index >= self.max_members {
+            self.has_overflowed |= is_listed;
+            return self.value(depth + 1, false).map(drop);
+        }
+
+        if !matches!(self.peek(), Some(b'{' | b'[')) {
+            let value = self.value(depth + 1, false)?;
+            self.members.push(Member { key, value, depth });
+            self.columns += 1;
+            return Ok(());
+        }
+
+        let value = key.clone();
+        self.members.push(Member { key, value, depth });
+        self.members[index].value = self.value(depth + 1, true)?;
+        self.columns += usize::from(self.members.len() == index + 1);
+        Ok(())
     }
 
     fn object(&mut self, depth: usize, is_listed: bool) -> Result<Kind, &'static str> {
@@ -112,21 +167,7 @@ impl Scanner<'_> {
                 return Err("expected ':'");
             }
 
-            let is_listed = is_listed && self.at <= self.max_bytes;
-            if is_listed && self.peek() == Some(b'{') {
-                let value = Token {
-                    kind: Kind::Object,
-                    range: self.at..self.at,
-                };
-                self.members.push(Member { key, value, depth });
-                self.value(depth + 1, true)?;
-            } else {
-                let value = self.value(depth + 1, false)?;
-                if is_listed {
-                    self.members.push(Member { key, value, depth });
-                }
-            }
-
+            self.member(key, depth, is_listed)?;
             if !self.consume_symbol(b',') {
                 return self
                     .consume_symbol(b'}')
@@ -136,20 +177,51 @@ impl Scanner<'_> {
         }
     }
 
-    fn array(&mut self, depth: usize) -> Result<Kind, &'static str> {
+    fn array(&mut self, depth: usize, mut is_listed: bool) -> Result<Kind, &'static str> {
+        let members_before = self.members.len();
+        let columns_before = self.columns;
+        let had_overflowed = self.has_overflowed;
+
         self.at += 1;
-        if self.consume_symbol(b']') {
-            return Ok(Kind::Array);
-        }
-        loop {
-            self.value(depth + 1, false)?;
-            if !self.consume_symbol(b',') {
-                return self
-                    .consume_symbol(b']')
-                    .then_some(Kind::Array)
-                    .ok_or("expected ',' or ']'");
+        let is_empty = self.consume_symbol(b']');
+        let mut index = 0_u8;
+        let mut has_ended = is_empty;
+        while !has_ended {
+            let key = Token {
+                kind: Kind::Index(index),
+                range: self.at..self.at,
+            };
+            self.member(key, depth, is_listed)?;
+            index = index.saturating_add(1);
+
+            if index > MAX_LISTED_ELEMENTS || self.columns - columns_before > MAX_LISTED_COLUMNS {
+                is_listed = false;
+                self.members.truncate(members_before);
+                self.columns = columns_before;
+                self.has_overflowed = had_overflowed;
+            }
+
+            has_ended = !self.consume_symbol(b',');
+            if has_ended && !self.consume_symbol(b']') {
+                return Err("expected ',' or ']'");
             }
         }
+        Ok(Kind::Array {
+            is_listed,
+            is_empty,
+        })
+    }
+
+    #[cold]
+    fn placeholder(&mut self) -> Result<Kind, &'static str> {
+        let rest = &self.bytes[self.at..];
+        let is_in_word = |b: &&u8| b.is_ascii_alphabetic() || matches!(b, b'+' | b'-' | b'/');
+        let word = &rest[..rest.iter().take_while(is_in_word).count()];
+        if word.is_empty() || !std::str::from_utf8(word).is_ok_and(is_placeholder) {
+            return Err("expected a value");
+        }
+        self.at += word.len();
+        Ok(Kind::Placeholder)
     }
 
     #[inline]

@@ -11,7 +11,8 @@ use super::{NEW_COLUMN_CELLS, ParseOptions, Parser};
 
 impl Parser {
     /// Fills `tags` and `bound_fields` from the current record, and returns the index of its table.
-    /// Returns `None` if the record is valid but needs a schema change, which is then recorded.
+    /// Returns `None` if the record is valid but needs a schema change, which is then recorded, or
+    /// if all its fields are absent.
     #[inline]
     pub(super) fn bind(
         &mut self,
@@ -19,10 +20,8 @@ impl Parser {
         options: &ParseOptions<'_>,
     ) -> Result<Option<usize>, LineError> {
         let rules = ConflictRules {
-            is_strict: options
-                .schema
-                .is_some_and(|schema| schema.options.strict_schema),
-            has_untyped_numbers: self.record.has_untyped_numbers,
+            is_strict: options.is_strict(),
+            is_untyped: self.record.is_untyped,
         };
 
         let table = self
@@ -30,6 +29,16 @@ impl Parser {
             .find(self.record.text(source, self.record.table));
         if let Some(bound) = table.and_then(|table| self.bind_existing(source, table, rules)) {
             return Ok(Some(bound));
+        }
+
+        if rules.is_untyped {
+            self.adapt_odd_values(source, table, rules);
+            if self.record.fields.is_empty() {
+                return Ok(None);
+            }
+            if let Some(bound) = table.and_then(|table| self.bind_existing(source, table, rules)) {
+                return Ok(Some(bound));
+            }
         }
 
         self.resolve_conflicts(source, table, rules, options)?;
@@ -91,6 +100,14 @@ impl Parser {
         }
 
         Some(table_index)
+    }
+
+    #[inline(never)]
+    fn adapt_odd_values(&mut self, source: &str, table: Option<usize>, rules: ConflictRules) {
+        let committed = table.map(|table| &*self.tables.get(table).schema);
+        let name = self.record.text(source, self.record.table);
+        let current = self.schema_changes.draft(name).or(committed);
+        rules.adapt_odd_values(&mut self.record, source, current);
     }
 
     /// Renames the conflicting columns of the record, and records the schema changes that it needs.

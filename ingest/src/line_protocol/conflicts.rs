@@ -17,8 +17,8 @@ use super::record::{Record, Value};
 pub(super) struct ConflictRules {
     /// The database option `strict_schema`.
     pub(super) is_strict: bool,
-    /// See [`Record::has_untyped_numbers`].
-    pub(super) has_untyped_numbers: bool,
+    /// See [`Record::is_untyped`].
+    pub(super) is_untyped: bool,
 }
 
 /// The changes that are needed before a record can be stored.
@@ -41,14 +41,14 @@ impl ConflictRules {
         }
         let integer = value
             .integer()
-            .filter(|_| self.has_untyped_numbers || !self.is_strict)?;
+            .filter(|_| self.is_untyped || !self.is_strict)?;
         match target {
             ColumnType::F64 => {
                 let float = match value {
                     Value::I64(signed) => signed as f64,
                     _ => integer as u64 as f64,
                 };
-                (self.has_untyped_numbers || float as i128 == integer).then_some(Value::F64(float))
+                (self.is_untyped || float as i128 == integer).then_some(Value::F64(float))
             }
             ColumnType::I64 => i64::try_from(integer).ok().map(Value::I64),
             ColumnType::U64 => u64::try_from(integer).ok().map(Value::U64),
@@ -120,7 +120,7 @@ impl ConflictRules {
                         field: requested,
                     });
                     value
-                        .filter(|_| !self.has_untyped_numbers)
+                        .filter(|_| !self.is_untyped)
                         .and_then(|value| self.large_value_record(value))
                 }
                 (Some(column), _) => self.fit(table.expect("it has a column"), column, value)?,
@@ -136,7 +136,7 @@ impl ConflictRules {
     /// Returns the type of a new column for `value`.
     fn type_of(self, value: Value) -> ColumnType {
         match value.kind() {
-            kind if kind.is_integer() && self.has_untyped_numbers => ColumnType::F64,
+            kind if kind.is_integer() && self.is_untyped => ColumnType::F64,
             kind => kind,
         }
     }

@@ -6,6 +6,7 @@
 use std::fmt::Debug;
 use std::sync::{Arc, LazyLock};
 
+use model::Timestamp;
 use model::schema::DEFAULT_ROUTING_TAG;
 
 use super::line_error::LineError;
@@ -123,6 +124,29 @@ impl<'a> RecordSink<'a> {
         names.chain([&*database.routing_tag]).collect()
     }
 
+    /// Returns whether the database has the option `strict_schema`.
+    pub(crate) fn is_strict(&self) -> bool {
+        self.options.is_strict()
+    }
+
+    /// Returns whether `table` has the column `name`, or an earlier record of the body adds it.
+    pub(crate) fn has_column(&self, table: &str, name: &str) -> bool {
+        let committed = || Some(&**self.options.schema?.tables.get(table)?);
+        let current = self.parser.schema_changes.draft(table).or_else(committed);
+        current.is_some_and(|table| table.column(name).is_some())
+    }
+
+    /// Returns the timestamp that record `number` gets if it has none.
+    pub(crate) fn arrival_of(&mut self, number: usize) -> Timestamp {
+        self.parser.generate_timestamp(number, self.options)
+    }
+
+    /// Charges text that occurs once in the body and is used by many records.
+    #[inline]
+    pub(crate) fn charge_bytes(&mut self, bytes: usize) {
+        self.parser.consume_cells(bytes / CELL_BYTES, self.options);
+    }
+
     /// Looks up the value for [`Span::column`](super::record::Span::column).
     pub(crate) fn column_index(&mut self, table: &str, column: &str) -> Option<u16> {
         let table = self.parser.tables.find(table)?;
@@ -140,18 +164,22 @@ impl<'a> RecordSink<'a> {
     /// in the body. The decoder passes an error on to [`reject`](Self::reject).
     #[inline]
     pub(crate) fn append(&mut self, source: &str, number: usize) -> Result<(), LineError> {
-        if self.parser.record.fields.is_empty() {
+        let has_fields = !self.parser.record.fields.is_empty();
+        if !has_fields && self.parser.record.absent_values == 0 {
             return Err(LineError::parse(
                 "no field: a record needs a value that is not a tag, the time or null".to_owned(),
             ));
         }
+
         // A dictionary or a repeated prefix expands to much more text than it takes in the body.
         let cells = self.parser.record.copied_bytes() / CELL_BYTES;
         self.parser.last_shard_index = None;
-        if self.parser.consume_cells(cells, self.options) {
+        if self.parser.consume_cells(cells, self.options) && has_fields {
             self.parser
                 .append_record(source, None, number, self.options)?;
         }
+
+        self.parser.parsed.absent_values += self.parser.record.absent_values;
         match (self.parser.last_shard_index, &mut self.shard_indexes) {
             (None, _) => self.has_skipped = true,
             (Some(index), Some(indexes)) => indexes.push(index),

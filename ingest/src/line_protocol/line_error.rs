@@ -34,7 +34,9 @@ pub enum RejectionKind {
 }
 
 /// The reason why a line is rejected.
-pub(crate) struct LineError {
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
+pub struct LineError {
     pub(super) kind: RejectionKind,
     pub(super) reason: String,
     /// Whether a newer schema might accept the line.
@@ -54,6 +56,14 @@ impl LineError {
         LineError::limit(format!(
             "record is longer than {limit} bytes (setting max_line_bytes)"
         ))
+    }
+
+    /// Returns an error that only a database with `strict_schema` has.
+    pub(crate) fn strict(reason: String) -> LineError {
+        LineError {
+            depends_on_schema: true,
+            ..LineError::parse(reason)
+        }
     }
 
     pub(crate) fn parse(reason: String) -> LineError {

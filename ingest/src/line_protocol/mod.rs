@@ -8,9 +8,9 @@
 //!
 //! There are two code paths, which agree on every input. `fast_path` handles lines that resemble
 //! earlier ones, in place and without parsing their tags. `parser` implements the full grammar and
-//! turns all other lines into records, as the other decoders do. `binding` and `conflicts` resolve
-//! the names of a record, and `row_builder` appends it. The grammar is specified in
-//! `docs/reference/line-protocol.md`.
+//! turns all other lines into records, as the other decoders do. `binding`, `conflicts` and
+//! `odd_values` resolve the names of a record, and `row_builder` appends it. The grammar is
+//! specified in `docs/reference/line-protocol.md`.
 //!
 //! `multi_body` parses several small bodies together, which is cheaper.
 //!
@@ -25,12 +25,14 @@ mod conflicts;
 #[cfg(test)]
 mod conformance_tests;
 mod decoder;
+mod dry_run;
 mod fast_path;
 #[cfg(test)]
 mod fast_path_tests;
 pub(crate) mod line_error;
 mod multi_body;
 pub(crate) mod numbers;
+mod odd_values;
 mod parser;
 pub(crate) mod pool;
 mod precision;
@@ -51,7 +53,7 @@ use model::schema::{ColumnChange, NewColumn};
 use model::{Cutoffs, DatabaseSchema, PointBatch, TableSchema, Timestamp};
 
 pub use self::decoder::{Decoder, LineProtocolDecoder, RecordSink};
-pub use self::line_error::{MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
+pub use self::line_error::{LineError, MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
 pub use self::multi_body::{AcceptedBody, BodyInput, ParsedBodies};
 pub use self::precision::Precision;
 
@@ -61,7 +63,7 @@ use crate::timestamps::TimestampAllocator;
 
 use self::column_builder::RawCell;
 use self::fast_path::Lookahead;
-use self::line_error::{LineError, reported_text};
+use self::line_error::reported_text;
 use self::parser::{Syntax, consumed_lines_note, is_blank};
 use self::record::{Record, Span, Value};
 use self::schema_changes::SchemaChanges;
@@ -167,6 +169,13 @@ impl ParseOptions<'_> {
         self.map.map_or(0, |map| map.position(hash) as u32)
     }
 
+    /// Returns whether the database has the option `strict_schema`.
+    #[inline]
+    fn is_strict(&self) -> bool {
+        self.schema
+            .is_some_and(|schema| schema.options.strict_schema)
+    }
+
     /// Returns the retention cutoff of `table`, or of a new table if it is `None`.
     #[inline]
     fn cutoff_of(&self, table: Option<&TableSchema>) -> Option<Timestamp> {
@@ -198,6 +207,8 @@ pub struct ParsedBody {
     pub rejected: Vec<RejectedLine>,
     /// Total number of rejected lines.
     pub rejected_count: usize,
+    /// Number of fields that were left out because they are null or a placeholder.
+    pub absent_values: usize,
     /// Whether any line was rejected because of the schema, so that a newer schema might accept it.
     pub has_schema_rejections: bool,
     /// The base timestamp of the lines without a timestamp, if there are any.

@@ -54,6 +54,8 @@ pub struct AcceptedBody {
     pub rows: Range<usize>,
     /// The base timestamp of its lines without a timestamp, if it has any.
     pub base_timestamp: Option<Timestamp>,
+    /// Number of its fields that are null or a placeholder.
+    pub absent_values: usize,
 }
 
 impl Parser {
@@ -135,7 +137,9 @@ impl Parser {
         options: &ParseOptions<'_>,
         shard_indexes: &mut Vec<u32>,
     ) -> Option<AcceptedBody> {
-        (self.body_bytes, self.parsed.base_timestamp) = (range.len(), None);
+        self.body_bytes = range.len();
+        self.parsed.base_timestamp = None;
+        self.parsed.absent_values = 0;
         let first_row = shard_indexes.len();
         match decoder.as_line_protocol() {
             Some(dialect) => self.parse_one_text(dialect, text, range, options, shard_indexes)?,
@@ -150,6 +154,7 @@ impl Parser {
         (shard_indexes.len() > first_row).then_some(AcceptedBody {
             rows: first_row..shard_indexes.len(),
             base_timestamp: self.parsed.base_timestamp,
+            absent_values: self.parsed.absent_values,
         })
     }
 

@@ -6,6 +6,7 @@ use model::ColumnType;
 use model::schema::MAX_EXACT_INTEGER;
 
 use super::Precision;
+use super::numbers::{parse_float, parse_integer, parse_unsigned};
 
 /// A byte range in the source text of a record or, if `is_copied` is set, in its buffer.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,6 +27,15 @@ impl Span {
             end: end as u32,
             is_copied: false,
             column: None,
+        }
+    }
+
+    /// Returns the span of `start..end` in the buffer.
+    #[inline]
+    pub(crate) fn copied(start: usize, end: usize) -> Span {
+        Span {
+            is_copied: true,
+            ..Span::new(start, end)
         }
     }
 
@@ -54,6 +64,27 @@ pub(crate) enum Value {
 }
 
 impl Value {
+    /// Parses a finite number of a format without types. A whole number becomes an integer, so that
+    /// it is exact in an integer column and does not widen it.
+    #[inline]
+    pub(crate) fn parse_number(literal: &str, may_be_integer: bool) -> Option<Value> {
+        let bytes = literal.as_bytes();
+        if may_be_integer {
+            let signed = parse_integer(bytes).map(Value::I64);
+            if let Ok(integer) = signed.or_else(|_| parse_unsigned(bytes).map(Value::U64)) {
+                return Some(integer);
+            }
+        }
+
+        let float = parse_float(bytes).ok()?;
+        let whole = float as i64;
+        if whole as f64 == float && whole.unsigned_abs() < MAX_EXACT_INTEGER {
+            Some(Value::I64(whole))
+        } else {
+            Some(Value::F64(float))
+        }
+    }
+
     #[inline]
     pub(super) fn kind(self) -> ColumnType {
         match self {
@@ -92,9 +123,11 @@ pub(crate) struct Record {
     pub(crate) fields: Vec<(Span, Value)>,
     /// The timestamp and its unit.
     pub(crate) time: Option<(i64, Precision)>,
-    /// Whether the format has a single number type, as JSON does. An integer then counts as a float
-    /// unless its column is an integer column.
-    pub(crate) has_untyped_numbers: bool,
+    /// Whether the format declares no types, like JSON. An integer then counts as a float unless
+    /// its column is an integer column, and the rules of `odd_values` apply.
+    pub(crate) is_untyped: bool,
+    /// Number of fields that were left out because they are null or a placeholder.
+    pub(crate) absent_values: usize,
     /// Text that does not occur literally in the source.
     pub(super) buffer: String,
 }
@@ -105,7 +138,9 @@ impl Record {
         self.tags.clear();
         self.fields.clear();
         self.buffer.clear();
-        (self.time, self.has_untyped_numbers) = (None, false);
+        self.time = None;
+        self.is_untyped = false;
+        self.absent_values = 0;
     }
 
     /// Returns the text of `span`. `source` must be the text that the record was decoded from.
@@ -131,10 +166,7 @@ impl Record {
     /// Returns the span from `start` to the end of the buffer.
     #[inline]
     pub(crate) fn copied_since(&self, start: usize) -> Span {
-        Span {
-            is_copied: true,
-            ..Span::new(start, self.buffer.len())
-        }
+        Span::copied(start, self.buffer.len())
     }
 
     /// Merges fields of the same name into one, with the first position and the last value.

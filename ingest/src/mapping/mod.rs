@@ -18,6 +18,7 @@ mod time_tests;
 mod values;
 
 pub use self::repeated_hour::RepeatedHour;
+pub(crate) use self::time::scale_decimal;
 pub use self::time::{ParsedTime, TimeError, TimeParser, TimeZone};
 pub use self::time_format::TimeFormat;
 pub use self::values::{is_placeholder, is_plain_number};
@@ -93,6 +94,14 @@ impl Mapping {
     pub fn time_keys(&self) -> impl Iterator<Item = &str> {
         split_names(self.time_key.as_deref().unwrap_or_default())
     }
+}
+
+/// Returns whether the media type of an HTTP body or MQTT message is that of SenML in JSON.
+pub fn is_senml_content_type(content_type: &str) -> bool {
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    ["application/senml+json", "application/sensml+json"]
+        .iter()
+        .any(|known| media_type.eq_ignore_ascii_case(known))
 }
 
 fn split_names(list: &str) -> impl Iterator<Item = &str> {

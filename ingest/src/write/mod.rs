@@ -10,12 +10,14 @@
 //! | `coalesce` | the first attempt for a small body, which is shared with other bodies |
 //! | `parse`, `schema`, `partition`, `replicate` | the stages, in order |
 //! | `target` | the rows that remain after a shard was split or a table dropped |
+//! | `preview` | dry runs |
 //! | `idempotency` | deduplication of requests with an idempotency key |
 
 mod coalesce;
 mod idempotency;
 mod parse;
 mod partition;
+mod preview;
 mod replicate;
 mod request;
 mod schema;
@@ -33,6 +35,7 @@ use model::Timestamp;
 use self::coalesce::CoalescedOutcome;
 use self::idempotency::IdempotencyTracker;
 use self::parse::{Arrival, DirectWrite};
+pub use self::preview::Preview;
 pub use self::request::{WriteRequest, WriteSummary};
 pub use self::service::{Ingest, IngestOptions};
 use self::target::WriteTarget;
@@ -89,6 +92,7 @@ impl Ingest {
                 base_timestamp: accepted.base_timestamp,
                 lines: accepted.rows.len() as u64,
                 rejected_count: 0,
+                absent_values: accepted.absent_values as u64,
                 rejected: Vec::new(),
                 stored: true,
             },
@@ -106,6 +110,9 @@ impl Ingest {
 
         self.metrics.observe_write_duration(started.elapsed());
         self.metrics.lines.inc_by(summary.lines);
+        if summary.absent_values > 0 {
+            self.metrics.absent_values.inc_by(summary.absent_values);
+        }
         Ok(summary)
     }
 

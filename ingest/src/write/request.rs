@@ -35,6 +35,8 @@ pub struct WriteSummary {
     pub lines: u64,
     /// Number of lines rejected because of their content.
     pub rejected_count: u64,
+    /// Number of fields that were left out because they are null or a placeholder.
+    pub absent_values: u64,
     /// The first rejected lines, in order.
     pub rejected: Vec<RejectedLine>,
     /// Whether the valid lines are durable and visible. If `false`, nothing was stored.
@@ -49,6 +51,7 @@ impl WriteSummary {
             base_timestamp: parsed.base_timestamp,
             lines: (parsed.rows + parsed.rejected_count) as u64,
             rejected_count: parsed.rejected_count as u64,
+            absent_values: parsed.absent_values as u64,
             rejected: parsed.rejected.clone(),
             stored: false,
         }

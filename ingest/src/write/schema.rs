@@ -1,6 +1,5 @@
 //! The schema stage of a direct write: creates the database, and adds and alters columns.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cluster::ShardMap;
@@ -19,7 +18,7 @@ use crate::line_protocol::ParsedBody;
 const MAX_SCHEMA_UPDATE_ATTEMPTS: usize = 6;
 
 /// Placeholder id for a database that does not exist. Real ids start at 1.
-const NO_DATABASE: DatabaseId = DatabaseId(0);
+pub(super) const NO_DATABASE: DatabaseId = DatabaseId(0);
 
 impl Ingest {
     /// Parses the body and commits any new tables and columns. Afterwards `target` has the schema
@@ -113,16 +112,7 @@ impl Ingest {
             return Ok(None);
         }
 
-        let empty = DatabaseSchema {
-            id: NO_DATABASE,
-            name: request.database.into(),
-            routing_tag: DEFAULT_ROUTING_TAG.into(),
-            retention_ns: None,
-            options: Default::default(),
-            view_names: Default::default(),
-            hidden_tables: Default::default(),
-            tables: BTreeMap::new(),
-        };
+        let empty = DatabaseSchema::empty(NO_DATABASE, request.database, DEFAULT_ROUTING_TAG);
 
         if self.cluster.metadata().has_full_schema() {
             // A full catalog rejects every line, and the local copy may not reflect that space was
@@ -164,13 +154,16 @@ impl Ingest {
 
     /// Returns whether a write creates the database if it is missing. The default database always
     /// appears to exist for queries, so it must for writes too.
-    fn can_auto_create(&self, name: &str) -> bool {
+    pub(super) fn can_auto_create(&self, name: &str) -> bool {
         self.options.auto_create_databases || name == DEFAULT_DATABASE
     }
 
     /// Refreshes the catalog and looks up a database that is missing locally. Another node may have
     /// just created it, and clients drop their points on a "not found" error.
-    async fn refresh_and_get_database(&self, name: &str) -> Result<Arc<DatabaseSchema>, Error> {
+    pub(super) async fn refresh_and_get_database(
+        &self,
+        name: &str,
+    ) -> Result<Arc<DatabaseSchema>, Error> {
         // Box this cold path to keep the write future small.
         Box::pin(self.cluster.metadata().refresh()).await?;
         let catalog = self.cluster.catalog();
@@ -212,18 +205,11 @@ mod tests {
     #[test]
     fn rejected_lines_may_be_accepted_once_the_catalog_has_space() {
         let database = |id| {
-            let name = DEFAULT_DATABASE.into();
-            let routing_tag = DEFAULT_ROUTING_TAG.into();
-            Arc::new(DatabaseSchema {
-                id: DatabaseId(id),
-                name,
-                routing_tag,
-                retention_ns: None,
-                options: Default::default(),
-                view_names: Default::default(),
-                hidden_tables: Default::default(),
-                tables: BTreeMap::new(),
-            })
+            Arc::new(DatabaseSchema::empty(
+                DatabaseId(id),
+                DEFAULT_DATABASE,
+                DEFAULT_ROUTING_TAG,
+            ))
         };
 
         let old = database(1);

@@ -22,7 +22,7 @@ use super::values::{
 };
 use crate::os::host;
 use crate::telemetry::LogFormat;
-use crate::topic::TopicTemplate;
+use crate::topic::TemplateList;
 
 /// Settings of a node.
 #[derive(Args, Clone, Debug)]
@@ -66,16 +66,16 @@ pub struct Settings {
     pub mqtt_listen: OptionalValue<String>,
 
     /// Table for the MQTT topics that match a template, such as
-    /// `tele/{device_id}/SENSOR=home.tasmota`; each name in braces becomes a tag. Can be repeated
+    /// `tele/{device_id}/SENSOR=home.tasmota`; each name in braces becomes a tag. Options may
+    /// follow, such as `?tags=id&time_zone=Europe/Vienna`. Can be repeated
     #[arg(
         long,
         env = "ALLUVIUM_MQTT_TOPIC",
         value_name = "TEMPLATE=DB.TABLE,...",
-        value_delimiter = ',',
         default_value = "",
         hide_default_value = true
     )]
-    pub mqtt_topic: Vec<OptionalValue<TopicTemplate>>,
+    pub mqtt_topic: Vec<TemplateList>,
 
     /// TLS certificate for HTTPS, in PEM format; reloaded when the file changes
     #[arg(

@@ -31,7 +31,7 @@ pub(super) enum ApiError {
         /// The value, truncated to 64 bytes.
         value: String,
         /// A hint that describes the valid values.
-        hint: &'static str,
+        hint: String,
     },
     /// The database name is invalid.
     #[error(transparent)]
@@ -109,12 +109,12 @@ impl ApiError {
     pub(super) fn invalid_parameter(
         name: &'static str,
         value: &str,
-        hint: &'static str,
+        hint: impl Into<String>,
     ) -> ApiError {
         ApiError::InvalidParameter {
             name,
             value: truncate_for_message(value),
-            hint,
+            hint: hint.into(),
         }
     }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use cluster::{Access, Permission};
 use futures::future::join_all;
 use ingest::line_protocol::Precision;
+use ingest::mapping::{Mapping, is_senml_content_type};
 use ingest::{Decoder, JsonDecoder, LineProtocolDecoder, WriteRequest, WriteSummary};
 use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG, validate_database_name, validate_name};
 use model::{ErrorKind, Timestamp};
@@ -31,6 +32,7 @@ pub(super) enum Outcome {
 struct Route<'a> {
     database: &'a str,
     decoder: Arc<dyn Decoder>,
+    precision: Precision,
     accepts_bare_values: bool,
 }
 
@@ -68,8 +70,7 @@ impl MessageWriter<'_> {
         let groups = group_by_topic(&topics);
         let mut writes = Vec::with_capacity(groups.len());
         for group in &groups {
-            let payloads = group.iter().map(|&index| messages[index].payload.clone());
-            writes.push(self.write_topic(topics[group[0]], payloads.collect()));
+            writes.push(self.write_group(group.iter().map(|&index| messages[index]).collect()));
         }
         let results = join_all(writes).await;
         let indexes = groups.into_iter().flatten();
@@ -78,10 +79,33 @@ impl MessageWriter<'_> {
         outcomes.into_iter().map(|(_, outcome)| outcome).collect()
     }
 
-    /// Returns one outcome for each of `payloads`.
-    pub(super) async fn write_topic(&self, topic: &str, mut payloads: Vec<Bytes>) -> Vec<Outcome> {
+    /// Returns one outcome for each of `messages`, which have one topic.
+    async fn write_group(&self, messages: Vec<&Publish>) -> Vec<Outcome> {
+        let mut outcomes: Vec<Outcome> = Vec::with_capacity(messages.len());
+        for run in messages.chunk_by(|a, b| is_senml(a) == is_senml(b)) {
+            if let Some(failed @ Outcome::Failed(_)) = outcomes.last().cloned() {
+                // Storing the later messages would change their order.
+                outcomes.resize(messages.len(), failed);
+                break;
+            }
+            let payloads = run.iter().map(|message| message.payload.clone()).collect();
+            outcomes.extend(
+                self.write_topic(&run[0].topic, payloads, is_senml(run[0]))
+                    .await,
+            );
+        }
+        outcomes
+    }
+
+    /// Returns one outcome for each of `payloads`. `is_senml` overrides the format of the topic.
+    pub(super) async fn write_topic(
+        &self,
+        topic: &str,
+        mut payloads: Vec<Bytes>,
+        is_senml: bool,
+    ) -> Vec<Outcome> {
         let count = payloads.len();
-        let route = self.route(topic);
+        let route = self.route(topic, is_senml);
         let database = route
             .as_ref()
             .map_or(self.default_database(), |route| route.database);
@@ -153,7 +177,7 @@ impl MessageWriter<'_> {
         let request = WriteRequest {
             database: route.database,
             decoder: &route.decoder,
-            precision: Precision::Auto,
+            precision: route.precision,
             accept_partial,
             idempotency_key: None,
             base_timestamp: self.base_timestamp,
@@ -184,11 +208,13 @@ impl MessageWriter<'_> {
     }
 
     /// Returns the destination of `topic`, or the reason why it has none.
-    fn route<'t>(&'t self, topic: &'t str) -> Result<Route<'t>, String> {
-        let json_decoder = |table: &str, constant_tags| -> Arc<dyn Decoder> {
+    fn route<'t>(&'t self, topic: &'t str, is_senml: bool) -> Result<Route<'t>, String> {
+        let json_decoder = |table: &str, mut mapping: Mapping, constant_tags| -> Arc<dyn Decoder> {
+            mapping.is_senml |= is_senml;
             Arc::new(JsonDecoder {
+                table: table.to_owned(),
+                mapping,
                 constant_tags,
-                ..JsonDecoder::new(table)
             })
         };
 
@@ -201,13 +227,15 @@ impl MessageWriter<'_> {
                 let schema = catalog.database(database);
                 let tag = schema.map_or(DEFAULT_ROUTING_TAG, |schema| &*schema.routing_tag);
                 let tags = vec![(tag.to_owned(), device.to_owned())];
-                (database, json_decoder(table, tags))
+                (database, json_decoder(table, Mapping::default(), tags))
             }
             _ => {
                 let route = self.options.templates.iter().find_map(|template| {
+                    let tags = template.extract_tags(topic)?;
                     Some(Route {
                         database: &template.database,
-                        decoder: json_decoder(&template.table, template.extract_tags(topic)?),
+                        decoder: json_decoder(&template.table, template.mapping.clone(), tags),
+                        precision: template.precision,
                         accepts_bare_values: true,
                     })
                 });
@@ -225,6 +253,7 @@ impl MessageWriter<'_> {
         Ok(Route {
             database,
             decoder,
+            precision: Precision::Auto,
             accepts_bare_values: false,
         })
     }
@@ -261,6 +290,12 @@ impl MessageWriter<'_> {
         let topic = truncate(topic);
         format!("mqtt client={client_id} topic={topic}")
     }
+}
+
+fn is_senml(message: &Publish) -> bool {
+    let properties = message.properties.as_ref();
+    let content_type = properties.and_then(|properties| properties.content_type.as_deref());
+    content_type.is_some_and(is_senml_content_type)
 }
 
 fn describe_rejected_records(summary: &WriteSummary) -> String {

@@ -73,7 +73,9 @@ impl PendingWill<'_> {
         options.metrics.messages.inc();
 
         loop {
-            let outcomes = writer.write_topic(topic, vec![payload.clone()]).await;
+            let outcomes = writer
+                .write_topic(topic, vec![payload.clone()], false)
+                .await;
             let outcome = &outcomes[0];
             let can_retry =
                 Instant::now() < deadline && options.ingest.ensure_not_draining().is_ok();

@@ -137,9 +137,7 @@ pub(super) fn start_services(
             verifier: verifier_for(&listener),
             tls: endpoint.tls.clone(),
             metrics: mqtt_metrics,
-            templates: templates
-                .filter_map(|template| template.0.clone())
-                .collect(),
+            templates: templates.flat_map(|list| list.0.clone()).collect(),
             max_connections: endpoint.mqtt_max_connections,
             max_packet_bytes: settings.mqtt_max_packet_bytes.0,
             http_port: endpoint.http.port(),

@@ -3,15 +3,19 @@
 
 mod bodies;
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use ingest::line_protocol::Precision;
+use ingest::mapping::Mapping;
 use model::schema::{TIME_COLUMN, validate_database_name, validate_name};
 
 pub use self::bodies::{Bodies, group_by_topic};
 
 /// A rule such as `tele/{device_id}/SENSOR=home.tasmota`: a topic pattern, a database and a table.
+/// A query string may follow, with the options of a [`Mapping`] and `precision`.
 ///
 /// A level of the pattern is literal text, `{name}` (any level, which becomes the tag `name`), or
 /// one of MQTT's wildcards `+` and `#`.
@@ -22,6 +26,12 @@ pub struct TopicTemplate {
     pub database: String,
     /// The target table.
     pub table: String,
+    /// The options that map a message to rows.
+    pub mapping: Mapping,
+    /// The unit of numeric times.
+    pub precision: Precision,
+    /// The query string, or nothing.
+    query: String,
 }
 
 impl TopicTemplate {
@@ -43,6 +53,16 @@ impl TopicTemplate {
         levels.next().is_none().then_some(tags)
     }
 
+    /// Returns the options as parameters of the JSON route.
+    pub fn parameters(&self) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
+        form_urlencoded::parse(self.query.as_bytes())
+    }
+
+    /// Returns the template without its options.
+    pub fn without_options(&self) -> String {
+        format!("{}={}.{}", self.pattern, self.database, self.table)
+    }
+
     /// Returns the MQTT topic filter that selects the matching topics.
     pub fn filter(&self) -> String {
         let levels = self.pattern.split('/');
@@ -59,10 +79,11 @@ impl FromStr for TopicTemplate {
     type Err = String;
 
     fn from_str(text: &str) -> Result<TopicTemplate, String> {
-        let (pattern, (database, table)) = text
-            .rsplit_once('=')
-            .filter(|(pattern, _)| !pattern.is_empty())
-            .and_then(|(pattern, target)| Some((pattern, target.split_once('.')?)))
+        // A topic may contain `?` and `=` too.
+        let mut marks = text.match_indices('?').map(|(at, _)| at);
+        let end = marks.find(|&at| split_rule(&text[..at]).is_some());
+        let query = end.map_or("", |end| &text[end + 1..]);
+        let (pattern, database, table) = split_rule(&text[..end.unwrap_or(text.len())])
             .ok_or("expected TEMPLATE=DB.TABLE, such as tele/{device_id}/SENSOR=home.tasmota")?;
         validate_database_name(database).map_err(|error| error.to_string())?;
         validate_name("table", table).map_err(|error| error.to_string())?;
@@ -86,22 +107,80 @@ impl FromStr for TopicTemplate {
             names.push(name);
         }
 
+        let (mapping, precision) = parse_options(query)?;
         Ok(TopicTemplate {
             pattern: pattern.to_owned(),
             database: database.to_owned(),
             table: table.to_owned(),
+            mapping,
+            precision,
+            query: query.to_owned(),
         })
     }
 }
 
+/// Splits `TEMPLATE=DB.TABLE` into its three parts.
+fn split_rule(text: &str) -> Option<(&str, &str, &str)> {
+    let (pattern, target) = text.rsplit_once('=')?;
+    let (database, table) = target.split_once('.')?;
+    (!pattern.is_empty()).then_some((pattern, database, table))
+}
+
+fn parse_options(query: &str) -> Result<(Mapping, Precision), String> {
+    let mut mapping = Mapping::default();
+    let mut precision = Precision::Auto;
+    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+        let result = if value.is_empty() {
+            Err("write options as NAME=VALUE, joined by &".to_owned())
+        } else if name == "precision" {
+            let named = Precision::from_name(&value);
+            precision = named.unwrap_or(precision);
+            named
+                .map(drop)
+                .ok_or("use s, ms, us, ns or auto".to_owned())
+        } else {
+            mapping.set(&name, &value)
+        };
+        result.map_err(|hint| format!("invalid option '{name}={value}': {hint}"))?;
+    }
+    Ok((mapping, precision))
+}
+
 impl fmt::Display for TopicTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}={}.{}", self.pattern, self.database, self.table)
+        let mark = if self.query.is_empty() { "" } else { "?" };
+        write!(f, "{}{mark}{}", self.without_options(), self.query)
     }
 }
 
-/// Turns a bare number or word into a JSON object with the key `value`. Returns any other payload
-/// unchanged, for the JSON decoder to accept or reject.
+/// The templates of one value of a setting, which separates them by commas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TemplateList(pub Vec<TopicTemplate>);
+
+impl FromStr for TemplateList {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<TemplateList, String> {
+        let mut templates: Vec<String> = Vec::new();
+        for piece in text.split(',') {
+            // The options of a template have commas too, as in `?tags=id,model&time_key=ts`.
+            let starts_template = piece
+                .split_once('=')
+                .is_some_and(|(pattern, _)| !pattern.contains('&'));
+            match templates.last_mut() {
+                Some(last) if last.contains('?') && !starts_template => last.extend([",", piece]),
+                _ => templates.push(piece.to_owned()),
+            }
+        }
+
+        let templates = templates.iter().map(|text| text.trim());
+        let templates = templates.filter(|text| !text.is_empty()).map(str::parse);
+        templates.collect::<Result<_, _>>().map(TemplateList)
+    }
+}
+
+/// Turns a bare number, word or array of them into a JSON object with the key `value`. Returns any
+/// other payload unchanged, for the JSON decoder to accept or reject.
 pub fn wrap_bare_value(payload: &Bytes) -> Bytes {
     match bare_value_to_json(payload) {
         Some(value) => format!("{{\"value\":{value}}}").into(),
@@ -111,18 +190,20 @@ pub fn wrap_bare_value(payload: &Bytes) -> Bytes {
 
 fn bare_value_to_json(payload: &[u8]) -> Option<String> {
     let payload = payload.trim_ascii();
-    if matches!(payload.first(), None | Some(b'{' | b'[')) {
+    let records = payload.strip_prefix(b"[").unwrap_or(payload);
+    if matches!(records.trim_ascii_start().first(), None | Some(b'{' | b']')) {
         return None;
     }
+
     let text = std::str::from_utf8(payload).ok()?;
     if serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok() {
         return Some(text.to_owned());
     }
-    // A failed sensor may report "nan", which must not make `value` a string column.
-    if let Ok(number) = text.parse::<f64>() {
-        return number.is_finite().then(|| number.to_string());
+    if let Some(number) = text.parse::<f64>().ok().filter(|number| number.is_finite()) {
+        return Some(number.to_string());
     }
-    let is_word = !text.contains(|c: char| c.is_whitespace() || c.is_control() || c == '"');
+    let is_word =
+        !text.contains(|c: char| c.is_whitespace() || c.is_control() || "\"[".contains(c));
     is_word.then(|| serde_json::Value::from(text).to_string())
 }
 
@@ -166,9 +247,28 @@ mod tests {
             "{time}=home.t",
             "a/#/b=home.t",
             "a+=home.t",
+            "a=home.t?tag=id",
+            "a=home.t?tags",
+            "a=home.t?time_zone=Mars",
+            "a=home.t?time_format=%H:%M",
         ] {
             assert!(text.parse::<TopicTemplate>().is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn options_follow_the_table_and_may_contain_commas() {
+        let list = "a?b=h.t?tags=id,model&time_key=Date,Hour&time_format=%b %d, %Y %H&\
+                    time_zone=+01:00&precision=ms,c/#=h.u, d=h.v?records=rows";
+        let TemplateList(templates) = list.parse().unwrap();
+        let rules: Vec<String> = templates.iter().map(|t| t.without_options()).collect();
+        assert_eq!(rules, ["a?b=h.t", "c/#=h.u", "d=h.v"]);
+
+        let options = templates[0].mapping.options().map(|(_, value)| value);
+        let expected = ["id", "model", "Date,Hour", "%b %d, %Y %H", "+01:00"];
+        assert_eq!(options.collect::<Vec<_>>(), expected);
+        assert_eq!(templates[0].precision, Precision::Millisecond);
+        assert_eq!(templates[0].to_string().parse(), Ok(templates[0].clone()));
     }
 
     #[test]
@@ -181,7 +281,10 @@ mod tests {
             ("ON", Some("\"ON\"")),
             ("\"two words\"", Some("\"two words\"")),
             ("two words", None),
-            ("nan", None),
+            ("nan", Some("\"nan\"")),
+            ("[20, 60]", Some("[20, 60]")),
+            ("[ {\"v\":1}]", None),
+            ("[20,", None),
             ("{\"v\":", None),
             ("", None),
         ] {

@@ -2,19 +2,19 @@
 //! valid JSON with one row per object; valid objects cause no syntax error; and the members of a
 //! single object keep their values.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ingest::JsonDecoder;
 use ingest::line_protocol::{
     BYTE_ORDER_MARK, LineLimits, ParseOptions, ParsedBody, Parser, Precision,
 };
-use model::schema::{DEFAULT_ROUTING_TAG, MAX_COLUMNS_PER_TABLE};
-use model::{DatabaseId, DatabaseSchema, TableId, TableSchema, Timestamp, Values};
+use ingest::mapping::{is_placeholder, is_plain_number};
+use model::schema::DEFAULT_ROUTING_TAG;
+use model::{DatabaseId, DatabaseSchema, TableSchema, Timestamp, Values};
 use serde_json::{Deserializer, Map, Value};
 
 pub(crate) fn check(body: &[u8]) {
-    let (parsed, table) = decode(body);
+    let (parsed, database) = decode(body);
     let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
     let values: Result<Vec<Value>, serde_json::Error> = Deserializer::from_slice(body)
         .into_iter::<Value>()
@@ -26,8 +26,13 @@ pub(crate) fn check(body: &[u8]) {
             let is_syntax = !["out of range", "hex escape", "unicode code point"]
                 .iter()
                 .any(|words| error.to_string().contains(words));
+            // It also accepts words such as NaN.
+            let mut words = body.split(|b| !b.is_ascii_alphabetic() && !b"+-/".contains(b));
+            let has_placeholder = words.any(|word| {
+                !matches!(word, b"" | b"null") && str::from_utf8(word).is_ok_and(is_placeholder)
+            });
             assert!(
-                parsed.rejected_count > 0 || !is_syntax,
+                parsed.rejected_count > 0 || !is_syntax || has_placeholder,
                 "accepted despite: {error}"
             );
             return;
@@ -45,69 +50,47 @@ pub(crate) fn check(body: &[u8]) {
         );
     }
 
-    if parsed.rejected_count == 0 {
+    if parsed.rejected_count == 0 && parsed.absent_values == 0 {
         let records = values
             .iter()
             .map(|value| value.as_array().map_or(1, Vec::len));
         assert_eq!(parsed.rows, records.sum::<usize>());
         if let [Value::Object(members)] = &values[..] {
-            compare_members(members, &parsed, &table);
+            compare_members(members, &parsed, &database.tables["m"]);
         }
     }
 }
 
-/// Decodes `body` for an empty table, and again after adding the columns that it needs.
-fn decode(body: &[u8]) -> (ParsedBody, TableSchema) {
-    let mut table = TableSchema::new(TableId(1), DatabaseId(1), "m".into());
-    let mut parser = Parser::new();
-    for _ in 0..2 {
-        let schema = Arc::new(DatabaseSchema {
-            id: table.database,
-            name: "d".into(),
-            routing_tag: DEFAULT_ROUTING_TAG.into(),
-            retention_ns: None,
-            options: Default::default(),
-            view_names: Default::default(),
-            hidden_tables: Default::default(),
-            tables: BTreeMap::from([(table.name.clone(), Arc::new(table.clone()))]),
-        });
-        let options = ParseOptions {
-            precision: Precision::Auto,
-            arrival: Timestamp(0),
-            timestamps: None,
-            schema: Some(&schema),
-            cutoff: None,
-            table_cutoffs: None,
-            limits: LineLimits::default(),
-            map: None,
-            permit: None,
-        };
-
-        let parsed = parser
-            .decode(&JsonDecoder::new("m"), body, &options)
-            .expect("a small body does not exceed the memory limit");
-        if !parsed.needs_schema_change() {
-            return (parsed, table);
-        }
-        for column in parsed
-            .schema_changes
-            .iter()
-            .flat_map(|(_, columns)| columns)
-        {
-            assert_eq!(
-                table.add(column, DEFAULT_ROUTING_TAG, MAX_COLUMNS_PER_TABLE),
-                Ok(true)
-            );
-        }
-    }
-
-    panic!("the first pass must report all schema changes");
+/// Decodes `body` for a database without tables.
+fn decode(body: &[u8]) -> (ParsedBody, Arc<DatabaseSchema>) {
+    let mut schema = Arc::new(DatabaseSchema::empty(
+        DatabaseId(1),
+        "d",
+        DEFAULT_ROUTING_TAG,
+    ));
+    let options = ParseOptions {
+        precision: Precision::Auto,
+        arrival: Timestamp(0),
+        timestamps: None,
+        schema: None,
+        cutoff: None,
+        table_cutoffs: None,
+        limits: LineLimits::default(),
+        map: None,
+        permit: None,
+    };
+    let parsed = Parser::new()
+        .dry_run(&JsonDecoder::new("m"), body, &mut schema, &options)
+        .expect("a small body fits in memory, and its schema changes end");
+    (parsed, schema)
 }
 
 fn compare_members(members: &Map<String, Value>, parsed: &ParsedBody, table: &TableSchema) {
     let columns = &parsed.batches[0].batch.columns;
     for (name, theirs) in members {
-        if name == "time" || name == DEFAULT_ROUTING_TAG || theirs.is_null() || theirs.is_object() {
+        let is_flattened = theirs.is_object() || theirs.as_array().is_some_and(|a| a.len() <= 16);
+        let is_field = !["time", "timestamp", DEFAULT_ROUTING_TAG].contains(&name.as_str());
+        if is_flattened || !is_field {
             continue;
         }
         let id = table.column(name).expect("every member has a column").id;
@@ -116,6 +99,9 @@ fn compare_members(members: &Map<String, Value>, parsed: &ParsedBody, table: &Ta
         let is_same = match (ours, theirs) {
             (Values::Bool(ours), Value::Bool(theirs)) => ours.get(0) == *theirs,
             (Values::Str(ours), Value::String(theirs)) => ours.get(0) == theirs.as_str(),
+            (Values::F64(ours), Value::String(theirs)) => {
+                is_plain_number(theirs) && theirs.parse() == Ok(ours[0])
+            }
             (Values::Str(ours), Value::Array(_)) => {
                 serde_json::from_str::<Value>(ours.get(0)).is_ok_and(|ours| ours == *theirs)
             }

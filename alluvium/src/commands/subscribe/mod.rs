@@ -156,7 +156,10 @@ fn broker_options(args: &SubscribeArgs) -> anyhow::Result<MqttOptions> {
 /// Returns an id that is the same after a restart, and differs between subscribers to different
 /// topics. Every broker must accept ids of up to 23 letters and digits.
 fn default_client_id(templates: &[TopicTemplate]) -> String {
-    let mut templates: Vec<String> = templates.iter().map(ToString::to_string).collect();
+    let mut templates: Vec<String> = templates
+        .iter()
+        .map(TopicTemplate::without_options)
+        .collect();
     templates.sort();
     let hash = xxhash_rust::xxh3::xxh3_64(templates.join("\n").as_bytes());
     format!("alluvium{:015x}", hash >> 4)

@@ -62,11 +62,12 @@ impl<'a> Writer<'a> {
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect();
+        let options: Vec<_> = template.parameters().collect();
         let mut parameters = vec![
             ("db", template.database.as_str()),
             ("table", template.table.as_str()),
-            ("precision", "auto"),
         ];
+        parameters.extend(options.iter().map(|(name, value)| (&**name, &**value)));
         parameters.extend(tags.iter().map(|tag| ("tag", tag.as_str())));
 
         let mut bodies = Bodies::new(payloads);

@@ -12,6 +12,7 @@
 mod content_check;
 pub(super) mod fast_path;
 mod params;
+mod preview;
 
 use std::error::Error as StdError;
 use std::sync::Arc;
@@ -26,10 +27,11 @@ use http::{HeaderMap, Method, StatusCode, Version, header};
 use http_body_util::Full;
 use hyper::body::Body as HttpBody;
 use ingest::body::{self, Encoding};
-use ingest::{Ingest, LineProtocolDecoder, WriteRequest, WriteSummary};
+use ingest::{Decoder, Ingest, LineProtocolDecoder, WriteRequest, WriteSummary};
 
 use self::content_check::{check_body_format, check_content_type};
 use self::params::WriteParams;
+use self::preview::dry_run;
 use super::api_error::{ApiError, api_error_response};
 use super::dialect::{ARROW_PATH, Dialect, JSON_PATH};
 use super::error_body::{json_response, rejected_lines_body, set_error_header};
@@ -189,6 +191,8 @@ impl PreparedWrite {
 #[derive(Debug)]
 struct WriteHeaders {
     encoding: Encoding,
+    /// The decoder for the body; `None` for line protocol.
+    decoder: Option<Arc<dyn Decoder>>,
     /// The `Idempotency-Key` header.
     key: Option<String>,
 }
@@ -198,12 +202,14 @@ impl WriteHeaders {
         headers: &HeaderMap,
         params: &WriteParams<'_>,
     ) -> Result<WriteHeaders, ApiError> {
-        if params.decoder.is_none() {
-            check_content_type(headers)?;
-        }
+        let decoder = match &params.records {
+            Some(records) => Some(records.decoder(header_str(headers, &header::CONTENT_TYPE))),
+            None => check_content_type(headers).map(|()| None)?,
+        };
         let encoding = parse_encoding(header_str(headers, &header::CONTENT_ENCODING))?;
         Ok(WriteHeaders {
             encoding,
+            decoder,
             key: idempotency_key(headers)?.map(str::to_owned),
         })
     }
@@ -253,11 +259,11 @@ where
         // InfluxDB 2 and 3 reject an empty body. InfluxDB 1 and QuestDB accept it.
         return Err(ApiError::EmptyBody);
     }
-    if params.decoder.is_none() {
+    if params.records.is_none() {
         check_body_format(&text)?;
     }
 
-    let decoder = match (&params.decoder, params.dialect) {
+    let decoder = match (&write_headers.decoder, params.dialect) {
         (Some(decoder), _) => decoder,
         (None, Dialect::QuestDb) => LineProtocolDecoder::QuestDb.shared(),
         (None, _) => LineProtocolDecoder::Influx.shared(),
@@ -270,6 +276,12 @@ where
         idempotency_key: write_headers.key.as_deref(),
         base_timestamp: None,
     };
+    if params.is_dry_run {
+        // Box this cold path to keep the write future small.
+        let body = Box::pin(dry_run(ingest, &request, &text, &mut permit)).await?;
+        return Ok(json_response(StatusCode::OK, body));
+    }
+
     let summary = ingest.write(&request, text, &mut permit).await?;
 
     if !summary.has_rejected_lines() {

@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use ingest::line_protocol::Precision;
+use ingest::mapping::{Mapping, OPTION_NAMES, is_senml_content_type};
 use ingest::{ArrowDecoder, Decoder, JsonDecoder};
 use model::schema::{
     DEFAULT_DATABASE, TIME_COLUMN, bucket_database, is_default_policy, validate_database_name,
@@ -27,12 +28,36 @@ pub(super) struct WriteParams<'a> {
     pub(super) dialect: Dialect,
     /// The target database, which may not exist.
     pub(super) database: Cow<'a, str>,
-    /// The decoder for the body; `None` for line protocol.
-    pub(super) decoder: Option<Arc<dyn Decoder>>,
+    /// The format of the body; `None` for line protocol.
+    pub(super) records: Option<Records>,
     /// The unit of timestamps.
     pub(super) precision: Precision,
     /// Whether valid lines are stored when others are rejected.
     pub(super) accept_partial: bool,
+    /// Whether the response lists the rows, and nothing is stored.
+    pub(super) is_dry_run: bool,
+}
+
+/// The decoder of a format whose records do not name their table and tags.
+#[derive(Clone, Debug)]
+pub(super) enum Records {
+    Json(Arc<JsonDecoder>),
+    Arrow(Arc<ArrowDecoder>),
+}
+
+impl Records {
+    /// Returns the decoder for a body with the header `Content-Type: content_type`.
+    pub(super) fn decoder(&self, content_type: &str) -> Arc<dyn Decoder> {
+        match self {
+            Records::Json(decoder) if is_senml_content_type(content_type) => {
+                let mut decoder = JsonDecoder::clone(decoder);
+                decoder.mapping.is_senml = true;
+                Arc::new(decoder)
+            }
+            Records::Json(decoder) => decoder.clone(),
+            Records::Arrow(decoder) => decoder.clone(),
+        }
+    }
 }
 
 const PRECISION_HINT: &str =
@@ -61,12 +86,12 @@ impl<'a> WriteParams<'a> {
                 "rp" if path == "/write" => raw.retention_policy = Some(value),
                 "precision" => raw.precision = Some(value),
                 "table" => raw.table = Some(value),
-                "tags" => raw.tags = Some(value),
                 "tag" => raw.constant_tags.push(value),
-                "time_key" => raw.time_key = Some(value),
+                "dry_run" => raw.dry_run = Some(value),
                 "accept_partial" if dialect == Dialect::InfluxV3 => {
                     raw.accept_partial = Some(value)
                 }
+                _ if matches!(path, JSON_PATH | ARROW_PATH) => raw.others.push((name, value)),
                 _ => {}
             }
         }
@@ -85,15 +110,16 @@ struct RawWriteParams<'a> {
     precision: Option<Cow<'a, str>>,
     accept_partial: Option<Cow<'a, str>>,
     table: Option<Cow<'a, str>>,
-    tags: Option<Cow<'a, str>>,
+    dry_run: Option<Cow<'a, str>>,
     /// Each is `NAME=VALUE`.
     constant_tags: Vec<Cow<'a, str>>,
-    time_key: Option<Cow<'a, str>>,
+    /// The parameters that may be mapping options, as (name, value).
+    others: Vec<(Cow<'a, str>, Cow<'a, str>)>,
 }
 
 impl<'a> RawWriteParams<'a> {
     /// Returns the decoder for an endpoint whose records do not name their table and tags.
-    fn decoder(&self, path: &str) -> Result<Option<Arc<dyn Decoder>>, ApiError> {
+    fn records(&self, path: &str) -> Result<Option<Records>, ApiError> {
         if !matches!(path, JSON_PATH | ARROW_PATH) {
             return Ok(None);
         }
@@ -114,37 +140,54 @@ impl<'a> RawWriteParams<'a> {
             constant_tags.push((name.to_owned(), value.to_owned()));
         }
 
-        let tags = self
-            .tags
-            .as_deref()
-            .unwrap_or_default()
-            .split(',')
-            .map(str::trim);
-        let tags: Vec<String> = tags
-            .filter(|tag| !tag.is_empty())
-            .map(str::to_owned)
-            .collect();
-        let time = self.time_key.as_deref().unwrap_or(TIME_COLUMN).to_owned();
-
-        let decoder: Arc<dyn Decoder> = if path == JSON_PATH {
-            Arc::new(JsonDecoder {
+        let mapping = self.mapping(path)?;
+        Ok(Some(if path == JSON_PATH {
+            Records::Json(Arc::new(JsonDecoder {
                 table,
-                tag_keys: tags,
-                time_key: time,
+                mapping,
                 constant_tags,
-            })
+            }))
         } else {
-            Arc::new(ArrowDecoder {
+            Records::Arrow(Arc::new(ArrowDecoder {
                 table,
-                tag_columns: tags,
-                time_column: time,
-            })
-        };
-        Ok(Some(decoder))
+                tag_columns: mapping.tags,
+                time_column: mapping.time_key.unwrap_or_else(|| TIME_COLUMN.to_owned()),
+            }))
+        }))
+    }
+
+    fn mapping(&self, path: &str) -> Result<Mapping, ApiError> {
+        let mut mapping = Mapping::default();
+        for (name, value) in &self.others {
+            let Some(option) = option_meant_by(name) else {
+                continue;
+            };
+            let result = if option != name {
+                Err(format!("the parameter is called '{option}', not '{name}'"))
+            } else if path != JSON_PATH && !matches!(option, "tags" | "time_key") {
+                Err("it applies only to JSON".to_owned())
+            } else {
+                mapping.set(option, value)
+            };
+            result.map_err(|hint| ApiError::invalid_parameter(option, value, hint))?;
+        }
+        Ok(mapping)
     }
 
     fn validate(self, path: &str, dialect: Dialect) -> Result<WriteParams<'a>, ApiError> {
-        let decoder = self.decoder(path)?;
+        let records = self.records(path)?;
+        let is_dry_run = match self
+            .dry_run
+            .as_deref()
+            .map(|value| (value, parse_bool(value)))
+        {
+            None | Some((_, Some(false))) => false,
+            Some((_, Some(true))) if records.is_some() => true,
+            Some((value, _)) => {
+                let hint = "use true or false, with JSON or Arrow only";
+                return Err(ApiError::invalid_parameter("dry_run", value, hint));
+            }
+        };
 
         let precision = match self.precision.as_deref() {
             None if dialect == Dialect::InfluxV3 => Precision::Auto,
@@ -173,10 +216,25 @@ impl<'a> RawWriteParams<'a> {
         Ok(WriteParams {
             dialect,
             database,
-            decoder,
+            records,
             precision,
             accept_partial,
+            is_dry_run,
         })
+    }
+}
+
+/// Returns the mapping option that `name` is, or is a misspelling of. Ignoring `timezone` like the
+/// parameters that webhooks add would store wrong times.
+fn option_meant_by(name: &str) -> Option<&'static str> {
+    let letters = |text: &str| text.replace(['_', '-'], "").to_ascii_lowercase();
+    match letters(name).as_str() {
+        "tz" => Some("time_zone"),
+        "timecolumn" => Some("time_key"),
+        "dryrun" => Some("dry_run"),
+        name => OPTION_NAMES
+            .into_iter()
+            .find(|option| letters(option) == name),
     }
 }
 
