@@ -394,6 +394,38 @@ def test_write_page_reports_each_line_and_its_snippets_work(server, console):
 
 
 @slow
+def test_preview_shows_the_rows_of_a_message_and_its_url_stores_them(server, console):
+    page = console.open("write")
+    message = '{"sent": "1.3.2026 13:00", "p": [{"id": 1, "c": 21.5}, {"id": 2, "c": "-18"}]}'
+    page.get_by_label("JSON message").fill(message)
+    expect(page.get_by_text("gets its arrival time")).to_be_visible()
+
+    options = {"Records": "p", "Time key": "sent", "Time format": "%d.%m.%Y %H:%M"}
+    for label, value in (options | {"Time zone": "+01:00"}).items():
+        page.get_by_label(label, exact=True).fill(value)
+    expect(page.get_by_role("alert")).to_contain_text("add tags=id")
+    page.get_by_label("Tags", exact=True).fill("id")
+    rows = page.get_by_label("Preview of the rows").locator("tbody tr")
+    expect(rows).to_have_text([f"2026-03-01T12:00:00Z{{device_id}}{r}" for r in ("121.5", "2-18")])
+    expect(page.locator(".template code")).to_have_text(
+        "sensors/{device_id}=default.sensor?tags=id&time_key=sent&time_format=%d.%m.%Y %H:%M"
+        "&time_zone=%2B01:00&records=p"
+    )
+    console.assert_accessible()
+    assert server.sql("SHOW TABLES") == []
+
+    console.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    console.button("HTTP").click()
+    page.locator(".template").get_by_role("button").click()
+    expect(console.button("Copied")).to_be_visible()
+    url = page.evaluate("navigator.clipboard.readText()")
+    subprocess.run(["curl", "--fail", url, "--data-binary", message], check=True)
+    assert server.sql("SELECT * FROM sensor WHERE id = '2'") == [
+        {"time": "2026-03-01T12:00:00Z", "id": "2", "c": -18}
+    ]
+
+
+@slow
 def test_token_is_required_and_never_in_a_url(server, console):
     write(server, sensor_lines("a"), db="home")
     create = ("token", "create", "--url", server.url)

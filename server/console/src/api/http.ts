@@ -49,7 +49,7 @@ export function setToken(value: string | null) {
  */
 export async function request(
   path: string,
-  parameters: Record<string, string>,
+  parameters: Record<string, string> | string[][],
   init: RequestInit = {},
 ): Promise<Response> {
   const headers = new Headers(token.peek() ? { authorization: `Bearer ${token.peek()}` } : {});

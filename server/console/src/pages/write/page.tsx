@@ -1,4 +1,4 @@
-// The Write page: paste line protocol, copy a client snippet, and see recently rejected lines.
+// The Write page: paste line protocol, preview JSON, copy a client snippet, and see rejected lines.
 
 import { Clock, Send } from "lucide";
 import { useState } from "preact/hooks";
@@ -7,6 +7,7 @@ import { linkTo } from "../../state/route";
 import { Button, Select } from "../../ui/controls";
 import { formatCount, plural } from "../../ui/format";
 import { Badge, Card, ErrorNotice, PageHeader, Scroller } from "../../ui/layout";
+import { MessagePreview } from "./preview";
 import { RejectedLines } from "./rejected";
 import { Snippets } from "./snippets";
 import { submitLines, type WriteOutcome } from "./submit";
@@ -121,6 +122,7 @@ export function WritePage({
         )}
         <Snippets db={db} routingTag={routingTag} />
       </div>
+      <MessagePreview db={db} routingTag={routingTag} />
       <RejectedLines db={db} version={state.outcome?.rejected} />
     </div>
   );
