@@ -1,6 +1,7 @@
 """Tests the documentation: links resolve, examples run, and generated pages are current.
 
 The examples of a page run in order against one fresh server, and exported variables carry over.
+The server has every `--mqtt-topic '…'` of the page.
 
 - In a `console` block, a command starts with `$ ` and is followed by its output.
 - A `sql` block is one statement. A `text` block directly after it is its result.
@@ -40,7 +41,7 @@ DOCUMENTED_URL = "http://127.0.0.1:2558"
 DOCUMENTED_FLIGHT_URL = "grpc://127.0.0.1:2558"
 DOCUMENTED_PG_ADDRESS = "127.0.0.1:2560"
 DOCUMENTED_MQTT_PORT = re.compile(r"(?<=-p )1883|(?<=127.0.0.1:)1883")
-DOCUMENTED_MQTT_TOPICS = "tele/{device_id}/SENSOR=home.tasmota,sensors/{room}/temp=home.temperature"
+MQTT_TOPIC = re.compile(r"--mqtt-topic '([^']+)'")
 EXAMPLE_PAGES = [
     str(page.relative_to(ROOT))
     for pattern in ("README.md", "docs/tutorial.md", "docs/guides/*.md", "docs/reference/*.md")
@@ -134,8 +135,9 @@ def run_example(command, url, directory):
 
 
 @pytest.fixture
-def server(tmp_path):
-    mqtt = ["--mqtt-listen", "127.0.0.1:0", "--mqtt-topic", DOCUMENTED_MQTT_TOPICS]
+def server(tmp_path, page):
+    mqtt = ["--mqtt-listen", "127.0.0.1:0"]
+    mqtt += [f"--mqtt-topic={topic}" for topic in MQTT_TOPIC.findall((ROOT / page).read_text())]
     tier = ["--object-store", (tmp_path / "history").as_uri()]
     server = Server(tmp_path / "data", "--shards", 2, "--pg-listen", "127.0.0.1:0", *mqtt, *tier)
     yield server
