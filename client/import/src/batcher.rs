@@ -6,21 +6,27 @@
 //! In line protocol, a directive of an InfluxDB export always starts a batch. A line with an
 //! unterminated string always ends one, because on the server it consumes the rest of the body.
 
+use std::collections::VecDeque;
+use std::fs::File;
 use std::io::{self, Read};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use crate::grammar::{Directive, Grammar};
+use crate::text;
 
 const READ_CHUNK_BYTES: usize = 256 << 10;
 /// Maximum time that a line waits for its batch to fill.
 const MAX_BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Size at which a batch is sent even if it has fewer lines than requested.
 pub(crate) const MAX_BATCH_BYTES: usize = 8 << 20;
+/// Maximum size of the batches of a pipe that are held while a reader looks ahead.
+const MAX_LOOK_AHEAD_BYTES: usize = 128 << 20;
 
 /// Consecutive lines of the input.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,7 +45,13 @@ pub(crate) struct LineBatcher {
     grammar: Grammar,
     max_lines: usize,
     /// Input that has not been returned yet. Always starts at a line boundary.
-    buffer: Vec<u8>,
+    buffer: BytesMut,
+    /// Batches before `buffer` that a reader has only looked at.
+    upcoming: VecDeque<TextBatch>,
+    /// The path of the input, if it can be read again.
+    file: Option<PathBuf>,
+    /// Offset of `buffer` in the input.
+    offset: u64,
     is_eof: bool,
     next_line: u64,
     /// Number of lines buffered for the next batch, including a trailing partial line.
@@ -62,16 +74,66 @@ impl LineBatcher {
             chunks,
             grammar,
             max_lines,
-            buffer: Vec::new(),
+            buffer: BytesMut::new(),
+            upcoming: VecDeque::new(),
+            file: None,
+            offset: 0,
             is_eof: false,
             next_line: 1,
             buffered_lines,
         }
     }
 
+    /// Sets the path from which [`look_ahead`](Self::look_ahead) reads the input again.
+    pub(crate) fn with_file(self, file: Option<PathBuf>) -> LineBatcher {
+        LineBatcher { file, ..self }
+    }
+
+    /// Passes the following batches to `is_enough` until it returns true, without consuming them.
+    /// A file is read to its end if necessary, and a pipe up to a limit.
+    pub(crate) fn look_ahead(
+        &mut self,
+        mut is_enough: impl FnMut(&TextBatch) -> bool,
+    ) -> io::Result<()> {
+        if let Some(path) = &self.file {
+            let mut input = text::open(Box::new(File::open(path)?))?.stream;
+            io::copy(&mut input.by_ref().take(self.offset), &mut io::sink())?;
+            let mut batches = LineBatcher::new(input, self.grammar, self.max_lines, Arc::default());
+            batches.next_line = self.next_line;
+            while batches
+                .read_batch()?
+                .is_some_and(|batch| !is_enough(&batch))
+            {}
+            return Ok(());
+        }
+
+        let mut bytes = 0;
+        for index in 0.. {
+            if index == self.upcoming.len() {
+                let Some(batch) = self.read_batch()? else {
+                    break;
+                };
+                self.upcoming.push_back(batch);
+            }
+            let batch = &self.upcoming[index];
+            bytes += batch.text.len() + size_of::<TextBatch>();
+            if is_enough(batch) || bytes > MAX_LOOK_AHEAD_BYTES {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Blocks until the next batch is available, which may have only comments. Returns `None` at
     /// the end of the input.
     pub(crate) fn next_batch(&mut self) -> io::Result<Option<TextBatch>> {
+        match self.upcoming.pop_front() {
+            Some(batch) => Ok(Some(batch)),
+            None => self.read_batch(),
+        }
+    }
+
+    fn read_batch(&mut self) -> io::Result<Option<TextBatch>> {
         let mut deadline = None;
         let mut end = 0;
         let mut lines = 0;
@@ -106,7 +168,7 @@ impl LineBatcher {
                 break;
             };
             self.is_eof = chunk.is_empty();
-            self.buffer.extend(chunk);
+            self.buffer.extend_from_slice(&chunk);
         }
 
         self.buffered_lines.store(0, Relaxed);
@@ -138,10 +200,10 @@ impl LineBatcher {
 
     /// Removes the first `end` bytes from the buffer and advances the line number.
     fn take_prefix(&mut self, end: usize) -> Bytes {
-        let rest = self.buffer.split_off(end);
-        let text = std::mem::replace(&mut self.buffer, rest);
-        self.next_line += text.iter().filter(|byte| **byte == b'\n').count() as u64;
-        Bytes::from(text)
+        let text = self.buffer.split_to(end).freeze();
+        self.next_line += memchr::memchr_iter(b'\n', &text).count() as u64;
+        self.offset += end as u64;
+        text
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ingest::line_protocol::{LineLimits, ParseOptions, Parser, Precision};
 use ingest::{ArrowDecoder, Decoder, JsonDecoder, LineProtocolDecoder};
-use model::schema::{DEFAULT_ROUTING_TAG, NewColumn, validate_database_name};
+use model::schema::{DEFAULT_ROUTING_TAG, NewColumn, TIME_COLUMN, validate_database_name};
 use model::{DatabaseId, DatabaseSchema, TableId, TableSchema, Timestamp};
 
 use crate::error::Result;
@@ -87,14 +87,18 @@ fn decoder(target: &Target) -> Box<dyn Decoder> {
     match target.format {
         BodyFormat::LineProtocol => Box::new(LineProtocolDecoder::Influx),
         BodyFormat::Json => Box::new(JsonDecoder {
-            tag_keys: target.tags.clone(),
-            time_key: target.time_column.clone(),
+            mapping: target.mapping.clone(),
             ..JsonDecoder::new(&target.table)
         }),
         BodyFormat::Arrow => Box::new(ArrowDecoder {
             table: target.table.clone(),
-            tag_columns: target.tags.clone(),
-            time_column: target.time_column.clone(),
+            tag_columns: target.mapping.tags.clone(),
+            time_column: target
+                .mapping
+                .time_key
+                .as_deref()
+                .unwrap_or(TIME_COLUMN)
+                .to_owned(),
         }),
     }
 }

@@ -43,6 +43,17 @@ pub enum Error {
         /// Position of the later record.
         position: u64,
     },
+    /// An option was given that the format of the input has no use for.
+    #[error("{flag} does not apply to {format}: leave it out")]
+    UnusedOption {
+        /// The flag of the option.
+        flag: &'static str,
+        /// Name of the input's format.
+        format: &'static str,
+    },
+    /// The input cannot be imported correctly with these options. The message names the flag.
+    #[error("{0}")]
+    Refused(String),
     /// The input is malformed, or uses an unsupported feature of its format.
     #[error("{0}")]
     InvalidInput(String),
@@ -83,9 +94,23 @@ impl Error {
     pub fn is_usage_error(&self) -> bool {
         match self {
             Error::Read { source, .. } => source.is_usage_error(),
-            Error::MissingTable { .. } | Error::ColumnNotFound { .. } => true,
+            Error::MissingTable { .. }
+            | Error::ColumnNotFound { .. }
+            | Error::UnusedOption { .. } => true,
             _ => false,
         }
+    }
+
+    pub(crate) fn refused(message: impl Into<String>) -> Error {
+        Error::Refused(message.into())
+    }
+
+    /// Returns the refusal of a file, or of a record, that has no time.
+    pub(crate) fn missing_time(problem: &str) -> Error {
+        Error::Refused(format!(
+            "{problem}: name it with --time-column, and its pattern with --time-format if it is \
+             unusual, or specify --arrival-time"
+        ))
     }
 
     pub(crate) fn invalid_input(message: impl Into<String>) -> Error {

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use client::Client;
 use model::DatabaseSchema;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
 
 use crate::dry_run::DryRun;
 use crate::error::{Error, Result};
@@ -14,6 +16,13 @@ use crate::input::{self, Input};
 use crate::item::{ExistingTable, Item, ReadContext, ReadOptions};
 use crate::progress::{ByteCounter, Counts, Event, Report};
 use crate::sender::{SendOptions, Sender};
+
+/// Size of the batches at the start of a file that are held back, in case the file is refused.
+const MAX_HELD_BYTES: usize = 16 << 20;
+/// Maximum number of items that are held back.
+const MAX_HELD_ITEMS: usize = 10_000;
+/// Maximum time for which the batches of a pipe are held back.
+const MAX_HOLD_TIME: Duration = Duration::from_secs(1);
 
 /// The destination of the batches.
 #[derive(Debug)]
@@ -80,11 +89,13 @@ impl Importer {
             dry_run.assume(&self.client.db, table, &existing)?;
         }
 
+        let regular_file = input.path().filter(|path| path.is_file());
         let (sender, mut items) = mpsc::channel(1);
         let context = ReadContext {
             database: self.client.db.clone(),
             options: self.options.clone(),
             existing,
+            regular_file: regular_file.map(ToOwned::to_owned),
             bytes_read: self.bytes_read.clone(),
             queued: self.queued.clone(),
             buffered: self.buffered.clone(),
@@ -98,14 +109,29 @@ impl Importer {
             counts: &mut self.counts,
             on_event: &mut on_event,
         };
+        let mut held = Vec::new();
         while let Some(item) = items.recv().await {
-            if let Item::Batch(batch) = &item {
-                self.queued.fetch_sub(batch.records, Relaxed);
+            held.push(item);
+            if matches!(held[..], [Item::Hold]) {
+                let has_ended = hold(&mut items, &mut held, regular_file.is_none()).await;
+                if has_ended {
+                    break;
+                }
             }
-            self.sink.consume(item, &mut report).await?;
+            for item in held.drain(..) {
+                self.sink.consume(item, &self.queued, &mut report).await?;
+            }
         }
 
         let result = reader.join().map_err(|_| Error::ReaderPanicked)?;
+        for item in held {
+            match item {
+                Item::Batch(batch) if result.is_err() => {
+                    self.queued.fetch_sub(batch.records, Relaxed);
+                }
+                item => self.sink.consume(item, &self.queued, &mut report).await?,
+            }
+        }
         result.map_err(|error| Error::Read {
             input: input.to_string(),
             source: Box::new(error),
@@ -146,6 +172,34 @@ impl Importer {
     }
 }
 
+/// Receives the first items of an input into `held`. Returns whether the reader has ended.
+async fn hold(items: &mut mpsc::Receiver<Item>, held: &mut Vec<Item>, is_pipe: bool) -> bool {
+    let mut bytes = 0;
+    let mut deadline = None;
+    while bytes < MAX_HELD_BYTES && held.len() < MAX_HELD_ITEMS {
+        let received = match deadline {
+            Some(deadline) => timeout_at(deadline, items.recv()).await,
+            None => Ok(items.recv().await),
+        };
+        let item = match received {
+            Ok(Some(item)) => item,
+            Ok(None) => return true,
+            Err(_) => return false,
+        };
+
+        bytes += match &item {
+            Item::Batch(batch) => batch.body.len(),
+            Item::Rejected { text, .. } => text.len(),
+            _ => 0,
+        };
+        if is_pipe {
+            deadline.get_or_insert_with(|| Instant::now() + MAX_HOLD_TIME);
+        }
+        held.push(item);
+    }
+    false
+}
+
 /// The state of a [`Destination`].
 enum Sink {
     Server(Box<Sender>),
@@ -153,9 +207,15 @@ enum Sink {
 }
 
 impl Sink {
-    async fn consume(&mut self, item: Item, report: &mut Report<'_>) -> Result<()> {
+    async fn consume(
+        &mut self,
+        item: Item,
+        queued: &AtomicU64,
+        report: &mut Report<'_>,
+    ) -> Result<()> {
         match item {
             Item::Batch(batch) => {
+                queued.fetch_sub(batch.records, Relaxed);
                 report.emit(Event::Batch(batch.target.format));
                 match self {
                     Sink::Server(sender) => sender.write(batch, report).await?,
@@ -185,6 +245,8 @@ impl Sink {
                 report.counts.rejected += count;
             }
             Item::Note(note) => report.emit(Event::Note(&note)),
+            Item::Summary(summary) => report.emit(Event::Summary(&summary)),
+            Item::Hold => {}
         }
         Ok(())
     }

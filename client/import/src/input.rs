@@ -2,18 +2,14 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
-use ingest::line_protocol::BYTE_ORDER_MARK;
-
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::grammar::Directive;
-use crate::item::ReadContext;
+use crate::item::{Item, ReadContext, ReadOptions};
+use crate::text::{self, PlainInput, Stream};
 use crate::{csv, json, line_protocol, parquet};
-
-/// Maximum number of bytes that are examined to detect the format.
-const MAX_HEAD_BYTES: u64 = 64 << 10;
 
 /// The first words of the annotations that identify InfluxDB's CSV.
 const ANNOTATIONS: [&str; 2] = ["#datatype", "#constant"];
@@ -59,10 +55,40 @@ enum Format {
     Parquet,
 }
 
+impl Format {
+    /// Fails if an option is set that this format has no use for.
+    fn check_options(&self, options: &ReadOptions) -> Result<()> {
+        let format = match self {
+            Format::LineProtocol => "line protocol",
+            Format::Csv { .. } => "CSV",
+            Format::AnnotatedCsv => "annotated CSV",
+            Format::JsonLines | Format::JsonDocument => "JSON",
+            Format::Parquet => "Parquet",
+        };
+        let is_json = matches!(self, Format::JsonLines | Format::JsonDocument);
+        let is_csv = matches!(self, Format::Csv { .. });
+        let is_mapped = *self != Format::LineProtocol;
+
+        let mapping = &options.mapping;
+        let flags = [
+            ("--time-column", mapping.time_key.is_some() && !is_mapped),
+            ("--time-format", mapping.time_format.is_some() && !is_mapped),
+            ("--time-zone", mapping.time_zone.is_some() && !is_mapped),
+            ("--records", mapping.records.is_some() && !is_json),
+            ("--format senml", mapping.is_senml && !is_json),
+            ("--decimal", options.decimal.is_some() && !is_csv),
+        ];
+        match flags.into_iter().find(|(_, is_unused)| *is_unused) {
+            Some((flag, _)) => Err(Error::UnusedOption { flag, format }),
+            None => Ok(()),
+        }
+    }
+}
+
 /// Reads a file, or standard input if there is no `path`.
 pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
     let file = path.map(File::open).transpose()?;
-    let raw: Box<dyn Read + Send> = match &file {
+    let raw: Stream = match &file {
         Some(file) => Box::new(file.try_clone()?),
         None => Box::new(io::stdin()),
     };
@@ -70,12 +96,17 @@ pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
     // Progress is measured in raw bytes, before decompression. Read-ahead is small, so this closely
     // tracks the bytes sent.
     let progress_start = context.bytes_read.get();
-    let PlainInput { input, is_gzip } = decompress_if_gzip(context.bytes_read.wrap(raw))?;
-    let mut input = BufReader::new(input);
-    let head = read_head(&mut input)?;
+    let PlainInput {
+        head,
+        stream: mut input,
+        is_gzip,
+    } = text::open(context.bytes_read.wrap(raw))?;
     let format = detect(&head, path.and_then(Path::to_str).unwrap_or_default());
+    format.check_options(&context.options)?;
+    if format != Format::LineProtocol {
+        context.emit(Item::Hold)?;
+    }
 
-    let mut input: Box<dyn Read + Send> = Box::new(Cursor::new(head).chain(input));
     match format {
         Format::LineProtocol => line_protocol::read(input, context),
         Format::Csv { delimiter } => csv::read_plain(input, delimiter, context),
@@ -104,45 +135,7 @@ pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
     }
 }
 
-/// An input after decompression.
-struct PlainInput {
-    input: Box<dyn Read + Send>,
-    /// Whether the raw input is compressed.
-    is_gzip: bool,
-}
-
-/// Decompresses the input if it starts with the gzip magic bytes.
-fn decompress_if_gzip(mut input: Box<dyn Read + Send>) -> io::Result<PlainInput> {
-    let mut start = Vec::new();
-    input.by_ref().take(2).read_to_end(&mut start)?;
-    let is_gzip = start == [0x1f, 0x8b];
-    let full_input = Cursor::new(start).chain(input);
-    let input: Box<dyn Read + Send> = if is_gzip {
-        Box::new(flate2::read::MultiGzDecoder::new(full_input))
-    } else {
-        Box::new(full_input)
-    };
-    Ok(PlainInput { input, is_gzip })
-}
-
-/// Reads up to the end of the first line that is neither blank nor a comment, so that a slow pipe
-/// is not waited for. Removes a byte order mark.
-fn read_head(input: impl BufRead) -> io::Result<Vec<u8>> {
-    let mut input = input.take(MAX_HEAD_BYTES);
-    let mut head = Vec::new();
-    loop {
-        let start = head.len();
-        let is_eof = input.read_until(b'\n', &mut head)? == 0;
-        if start == 0 && head.starts_with(BYTE_ORDER_MARK) {
-            head.drain(..BYTE_ORDER_MARK.len());
-        }
-        if is_eof || !matches!(head[start..].trim_ascii_start(), [] | [b'#', ..]) {
-            return Ok(head);
-        }
-    }
-}
-
-/// Detects the format from the result of [`read_head`]. The file's `name` decides only if the
+/// Detects the format from the head of a [`PlainInput`]. The file's `name` decides only if the
 /// content is ambiguous.
 fn detect(head: &[u8], name: &str) -> Format {
     let name = name.to_ascii_lowercase();
@@ -216,7 +209,7 @@ mod tests {
             ("[\n  {\"a\": 1}]", "a.json", Format::JsonDocument),
             ("PAR1\u{15}\u{4}", "", Format::Parquet),
         ] {
-            let head = read_head(text.as_bytes()).unwrap();
+            let head = text::open(Box::new(text.as_bytes())).unwrap().head;
             assert_eq!(detect(&head, name), format, "{text:?}");
         }
     }

@@ -3,19 +3,22 @@
 //! A reader runs on its own thread and emits [`Item`]s in input order.
 
 use std::collections::BTreeMap;
-use std::io::Read;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bytes::Bytes;
-use model::ColumnType;
+use ingest::mapping::Mapping;
 use model::schema::DEFAULT_ROUTING_TAG;
+use model::{ColumnType, Timestamp};
 use tokio::sync::mpsc;
 
 use crate::batcher::LineBatcher;
 use crate::error::{Error, Result};
 use crate::grammar::Grammar;
 use crate::progress::ByteCounter;
+use crate::summary::Summary;
+use crate::text::Stream;
 
 /// Number of records per request in the text formats, unless `--batch` is given.
 const DEFAULT_BATCH_LINES: usize = 5_000;
@@ -38,6 +41,10 @@ pub(crate) enum Item {
     },
     /// A remark about the input.
     Note(String),
+    /// The reader may refuse the input, so its first batches must be held back.
+    Hold,
+    /// The description of the rows, after the last of them.
+    Summary(Summary),
 }
 
 /// Records that are sent in one request.
@@ -66,8 +73,7 @@ pub(crate) struct Target {
     pub(crate) database: String,
     pub(crate) precision: String,
     pub(crate) table: String,
-    pub(crate) tags: Vec<String>,
-    pub(crate) time_column: String,
+    pub(crate) mapping: Mapping,
 }
 
 impl Target {
@@ -77,8 +83,7 @@ impl Target {
             database: database.to_owned(),
             precision: precision.to_owned(),
             table: String::new(),
-            tags: Vec::new(),
-            time_column: String::new(),
+            mapping: Mapping::default(),
         }
     }
 }
@@ -119,6 +124,15 @@ impl Default for ExistingTable {
     }
 }
 
+/// The decimal separator of numbers in CSV. The other character may separate thousands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decimal {
+    /// `1,234.5`
+    Point,
+    /// `1.234,5`
+    Comma,
+}
+
 /// The options that decide how an input is read.
 #[derive(Clone, Debug, Default)]
 pub struct ReadOptions {
@@ -127,11 +141,20 @@ pub struct ReadOptions {
     pub precision: Option<String>,
     /// Table for the formats that name none.
     pub table: Option<String>,
-    /// Columns to store as tags, in addition to the routing tag and the table's tags. With `None`,
-    /// the tags of a new table are inferred.
-    pub tags: Option<Vec<String>>,
-    /// Column with the timestamps. The default is found by its name or type.
-    pub time_column: Option<String>,
+    /// The options that files share with device messages. The time key is the time column, whose
+    /// default is found by its name or its values.
+    pub mapping: Mapping,
+    /// Whether the tags of a new table are only those of `mapping`, even if it has none. Otherwise
+    /// they are inferred.
+    pub has_explicit_tags: bool,
+    /// The decimal separator of the CSV columns that do not show theirs.
+    pub decimal: Option<Decimal>,
+    /// Whether rows without a time get their arrival time. Otherwise their file is refused.
+    pub allows_arrival_time: bool,
+    /// Whether a row may overwrite values of an earlier row of its file.
+    pub allows_overwrite: bool,
+    /// The current time, which limits the plausible times.
+    pub now: Timestamp,
     /// Maximum number of records per request. The default depends on the format.
     pub batch_records: Option<usize>,
 }
@@ -141,6 +164,8 @@ pub(crate) struct ReadContext {
     pub(crate) database: String,
     pub(crate) options: ReadOptions,
     pub(crate) existing: ExistingTable,
+    /// The path of the input, if it can be read again.
+    pub(crate) regular_file: Option<PathBuf>,
     pub(crate) bytes_read: ByteCounter,
     /// Number of records in emitted batches that the receiver has not taken yet.
     pub(crate) queued: Arc<AtomicU64>,
@@ -159,6 +184,11 @@ impl ReadContext {
         sent.map_err(|_| Error::Cancelled)
     }
 
+    /// Emits a remark about the input.
+    pub(crate) fn note(&self, text: impl Into<String>) -> Result<()> {
+        self.emit(Item::Note(text.into()))
+    }
+
     /// Emits the rejection of one record.
     pub(crate) fn reject(&self, position: u64, reason: &str, text: &[u8]) -> Result<()> {
         self.emit(Item::Rejected {
@@ -169,9 +199,10 @@ impl ReadContext {
         })
     }
 
-    pub(crate) fn batcher(&self, input: Box<dyn Read + Send>, grammar: Grammar) -> LineBatcher {
+    pub(crate) fn batcher(&self, input: Stream, grammar: Grammar) -> LineBatcher {
         let max_lines = self.options.batch_records.unwrap_or(DEFAULT_BATCH_LINES);
         LineBatcher::new(input, grammar, max_lines, self.buffered.clone())
+            .with_file(self.regular_file.clone())
     }
 
     /// Returns the value of `--table`. `format` names the input's format in the error.
@@ -189,13 +220,13 @@ impl ReadContext {
 
     /// Returns whether neither `--tags` nor an existing table determines the tags.
     pub(crate) fn infers_tags(&self) -> bool {
-        self.options.tags.is_none() && self.existing.columns.is_empty()
+        !self.options.has_explicit_tags && self.existing.columns.is_empty()
     }
 
     /// Returns whether `--tags` or the server's schema makes a column a tag.
     pub(crate) fn is_declared_tag(&self, name: &str) -> bool {
         name == self.existing.routing_tag
             || self.existing.columns.get(name) == Some(&None)
-            || self.options.tags.iter().flatten().any(|tag| tag == name)
+            || self.options.mapping.tags.iter().any(|tag| tag == name)
     }
 }

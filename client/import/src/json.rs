@@ -104,7 +104,10 @@ fn check_key(
     context: &ReadContext,
 ) -> Result<()> {
     let record: Value = serde_json::from_slice(text).unwrap_or_default();
-    let Some(time) = member_text(&record, &target.time_column) else {
+    let Some(time) = member_text(
+        &record,
+        target.mapping.time_key.as_deref().unwrap_or(TIME_COLUMN),
+    ) else {
         return Ok(());
     };
     let tag = member_text(&record, &context.existing.routing_tag).unwrap_or_default();
@@ -129,12 +132,6 @@ fn target(context: &ReadContext) -> Result<Target> {
         database: context.database.clone(),
         precision: context.precision_or_auto().to_owned(),
         table: context.require_table("JSON")?.to_owned(),
-        tags: context.options.tags.clone().unwrap_or_default(),
-        time_column: context
-            .options
-            .time_column
-            .as_deref()
-            .unwrap_or(TIME_COLUMN)
-            .to_owned(),
+        mapping: context.options.mapping.clone(),
     })
 }

@@ -54,10 +54,10 @@ impl Sample<'_> {
     pub(crate) fn layout(&self, context: &ReadContext) -> Result<Layout> {
         let mut requested = context
             .options
+            .mapping
             .tags
             .iter()
-            .flatten()
-            .chain(&context.options.time_column);
+            .chain(&context.options.mapping.time_key);
         if let Some(missing) = requested.find(|name| !self.names.contains(name)) {
             return Err(Error::ColumnNotFound {
                 column: missing.clone(),
@@ -65,7 +65,7 @@ impl Sample<'_> {
             });
         }
 
-        let time = self.time_column(context.options.time_column.as_deref());
+        let time = self.time_column(context.options.mapping.time_key.as_deref());
         let is_inferred = context.infers_tags();
         let is_declared = |column: usize| context.is_declared_tag(&self.names[column]);
         let inferred = if is_inferred {

@@ -6,6 +6,9 @@
 //! connection) is retried with the same `Idempotency-Key`, so even records without a timestamp are
 //! not stored twice.
 //!
+//! CSV, JSON and Parquet are read correctly, or the import stops with [`Error::Refused`]. The start
+//! of such a file is held back, so that a refusal usually comes before anything is stored.
+//!
 //! A rejected record is reported as an [`Event`], and the rest of its batch is stored. Slow input,
 //! such as from `tail -f`, is sent within one second. The crate prints nothing.
 //!
@@ -15,10 +18,11 @@
 //! | `sender`, `dry_run` | send batches to the server, or decode them locally |
 //! | `split` | halves a batch that the server finds too large |
 //! | `existing` | the server's schema of the target table |
-//! | `input` | decompression and format detection |
+//! | `input`, `text` | format detection; decompression and encodings |
 //! | `line_protocol`, `csv`, `json`, `parquet` | the readers |
 //! | `layout` | the time column and the tags of CSV and Parquet |
-//! | `keys` | detects rows that inferred tags would merge |
+//! | `rows`, `summary` | detect rows that would merge, and describe the rows of a file |
+//! | `times` | infers the format of the times of a file, and resolves their zone |
 //! | `progress` | [`Event`] and [`Counts`] |
 //! | `item` | the options and the output of a reader |
 //! | `batcher`, `grammar` | split text at record boundaries |
@@ -39,12 +43,19 @@ mod layout;
 mod line_protocol;
 mod parquet;
 mod progress;
+mod rows;
 mod sender;
 mod split;
+mod summary;
+mod text;
+mod times;
+
+pub use ingest::mapping::{Mapping, TimeFormat, TimeZone};
 
 pub use self::error::Error;
 pub use self::importer::{Destination, Importer};
 pub use self::input::Input;
-pub use self::item::{BodyFormat, ReadOptions};
+pub use self::item::{BodyFormat, Decimal, ReadOptions};
 pub use self::progress::{Counts, Event};
 pub use self::sender::SendOptions;
+pub use self::summary::Summary;

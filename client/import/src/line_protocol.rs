@@ -24,12 +24,9 @@ use crate::item::{Batch, Item, Positions, ReadContext, Target};
 const ALLOWED_STATEMENTS: [&str; 2] = ["CREATE DATABASE ", "CREATE RETENTION POLICY "];
 
 pub(crate) fn read(input: Box<dyn Read + Send>, context: &ReadContext) -> Result<()> {
-    if context.options.table.is_some()
-        || context.options.tags.is_some()
-        || context.options.time_column.is_some()
-    {
-        let note = "--table, --tags and --time-column do not apply to line protocol";
-        context.emit(Item::Note(note.to_owned()))?;
+    // One command can import line protocol together with files that need these options.
+    if context.options.table.is_some() || context.options.has_explicit_tags {
+        context.note("--table and --tags do not apply to line protocol")?;
     }
 
     let precision = context.options.precision.as_deref().unwrap_or("ns");

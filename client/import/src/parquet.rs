@@ -137,7 +137,8 @@ fn check_keys(
     target: &Target,
     context: &ReadContext,
 ) -> Result<()> {
-    let Some(time) = rows.column_by_name(&target.time_column) else {
+    let Some(time) = rows.column_by_name(target.mapping.time_key.as_deref().unwrap_or_default())
+    else {
         return Ok(());
     };
 
@@ -148,6 +149,7 @@ fn check_keys(
         Ok(RowConverter::new(fields.collect())?.convert_columns(columns)?)
     };
     let tags = target
+        .mapping
         .tags
         .iter()
         .filter_map(|tag| rows.column_by_name(tag));
@@ -208,11 +210,16 @@ fn choose_target(
         database: context.database.clone(),
         precision: context.precision_or_auto().to_owned(),
         table: table.to_owned(),
-        tags: layout.tags.iter().map(|tag| names[*tag].clone()).collect(),
-        time_column: layout
-            .time
-            .map_or(TIME_COLUMN, |time| names[time].as_str())
-            .to_owned(),
+        mapping: ingest::mapping::Mapping {
+            tags: layout.tags.iter().map(|tag| names[*tag].clone()).collect(),
+            time_key: Some(
+                layout
+                    .time
+                    .map_or(TIME_COLUMN, |time| names[time].as_str())
+                    .to_owned(),
+            ),
+            ..Default::default()
+        },
     })
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::item::BodyFormat;
+use crate::summary::Summary;
 
 /// An occurrence during the import of one input.
 ///
@@ -34,6 +35,8 @@ pub enum Event<'a> {
     },
     /// A remark about the input, such as the tags that were inferred.
     Note(&'a str),
+    /// All rows of a CSV, JSON or Parquet file have been sent or checked.
+    Summary(&'a Summary),
     /// A dry run could not fetch the schema of the target table, and assumes that it is new.
     SchemaUnavailable {
         /// Name of the table.

@@ -92,14 +92,14 @@ impl Sender {
             BodyFormat::Json => ("/api/v1/write/json", "application/json"),
             BodyFormat::Arrow => ("/api/v1/write/arrow", "application/vnd.apache.arrow.stream"),
         };
-        let tags = target.tags.join(",");
+        let tags = target.mapping.tags.join(",");
         let mut parameters = vec![
             ("db", target.database.as_str()),
             ("precision", target.precision.as_str()),
             ("table", target.table.as_str()),
             ("tags", tags.as_str()),
-            ("time_key", target.time_column.as_str()),
         ];
+        parameters.extend(target.mapping.options().filter(|(name, _)| *name != "tags"));
         parameters.retain(|(_, value)| !value.is_empty());
 
         let key = format!("{:032x}-{}", self.options.run_id, self.batch_sequence);

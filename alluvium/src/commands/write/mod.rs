@@ -9,9 +9,11 @@ mod report;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use import::{Destination, Importer, Input, ReadOptions, SendOptions};
-use model::DatabaseSchema;
+use import::{
+    Decimal, Destination, Importer, Input, Mapping, ReadOptions, SendOptions, TimeFormat, TimeZone,
+};
 use model::schema::TIME_COLUMN;
+use model::{DatabaseSchema, Timestamp};
 use server::config::HumanDuration;
 
 use self::report::Report;
@@ -23,6 +25,7 @@ use crate::output::table::{TextTable, escape_control_chars};
     alluvium write --db home points.lp more.lp.gz\n  \
     alluvium write influxdb-export.gz\n  \
     alluvium write --table air --tags room --time-column ts --dry-run air.csv\n  \
+    alluvium write --table meter --time-column Date,Hour --time-zone Europe/Vienna meter.csv\n  \
     alluvium write --db home --table phone phone.parquet\n  \
     zstdcat points.lp.zst | alluvium write --db home --precision s\n  \
     alluvium simulate --points 1000 --out - | alluvium write")]
@@ -35,15 +38,44 @@ pub(crate) struct WriteArgs {
     #[arg(long, value_name = "NAME")]
     table: Option<String>,
 
-    /// Columns to store as tags, in addition to the routing tag and the table's tags [default: for
-    /// a new table, the leading text columns of CSV and Parquet]
+    /// Columns to store as tags, in addition to the routing tag and the table's tags; repeatable
+    /// [default: for a new table, the leading text columns of CSV and Parquet]
     #[arg(long, value_name = "A,B", value_delimiter = ',')]
     tags: Option<Vec<String>>,
 
-    /// Column with the timestamps [default: time; in CSV and Parquet also _time, timestamp, or the
-    /// first column of timestamps]
+    /// Column or key with the times; several, such as Date,Hour, are joined by a space [default:
+    /// time or timestamp; in CSV and Parquet also a column of dates]
     #[arg(long, value_name = "NAME")]
     time_column: Option<String>,
+
+    /// strftime pattern of the times, such as '%d/%m/%Y %H:%M' [default: ISO 8601, Unix times, or
+    /// the date order that the file shows]
+    #[arg(long, value_name = "PATTERN")]
+    time_format: Option<TimeFormat>,
+
+    /// Zone of times without an offset, such as Europe/Vienna or +01:00 [default: UTC]
+    #[arg(long, value_name = "ZONE", allow_hyphen_values = true)]
+    time_zone: Option<TimeZone>,
+
+    /// Give rows without a time their arrival time, instead of refusing the file
+    #[arg(long, conflicts_with_all = ["time_column", "time_format"])]
+    arrival_time: bool,
+
+    /// Key of the JSON array whose elements are the rows
+    #[arg(long, value_name = "KEY")]
+    records: Option<String>,
+
+    /// Read JSON as SenML packs (RFC 8428)
+    #[arg(long, value_name = "senml", value_parser = ["senml"], hide_possible_values = true)]
+    format: Option<String>,
+
+    /// Decimal separator of the CSV columns that do not show theirs, such as one with only 1,234
+    #[arg(long, value_name = "point|comma", value_parser = parse_decimal)]
+    decimal: Option<Decimal>,
+
+    /// Let a row overwrite an earlier row of its file that has the same tags and time
+    #[arg(long)]
+    overwrite: bool,
 
     /// Check the input and print its inferred schema, without storing anything
     #[arg(long)]
@@ -74,16 +106,27 @@ pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
     if args.files.is_empty() {
         args.files.push(PathBuf::from("-"));
     }
-    // `--tags ''` turns the inference off.
-    if let Some(tags) = &mut args.tags {
-        tags.retain(|tag| !tag.is_empty());
-    }
 
+    // `--tags ''` turns the inference off.
+    let has_explicit_tags = args.tags.is_some();
+    let tags = args.tags.iter().flatten().map(|tag| tag.trim().to_owned());
+    let mapping = Mapping {
+        tags: tags.filter(|tag| !tag.is_empty()).collect(),
+        time_key: args.time_column,
+        time_format: args.time_format,
+        time_zone: args.time_zone,
+        records: args.records,
+        is_senml: args.format.is_some(),
+    };
     let options = ReadOptions {
         precision: args.precision,
         table: args.table,
-        tags: args.tags,
-        time_column: args.time_column,
+        mapping,
+        has_explicit_tags,
+        decimal: args.decimal,
+        allows_arrival_time: args.arrival_time,
+        allows_overwrite: args.overwrite,
+        now: Timestamp(super::now_ns()),
         batch_records: args.batch.map(|records| records as usize),
     };
     let destination = if args.dry_run {
@@ -124,6 +167,14 @@ pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
     result?;
     print_schemas(&importer.dry_run_schemas())?;
     report.finish_dry_run(importer.counts())
+}
+
+fn parse_decimal(text: &str) -> Result<Decimal, &'static str> {
+    match text {
+        "point" | "dot" | "." => Ok(Decimal::Point),
+        "comma" | "," => Ok(Decimal::Comma),
+        _ => Err("use point or comma"),
+    }
 }
 
 /// Prints all columns to stdout.

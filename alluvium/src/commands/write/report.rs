@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Instant;
 
-use import::{BodyFormat, Counts, Event, Input};
+use import::{BodyFormat, Counts, Event, Input, Summary};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::commands::format_error_chain;
@@ -17,6 +17,8 @@ use crate::output::table::{escape_control_chars, format_thousands};
 const MAX_PRINTED_REJECTIONS: u64 = 20;
 /// Maximum number of characters of a rejected record to print.
 const MAX_PRINTED_CHARS: usize = 200;
+/// Maximum number of tags, and of fields, that the summary of a file lists.
+const MAX_PRINTED_COLUMNS: usize = 50;
 
 /// The terminal output of a run.
 pub(super) struct Report {
@@ -53,6 +55,11 @@ impl Report {
                 text,
             } => self.print(&format!("{input}:{position}: skipped {text}: {reason}")),
             Event::Note(note) => self.print(&format!("{input}: {note}")),
+            Event::Summary(summary) => {
+                for line in describe(summary) {
+                    self.print(&format!("{input}: {line}"));
+                }
+            }
             Event::SchemaUnavailable { table, error } => {
                 self.print(&format!("assuming that table {table} is new: {error}"));
             }
@@ -149,8 +156,52 @@ impl Report {
 
     /// Formats a number of records, such as "1 line" or "1,000 lines".
     fn count(&self, number: u64) -> String {
-        let plural = if number == 1 { "" } else { "s" };
-        format!("{} {}{plural}", format_thousands(number), self.unit)
+        format_count(number, self.unit)
+    }
+}
+
+fn format_count(number: u64, noun: &str) -> String {
+    let plural = if number == 1 { "" } else { "s" };
+    format!("{} {noun}{plural}", format_thousands(number))
+}
+
+/// Returns the lines that show the time span, the tags and the types of a file.
+fn describe(summary: &Summary) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some((earliest, latest)) = summary.span {
+        let mut line = format!("time: {} to {}", earliest.to_rfc3339(), latest.to_rfc3339());
+        if !summary.time_columns.is_empty() {
+            line.push_str(&format!(", from {}", summary.time_columns.join(" and ")));
+        }
+        if summary.assumes_utc {
+            line.push_str(", read as UTC (see --time-zone)");
+        }
+        lines.push(line);
+    }
+
+    if !summary.fields.is_empty() {
+        let fields = summary.fields.iter();
+        let fields = fields.map(|(name, kind)| format!("{name} ({})", kind.name()));
+        lines.push(format!("tags: {}", format_list(summary.tags.clone())));
+        lines.push(format!("fields: {}", format_list(fields.collect())));
+    }
+
+    if summary.absent_values > 0 {
+        let values = format_count(summary.absent_values, "placeholder");
+        lines.push(format!("absent: {values}"));
+    }
+    if summary.empty_rows > 0 {
+        let rows = format_count(summary.empty_rows, "row");
+        lines.push(format!("skipped: {rows} without a value"));
+    }
+    lines
+}
+
+fn format_list(items: Vec<String>) -> String {
+    match items.split_at_checked(MAX_PRINTED_COLUMNS) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ if items.is_empty() => "none".to_owned(),
+        _ => items.join(", "),
     }
 }
 

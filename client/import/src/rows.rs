@@ -1,0 +1,180 @@
+//! The checks that the rows of every CSV, JSON and Parquet file pass.
+//!
+//! Rows with equal tags and time are one row in a table. If they disagree on a field, the import
+//! stops, unless `--overwrite` is given.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
+use chrono::NaiveDateTime;
+use model::duplicates::{Conflict, DuplicateCheck, suggest_tag};
+use model::{ColumnType, Timestamp};
+
+use crate::error::{Error, Result};
+use crate::item::{Item, ReadContext};
+use crate::summary::Summary;
+use crate::times::Times;
+
+/// Number of earlier rows with which a row is compared. They take at most about 200 MB.
+const WINDOW_ROWS: usize = 1_000_000;
+
+/// Identifies a column in a [`RowCheck`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ColumnId(u32);
+
+impl ColumnId {
+    pub(crate) fn of(name: &str) -> ColumnId {
+        ColumnId(BuildHasherDefault::<DefaultHasher>::default().hash_one(name) as u32)
+    }
+}
+
+/// Resolves the time of each row, compares it with earlier rows, and summarizes the file.
+///
+/// For each row, call [`start_row`](Self::start_row), pass its tags, then its time, then its fields,
+/// and call [`finish_row`](Self::finish_row) unless it is rejected.
+pub(crate) struct RowCheck<'a> {
+    pub(crate) times: Times<'a>,
+    /// The reader adds its columns and counts. The time span is added here.
+    pub(crate) summary: Summary,
+    context: &'a ReadContext,
+    duplicates: DuplicateCheck,
+    position: u64,
+    time: Option<Timestamp>,
+    /// Whether the time may be a local one that occurs twice, so that equal values conflict too.
+    may_be_repeated_hour: bool,
+}
+
+impl<'a> RowCheck<'a> {
+    pub(crate) fn new(context: &'a ReadContext) -> RowCheck<'a> {
+        RowCheck {
+            times: Times::new(&context.options),
+            summary: Summary::default(),
+            context,
+            duplicates: DuplicateCheck::new(WINDOW_ROWS),
+            position: 0,
+            time: None,
+            may_be_repeated_hour: false,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn start_row(&mut self, position: u64) {
+        self.duplicates.discard_row();
+        self.position = position;
+        self.time = None;
+        self.may_be_repeated_hour = false;
+    }
+
+    #[inline]
+    pub(crate) fn tag(&mut self, column: ColumnId, value: &[u8]) {
+        self.duplicates.tag(column.0, value);
+    }
+
+    /// Sets the time of the row from its text. Fails like [`Times::resolve`].
+    #[inline]
+    pub(crate) fn text_time(&mut self, text: &str) -> Result<Timestamp> {
+        let series = self.duplicates.series();
+        let time = self.times.resolve(self.position, text, series)?;
+        Ok(self.time(time))
+    }
+
+    /// Sets the time of the row from a date and time without a zone. Fails like [`Times::resolve`].
+    #[inline]
+    pub(crate) fn local_time(&mut self, local: NaiveDateTime) -> Result<Timestamp> {
+        let series = self.duplicates.series();
+        let time = self.times.resolve_local(self.position, local, series)?;
+        Ok(self.time(time))
+    }
+
+    /// Sets the time of the row, and returns it.
+    #[inline]
+    pub(crate) fn time(&mut self, time: Timestamp) -> Timestamp {
+        self.time = Some(time);
+        self.may_be_repeated_hour = self.times.may_be_repeated_hour(time);
+        time
+    }
+
+    /// Adds a field that is not absent. Equal values must have equal bytes.
+    #[inline]
+    pub(crate) fn field(&mut self, column: ColumnId, value: &[u8]) {
+        if self.may_be_repeated_hour {
+            let unique = self.position.to_le_bytes();
+            self.duplicates.field(column.0, &unique);
+        } else {
+            self.duplicates.field(column.0, value);
+        }
+    }
+
+    /// Ends the row. `fields` returns the names and types of its fields, for the error.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Refused`] if the row would overwrite a value of an earlier one.
+    #[inline]
+    pub(crate) fn finish_row(
+        &mut self,
+        fields: impl FnOnce() -> Vec<(String, ColumnType)>,
+    ) -> Result<()> {
+        let Some(time) = self.time else { return Ok(()) };
+        self.summary.add_time(time);
+        if self.context.options.allows_overwrite {
+            return Ok(());
+        }
+
+        let result = self.duplicates.finish_row(time);
+        result.map_err(|conflict| self.conflict_error(time, &conflict, &fields()))
+    }
+
+    /// Emits the summary at the end of the file.
+    pub(crate) fn finish(mut self) -> Result<()> {
+        if self.duplicates.has_forgotten() {
+            let note = "rows that are far apart were not checked for equal tags and time";
+            self.context.note(note)?;
+        }
+        self.summary.assumes_utc = self.times.assumes_utc();
+        self.context.emit(Item::Summary(self.summary))
+    }
+
+    #[cold]
+    fn conflict_error(
+        &self,
+        time: Timestamp,
+        conflict: &Conflict,
+        fields: &[(String, ColumnType)],
+    ) -> Error {
+        let fields = fields.iter().map(|(name, kind)| (name.as_str(), *kind));
+        let differing: Vec<(&str, ColumnType)> = fields
+            .filter(|(name, _)| conflict.columns.contains(&ColumnId::of(name).0))
+            .collect();
+
+        let remedy = match suggest_tag(differing.iter().copied()) {
+            _ if self.may_be_repeated_hour => {
+                "if the clocks were set back in that hour, specify the zone, such as --time-zone \
+                 Europe/Berlin; otherwise list the columns that identify a series with --tags"
+                    .to_owned()
+            }
+            Some(tag) => {
+                let tags = self.summary.tags.iter().map(String::as_str).chain([tag]);
+                let tags = shell_word(&tags.collect::<Vec<_>>().join(","));
+                format!("if '{tag}' identifies the series, specify --tags {tags}")
+            }
+            None => "list the columns that identify a series with --tags".to_owned(),
+        };
+        let column = differing.first().map_or("", |(name, _)| name);
+        Error::refused(format!(
+            "record {} would overwrite '{column}' of an earlier one with the same tags and time, \
+             {}: {remedy}; to keep the later value, specify --overwrite",
+            self.position,
+            time.to_rfc3339()
+        ))
+    }
+}
+
+/// Quotes `text` if a shell would split or expand it.
+pub(crate) fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "_-.,/".contains(c);
+    if text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
