@@ -25,7 +25,6 @@ pub mod mapping;
 pub mod metrics;
 mod partial_bodies;
 pub mod rejected_lines;
-mod time_text;
 pub mod timestamps;
 pub mod write;
 
@@ -34,5 +33,4 @@ pub use crate::error::Error;
 pub use crate::json::JsonDecoder;
 pub use crate::line_protocol::{Decoder, LineProtocolDecoder};
 pub use crate::metrics::Metrics;
-pub use crate::time_text::parse_timestamp;
 pub use crate::write::{Ingest, IngestOptions, WriteRequest, WriteSummary};

@@ -48,25 +48,17 @@ impl DryRun {
             precision: Precision::from_name(&target.precision).unwrap_or_default(),
             arrival: Timestamp(0),
             timestamps: None,
-            schema: Some(&*schema),
+            schema: None,
             cutoff: None,
             table_cutoffs: None,
             limits: LineLimits::default(),
             map: None,
             permit: None,
         };
+        let decoder = decoder(target);
         let parsed = self
             .parser
-            .decode(&*decoder(target), &batch.body, &options)?;
-
-        for (table, columns) in &parsed.schema_changes {
-            add_columns(schema, table, columns)?;
-        }
-        for change in &parsed.column_changes {
-            if let Some(table) = Arc::make_mut(schema).tables.get_mut(&change.table) {
-                Arc::make_mut(table).alter(&change.column, change.alteration);
-            }
-        }
+            .dry_run(&*decoder, &batch.body, schema, &options)?;
 
         for line in &parsed.rejected {
             let position = batch.positions.of(line.line_number as u64);
@@ -109,18 +101,8 @@ fn get_or_create<'a>(
     routing_tag: &str,
 ) -> &'a mut Arc<DatabaseSchema> {
     let id = DatabaseId(databases.len() as u32);
-    databases.entry(name.to_owned()).or_insert_with(|| {
-        Arc::new(DatabaseSchema {
-            id,
-            name: name.into(),
-            routing_tag: routing_tag.into(),
-            retention_ns: None,
-            options: Default::default(),
-            view_names: Default::default(),
-            hidden_tables: Default::default(),
-            tables: BTreeMap::new(),
-        })
-    })
+    let entry = databases.entry(name.to_owned());
+    entry.or_insert_with(|| Arc::new(DatabaseSchema::empty(id, name, routing_tag)))
 }
 
 /// Adds columns to a table, which the first one creates.

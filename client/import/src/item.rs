@@ -21,7 +21,7 @@ use crate::summary::Summary;
 use crate::text::Stream;
 
 /// Number of records per request in the text formats, unless `--batch` is given.
-const DEFAULT_BATCH_LINES: usize = 5_000;
+pub(crate) const DEFAULT_BATCH_LINES: usize = 5_000;
 
 /// One unit of a reader's output. A position is a one-based line number, or a row number in
 /// Parquet and in a JSON array.
@@ -211,11 +211,6 @@ impl ReadContext {
             .table
             .as_deref()
             .ok_or(Error::MissingTable { format })
-    }
-
-    /// Returns the precision of numeric times in the formats other than line protocol.
-    pub(crate) fn precision_or_auto(&self) -> &str {
-        self.options.precision.as_deref().unwrap_or("auto")
     }
 
     /// Returns whether neither `--tags` nor an existing table determines the tags.

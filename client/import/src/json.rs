@@ -1,70 +1,58 @@
-//! Reads NDJSON, JSON arrays and pretty-printed objects. The server decodes the records.
+//! Reads NDJSON, JSON arrays and pretty-printed objects.
+//!
+//! The messages are flattened by the server's own code. Each row is sent as a flat object with its
+//! resolved time, because only the whole file shows the order of its dates and of an autumn hour.
 
+use std::collections::HashMap;
 use std::io::Read;
 
-use ingest::JsonDecoder;
+use ingest::json::{FALLBACK_TIME_KEY, Role, Row, RowValue, Rows, SenmlTime, ValueKind};
+use ingest::mapping::{Mapping, is_placeholder, is_plain_number};
 use model::schema::TIME_COLUMN;
-use serde::de::IgnoredAny;
-use serde_json::Value;
+use model::{ColumnType, Timestamp};
 
+use crate::batcher::MAX_BATCH_BYTES;
 use crate::error::{Error, Result};
 use crate::grammar::Grammar;
-use crate::item::{Batch, BodyFormat, Item, Positions, ReadContext, Target};
-use crate::keys::KeyCheck;
+use crate::item::{Batch, BodyFormat, DEFAULT_BATCH_LINES, Item, Positions, ReadContext, Target};
+use crate::rows::{ColumnId, RowCheck, shell_word};
+use crate::text::Stream;
+use crate::times::{TimeKind, Times};
 
-/// Maximum size of a document, which is sent in one request. It is the server's default limit.
-const MAX_DOCUMENT_BYTES: usize = 64 << 20;
+/// Maximum size of a document, which is held in memory.
+const MAX_DOCUMENT_BYTES: usize = 256 << 20;
+/// Maximum size of a row. The server applies its own limit.
+const MAX_ROW_BYTES: usize = MAX_BATCH_BYTES;
+/// Maximum number of fields whose types are remembered. No table can have as many.
+const MAX_FIELDS: usize = 1 << 16;
 
-pub(crate) fn read_lines(input: Box<dyn Read + Send>, context: &ReadContext) -> Result<()> {
-    let target = target(context)?;
+pub(crate) fn read_lines(input: Stream, context: &ReadContext) -> Result<()> {
+    let mut reader = Reader::new(context)?;
     let mut batches = context.batcher(input, Grammar::JsonLines);
-    let mut keys = context.infers_tags().then(KeyCheck::default);
-
     while let Some(batch) = batches.next_batch()? {
-        let mut body = Vec::with_capacity(batch.text.len());
-        let mut positions = Vec::new();
-        for (position, line) in (batch.first_line..).zip(batch.text.split(|byte| *byte == b'\n')) {
-            let line = line.trim_ascii();
-            if line.is_empty() {
-                continue;
-            }
-
-            // The server's record numbers match the lines only if each line is exactly one object.
-            match serde_json::from_slice::<IgnoredAny>(line) {
-                Ok(_) if line.starts_with(b"{") => {
-                    if let Some(keys) = &mut keys {
-                        check_key(keys, position, line, &target, context)?;
-                    }
-                    body.extend_from_slice(line);
-                    body.push(b'\n');
-                    positions.push(position);
-                }
-                Ok(_) => context.reject(position, "expected a JSON object", line)?,
-                Err(error) => {
-                    let reason = format!(
-                        "invalid JSON at column {}: expected one object per line",
-                        error.column()
-                    );
-                    context.reject(position, &reason, line)?;
-                }
-            }
+        reader.observe(&batch.text)?;
+        if reader.check.times.is_ambiguous() {
+            batches.look_ahead(|later| {
+                reader.observe_times(&later.text);
+                !reader.check.times.is_ambiguous()
+            })?;
         }
 
-        if !positions.is_empty() {
-            context.emit(Item::Batch(Batch {
-                target: target.clone(),
-                body: body.into(),
-                records: positions.len() as u64,
-                positions: Positions::Listed(positions),
-            }))?;
-        }
+        let mut line = batch.first_line;
+        let mut counted = 0;
+        reader.convert(&batch.text, |raw| {
+            let start = raw.as_ptr().addr() - batch.text.as_ptr().addr();
+            line += memchr::memchr_iter(b'\n', &batch.text[counted..start]).count() as u64;
+            counted = start;
+            line
+        })?;
     }
-    Ok(())
+    reader.finish()
 }
 
 /// Reads an array, or objects that span lines.
-pub(crate) fn read_document(input: Box<dyn Read + Send>, context: &ReadContext) -> Result<()> {
-    let target = target(context)?;
+pub(crate) fn read_document(input: Stream, context: &ReadContext) -> Result<()> {
+    let mut reader = Reader::new(context)?;
     let mut body = Vec::new();
     input
         .take(MAX_DOCUMENT_BYTES as u64 + 1)
@@ -76,62 +64,385 @@ pub(crate) fn read_document(input: Box<dyn Read + Send>, context: &ReadContext) 
         )));
     }
 
-    let mut keys = context.infers_tags().then(KeyCheck::default);
-    let mut records = 0;
-    for record in JsonDecoder::split_records(&body) {
-        records += 1;
-        if let Some(keys) = &mut keys {
-            check_key(keys, records, record, &target, context)?;
+    reader.observe(&body)?;
+    let mut number = 0;
+    reader.convert(&body, |_| {
+        number += 1;
+        number
+    })?;
+    reader.finish()
+}
+
+/// The source of the times of a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TimeSource {
+    /// The keys of `--time-column`, or `time`.
+    Keys,
+    /// [`FALLBACK_TIME_KEY`].
+    Fallback,
+    Senml,
+}
+
+/// The state of one file.
+struct Reader<'a> {
+    context: &'a ReadContext,
+    table: &'a str,
+    check: RowCheck<'a>,
+    /// `None` until the first valid row.
+    source: Option<TimeSource>,
+    /// The type of each field, which the table or its first value decides.
+    types: HashMap<String, ColumnType>,
+    body: Vec<u8>,
+    positions: Vec<u64>,
+}
+
+impl<'a> Reader<'a> {
+    fn new(context: &'a ReadContext) -> Result<Reader<'a>> {
+        let table = context.require_table("JSON")?;
+        context.emit(Item::Hold)?;
+        Ok(Reader {
+            context,
+            table,
+            check: RowCheck::new(context),
+            source: None,
+            types: HashMap::new(),
+            body: Vec::new(),
+            positions: Vec::new(),
+        })
+    }
+
+    fn rows<'b>(&self, text: &'b [u8]) -> Rows<'b>
+    where
+        'a: 'b,
+    {
+        let existing = &self.context.existing;
+        let tags = existing.columns.iter().filter(|(_, field)| field.is_none());
+        let tags = tags.map(|(name, _)| name).chain([&existing.routing_tag]);
+        let mapping = &self.context.options.mapping;
+        Rows::new(text, mapping, tags.map(String::as_str), MAX_ROW_BYTES)
+    }
+
+    /// Learns the source and the format of the times from the rows of `text`.
+    fn observe(&mut self, text: &[u8]) -> Result<()> {
+        if self.source.is_none() {
+            self.source = self.choose_source(text)?;
+        }
+        self.observe_times(text);
+        Ok(())
+    }
+
+    fn observe_times(&mut self, text: &[u8]) {
+        let mut rows = self.rows(text);
+        while let Some((_, flattened)) = rows.advance() {
+            if let Some(time) = flattened.ok().and_then(|()| self.time_text(rows.row())) {
+                self.check.times.observe(&time);
+            }
         }
     }
-    if records == 0 {
-        return Ok(());
+
+    /// Returns `None` if `text` has no valid row, and fails if none has a time.
+    fn choose_source(&self, text: &[u8]) -> Result<Option<TimeSource>> {
+        let options = &self.context.options;
+        if options.mapping.is_senml {
+            return Ok(Some(TimeSource::Senml));
+        }
+
+        let times = &self.check.times;
+        let can_fall_back = !self
+            .context
+            .existing
+            .columns
+            .contains_key(FALLBACK_TIME_KEY);
+        let mut has_fallback = false;
+        let mut refusal = None;
+        let mut rows = self.rows(text);
+        while let Some((_, flattened)) = rows.advance() {
+            if flattened.is_err() {
+                continue;
+            }
+            for value in rows.row().values() {
+                match value.role {
+                    Role::Time(_) => return Ok(Some(TimeSource::Keys)),
+                    Role::FallbackTime => has_fallback |= is_time(times, &value),
+                    _ => {}
+                }
+            }
+            refusal.get_or_insert_with(|| self.missing_time(rows.row()));
+        }
+
+        match refusal {
+            None => Ok(None),
+            Some(_) if has_fallback && can_fall_back => Ok(Some(TimeSource::Fallback)),
+            Some(_) if options.allows_arrival_time => Ok(Some(TimeSource::Keys)),
+            Some(refusal) => Err(refusal),
+        }
     }
-    context.emit(Item::Batch(Batch {
-        target,
-        body: body.into(),
-        records,
-        positions: Positions::StartingAt(1),
-    }))
-}
 
-/// Adds a record to `keys`, if it is valid and has a time. Its only tag is the routing tag.
-fn check_key(
-    keys: &mut KeyCheck,
-    position: u64,
-    text: &[u8],
-    target: &Target,
-    context: &ReadContext,
-) -> Result<()> {
-    let record: Value = serde_json::from_slice(text).unwrap_or_default();
-    let Some(time) = member_text(
-        &record,
-        target.mapping.time_key.as_deref().unwrap_or(TIME_COLUMN),
-    ) else {
-        return Ok(());
-    };
-    let tag = member_text(&record, &context.existing.routing_tag).unwrap_or_default();
-    keys.add(position, (time, tag), text, context)
-}
+    /// Returns the refusal of a file without times, with the flag that its first `row` suggests.
+    fn missing_time(&self, row: &Row<'_>) -> Error {
+        let key = self.context.options.mapping.time_key.as_deref();
+        let problem = format!("no record has the time in '{}'", key.unwrap_or(TIME_COLUMN));
 
-/// Returns the value whose flattened key is `name`, unless it is null.
-fn member_text(record: &Value, name: &str) -> Option<String> {
-    match record.get(name) {
-        Some(Value::Null) => None,
-        Some(Value::String(text)) => Some(text.clone()),
-        Some(value) => Some(value.to_string()),
-        None => record.as_object()?.iter().find_map(|(key, inner)| {
-            member_text(inner, name.strip_prefix(key.as_str())?.strip_prefix('_')?)
-        }),
+        let has = |name: &str| row.values().any(|value| value.name == name);
+        let array = row.values().find_map(|value| array_of_objects(&value));
+        let mut times = row
+            .values()
+            .filter(|value| is_time(&self.check.times, value));
+        let flag = match (times.find(|value| array_of_objects(value).is_none()), array) {
+            _ if has("bn") || has("bt") => "--format senml".to_owned(),
+            (Some(time), None) => format!("--time-column {}", shell_word(time.name)),
+            (Some(time), Some(array)) => format!(
+                "--records {} or --time-column {}",
+                shell_word(array),
+                shell_word(time.name)
+            ),
+            (None, Some(array)) => format!("--records {}", shell_word(array)),
+            (None, None) => return Error::missing_time(&problem),
+        };
+        Error::refused(format!(
+            "{problem}: try {flag}; name any other key with --time-column, or specify \
+             --arrival-time"
+        ))
+    }
+
+    fn is_time_part(&self, value: &RowValue<'_>) -> bool {
+        match self.source {
+            Some(TimeSource::Keys) => matches!(value.role, Role::Time(_)),
+            Some(TimeSource::Fallback) => value.role == Role::FallbackTime,
+            Some(TimeSource::Senml) | None => false,
+        }
+    }
+
+    /// Returns the parts of the time, joined by a space. A time that lacks a part is no time.
+    fn time_text(&self, row: &Row<'_>) -> Option<String> {
+        let parts = row.values().filter(|value| self.is_time_part(value));
+        let mut parts: Vec<RowValue<'_>> = parts.filter(|v| v.kind != ValueKind::Null).collect();
+        parts.sort_by_key(|part| part.role);
+
+        let expected = self.context.options.mapping.time_keys().count().max(1);
+        let texts: Vec<&str> = parts.iter().map(|part| part.text).collect();
+        (texts.len() == expected).then(|| texts.join(" "))
+    }
+
+    /// Emits the rows of `text`. `position_of` is called with the text of each, in order.
+    fn convert(&mut self, text: &[u8], mut position_of: impl FnMut(&[u8]) -> u64) -> Result<()> {
+        self.check.times.decide()?;
+        let max_rows = self.context.options.batch_records;
+
+        let mut rows = self.rows(text);
+        while let Some((raw, flattened)) = rows.advance() {
+            let position = position_of(raw);
+            let start = self.body.len();
+            let flattened = flattened.map_err(|error| Error::invalid_input(error.to_string()));
+            match flattened.and_then(|()| self.push_row(rows.row(), position)) {
+                Ok(true) => self.positions.push(position),
+                Ok(false) => self.body.truncate(start),
+                Err(refusal @ Error::Refused(_)) => return Err(refusal),
+                Err(reason) => {
+                    self.body.truncate(start);
+                    self.context.reject(position, &reason.to_string(), raw)?;
+                }
+            }
+
+            if self.positions.len() >= max_rows.unwrap_or(DEFAULT_BATCH_LINES)
+                || self.body.len() >= MAX_BATCH_BYTES
+            {
+                self.emit_batch()?;
+            }
+        }
+        self.emit_batch()
+    }
+
+    /// Checks `row` and appends it to the body. Returns `false` if all its fields are absent.
+    fn push_row(&mut self, row: &Row<'_>, position: u64) -> Result<bool> {
+        self.check.start_row(position);
+        let is_tag =
+            |value: &RowValue<'_>| value.role == Role::Tag && value.kind != ValueKind::Null;
+        for tag in row.values().filter(is_tag) {
+            self.check.tag(ColumnId::of(tag.name), tag.text.as_bytes());
+            self.check.summary.add_tag(tag.name);
+        }
+        let time = self.resolve_time(row)?;
+
+        let mut fields = Vec::new();
+        let mut absent = 0;
+        for value in row.values() {
+            if value.role == Role::Tag || self.is_time_part(&value) {
+                continue;
+            }
+            match self.type_of(&value) {
+                None => absent += 1,
+                Some(kind) => {
+                    self.check_field(&value, kind);
+                    fields.push(value);
+                }
+            }
+        }
+        self.check.summary.absent_values += absent;
+        if fields.is_empty() && absent > 0 {
+            self.check.summary.empty_rows += 1;
+            return Ok(false);
+        }
+
+        let describe = |value: &RowValue<'_>| (value.name.to_owned(), value.column_type());
+        self.check
+            .finish_row(|| fields.iter().map(describe).collect())?;
+        self.write_object(row, time)?;
+        Ok(true)
+    }
+
+    /// Returns the time of `row`, or `None` if it gets its arrival time.
+    fn resolve_time(&mut self, row: &Row<'_>) -> Result<Option<Timestamp>> {
+        let options = &self.context.options;
+        match (row.senml_time, self.time_text(row)) {
+            (Some(SenmlTime::Absolute(time)), _) => Ok(Some(self.check.time(time))),
+            (Some(SenmlTime::Relative(offset)), _) if options.allows_arrival_time => {
+                let time = Timestamp(options.now.0.saturating_add(offset));
+                Ok(Some(self.check.time(time)))
+            }
+            (Some(SenmlTime::Relative(_)), _) => Err(Error::refused(
+                "a SenML time is relative to the moment when it was sent: to count from now, \
+                 specify --arrival-time",
+            )),
+            (None, Some(text)) => self.check.text_time(&text).map(Some),
+            (None, None) if options.allows_arrival_time => Ok(None),
+            (None, None) => Err(Error::invalid_input(
+                "the record has no time; to store it at its arrival time, specify --arrival-time",
+            )),
+        }
+    }
+
+    /// Returns the type that the server stores `value` as, or `None` if it is absent.
+    fn type_of(&self, value: &RowValue<'_>) -> Option<ColumnType> {
+        let column = self.column_type(value.name);
+        let may_be_numeric = !matches!(column, Some(ColumnType::Str | ColumnType::Bool));
+        let is_number = match value.kind {
+            ValueKind::Null | ValueKind::Placeholder => return None,
+            ValueKind::Bool(_) => return Some(ColumnType::Bool),
+            ValueKind::Number { .. } => true,
+            ValueKind::Text if !may_be_numeric => false,
+            ValueKind::Text if is_placeholder(value.text) => return None,
+            ValueKind::Text if column.is_none() => is_plain_number(value.text),
+            ValueKind::Text => value.text.trim().parse::<f64>().is_ok(),
+        };
+
+        let numeric = column.filter(|_| may_be_numeric).unwrap_or(ColumnType::F64);
+        Some(if is_number { numeric } else { ColumnType::Str })
+    }
+
+    fn column_type(&self, name: &str) -> Option<ColumnType> {
+        let existing = || self.context.existing.columns.get(name).copied().flatten();
+        self.types.get(name).copied().or_else(existing)
+    }
+
+    /// Adds a field to the duplicate check and the summary.
+    fn check_field(&mut self, value: &RowValue<'_>, kind: ColumnType) {
+        let column = self.column_type(value.name).unwrap_or(kind);
+        if column != kind {
+            let name = format!("{}_{}", value.name, kind.name());
+            self.check.summary.add_field(&name, kind);
+        } else if !self.types.contains_key(value.name) && self.types.len() < MAX_FIELDS {
+            self.types.insert(value.name.to_owned(), kind);
+            self.check.summary.add_field(value.name, kind);
+        }
+
+        let id = ColumnId::of(value.name);
+        match (kind, value.text.parse::<f64>()) {
+            (ColumnType::F64, Ok(number)) => self.check.field(id, &number.to_le_bytes()),
+            _ => self.check.field(id, value.text.as_bytes()),
+        }
+    }
+
+    fn write_object(&mut self, row: &Row<'_>, time: Option<Timestamp>) -> Result<()> {
+        let mut separator = b'{';
+        let mut write_key = |body: &mut Vec<u8>, name: &str| -> Result<()> {
+            body.push(std::mem::replace(&mut separator, b','));
+            serde_json::to_writer(&mut *body, name)?;
+            body.push(b':');
+            Ok(())
+        };
+
+        let time_key = self.time_key();
+        write_key(&mut self.body, time_key)?;
+        serde_json::to_writer(&mut self.body, &time.map(|time| time.0))?;
+        for value in row.values() {
+            if self.is_time_part(&value) || value.kind == ValueKind::Null {
+                continue;
+            }
+            // A SenML record may have a label of that name.
+            let renamed = (value.name == time_key).then(|| format!("{time_key}_field"));
+            write_key(&mut self.body, renamed.as_deref().unwrap_or(value.name))?;
+            match value.kind {
+                ValueKind::Text => serde_json::to_writer(&mut self.body, value.text)?,
+                _ => self.body.extend_from_slice(value.text.as_bytes()),
+            }
+        }
+        self.body.extend_from_slice(b"}\n");
+        Ok(())
+    }
+
+    /// Returns the key under which the time is sent.
+    fn time_key(&self) -> &'a str {
+        match self.source {
+            Some(TimeSource::Fallback) => FALLBACK_TIME_KEY,
+            _ => (self.context.options.mapping.time_keys().next()).unwrap_or(TIME_COLUMN),
+        }
+    }
+
+    fn emit_batch(&mut self) -> Result<()> {
+        if self.positions.is_empty() {
+            return Ok(());
+        }
+
+        let mapping = Mapping {
+            tags: self.check.summary.tags.clone(),
+            time_key: Some(self.time_key().to_owned()),
+            ..Mapping::default()
+        };
+        let target = Target {
+            format: BodyFormat::Json,
+            table: self.table.to_owned(),
+            mapping,
+            ..Target::line_protocol(&self.context.database, "ns")
+        };
+        self.context.emit(Item::Batch(Batch {
+            target,
+            body: std::mem::take(&mut self.body).into(),
+            records: self.positions.len() as u64,
+            positions: Positions::Listed(std::mem::take(&mut self.positions)),
+        }))
+    }
+
+    fn finish(mut self) -> Result<()> {
+        let mapping = &self.context.options.mapping;
+        let seen = &self.check.summary.tags;
+        for tag in &mapping.tags {
+            if !seen.contains(tag) && !seen.contains(&tag.replace('.', "_")) {
+                self.context
+                    .note(format!("no record has the tag '{tag}'"))?;
+            }
+        }
+
+        let keys = mapping.time_keys().skip(1);
+        let keys = std::iter::once(self.time_key()).chain(keys);
+        self.check.summary.time_columns = match self.source {
+            Some(TimeSource::Senml) => vec!["bt".to_owned(), "t".to_owned()],
+            _ => keys.map(str::to_owned).collect(),
+        };
+        self.check.finish()
     }
 }
 
-fn target(context: &ReadContext) -> Result<Target> {
-    Ok(Target {
-        format: BodyFormat::Json,
-        database: context.database.clone(),
-        precision: context.precision_or_auto().to_owned(),
-        table: context.require_table("JSON")?.to_owned(),
-        mapping: context.options.mapping.clone(),
-    })
+fn is_time(times: &Times<'_>, value: &RowValue<'_>) -> bool {
+    times
+        .kind(value.text)
+        .is_some_and(|kind| kind != TimeKind::Clock)
+}
+
+/// Returns the name of the array of objects that `value` is, or is a part of.
+fn array_of_objects<'v>(value: &RowValue<'v>) -> Option<&'v str> {
+    let elements = value.text.strip_prefix('[');
+    let is_whole = elements.is_some_and(|elements| elements.trim_start().starts_with('{'));
+    let flattened = value.name.split_once("_0_").map(|(array, _)| array);
+    flattened.or(is_whole.then_some(value.name))
 }

@@ -38,7 +38,6 @@ mod importer;
 mod input;
 mod item;
 mod json;
-mod keys;
 mod layout;
 mod line_protocol;
 mod parquet;

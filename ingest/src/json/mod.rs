@@ -134,7 +134,8 @@ impl RecordBuilder<'_> {
         let time = time.map(|time| {
             let is_batch = self.number > 1 || rows.has_more();
             let arrival = self.times.now;
-            (self.repeated_hour).resolve_on_arrival(time, arrival, is_batch, || series_hash(row))
+            self.repeated_hour
+                .resolve_on_arrival(time, arrival, is_batch, || series_hash(row))
         });
         if self.decoder.mapping.records.is_some() || self.decoder.mapping.is_senml {
             self.check_duplicate(row, time)?;

@@ -16,7 +16,7 @@ use crate::mapping::Mapping;
 pub const FALLBACK_TIME_KEY: &str = "timestamp";
 
 /// The meaning of a name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// A field.
     Field,

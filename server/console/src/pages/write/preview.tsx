@@ -200,7 +200,7 @@ function Rows({ preview }: { preview: Preview }) {
                 {columns.map(({ name, kind, type }) => (
                   <th>
                     {name}
-                    <small class="muted">{kind === "field" ? type : kind}</small>
+                    <small class="muted">{kind === "tag" ? kind : type}</small>
                   </th>
                 ))}
               </tr>
