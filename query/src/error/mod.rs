@@ -13,6 +13,7 @@ use datafusion::sql::sqlparser::tokenizer::{Location, TokenWithSpan};
 use model::{Catalog, ErrorKind, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 pub use sql::SqlPosition;
+use sql::syntax::names::quoting_hint;
 use thiserror::Error;
 
 /// The kind of mistake behind an [`Error::Sql`]. It selects hints and retries.
@@ -409,14 +410,29 @@ impl Error {
     }
 
     /// Adds a hint, derived from the statement's `tokens` or from the `catalog` as the client may
-    /// see it.
-    pub(crate) fn with_hint(mut self, tokens: &[TokenWithSpan], catalog: &Catalog) -> Error {
-        if let Error::Sql { message, cause, .. } = &mut self {
-            if let SqlErrorCause::TableNotFound(name) = cause {
+    /// see it. `database` is the database of unqualified tables.
+    pub(crate) fn with_hint(
+        mut self,
+        tokens: &[TokenWithSpan],
+        catalog: &Catalog,
+        database: &str,
+    ) -> Error {
+        let (message, hint) = match &mut self {
+            Error::Sql {
+                message,
+                cause: SqlErrorCause::TableNotFound(name),
+                ..
+            } => {
                 *message = suggestions::table_not_found(name, catalog);
-            } else if let Some(hint) = influxql_hints::hint(cause, tokens) {
-                *message = format!("{message} ({hint})");
+                (message, None)
             }
+            Error::Sql { message, cause, .. } => (message, influxql_hints::hint(cause, tokens)),
+            Error::NotAllowed { hint, .. } => (hint, None),
+            _ => return self,
+        };
+
+        if let Some(hint) = hint.or_else(|| quoting_hint(tokens, catalog, database)) {
+            *message = format!("{message} ({hint})");
         }
         self
     }

@@ -81,7 +81,7 @@ impl QueryExecution {
             .inspect_err(|_| self.count_rejection())?;
         self.start_statement(query_ctx, &tokens)
             .await
-            .map_err(|e| e.with_hint(&tokens, &query_ctx.catalog))
+            .map_err(|e| e.with_hint(&tokens, &query_ctx.catalog, &self.database))
     }
 
     fn count_rejection(&self) {

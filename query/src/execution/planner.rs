@@ -16,12 +16,13 @@ use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::sql::parser::{DFParserBuilder, ParserInput, Statement};
 use datafusion::sql::sqlparser::ast;
-use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
+use datafusion::sql::sqlparser::tokenizer::{TokenWithSpan, Tokenizer};
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 use sql::asof_join;
 use sql::limits;
 use sql::syntax::dialect::AlluviumDialect;
+use sql::syntax::names::quote_keyword_names;
 use sql::syntax::{date_formats, function_aliases, parameters, read_only};
 use sql::walk::WalkPlan;
 use sql::workarounds::name_resolution::named_casts;
@@ -229,7 +230,13 @@ impl QueryExecution {
         if self.options.dialect != Dialect::Native {
             return self.parse_in_dialect(session, sql);
         }
-        let mut statement = parse(session, sql)?;
+
+        let query_ctx = QueryContext::from_config(session.config())?;
+        let tokens = Tokenizer::new(&AlluviumDialect::default(), sql).tokenize_with_location();
+        let mut tokens = tokens.map_err(|e| Error::sql_at(e.message, e.location))?;
+        quote_keyword_names(&mut tokens, &query_ctx.catalog, &self.database)?;
+
+        let mut statement = parse(session, sql, ParserInput::Tokens(tokens), |_| Ok(()))?;
         if let Some(ast) =
             sql_statement(&mut statement).filter(|_| !self.options.parameters.is_empty())
         {
@@ -249,9 +256,10 @@ impl QueryExecution {
     fn parse_in_dialect(&self, session: &SessionState, sql: &str) -> Result<Statement> {
         let query_ctx = QueryContext::from_config(session.config())?;
         let max_bytes = self.executor.options.max_sql_bytes;
-        let tokens = limits::tokenize(sql, max_bytes)?;
+        let mut tokens = limits::tokenize(sql, max_bytes)?;
+        quote_keyword_names(&mut tokens, &query_ctx.catalog, &self.database)?;
         let input = ParserInput::Tokens(compat::rewrite_tokens(query_ctx.dialect, &tokens));
-        parse_with(session, sql, input, |ast| {
+        parse(session, sql, input, |ast| {
             if !self.options.parameters.is_empty() {
                 parameters::bind_parameters(ast, &self.options.parameters, max_bytes)?;
             }
@@ -413,14 +421,9 @@ fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
     }
 }
 
-/// Parses `sql`, which must be exactly one statement, and applies the AST-level limits and
-/// rewrites.
-fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
-    parse_with(session, sql, ParserInput::Sql(sql), |_| Ok(()))
-}
-
-/// Like [`parse`], but parses `input` in place of `sql` and applies `rewrite` first.
-fn parse_with(
+/// Parses `input`, which must be exactly one statement with the text `sql`. Applies `rewrite`, and
+/// then the AST-level limits and rewrites.
+fn parse(
     session: &SessionState,
     sql: &str,
     input: ParserInput<'_>,
@@ -486,6 +489,7 @@ mod tests {
                 .join(", ")
         };
         let session = datafusion::prelude::SessionContext::new().state();
+        let parse = |sql: &str| parse(&session, sql, ParserInput::Sql(sql), |_| Ok(()));
 
         for many in [
             format!("SELECT 1 FROM {}", tables(200)),
@@ -508,7 +512,7 @@ mod tests {
             format!("SELECT 1 FROM t JOIN t b ON where, {}", tables(200)),
         ] {
             assert!(
-                matches!(parse(&session, &many), Err(Error::TooLarge { .. })),
+                matches!(parse(&many), Err(Error::TooLarge { .. })),
                 "{many}"
             );
         }
@@ -533,7 +537,7 @@ mod tests {
         ] {
             let tokens = limits::tokenize(&few, 1 << 20);
             assert!(!matches!(tokens, Err(sql::Error::TooLarge { .. })), "{few}");
-            let parsed = parse(&session, &few);
+            let parsed = parse(&few);
             assert!(!matches!(parsed, Err(Error::TooLarge { .. })), "{few}");
         }
     }

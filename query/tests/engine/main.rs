@@ -2,6 +2,7 @@
 //! results as a single node.
 
 mod grouping;
+mod keywords;
 mod limits;
 mod nodes;
 mod overlap;

@@ -4,6 +4,7 @@ pub mod ast_util;
 pub mod date_formats;
 pub mod dialect;
 pub mod function_aliases;
+pub mod names;
 pub mod parameters;
 pub mod read_only;
 pub mod source_table;
