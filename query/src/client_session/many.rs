@@ -1,11 +1,35 @@
 //! Runs a command once for each row of values. The rows of `INSERT … VALUES` are combined into one
 //! statement, so that they share a write.
 
+use std::sync::Arc;
+
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::{PreparedStatement, Session, Value, bind};
 use crate::Result;
 use crate::error::Error;
+use crate::options::insert_window::InsertWindow;
 
 impl Session {
+    /// Announces an execution of `statement`. Consecutive executions of one `INSERT … VALUES` with
+    /// parameters form a batch, whose rows must not overwrite each other, like those of a statement.
+    pub fn continue_batch(&mut self, statement: &PreparedStatement) {
+        if statement.values_start.is_none() || statement.placeholders.is_empty() {
+            return self.end_batch();
+        }
+        let hash = Some(xxh3_64(statement.sql.as_bytes()));
+        if self.batch_statement != hash {
+            self.batch_statement = hash;
+            self.options.insert_window = Some(Arc::new(InsertWindow::for_batch()));
+        }
+    }
+
+    /// Ends the batch of [`Session::continue_batch`], if there is one.
+    pub fn end_batch(&mut self) {
+        self.batch_statement = None;
+        self.options.insert_window = None;
+    }
+
     /// Runs the command `statement` for each of `rows`, in order, and returns the total number of
     /// affected rows. `earlier_rows` is added to it, for a caller that receives the rows in parts.
     ///

@@ -60,6 +60,8 @@ pub struct Session {
     /// The values that `RESET` restores.
     default_settings: Arc<BTreeMap<String, String>>,
     cancel_handle: CancelHandle,
+    /// The hash of the statement that the insert window of `options` belongs to.
+    batch_statement: Option<u64>,
 }
 
 /// The types of a prepared statement.
@@ -121,6 +123,7 @@ impl Session {
             },
             default_settings,
             cancel_handle: CancelHandle::default(),
+            batch_statement: None,
         }
     }
 

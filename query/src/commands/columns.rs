@@ -1,6 +1,6 @@
 //! The columns that a statement declares or writes.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use model::schema::TIME_COLUMN;
@@ -69,6 +69,43 @@ impl From<&Column> for ColumnDef {
                 ColumnKind::Field(column_type) => Role::Field(column_type),
             },
         }
+    }
+}
+
+/// The columns and the primary key in a `CREATE TABLE` statement.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TableDefinition {
+    pub columns: Vec<ColumnDef>,
+    /// The names of some of `columns`; empty if the statement has no key.
+    pub primary_key: BTreeSet<String>,
+}
+
+impl TableDefinition {
+    /// Turns the fields that identify a series into tags, and returns their names. They are the
+    /// columns of the primary key or, in a table without any tag, the text columns before the first
+    /// number or boolean. Tools such as pandas cannot declare a tag.
+    pub(crate) fn infer_tags(&mut self, routing_tag: &str) -> Vec<String> {
+        let is_tag = |column: &ColumnDef| column.role == Role::Tag || column.name == routing_tag;
+        let is_key =
+            |column: &ColumnDef| column.is_field() && self.primary_key.contains(&column.name);
+        let is_measurement =
+            |column: &ColumnDef| column.is_field() && column.role != Role::Field(ColumnType::Str);
+
+        let has_tags = self
+            .columns
+            .iter()
+            .any(|column| is_tag(column) || is_key(column));
+        let first_measurement = self.columns.iter().position(is_measurement);
+        let leading_columns = first_measurement.filter(|_| !has_tags).unwrap_or(0);
+
+        let mut inferred = Vec::new();
+        for (position, column) in self.columns.iter_mut().enumerate() {
+            if is_key(column) || (column.is_field() && position < leading_columns) {
+                column.role = Role::Tag;
+                inferred.push(column.name.clone());
+            }
+        }
+        inferred
     }
 }
 

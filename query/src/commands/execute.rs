@@ -81,11 +81,18 @@ pub(crate) async fn execute_command(
         Command::CreateTable {
             name,
             if_not_exists,
-            columns,
+            mut definition,
         } => {
             let database = name.database.as_deref().unwrap_or(database);
-            if create_table(cluster, database, &name.table, columns).await? {
-                Ok(format!("created table {}", name.table))
+            let schema = find_target_database(cluster, database).await?;
+            let tags = definition.infer_tags(&schema.routing_tag);
+            if create_table(cluster, database, &name.table, definition.columns).await? {
+                let created = format!("created table {}", name.table);
+                Ok(match &tags[..] {
+                    [] => created,
+                    [tag] => format!("{created} with {tag} as a tag"),
+                    _ => format!("{created} with {} as tags", tags.join(", ")),
+                })
             } else if if_not_exists {
                 Ok(format!("table {} already exists", name.table))
             } else {
@@ -270,13 +277,7 @@ pub(crate) async fn create_table(
     columns: Vec<ColumnDef>,
 ) -> Result<bool> {
     let catalog = cluster.catalog_service();
-    let schema = match find_database(cluster, database).await {
-        // The default database appears to exist before a new node has created it.
-        Err(Error::DatabaseNotFound { .. }) if database == DEFAULT_DATABASE => {
-            catalog.create_database(database, None, None).await?
-        }
-        lookup => lookup?,
-    };
+    let schema = find_target_database(cluster, database).await?;
 
     let mut stored = Vec::new();
     let mut time_position = 0;
@@ -296,6 +297,18 @@ pub(crate) async fn create_table(
     Ok(catalog
         .create_table(database, table, stored, time_position)
         .await?)
+}
+
+/// Looks up the database of a new table.
+async fn find_target_database(cluster: &Cluster, name: &str) -> Result<Arc<DatabaseSchema>> {
+    match find_database(cluster, name).await {
+        // The default database appears to exist before a new node has created it.
+        Err(Error::DatabaseNotFound { .. }) if name == DEFAULT_DATABASE => {
+            let catalog = cluster.catalog_service();
+            Ok(catalog.create_database(name, None, None).await?)
+        }
+        lookup => lookup,
+    }
 }
 
 /// Resolves the target of `FLUSH` or `COMPACT`: the named table, or else all tables that the client

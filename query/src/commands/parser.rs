@@ -7,7 +7,7 @@
 //! DROP DATABASE [IF EXISTS] d [PURGE]      DROP TABLE [IF EXISTS] [d.]t [PURGE]
 //! UNDROP object [AS name]                  PURGE DROPPED id
 //! ALTER DATABASE d SET option = value, … [PURGE]
-//! CREATE TABLE [IF NOT EXISTS] [d.]t (column type, …) | AS query
+//! CREATE TABLE [IF NOT EXISTS] [d.]t (column type, … [, PRIMARY KEY (column, …)]) | AS query
 //! INSERT INTO [d.]t [(column, …)] query
 //! ALTER TABLE [IF EXISTS] [d.]t action
 //! DELETE FROM [d.]t [WHERE condition]
@@ -29,7 +29,7 @@ use model::{Catalog, DatabaseOption};
 use sql::syntax::read_only::not_allowed_error;
 
 use super::alter_table::{self, AlterTable};
-use super::columns::ColumnDef;
+use super::columns::TableDefinition;
 use super::cursor::{TableName, TokenCursor};
 use super::database_syntax::{DatabaseSettings, parse_settings};
 use super::delete_syntax::{self, Delete};
@@ -61,7 +61,7 @@ pub(crate) enum Command {
     CreateTable {
         name: TableName,
         if_not_exists: bool,
-        columns: Vec<ColumnDef>,
+        definition: TableDefinition,
     },
     /// `INSERT` or `CREATE TABLE … AS`.
     Insert(Insert),
@@ -294,7 +294,7 @@ pub(crate) fn parse(
                 Command::CreateTable {
                     name,
                     if_not_exists,
-                    columns: table_syntax::parse_columns(&mut cursor)?,
+                    definition: table_syntax::parse_definition(&mut cursor)?,
                 }
             }
         }

@@ -4,7 +4,7 @@ use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 use model::ColumnType;
 
-use super::columns::{ColumnDef, Role};
+use super::columns::{ColumnDef, Role, TableDefinition};
 use super::cursor::{TableName, TokenCursor};
 use crate::Result;
 use crate::error::Error;
@@ -97,52 +97,141 @@ pub(super) fn parse_query(
 pub(super) fn is_at_query(cursor: &TokenCursor<'_>) -> bool {
     let mut ahead = cursor.clone();
     while ahead.consume_token(&Token::LParen) {}
-    QUERY_KEYWORDS.iter().any(|word| ahead.peek_keyword(word))
+    // A column list may start with a name such as `values`.
+    QUERY_KEYWORDS
+        .iter()
+        .any(|word| ahead.consume_keyword(word))
+        && !matches!(ahead.peek(), Some(Token::Comma | Token::RParen))
 }
 
-/// Parses the parenthesized column definitions of `CREATE TABLE`.
-pub(super) fn parse_columns(cursor: &mut TokenCursor<'_>) -> Result<Vec<ColumnDef>> {
+/// Parses the parenthesized columns and primary key of `CREATE TABLE`.
+pub(super) fn parse_definition(cursor: &mut TokenCursor<'_>) -> Result<TableDefinition> {
     if !cursor.consume_token(&Token::LParen) {
         return Err(cursor.expected_error("column definitions in parentheses, or AS"));
     }
-    let columns = cursor.parse_list(parse_column)?;
+    let mut table = TableDefinition::default();
+    let mut declarations = Vec::new();
+    cursor.parse_list(|cursor| {
+        if let Some(key) = parse_primary_key(cursor)? {
+            table.primary_key.extend(key);
+        } else {
+            declarations.push(parse_column(cursor)?);
+        }
+        Ok(())
+    })?;
     cursor.expect_token(&Token::RParen)?;
-    Ok(columns)
+
+    let mut unknown_keys = table.primary_key.clone();
+    for declaration in declarations {
+        let column = &declaration.column;
+        let is_key = unknown_keys.remove(&column.name) || declaration.is_key;
+        // It cannot be enforced, but tools add it to every column of a key.
+        if declaration.is_not_null && !is_key && column.role != Role::Time {
+            let message = format!(
+                "unsupported constraint NOT NULL on column '{}': remove it, or add the column to \
+                 the PRIMARY KEY",
+                column.name
+            );
+            return Err(Error::sql_at(message, declaration.type_start));
+        }
+        if is_key {
+            table.primary_key.insert(column.name.clone());
+        }
+        table.columns.push(declaration.column);
+    }
+
+    if let Some(name) = unknown_keys.first() {
+        return Err(Error::sql(format!(
+            "column '{name}' of the PRIMARY KEY not found: list only columns of the table"
+        )));
+    }
+    let mut fields = table
+        .columns
+        .iter()
+        .filter(|column| column.is_field())
+        .peekable();
+    if fields.peek().is_some() && fields.all(|field| table.primary_key.contains(&field.name)) {
+        return Err(Error::sql(
+            "missing field: PRIMARY KEY constraints turn their columns into tags, so leave the \
+             measurements out of the key",
+        ));
+    }
+    Ok(table)
 }
 
-fn parse_column(cursor: &mut TokenCursor<'_>) -> Result<ColumnDef> {
+/// Parses `[CONSTRAINT name] PRIMARY KEY (column, …)` if it follows.
+fn parse_primary_key(cursor: &mut TokenCursor<'_>) -> Result<Option<Vec<String>>> {
+    let mut ahead = cursor.clone();
+    if ahead.consume_keyword("CONSTRAINT") {
+        ahead.position += 1;
+    }
+    if !(ahead.consume_keywords(&["PRIMARY", "KEY"]) && ahead.consume_token(&Token::LParen)) {
+        return Ok(None);
+    }
+
+    *cursor = ahead;
+    let names = cursor.parse_list(|cursor| cursor.parse_identifier("a column name"))?;
+    cursor.expect_token(&Token::RParen)?;
+    Ok(Some(names))
+}
+
+/// A column of `CREATE TABLE` with its constraints.
+struct ColumnDeclaration {
+    column: ColumnDef,
+    type_start: Location,
+    is_key: bool,
+    is_not_null: bool,
+}
+
+fn parse_column(cursor: &mut TokenCursor<'_>) -> Result<ColumnDeclaration> {
     let name = cursor.parse_identifier("a column name")?;
-    let Some(start) = cursor.tokens.get(cursor.position).map(|t| t.span.start) else {
+    let Some(type_start) = cursor.tokens.get(cursor.position).map(|t| t.span.start) else {
         return Err(cursor.expected_error("a column type"));
     };
 
     let mut words = Vec::new();
-    while let Some(word) = cursor.next_word() {
-        words.push(word);
-        // A length or a precision has no effect.
-        if cursor.consume_token(&Token::LParen) {
-            while cursor.peek().is_some_and(|token| *token != Token::RParen) {
-                cursor.position += 1;
-            }
-            cursor.expect_token(&Token::RParen)?;
+    let mut is_key = false;
+    let mut is_not_null = false;
+    loop {
+        if cursor.consume_keywords(&["PRIMARY", "KEY"]) {
+            is_key = true;
+        } else if cursor.consume_keywords(&["NOT", "NULL"]) {
+            is_not_null = true;
+        } else if let Some(word) = cursor.next_word() {
+            words.push(word);
+            skip_precision(cursor)?;
+        } else {
+            break;
         }
     }
 
     let declared = words.join(" ");
-    let role = match declared.strip_suffix(" NOT NULL") {
-        // No other column could enforce it.
-        Some(sql_type) => role_of_type(sql_type).filter(|role| *role == Role::Time),
-        None => role_of_type(declared.trim_end_matches(" NULL")),
-    };
-    let Some(role) = role else {
+    let Some(role) = role_of_type(declared.trim_end_matches(" NULL")) else {
         let message = format!(
             "unsupported definition '{declared}' of column '{name}': use TIMESTAMP, TAG, DOUBLE, \
-             BIGINT, BIGINT UNSIGNED, BOOLEAN or TEXT, without constraints or defaults"
+             BIGINT, BIGINT UNSIGNED, BOOLEAN or TEXT, without defaults or constraints other than \
+             PRIMARY KEY"
         );
-        return Err(Error::sql_at(message, start));
+        return Err(Error::sql_at(message, type_start));
     };
 
-    Ok(ColumnDef { name, role })
+    Ok(ColumnDeclaration {
+        column: ColumnDef { name, role },
+        type_start,
+        is_key,
+        is_not_null,
+    })
+}
+
+/// Consumes a length or a precision, which has no effect.
+fn skip_precision(cursor: &mut TokenCursor<'_>) -> Result<()> {
+    if !cursor.consume_token(&Token::LParen) {
+        return Ok(());
+    }
+    while cursor.peek().is_some_and(|token| *token != Token::RParen) {
+        cursor.position += 1;
+    }
+    cursor.expect_token(&Token::RParen)
 }
 
 pub(super) fn role_of_type(sql_type: &str) -> Option<Role> {

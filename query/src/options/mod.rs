@@ -1,6 +1,7 @@
 //! Options of the engine and of one query, and the interfaces that the server provides to the engine.
 
 pub mod batch_writer;
+pub mod insert_window;
 pub mod system_sources;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use cluster::{Access, Clock};
 pub use sql::syntax::parameters::Parameter;
 
 use crate::options::batch_writer::BatchWriter;
+use crate::options::insert_window::InsertWindow;
 
 /// Default maximum staleness of a [`Consistency::Stale`] read.
 pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(600);
@@ -178,6 +180,8 @@ pub struct RunOptions {
     /// The client's key for the request. A `DELETE` that is repeated with the same key within 24
     /// hours does not remove the rows that were written in between.
     pub idempotency_key: Option<String>,
+    /// The rows of the earlier executions, if the statement is an `INSERT` in a batch.
+    pub insert_window: Option<Arc<InsertWindow>>,
 }
 
 /// Consistency level of a query.

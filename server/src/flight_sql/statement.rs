@@ -269,7 +269,7 @@ impl Statement {
         caller: &Caller,
         batches: Vec<RecordBatch>,
     ) -> Result<u64> {
-        let session = caller.session(self.database(caller));
+        let mut session = caller.session(self.database(caller));
         let Some(prepared) = self.process(caller, Statement::prepare_command).await? else {
             let query = self.with_values(caller, batches).await?;
             let (_, mut results) = query.start(caller).await?;
@@ -283,6 +283,7 @@ impl Statement {
             return Ok(outcome.and_then(|outcome| outcome.rows()).unwrap_or(0));
         }
 
+        session.continue_batch(&prepared);
         let mut affected = 0;
         for batch in &batches {
             check_value_count(&prepared, batch.num_columns())?;

@@ -124,6 +124,9 @@ impl Connection {
             }
 
             is_idle = matches!(request, Request::Query(_) | Request::Sync);
+            if is_idle {
+                self.session.end_batch();
+            }
             let outcome = tokio::select! {
                 biased;
                 outcome = cancel_handle.run(self.handle(request)) => outcome,

@@ -58,9 +58,11 @@ impl Connection {
                 self.set_has_changes(had_changes || *is_change);
                 match self.session.execute_command(bound).await {
                     Ok(outcome) => {
-                        // The message says how the change can be undone, or what a view is missing.
+                        // The message says how the change can be undone, what a view is missing, or
+                        // which columns have become tags.
                         if let CommandOutcome::Message(message) = &outcome
-                            && (*is_destructive || tag == "CREATE MATERIALIZED VIEW")
+                            && (*is_destructive
+                                || matches!(&**tag, "CREATE TABLE" | "CREATE MATERIALIZED VIEW"))
                         {
                             let fields = response_fields("NOTICE", "00000", message);
                             self.writer.send(NoticeResponse::new(fields))?;

@@ -283,6 +283,7 @@ impl Connection {
 
     pub(super) async fn execute(&mut self, name: String, max_rows: usize) -> Result<()> {
         let mut portal = self.take_portal(&name)?;
+        self.session.continue_batch(&portal.statement.prepared);
         if portal.statement.is_query() {
             self.ensure_allowed_in_transaction(&portal.statement.prepared)?;
             let mut rows = portal.start(&self.session, false).await?;

@@ -86,6 +86,9 @@ def test_invalid_statement_changes_nothing(node):
         ("CREATE TABLE untouched (time TIMESTAMP, w DOUBLE)", "already exists"),
         ("CREATE TABLE never (ts TIMESTAMP, v DOUBLE)", "named time"),
         ("CREATE TABLE never (time TIMESTAMP, v DOUBLE PRIMARY KEY)", "constraints"),
+        ("CREATE TABLE never (time TIMESTAMP, v DOUBLE UNIQUE)", "constraints"),
+        ("CREATE TABLE never (time TIMESTAMP, v DOUBLE, PRIMARY KEY (w, time))", "'w' of the"),
+        ("CREATE TABLE never AS SELECT now() AS time, v FROM m", "overwrite"),
         ("CREATE TABLE never AS SELECT h, v FROM m", "missing column 'time'"),
         ("CREATE TABLE never AS SELECT time, n / 0 AS n FROM m", "zero"),
     ]:

@@ -9,10 +9,12 @@
 //! | `lineage` | which columns of a query come from tags |
 //! | `source` | the query's rows, in batches that are worth a write |
 //! | `convert` | casts of values to the types of their columns |
+//! | `overwrites` | the check that no row overwrites another |
 //! | `sink` | writes, with backpressure |
 
 mod convert;
 pub(super) mod lineage;
+mod overwrites;
 mod sink;
 mod source;
 mod target;
@@ -158,11 +160,11 @@ impl QueryExecution {
             let derived = target::new_columns(&physical.schema(), &lineage::tag_columns(&query))?;
             columns = columns::declare(derived, routing_tag)?;
         }
-        let mut sink = Sink::new(self, insert, database, &columns)?;
+        let runtime = session.runtime_env().clone();
+        let mut sink = Sink::new(self, insert, database, &columns, &runtime.memory_pool)?;
 
         let shards = scanned_shards(&physical);
         let mode = self.execution_mode(query_ctx, &shards).await?;
-        let runtime = session.runtime_env().clone();
         let output = self
             .run_plan(
                 query_ctx,

@@ -3,12 +3,15 @@
 //! Under backpressure the statement waits without holding any write admission, so statements cannot
 //! block each other.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use datafusion::arrow::array::RecordBatch;
+use datafusion::execution::memory_pool::MemoryPool;
 use model::ErrorKind;
 
 use super::convert::{convert_batch, remove_empty_rows};
+use super::overwrites::{Overwrite, OverwriteCheck};
 use crate::Result;
 use crate::commands::columns::{ColumnDef, Role};
 use crate::commands::table_syntax::Insert;
@@ -32,6 +35,7 @@ pub(super) struct Sink<'a> {
     columns: &'a [ColumnDef],
     /// Whether the client listed the rows, so that each has a number and must be stored.
     is_values: bool,
+    overwrites: OverwriteCheck,
     rows: u64,
 }
 
@@ -41,6 +45,7 @@ impl<'a> Sink<'a> {
         insert: &Insert,
         database: &str,
         columns: &'a [ColumnDef],
+        pool: &Arc<dyn MemoryPool>,
     ) -> Result<Sink<'a>> {
         let Some(writer) = &execution.executor.options.writer else {
             return Err(Error::NotAllowed {
@@ -59,6 +64,7 @@ impl<'a> Sink<'a> {
             },
             columns,
             is_values: insert.is_values,
+            overwrites: OverwriteCheck::new(execution.options.insert_window.clone(), pool),
             rows: 0,
         })
     }
@@ -68,15 +74,22 @@ impl<'a> Sink<'a> {
         self.rows
     }
 
-    /// Converts rows of the query into the batches to write.
+    /// Converts rows of the query into the batches to write, and checks them against earlier rows.
     pub(super) fn convert(&self, rows: RecordBatch) -> Result<Vec<RecordBatch>> {
         let mut batches = Vec::new();
+        let mut earlier_rows = 0;
         for piece in batch_limits::split_batch(rows) {
             let mut batch = convert_batch(&piece, self.columns)
                 .map_err(|e| self.to_query_error(WriteError::Failed(e.kind(), e.to_string())))?;
             if !self.is_values {
                 batch = remove_empty_rows(&batch, self.columns)?;
             }
+
+            if let Some(Overwrite { row, reason }) = self.overwrites.add(&batch, self.columns)? {
+                let row_number = (earlier_rows + row + 1) as u64;
+                return Err(self.to_query_error(WriteError::RowRejected { row_number, reason }));
+            }
+            earlier_rows += batch.num_rows();
             if batch.num_rows() > 0 {
                 batches.push(batch);
             }
