@@ -23,6 +23,8 @@ use crate::text;
 const READ_CHUNK_BYTES: usize = 256 << 10;
 /// Maximum time that a line waits for its batch to fill.
 const MAX_BATCH_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time that the start of a pipe is waited for, once a part of it has arrived.
+const MAX_PEEK_DELAY: Duration = Duration::from_millis(500);
 /// Size at which a batch is sent even if it has fewer lines than requested.
 pub(crate) const MAX_BATCH_BYTES: usize = 8 << 20;
 /// Maximum size of the batches of a pipe that are held while a reader looks ahead.
@@ -36,6 +38,16 @@ pub(crate) struct TextBatch {
     pub(crate) lines: u64,
     /// One-based number of the first line within the input. Newlines inside strings are counted.
     pub(crate) first_line: u64,
+}
+
+/// The start of an input.
+pub(crate) struct Start {
+    /// Its whole lines.
+    pub(crate) lines: Vec<u8>,
+    /// Whether the input ends here.
+    pub(crate) is_eof: bool,
+    /// Whether it has the requested size.
+    pub(crate) is_full: bool,
 }
 
 /// Reader that splits one input into batches.
@@ -87,6 +99,40 @@ impl LineBatcher {
     /// Sets the path from which [`look_ahead`](Self::look_ahead) reads the input again.
     pub(crate) fn with_file(self, file: Option<PathBuf>) -> LineBatcher {
         LineBatcher { file, ..self }
+    }
+
+    /// Returns about `max_bytes` of the input without consuming them, or less if a pipe is slow.
+    /// Each call waits for more input than the previous one returned.
+    pub(crate) fn peek(&mut self, max_bytes: usize) -> io::Result<Start> {
+        let mut deadline = None;
+        while !self.is_eof
+            && self.buffer.len() < max_bytes
+            && let Some(chunk) = self.next_chunk(deadline)?
+        {
+            self.is_eof = chunk.is_empty();
+            self.buffer.extend_from_slice(&chunk);
+            if self.file.is_none() {
+                deadline.get_or_insert_with(|| Instant::now() + MAX_PEEK_DELAY);
+            }
+        }
+
+        let whole_lines = memchr::memrchr(b'\n', &self.buffer).map_or(0, |newline| newline + 1);
+        let end = if self.is_eof {
+            self.buffer.len()
+        } else {
+            whole_lines
+        };
+        Ok(Start {
+            lines: self.buffer[..end].to_vec(),
+            is_eof: self.is_eof,
+            is_full: self.buffer.len() >= max_bytes,
+        })
+    }
+
+    /// Skips `bytes` of whole lines that have been peeked at, and splits the rest by `grammar`.
+    pub(crate) fn resume(&mut self, bytes: usize, grammar: Grammar) {
+        self.take_prefix(bytes);
+        self.grammar = grammar;
     }
 
     /// Passes the following batches to `is_enough` until it returns true, without consuming them.

@@ -34,15 +34,6 @@ pub enum Error {
         /// The columns of the input.
         available: Vec<String>,
     },
-    /// The inferred tags do not distinguish a record from an earlier one.
-    #[error(
-        "record {position} would overwrite an earlier one with the same time and tags: list the \
-         columns that identify a series with --tags, and import into a new table"
-    )]
-    DuplicateKey {
-        /// Position of the later record.
-        position: u64,
-    },
     /// An option was given that the format of the input has no use for.
     #[error("{flag} does not apply to {format}: leave it out")]
     UnusedOption {
@@ -111,6 +102,11 @@ impl Error {
             "{problem}: name it with --time-column, and its pattern with --time-format if it is \
              unusual, or specify --arrival-time"
         ))
+    }
+
+    /// Returns the rejection of a row whose time is empty.
+    pub(crate) fn row_without_time() -> Error {
+        Error::invalid_input("the row has no time: add it, or specify --arrival-time")
     }
 
     pub(crate) fn invalid_input(message: impl Into<String>) -> Error {

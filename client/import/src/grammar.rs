@@ -109,7 +109,7 @@ enum LineEnd {
 
 fn find_csv_end(text: &[u8], delimiter: u8) -> LineEnd {
     let mut is_quoted = false;
-    let mut offset = 0;
+    let mut offset = memchr::memchr2(b'\n', b'"', text).unwrap_or(text.len());
     while offset < text.len() {
         match (is_quoted, text[offset]) {
             (false, b'\n') => return LineEnd::At(offset + 1),

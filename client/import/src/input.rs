@@ -45,9 +45,7 @@ impl fmt::Display for Input {
 enum Format {
     /// Plain line protocol, or an InfluxDB export.
     LineProtocol,
-    Csv {
-        delimiter: u8,
-    },
+    Csv,
     AnnotatedCsv,
     JsonLines,
     /// An array, or pretty-printed objects.
@@ -60,13 +58,13 @@ impl Format {
     fn check_options(&self, options: &ReadOptions) -> Result<()> {
         let format = match self {
             Format::LineProtocol => "line protocol",
-            Format::Csv { .. } => "CSV",
+            Format::Csv => "CSV",
             Format::AnnotatedCsv => "annotated CSV",
             Format::JsonLines | Format::JsonDocument => "JSON",
             Format::Parquet => "Parquet",
         };
         let is_json = matches!(self, Format::JsonLines | Format::JsonDocument);
-        let is_csv = matches!(self, Format::Csv { .. });
+        let is_csv = matches!(self, Format::Csv);
         let is_mapped = *self != Format::LineProtocol;
 
         let mapping = &options.mapping;
@@ -101,7 +99,14 @@ pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
         stream: mut input,
         is_gzip,
     } = text::open(context.bytes_read.wrap(raw))?;
-    let format = detect(&head, path.and_then(Path::to_str).unwrap_or_default());
+    if head.starts_with(b"PK\x03\x04") {
+        return Err(Error::invalid_input(
+            "it is a ZIP archive or a workbook: unpack it, or save it as CSV",
+        ));
+    }
+
+    let name = path.and_then(Path::to_str).unwrap_or_default();
+    let format = detect(&head, name, context.options.table.is_some());
     format.check_options(&context.options)?;
     if format != Format::LineProtocol {
         context.emit(Item::Hold)?;
@@ -109,7 +114,7 @@ pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
 
     match format {
         Format::LineProtocol => line_protocol::read(input, context),
-        Format::Csv { delimiter } => csv::read_plain(input, delimiter, context),
+        Format::Csv => csv::read_plain(input, context),
         Format::AnnotatedCsv => csv::read_annotated(input, context),
         Format::JsonLines => json::read_lines(input, context),
         Format::JsonDocument => json::read_document(input, context),
@@ -135,9 +140,9 @@ pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
     }
 }
 
-/// Detects the format from the head of a [`PlainInput`]. The file's `name` decides only if the
-/// content is ambiguous.
-fn detect(head: &[u8], name: &str) -> Format {
+/// Detects the format from the head of a [`PlainInput`]. The file's `name`, and whether a table
+/// is named, decide only if the content is ambiguous.
+fn detect(head: &[u8], name: &str, has_table: bool) -> Format {
     let name = name.to_ascii_lowercase();
     let extension = name
         .trim_end_matches(".gz")
@@ -162,19 +167,17 @@ fn detect(head: &[u8], name: &str) -> Format {
     }
 
     let line = head.lines().next_back().unwrap_or_default().trim_start();
-    let (count, delimiter) = [b'\t', b';', b',']
-        .into_iter()
-        .map(|delimiter| (line.matches(char::from(delimiter)).count(), delimiter))
-        .max_by_key(|(count, _)| *count)
-        .unwrap_or_default();
+    let is_sep_line = line.trim_start_matches('"').starts_with("sep=");
+    let may_be_csv = has_table || line.contains([',', ';', '\t']);
     let compact: String = line.chars().filter(|c| *c != ' ').take(2).collect();
     match (extension, compact.as_str()) {
         (_, "[" | "[{" | "[]" | "{") => Format::JsonDocument,
         (Some("json" | "jsonl" | "ndjson"), _) | (_, "{\"" | "{}") => Format::JsonLines,
-        (Some("csv" | "tsv"), _) => Format::Csv { delimiter },
+        (Some("csv" | "tsv"), _) => Format::Csv,
+        _ if is_sep_line => Format::Csv,
         // Every line of line protocol has a field.
-        _ if count > 0 && !line.contains('=') && !line.starts_with('#') => {
-            Format::Csv { delimiter }
+        _ if may_be_csv && !line.is_empty() && !line.contains('=') && !line.starts_with('#') => {
+            Format::Csv
         }
         _ => Format::LineProtocol,
     }
@@ -186,7 +189,6 @@ mod tests {
 
     #[test]
     fn format_is_detected_from_the_first_record() {
-        let csv = |delimiter| Format::Csv { delimiter };
         for (text, name, format) in [
             ("", "", Format::LineProtocol),
             ("# only, a note\n", "", Format::LineProtocol),
@@ -195,10 +197,10 @@ mod tests {
             ("PAR1 v=1\n", "", Format::LineProtocol),
             ("# DDL\nCREATE DATABASE \"a,b\"\n", "", Format::LineProtocol),
             ("m,broken\n", "a.lp.gz", Format::LineProtocol),
-            ("\u{feff}time,v\r\n1,a=b\r\n", "", csv(b',')),
-            ("time;a,b;c\n", "", csv(b';')),
-            ("time\tv\n", "", csv(b'\t')),
-            ("time,a=b\n", "A.CSV", csv(b',')),
+            ("\u{feff}time,v\r\n1,a=b\r\n", "", Format::Csv),
+            ("time;a,b;c\n", "", Format::Csv),
+            ("time\tv\n", "", Format::Csv),
+            ("time,a=b\n", "A.CSV", Format::Csv),
             (
                 "#group,false\n#datatype,string\n,result\n",
                 "a.csv",
@@ -210,7 +212,7 @@ mod tests {
             ("PAR1\u{15}\u{4}", "", Format::Parquet),
         ] {
             let head = text::open(Box::new(text.as_bytes())).unwrap().head;
-            assert_eq!(detect(&head, name), format, "{text:?}");
+            assert_eq!(detect(&head, name, false), format, "{text:?}");
         }
     }
 }

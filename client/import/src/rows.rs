@@ -22,6 +22,9 @@ const WINDOW_ROWS: usize = 1_000_000;
 pub(crate) struct ColumnId(u32);
 
 impl ColumnId {
+    /// The name of the table, in a file that has several.
+    pub(crate) const TABLE: ColumnId = ColumnId(0);
+
     pub(crate) fn of(name: &str) -> ColumnId {
         ColumnId(BuildHasherDefault::<DefaultHasher>::default().hash_one(name) as u32)
     }

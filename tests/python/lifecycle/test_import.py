@@ -26,6 +26,9 @@ lines, °C" 1767225600000000001
 src,device_id=8,room=hall s="12" 1767225601000000000
 """
 
+# Small numbers are times only with an explicit unit.
+SECONDS = "--precision=s"
+
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
@@ -125,7 +128,7 @@ def test_export_cannot_shorten_a_retention(node):
 def test_malformed_csv_records_are_named_and_the_others_stored(node):
     assert node.request("/write", 'm,site=x v=0,s="" 0', db="csv")[0] == 204
     text = 'ts;site;v;s\n1;12;1;"a\nb"\n2;12;warm;\n3;12;3\nsoon;12;4;\n5;12;5;"open\n6;12;6;007\n'
-    stderr = write(node, "csv", text, "--table", "m", "--time-column", "ts", code=4)
+    stderr = write(node, "csv", text, "--table", "m", "--time-column", "ts", SECONDS, code=4)
     for expected in [
         "input:4: invalid float 'warm' in column 'v'",
         "input:5: expected 4 columns, found 3",
@@ -140,13 +143,12 @@ def test_malformed_csv_records_are_named_and_the_others_stored(node):
     ]
 
 
-def test_csv_needs_a_table_and_warns_of_overwritten_rows(node):
+def test_csv_needs_a_table_and_refuses_to_overwrite_rows(node):
     text = "time,floor,v\n1,1,1\n1,2,2.5\n"
     assert "--table" in write(node, "floors", text, code=2)
     assert "'flor'" in write(node, "floors", text, "--table", "a", "--tags", "flor", code=2)
-    assert "1 of the first 2 rows overwrite" in write(node, "floors", text, "--table=a", "--tags=")
-    # With one record per batch, `v` starts as an integer column and is widened.
-    write(node, "floors", text, "--table", "b", "--tags", "floor", "--batch", 1)
+    assert "--tags floor" in write(node, "floors", text, "--table=a", "--tags=", SECONDS, code=1)
+    write(node, "floors", text, "--table", "b", "--tags", "floor", "--batch", 1, SECONDS)
     assert lines(node, "floors", "b") == [f"b,floor=1 v=1.0 {10**9}", f"b,floor=2 v=2.5 {10**9}"]
 
 
@@ -165,15 +167,16 @@ def test_inferred_tags_never_merge_different_rows(node, format):
         "json": ("\n".join(map(json.dumps, rows)), 3),
         "parquet": (parquet_bytes(pyarrow.Table.from_pylist(rows)), 3),
     }[format]
-    stderr = write(node, f"merge_{format}", data, "--table", "t", "--batch", 1, code=4)
+    stderr = write(node, f"merge_{format}", data, "--table", "t", "--batch", 1, SECONDS, code=1)
     assert f"record {number} would overwrite" in stderr and "--tags" in stderr
 
 
 def test_missing_numbers_are_absent(node):
     text = "time,c,n\n1,20.5,1\n2,N/A,2\n3,21.5,3\n4,warm,4\n"
-    assert "input:5: invalid float 'warm'" in write(node, "gaps", text, "--table", "t", code=4)
+    stderr = write(node, "gaps", text, "--table", "t", SECONDS, code=4)
+    assert "input:5: invalid float 'warm'" in stderr
     table = pyarrow.table({"time": [5], "c": [float("nan")], "n": [5]})
-    write(node, "gaps", parquet_bytes(table), "--table", "t")
+    write(node, "gaps", parquet_bytes(table), "--table", "t", SECONDS)
     rows = node.sql("SELECT c, n FROM t ORDER BY time", "gaps")
     assert [(row.get("c"), row["n"]) for row in rows] == [
         (20.5, 1),
@@ -193,9 +196,9 @@ def test_parquet_export_keeps_string_fields(node):
 
 
 def test_json_documents_store_their_valid_records(node):
-    text = '[{"time":1,"v":1},{"time":2,"v":NaN},{"time":3,"v":3}]'
-    assert "input:2: " in write(node, "documents", text, "--table", "t", code=4)
-    write(node, "documents", json.dumps({"time": 4, "v": 4}, indent=2), "--table", "t")
+    text = '[{"time":1,"v":1},{"time":2,"v":oops},{"time":3,"v":3}]'
+    assert "input:2: " in write(node, "documents", text, "--table", "t", SECONDS, code=4)
+    write(node, "documents", json.dumps({"time": 4, "v": 4}, indent=2), "--table", "t", SECONDS)
     assert lines(node, "documents", "t") == [f"t v={n}.0 {n * 10**9}" for n in (1, 3, 4)]
 
 
@@ -232,7 +235,7 @@ def test_annotated_csv_names_its_tables_tags_and_types(node):
 def test_json_records_are_reported_by_line(node):
     text = '{"ts":1,"room":"a","env":{"c":20}}\n\n{"ts":\n{"ts":"soon","v":1}\n'
     text += '{"ts":2,"env":{"c":21}}'
-    flags = ["--table", "m", "--tags", "room", "--time-column", "ts"]
+    flags = ["--table", "m", "--tags", "room", "--time-column", "ts", SECONDS]
     stderr = write(node, "json", text, *flags, code=4)
     assert "input:3: " in stderr and "input:4: " in stderr and "stored 2 records" in stderr
     write(node, "json", json.dumps([{"ts": 3, "env": {"c": 22}}], indent=2), *flags)
@@ -258,8 +261,8 @@ def test_parquet_rows_are_reported_across_row_groups(node):
     data[start : start + 8] = b"\xff" * 8
     flags = ["--table", "m", "--tags", "room"]
     stderr = write(node, "parquet", bytes(data), *flags, code=4)
-    assert "input:3: corrupt row group, up to row 4" in stderr and "input:5: " in stderr
-    assert "rejected 3 records" in stderr
+    assert "input:3: corrupt row group, up to row 4" in stderr
+    assert "rejected 2 records" in stderr and "skipped: 1 row without a value" in stderr
     expected = [f"m,room={room} v={n}.0 {n * 10**9}" for room, n in [("a", 1), ("b", 2), ("b", 6)]]
     assert lines(node, "parquet", "m") == expected
     assert "invalid Parquet file" in write(node, "parquet", bytes(data[:-9]), *flags, code=1)
@@ -277,7 +280,7 @@ def test_parquet_rows_are_reported_across_row_groups(node):
 )
 def test_dry_run_prints_the_schema_and_stores_nothing(node, data):
     data = data.encode() if isinstance(data, str) else data
-    flags = ["--db", "dry", "--table", "m", "--tags", "room", "--batch", 1, "--dry-run"]
+    flags = ["--db", "dry", "--table", "m", "--tags", "room", "--batch", 1, "--dry-run", SECONDS]
     stdout, stderr = cli(node, "write", *flags, stdin=data)
     rows = [line.replace("│", " ").split() for line in stdout.decode().splitlines()[3:-1]]
     columns = [("time", "timestamp"), ("room", "tag"), ("v", "float")]

@@ -15,16 +15,15 @@
 //! An annotation below a header starts a new table, with its own header. The format is specified in
 //! <https://docs.influxdata.com/influxdb/v2/reference/syntax/annotated-csv/>.
 
-use std::io::Read;
-
 use model::ColumnType;
 
 use super::convert::{Column, LineBuffer, Role, RowFormat};
-use super::records::split_records;
+use super::records::{Cell, Records};
 use crate::error::{Error, Result};
 use crate::grammar::Grammar;
-use crate::item::{Item, ReadContext};
-use crate::layout::{NO_TIME_COLUMN, Row};
+use crate::item::ReadContext;
+use crate::rows::RowCheck;
+use crate::text::{self, Stream};
 
 /// Maximum number of `#constant` annotations above one header.
 const MAX_CONSTANTS: usize = 1_000;
@@ -39,26 +38,43 @@ struct Annotations {
     constants: Vec<[String; 3]>,
 }
 
-pub(crate) fn read_annotated(input: Box<dyn Read + Send>, context: &ReadContext) -> Result<()> {
+pub(crate) fn read_annotated(input: Stream, context: &ReadContext) -> Result<()> {
     let mut batches = context.batcher(input, Grammar::Csv { delimiter: b',' });
     let mut annotations = Annotations::default();
-    let mut format = None;
+    let mut format: Option<RowFormat> = None;
+    let mut check = RowCheck::new(context);
 
     while let Some(batch) = batches.next_batch()? {
         let mut lines = LineBuffer::default();
-        for record in split_records(&batch, b',') {
+        let text = text::decode(&batch.text);
+        for record in Records::split(&text, batch.first_line, b',').iter() {
             let at_line =
                 |error: Error| Error::invalid_input(format!("line {}: {error}", record.position));
-            match (&record.cells, &format) {
-                (Ok(row), _) if record.text.starts_with(b"#") => {
+            match (record.cells, &mut format) {
+                (Ok(row), _) if record.text.starts_with('#') => {
                     if annotations.add(row).map_err(at_line)? {
                         format = None;
                     }
                 }
-                (_, Some(format)) => lines.push(&record, format, context)?,
+                (row, Some(format)) => {
+                    let row = row.unwrap_or_default();
+                    check
+                        .times
+                        .observe(format.time_text(row, &mut String::new()));
+                    check.times.decide()?;
+                    lines.push(&record, format, &mut check, context)?;
+                }
                 (Ok(header), None) => {
                     let annotations = std::mem::take(&mut annotations);
-                    format = Some(annotations.to_format(header, context).map_err(at_line)?);
+                    let next = annotations.to_format(header, context).map_err(at_line)?;
+                    for tag in next
+                        .columns
+                        .iter()
+                        .filter(|column| column.role == Role::Tag)
+                    {
+                        check.summary.add_tag(&tag.name);
+                    }
+                    format = Some(next);
                 }
                 (Err(reason), None) => {
                     let error = Error::invalid_input(format!("invalid CSV header: {reason}"));
@@ -68,13 +84,16 @@ pub(crate) fn read_annotated(input: Box<dyn Read + Send>, context: &ReadContext)
         }
         lines.emit(context)?;
     }
-    Ok(())
+    check.finish()
 }
 
 impl Annotations {
     /// Adds a row that starts with `#`. Returns `false` if it is only a comment.
-    fn add(&mut self, row: &Row) -> Result<bool> {
-        let mut values: Vec<String> = row.iter().map(|c| c.clone().unwrap_or_default()).collect();
+    fn add(&mut self, row: &[Cell<'_>]) -> Result<bool> {
+        let mut values: Vec<String> = row
+            .iter()
+            .map(|c| c.as_deref().unwrap_or_default().to_owned())
+            .collect();
         let first = values.first().cloned().unwrap_or_default();
         // The value for the first column follows the keyword after a space.
         let (keyword, first_value) = first.split_once(' ').unwrap_or((first.as_str(), ""));
@@ -109,7 +128,7 @@ impl Annotations {
         Ok(true)
     }
 
-    fn to_format(&self, header: &Row, context: &ReadContext) -> Result<RowFormat> {
+    fn to_format(&self, header: &[Cell<'_>], context: &ReadContext) -> Result<RowFormat> {
         let names: Vec<&str> = header
             .iter()
             .map(|c| c.as_deref().unwrap_or_default())
@@ -151,19 +170,21 @@ impl Annotations {
                 _ if datatype == "tag" || is_grouped || context.is_declared_tag(&name) => Role::Tag,
                 _ => Role::Field(field_type(&datatype)?),
             };
-            let default = Some(default).filter(|default| !default.is_empty());
-            columns.push(Column {
-                name,
-                role,
-                default,
-            });
+            let mut column = Column::new(name, role);
+            column.default = Some(default).filter(|default| !default.is_empty());
+            columns.push(column);
         }
 
-        if columns.iter().all(|column| column.role != Role::Time) {
-            context.emit(Item::Note(NO_TIME_COLUMN.to_owned()))?;
+        let time = columns.iter().position(|column| column.role == Role::Time);
+        if time.is_none() && !context.options.allows_arrival_time {
+            return Err(Error::missing_time("no time column"));
         }
-        let width = header.len();
-        Ok(RowFormat { columns, width })
+        Ok(RowFormat {
+            columns,
+            width: header.len(),
+            min_width: header.len(),
+            time: time.into_iter().collect(),
+        })
     }
 }
 

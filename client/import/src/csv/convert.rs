@@ -1,14 +1,16 @@
 //! Converts CSV rows to line protocol with nanosecond timestamps.
 
-use ingest::line_protocol::Precision;
-use ingest::parse_timestamp;
+use std::fmt::Write;
+
 use model::ColumnType;
 use model::escape::{push_name, push_string, push_table};
 
-use super::records::Record;
+use super::numbers::{Number, is_absent};
+use super::records::{Cell, Record, trimmed};
+use super::survey::{Survey, parse_bool};
 use crate::error::{Error, Result};
-use crate::item::{Batch, Item, Positions, ReadContext, Target};
-use crate::layout::Row;
+use crate::item::{Batch, Decimal, Item, Positions, ReadContext, Target};
+use crate::rows::{ColumnId, RowCheck};
 
 /// The meaning of a column. A field without a type has the type of each of its values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,98 +30,280 @@ pub(super) struct Column {
     pub(super) role: Role,
     /// The value of NULL cells.
     pub(super) default: Option<String>,
+    /// The decimal separator. Without one, numbers cannot have a comma.
+    pub(super) decimal: Option<Decimal>,
+    /// The unit that numbers may have.
+    pub(super) unit: String,
+    id: ColumnId,
+    /// The name as line protocol, followed by `=`. It is empty if the name is invalid.
+    key: String,
+    /// The type with which the field was last added to the summary.
+    listed_type: Option<ColumnType>,
+}
+
+impl Column {
+    pub(super) fn new(name: String, role: Role) -> Column {
+        let mut key = String::new();
+        if push_name(&mut key, &name).is_ok() {
+            key.push('=');
+        }
+        Column {
+            id: ColumnId::of(&name),
+            key,
+            name,
+            role,
+            default: None,
+            decimal: None,
+            unit: String::new(),
+            listed_type: None,
+        }
+    }
+
+    #[inline]
+    fn value<'a>(&'a self, row: &'a [Cell<'_>], index: usize) -> Option<&'a str> {
+        let cell = row.get(index).and_then(Option::as_deref);
+        cell.or(self.default.as_deref())
+    }
+
+    #[inline]
+    fn push_key(&self, out: &mut String, separator: char) -> Result<()> {
+        if self.key.is_empty() {
+            push_name(out, &self.name)?;
+        }
+        out.push(separator);
+        out.push_str(&self.key);
+        Ok(())
+    }
+
+    /// Appends the literal of a cell, without the suffix of its type. Returns that type, or `None`
+    /// if the cell is absent. A number that its integer column cannot hold has a type that can, and
+    /// the server resolves the conflict.
+    #[inline]
+    fn push_value(
+        &self,
+        out: &mut String,
+        field: Option<ColumnType>,
+        cell: &str,
+    ) -> Result<Option<ColumnType>> {
+        let text = cell.trim();
+        let decimal = self.decimal.unwrap_or(Decimal::Point);
+        let field = field.or_else(|| {
+            let mut survey = Survey::default();
+            survey.add(text);
+            survey.column_type(decimal)
+        });
+
+        let stored = match field {
+            None => return Ok(None),
+            Some(ColumnType::Str) => {
+                push_string(out, cell);
+                field
+            }
+            Some(ColumnType::Bool) => parse_bool(text).map(|value| {
+                out.push(if value { 't' } else { 'f' });
+                ColumnType::Bool
+            }),
+            Some(field) => self.push_number(out, field, text)?,
+        };
+
+        match field {
+            Some(field) if stored.is_none() && !is_absent(text) => {
+                Err(Error::invalid_input(format!(
+                    "invalid {} '{text:.64}' in column '{}'",
+                    field.name(),
+                    self.name
+                )))
+            }
+            _ => Ok(stored),
+        }
+    }
+
+    #[inline]
+    fn push_number(
+        &self,
+        out: &mut String,
+        field: ColumnType,
+        text: &str,
+    ) -> Result<Option<ColumnType>> {
+        let Some(number) = Number::parse(text) else {
+            return Ok(None);
+        };
+        if !number.unit.is_empty() && number.unit != self.unit {
+            return Err(Error::invalid_input(format!(
+                "'{text:.64}' does not have the unit of column '{}': convert it",
+                self.name
+            )));
+        }
+
+        let start = out.len();
+        let decimal = self.decimal.unwrap_or(Decimal::Point);
+        if (self.decimal.is_none() && text.contains(',')) || !number.push(out, decimal) {
+            return Ok(None);
+        }
+
+        let literal = &out[start..];
+        let is_signed = || literal.len() < 19 || literal.parse::<i64>().is_ok();
+        let is_unsigned = || literal.parse::<u64>().is_ok();
+        Ok(Some(match field {
+            _ if field == ColumnType::F64 || number.has_fraction(decimal) => ColumnType::F64,
+            ColumnType::I64 if is_signed() => ColumnType::I64,
+            _ if is_unsigned() => ColumnType::U64,
+            _ if is_signed() => ColumnType::I64,
+            _ => ColumnType::F64,
+        }))
+    }
 }
 
 /// The columns of the rows below one header.
 pub(super) struct RowFormat {
     /// The columns of the header, followed by constants, which have no cells.
     pub(super) columns: Vec<Column>,
-    /// Number of cells in a row.
+    /// Number of columns in the header.
     pub(super) width: usize,
+    /// Number of cells that a row must have.
+    pub(super) min_width: usize,
+    /// The columns that are joined to the time. Without any, rows get their arrival time.
+    pub(super) time: Vec<usize>,
 }
 
 impl RowFormat {
-    /// Appends the line for `row`. `table` applies if the row names none.
-    fn push_line(
+    /// Returns whether `row` has the cells of the header. Empty ones at the end do not count.
+    #[inline]
+    pub(super) fn fits(&self, row: &[Cell<'_>]) -> bool {
+        let mut surplus = self.width..row.len();
+        row.len() >= self.min_width && surplus.all(|index| trimmed(row, index).is_empty())
+    }
+
+    /// Returns the text of the time of `row`. `joined` holds it if it has several parts.
+    #[inline]
+    pub(super) fn time_text<'a>(&'a self, row: &'a [Cell<'_>], joined: &'a mut String) -> &'a str {
+        let part = |index: usize| {
+            self.columns[index]
+                .value(row, index)
+                .unwrap_or_default()
+                .trim()
+        };
+        if let [only] = self.time[..] {
+            return part(only);
+        }
+
+        joined.clear();
+        for &index in &self.time {
+            if part(index).is_empty() {
+                return "";
+            }
+            joined.push_str(part(index));
+            joined.push(' ');
+        }
+        joined.trim_end()
+    }
+
+    #[inline]
+    fn find<'a>(&'a self, role: Role, row: &'a [Cell<'_>]) -> Option<&'a str> {
+        let index = self.columns.iter().position(|column| column.role == role)?;
+        self.columns[index].value(row, index)
+    }
+
+    /// Appends the table and the tags of `row`. `table` applies if the row names none.
+    fn push_series(
         &self,
         out: &mut String,
-        row: &Row,
+        row: &[Cell<'_>],
         table: Option<&str>,
-        precision: Precision,
+        check: &mut RowCheck<'_>,
     ) -> Result<()> {
-        let width = self.width;
-        let found = row.len();
-        if found != width {
-            return Err(Error::invalid_input(format!(
-                "expected {width} columns, found {found}"
-            )));
-        }
-
-        let mut cells: Vec<(&Column, Option<&str>)> = Vec::with_capacity(self.columns.len());
-        for (index, column) in self.columns.iter().enumerate() {
-            let cell = row.get(index).and_then(Option::as_deref);
-            cells.push((column, cell.or(column.default.as_deref())));
-        }
-        let find = |role: Role| {
-            cells
-                .iter()
-                .find(|(c, _)| c.role == role)
-                .map(|(_, cell)| *cell)
-        };
-
-        let Some(table) = find(Role::Table).flatten().or(table) else {
+        let own_table = self.find(Role::Table, row);
+        let Some(table) = own_table.or(table) else {
             return Err(Error::invalid_input(
                 "the row names no measurement; specify --table NAME",
             ));
         };
         push_table(out, table)?;
-        for &(column, cell) in cells.iter().filter(|(column, _)| column.role == Role::Tag) {
-            if let Some(value) = cell.filter(|value| !value.is_empty()) {
-                push_key(out, ',', &column.name)?;
+        check.tag(ColumnId::TABLE, table.as_bytes());
+
+        for (index, column) in self.columns.iter().enumerate() {
+            if column.role == Role::Tag
+                && let Some(value) = column.value(row, index).filter(|value| !value.is_empty())
+            {
+                // Some exports align their numbers.
+                let digits = value.trim_start();
+                let is_aligned = matches!(digits.as_bytes(), [b'0'..=b'9', ..]);
+                let value = if is_aligned { digits } else { value };
+                column.push_key(out, ',')?;
                 push_name(out, value)?;
+                check.tag(column.id, value.as_bytes());
             }
         }
-
-        let mut separator = ' ';
-        for &(column, cell) in &cells {
-            let (name, field, cell) = match column.role {
-                Role::Field(field) => (column.name.as_str(), field, cell),
-                // InfluxDB writes an empty string as an empty cell.
-                Role::FieldValue(field) => {
-                    let name = find(Role::FieldName).flatten().unwrap_or(&column.name);
-                    (name, field, cell.or(Some("")))
-                }
-                _ => continue,
-            };
-
-            let is_text = field == Some(ColumnType::Str);
-            if let Some(cell) = cell.filter(|cell| is_text || !cell.trim().is_empty()) {
-                let field = field.unwrap_or_else(|| infer_type([cell]));
-                if field != ColumnType::Str && is_missing_value(cell.trim()) {
-                    continue;
-                }
-                push_key(out, separator, name)?;
-                push_value(out, name, field, cell)?;
-                separator = ',';
-            }
-        }
-        if separator != ',' {
-            return Err(Error::invalid_input("the row has no field value"));
-        }
-
-        if let Some(cell) = find(Role::Time) {
-            let text = cell.unwrap_or_default().trim();
-            let Some(time) = parse_timestamp(text, precision) else {
-                return Err(Error::invalid_input(format!(
-                    "invalid time '{text:.64}': expected RFC 3339, or a number in the unit of \
-                     --precision"
-                )));
-            };
-            out.push(' ');
-            out.push_str(&time.0.to_string());
-        }
-        out.push('\n');
         Ok(())
+    }
+
+    /// Appends the fields of `row`, and returns whether it has any.
+    fn push_fields(
+        &mut self,
+        out: &mut String,
+        row: &[Cell<'_>],
+        check: &mut RowCheck<'_>,
+    ) -> Result<bool> {
+        let mut separator = ' ';
+        for index in 0..self.columns.len() {
+            let mut named_in_row = self.field_named_in_row(index, row);
+            let column = named_in_row
+                .as_deref_mut()
+                .unwrap_or(&mut self.columns[index]);
+            let (Role::Field(field), Some(cell)) = (column.role, column.value(row, index)) else {
+                continue;
+            };
+
+            let start = out.len();
+            column.push_key(out, separator)?;
+            let value_start = out.len();
+            let Some(stored) = column.push_value(out, field, cell)? else {
+                check.summary.absent_values += u64::from(!cell.trim().is_empty());
+                out.truncate(start);
+                continue;
+            };
+
+            check.field(column.id, &out.as_bytes()[value_start..]);
+            match stored {
+                ColumnType::I64 => out.push('i'),
+                ColumnType::U64 => out.push('u'),
+                _ => {}
+            }
+            if column.listed_type.replace(stored) != Some(stored) {
+                check.summary.add_field(&column.name, stored);
+            }
+            separator = ',';
+        }
+        Ok(separator == ',')
+    }
+
+    /// Returns the field that a [`Role::FieldValue`] column is in this row.
+    #[inline]
+    fn field_named_in_row(&self, index: usize, row: &[Cell<'_>]) -> Option<Box<Column>> {
+        let column = &self.columns[index];
+        let Role::FieldValue(field) = column.role else {
+            return None;
+        };
+
+        let name = self.find(Role::FieldName, row).unwrap_or(&column.name);
+        Some(Box::new(Column {
+            // InfluxDB writes an empty string as an empty cell.
+            default: Some(column.default.clone().unwrap_or_default()),
+            ..Column::new(name.to_owned(), Role::Field(field))
+        }))
+    }
+
+    /// Returns the names and types of the fields of `row`.
+    fn field_types(&self, row: &[Cell<'_>]) -> Vec<(String, ColumnType)> {
+        let fields = (0..self.columns.len()).filter_map(|index| {
+            let named_in_row = self.field_named_in_row(index, row);
+            let column = named_in_row.as_deref().unwrap_or(&self.columns[index]);
+            match column.role {
+                Role::Field(field) => Some((column.name.clone(), field.unwrap_or(ColumnType::F64))),
+                _ => None,
+            }
+        });
+        fields.collect()
     }
 }
 
@@ -129,32 +313,41 @@ pub(super) struct LineBuffer {
     text: String,
     /// The position of the record that each line of `text` comes from. A string can span lines.
     positions: Vec<u64>,
-    /// Number of converted records.
-    pub(super) records: u64,
+    records: u64,
+    joined_time: String,
 }
 
 impl LineBuffer {
-    /// Converts a record, or emits its rejection.
+    /// Converts a record, skips it if it has no value, or emits its rejection.
     pub(super) fn push(
         &mut self,
         record: &Record<'_>,
-        format: &RowFormat,
+        format: &mut RowFormat,
+        check: &mut RowCheck<'_>,
         context: &ReadContext,
     ) -> Result<()> {
         let start = self.text.len();
-        let table = context.options.table.as_deref();
-        let precision = Precision::from_name(context.precision_or_auto()).unwrap_or_default();
-        let converted = match &record.cells {
-            Ok(row) => format.push_line(&mut self.text, row, table, precision),
-            Err(reason) => Err(Error::invalid_input(*reason)),
+        check.start_row(record.position);
+        let converted = match record.cells {
+            Ok(row) => self.push_line(row, format, check, context),
+            Err(reason) => Err(Error::invalid_input(reason)),
         };
-        if let Err(reason) = converted {
-            self.text.truncate(start);
-            return context.reject(record.position, &reason.to_string(), record.text);
+
+        if let Ok(true) = converted {
+            let lines = memchr::memchr_iter(b'\n', &self.text.as_bytes()[start..]);
+            self.positions.extend(lines.map(|_| record.position));
+            self.records += 1;
+            return Ok(());
         }
-        let lines = self.text[start..].matches('\n');
-        self.positions.extend(lines.map(|_| record.position));
-        self.records += 1;
+
+        self.text.truncate(start);
+        match converted {
+            Ok(_) => check.summary.empty_rows += 1,
+            Err(refusal @ Error::Refused(_)) => return Err(refusal),
+            Err(reason) => {
+                context.reject(record.position, &reason.to_string(), record.text.as_bytes())?;
+            }
+        }
         Ok(())
     }
 
@@ -170,110 +363,40 @@ impl LineBuffer {
             positions: Positions::Listed(self.positions),
         }))
     }
-}
 
-fn push_key(out: &mut String, separator: char, name: &str) -> Result<()> {
-    out.push(separator);
-    push_name(out, name)?;
-    out.push('=');
-    Ok(())
-}
-
-/// Appends the value of the field `name`. A number that its integer column cannot hold is written
-/// in a type that can, and the server resolves the conflict.
-fn push_value(out: &mut String, name: &str, field: ColumnType, cell: &str) -> Result<()> {
-    use ColumnType::{Bool, F64, I64, Str, U64};
-    let text = cell.trim();
-    let literal = match field {
-        Str => {
-            push_string(out, cell);
-            return Ok(());
+    /// Appends the line for `row`. Returns `false` if the row has no value.
+    fn push_line(
+        &mut self,
+        row: &[Cell<'_>],
+        format: &mut RowFormat,
+        check: &mut RowCheck<'_>,
+        context: &ReadContext,
+    ) -> Result<bool> {
+        if !format.fits(row) {
+            return Err(Error::invalid_input(format!(
+                "expected {} columns, found {}",
+                format.width,
+                row.len()
+            )));
         }
-        Bool => parse_bool(text).map(|value| value.to_string()),
-        I64 if let Ok(value) = text.parse::<i64>() => Some(format!("{value}i")),
-        I64 | U64 if let Ok(value) = text.parse::<u64>() => Some(format!("{value}u")),
-        U64 if let Ok(value) = text.parse::<i64>() => Some(format!("{value}i")),
-        I64 | U64 | F64 => {
-            let value = text.parse::<f64>().ok().filter(|value| value.is_finite());
-            value.map(|value| format!("{value:?}"))
+
+        let out = &mut self.text;
+        format.push_series(out, row, context.options.table.as_deref(), check)?;
+        let time = match format.time_text(row, &mut self.joined_time) {
+            "" => None,
+            text => Some(check.text_time(text)?),
+        };
+        if !format.push_fields(out, row, check)? {
+            return Ok(false);
         }
-    };
 
-    let Some(literal) = literal else {
-        return Err(Error::invalid_input(format!(
-            "invalid {} '{text:.64}' in column '{name}'",
-            field.name()
-        )));
-    };
-    out.push_str(&literal);
-    Ok(())
-}
-
-fn parse_bool(text: &str) -> Option<bool> {
-    let is = |word: &str| text.eq_ignore_ascii_case(word);
-    (is("true") || is("false")).then(|| is("true"))
-}
-
-/// Returns whether `text` is a usual spelling of a missing number.
-fn is_missing_value(text: &str) -> bool {
-    let words = ["N/A", "NA", "null", "NaN"];
-    words.iter().any(|word| text.eq_ignore_ascii_case(word))
-}
-
-/// Returns the type of a column. If most of its values are numbers, that is the narrowest type that
-/// holds them without loss. Blank cells are ignored, and if there are no others the type is string.
-pub(super) fn infer_type<'a>(cells: impl IntoIterator<Item = &'a str>) -> ColumnType {
-    let cells = cells.into_iter().map(str::trim);
-    let cells: Vec<&str> = cells.filter(|cell| !cell.is_empty()).collect();
-    // NaN counts as a number, because only a float column has it.
-    let (numbers, mut words): (Vec<&str>, Vec<&str>) = cells
-        .iter()
-        .copied()
-        .partition(|cell| cell.parse::<f64>().is_ok());
-    words.retain(|word| !is_missing_value(word));
-    let all = |test: fn(&str) -> bool| numbers.iter().all(|cell| test(cell));
-    if numbers.is_empty() && !words.is_empty() && words.iter().all(|w| parse_bool(w).is_some()) {
-        ColumnType::Bool
-    } else if numbers.len() <= words.len() || !all(|cell| !is_identifier(cell)) {
-        ColumnType::Str
-    } else if all(|cell| cell.parse::<i64>().is_ok()) {
-        ColumnType::I64
-    } else if all(|cell| cell.parse::<u64>().is_ok()) {
-        ColumnType::U64
-    } else {
-        ColumnType::F64
-    }
-}
-
-/// Returns whether `text` is digits that no integer reproduces, such as `007` or `+4930`.
-fn is_identifier(text: &str) -> bool {
-    let digits = text.strip_prefix('+').unwrap_or(text);
-    digits.bytes().all(|byte| byte.is_ascii_digit())
-        && !text
-            .parse::<u64>()
-            .is_ok_and(|value| value.to_string().len() == text.len())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn inferred_type_loses_no_value() {
-        for (cells, expected) in [
-            ("1, -2,0,", ColumnType::I64),
-            ("1,18446744073709551615", ColumnType::U64),
-            ("1,2.0,1e-7", ColumnType::F64),
-            ("true,False", ColumnType::Bool),
-            ("1,007", ColumnType::Str),
-            ("+4930", ColumnType::Str),
-            ("89490200001234567890", ColumnType::Str),
-            ("1,true", ColumnType::Str),
-            ("20.5,N/A,null", ColumnType::F64),
-            ("1,2,warm", ColumnType::I64),
-            ("NA,NA", ColumnType::Str),
-        ] {
-            assert_eq!(infer_type(cells.split(',')), expected, "{cells}");
+        if let Some(time) = time {
+            let _ = write!(out, " {}", time.0);
+        } else if !context.options.allows_arrival_time {
+            return Err(Error::row_without_time());
         }
+        out.push('\n');
+        check.finish_row(|| format.field_types(row))?;
+        Ok(true)
     }
 }

@@ -4,14 +4,21 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `plain` | a header and rows, with inferred types |
+//! | `header` | the delimiter, and the header below a preamble |
+//! | `fields`, `survey` | the type and the decimal separator of each field |
 //! | `annotated` | InfluxDB 2's annotations |
 //! | `convert` | one row as one line |
+//! | `numbers` | numbers with separators and units |
 //! | `records` | splits text into records and cells |
 
 mod annotated;
 mod convert;
+mod fields;
+mod header;
+mod numbers;
 mod plain;
 mod records;
+mod survey;
 
 pub(crate) use self::annotated::read_annotated;
 pub(crate) use self::plain::read_plain;

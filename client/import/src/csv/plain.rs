@@ -1,178 +1,313 @@
 //! Reads CSV that has a header row and no annotations.
 //!
-//! A field has the type of the server's column. The type of a new field is inferred from the first
-//! batch in which it has a value.
+//! The start of the file decides the header, the time, the tags and the types. Each batch is then
+//! observed before it is converted. If a date or a number in it is ambiguous, the reader looks ahead
+//! for the row that decides.
 
 use std::collections::HashSet;
-use std::io::Read;
 
-use ingest::line_protocol::Precision;
-use ingest::parse_timestamp;
 use model::ColumnType;
 
-use super::convert::{Column, LineBuffer, Role, RowFormat, infer_type};
-use super::records::{Record, split_records};
+use super::convert::{Column, LineBuffer, Role, RowFormat};
+use super::fields::Fields;
+use super::header::Header;
+use super::records::{Cell, Record, Records, trimmed};
+use crate::batcher::{LineBatcher, TextBatch};
 use crate::error::{Error, Result};
 use crate::grammar::Grammar;
-use crate::item::{Item, ReadContext};
-use crate::keys::KeyCheck;
-use crate::layout::{Content, Row, Sample};
+use crate::item::{Decimal, ReadContext};
+use crate::layout::{Content, Row, Sample, sample_rows, stored_name};
+use crate::rows::RowCheck;
+use crate::text::{self, Stream};
 
-pub(crate) fn read_plain(
-    input: Box<dyn Read + Send>,
-    delimiter: u8,
-    context: &ReadContext,
-) -> Result<()> {
+/// Size of the start of a file, from which the types are inferred.
+const START_BYTES: usize = 4 << 20;
+
+/// The first words of the rows that sum up the others.
+const TOTAL_WORDS: &str = "total totals totaal totalt totale sum summe summa gesamt gesamtsumme \
+    yhteensä average avg mean mittelwert durchschnitt gemiddelde min max minimum maximum";
+
+pub(crate) fn read_plain(input: Stream, context: &ReadContext) -> Result<()> {
     context.require_table("CSV")?;
-    let mut batches = context.batcher(input, Grammar::Csv { delimiter });
-    let mut header = None;
-    let mut has_layout = false;
-    let mut keys = context.infers_tags().then(KeyCheck::default);
+    let mut batches = context.batcher(input, Grammar::Csv { delimiter: b',' });
+    let Some(mut reader) = Reader::open(&mut batches, context)? else {
+        return context.note("the CSV has no rows below its header");
+    };
+
     while let Some(batch) = batches.next_batch()? {
-        let all_records = split_records(&batch, delimiter);
-        let mut records = all_records.as_slice();
-        // Comments are allowed only above the header, because a value may start with `#`.
-        while header.is_none()
-            && let [first, rest @ ..] = records
-        {
-            if !first.text.starts_with(b"#") {
-                header = Some(parse_header(first, context)?);
-            }
-            records = rest;
+        let text = text::decode(&batch.text);
+        let records = Records::split(&text, batch.first_line, reader.delimiter);
+        reader.observe(&records);
+        if reader.is_ambiguous() {
+            batches.look_ahead(|batch| reader.is_decided_by(batch))?;
         }
-
-        let Some(format) = &mut header else { continue };
-        let rows = records.iter().filter_map(|r| r.cells.as_ref().ok());
-        let rows: Vec<&Row> = rows.filter(|row| row.len() == format.width).collect();
-        infer_missing_types(format, &rows);
-        if !has_layout && !rows.is_empty() {
-            assign_time_and_tags(format, &rows, context)?;
-            has_layout = true;
-        }
-
-        let mut lines = LineBuffer::default();
-        for record in records {
-            let converted = lines.records;
-            lines.push(record, format, context)?;
-            if let (Some(keys), Ok(row)) = (&mut keys, &record.cells)
-                && lines.records > converted
-            {
-                check_key(keys, record.position, row, format, context)?;
-            }
-        }
-        lines.emit(context)?;
+        reader.convert(&records)?;
     }
-    Ok(())
+    reader.finish()
 }
 
-/// Adds a valid row to `keys`, unless it gets its arrival time.
-fn check_key(
-    keys: &mut KeyCheck,
-    position: u64,
-    row: &Row,
-    format: &RowFormat,
-    context: &ReadContext,
-) -> Result<()> {
-    let mut key = Vec::new();
-    let mut fields = Vec::new();
-    let mut has_time = false;
-    for (column, cell) in format.columns.iter().zip(row) {
-        has_time |= column.role == Role::Time;
-        match column.role {
-            Role::Time | Role::Tag => key.push(cell.as_deref().unwrap_or_default()),
-            Role::Ignored => {}
-            _ => fields.push(cell),
+/// The state of one file.
+struct Reader<'a> {
+    context: &'a ReadContext,
+    delimiter: u8,
+    /// The names as the header has them.
+    names: Vec<String>,
+    format: RowFormat,
+    fields: Fields,
+    check: RowCheck<'a>,
+    /// The columns without a name that have had no value yet.
+    unnamed: Vec<usize>,
+}
+
+impl<'a> Reader<'a> {
+    /// Consumes the header, and infers the layout from the rows below it. Returns `None` if there
+    /// are no rows.
+    fn open(batches: &mut LineBatcher, context: &'a ReadContext) -> Result<Option<Reader<'a>>> {
+        loop {
+            let start = batches.peek(START_BYTES)?;
+            let text = text::decode(&start.lines);
+            let check = RowCheck::new(context);
+            if let Some(header) = Header::find(&text, &check.times)? {
+                let mut reader = Reader::new(&header, check, context)?;
+                let rows = &text[line_offset(text.as_bytes(), header.first_row)..];
+                let records = Records::split(rows, header.first_row, header.delimiter);
+                if records.iter().next().is_some() || start.is_full {
+                    reader.note_dialect(&header, text.len() != start.lines.len())?;
+                    reader.infer_layout(&records)?;
+                    let grammar = Grammar::Csv {
+                        delimiter: header.delimiter,
+                    };
+                    batches.resume(line_offset(&start.lines, header.first_row), grammar);
+                    return Ok(Some(reader));
+                }
+            }
+
+            if start.is_eof {
+                return Ok(None);
+            } else if start.is_full {
+                return Err(Error::invalid_input(format!(
+                    "the CSV has no header in its first {START_BYTES} bytes"
+                )));
+            }
         }
     }
-    if has_time {
-        keys.add(position, key, fields, context)
-    } else {
+
+    /// Creates a reader for which every named column is a field.
+    fn new(header: &Header, check: RowCheck<'a>, context: &'a ReadContext) -> Result<Reader<'a>> {
+        let mut columns = Vec::new();
+        let mut unnamed = Vec::new();
+        let mut seen = HashSet::new();
+        for (index, name) in header.names.iter().enumerate() {
+            let name = stored_name(name);
+            let role = if name.is_empty() {
+                unnamed.push(index);
+                Role::Ignored
+            } else if seen.insert(name) {
+                Role::Field(context.existing.columns.get(name).copied().flatten())
+            } else {
+                return Err(Error::invalid_input(format!(
+                    "the CSV header has two columns called '{name}': rename one of them"
+                )));
+            };
+            columns.push(Column::new(name.to_owned(), role));
+        }
+
+        Ok(Reader {
+            context,
+            delimiter: header.delimiter,
+            names: header.names.clone(),
+            fields: Fields::new(&columns, context.options.decimal),
+            format: RowFormat {
+                width: columns.len(),
+                columns,
+                min_width: header.min_width,
+                time: Vec::new(),
+            },
+            check,
+            unnamed,
+        })
+    }
+
+    fn note_dialect(&self, header: &Header, is_recoded: bool) -> Result<()> {
+        if is_recoded {
+            self.context
+                .note("the text is not UTF-8, and is read as Windows-1252")?;
+        }
+        if header.has_preamble {
+            self.context.note(format!(
+                "line {} is the header; the other lines above line {} are skipped",
+                header.position, header.first_row
+            ))?;
+        }
         Ok(())
     }
-}
 
-/// Returns a format in which every named column is a field.
-fn parse_header(record: &Record<'_>, context: &ReadContext) -> Result<RowFormat> {
-    let cells = record
-        .cells
-        .as_ref()
-        .map_err(|reason| Error::invalid_input(format!("invalid CSV header: {reason}")))?;
+    /// Chooses the time and the tags, and observes the first records.
+    fn infer_layout(&mut self, records: &Records<'_>) -> Result<()> {
+        let mut rows: Vec<Row> = Vec::new();
+        for record in records.iter() {
+            let Some(row) = self.data_row(&record) else {
+                continue;
+            };
+            self.fields.observe(&self.format.columns, row);
+            if rows.len() < sample_rows(self.context) {
+                let cell = |index: usize| Some(row.get(index)?.as_deref()?.to_owned());
+                rows.push((0..self.format.width).map(cell).collect());
+            }
+        }
 
-    let mut columns = Vec::new();
-    let mut seen = HashSet::new();
-    for cell in cells {
-        let name = cell.as_deref().unwrap_or_default().trim();
-        let role = if name.is_empty() {
-            Role::Ignored
-        } else if seen.insert(name) {
-            Role::Field(context.existing.columns.get(name).copied().flatten())
-        } else {
-            return Err(Error::invalid_input(format!(
-                "the CSV header has two columns called '{name}': rename one of them"
-            )));
+        let contents: Vec<Content> = (0..self.format.width).map(|c| self.content(c)).collect();
+        let sample = Sample {
+            names: &self.names,
+            contents: &contents,
+            rows: &rows,
         };
-        columns.push(Column {
-            name: name.to_owned(),
-            role,
-            default: None,
-        });
+        let layout = sample.layout(&mut self.check, self.context)?;
+        for &tag in &layout.tags {
+            self.format.columns[tag].role = Role::Tag;
+        }
+        for &time in &layout.time {
+            self.format.columns[time].role = Role::Time;
+        }
+        self.unnamed.retain(|column| !layout.time.contains(column));
+        self.format.time = layout.time;
+
+        self.observe_times(records);
+        self.fields.assumes_point = match self.delimiter {
+            b',' => true,
+            b';' => false,
+            _ => !self.check.times.has_dotted_dates(),
+        };
+        Ok(())
     }
 
-    let width = columns.len();
-    Ok(RowFormat { columns, width })
-}
-
-fn infer_missing_types(format: &mut RowFormat, rows: &[&Row]) {
-    for (index, column) in format.columns.iter_mut().enumerate() {
-        let mut cells = rows
-            .iter()
-            .filter_map(|row| row[index].as_deref())
-            .peekable();
-        if column.role == Role::Field(None) && cells.peek().is_some() {
-            column.role = Role::Field(Some(infer_type(cells)));
+    fn content(&self, index: usize) -> Content {
+        let survey = self.fields.survey(index);
+        let Role::Field(known_type) = self.format.columns[index].role else {
+            return Content::Other;
+        };
+        match known_type.or_else(|| survey.column_type(Decimal::Point)) {
+            Some(ColumnType::Str) => Content::Text,
+            Some(ColumnType::F64) => Content::Measurement,
+            _ if survey.has_placeholder || survey.ambiguous().is_some() => Content::Measurement,
+            Some(_) => Content::Other,
+            None => Content::Text,
         }
     }
-}
 
-fn assign_time_and_tags(
-    format: &mut RowFormat,
-    rows: &[&Row],
-    context: &ReadContext,
-) -> Result<()> {
-    let mut names = Vec::new();
-    let mut contents = Vec::new();
-    for (index, column) in format.columns.iter().enumerate() {
-        let first = rows[0][index].as_deref().unwrap_or_default();
-        let is_date = first.contains('-') && parse_timestamp(first, Precision::Auto).is_some();
-        names.push(column.name.clone());
-        contents.push(match column.role {
-            Role::Field(Some(ColumnType::Str)) if is_date => Content::Timestamp,
-            // pandas writes its index first, without a name.
-            Role::Ignored if index == 0 && is_date => Content::Timestamp,
-            Role::Field(Some(ColumnType::Str) | None) => Content::Text,
-            Role::Field(Some(ColumnType::F64)) => Content::Float,
-            _ => Content::Other,
-        });
+    /// Returns the cells of a record, unless it is malformed or holds no reading.
+    #[inline]
+    fn data_row<'r>(&self, record: &Record<'r>) -> Option<&'r [Cell<'r>]> {
+        let row = record.cells.ok()?;
+        (self.format.fits(row) && self.decoration(row).is_none()).then_some(row)
     }
 
-    let sample = Sample {
-        names: &names,
-        contents: &contents,
-        rows,
-    };
-    let layout = sample.layout(context)?;
-    for tag in layout.tags {
-        format.columns[tag].role = Role::Tag;
-    }
-    if let Some(time) = layout.time {
-        format.columns[time].role = Role::Time;
+    /// Returns the kind of a row that holds no reading.
+    #[inline]
+    fn decoration(&self, row: &[Cell<'_>]) -> Option<Decoration> {
+        let cells = || (0..row.len()).map(|index| trimmed(row, index));
+        let Some(first) = cells().find(|cell| !cell.is_empty()) else {
+            return Some(Decoration::Filler);
+        };
+        if !first.starts_with(char::is_alphabetic) {
+            return None;
+        }
+        if cells().eq(self.names.iter().map(String::as_str)) {
+            return Some(Decoration::Filler);
+        }
+
+        let has_digit = |index: &usize| trimmed(row, *index).contains(|c: char| c.is_ascii_digit());
+        if self.context.options.allows_arrival_time || self.format.time.iter().any(has_digit) {
+            return None;
+        }
+        let word = first.split([' ', ':', '.']).next().unwrap_or_default();
+        let is_total = TOTAL_WORDS
+            .split(' ')
+            .any(|total| word.eq_ignore_ascii_case(total))
+            && cells().all(|cell| self.check.times.kind(cell).is_none());
+        is_total.then_some(Decoration::Total)
     }
 
-    for (index, column) in format.columns.iter().enumerate() {
-        if column.role == Role::Ignored {
-            let note = format!("column {} has no name and is skipped", index + 1);
-            context.emit(Item::Note(note))?;
+    fn observe(&mut self, records: &Records<'_>) {
+        for record in records.iter() {
+            if let Some(row) = self.data_row(&record) {
+                self.fields.observe(&self.format.columns, row);
+            }
+        }
+        self.observe_times(records);
+    }
+
+    fn observe_times(&mut self, records: &Records<'_>) {
+        let mut joined = String::new();
+        for record in records.iter() {
+            if let Some(row) = self.data_row(&record) {
+                self.check
+                    .times
+                    .observe(self.format.time_text(row, &mut joined));
+            }
         }
     }
-    Ok(())
+
+    fn is_ambiguous(&self) -> bool {
+        self.check.times.is_ambiguous() || self.fields.is_ambiguous(&self.format.columns)
+    }
+
+    /// Observes a later batch, and returns whether nothing is ambiguous any more.
+    fn is_decided_by(&mut self, batch: &TextBatch) -> bool {
+        let text = text::decode(&batch.text);
+        self.observe(&Records::split(&text, batch.first_line, self.delimiter));
+        !self.is_ambiguous()
+    }
+
+    /// Converts and emits records that have been observed.
+    fn convert(&mut self, records: &Records<'_>) -> Result<()> {
+        self.check.times.decide()?;
+        self.fields.decide(&mut self.format.columns, self.context)?;
+
+        let mut lines = LineBuffer::default();
+        for record in records.iter() {
+            match record.cells.ok().and_then(|row| self.decoration(row)) {
+                Some(Decoration::Filler) => {}
+                Some(Decoration::Total) => {
+                    let position = record.position;
+                    self.context
+                        .note(format!("line {position} sums up others and is skipped"))?;
+                }
+                None => {
+                    self.note_unnamed_values(record.cells.unwrap_or_default())?;
+                    lines.push(&record, &mut self.format, &mut self.check, self.context)?;
+                }
+            }
+        }
+        lines.emit(self.context)
+    }
+
+    fn note_unnamed_values(&mut self, row: &[Cell<'_>]) -> Result<()> {
+        let has_value = |index: &mut usize| !trimmed(row, *index).is_empty();
+        for index in self.unnamed.extract_if(.., has_value) {
+            let number = index + 1;
+            self.context
+                .note(format!("column {number} has no name and is skipped"))?;
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> Result<()> {
+        self.fields
+            .note_numbers_as_text(&self.format.columns, self.context)?;
+        self.check.finish()
+    }
+}
+
+/// A row that holds no reading.
+enum Decoration {
+    /// It has only delimiters, or repeats the header.
+    Filler,
+    Total,
+}
+
+/// Returns the offset of the line with the one-based `number`, or the length if there is none.
+fn line_offset(text: &[u8], number: u64) -> usize {
+    let mut starts = std::iter::once(0).chain(memchr::memchr_iter(b'\n', text).map(|at| at + 1));
+    starts.nth(number as usize - 1).unwrap_or(text.len())
 }

@@ -2,110 +2,142 @@
 //!
 //! As in PostgreSQL, an empty cell is NULL and `""` is an empty string.
 
-use csv_core::{ReadFieldResult, ReaderBuilder, Terminator};
+use std::borrow::Cow;
+use std::ops::Range;
 
-use crate::batcher::TextBatch;
 use crate::grammar::Grammar;
-use crate::layout::Row;
+
+/// The text of a cell, or `None` for NULL.
+pub(super) type Cell<'a> = Option<Cow<'a, str>>;
 
 /// One record, which may span several lines.
 pub(super) struct Record<'a> {
     /// Number of its first line in the input.
     pub(super) position: u64,
     /// Its text, without the line ending.
-    pub(super) text: &'a [u8],
+    pub(super) text: &'a str,
     /// Its cells, or the reason why it is malformed.
-    pub(super) cells: Result<Row, &'static str>,
+    pub(super) cells: Result<&'a [Cell<'a>], &'static str>,
 }
 
-/// Returns the records of `batch`. Blank lines are skipped.
-pub(super) fn split_records(batch: &TextBatch, delimiter: u8) -> Vec<Record<'_>> {
-    let grammar = Grammar::Csv { delimiter };
-    let mut reader = ReaderBuilder::new()
-        .delimiter(delimiter)
-        .terminator(Terminator::Any(b'\n'))
-        .build();
-
-    let mut rest = &batch.text[..];
-    let mut position = batch.first_line;
-    let mut records = Vec::new();
-    while let Some(extent) = grammar.first_line(rest, true) {
-        let line;
-        (line, rest) = rest.split_at(extent.length);
-        if grammar.is_record(line) {
-            let text = line.strip_suffix(b"\n").unwrap_or(line);
-            let text = text.strip_suffix(b"\r").unwrap_or(text);
-            let cells = if extent.is_unterminated {
-                Err("a quote is not closed at the end of its field")
-            } else {
-                split_cells(&mut reader, text)
-            };
-            records.push(Record {
-                position,
-                text,
-                cells,
-            });
-        }
-        position += line.iter().filter(|byte| **byte == b'\n').count() as u64;
-    }
-    records
+/// The records of a text, without its blank lines.
+pub(super) struct Records<'a> {
+    cells: Vec<Cell<'a>>,
+    extents: Vec<Extent<'a>>,
 }
 
-fn split_cells(reader: &mut csv_core::Reader, text: &[u8]) -> Result<Row, &'static str> {
-    reader.reset();
-    let mut cells = Vec::new();
-    let mut buffer = vec![0; text.len() + 1];
-    let mut start = 0;
-    let mut end = 0;
-    let mut length = 0;
+struct Extent<'a> {
+    position: u64,
+    text: &'a str,
+    /// The indexes of its cells, unless a quote is not closed.
+    cells: Option<Range<usize>>,
+}
 
-    loop {
-        let (result, read, written) = reader.read_field(&text[end..], &mut buffer[length..]);
-        end += read;
-        length += written;
-        match result {
-            ReadFieldResult::InputEmpty => {}
-            ReadFieldResult::Field { .. } => {
-                let cell = std::str::from_utf8(&buffer[..length]).map_err(|_| "invalid UTF-8")?;
-                let is_null = length == 0 && text.get(start) != Some(&b'"');
-                cells.push((!is_null).then(|| cell.to_owned()));
-                (start, length) = (end, 0);
+impl<'a> Records<'a> {
+    /// Splits `text`, which starts at the line `first_line`.
+    pub(super) fn split(text: &'a str, first_line: u64, delimiter: u8) -> Records<'a> {
+        let grammar = Grammar::Csv { delimiter };
+        let mut cells = Vec::new();
+        let mut extents = Vec::new();
+        let mut rest = text;
+        let mut position = first_line;
+        while let Some(extent) = grammar.first_line(rest.as_bytes(), true) {
+            let line;
+            (line, rest) = rest.split_at(extent.length);
+            if grammar.is_record(line.as_bytes()) {
+                let text = line.strip_suffix('\n').unwrap_or(line);
+                let text = text.strip_suffix('\r').unwrap_or(text);
+                let start = cells.len();
+                if !extent.is_unterminated {
+                    split_cells(text, delimiter, &mut cells);
+                }
+                extents.push(Extent {
+                    position,
+                    text,
+                    cells: (!extent.is_unterminated).then_some(start..cells.len()),
+                });
             }
-            // The buffer is larger than the text, so it is never full.
-            ReadFieldResult::End | ReadFieldResult::OutputFull => return Ok(cells),
+            position += memchr::memchr_iter(b'\n', line.as_bytes()).count() as u64;
+        }
+        Records { cells, extents }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Record<'_>> {
+        self.extents.iter().map(|extent| Record {
+            position: extent.position,
+            text: extent.text,
+            cells: match &extent.cells {
+                Some(range) => Ok(&self.cells[range.clone()]),
+                None => Err("a quote is not closed at the end of its field"),
+            },
+        })
+    }
+}
+
+/// Returns the text of a cell without its padding. It is empty if the cell is NULL or missing.
+#[inline]
+pub(super) fn trimmed<'a>(row: &'a [Cell<'_>], index: usize) -> &'a str {
+    let cell = row.get(index).and_then(Option::as_deref);
+    cell.unwrap_or_default().trim()
+}
+
+/// Appends the cells of one record, whose quotes are closed.
+fn split_cells<'a>(mut rest: &'a str, delimiter: u8, cells: &mut Vec<Cell<'a>>) {
+    loop {
+        let quoted_length = quoted_length(rest.as_bytes());
+        let mut unquoted = rest.as_bytes()[quoted_length..].iter();
+        let end = unquoted.position(|byte| *byte == delimiter);
+        let end = end.map_or(rest.len(), |end| quoted_length + end);
+
+        cells.push(match rest.as_bytes()[..end] {
+            [] => None,
+            [b'"', .., b'"'] if rest[1..end - 1].contains('"') => {
+                Some(rest[1..end - 1].replace("\"\"", "\"").into())
+            }
+            [b'"', .., b'"'] => Some(rest[1..end - 1].into()),
+            // This formula makes a spreadsheet keep digits as text.
+            [b'=', b'"', .., b'"'] => Some(rest[2..end - 1].into()),
+            _ => Some(rest[..end].into()),
+        });
+
+        match rest.get(end + 1..) {
+            Some(after) => rest = after,
+            None => return,
         }
     }
+}
+
+/// Returns the length of the quoted string at the start of `text`, or 0 if there is none.
+#[inline]
+fn quoted_length(text: &[u8]) -> usize {
+    let mut length = 0;
+    while let [b'"', rest @ ..] = &text[length..]
+        && let Some(end) = memchr::memchr(b'"', rest)
+    {
+        length += end + 2;
+    }
+    length
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn records(text: &'static str) -> Vec<(u64, Option<Row>)> {
-        let batch = TextBatch {
-            text: text.into(),
-            lines: 0,
-            first_line: 1,
-        };
-        let records = split_records(&batch, b',');
-        records
-            .into_iter()
-            .map(|r| (r.position, r.cells.ok()))
-            .collect()
-    }
-
-    fn row(cells: &[Option<&str>]) -> Option<Row> {
-        Some(cells.iter().map(|cell| cell.map(str::to_owned)).collect())
+    fn records(text: &str) -> Vec<String> {
+        let records = Records::split(text, 1, b',');
+        let described = records.iter().map(|record| {
+            let cells = record.cells.unwrap_or_default().iter();
+            let cells: Vec<&str> = cells.map(|c| c.as_deref().unwrap_or("NULL")).collect();
+            format!("{}: {}", record.position, cells.join("|"))
+        });
+        described.collect()
     }
 
     #[test]
     fn quotes_protect_delimiters_and_distinguish_empty_from_null() {
         assert_eq!(
-            records("\"a,\"\"\nb\",\"\",\r\n\n5\" pipe,,\"x\""),
-            [
-                (1, row(&[Some("a,\"\nb"), Some(""), None])),
-                (4, row(&[Some("5\" pipe"), None, Some("x")])),
-            ]
+            records("\"a,\"\"\nb\",\"\",\r\n\n5\" pipe,,\"x\",=\"007\""),
+            ["1: a,\"\nb||NULL", "4: 5\" pipe|NULL|x|007"]
         );
     }
 
@@ -113,13 +145,7 @@ mod tests {
     fn unclosed_quote_affects_only_its_line() {
         assert_eq!(
             records("1,\"oops\n2,b\n3,\"c\"\n4,\"again\n5,e\n"),
-            [
-                (1, None),
-                (2, row(&[Some("2"), Some("b")])),
-                (3, row(&[Some("3"), Some("c")])),
-                (4, None),
-                (5, row(&[Some("5"), Some("e")])),
-            ]
+            ["1: ", "2: 2|b", "3: 3|c", "4: ", "5: 5|e"]
         );
     }
 }

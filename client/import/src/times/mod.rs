@@ -31,18 +31,18 @@ const MAX_LEAD_NS: i64 = 15 * 365 * Timestamp::DAY;
 const UNIX: usize = 0;
 const COMPACT: usize = 1;
 
-/// The kind of time that a text seems to be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The kind of time that a text seems to be. Dates with a time of day sort before those without.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TimeKind {
     /// A date with a time of day.
     Instant,
     Date,
     /// A time of day, or a duration that looks like one.
     Clock,
-    /// Digits such as `20260301`.
-    CompactDate,
     /// Digits such as `2026030112`.
     CompactInstant,
+    /// Digits such as `20260301`.
+    CompactDate,
     /// A number that is a Unix time between 2000 and tomorrow.
     Unix,
 }
@@ -149,10 +149,16 @@ impl<'a> Times<'a> {
     /// Returns the kind of time that `text` can be, whatever the other rows are.
     pub(crate) fn kind(&self, text: &str) -> Option<TimeKind> {
         let text = text.trim();
-        if self.parser.format.is_some() && self.parser.parse(text).is_ok() {
-            return Some(TimeKind::Instant);
+        match self.default_kind(text) {
+            date @ Some(TimeKind::Date | TimeKind::CompactDate) => date,
+            _ if self.parser.format.is_some() && self.parser.parse(text).is_ok() => {
+                Some(TimeKind::Instant)
+            }
+            kind => kind,
         }
+    }
 
+    fn default_kind(&self, text: &str) -> Option<TimeKind> {
         let parser = TimeParser {
             format: None,
             zone: None,
@@ -188,10 +194,10 @@ impl<'a> Times<'a> {
     #[inline]
     pub(crate) fn observe(&mut self, text: &str) {
         let text = text.trim();
-        if !self.has_readable {
+        if !self.has_readable && !text.is_empty() {
             self.observe_first(text);
         }
-        if self.parser.format.is_some() || starts_with_year(text) {
+        if self.parser.format.is_some() || starts_with_year(text) || text.is_empty() {
             return;
         }
 

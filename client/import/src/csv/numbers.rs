@@ -1,0 +1,268 @@
+//! Numbers as exports write them: with a decimal comma, thousands separators or a unit.
+
+use ingest::mapping::is_placeholder;
+
+use crate::item::Decimal;
+
+/// The units that may follow a number, alone or as a quotient such as `km/h`.
+const UNITS: &str = "% ° °C °F ℃ ℉ C F K W kW MW Wh kWh KWh kwh MWh VA kVA var kvar kvarh V mV A \
+    mA Ah mAh Hz Pa hPa kPa bar mbar mb psi inHg mmHg mm cm m km in ft mi m² m2 m³ m3 l L ml dL gal \
+    mg µg μg g kg lb lbs mmol ms s min h hr mph kph kn ppm ppb lx lux dB dBm bpm rpm cal kcal kJ MJ \
+    GJ therms $ € £ EUR USD GBP CHF kr ct";
+
+/// The characters that separate thousands whatever the decimal separator is.
+const GROUP_SEPARATORS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
+
+/// The evidence that a number gives about its decimal separator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    /// It has neither a point nor a comma.
+    Neutral,
+    /// It is valid only with this decimal separator.
+    Only(Decimal),
+    /// It is like `1,234`: a fraction with this decimal separator, and an integer with the other.
+    Either(Decimal),
+}
+
+/// The parts of a number.
+#[derive(Debug)]
+pub(super) struct Number<'a> {
+    pub(super) is_negative: bool,
+    /// The digits and their separators.
+    pub(super) digits: &'a str,
+    /// The exponent with its letter, or nothing.
+    pub(super) exponent: &'a str,
+    pub(super) unit: &'a str,
+    pub(super) form: Form,
+    /// Whether `digits` has thousands separators in any reading.
+    is_grouped: bool,
+}
+
+impl Decimal {
+    fn separator(self) -> char {
+        match self {
+            Decimal::Point => '.',
+            Decimal::Comma => ',',
+        }
+    }
+
+    fn other(self) -> Decimal {
+        match self {
+            Decimal::Point => Decimal::Comma,
+            Decimal::Comma => Decimal::Point,
+        }
+    }
+}
+
+impl<'a> Number<'a> {
+    /// Parses `text`, which must have no padding.
+    #[inline]
+    pub(super) fn parse(text: &'a str) -> Option<Number<'a>> {
+        Number::parse_plain(text).or_else(|| Number::parse_decorated(text))
+    }
+
+    /// Returns whether the number is written as a float, if its decimal separator is `decimal`.
+    #[inline]
+    pub(super) fn has_fraction(&self, decimal: Decimal) -> bool {
+        let has_separator = match self.form {
+            Form::Neutral => false,
+            Form::Either(own) => own == decimal,
+            Form::Only(own) => !self.is_grouped || self.digits.contains(own.separator()),
+        };
+        has_separator || !self.exponent.is_empty()
+    }
+
+    /// Appends the number as a plain literal, without the zeros that do not change its value.
+    /// Returns `false` if it cannot have the decimal separator `decimal`.
+    #[inline]
+    pub(super) fn push(&self, out: &mut String, decimal: Decimal) -> bool {
+        if self.form == Form::Only(decimal.other()) {
+            return false;
+        }
+
+        let mut bytes = self.digits.bytes();
+        let point = bytes.position(|byte| char::from(byte) == decimal.separator());
+        let (whole, fraction) = self.digits.split_at(point.unwrap_or(self.digits.len()));
+        let whole = whole.trim_start_matches('0');
+        let fraction = fraction.get(1..).unwrap_or_default().trim_end_matches('0');
+
+        if self.is_negative {
+            out.push('-');
+        }
+        if whole.is_empty() {
+            out.push('0');
+        } else if self.is_grouped || self.form == Form::Either(decimal.other()) {
+            out.extend(whole.chars().filter(char::is_ascii_digit));
+        } else {
+            out.push_str(whole);
+        }
+        if !fraction.is_empty() {
+            out.push('.');
+            out.push_str(fraction);
+        }
+        out.push_str(self.exponent);
+        true
+    }
+
+    /// Parses the common case: an optional minus sign, and digits with at most one separator.
+    #[inline]
+    fn parse_plain(text: &'a str) -> Option<Number<'a>> {
+        let digits = text.strip_prefix('-').unwrap_or(text);
+        let whole = digits.bytes().take_while(u8::is_ascii_digit).count();
+        let form = match digits.as_bytes().split_at(whole) {
+            ([], []) | ([], [_]) => return None,
+            (_, []) => Form::Neutral,
+            (whole, [separator @ (b'.' | b','), fraction @ ..])
+                if fraction.iter().all(u8::is_ascii_digit) =>
+            {
+                let is_point = *separator == b'.';
+                let decimal = if is_point {
+                    Decimal::Point
+                } else {
+                    Decimal::Comma
+                };
+                if is_first_group(whole) && fraction.len() == 3 {
+                    Form::Either(decimal)
+                } else {
+                    Form::Only(decimal)
+                }
+            }
+            _ => return None,
+        };
+        Some(Number {
+            is_negative: digits.len() < text.len(),
+            digits,
+            exponent: "",
+            unit: "",
+            form,
+            is_grouped: false,
+        })
+    }
+
+    fn parse_decorated(text: &'a str) -> Option<Number<'a>> {
+        let is_prefix = |c: char| matches!(c, '-' | '−' | '+' | '$' | '€' | '£' | ' ');
+        let rest = text.trim_start_matches(is_prefix);
+        let prefix = &text[..text.len() - rest.len()];
+        let currency = prefix.trim_matches(['-', '−', '+', ' ']);
+        let signs = prefix.matches(['-', '−', '+']).count();
+
+        let is_in_digits = |c| matches!(c, '0'..='9' | '.' | ',') || GROUP_SEPARATORS.contains(&c);
+        let length = rest.find(|c| !is_in_digits(c)).unwrap_or(rest.len());
+        let digits = rest[..length].trim_end();
+        let (exponent, suffix) = split_exponent(&rest[digits.len()..]);
+
+        let mut number = Number::parse_plain(digits).or_else(|| Number::parse_grouped(digits))?;
+        number.is_negative = prefix.contains(['-', '−']);
+        number.exponent = exponent;
+        number.unit = if currency.is_empty() {
+            suffix.trim_start()
+        } else {
+            currency
+        };
+        if let (Form::Either(decimal), false) = (number.form, exponent.is_empty()) {
+            number.form = Form::Only(decimal);
+        }
+
+        // `12A` and `5m` are names more often than quantities.
+        let is_name = number.form == Form::Neutral
+            && matches!(suffix.as_bytes(), [letter] if !b"%VW$".contains(letter));
+        let is_unit = |part: &str| UNITS.split(' ').any(|unit| unit == part);
+        let has_valid_unit = number.unit.is_empty() || number.unit.split('/').all(is_unit);
+        let is_valid = signs <= 1 && (currency.is_empty() || suffix.is_empty());
+        (is_valid && has_valid_unit && !is_name).then_some(number)
+    }
+
+    fn parse_grouped(digits: &'a str) -> Option<Number<'a>> {
+        let is_valid = |decimal: Decimal| {
+            let (whole, fraction) = digits
+                .split_once(decimal.separator())
+                .unwrap_or((digits, ""));
+            let Some(separator) = whole.chars().find(|c| !c.is_ascii_digit()) else {
+                return false;
+            };
+            let mut groups = whole.split(separator).map(str::as_bytes);
+            groups.next().is_some_and(is_first_group)
+                && groups.all(|group| group.len() == 3 && group.iter().all(u8::is_ascii_digit))
+                && fraction.bytes().all(|byte| byte.is_ascii_digit())
+        };
+
+        let form = match (is_valid(Decimal::Point), is_valid(Decimal::Comma)) {
+            _ if digits.parse::<std::net::Ipv4Addr>().is_ok() => return None,
+            (true, true) => Form::Neutral,
+            (true, false) => Form::Only(Decimal::Point),
+            (false, true) => Form::Only(Decimal::Comma),
+            (false, false) => return None,
+        };
+        Some(Number {
+            is_negative: false,
+            digits,
+            exponent: "",
+            unit: "",
+            form,
+            is_grouped: true,
+        })
+    }
+}
+
+/// Returns whether `text`, which has no padding, stands for a missing number.
+pub(super) fn is_absent(text: &str) -> bool {
+    let is_dash = |c: char| matches!(c, '-' | '–' | '—');
+    is_placeholder(text) || text.chars().all(is_dash) || ["#N/A", "#NV", "?"].contains(&text)
+}
+
+#[inline]
+fn is_first_group(digits: &[u8]) -> bool {
+    matches!(digits, [b'1'..=b'9', rest @ ..] if rest.len() < 3)
+}
+
+/// Splits `text` after the exponent with which it starts, if there is one.
+fn split_exponent(text: &str) -> (&str, &str) {
+    let signed = text.strip_prefix(['e', 'E']).unwrap_or_default();
+    let unsigned = signed.strip_prefix(['+', '-']).unwrap_or(signed);
+    match unsigned.bytes().take_while(u8::is_ascii_digit).count() {
+        digits @ 1..=3 => text.split_at(text.len() - unsigned.len() + digits),
+        _ => ("", text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the literals for a decimal point and a decimal comma.
+    fn literals(text: &str) -> [String; 2] {
+        [Decimal::Point, Decimal::Comma].map(|decimal| {
+            let mut literal = String::new();
+            Number::parse(text).map(|number| number.push(&mut literal, decimal));
+            literal
+        })
+    }
+
+    #[test]
+    fn number_has_a_value_for_each_separator_that_it_fits() {
+        for (text, point, comma) in [
+            ("-12", "-12", "-12"),
+            ("9,50", "", "9.5"),
+            (",5", "", "0.5"),
+            ("0.234", "0.234", ""),
+            ("1,230", "1230", "1.23"),
+            ("1.000", "1", "1000"),
+            ("1234,567", "", "1234.567"),
+            ("1.234,5", "", "1234.5"),
+            ("1,234,567", "1234567", ""),
+            ("1\u{a0}234,5", "", "1234.5"),
+            ("1'234", "1234", "1234"),
+            ("1,234E-3", "", "1.234E-3"),
+            ("−3,5 °C", "", "-3.5"),
+            ("+0021.0km/h", "21", ""),
+            ("-$0.15", "-0.15", ""),
+            ("45%", "45", "45"),
+        ] {
+            assert_eq!(literals(text), [point, comma], "{text}");
+        }
+
+        for text in "1.2.3|192.168.178.101|12A|4G|3 errors|--5|.|1,23,4|1-2|e5|1 2".split('|') {
+            assert!(Number::parse(text).is_none(), "{text}");
+        }
+    }
+}

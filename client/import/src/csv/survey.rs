@@ -1,0 +1,153 @@
+//! Infers the type and the decimal separator of a column from its values.
+
+use model::ColumnType;
+
+use super::numbers::{Form, Number, is_absent};
+use crate::item::Decimal;
+
+/// The kinds of values that have been seen in one column.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    pub(super) numbers: u64,
+    /// Number of values that are neither numbers nor placeholders.
+    pub(super) words: u64,
+    pub(super) has_placeholder: bool,
+    /// The unit of the first number that has one.
+    pub(super) unit: String,
+    /// The first number that is valid only with a decimal point.
+    pub(super) with_point: Option<String>,
+    /// The first number that is valid only with a decimal comma.
+    pub(super) with_comma: Option<String>,
+    /// The first number like `1.234`.
+    pub(super) ambiguous_point: Option<String>,
+    /// The first number like `1,234`.
+    pub(super) ambiguous_comma: Option<String>,
+
+    booleans: u64,
+    first_word: String,
+    has_several_words: bool,
+    has_fraction: bool,
+    has_negative: bool,
+    has_identifier: bool,
+    exceeds_signed: bool,
+}
+
+impl Survey {
+    /// Adds a value without its padding.
+    #[inline]
+    pub(super) fn add(&mut self, text: &str) {
+        match Number::parse(text) {
+            Some(number) => self.add_number(text, &number),
+            None if is_absent(text) => self.has_placeholder |= !text.is_empty(),
+            None => self.add_word(text),
+        }
+    }
+
+    /// Returns the type of a new column, or `None` if it has no values yet. The type of numbers is
+    /// the narrowest that holds them without loss.
+    pub(super) fn column_type(&self, decimal: Decimal) -> Option<ColumnType> {
+        // A single word among numbers, however frequent, is a status such as `error`.
+        let is_numeric = self.numbers > self.words || (self.numbers > 1 && !self.has_several_words);
+        let has_fraction = self.has_fraction
+            || match decimal {
+                Decimal::Point => self.ambiguous_point.is_some(),
+                Decimal::Comma => self.ambiguous_comma.is_some(),
+            };
+
+        Some(match (self.numbers, self.words) {
+            (0, 0) => return None,
+            (0, words) if words == self.booleans => ColumnType::Bool,
+            _ if !is_numeric || self.has_identifiers() => ColumnType::Str,
+            _ if has_fraction || (self.exceeds_signed && self.has_negative) => ColumnType::F64,
+            _ if self.exceeds_signed => ColumnType::U64,
+            _ => ColumnType::I64,
+        })
+    }
+
+    /// Returns whether the numbers are digits that no integer reproduces, such as `007` or `+4930`.
+    pub(super) fn has_identifiers(&self) -> bool {
+        self.has_identifier
+            && !self.has_fraction
+            && !self.has_negative
+            && self.ambiguous().is_none()
+    }
+
+    /// Returns a number whose value depends on the decimal separator.
+    pub(super) fn ambiguous(&self) -> Option<&str> {
+        let number = self.ambiguous_comma.as_ref();
+        number.or(self.ambiguous_point.as_ref()).map(String::as_str)
+    }
+
+    #[inline]
+    fn add_number(&mut self, text: &str, number: &Number<'_>) {
+        self.numbers += 1;
+        self.has_negative |= number.is_negative;
+        self.has_fraction |=
+            number.has_fraction(Decimal::Point) && number.has_fraction(Decimal::Comma);
+        if self.unit.is_empty() {
+            self.unit.push_str(number.unit);
+        }
+
+        let example = match number.form {
+            Form::Only(Decimal::Point) => &mut self.with_point,
+            Form::Only(Decimal::Comma) => &mut self.with_comma,
+            Form::Either(Decimal::Point) => &mut self.ambiguous_point,
+            Form::Either(Decimal::Comma) => &mut self.ambiguous_comma,
+            Form::Neutral => return self.add_integer(text, number.digits),
+        };
+        example.get_or_insert_with(|| format!("{text:.64}"));
+    }
+
+    #[inline]
+    fn add_integer(&mut self, text: &str, digits: &str) {
+        self.has_identifier |= matches!(text.as_bytes(), [b'0', b'0'..=b'9', ..])
+            || (text.starts_with('+') && digits.len() > 3);
+        if digits.len() > 18 {
+            self.exceeds_signed |= text.parse::<i64>().is_err();
+            self.has_identifier |= digits.parse::<u64>().is_err();
+        }
+    }
+
+    fn add_word(&mut self, text: &str) {
+        if self.words == 0 {
+            self.first_word = text.to_owned();
+        }
+        self.words += 1;
+        self.booleans += u64::from(parse_bool(text).is_some());
+        self.has_several_words |= text != self.first_word;
+    }
+}
+
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
+    let is = |word: &str| text.eq_ignore_ascii_case(word);
+    (is("true") || is("false")).then(|| is("true"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inferred_type_loses_no_value() {
+        for (cells, expected) in [
+            ("1,-2,0,", Some(ColumnType::I64)),
+            ("1,18446744073709551615", Some(ColumnType::U64)),
+            ("1,2.0,1e-7", Some(ColumnType::F64)),
+            ("true,False", Some(ColumnType::Bool)),
+            ("1,007", Some(ColumnType::Str)),
+            ("007,008.5", Some(ColumnType::F64)),
+            ("+4930", Some(ColumnType::Str)),
+            ("+5,+12", Some(ColumnType::I64)),
+            ("89490200001234567890", Some(ColumnType::Str)),
+            ("1,true", Some(ColumnType::Str)),
+            ("20.5,N/A,null,-,--", Some(ColumnType::F64)),
+            ("1,2,warm", Some(ColumnType::I64)),
+            ("err,err,err,1,2", Some(ColumnType::I64)),
+            ("NA,NA", None),
+        ] {
+            let mut survey = Survey::default();
+            cells.split(',').for_each(|cell| survey.add(cell));
+            assert_eq!(survey.column_type(Decimal::Point), expected, "{cells}");
+        }
+    }
+}

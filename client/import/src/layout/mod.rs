@@ -1,0 +1,244 @@
+//! Chooses the time and the tags of a CSV or Parquet file from its first rows.
+//!
+//! Rows with the same time and tags overwrite each other, so a missed tag stops the import. Without
+//! `--tags`, the text columns at the start of a file therefore become tags of a new table. That is
+//! where `SELECT *` puts them (docs/design/decisions/0029-file-import.md).
+
+mod time_columns;
+
+use std::collections::HashSet;
+
+use model::escape::is_valid_name;
+use model::schema::TIME_COLUMN;
+
+use self::time_columns::TimeColumns;
+pub(crate) use self::time_columns::mentions_time;
+use crate::error::{Error, Result};
+use crate::item::ReadContext;
+use crate::rows::RowCheck;
+use crate::times::TimeKind;
+
+/// Maximum number of rows from which the layout is inferred.
+const SAMPLE_ROWS: usize = 5_000;
+
+/// The cells of a row as text. NULL is `None`.
+pub(crate) type Row = Vec<Option<String>>;
+
+/// The kind of values in a column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// Text that the file's metadata declares to be a tag.
+    Tag,
+    /// Text that the file's metadata declares to be a field.
+    Field,
+    /// Text, or only NULLs of an unknown type.
+    Text,
+    /// Numbers that cannot identify a series, because they have fractions or gaps.
+    Measurement,
+    Other,
+}
+
+/// The first rows of a file. Every row has one cell for each name.
+pub(crate) struct Sample<'a> {
+    pub(crate) names: &'a [String],
+    pub(crate) contents: &'a [Content],
+    pub(crate) rows: &'a [Row],
+}
+
+/// The indexes of the columns that are not fields.
+pub(crate) struct Layout {
+    /// The columns that are joined to the time. Without any, rows get their arrival time.
+    pub(crate) time: Vec<usize>,
+    pub(crate) tags: Vec<usize>,
+}
+
+/// Returns the number of rows in a sample, which is at most a batch.
+pub(crate) fn sample_rows(context: &ReadContext) -> usize {
+    let batch = context.options.batch_records;
+    batch.map_or(SAMPLE_ROWS, |batch| batch.min(SAMPLE_ROWS))
+}
+
+/// Returns the name in the table of a column that is not the time.
+pub(crate) fn stored_name(name: &str) -> &str {
+    if name == TIME_COLUMN {
+        "time_value"
+    } else {
+        name
+    }
+}
+
+impl Sample<'_> {
+    /// Chooses the layout, adds it to the summary, and emits a note about inferred tags.
+    pub(crate) fn layout(&self, check: &mut RowCheck<'_>, context: &ReadContext) -> Result<Layout> {
+        for tag in &context.options.mapping.tags {
+            self.column(tag)?;
+        }
+        let time_columns = TimeColumns::new(self, &check.times);
+        let time = time_columns.choose(context)?;
+
+        // The end of an interval is as unique as its start, so as a tag it would hide conflicts.
+        let is_time_text = |column: usize| {
+            let kind = time_columns.kinds[column];
+            matches!(
+                kind,
+                Some(TimeKind::Instant | TimeKind::Date | TimeKind::Clock)
+            ) && self.contents[column] != Content::Tag
+        };
+        let is_declared = |column: usize| context.is_declared_tag(&self.names[column]);
+        let mut columns: Vec<usize> = (0..self.names.len()).collect();
+        columns.retain(|column| !time.contains(column) && !self.names[*column].is_empty());
+
+        let (mut tags, mut others): (Vec<usize>, Vec<usize>) =
+            columns.into_iter().partition(|column| is_declared(*column));
+        let declared_count = tags.len();
+        if context.infers_tags() {
+            others.retain(|column| !is_time_text(*column));
+            tags.extend(self.infer_tags(&time, &tags, &others));
+            tags.sort_unstable();
+        }
+
+        let summary = &mut check.summary;
+        summary.time_columns = time.iter().map(|c| self.names[*c].clone()).collect();
+        summary.time_columns.retain(|name| !name.is_empty());
+        summary.tags = tags.iter().map(|c| self.names[*c].clone()).collect();
+        if tags.len() > declared_count {
+            let names = summary.tags.join(", ");
+            context.note(format!("the tags are {names}; choose others with --tags"))?;
+        }
+        Ok(Layout { time, tags })
+    }
+
+    fn column(&self, name: &str) -> Result<usize> {
+        let column = self.names.iter().position(|other| other == name);
+        column.ok_or_else(|| Error::ColumnNotFound {
+            column: name.to_owned(),
+            available: self.names.to_vec(),
+        })
+    }
+
+    /// Returns the values of a column that are not blank, without their padding.
+    fn values(&self, column: usize) -> impl Iterator<Item = &str> {
+        let values = self.cells(column).map(str::trim);
+        values.filter(|value| !value.is_empty())
+    }
+
+    fn cells(&self, column: usize) -> impl Iterator<Item = &str> {
+        let rows = self.rows.iter();
+        rows.filter_map(move |row| row[column].as_deref())
+    }
+
+    fn has_only_numbers(&self, column: usize) -> bool {
+        self.values(column)
+            .all(|value| value.parse::<f64>().is_ok())
+    }
+
+    /// Returns those of `candidates` that the file's metadata declares to be tags, or else the
+    /// leading text columns. If many rows would then overwrite each other, adds the fewest following
+    /// columns that prevent it.
+    fn infer_tags(&self, time: &[usize], declared: &[usize], candidates: &[usize]) -> Vec<usize> {
+        let mut tags = candidates.to_vec();
+        if self.contents.contains(&Content::Tag) || self.contents.contains(&Content::Field) {
+            tags.retain(|column| self.contents[*column] == Content::Tag);
+            return tags;
+        }
+
+        // Every row needs a field, so its last value cannot be a tag.
+        let last_values = self
+            .rows
+            .iter()
+            .filter_map(|row| candidates.iter().rposition(|column| row[*column].is_some()));
+        tags.truncate(last_values.min().unwrap_or(0));
+
+        let can_be_tag = |column: &&usize| {
+            let name = &self.names[**column];
+            matches!(self.contents[**column], Content::Text | Content::Other)
+                && is_valid_name(name)
+                && !name.contains(',')
+                && self.cells(**column).all(is_valid_name)
+        };
+        tags.truncate(tags.iter().take_while(can_be_tag).count());
+
+        let is_text = |column: &&usize| self.contents[**column] == Content::Text;
+        let mut count = tags.iter().take_while(is_text).count();
+        // A column without values may be a numeric field, unless a tag follows it.
+        while count > 0 && self.cells(tags[count - 1]).next().is_none() {
+            count -= 1;
+        }
+
+        if !time.is_empty() {
+            count = self.count_identifying(time, declared, &tags, count);
+        }
+        tags.truncate(count);
+        tags
+    }
+
+    /// Returns the number of leading `candidates` that make the rows distinct, or `minimum` if they
+    /// do not look like series. A few repeated times, as in autumn, must not make a reading a tag.
+    fn count_identifying(
+        &self,
+        time: &[usize],
+        declared: &[usize],
+        candidates: &[usize],
+        minimum: usize,
+    ) -> usize {
+        let named = (0..self.names.len()).filter(|column| !self.names[*column].is_empty());
+        let rows = self.count_distinct(&named.chain(time.iter().copied()).collect::<Vec<_>>());
+        let keys =
+            |count: usize| self.count_distinct(&[time, declared, &candidates[..count]].concat());
+        if 3 * keys(minimum) > 2 * rows {
+            return minimum;
+        }
+
+        let counts: Vec<usize> = (minimum..=candidates.len()).collect();
+        let first_unique = counts.partition_point(|count| keys(*count) < rows);
+        let is_series = |count: &usize| {
+            4 * self.count_distinct(&candidates[..*count]) <= 3 * rows
+                || self.count_distinct(time) == 1
+        };
+        counts
+            .get(first_unique)
+            .copied()
+            .filter(is_series)
+            .unwrap_or(minimum)
+    }
+
+    fn count_distinct(&self, columns: &[usize]) -> usize {
+        let rows = self.rows.iter();
+        let keys = rows.map(|row| columns.iter().map(|c| &row[*c]).collect::<Vec<_>>());
+        keys.collect::<HashSet<_>>().len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the inferred tags of rows whose columns are `time,a,b,c`. Only `c` may be numeric.
+    fn tags(last: Content, rows: &[[Option<&str>; 3]]) -> Vec<usize> {
+        let to_row = |cells: &[Option<&str>; 3]| -> Row {
+            let cells = std::iter::once(Some("1")).chain(*cells);
+            cells.map(|cell| cell.map(str::to_owned)).collect()
+        };
+        let rows: Vec<Row> = rows.iter().map(to_row).collect();
+        let names = ["time", "a", "b", "c"].map(str::to_owned);
+        let contents = [Content::Other, Content::Text, Content::Text, last];
+        let sample = Sample {
+            names: &names,
+            contents: &contents,
+            rows: &rows,
+        };
+        sample.infer_tags(&[0], &[], &[1, 2, 3])
+    }
+
+    #[test]
+    fn leading_text_columns_are_tags_if_every_row_keeps_a_field() {
+        let x = Some("x");
+        let empty = Some("");
+        assert_eq!(tags(Content::Other, &[[x, x, x]]), [1, 2]);
+        assert_eq!(tags(Content::Text, &[[x, x, x]]), [1, 2]);
+        assert_eq!(tags(Content::Other, &[[None, x, x]]), [1, 2]);
+        assert_eq!(tags(Content::Other, &[[x, None, x]]), [1]);
+        assert_eq!(tags(Content::Other, &[[x, x, x], [x, x, None]]), [1]);
+        assert_eq!(tags(Content::Other, &[[x, empty, x]]), [1]);
+    }
+}
