@@ -1,6 +1,6 @@
-"""`alluvium write` from Parquet and from line protocol, against the bulk load.
+"""`alluvium write` from Parquet, CSV and line protocol, against the bulk load.
 
-Both files have the same rows in the same order. Every measurement starts an empty node.
+All files have the same rows in the same order. Every measurement starts an empty node.
 """
 
 import os
@@ -13,7 +13,7 @@ from suite.process import expect
 from suite.progress import step
 from suite.timing import medians, take_turns, timed
 
-FORMATS = ("lp", "parquet")
+FORMATS = ("lp", "csv", "parquet")
 
 
 def export_tables(node, directory):
@@ -52,6 +52,7 @@ def measure(context):
         "rows": rows,
         "bulk_rows_per_s": round(rows / seconds["bulk"]),
         "lp_import_rows_per_s": round(rows / seconds["lp"]),
+        "csv_import_rows_per_s": round(rows / seconds["csv"]),
         "parquet_import_rows_per_s": round(rows / seconds["parquet"]),
         "parquet_to_bulk": seconds["bulk"] / seconds["parquet"],
         "parquet_to_lp_import": seconds["lp"] / seconds["parquet"],
