@@ -7,6 +7,7 @@ import pytest
 # This must precede the imports, so that the helpers' assertions show their operands.
 pytest.register_assert_rewrite("harness")
 
+from harness.postgres15 import Postgres15  # noqa: E402
 from harness.protocol_node import Node  # noqa: E402
 from harness.s3 import S3Server  # noqa: E402
 from harness.server import Server  # noqa: E402
@@ -41,6 +42,23 @@ def node(tmp_path_factory):
     yield node
     code, output = node.stop(), "".join(node.output)
     assert code == 0 and "panicked" not in output, output
+
+
+@pytest.fixture(scope="module")
+def postgres15():
+    """A real PostgreSQL 15 with the data of `node`, shared by a module. Mark its tests as slow."""
+    server = Postgres15()
+    try:
+        server.start()
+        yield server
+    finally:
+        server.stop()
+
+
+@pytest.fixture(params=["node", pytest.param("postgres15", marks=pytest.mark.slow)])
+def postgres(request):
+    """Runs a test against alluvium and against PostgreSQL 15. See `harness.postgres15`."""
+    return request.getfixturevalue(request.param)
 
 
 @pytest.fixture(scope="module")

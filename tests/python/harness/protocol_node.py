@@ -37,6 +37,8 @@ ENDLESS_SQL = "SELECT max(value % 7) FROM generate_series(1, 1000000000000)"
 class Node(Server):
     """A server that requires a token. HTTP requests use the admin token."""
 
+    is_alluvium = True
+
     def __init__(self, data_dir, *arguments):
         flags = ["--shards", 2, "--pg-listen", "127.0.0.1:0", "--admin-token", ADMIN]
         super().__init__(data_dir, *flags, *arguments)
@@ -67,6 +69,10 @@ class Node(Server):
 
     def connect(self, db="home", token=ADMIN, autocommit=True, **options):
         return psycopg.connect(self.pg_url(db, token), autocommit=autocommit, **options)
+
+    def create_table(self, name, columns, db="home"):
+        with self.connect(db) as connection:
+            connection.execute(f"CREATE TABLE {name} ({columns})")
 
     def do_get(self, ticket, token=ADMIN):
         """Returns the table for a ticket, which is bytes or the fields of an InfluxDB 3 ticket."""
