@@ -242,6 +242,16 @@ NEED_FLAGS = {
         ["--time-column", "Date,Hour"],
         "Date,Hour,v\n2026-03-25,13,9.5\n2026-03-25,14,10.5\n",
     ),
+    "midnight_and_period": (
+        "--time-column Day,Period",
+        ["--time-column", "Day,Period"],
+        "Day,Period,v\n2026-03-25 00:00:00,13,9.5\n2026-03-25 00:00:00,14,10.5\n",
+    ),
+    "hours_from_to": (
+        "--time-column Datum,Tijdvak",
+        ["--time-column", "Datum,Tijdvak"],
+        "Datum,Tijdvak,v\n2026-03-25,13-14,9.5\n2026-03-25,14-15,10.5\n",
+    ),
     "unknown_clock_column": (
         "--time-column Dia,Godzina",
         ["--time-column", "Dia,Godzina"],
@@ -477,6 +487,15 @@ def test_rows_that_would_merge_suggest_their_tag(table, format):
 
     table.write(data, "--tags", "site", "--tags", "id")
     assert table.values() == [0.5, 1.5]
+
+
+def test_gap_in_one_series_does_not_hide_the_tag(table):
+    stderr = table.write(f"time,room,v\n{T},a,1\n{T},b,\n{T + 1},a,2\n{T + 1},b,3\n")
+    assert "tags: room" in stderr and table.values() == [1, 2, 3]
+
+
+def test_reading_does_not_become_a_tag(table):
+    assert "--overwrite" in table.refuse(f"time,c,rh\n{T},21,40\n{T},22,41\n")
 
 
 def test_overwrite_keeps_the_later_row_and_other_fields_merge(table):

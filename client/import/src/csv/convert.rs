@@ -11,6 +11,7 @@ use super::survey::{Survey, parse_bool};
 use crate::error::{Error, Result};
 use crate::item::{Batch, Decimal, Item, Positions, ReadContext, Target};
 use crate::rows::{ColumnId, RowCheck};
+use crate::times::without_midnight;
 
 /// The meaning of a column. A field without a type has the type of each of its values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,7 +193,7 @@ impl RowFormat {
             if part(index).is_empty() {
                 return "";
             }
-            joined.push_str(part(index));
+            joined.push_str(without_midnight(part(index)));
             joined.push(' ');
         }
         joined.trim_end()

@@ -8,6 +8,8 @@ mod time_columns;
 
 use std::collections::HashSet;
 
+use model::ColumnType;
+use model::duplicates::suggest_tag;
 use model::escape::is_valid_name;
 use model::schema::TIME_COLUMN;
 
@@ -142,12 +144,16 @@ impl Sample<'_> {
             return tags;
         }
 
-        // Every row needs a field, so its last value cannot be a tag.
+        // A row needs a field, so its last value is a tag only if it is text and rows would merge.
         let last_values = self
             .rows
             .iter()
             .filter_map(|row| candidates.iter().rposition(|column| row[*column].is_some()));
-        tags.truncate(last_values.min().unwrap_or(0));
+        let before_every_last = last_values.clone().min().unwrap_or(0);
+        let before_any_last = last_values.max().unwrap_or(0);
+        let doubtful = candidates[before_every_last..before_any_last].iter();
+        let texts = doubtful.take_while(|column| self.contents[**column] == Content::Text);
+        tags.truncate(before_every_last + texts.count());
 
         let can_be_tag = |column: &&usize| {
             let name = &self.names[**column];
@@ -159,7 +165,8 @@ impl Sample<'_> {
         tags.truncate(tags.iter().take_while(can_be_tag).count());
 
         let is_text = |column: &&usize| self.contents[**column] == Content::Text;
-        let mut count = tags.iter().take_while(is_text).count();
+        let leading = tags.iter().take(before_every_last);
+        let mut count = leading.take_while(is_text).count();
         // A column without values may be a numeric field, unless a tag follows it.
         while count > 0 && self.cells(tags[count - 1]).next().is_none() {
             count -= 1;
@@ -192,14 +199,21 @@ impl Sample<'_> {
         let counts: Vec<usize> = (minimum..=candidates.len()).collect();
         let first_unique = counts.partition_point(|count| keys(*count) < rows);
         let is_series = |count: &usize| {
-            4 * self.count_distinct(&candidates[..*count]) <= 3 * rows
-                || self.count_distinct(time) == 1
+            let tags = &candidates[..*count];
+            let is_identifier = tags.last().is_some_and(|last| self.is_identifier(*last));
+            4 * self.count_distinct(tags) <= 3 * rows
+                || (is_identifier && self.count_distinct(time) == 1)
         };
         counts
             .get(first_unique)
             .copied()
             .filter(is_series)
             .unwrap_or(minimum)
+    }
+
+    fn is_identifier(&self, column: usize) -> bool {
+        self.contents[column] == Content::Text
+            || suggest_tag([(self.names[column].as_str(), ColumnType::I64)]).is_some()
     }
 
     fn count_distinct(&self, columns: &[usize]) -> usize {

@@ -17,6 +17,8 @@ const TIME_STEMS: &str = "time date datum dato zeit tijd aika fecha epoch unix y
 /// The words for a time of day or an hour.
 const CLOCK_WORDS: &str = "time hour hh hhmm hr zeit uhrzeit stunde tijd tijdstip uur heure hora \
     ora tid tidpunkt tidspunkt timme klokkeslett klockslag kl klo aika kellonaika tunti";
+/// The words for the number of an interval within its day.
+const PERIOD_WORDS: &str = "period periode interval intervall slot he";
 /// The words for the start of an interval.
 const START_WORDS: &str = "start begin beginn von ab van from fra från début debut";
 /// The words for times that are rarely that of the reading.
@@ -47,7 +49,9 @@ pub(super) struct TimeColumns<'a> {
 impl<'a> TimeColumns<'a> {
     pub(super) fn new(sample: &'a Sample<'a>, times: &'a Times<'a>) -> TimeColumns<'a> {
         let kinds = (0..sample.names.len()).map(|column| {
-            let values = sample.values(column).take(KIND_SAMPLE);
+            // The step is odd, so that it does not keep hitting the same time of day.
+            let step = (sample.values(column).count() / KIND_SAMPLE) | 1;
+            let values = sample.values(column).step_by(step);
             let kinds: Vec<Option<TimeKind>> = values.map(|value| times.kind(value)).collect();
             let is_majority = 2 * kinds.iter().flatten().count() >= kinds.len();
             // A spreadsheet writes midnight as a date alone, so the most complete kind counts.
@@ -184,8 +188,12 @@ impl<'a> TimeColumns<'a> {
             self.is_named_clock(*column) && first.starts_with(|c: char| c.is_ascii_digit())
         };
         let is_likely = |column: &usize| {
-            let has_clock_word = has_word(&self.sample.names[*column], CLOCK_WORDS);
-            let is_hour = *column == date + 1 && (has_clock_word || self.counts_periods(*column));
+            let name = &self.sample.names[*column];
+            let is_hour = column.abs_diff(date) == 1
+                && self.sample.has_only_numbers(*column)
+                && (has_word(name, CLOCK_WORDS)
+                    || has_word(name, PERIOD_WORDS)
+                    || self.counts_periods(*column));
             (is_clock(*column) || is_hour) && self.varies_within_a_day(date, *column)
         };
         let named = others.iter().copied().find(is_named);

@@ -19,6 +19,7 @@ use crate::error::{Error, Result};
 use crate::item::ReadContext;
 use crate::layout::{Content, Layout, Row, Sample, sample_rows, stored_name};
 use crate::rows::{ColumnId, RowCheck};
+use crate::times::without_midnight;
 
 /// The key of the field metadata in which InfluxDB 3 records the role of a column.
 const INFLUXDB_ROLE_KEY: &str = "iox::column::type";
@@ -308,7 +309,7 @@ fn join_as_text(columns: &[&ArrayRef]) -> Result<StringArray> {
         text.clear();
         for formatter in &formatters {
             formatter.value(row).write(&mut text)?;
-            text.truncate(text.trim_end_matches("T00:00:00").len());
+            text.truncate(without_midnight(&text).len());
             text.push(' ');
         }
         texts.append_value(&text[..text.len() - 1]);

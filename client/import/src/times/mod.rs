@@ -178,14 +178,17 @@ impl<'a> Times<'a> {
         }
 
         match DateText::split(text).filter(|date| self.dates(date) != [None; 3]) {
-            Some(date) if date.clock.is_none() => Some(TimeKind::Date),
+            Some(date) if date.clock.is_none() || without_midnight(text) != text => {
+                Some(TimeKind::Date)
+            }
             Some(_) => Some(TimeKind::Instant),
             None if parser.parse(text).is_ok() => Some(TimeKind::Instant),
             None => {
+                let clock = ClockText::split(text).filter(|_| text.len() <= 24)?;
                 let has_colon = text.bytes().take(3).any(|byte| byte == b':');
-                let is_clock = text.len() <= 24 && ClockText::split(text).is_some();
                 let is_address = text.matches(':').count() > 4;
-                (has_colon && is_clock && !is_address).then_some(TimeKind::Clock)
+                let is_clock = (has_colon && !is_address) || clock.is_short_interval();
+                is_clock.then_some(TimeKind::Clock)
             }
         }
     }
@@ -494,6 +497,13 @@ impl Failure {
             "the time '{text:.64}' of record {position} {problem}"
         ))
     }
+}
+
+/// Removes the midnight that spreadsheets and data frames add to a date.
+pub(crate) fn without_midnight(text: &str) -> &str {
+    let suffixes = ["T00:00:00", " 00:00:00", " 00:00", " 0:00"];
+    let date = suffixes.iter().find_map(|suffix| text.strip_suffix(suffix));
+    date.filter(|date| !date.contains(':')).unwrap_or(text)
 }
 
 #[inline]
