@@ -162,8 +162,14 @@ impl<'a> Reader<'a> {
             }
             for value in rows.row().values() {
                 match value.role {
-                    Role::Time(_) => return Ok(Some(TimeSource::Keys)),
-                    Role::FallbackTime => has_fallback |= is_time(times, &value),
+                    Role::Time(_) => {
+                        self.check_is_not_batch(rows.row(), value.name)?;
+                        return Ok(Some(TimeSource::Keys));
+                    }
+                    Role::FallbackTime if can_fall_back && is_time(times, &value) => {
+                        self.check_is_not_batch(rows.row(), value.name)?;
+                        has_fallback = true;
+                    }
                     _ => {}
                 }
             }
@@ -172,9 +178,32 @@ impl<'a> Reader<'a> {
 
         match refusal {
             None => Ok(None),
-            Some(_) if has_fallback && can_fall_back => Ok(Some(TimeSource::Fallback)),
+            Some(_) if has_fallback => Ok(Some(TimeSource::Fallback)),
             Some(_) if options.allows_arrival_time => Ok(Some(TimeSource::Keys)),
             Some(refusal) => Err(refusal),
+        }
+    }
+
+    /// Fails if `row` has an array whose elements have their own times, and no flag says which
+    /// time applies.
+    fn check_is_not_batch(&self, row: &Row<'_>, time_key: &str) -> Result<()> {
+        let mapping = &self.context.options.mapping;
+        let has_own_time = |value: &RowValue<'_>| {
+            [TIME_COLUMN, FALLBACK_TIME_KEY].iter().any(|key| {
+                value.name.ends_with(&format!("_0_{key}"))
+                    || (value.text.starts_with('[') && value.text.contains(&format!("\"{key}\"")))
+            })
+        };
+        let mut timed = row.values().filter(has_own_time);
+        match timed.find_map(|value| array_of_objects(&value)) {
+            Some(array) if mapping.time_key.is_none() && mapping.records.is_none() => {
+                Err(Error::refused(format!(
+                    "the elements of '{array}' have their own times: specify --records {} to store \
+                     each as a row, or --time-column {time_key} to store one row per message",
+                    shell_word(array)
+                )))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -182,6 +211,13 @@ impl<'a> Reader<'a> {
     fn missing_time(&self, row: &Row<'_>) -> Error {
         let key = self.context.options.mapping.time_key.as_deref();
         let problem = format!("no record has the time in '{}'", key.unwrap_or(TIME_COLUMN));
+
+        if row.values().any(|value| is_column_of_times(&value)) {
+            return Error::refused(format!(
+                "{problem}: JSON with one array per column is not supported; download or convert \
+                 it as CSV, or as one object per row"
+            ));
+        }
 
         let has = |name: &str| row.values().any(|value| value.name == name);
         let array = row.values().find_map(|value| array_of_objects(&value));
@@ -437,6 +473,16 @@ fn is_time(times: &Times<'_>, value: &RowValue<'_>) -> bool {
     times
         .kind(value.text)
         .is_some_and(|kind| kind != TimeKind::Clock)
+}
+
+/// Returns whether `value` is an array of times, or the first element of one.
+fn is_column_of_times(value: &RowValue<'_>) -> bool {
+    let is_list = value.text.starts_with('[') && array_of_objects(value).is_none();
+    let name = value
+        .name
+        .strip_suffix("_0")
+        .or(is_list.then_some(value.name));
+    name.is_some_and(|name| name.ends_with(TIME_COLUMN) || name.ends_with(FALLBACK_TIME_KEY))
 }
 
 /// Returns the name of the array of objects that `value` is, or is a part of.

@@ -526,3 +526,37 @@ def test_parquet_joins_a_date_and_a_time(table):
 def test_flag_that_does_not_apply_is_refused(table, data, flags):
     error = table.refuse(data, *flags)
     assert flags[0] in error and "does not apply" in error
+
+
+@pytest.mark.parametrize(("name", "series"), [("sensor", "ab"), ("STATIONS_ID", (3987, 44))])
+def test_files_of_one_series_each_do_not_overwrite_each_other(table, name, series):
+    table.write(f"time,{name},v\n{T},{series[0]},1\n{T + 1},{series[0]},3\n")
+    table.write(f"time,{name},v\n{T},{series[1]},10\n{T + 1},{series[1]},30\n")
+    assert table.values() == [1, 10, 3, 30]
+
+
+def test_gap_in_a_series_does_not_cost_its_tag(table):
+    assert "tags: sensor" in table.write(f"time,sensor,v\n{T},a,1\n{T + 1},a,\n{T + 2},a,3\n")
+
+
+@pytest.mark.parametrize("periods", [25, 48])
+def test_numbered_periods_are_not_read_as_hours(table, periods):
+    rows = "".join(f"26/10/2025,{n},0.5\n" for n in range(1, periods + 1))
+    error = table.refuse(f"Date,Period,v\n{rows}", "--time-column", "Date,Period")
+    assert "numbers the periods" in error
+
+
+def test_date_that_is_more_recent_with_its_year_first_is_ambiguous(table):
+    assert "%y/%m/%d" in table.refuse("Date,v\n26/03/14 10:00,1\n26/03/14 11:00,2\n")
+    table.write("Date,v\n25/03/26 13:00,1\n")
+    assert table.readings() == [(T, 1)]
+
+
+def test_states_of_switches_and_sensors_in_one_column_are_both_stored(table):
+    states = [("switch.a", "on"), ("switch.a", "off"), ("sensor.b", "9.5"), ("sensor.b", "10")]
+    rows = "".join(f"{entity},{state},{T + n}\n" for n, (entity, state) in enumerate(states))
+    table.write(f"entity_id,state,time\n{rows}")
+    table.write(f"entity_id,state,time\nswitch.a,off,{T + 9}\n")
+
+    assert table.values("state") == [None, None, 9.5, 10, None]
+    assert table.values("state_string") == ["on", "off", None, None, "off"]

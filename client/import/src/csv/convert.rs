@@ -35,6 +35,8 @@ pub(super) struct Column {
     pub(super) decimal: Option<Decimal>,
     /// The unit that numbers may have.
     pub(super) unit: String,
+    /// The field that takes the words of a numeric column. Without one, they reject their row.
+    pub(super) words: Option<Box<Column>>,
     id: ColumnId,
     /// The name as line protocol, followed by `=`. It is empty if the name is invalid.
     key: String,
@@ -56,6 +58,7 @@ impl Column {
             default: None,
             decimal: None,
             unit: String::new(),
+            words: None,
             listed_type: None,
         }
     }
@@ -248,9 +251,12 @@ impl RowFormat {
         let mut separator = ' ';
         for index in 0..self.columns.len() {
             let mut named_in_row = self.field_named_in_row(index, row);
-            let column = named_in_row
+            let mut column = named_in_row
                 .as_deref_mut()
                 .unwrap_or(&mut self.columns[index]);
+            if column.words.is_some() && column.value(row, index).is_some_and(is_word) {
+                column = column.words.as_deref_mut().expect("it was just checked");
+            }
             let (Role::Field(field), Some(cell)) = (column.role, column.value(row, index)) else {
                 continue;
             };
@@ -306,6 +312,11 @@ impl RowFormat {
         });
         fields.collect()
     }
+}
+
+/// Returns whether `cell` is neither a number nor a placeholder.
+pub(super) fn is_word(cell: &str) -> bool {
+    Number::parse(cell.trim()).is_none() && !is_absent(cell.trim())
 }
 
 /// The lines of one request.

@@ -99,14 +99,22 @@ impl Fields {
         Ok(())
     }
 
-    /// Emits a note about each new text field that has numbers.
-    pub(super) fn note_numbers_as_text(
+    /// Emits a note about each new text field that has numbers, and each numeric field that has
+    /// rejected words.
+    pub(super) fn note_mixed_columns(
         &self,
         columns: &[Column],
         context: &ReadContext,
     ) -> Result<()> {
         for (field, column) in self.fields.iter().zip(columns) {
             let survey = &field.survey;
+            let name = &column.name;
+            if field.is_numeric(column) && survey.words > 0 && column.words.is_none() {
+                context.note(format!(
+                    "to store the words of '{name}' too, add the TEXT column '{name}_string' to the \
+                     table and import the file again"
+                ))?;
+            }
             if field.is_new
                 && column.role == Role::Field(Some(ColumnType::Str))
                 && survey.numbers > 0

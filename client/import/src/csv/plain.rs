@@ -4,13 +4,15 @@
 //! observed before it is converted. If a date or a number in it is ambiguous, the reader looks ahead
 //! for the row that decides.
 
+use std::collections::HashMap;
 use std::collections::HashSet;
 
 use model::ColumnType;
 
-use super::convert::{Column, LineBuffer, Role, RowFormat};
+use super::convert::{Column, LineBuffer, Role, RowFormat, is_word};
 use super::fields::Fields;
 use super::header::Header;
+use super::numbers::is_absent;
 use super::records::{Cell, Record, Records, trimmed};
 use crate::batcher::{LineBatcher, TextBatch};
 use crate::error::{Error, Result};
@@ -171,6 +173,7 @@ impl<'a> Reader<'a> {
         }
         self.unnamed.retain(|column| !layout.time.contains(column));
         self.format.time = layout.time;
+        self.separate_words(&rows, &layout.tags)?;
 
         self.observe_times(records);
         self.fields.assumes_point = match self.delimiter {
@@ -178,6 +181,40 @@ impl<'a> Reader<'a> {
             b';' => false,
             _ => !self.check.times.has_dotted_dates(),
         };
+        Ok(())
+    }
+
+    /// Sends the words of a numeric column to `<name>_string` if the table has that field, or if
+    /// some series have numbers in a new column and others have words.
+    fn separate_words(&mut self, rows: &[Row], tags: &[usize]) -> Result<()> {
+        for (index, column) in self.format.columns.iter_mut().enumerate() {
+            let name = format!("{}_string", column.name);
+            let existing = self.context.existing.columns.get(&name);
+            let is_separated = match column.role {
+                _ if self.names.contains(&name) => false,
+                Role::Field(None) => {
+                    let survey = self.fields.survey(index);
+                    survey.numbers > 1
+                        && survey.words > 1
+                        && !survey.has_identifiers()
+                        && differs_by_series(rows, tags, index)
+                }
+                Role::Field(Some(ColumnType::Str | ColumnType::Bool)) => false,
+                Role::Field(Some(_)) => existing == Some(&Some(ColumnType::Str)),
+                _ => false,
+            };
+            if !is_separated {
+                continue;
+            }
+
+            if column.role == Role::Field(None) {
+                column.role = Role::Field(Some(ColumnType::F64));
+            }
+            let note = format!("the words of '{}' are stored in '{name}'", column.name);
+            self.context.note(note)?;
+            let words = Column::new(name, Role::Field(Some(ColumnType::Str)));
+            column.words = Some(Box::new(words));
+        }
         Ok(())
     }
 
@@ -294,7 +331,7 @@ impl<'a> Reader<'a> {
 
     fn finish(self) -> Result<()> {
         self.fields
-            .note_numbers_as_text(&self.format.columns, self.context)?;
+            .note_mixed_columns(&self.format.columns, self.context)?;
         self.check.finish()
     }
 }
@@ -310,4 +347,19 @@ enum Decoration {
 fn line_offset(text: &[u8], number: u64) -> usize {
     let mut starts = std::iter::once(0).chain(memchr::memchr_iter(b'\n', text).map(|at| at + 1));
     starts.nth(number as usize - 1).unwrap_or(text.len())
+}
+
+/// Returns whether each series of `rows` has only words or only numbers in `column`.
+fn differs_by_series(rows: &[Row], tags: &[usize], column: usize) -> bool {
+    let mut has_words = HashMap::new();
+    rows.iter().all(|row| {
+        let Some(cell) = row[column]
+            .as_deref()
+            .filter(|cell| !is_absent(cell.trim()))
+        else {
+            return true;
+        };
+        let series: Vec<_> = tags.iter().map(|tag| &row[*tag]).collect();
+        *has_words.entry(series).or_insert(is_word(cell)) == is_word(cell)
+    }) && !tags.is_empty()
 }

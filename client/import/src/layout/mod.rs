@@ -149,7 +149,10 @@ impl Sample<'_> {
             .rows
             .iter()
             .filter_map(|row| candidates.iter().rposition(|column| row[*column].is_some()));
-        let before_every_last = last_values.clone().min().unwrap_or(0);
+        let mut before_every_last = last_values.clone().min().unwrap_or(0);
+        if before_every_last == 0 && declared.is_empty() && self.names_series(candidates) {
+            before_every_last = 1;
+        }
         let before_any_last = last_values.max().unwrap_or(0);
         let doubtful = candidates[before_every_last..before_any_last].iter();
         let texts = doubtful.take_while(|column| self.contents[**column] == Content::Text);
@@ -172,11 +175,33 @@ impl Sample<'_> {
             count -= 1;
         }
 
+        // A file often holds one station or meter, and the next file another.
+        let is_constant_id =
+            |column: &&usize| self.is_identifier(**column) && self.count_distinct(&[**column]) == 1;
+        let following = tags.iter().take(before_every_last).skip(count);
+        let numbers = following.take_while(|column| !is_text(column));
+        count += numbers.take_while(is_constant_id).count();
+
         if !time.is_empty() {
             count = self.count_identifying(time, declared, &tags, count);
         }
         tags.truncate(count);
         tags
+    }
+
+    /// Returns whether the first of `columns` is text whose every value has a reading beside it in
+    /// some row. A row without one is then a gap in that series.
+    fn names_series(&self, columns: &[usize]) -> bool {
+        let [first, rest @ ..] = columns else {
+            return false;
+        };
+        let has_reading = |row: &&Row| rest.iter().any(|column| row[*column].is_some());
+        let with_reading = self.rows.iter().filter(has_reading);
+        let series: HashSet<_> = with_reading.map(|row| &row[*first]).collect();
+
+        self.contents[*first] == Content::Text
+            && !series.is_empty()
+            && self.rows.iter().all(|row| series.contains(&row[*first]))
     }
 
     /// Returns the number of leading `candidates` that make the rows distinct, or `minimum` if they

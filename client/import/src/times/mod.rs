@@ -112,6 +112,8 @@ pub(crate) struct Times<'a> {
     order: Choice,
     /// The separator of the dates whose order is inferred.
     separator: Option<char>,
+    /// Whether the first such date is most recent if its first part is the year, as `26/03/14` is.
+    may_start_with_year: bool,
     /// The meanings of the previous such date.
     previous_dates: [Option<NaiveDate>; 3],
     /// Whether times are like `12:00-12:15`. The first time decides.
@@ -136,6 +138,7 @@ impl<'a> Times<'a> {
             digits: Choice::default(),
             order: Choice::default(),
             separator: None,
+            may_start_with_year: false,
             previous_dates: [None; 3],
             is_interval: false,
             has_readable: false,
@@ -350,7 +353,15 @@ impl<'a> Times<'a> {
     fn observe_date(&mut self, text: &str, date: &DateText<'_>) {
         let mut dates = self.dates(date);
         let previous = std::mem::replace(&mut self.previous_dates, dates);
-        self.separator.get_or_insert(date.separator);
+        if self.separator.is_none() {
+            let today = DateTime::from_timestamp_nanos(self.parser.now.0).date_naive();
+            let past = (0..3).filter(|way| dates[*way].is_some_and(|date| date <= today));
+            let latest = past
+                .max_by_key(|way| dates[*way])
+                .map(|way| Order::ALL[way]);
+            self.may_start_with_year = latest == Some(Order::YearMonthDay);
+            self.separator = Some(date.separator);
+        }
 
         // With a year of two digits, the next day looks like the next year in the wrong order.
         let step = |way: usize| Some((dates[way]? - previous[way]?).num_days().abs());
@@ -366,6 +377,7 @@ impl<'a> Times<'a> {
     /// Returns whether dates with this file's separator are commonly written in an order.
     fn is_usual(&self, way: usize) -> bool {
         match (self.separator, Order::ALL[way]) {
+            (_, Order::YearMonthDay) if self.may_start_with_year => true,
             (Some('.'), order) => order == Order::DayMonthYear,
             (Some('/'), order) => order != Order::YearMonthDay,
             _ => true,
@@ -478,6 +490,11 @@ impl Failure {
                     TimeError::OutOfRange
                 ));
             }
+            Failure::Invalid(_) if has_period_number(text) => {
+                "numbers the periods of its day, which are not hours on a clock: convert them to \
+                 times of day, and name those with --time-column"
+                    .to_owned()
+            }
             Failure::Invalid(_) => {
                 return Error::invalid_input(format!(
                     "invalid time '{text:.64}': correct it, or specify --time-format"
@@ -497,6 +514,15 @@ impl Failure {
             "the time '{text:.64}' of record {position} {problem}"
         ))
     }
+}
+
+/// Returns whether a date is followed by a number that no hour has, such as the 48th half hour, or
+/// the 25th hour in autumn. The smaller numbers of such a file would be stored at wrong times.
+fn has_period_number(text: &str) -> bool {
+    text.rsplit_once(' ').is_some_and(|(date, number)| {
+        DateText::split(date).is_some_and(|date| date.clock.is_none())
+            && matches!(number.parse::<u8>(), Ok(25..=99))
+    })
 }
 
 /// Removes the midnight that spreadsheets and data frames add to a date.
