@@ -137,7 +137,10 @@ impl RecordBuilder<'_> {
             self.repeated_hour
                 .resolve_on_arrival(time, arrival, is_batch, || series_hash(row))
         });
-        if self.decoder.mapping.records.is_some() || self.decoder.mapping.is_senml {
+        if row.index == 0 && self.duplicates.is_some() {
+            self.duplicates = None;
+        }
+        if self.is_batched() || (rows.is_in_array() && identifier_of(row.values()).is_some()) {
             self.check_duplicate(row, time)?;
         }
 
@@ -264,11 +267,15 @@ impl RecordBuilder<'_> {
         Ok(())
     }
 
-    /// Rejects a row that would overwrite a value of an earlier row of the same message.
+    /// Returns whether a message has several rows, by an option of the mapping.
+    #[inline]
+    fn is_batched(&self) -> bool {
+        self.decoder.mapping.records.is_some() || self.decoder.mapping.is_senml
+    }
+
+    /// Rejects a row that would overwrite a value of an earlier row of the same message. A plain
+    /// array may hold corrections, so its rows conflict only if they have different identifiers.
     fn check_duplicate(&mut self, row: &Row<'_>, time: Option<Timestamp>) -> Result<(), LineError> {
-        if row.index == 0 {
-            self.duplicates = None;
-        }
         let Some(time) = time else { return Ok(()) };
         let new_check = || DuplicateCheck::new(DUPLICATE_WINDOW_ROWS);
         let check = self.duplicates.get_or_insert_with(new_check);
@@ -287,6 +294,10 @@ impl RecordBuilder<'_> {
         };
 
         let differs = |value: &RowValue<'_>| conflict.columns.binary_search(&id_of(value)).is_ok();
+        if !self.is_batched() && identifier_of(row.values().filter(differs)).is_none() {
+            return Ok(());
+        }
+
         let differing = row.values().filter(differs);
         let remedy = match suggest_tag(differing.map(|value| (value.name, value.column_type()))) {
             Some(tag) => format!("add tags={tag:.255}"),
@@ -309,6 +320,13 @@ impl RowValue<'_> {
             _ => ColumnType::F64,
         }
     }
+}
+
+/// Returns the name of the first field that is named like an identifier.
+fn identifier_of<'a>(values: impl Iterator<Item = RowValue<'a>>) -> Option<&'a str> {
+    let fields = values.filter(|value| value.role == Role::Field);
+    // Only the name speaks for a float.
+    suggest_tag(fields.map(|value| (value.name, ColumnType::F64)))
 }
 
 fn series_hash(row: &Row<'_>) -> u64 {

@@ -15,6 +15,11 @@ use crate::mapping::Mapping;
 /// The key that holds the time if no `time_key` is set and a message has no `time`.
 pub const FALLBACK_TIME_KEY: &str = "timestamp";
 
+/// The charge for repeating a value in a row, besides its text. It bounds the work per byte of a body.
+const SHARED_VALUE_BYTES: usize = 256;
+/// Number of values beside a `records` array for which only their text is charged.
+const UNCHARGED_SHARED_VALUES: usize = 32;
+
 /// The meaning of a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
@@ -88,8 +93,8 @@ pub struct Row<'a> {
     pub(super) leaves: Vec<Leaf>,
     /// The time of a SenML record.
     pub senml_time: Option<SenmlTime>,
-    /// The number of rows of the same message before this one.
-    pub index: usize,
+    /// The number of rows before this one in its `records` array, SenML pack or top-level array.
+    pub(super) index: usize,
     /// The size in bytes of the values that this row shares with the others of its message.
     pub(super) shared_bytes: usize,
 }
@@ -223,6 +228,12 @@ impl<'a> Rows<'a> {
         self.envelope.is_some() || self.messages.has_more()
     }
 
+    /// Returns whether the current row is an element of a top-level array, or part of one.
+    #[inline]
+    pub(super) fn is_in_array(&self) -> bool {
+        self.messages.is_in_array()
+    }
+
     /// Advances to the next row. Returns its text, and the reason if it is invalid.
     #[inline]
     pub fn advance(&mut self) -> Option<(&'a [u8], Result<(), LineError>)> {
@@ -260,7 +271,11 @@ impl<'a> Rows<'a> {
             }
 
             let (raw, syntax) = self.messages.next_record(&mut self.flattener.members)?;
-            self.row.index = 0;
+            self.row.index = if self.messages.is_first() {
+                0
+            } else {
+                self.row.index + 1
+            };
             self.row.shared_bytes = 0;
             let read = syntax.and_then(|()| self.read_message(raw));
             if self.envelope.is_none() {
@@ -298,7 +313,8 @@ impl<'a> Rows<'a> {
                 }
                 self.envelope = Some(Envelope {
                     offset: range.start,
-                    shared_bytes: raw.len() - range.len(),
+                    shared_bytes: raw.len() - range.len()
+                        + leaves.len().saturating_sub(UNCHARGED_SHARED_VALUES) * SHARED_VALUE_BYTES,
                     elements: Records::new(&raw[range], max_bytes),
                     leaves,
                     buffer_len: row.buffer.len(),

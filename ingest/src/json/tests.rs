@@ -360,6 +360,14 @@ fn rows_of_one_message_do_not_overwrite_each_other() {
     assert!(rows_of("records=p", &[message])[1].ends_with("add tags=id"));
     assert_eq!(rows_of("records=p&tags=id", &[&message.repeat(2)]).len(), 4);
 
+    let array =
+        r#"[{"time":1,"id":1,"c":21.5},{"time":1,"id":1,"c":22},{"time":1,"id":2,"c":-18}]"#;
+    let rows = rows_of("", &[array]);
+    assert!(
+        rows.len() == 3 && rows[2].ends_with("add tags=id"),
+        "{rows:?}"
+    );
+
     let rows = rows_of("records=p", &[r#"{"p":[{"c":1},{"c":2}]}"#]);
     assert_eq!(
         rows,

@@ -146,6 +146,7 @@ def test_dry_run_uses_the_schema_of_the_table(node):
         ({"time_zone": "Vienna"}, "such as Europe/Vienna"),
         ({"time_format": "%H:%M"}, "needs a date"),
         ({"format": "cbor"}, "json or senml"),
+        ({"dry_run": ""}, "use true or false"),
         ({"event": "up"}, "set time_format"),
     ],
 )
