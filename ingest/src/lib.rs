@@ -6,6 +6,7 @@
 //! | [`mod@write`] | the [`Ingest`] service and the stages of a write |
 //! | [`line_protocol`] | parses text into batches and reports rejected lines; the [`Decoder`] interface |
 //! | [`json`], [`arrow_stream`] | the decoders of the other formats |
+//! | [`copy`] | decodes the data of PostgreSQL's `COPY` into Arrow batches |
 //! | [`mapping`] | the options that map messages and files to rows; times and numbers in text |
 //! | [`body`] | reads and decompresses a body within its size limit and admission permit |
 //! | [`admission`] | limits the bytes in flight and rejects the excess immediately |
@@ -18,6 +19,7 @@
 pub mod admission;
 pub mod arrow_stream;
 pub mod body;
+pub mod copy;
 pub mod error;
 pub mod json;
 pub mod line_protocol;
@@ -33,4 +35,4 @@ pub use crate::error::Error;
 pub use crate::json::JsonDecoder;
 pub use crate::line_protocol::{Decoder, LineProtocolDecoder};
 pub use crate::metrics::Metrics;
-pub use crate::write::{Ingest, IngestOptions, WriteRequest, WriteSummary};
+pub use crate::write::{BatchOptions, Ingest, IngestOptions, WriteRequest, WriteSummary};

@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, RecordBatch, RecordBatchOptions, StringArray};
+use arrow::array::{
+    Array, ArrayRef, AsArray, ByteView, RecordBatch, RecordBatchOptions, StringArray,
+    StringViewArray,
+};
+use arrow::buffer::OffsetBuffer;
 use arrow::compute::{CastOptions, can_cast_types, cast_with_options};
 use arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use arrow::error::ArrowError;
@@ -30,8 +34,44 @@ pub(crate) fn cast_batch(
     RecordBatch::try_new_with_options(schema.clone(), columns.collect::<Result<_, _>>()?, &options)
 }
 
+/// Casts string views to plain strings. Unlike Arrow's cast, it copies a short string with one move
+/// of a fixed size instead of a call to `memcpy`. Most tags are short.
+fn copy_views(strings: &StringViewArray) -> Result<StringArray, ArrowError> {
+    /// A view is the length, followed by the string if that has at most 12 bytes.
+    const MAX_INLINE_BYTES: usize = 12;
+
+    // The view of a NULL is a valid string too.
+    let total_bytes: usize = strings.lengths().map(|length| length as usize).sum();
+    if i32::try_from(total_bytes).is_err() {
+        return Err(ArrowError::OffsetOverflowError(total_bytes));
+    }
+
+    let mut values = vec![0; total_bytes + size_of::<u128>()];
+    let mut offsets = vec![0; strings.len() + 1];
+    let mut end = 0;
+    for (&view, offset) in strings.views().iter().zip(&mut offsets[1..]) {
+        let length = view as u32 as usize;
+        if length <= MAX_INLINE_BYTES {
+            values[end..end + size_of::<u128>()].copy_from_slice(&(view >> 32).to_le_bytes());
+        } else {
+            let view = ByteView::from(view);
+            let buffer = &strings.data_buffers()[view.buffer_index as usize];
+            values[end..end + length].copy_from_slice(&buffer[view.offset as usize..][..length]);
+        }
+        end += length;
+        *offset = end as i32;
+    }
+
+    values.truncate(total_bytes);
+    let offsets = OffsetBuffer::new(offsets.into());
+    StringArray::try_new(offsets, values.into(), strings.nulls().cloned())
+}
+
 /// Casts `column` to `target`. Every type can be cast to `Utf8`.
 pub(crate) fn cast_column(column: &ArrayRef, target: &DataType) -> Result<ArrayRef, ArrowError> {
+    if let (Some(views), DataType::Utf8) = (column.as_string_view_opt(), target) {
+        return Ok(Arc::new(copy_views(views)?));
+    }
     if *target != DataType::Utf8 || can_cast_types(column.data_type(), target) {
         let strict = CastOptions {
             safe: false,

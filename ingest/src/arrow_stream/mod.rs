@@ -37,6 +37,8 @@ pub struct ArrowDecoder {
     pub tag_columns: Vec<String>,
     /// The column with the timestamps. Rows without one get the arrival time.
     pub time_column: String,
+    /// The position from which all columns are fields, even if a tag has the same name.
+    pub first_field: Option<usize>,
 }
 
 impl ArrowDecoder {
@@ -46,6 +48,7 @@ impl ArrowDecoder {
             table: table.to_owned(),
             tag_columns: Vec::new(),
             time_column: TIME_COLUMN.to_owned(),
+            first_field: None,
         }
     }
 }
@@ -90,6 +93,46 @@ impl Decoder for ArrowDecoder {
         settings.extend(self.tag_columns.iter().map(String::as_str));
         settings
     }
+}
+
+/// Reads the first batch of an untrusted IPC stream, or an empty one if it has only a schema.
+///
+/// # Errors
+///
+/// Fails if the stream is malformed, if a type cannot be stored, or if validating its strings would
+/// take much longer than reading it.
+pub fn read_batch(body: &[u8]) -> Result<RecordBatch, Error> {
+    /// Number of times that string views may refer to each byte, on average.
+    const MAX_VIEW_EXPANSION: u64 = 64;
+
+    let mut reader = ipc::open(body)?;
+    let schema = reader.schema();
+    for field in schema.fields() {
+        ensure_supported(field.name(), field.data_type())?;
+    }
+    if ipc::viewed_bytes(body, &schema)? > body.len() as u64 * MAX_VIEW_EXPANSION {
+        return Err(invalid(
+            "the string views repeat too much text: send plain strings",
+        ));
+    }
+
+    let batch = ipc::next_batch(&mut reader)?.unwrap_or_else(|| RecordBatch::new_empty(schema));
+    if batch.num_rows() > body.len() {
+        return Err(invalid(
+            "the stream has more rows than bytes: add a time column",
+        ));
+    }
+    Ok(batch)
+}
+
+fn ensure_supported(name: &str, data_type: &DataType) -> Result<(), Error> {
+    if cells::is_supported(data_type) {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "column '{name:.255}' has the unsupported type {data_type}: cast it to a number or a \
+         string, or leave it out"
+    )))
 }
 
 #[derive(Clone, Copy)]
@@ -145,23 +188,20 @@ impl Layout {
 
         let mut names = decoder.table.clone();
         let mut columns = Vec::new();
-        let mut seen: HashSet<&str> = HashSet::new();
-        for field in schema.fields().iter() {
+        let mut seen: HashSet<(&str, bool)> = HashSet::new();
+        for (position, field) in schema.fields().iter().enumerate() {
             let name = field.name().as_str();
-            let data_type = field.data_type();
-            if !cells::is_supported(data_type) {
-                return Err(invalid(format!(
-                    "column '{name:.255}' has the unsupported type {data_type}: cast it \
-                     to a number or a string, or leave it out"
-                )));
-            }
-            if !seen.insert(name) {
+            ensure_supported(name, field.data_type())?;
+            let is_field = decoder.first_field.is_some_and(|first| position >= first);
+            if !seen.insert((name, is_field)) {
                 return Err(invalid(format!(
                     "column '{name:.255}' occurs twice: rename one of them"
                 )));
             }
 
-            let role = if name == decoder.time_column {
+            let role = if is_field {
+                Role::Field
+            } else if name == decoder.time_column {
                 Role::Time(sink.options().precision)
             } else if tags.contains(name) {
                 Role::Tag

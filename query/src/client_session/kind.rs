@@ -2,7 +2,7 @@
 
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
-use super::settings::READ_ONLY_SETTING;
+use super::settings::{DEFAULT_READ_ONLY, TRANSACTION_READ_ONLY};
 
 /// Maximum number of tokens that are examined. Control statements are short.
 const MAX_TOKENS: usize = 64;
@@ -59,7 +59,10 @@ pub enum Control {
     /// `DEALLOCATE` of the named prepared statement, or of all.
     Deallocate(Option<String>),
     /// `BEGIN` or `START TRANSACTION`.
-    Begin,
+    Begin {
+        /// The value of `transaction_read_only` that the statement specifies.
+        read_only: Option<&'static str>,
+    },
     /// `COMMIT` or `END`.
     Commit,
     /// `ROLLBACK` or `ABORT`.
@@ -111,7 +114,9 @@ pub(super) fn classify(tokens: &[TokenWithSpan]) -> StatementKind {
 
 fn parse_control(words: &[&str]) -> Option<Control> {
     Some(match words {
-        ["begin", ..] | ["start", "transaction", ..] => Control::Begin,
+        ["begin", ..] | ["start", "transaction", ..] => Control::Begin {
+            read_only: access_mode(words),
+        },
         ["commit" | "end", ..] => Control::Commit,
         ["rollback", rest @ ..] if rest.contains(&"to") => Control::RollbackToSavepoint,
         ["rollback" | "abort", ..] => Control::Rollback,
@@ -121,7 +126,6 @@ fn parse_control(words: &[&str]) -> Option<Control> {
         ["discard", _] => Control::NoOp("DISCARD"),
         ["deallocate", .., "all"] => Control::Deallocate(None),
         ["deallocate", .., name] => Control::Deallocate(Some((*name).to_owned())),
-        ["close", "all"] => Control::NoOp("CLOSE CURSOR ALL"),
         // pandas sends this for the index of a data frame. An index changes no result.
         ["create", "index", ..] => Control::NoOp("CREATE INDEX"),
         ["unlisten", _] => Control::NoOp("UNLISTEN"),
@@ -139,11 +143,25 @@ fn parse_control(words: &[&str]) -> Option<Control> {
 
 fn parse_set(words: &[&str], is_local: bool) -> Option<Control> {
     let (name, value) = match words {
-        ["characteristics", .., "read", "only"] => (READ_ONLY_SETTING.to_owned(), &["on"][..]),
-        ["characteristics", .., "read", "write"] => (READ_ONLY_SETTING.to_owned(), &["off"][..]),
+        [scope @ ("transaction" | "characteristics"), modes @ ..]
+            if let Some(mode) = access_mode(modes) =>
+        {
+            let name = match *scope {
+                "transaction" => TRANSACTION_READ_ONLY,
+                _ => DEFAULT_READ_ONLY,
+            };
+            return Some(Control::Set {
+                name: name.to_owned(),
+                value: Some(mode.to_owned()),
+                is_local: false,
+            });
+        }
         ["transaction" | "characteristics" | "constraints", ..]
         | ["role", "none"]
         | ["authorization", "default"] => return Some(Control::NoOp("SET")),
+        ["time", "zone", "local"] => ("timezone".to_owned(), &["default"][..]),
+        // The fields that follow, as in `HOUR TO MINUTE`, are those of an offset anyway.
+        ["time", "zone", "interval", _, ..] => ("timezone".to_owned(), &words[2..4]),
         ["time", "zone", value @ ..] => ("timezone".to_owned(), value),
         ["names", value @ ..] => ("client_encoding".to_owned(), value),
         ["schema", value @ ..] => ("search_path".to_owned(), value),
@@ -157,6 +175,15 @@ fn parse_set(words: &[&str], is_local: bool) -> Option<Control> {
         name,
         value,
         is_local,
+    })
+}
+
+/// Returns the value of `transaction_read_only` for a list of transaction modes, if it has one.
+fn access_mode(modes: &[&str]) -> Option<&'static str> {
+    modes.windows(2).rev().find_map(|mode| match mode {
+        ["read", "only"] => Some("on"),
+        ["read", "write"] => Some("off"),
+        _ => None,
     })
 }
 
@@ -184,7 +211,12 @@ pub(super) fn show_setting_query(tokens: &[TokenWithSpan]) -> Option<String> {
         ["all"] => Some("SELECT name, setting FROM pg_settings ORDER BY name".to_owned()),
         _ => {
             let name = setting_name(&words).replace(['\'', '"'], "");
-            Some(format!("SELECT current_setting('{name}') AS \"{name}\""))
+            let column = if name == "timezone" {
+                "TimeZone"
+            } else {
+                &name
+            };
+            Some(format!("SELECT current_setting('{name}') AS \"{column}\""))
         }
     }
 }

@@ -11,9 +11,11 @@
 //! | `kind` | classifies statements, and parses those that control the session |
 //! | `bind` | parameter values, and their substitution into a statement |
 //! | `many` | runs a command for many rows of values |
+//! | `bulk` | `COPY`, and loads of Arrow batches |
 //! | `settings` | the settings of a session |
 
 mod bind;
+mod bulk;
 mod kind;
 mod many;
 mod prepared;
@@ -32,11 +34,16 @@ use storage::scan::arrow_schema;
 use tokio::sync::{Notify, mpsc};
 
 pub use self::bind::{Bound, Value};
+pub use self::bulk::{IfExists, LoadTarget};
 pub use self::kind::{Control, StatementKind};
 pub use self::prepared::PreparedStatement;
+pub use self::settings::{DEFAULT_READ_ONLY, TRANSACTION_READ_ONLY};
 use crate::Result;
 use crate::catalog::compat;
+pub use crate::catalog::compat::postgres::arrays::split_array;
 use crate::catalog::is_readable;
+pub use crate::commands::copy_syntax::{CopyOption, CopyStatement};
+pub use crate::commands::transfer_syntax::{Declare, Direction, Fetch, Transfer};
 use crate::engine::Engine;
 use crate::error::Error;
 use crate::execution::PARAMETER_KEY;
@@ -45,6 +52,7 @@ use crate::options::{Dialect, RunOptions};
 use crate::planning::batch_limits;
 use crate::runtime::result_stream::ResultStream;
 use sql::runtime::cancel::AbortOnDrop;
+use sql::session_zone::{self, TimeZone};
 
 /// Number of items that [`Session::offload`] computes ahead of the client.
 const OFFLOAD_CHANNEL_CAPACITY: usize = 2;
@@ -119,6 +127,7 @@ impl Session {
                 access,
                 dialect,
                 settings: default_settings.clone(),
+                time_zone: (dialect == Dialect::Postgres).then(TimeZone::utc),
                 ..RunOptions::default()
             },
             default_settings,
@@ -130,6 +139,11 @@ impl Session {
     /// Replaces the client's permissions, which may change while a connection is open.
     pub fn set_access(&mut self, access: cluster::Access) {
         self.options.access = access;
+    }
+
+    /// Sets the number under which `pg_stat_activity` lists the session's queries.
+    pub fn set_process_id(&mut self, process_id: i32) {
+        self.options.process_id = Some(process_id);
     }
 
     /// Returns the handle that cancels this session's work.
@@ -176,16 +190,19 @@ impl Session {
         let alias = compat::database_alias(self.options.dialect);
 
         let mut listings = Vec::new();
-        for (name, database) in &catalog.databases {
+        for database in catalog.databases.values() {
+            let Some(visible_name) = self.options.access.visible_name(database) else {
+                continue;
+            };
             let name = match alias {
-                Some(alias) if **name == *self.database => alias,
-                Some(alias) if **name == *alias => continue,
-                _ => &**name,
+                Some(alias) if database.is_named(&self.database) => alias,
+                Some(alias) if **visible_name == *alias => continue,
+                _ => &**visible_name,
             };
             if self
                 .options
                 .access
-                .allows(Permission::Read, Some(&database.name))
+                .allows(Permission::Read, Some(visible_name))
             {
                 let tables = database.tables.values();
                 listings.push(SchemaListing {
@@ -259,7 +276,13 @@ impl Session {
         statement: &PreparedStatement,
         declared: &[Option<DataType>],
     ) -> Result<Description> {
-        let known = statement.known_types(declared);
+        let mut known = statement.known_types(declared);
+        for data_type in known.iter_mut().flatten() {
+            // This is the type of `$1::timestamp`.
+            if *data_type == session_zone::INSTANT && self.options.time_zone.is_some() {
+                *data_type = session_zone::wall_clock_type();
+            }
+        }
         let typed = bind::with_typed_placeholders(statement, &known);
         let results = self.run(&typed, true).await?;
         let (inferred, columns): (Vec<FieldRef>, Vec<FieldRef>) = results
@@ -279,6 +302,7 @@ impl Session {
             .zip(statement.parameter_names())
             .map(|(known, name)| {
                 known.unwrap_or_else(|| match inferred.get(name.as_str()) {
+                    Some(local) if session_zone::is_wall_clock(local) => (*local).clone(),
                     // A client must send an instant to compare with `time`, not its local time.
                     Some(DataType::Timestamp(..)) => prepared::instant_type(),
                     Some(data_type) => (*data_type).clone(),

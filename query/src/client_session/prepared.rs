@@ -9,9 +9,12 @@ use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan, Toke
 use model::schema::TIME_COLUMN;
 use sql::syntax::dialect::AlluviumDialect;
 
+use super::bulk::select_text;
 use super::kind::{self, StatementKind};
 use crate::Result;
 use crate::catalog::compat;
+use crate::commands::copy_syntax::{CopyStatement, CopySubject};
+use crate::commands::transfer_syntax::{self, Transfer};
 use crate::error::{Error, SqlPosition};
 use crate::options::Dialect;
 
@@ -32,6 +35,7 @@ pub struct PreparedStatement {
     /// The byte at which the rows of `INSERT … VALUES` start, if more rows can be appended.
     pub(super) values_start: Option<usize>,
     kind: StatementKind,
+    transfer: Option<Box<Transfer>>,
     parameter_names: Vec<String>,
     /// Number of characters before the statement in the client's text; `None` if it was rewritten.
     start: Option<usize>,
@@ -51,7 +55,7 @@ pub(super) struct Placeholder {
     pub is_cast: bool,
     /// Whether it is the whole right side of a comparison with `time`.
     pub is_time_bound: bool,
-    /// Whether it is the value of `LIMIT` or `OFFSET`.
+    /// Whether it is the value of `LIMIT`, `OFFSET` or `FETCH FIRST`.
     pub is_limit: bool,
     /// The type that the adjacent tokens require.
     hint: Option<DataType>,
@@ -63,6 +67,20 @@ impl PreparedStatement {
         &self.kind
     }
 
+    /// Returns the `COPY` or the statement of a cursor that the protocol must execute. If that
+    /// contains a query, everything else about this statement describes the query.
+    pub fn transfer(&self) -> Option<&Transfer> {
+        self.transfer.as_deref()
+    }
+
+    /// Returns the query of a [transfer](Self::transfer) as a statement of its own.
+    pub fn inner_query(&self) -> PreparedStatement {
+        PreparedStatement {
+            transfer: None,
+            ..self.clone()
+        }
+    }
+
     /// Returns the names of the parameters by position, without `$`. Positional parameters are
     /// named `1`, `2` and so on.
     pub fn parameter_names(&self) -> &[String] {
@@ -72,6 +90,10 @@ impl PreparedStatement {
     /// Returns the approximate memory use in bytes.
     pub fn size_bytes(&self) -> usize {
         self.sql.len()
+            + self
+                .transfer
+                .as_ref()
+                .map_or(0, |transfer| transfer.size_bytes())
             + (self.placeholders.len() + self.parameter_names.len()) * size_of::<Placeholder>()
     }
 
@@ -154,7 +176,14 @@ pub(super) fn split(
     let mut parameters = 0;
     for tokens in tokens.split(|token| token.token == Token::SemiColon) {
         if !tokens.is_empty() {
-            let statement = prepare(sql, tokens, dialect, &mut cursor)?;
+            let statement = if dialect == Dialect::Postgres
+                && let Some(transfer) =
+                    transfer_syntax::parse(tokens, compat::database_alias(dialect))?
+            {
+                prepare_transfer(sql, tokens, transfer, &mut cursor)?
+            } else {
+                prepare(sql, tokens, dialect, &mut cursor)?
+            };
             parameters += statement.parameter_names.len();
             statements.push(statement);
             check_limit(parameters, MAX_PLACEHOLDERS, "parameters")?;
@@ -182,6 +211,41 @@ pub(super) fn too_many_bytes(limit: usize) -> Error {
         limit,
         setting: " (setting query_max_sql_bytes)",
     }
+}
+
+/// Prepares the part of `transfer` that the engine runs, if it has one.
+fn prepare_transfer(
+    sql: &str,
+    tokens: &[TokenWithSpan],
+    transfer: Transfer,
+    cursor: &mut OffsetCursor<'_>,
+) -> Result<PreparedStatement> {
+    let mut statement = PreparedStatement::default();
+    if let Some(range) = transfer.query_tokens() {
+        let query = &tokens[range];
+        if query.is_empty() || kind::classify(query) != StatementKind::Query {
+            return Err(Error::sql_at(
+                format!("{} needs a query: use SELECT", tokens[0].token),
+                tokens[0].span.start,
+            ));
+        }
+        statement = prepare(sql, query, Dialect::Postgres, cursor)?;
+    } else if let Transfer::Copy(CopyStatement { is_input: true, .. }) = transfer {
+        statement = prepare(sql, tokens, Dialect::Postgres, cursor)?;
+        statement.kind = StatementKind::Command {
+            tag: "COPY FROM".to_owned(),
+            is_change: true,
+            is_destructive: false,
+        };
+    } else if let Transfer::Copy(copy) = &transfer
+        && let CopySubject::Table(table) = &copy.subject
+    {
+        statement = split(&select_text(table), Dialect::Postgres, usize::MAX)?.remove(0);
+        statement.start = None;
+    }
+
+    statement.transfer = Some(Box::new(transfer));
+    Ok(statement)
 }
 
 /// Prepares the statement in `sql` that consists of `tokens`, of which there is at least one.
@@ -222,9 +286,11 @@ fn prepare(
             Token::RParen => is_in_condition = enclosing.pop().unwrap_or_default(),
             Token::Word(word) => match word.keyword {
                 Keyword::SELECT | Keyword::BY => is_in_condition = false,
-                Keyword::WHERE | Keyword::HAVING | Keyword::LIMIT | Keyword::OFFSET => {
-                    is_in_condition = true
-                }
+                Keyword::WHERE
+                | Keyword::HAVING
+                | Keyword::LIMIT
+                | Keyword::OFFSET
+                | Keyword::FETCH => is_in_condition = true,
                 _ => {}
             },
             Token::Placeholder(text) => {
@@ -262,6 +328,7 @@ fn prepare(
         },
         values_start,
         kind: kind::classify(tokens),
+        transfer: None,
         parameter_names,
         start,
     })
@@ -344,9 +411,8 @@ fn cast_type<'a>(
 fn type_hint(tokens: &[TokenWithSpan]) -> Option<DataType> {
     let (name, rest) = tokens.split_first()?;
     let element = match name.token.to_string().to_ascii_lowercase().as_str() {
-        "smallint" | "int2" | "int" | "integer" | "int4" | "bigint" | "int8" | "oid" => {
-            DataType::Int64
-        }
+        "smallint" | "int2" | "int" | "integer" | "int4" | "bigint" | "int8" => DataType::Int64,
+        "oid" => DataType::UInt32,
         "real" | "float" | "float4" | "float8" | "double" | "numeric" | "decimal" => {
             DataType::Float64
         }
@@ -378,7 +444,12 @@ fn position_hint(before: &[TokenWithSpan]) -> Option<DataType> {
 }
 
 fn is_limit(before: &[TokenWithSpan]) -> bool {
-    matches!(before, [.., last] if is_word(last, "limit") || is_word(last, "offset"))
+    match before {
+        [.., fetch, _] if is_word(fetch, "fetch") => true,
+        [.., fetch, _, open] if is_word(fetch, "fetch") => open.token == Token::LParen,
+        [.., last] => is_word(last, "limit") || is_word(last, "offset"),
+        [] => false,
+    }
 }
 
 fn is_time_bound(before: &[TokenWithSpan], after: &[TokenWithSpan]) -> bool {

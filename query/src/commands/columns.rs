@@ -1,10 +1,11 @@
 //! The columns that a statement declares or writes.
 
 use std::collections::{BTreeSet, HashSet};
+use std::iter::once;
 
-use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, Field, TimeUnit};
 use model::schema::TIME_COLUMN;
-use model::{Column, ColumnKind, ColumnType};
+use model::{Column, ColumnKind, ColumnType, TableSchema};
 
 use crate::Result;
 use crate::error::Error;
@@ -55,6 +56,31 @@ impl ColumnDef {
         }
     }
 
+    /// Returns the column of a new table for the values of `field`. Text is a tag if `is_tag`.
+    pub(crate) fn for_field(field: &Field, is_tag: bool) -> Result<ColumnDef> {
+        let name = field.name().clone();
+        let data_type = match field.data_type() {
+            DataType::Dictionary(_, values) => values.as_ref(),
+            plain => plain,
+        };
+        let role = match data_type {
+            DataType::Timestamp(..) | DataType::Date32 | DataType::Date64 => Role::Time,
+            _ if data_type.is_string() && is_tag => Role::Tag,
+            _ if data_type.is_string() => Role::Field(ColumnType::Str),
+            DataType::Boolean => Role::Field(ColumnType::Bool),
+            _ if data_type.is_signed_integer() => Role::Field(ColumnType::I64),
+            _ if data_type.is_unsigned_integer() => Role::Field(ColumnType::U64),
+            _ if data_type.is_numeric() => Role::Field(ColumnType::F64),
+            _ => {
+                return Err(Error::sql(format!(
+                    "column '{name}' has type {data_type}, which cannot be stored: cast it to \
+                     DOUBLE, BIGINT, BOOLEAN or TEXT"
+                )));
+            }
+        };
+        Ok(ColumnDef { name, role })
+    }
+
     pub(crate) fn is_field(&self) -> bool {
         matches!(self.role, Role::Field(_))
     }
@@ -70,6 +96,25 @@ impl From<&Column> for ColumnDef {
             },
         }
     }
+}
+
+/// Returns the columns of `table` in the order of `SELECT *`.
+pub(crate) fn wildcard_order(table: &TableSchema) -> Vec<ColumnDef> {
+    let stored = table.tags().into_iter().chain(table.fields());
+    once(ColumnDef::time())
+        .chain(stored.map(ColumnDef::from))
+        .collect()
+}
+
+/// Returns the columns of `table` in the order of `CREATE TABLE`, or of `SELECT *` for a table that
+/// a write created.
+pub(crate) fn declared_order(table: &TableSchema) -> Vec<ColumnDef> {
+    let Some(position) = table.declared_time_position else {
+        return wildcard_order(table);
+    };
+    let mut columns: Vec<_> = table.columns().iter().map(ColumnDef::from).collect();
+    columns.insert(usize::from(position).min(columns.len()), ColumnDef::time());
+    columns
 }
 
 /// The columns and the primary key in a `CREATE TABLE` statement.

@@ -212,7 +212,8 @@ pub(crate) async fn execute_command(
         | Command::CreateView(_)
         | Command::Delete(_)
         | Command::Erase(_)
-        | Command::Insert(_) => {
+        | Command::Insert(_)
+        | Command::Copy(_) => {
             unreachable!("the planner runs these")
         }
     }
@@ -331,12 +332,13 @@ async fn resolve_tables(
             }
             vec![None]
         }
-        (None, Some(only_database)) => find_database(cluster, only_database)
-            .await?
-            .tables
-            .values()
-            .map(|table| Some(table.id))
-            .collect(),
+        (None, Some(only_database)) => {
+            find_database(cluster, only_database).await?;
+            (cluster.catalog().policies(only_database).into_iter())
+                .flat_map(|policy| policy.tables.values())
+                .map(|table| Some(table.id))
+                .collect()
+        }
     })
 }
 
@@ -357,10 +359,11 @@ async fn find_database(cluster: &Cluster, name: &str) -> Result<Arc<DatabaseSche
 
 /// Looks up a table. Refreshes the catalog on a miss.
 async fn find_table(cluster: &Cluster, database: &str, name: &TableName) -> Result<TableId> {
-    let mut database = find_database(cluster, name.database.as_deref().unwrap_or(database)).await?;
+    let database_name = name.database.as_deref().unwrap_or(database);
+    let mut database = find_database(cluster, database_name).await?;
     if !database.tables.contains_key(&*name.table) && cluster.peers().is_some() {
         cluster.metadata().refresh().await?;
-        database = find_database(cluster, &database.name).await?;
+        database = find_database(cluster, database_name).await?;
     }
     match database.tables.get(&*name.table) {
         Some(table) => Ok(table.id),

@@ -9,11 +9,14 @@
 //! | `erase` | `ERASE DEVICE` |
 //! | `undo` | `UNDROP`, `PURGE DROPPED` and the `PURGE` clause |
 //! | `view_syntax` | `CREATE MATERIALIZED VIEW` |
+//! | `transfer_syntax`, `copy_syntax` | the statements of PostgreSQL's cursors; `COPY` |
+//! | `unsupported` | the errors for statements of other systems |
 //! | `columns` | the columns that a statement declares or writes |
 //! | `cursor` | a cursor over tokens |
 
 pub(crate) mod alter_table;
 pub(crate) mod columns;
+pub(crate) mod copy_syntax;
 pub(crate) mod cursor;
 mod database_syntax;
 pub(crate) mod delete_syntax;
@@ -21,5 +24,7 @@ pub(crate) mod erase;
 pub(crate) mod execute;
 pub(crate) mod parser;
 pub(crate) mod table_syntax;
+pub(crate) mod transfer_syntax;
 pub(crate) mod undo;
+mod unsupported;
 pub(crate) mod view_syntax;

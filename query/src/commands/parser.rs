@@ -9,6 +9,7 @@
 //! ALTER DATABASE d SET option = value, … [PURGE]
 //! CREATE TABLE [IF NOT EXISTS] [d.]t (column type, … [, PRIMARY KEY (column, …)]) | AS query
 //! INSERT INTO [d.]t [(column, …)] query
+//! COPY [d.]t [(column, …)] FROM STDIN
 //! ALTER TABLE [IF EXISTS] [d.]t action
 //! DELETE FROM [d.]t [WHERE condition]
 //! ERASE DEVICE 'id' [, …] [WAIT]
@@ -24,18 +25,20 @@
 use cluster::{Permission, Removal};
 use datafusion::catalog::information_schema::{INFORMATION_SCHEMA, INFORMATION_SCHEMA_TABLES};
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
+use model::policy::system_table_filter;
 use model::schema::DEFAULT_DATABASE;
 use model::{Catalog, DatabaseOption};
-use sql::syntax::read_only::not_allowed_error;
 
 use super::alter_table::{self, AlterTable};
 use super::columns::TableDefinition;
+use super::copy_syntax::{self, CopySubject, CopyTable};
 use super::cursor::{TableName, TokenCursor};
 use super::database_syntax::{DatabaseSettings, parse_settings};
 use super::delete_syntax::{self, Delete};
 use super::erase::{Erase, parse_erase};
 use super::table_syntax::{self, Destination, Insert};
 use super::undo::{Undrop, UndropTarget, parse_purge, parse_removal, parse_undrop};
+use super::unsupported;
 use super::view_syntax::{CreateView, parse_create_view};
 use crate::Result;
 use crate::catalog::is_readable;
@@ -65,6 +68,8 @@ pub(crate) enum Command {
     },
     /// `INSERT` or `CREATE TABLE … AS`.
     Insert(Insert),
+    /// `COPY … FROM STDIN`.
+    Copy(CopyTable),
     DropDatabase {
         name: String,
         if_exists: bool,
@@ -166,6 +171,7 @@ impl Command {
             Command::CreateDatabase { name, .. } => (Permission::Write, Some(name)),
             Command::CreateTable { name, .. } => (Permission::Write, Some(database_of(name))),
             Command::Insert(insert) => (Permission::Write, Some(database_of(&insert.table))),
+            Command::Copy(copy) => (Permission::Write, Some(database_of(&copy.name))),
             Command::DropDatabase { name, .. } => (Permission::Admin, Some(name)),
             Command::DropTable { name, .. } => (Permission::Admin, Some(database_of(name))),
             Command::AlterDatabase { database, .. } => (Permission::Admin, Some(database)),
@@ -198,6 +204,7 @@ impl Command {
                 ..
             }) => "INSERT",
             Command::CreateTable { .. } | Command::Insert(_) => "CREATE TABLE",
+            Command::Copy(_) => "COPY",
             Command::DropDatabase { .. } => "DROP DATABASE",
             Command::DropTable { .. } => "DROP TABLE",
             Command::AlterDatabase { .. } => "ALTER DATABASE",
@@ -215,15 +222,15 @@ impl Command {
     }
 }
 
-/// Returns whether `sql` starts with `FLUSH`, `COMPACT`, `DELETE`, `ERASE` or `ALTER`, whose
-/// duration can depend on the amount of data.
+/// Returns whether `sql` starts with `FLUSH`, `COMPACT`, `DELETE`, `ERASE`, `ALTER` or `COPY`,
+/// whose duration can depend on the amount of data.
 pub(crate) fn is_maintenance(sql: &str) -> bool {
     let word = sql
         .trim_start()
         .split(|c: char| !c.is_ascii_alphabetic())
         .next()
         .unwrap_or_default();
-    ["FLUSH", "COMPACT", "DELETE", "ERASE", "ALTER"]
+    ["FLUSH", "COMPACT", "DELETE", "ERASE", "ALTER", "COPY"]
         .iter()
         .any(|name| word.eq_ignore_ascii_case(name))
 }
@@ -382,8 +389,8 @@ pub(crate) fn parse(
                     )
                 }
                 _ => format!(
-                    "SELECT \"table\" FROM system.tables WHERE database = {} ORDER BY \"table\"",
-                    quote_string(&target_database)
+                    "SELECT \"table\" FROM system.tables WHERE {} ORDER BY \"table\"",
+                    system_table_filter(&target_database)
                 ),
             };
             show(
@@ -414,9 +421,9 @@ pub(crate) fn parse(
                      {table} ORDER BY ordinal_position"
                 ),
                 _ => format!(
-                    "SELECT \"column\", kind, type FROM system.columns WHERE database = {} AND \
+                    "SELECT \"column\", kind, type FROM system.columns WHERE {} AND \
                      \"table\" = {table} ORDER BY position",
-                    quote_string(&target_database)
+                    system_table_filter(&target_database)
                 ),
             };
             show(
@@ -459,13 +466,14 @@ pub(crate) fn parse(
                 hint: "remove all rows with DELETE FROM table".to_owned(),
             });
         }
-        "CREATE" | "DROP" | "ALTER" | "UPDATE" | "MERGE" | "REPLACE" | "COPY" | "SET" | "RESET"
-        | "PREPARE" | "EXECUTE" | "DEALLOCATE" | "BEGIN" | "START" | "COMMIT" | "ROLLBACK"
-        | "GRANT" | "REVOKE" | "USE" | "LOAD" | "ATTACH" | "VACUUM" | "ANALYZE" | "CALL"
-        | "IMPORT" | "EXPORT" | "LOCK" | "UNLOAD" | "DECLARE" => {
-            return Err(not_allowed_error(&first).into());
+        "COPY" => {
+            let copy = copy_syntax::parse_copy(&mut cursor)?;
+            match copy.subject {
+                CopySubject::Table(table) if copy.is_input => Command::Copy(table),
+                _ => return Err(copy_syntax::wrong_protocol_error()),
+            }
         }
-        _ => return Ok(None),
+        _ => return unsupported::rejection(&cursor).map_or(Ok(None), Err),
     };
 
     cursor.expect_end()?;

@@ -144,6 +144,9 @@ impl QueryExecution {
         if let Command::Insert(insert) = &command {
             return self.run_insert(query_ctx, insert, tokens).boxed().await;
         }
+        if let Command::Copy(copy) = &command {
+            return self.run_copy(query_ctx, copy).boxed().await;
+        }
         if let Command::CreateView(create) = &command {
             return self.create_view(query_ctx, create).boxed().await;
         }

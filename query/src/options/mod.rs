@@ -2,6 +2,7 @@
 
 pub mod batch_writer;
 pub mod insert_window;
+pub mod row_input;
 pub mod system_sources;
 
 use std::collections::BTreeMap;
@@ -10,10 +11,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use cluster::{Access, Clock};
+use sql::session_zone::TimeZone;
 pub use sql::syntax::parameters::Parameter;
 
 use crate::options::batch_writer::BatchWriter;
 use crate::options::insert_window::InsertWindow;
+use crate::options::row_input::RowInput;
 
 /// Default maximum staleness of a [`Consistency::Stale`] read.
 pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(600);
@@ -44,8 +47,8 @@ pub struct QueryOptions {
     pub spill_bytes: u64,
     /// Maximum number of spill files. Each holds a file descriptor.
     pub spill_files: usize,
-    /// Timeout of a query that specifies none. `FLUSH`, `COMPACT`, `DELETE`, `ERASE` and `ALTER`
-    /// default to `max_timeout` instead.
+    /// Timeout of a query that specifies none. `FLUSH`, `COMPACT`, `DELETE`, `ERASE`, `ALTER`
+    /// and `COPY … FROM` default to `max_timeout` instead.
     pub default_timeout: Duration,
     /// Maximum timeout that a query may request.
     pub max_timeout: Duration,
@@ -172,6 +175,11 @@ pub struct RunOptions {
     /// The session's settings by lower-case name, which statements in [`Dialect::Postgres`] can
     /// read.
     pub settings: Arc<BTreeMap<String, String>>,
+    /// The time zone of a PostgreSQL session. With one, in any dialect, the statement has
+    /// PostgreSQL's timestamp types and column names.
+    pub time_zone: Option<TimeZone>,
+    /// The number by which PostgreSQL clients refer to the session.
+    pub process_id: Option<i32>,
     /// Whether to return only the schema of the result, without running the statement.
     pub describe_only: bool,
     /// Whether a statement that cannot be undone only reports what it would remove, in
@@ -182,6 +190,8 @@ pub struct RunOptions {
     pub idempotency_key: Option<String>,
     /// The rows of the earlier executions, if the statement is an `INSERT` in a batch.
     pub insert_window: Option<Arc<InsertWindow>>,
+    /// The rows of `COPY … FROM STDIN`.
+    pub row_input: Option<Arc<RowInput>>,
 }
 
 /// Consistency level of a query.

@@ -82,6 +82,7 @@ fn sql_info() -> Result<SqlInfoData, FlightError> {
     info.append(SqlInfo::FlightSqlServerVersion, env!("CARGO_PKG_VERSION"));
     info.append(SqlInfo::FlightSqlServerArrowVersion, arrow::ARROW_VERSION);
     info.append(SqlInfo::FlightSqlServerSql, true);
+    info.append(SqlInfo::FlightSqlServerBulkIngestion, true);
     info.append(
         SqlInfo::FlightSqlServerTransaction,
         SqlSupportedTransaction::None as i32,
@@ -108,6 +109,7 @@ fn sql_info() -> Result<SqlInfoData, FlightError> {
         SqlInfo::FlightSqlServerReadOnly,
         SqlInfo::FlightSqlServerSubstrait,
         SqlInfo::FlightSqlServerCancel,
+        SqlInfo::FlightSqlServerIngestTransactionsSupported,
         SqlInfo::SqlDdlCatalog,
         SqlInfo::SqlDdlSchema,
         SqlInfo::SqlTransactionsSupported,

@@ -7,15 +7,20 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `statement` | tickets, and running the statements in them |
+//! | `ingestion` | bulk ingestion |
 //! | `metadata` | the catalog commands and `GetSqlInfo` |
 //! | `parameters` | values that are bound to a prepared statement |
 //! | `results` | result types, and gRPC status codes |
+//! | `framing` | results as gRPC messages |
 
+mod framing;
+mod ingestion;
 mod metadata;
 mod parameters;
 mod results;
 mod statement;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use arrow::datatypes::Schema;
@@ -30,6 +35,7 @@ use arrow_flight::{
     HandshakeRequest, HandshakeResponse, IpcMessage, PollInfo, PutResult, SchemaAsIpc,
     SchemaResult, Ticket,
 };
+use axum::body::Body;
 use bytes::Bytes;
 use cluster::Access;
 use futures::StreamExt;
@@ -39,7 +45,10 @@ use model::schema::DEFAULT_DATABASE;
 use prost::Message;
 use query::Engine;
 use tonic::{Request, Response, Status, Streaming};
+use tower::ServiceExt;
 
+use self::framing::EncodedBody;
+pub(crate) use self::ingestion::ReleasedBytes;
 use self::results::{arrow_status, encode_batches};
 use self::statement::{Caller, Statement};
 use crate::auth::verifier::parse_authorization;
@@ -48,6 +57,10 @@ use crate::auth::verifier::parse_authorization;
 const DATABASE_HEADERS: [&str; 4] = ["database", "bucket", "bucket-name", "iox-namespace-name"];
 /// Maximum size of a metadata command, whose filters are applied on the thread that received it.
 const MAX_METADATA_COMMAND_BYTES: usize = 4 << 10;
+/// Maximum size of a message from a client.
+const MAX_MESSAGE_BYTES: usize = 4 << 20;
+/// Maximum size of a batch in bulk ingestion. Drivers send the chunks of a table as they are.
+const MAX_PUT_MESSAGE_BYTES: usize = 64 << 20;
 const CREATE_PREPARED_STATEMENT: &str = "CreatePreparedStatement";
 const CLOSE_PREPARED_STATEMENT: &str = "ClosePreparedStatement";
 
@@ -56,13 +69,25 @@ type ResponseFuture<'a, T> = BoxFuture<'a, Result<Response<T>>>;
 type ResponseStream<T> = BoxStream<'static, Result<T>>;
 
 /// The Flight service.
-pub(crate) struct Flight {
+struct Flight {
     engine: Arc<Engine>,
 }
 
-/// Returns the gRPC service. Requests must have the caller's [`Access`] in their extensions.
-pub(crate) fn service(engine: Arc<Engine>) -> FlightServiceServer<Flight> {
-    FlightServiceServer::new(Flight { engine })
+/// Serves a gRPC call, which must have the caller's [`Access`] in its extensions.
+pub(crate) async fn call(
+    engine: Arc<Engine>,
+    request: http::Request<Body>,
+) -> http::Response<Body> {
+    let limit = if request.uri().path().ends_with("/DoPut") {
+        MAX_PUT_MESSAGE_BYTES
+    } else {
+        MAX_MESSAGE_BYTES
+    };
+    let service = FlightServiceServer::new(Flight { engine }).max_decoding_message_size(limit);
+    let Ok(mut response): Result<_, Infallible> = service.oneshot(request).await;
+
+    let encoded = response.extensions_mut().remove::<EncodedBody>();
+    response.map(|body| encoded.map_or_else(|| Body::new(body), |encoded| encoded.take()))
 }
 
 impl Flight {
@@ -108,6 +133,11 @@ enum DecodedRequest {
 }
 
 async fn decode_request(bytes: &Bytes, caller: &Caller) -> Result<DecodedRequest> {
+    if bytes.len() > MAX_MESSAGE_BYTES {
+        return Err(Status::invalid_argument(format!(
+            "the command has more than {MAX_MESSAGE_BYTES} bytes: send a shorter statement"
+        )));
+    }
     let bytes = bytes.clone();
     let database = caller.database.clone();
     caller
@@ -147,6 +177,12 @@ fn unsupported(name: &str) -> Status {
 
 fn respond_with<T: Send + 'static>(items: Vec<T>) -> Response<ResponseStream<T>> {
     Response::new(stream::iter(items).map(Ok).boxed())
+}
+
+fn put_response(result: &impl Message) -> Response<ResponseStream<PutResult>> {
+    respond_with(vec![PutResult {
+        app_metadata: result.encode_to_vec().into(),
+    }])
 }
 
 fn encode_schema(schema: &Schema) -> Result<Bytes> {
@@ -264,25 +300,30 @@ impl Flight {
         Box::pin(async move {
             let caller = self.caller(&request)?;
             let ticket = request.into_inner().ticket;
-            Ok(Response::new(
-                match decode_request(&ticket, &caller).await? {
-                    DecodedRequest::Statement(statement) => statement.fetch(&caller).await?,
-                    DecodedRequest::Other(command) => {
-                        let batch = metadata::fetch(&caller, command).await?;
-                        encode_batches(batch.schema(), stream::iter([Ok(batch)]).boxed())
-                    }
-                },
-            ))
+            match decode_request(&ticket, &caller).await? {
+                DecodedRequest::Statement(statement) => {
+                    let body = EncodedBody::new(statement.fetch(&caller).await?);
+                    let mut response = respond_with(Vec::new());
+                    response.extensions_mut().insert(body);
+                    Ok(response)
+                }
+                DecodedRequest::Other(command) => {
+                    let batch = metadata::fetch(&caller, command).await?;
+                    let batches = stream::iter([Ok(batch.clone())]).boxed();
+                    Ok(Response::new(encode_batches(batch.schema(), batches)))
+                }
+            }
         })
     }
 
-    /// Binds values to a prepared statement, or runs an update for each row of values.
+    /// Binds values to a prepared statement, runs an update for each row of values, or stores rows.
     fn handle_do_put(
         &self,
         request: Request<Streaming<FlightData>>,
     ) -> ResponseFuture<'_, ResponseStream<PutResult>> {
         Box::pin(async move {
             let caller = self.caller(&request)?;
+            let released = request.extensions().get::<ReleasedBytes>().cloned();
             let mut messages = request.into_inner();
             let first = messages.message().await?.unwrap_or_default();
             let command = first
@@ -291,32 +332,34 @@ impl Flight {
                 .map(|descriptor| descriptor.cmd.clone())
                 .unwrap_or_default();
 
-            let DecodedRequest::Statement(statement) = decode_request(&command, &caller).await?
-            else {
-                return Err(Status::unimplemented(
-                    "DoPut supports only Flight SQL statements: use INSERT, or send line protocol to \
-                 /write",
-                ));
+            let statement = match decode_request(&command, &caller).await? {
+                DecodedRequest::Statement(statement) => statement,
+                DecodedRequest::Other(Command::CommandStatementIngest(command)) => {
+                    let released = released.unwrap_or_default();
+                    let rows = ingestion::ingest(&caller, command, first, messages, released);
+                    let record_count = rows.await?.cast_signed();
+                    return Ok(put_response(&DoPutUpdateResult { record_count }));
+                }
+                DecodedRequest::Other(_) => {
+                    return Err(Status::unimplemented(
+                        "DoPut supports only Flight SQL commands: use bulk ingestion or INSERT",
+                    ));
+                }
             };
 
             let batches = parameters::receive(&caller, first, messages).await?;
-            let result = match decode_command(&command)? {
+            Ok(match decode_command(&command)? {
                 Command::CommandPreparedStatementQuery(_) => {
                     let statement = statement.with_values(&caller, batches).await?;
-                    DoPutPreparedStatementResult {
+                    put_response(&DoPutPreparedStatementResult {
                         prepared_statement_handle: Some(statement.encode()),
-                    }
-                    .encode_to_vec()
+                    })
                 }
                 _ => {
                     let record_count = statement.update(&caller, batches).await?.cast_signed();
-                    DoPutUpdateResult { record_count }.encode_to_vec()
+                    put_response(&DoPutUpdateResult { record_count })
                 }
-            };
-
-            Ok(respond_with(vec![PutResult {
-                app_metadata: result.into(),
-            }]))
+            })
         })
     }
 

@@ -15,9 +15,9 @@ use query::Parameter;
 use query::client_session::Value;
 use tonic::{Status, Streaming};
 
-use super::Result;
 use super::results::arrow_status;
 use super::statement::Caller;
+use super::{MAX_MESSAGE_BYTES, Result};
 use crate::result_cast::cast_column;
 
 /// Maximum size of the messages of a call, in bytes.
@@ -43,6 +43,15 @@ pub(super) async fn receive(
             )));
         }
         messages.push(message);
+    }
+
+    if messages
+        .iter()
+        .any(|message| message.encoded_len() > MAX_MESSAGE_BYTES)
+    {
+        return Err(Status::invalid_argument(format!(
+            "a batch of parameters has more than {MAX_MESSAGE_BYTES} bytes: send smaller batches"
+        )));
     }
 
     caller.process_input(bytes, move || decode(messages)).await

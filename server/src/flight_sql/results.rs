@@ -10,13 +10,16 @@ use arrow::error::ArrowError;
 use arrow_flight::FlightData;
 use arrow_flight::encode::FlightDataEncoderBuilder;
 use arrow_flight::error::FlightError;
-use futures::stream::BoxStream;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use model::ErrorKind;
 use query::Error;
+use query::error::SqlErrorCause;
 use tonic::{Code, Status};
 
 use super::ResponseStream;
+use super::framing::MessageEncoder;
 use crate::result_cast::{cast_batch, map_schema};
 
 /// Maximum size of an error message. It travels in a header, which clients limit to 8 KiB, and
@@ -59,20 +62,23 @@ pub(super) fn parameter_type(data_type: &DataType) -> DataType {
     }
 }
 
-/// Encodes a query result with `schema` in its [`wire_schema`].
+/// Encodes a query result as gRPC messages with the types of `schema`, which is a [`wire_schema`].
 pub(super) fn encode_results(
-    schema: &Schema,
+    schema: SchemaRef,
     batches: BoxStream<'static, query::Result<RecordBatch>>,
-) -> ResponseStream<FlightData> {
-    let schema = wire_schema(schema);
-    let target = schema.clone();
-    let batches = batches.map(move |batch| {
-        let batch = batch
-            .map_err(query_status)
-            .and_then(|batch| cast_batch(&batch, &target).map_err(arrow_status));
-        batch.map_err(|status| FlightError::Tonic(Box::new(status)))
+) -> ResponseStream<Bytes> {
+    let (mut encoder, first) = match MessageEncoder::new(&schema) {
+        Ok(started) => started,
+        Err(error) => return stream::iter([Err(arrow_status(error))]).boxed(),
+    };
+    let encoded = batches.map(move |batch| {
+        let batch = cast_batch(&batch.map_err(query_status)?, &schema).map_err(arrow_status)?;
+        let messages = encoder.encode(&batch).map_err(arrow_status)?;
+        Ok::<_, Status>(stream::iter(messages).map(Ok))
     });
-    encode_batches(schema, batches.boxed())
+    stream::iter([Ok(first)])
+        .chain(encoded.try_flatten())
+        .boxed()
 }
 
 pub(super) fn encode_batches(
@@ -97,6 +103,10 @@ pub(super) fn query_status(error: Error) -> Status {
         Error::DatabaseNotFound { .. }
         | Error::Cluster(cluster::Error::DatabaseNotFound { .. })
         | Error::QueryNotFound { .. } => Code::NotFound,
+        Error::Sql {
+            cause: SqlErrorCause::TableExists,
+            ..
+        } => Code::AlreadyExists,
         Error::Forbidden(_) => Code::PermissionDenied,
         Error::NotImplemented { .. } => Code::Unimplemented,
         Error::DeadlineExceeded { .. } => Code::DeadlineExceeded,

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::{Field, Schema, SchemaRef};
-use arrow_flight::FlightData;
 use bytes::Bytes;
 use cluster::Access;
 use futures::stream::{self, BoxStream};
@@ -246,17 +245,23 @@ impl Statement {
             let bound = self.process(caller, Statement::bind).await?;
             session.describe_bound(&bound).await.map_err(query_status)?
         };
-        Ok(wire_schema(&schema))
+        self.result_schema(caller, &schema).await
     }
 
-    /// Runs the statement and returns its result. Dropping the stream cancels the query.
-    pub(super) async fn fetch(
-        self: &Arc<Self>,
-        caller: &Caller,
-    ) -> Result<ResponseStream<FlightData>> {
-        let (schema, batches) = self.start(caller).await?;
+    /// Returns the columns in which a result with `schema` is sent, with its tags marked.
+    async fn result_schema(&self, caller: &Caller, schema: &Schema) -> Result<SchemaRef> {
         let session = caller.session(self.database(caller));
-        let messages = session.offload(batches, |batches| encode_results(&schema, batches));
+        let marked = session.mark_tags(&self.sql_query, wire_schema(schema));
+        marked.await.map_err(query_status)
+    }
+
+    /// Runs the statement and returns the gRPC messages of its result. Dropping the stream cancels
+    /// the query.
+    pub(super) async fn fetch(self: &Arc<Self>, caller: &Caller) -> Result<ResponseStream<Bytes>> {
+        let (schema, batches) = self.start(caller).await?;
+        let schema = self.result_schema(caller, &schema).await?;
+        let session = caller.session(self.database(caller));
+        let messages = session.offload(batches, |batches| encode_results(schema, batches));
         Ok(messages
             .map(|message| message.unwrap_or_else(|error| Err(query_status(error))))
             .boxed())

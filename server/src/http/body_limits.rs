@@ -17,11 +17,16 @@ use super::auth::Authenticator;
 use super::metrics::RequestTracker;
 use super::request_body::discard;
 use crate::auth::verifier::Credential;
+use crate::flight_sql::ReleasedBytes;
 use crate::net::connection_state::{ChunkTracker, HALF_CLOSE_GRACE, RequestGuard};
 
 /// Send buffer size per HTTP/2 stream. A client must consume this much on some stream within
 /// the write timeout.
 pub(super) const HTTP2_SEND_BUFFER_BYTES: usize = 64 << 10;
+
+/// The same for gRPC, whose clients read a whole message at once. Each chunk takes a system call and
+/// wakes the client, which would dominate the cost of a large result.
+const GRPC_CHUNK_BYTES: usize = 1 << 20;
 
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -171,6 +176,8 @@ pub(super) struct DrainOnDropBody {
     body: Option<RateCheckedBody>,
     /// Reservation against the shared memory limit for non-write request bodies.
     reservation: AdmissionPermit,
+    /// The bytes that a streaming handler no longer holds.
+    pub(super) released: ReleasedBytes,
     /// Whether the client is sending the body. With `Expect`, it waits until the body is first
     /// polled.
     is_sending: bool,
@@ -186,6 +193,7 @@ impl DrainOnDropBody {
         DrainOnDropBody {
             body: Some(body),
             reservation,
+            released: ReleasedBytes::default(),
             is_sending: !headers.contains_key(header::EXPECT),
         }
     }
@@ -201,11 +209,15 @@ impl HttpBody for DrainOnDropBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         self.is_sending = true;
         let DrainOnDropBody {
-            body, reservation, ..
+            body,
+            reservation,
+            released,
+            ..
         } = &mut *self;
         let body = body.as_mut().expect("the body is only taken on drop");
         let frame = ready!(reservation.poll_sender(cx, |cx| Pin::new(&mut *body).poll_frame(cx)));
-        match frame.and_then(|frame| reservation.reserve(body.received as u64).map(|()| frame)) {
+        let held_bytes = body.received.saturating_sub(released.get()) as u64;
+        match frame.and_then(|frame| reservation.reserve(held_bytes).map(|()| frame)) {
             Ok(frame) => Poll::Ready(frame),
             Err(full) => Poll::Ready(Some(Err(full.into()))),
         }
@@ -245,6 +257,7 @@ pub(super) struct TrackedResponseBody {
     /// Remainder of a large frame. Frames are sent in chunks so that the progress of a slow client
     /// is visible.
     remainder: Bytes,
+    chunk_bytes: usize,
     tracker: RequestTracker,
     /// Whether the body ended with an error, which aborts the connection mid-response.
     has_failed: bool,
@@ -253,12 +266,17 @@ pub(super) struct TrackedResponseBody {
 }
 
 impl TrackedResponseBody {
-    pub(super) fn new(body: Body, tracker: RequestTracker) -> TrackedResponseBody {
+    pub(super) fn new(body: Body, tracker: RequestTracker, is_grpc: bool) -> TrackedResponseBody {
         tracker.guard().mark_response_started();
         TrackedResponseBody {
             body,
             chunk_tracker: tracker.guard().chunk_tracker(),
             remainder: Bytes::new(),
+            chunk_bytes: if is_grpc {
+                GRPC_CHUNK_BYTES
+            } else {
+                HTTP2_SEND_BUFFER_BYTES
+            },
             tracker,
             has_failed: false,
             half_close_timer: None,
@@ -286,6 +304,7 @@ impl HttpBody for TrackedResponseBody {
             body,
             chunk_tracker,
             remainder,
+            chunk_bytes,
             tracker,
             has_failed,
             half_close_timer,
@@ -325,7 +344,7 @@ impl HttpBody for TrackedResponseBody {
         }
 
         chunk_tracker.mark_pending();
-        let chunk = remainder.split_to(remainder.len().min(HTTP2_SEND_BUFFER_BYTES));
+        let chunk = remainder.split_to(remainder.len().min(*chunk_bytes));
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 

@@ -105,7 +105,8 @@ impl HttpServices {
         let status = response.status().as_u16();
         tracker.set_status(status);
         log_completion(&span, is_sampled, status);
-        response.map(|body| TrackedResponseBody::new(body, tracker))
+        let is_grpc = grpc::is_grpc(response.headers());
+        response.map(|body| TrackedResponseBody::new(body, tracker, is_grpc))
     }
 
     /// Rejects the request if its authentication failed, and otherwise routes it to its handler.
@@ -191,7 +192,9 @@ impl HttpServices {
     ) -> Response<Body> {
         let (parts, body) = request.into_parts();
         let body = DrainOnDropBody::new(body, &parts.headers, self.admission.empty_permit());
+        let released = body.released.clone();
         let mut request = Request::from_parts(parts, Body::new(body));
+        request.extensions_mut().insert(released);
         request.extensions_mut().insert::<Access>(access);
         request.extensions_mut().insert(id);
 

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use arrow_flight::flight_service_server::FlightServiceServer;
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use axum::routing::any;
@@ -11,23 +9,22 @@ use axum::{Extension, Router};
 use http::{HeaderMap, StatusCode, header};
 use query::Engine;
 use tonic::{Code, Status};
-use tower::ServiceExt;
 
 use super::auth::RequestRejection;
 use super::error::error_response;
 use super::request_id::RequestId;
 use super::routes::FLIGHT_PATH_PREFIX;
-use crate::flight_sql::{self, Flight};
+use crate::flight_sql;
 
 /// Returns the router for the Flight methods.
 pub(super) fn router(engine: Arc<Engine>) -> Router {
     Router::new()
         .route(&format!("{FLIGHT_PATH_PREFIX}{{call}}"), any(handle_call))
-        .with_state(flight_sql::service(engine))
+        .with_state(engine)
 }
 
 async fn handle_call(
-    State(service): State<FlightServiceServer<Flight>>,
+    State(engine): State<Arc<Engine>>,
     Extension(id): Extension<RequestId>,
     request: Request,
 ) -> Response {
@@ -35,10 +32,7 @@ async fn handle_call(
         let message = "Arrow Flight is only implemented for gRPC: use a Flight client, or /sql";
         return error_response(StatusCode::NOT_IMPLEMENTED, message, id);
     }
-    match service.oneshot(request).await {
-        Ok(response) => response.map(Body::new),
-        Err(never) => match never {},
-    }
+    flight_sql::call(engine, request).await
 }
 
 pub(super) fn is_grpc(headers: &HeaderMap) -> bool {

@@ -6,35 +6,25 @@ use std::sync::Arc;
 use pgwire::messages::response::{
     CommandComplete, EmptyQueryResponse, ReadyForQuery, TransactionStatus,
 };
-use pgwire::messages::startup::ParameterStatus;
 use query::client_session::Session;
+use tokio::sync::mpsc;
 use tokio::task::coop::consume_budget;
 
 use super::control::Transaction;
+use super::copy::{DataRequests, watch_client};
+use super::cursors::Protocol;
 use super::error::{ADMIN_SHUTDOWN, INVALID_AUTHORIZATION, PgError, QUERY_CANCELED, Result};
 use super::extended::{Portal, Statement};
 use super::rows::{Rows, wire_schema};
+use super::settings::SettingChanges;
 use super::wire::{Formats, Reader, Request, Writer};
 use super::{Services, Shutdown, wait_for_shutdown};
 use crate::auth::verifier::{AuthError, Credential};
 use crate::net::slots::ConnectionSlot;
 
-/// The settings that are sent to the client after the login, in PostgreSQL's spelling.
-const REPORTED_SETTINGS: [&str; 9] = [
-    "application_name",
-    "client_encoding",
-    "DateStyle",
-    "integer_datetimes",
-    "IntervalStyle",
-    "server_encoding",
-    "server_version",
-    "standard_conforming_strings",
-    "TimeZone",
-];
-
 /// The state of a client that has logged in.
 pub(super) struct Connection {
-    services: Arc<Services>,
+    pub(super) services: Arc<Services>,
     credential: Credential,
     pub(super) session: Session,
     pub(super) writer: Writer,
@@ -42,8 +32,11 @@ pub(super) struct Connection {
     pub(super) statements: HashMap<String, Arc<Statement>>,
     /// Portals by name.
     pub(super) portals: HashMap<String, Portal>,
+    /// The channel to the task's reader, once the connection is served.
+    pub(super) data_requests: Option<DataRequests>,
     /// The open transaction block.
     pub(super) transaction: Option<Transaction>,
+    pub(super) setting_changes: SettingChanges,
 }
 
 impl Connection {
@@ -60,7 +53,9 @@ impl Connection {
             writer,
             statements: HashMap::new(),
             portals: HashMap::new(),
+            data_requests: None,
             transaction: None,
+            setting_changes: SettingChanges::default(),
         }
     }
 
@@ -93,13 +88,11 @@ impl Connection {
     }
 
     async fn serve_requests(&mut self, reader: &mut Reader, shutdown: &mut Shutdown) -> Result<()> {
-        for name in REPORTED_SETTINGS {
-            let value = self.session.setting(name).unwrap_or_default().to_owned();
-            self.writer
-                .send(ParameterStatus::new(name.to_owned(), value))?;
-        }
         self.send_ready().await?;
 
+        let (data_requests, mut pending_copies) = mpsc::channel(1);
+        self.data_requests = Some(data_requests);
+        let idle_timeout = self.services.options.engine.options().default_timeout;
         let cancel_handle = self.session.cancel_handle();
         // After an error in the extended protocol, messages are ignored up to the next Sync.
         let mut is_idle = true;
@@ -119,6 +112,8 @@ impl Connection {
             match request {
                 Request::Terminate => return Ok(()),
                 Request::Sync => is_skipping = false,
+                // The client may still be sending the data of a `COPY` that has failed.
+                Request::CopyData(_) | Request::CopyDone | Request::CopyFail(_) => continue,
                 _ if is_skipping => continue,
                 _ => {}
             }
@@ -130,8 +125,10 @@ impl Connection {
             let outcome = tokio::select! {
                 biased;
                 outcome = cancel_handle.run(self.handle(request)) => outcome,
-                () = reader.closed() => return Ok(()),
+                end = watch_client(reader, &mut pending_copies, idle_timeout) => return end,
             };
+            // A `COPY` may have failed before its request was taken.
+            drop(pending_copies.try_recv());
 
             let cancelled =
                 || PgError::new(QUERY_CANCELED, "canceling statement due to user request");
@@ -174,7 +171,11 @@ impl Connection {
             Request::Execute { portal, max_rows } => self.execute(portal, max_rows).await,
             Request::Close(target) => self.close(target),
             Request::Flush => self.writer.flush().await,
-            Request::Sync | Request::Terminate => Ok(()),
+            Request::Sync
+            | Request::Terminate
+            | Request::CopyData(_)
+            | Request::CopyDone
+            | Request::CopyFail(_) => Ok(()),
             Request::Password(_) => Err(PgError::protocol("unexpected password message").fatal()),
         }
     }
@@ -192,12 +193,21 @@ impl Connection {
             consume_budget().await;
             self.refresh_access()?;
             let bound = self.session.bind(statement, &[])?;
-            if statement.kind().returns_rows() {
+            if let Some(transfer) = statement.transfer() {
+                let is_block = statements.len() > 1;
+                self.execute_transfer(transfer, statement, &bound, Protocol::Simple { is_block })
+                    .await?;
+            } else if statement.kind().returns_rows() {
                 self.ensure_allowed_in_transaction(statement)?;
                 let results = self.session.execute(&bound).await;
                 let results = results.map_err(|error| PgError::in_statement(error, statement))?;
                 let schema = wire_schema(results.schema());
-                let mut rows = Rows::new(results, schema, &Formats::default())?;
+                let mut rows = Rows::new(
+                    results,
+                    schema,
+                    &Formats::default(),
+                    self.session.time_zone(),
+                )?;
                 self.writer.send(rows.description())?;
                 rows.send(&mut self.writer, usize::MAX).await?;
             } else {
@@ -220,10 +230,12 @@ impl Connection {
         let status = match self.transaction {
             Some(_) => TransactionStatus::Transaction,
             None => {
-                self.portals.clear();
+                self.close_transaction_portals(true);
+                self.restore_settings(false)?;
                 TransactionStatus::Idle
             }
         };
+        self.report_settings()?;
         self.writer.send(ReadyForQuery::new(status))?;
         self.writer.flush().await
     }

@@ -3,11 +3,11 @@
 //! Every statement commits at once. A transaction block exists only because drivers open one by
 //! default, so it must never suggest that a change can be undone.
 
-use std::collections::BTreeMap;
-
 use pgwire::messages::response::{EmptyQueryResponse, NoticeResponse};
 use query::CommandOutcome;
-use query::client_session::{Bound, Control, PreparedStatement, StatementKind};
+use query::client_session::{
+    Bound, Control, PreparedStatement, StatementKind, TRANSACTION_READ_ONLY,
+};
 
 use super::connection::Connection;
 use super::error::{FEATURE_NOT_SUPPORTED, PgError, Result, response_fields};
@@ -17,8 +17,6 @@ use super::error::{FEATURE_NOT_SUPPORTED, PgError, Result, response_fields};
 pub(super) struct Transaction {
     /// Whether a statement in the block has changed the database.
     has_changes: bool,
-    /// The values that `SET LOCAL` replaced.
-    replaced_settings: BTreeMap<String, Option<String>>,
 }
 
 /// Returns the tag of `CommandComplete`, from which drivers take the number of affected rows.
@@ -81,7 +79,7 @@ impl Connection {
     }
 
     /// Rejects a statement that may remove data while a transaction block is open, and any change in
-    /// a read-only session.
+    /// a read-only transaction.
     pub(super) fn ensure_allowed_in_transaction(
         &self,
         statement: &PreparedStatement,
@@ -94,7 +92,8 @@ impl Connection {
             } if self.session.is_read_only() => Err(PgError::new(
                 "25006",
                 format!(
-                    "cannot execute {tag} in a read-only session: SET default_transaction_read_only = off"
+                    "cannot execute {tag} in a read-only transaction: use BEGIN READ WRITE, or SET \
+                     default_transaction_read_only = off"
                 ),
             )),
             StatementKind::Command {
@@ -112,12 +111,12 @@ impl Connection {
         }
     }
 
-    fn has_changes(&self) -> bool {
+    pub(super) fn has_changes(&self) -> bool {
         let block = self.transaction.as_ref();
         block.is_some_and(|block| block.has_changes)
     }
 
-    fn set_has_changes(&mut self, has_changes: bool) {
+    pub(super) fn set_has_changes(&mut self, has_changes: bool) {
         if let Some(block) = &mut self.transaction {
             block.has_changes = has_changes;
         }
@@ -135,11 +134,11 @@ impl Connection {
                 "SET"
             }
             Control::ResetAll => {
-                self.session.reset_settings();
+                self.reset_settings();
                 "RESET"
             }
             Control::DiscardAll => {
-                self.session.reset_settings();
+                self.reset_settings();
                 self.statements.clear();
                 self.portals.clear();
                 "DISCARD ALL"
@@ -152,18 +151,21 @@ impl Connection {
                 self.statements.remove(name);
                 "DEALLOCATE"
             }
-            Control::Begin => {
+            Control::Begin { read_only } => {
+                if read_only.is_some() {
+                    self.set(TRANSACTION_READ_ONLY, *read_only, false)?;
+                }
                 self.transaction.get_or_insert_default();
                 "BEGIN"
             }
             Control::Commit => {
-                self.end_transaction()?;
+                self.end_transaction(false)?;
                 "COMMIT"
             }
             Control::Rollback | Control::RollbackToSavepoint => {
                 let has_changes = self.has_changes();
                 if *control == Control::Rollback {
-                    self.end_transaction()?;
+                    self.end_transaction(true)?;
                 }
                 if has_changes {
                     return Err(PgError::new(
@@ -178,44 +180,9 @@ impl Connection {
         })
     }
 
-    fn set(&mut self, name: &str, value: Option<&str>, is_local: bool) -> Result<()> {
-        // As in PostgreSQL, `SET LOCAL` has no effect outside a transaction block.
-        if is_local && self.transaction.is_none() {
-            return Ok(());
-        }
-
-        let previous = self.session.setting(name).map(str::to_owned);
-        if !self.session.set(name, value)? {
-            let message = format!(
-                "{name} cannot be changed and remains '{}'",
-                previous.unwrap_or_default()
-            );
-            return self.writer.send(NoticeResponse::new(response_fields(
-                "WARNING", "01000", &message,
-            )));
-        }
-
-        if let Some(transaction) = &mut self.transaction {
-            let replaced = &mut transaction.replaced_settings;
-            if !is_local {
-                replaced.remove(name);
-            } else if value.is_some() || previous.is_some() {
-                replaced.entry(name.to_owned()).or_insert(previous);
-            }
-        }
-        Ok(())
-    }
-
-    fn end_transaction(&mut self) -> Result<()> {
-        self.portals.clear();
-        for (name, value) in self
-            .transaction
-            .take()
-            .unwrap_or_default()
-            .replaced_settings
-        {
-            self.session.set(&name, value.as_deref())?;
-        }
-        Ok(())
+    fn end_transaction(&mut self, is_rollback: bool) -> Result<()> {
+        self.close_transaction_portals(!is_rollback);
+        self.transaction = None;
+        self.restore_settings(is_rollback)
     }
 }

@@ -14,8 +14,10 @@ use pgwire::api::Type;
 use pgwire::messages::data::{NoData, ParameterDescription};
 use pgwire::messages::extendedquery::{BindComplete, CloseComplete, ParseComplete};
 use query::client_session::{Bound, Description, PreparedStatement, Session, StatementKind};
+use query::column_names::{UNNAMED_COLUMN, visible_name};
 
 use super::connection::Connection;
+use super::cursors::Protocol;
 use super::error::{PROGRAM_LIMIT_EXCEEDED, PgError, Result};
 use super::parameters;
 use super::rows::{Rows, row_description, wire_schema, wire_type};
@@ -25,8 +27,22 @@ use super::wire::{Bind, Formats, Target};
 const MAX_STATEMENTS: usize = 2_048;
 /// Maximum size of the prepared statements of a session, in bytes.
 const MAX_STATEMENTS_BYTES: usize = 8 << 20;
-/// Maximum number of open portals in a session.
+/// Maximum number of named portals in a session.
 const MAX_PORTALS: usize = 64;
+
+/// The names that a column can have if it consists of a parameter.
+const PARAMETER_COLUMNS: [&str; 10] = [
+    UNNAMED_COLUMN,
+    "array",
+    "bool",
+    "date",
+    "float8",
+    "int8",
+    "interval",
+    "text",
+    "timestamp",
+    "timestamptz",
+];
 
 /// A prepared statement.
 pub(super) struct Statement {
@@ -42,25 +58,50 @@ pub(super) struct Statement {
 
 /// A statement with its parameter values, and its progress.
 pub(super) struct Portal {
-    statement: Arc<Statement>,
+    pub(super) statement: Arc<Statement>,
     bound: Bound,
-    result_formats: Formats,
+    pub(super) result_formats: Formats,
+    pub(super) lifetime: Lifetime,
     /// The result, once the query has started.
-    rows: Option<Rows>,
+    pub(super) rows: Option<Rows>,
     /// Whether a statement without rows has run.
     has_run: bool,
 }
 
+/// The time for which a portal stays open, unless it is closed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lifetime {
+    Transaction,
+    /// That of a cursor `WITH HOLD` whose transaction block is still open.
+    SessionIfCommitted,
+    Session,
+}
+
 impl Statement {
-    fn is_query(&self) -> bool {
-        self.prepared.kind().returns_rows()
+    pub(super) fn new(
+        prepared: PreparedStatement,
+        declared_types: Vec<Option<Type>>,
+        size_bytes: usize,
+    ) -> Statement {
+        Statement {
+            prepared,
+            declared_types,
+            parameter_types: OnceLock::new(),
+            described_columns: Mutex::new(None),
+            size_bytes,
+        }
+    }
+
+    pub(super) fn is_query(&self) -> bool {
+        self.prepared.kind().returns_rows() && self.prepared.transfer().is_none()
     }
 
     /// Returns whether the engine has anything to report: columns, or the types of parameters.
     fn needs_description(&self) -> bool {
         match self.prepared.kind() {
-            StatementKind::Query => true,
-            StatementKind::Command { .. } => self.is_query() || self.declared_types.contains(&None),
+            StatementKind::Query | StatementKind::Command { .. } => {
+                self.is_query() || self.declared_types.contains(&None)
+            }
             StatementKind::Empty | StatementKind::Control(_) => false,
         }
     }
@@ -157,33 +198,35 @@ impl Connection {
             ));
         }
 
-        let statement = Statement {
-            prepared,
-            declared_types,
-            parameter_types: OnceLock::new(),
-            described_columns: Mutex::new(None),
-            size_bytes,
-        };
+        let statement = Statement::new(prepared, declared_types, size_bytes);
         self.statements.insert(name, Arc::new(statement));
         self.writer.send(ParseComplete::new())
     }
 
-    pub(super) async fn bind(&mut self, bind: Bind) -> Result<()> {
-        let statement = self.find_statement(&bind.statement)?;
-        if !bind.portal.is_empty() && self.portals.contains_key(&bind.portal) {
-            return Err(PgError::new(
-                "42P03",
-                format!("portal \"{}\" already exists", bind.portal),
-            ));
+    /// Checks that a portal can be created as `name`. The unnamed portal is replaced.
+    pub(super) fn make_room_for_portal(&mut self, name: &str) -> Result<()> {
+        if name.is_empty() {
+            self.portals.remove(name);
+            return Ok(());
         }
-
-        self.portals.remove(&bind.portal);
-        if self.portals.len() >= MAX_PORTALS {
+        if self.portals.contains_key(name) {
+            let message = format!("cursor \"{name}\" already exists");
+            return Err(PgError::new("42P03", message));
+        }
+        if self.portals.keys().filter(|name| !name.is_empty()).count() >= MAX_PORTALS {
             return Err(PgError::new(
                 PROGRAM_LIMIT_EXCEEDED,
-                format!("too many open portals, the limit is {MAX_PORTALS}: close some"),
+                format!(
+                    "too many open portals and cursors, the limit is {MAX_PORTALS}: close some"
+                ),
             ));
         }
+        Ok(())
+    }
+
+    pub(super) async fn bind(&mut self, bind: Bind) -> Result<()> {
+        let statement = self.find_statement(&bind.statement)?;
+        self.make_room_for_portal(&bind.portal)?;
 
         let given = bind.parameters.len();
         let expected = statement.declared_types.len();
@@ -221,13 +264,7 @@ impl Connection {
             .process_input(input_bytes, bind_values)
             .await??;
 
-        let portal = Portal {
-            statement,
-            bound,
-            result_formats: bind.result_formats,
-            rows: None,
-            has_run: false,
-        };
+        let portal = Portal::new(statement, bound, bind.result_formats);
         self.portals.insert(bind.portal, portal);
         self.writer.send(BindComplete::new())
     }
@@ -258,6 +295,9 @@ impl Connection {
             types.iter().map(Type::oid).collect(),
         ))?;
 
+        if let Some(transfer) = statement.prepared.transfer() {
+            return self.describe_transfer(transfer, &Formats::default()).await;
+        }
         let Some(description) = description.filter(|_| statement.is_query()) else {
             return self.writer.send(NoData::new());
         };
@@ -274,6 +314,9 @@ impl Connection {
             let rows = portal.start(&self.session, true).await?;
             self.writer.send(rows.description())?;
             portal.rows = Some(rows);
+        } else if let Some(transfer) = portal.statement.prepared.transfer() {
+            self.describe_transfer(transfer, &portal.result_formats)
+                .await?;
         } else {
             self.writer.send(NoData::new())?;
         }
@@ -294,6 +337,16 @@ impl Connection {
                 "55000",
                 format!("portal \"{name}\" has already run"),
             ));
+        } else if let Some(transfer) = portal.statement.prepared.transfer() {
+            let protocol = Protocol::Extended(&portal.result_formats);
+            self.execute_transfer(
+                transfer,
+                &portal.statement.prepared,
+                &portal.bound,
+                protocol,
+            )
+            .await?;
+            portal.has_run = true;
         } else {
             self.execute_without_rows(&portal.statement.prepared, &portal.bound)
                 .await?;
@@ -329,9 +382,20 @@ impl Connection {
 }
 
 impl Portal {
+    pub(super) fn new(statement: Arc<Statement>, bound: Bound, result_formats: Formats) -> Portal {
+        Portal {
+            statement,
+            bound,
+            result_formats,
+            lifetime: Lifetime::Transaction,
+            rows: None,
+            has_run: false,
+        }
+    }
+
     /// Takes the portal's result, starting the query if necessary. Unless the caller
     /// `will_describe` it, it gets the types that the client already expects.
-    async fn start(&mut self, session: &Session, will_describe: bool) -> Result<Rows> {
+    pub(super) async fn start(&mut self, session: &Session, will_describe: bool) -> Result<Rows> {
         if let Some(rows) = self.rows.take() {
             return Ok(rows);
         }
@@ -349,20 +413,21 @@ impl Portal {
             }
             columns = expected.clone();
         }
-        Rows::new(results, columns, &self.result_formats)
+        Rows::new(results, columns, &self.result_formats, session.time_zone())
     }
 }
 
 /// Returns whether `actual` columns can be sent as the `expected` ones, which they no longer are
 /// after a change of the table. The values of parameters may change a name or a type harmlessly.
 fn can_send_as(actual: &Schema, expected: &Schema, has_parameters: bool) -> bool {
-    let is_expression = |name: &str| name.contains(['(', '$']) || name.contains("NULL");
+    // A parameter is described and bound with casts, which name its column after their types.
+    let is_expression = |name: &&str| PARAMETER_COLUMNS.contains(name);
     let is_compatible = |(actual, expected): (&FieldRef, &FieldRef)| {
         let from = actual.data_type();
         let to = expected.data_type();
-        let names = [actual.name(), expected.name()];
-        let has_same_name = names[0] == names[1]
-            || (has_parameters && names.iter().all(|name| is_expression(name)));
+        let names = [visible_name(actual.name()), expected.name()];
+        let has_same_name =
+            names[0] == names[1] || (has_parameters && names.iter().all(is_expression));
         let has_same_type = into_pg_type(&wire_type(from)).ok() == into_pg_type(to).ok()
             || (has_parameters && is_lossless(from, to));
         has_same_name && has_same_type

@@ -9,17 +9,22 @@
 //! | `startup` | TLS negotiation, authentication and cancel requests |
 //! | `connection` | the message loop and the simple query protocol |
 //! | `extended` | prepared statements and portals |
-//! | `control` | `SET`, transaction blocks and commands |
+//! | `cursors` | `DECLARE`, `FETCH`, `MOVE` and `CLOSE` |
+//! | `copy` | `COPY` from and to the client |
+//! | `control`, `settings` | transaction blocks and commands; `SET` |
 //! | `parameters`, `rows` | values from and to the client |
 //! | `wire` | message framing |
 //! | `error` | SQLSTATE codes |
 
 mod connection;
 mod control;
+mod copy;
+mod cursors;
 mod error;
 mod extended;
 mod parameters;
 mod rows;
+mod settings;
 mod startup;
 mod wire;
 

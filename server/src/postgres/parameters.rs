@@ -6,26 +6,37 @@ use arrow::datatypes::{DataType, IntervalUnit, TimeUnit};
 use arrow::temporal_conversions::timestamp_us_to_datetime;
 use arrow_pg::datatypes::into_pg_type;
 use bytes::{Buf, Bytes};
+use ingest::copy::binary_numeric;
 use pgwire::api::Type;
 use query::Parameter;
-use query::client_session::Value;
+use query::client_session::{Value, split_array};
+use query::session_zone::{NaiveDateTime, WrittenTime, wall_clock_type};
 
 use super::error::{PgError, Result};
-use super::rows::wire_type;
+use super::rows::{UTC, wire_type};
 use super::wire::{get_value, to_text};
 
 /// Microseconds from the Unix epoch to PostgreSQL's, 2000-01-01.
 const EPOCH_MICROS: i64 = 946_684_800_000_000;
 const DAY_MICROS: i64 = 86_400_000_000;
-/// The length of `2026-01-01`.
-const DATE_CHARS: usize = 10;
 
 /// Returns the type to report for a parameter that was inferred as `data_type`.
 pub(super) fn pg_type(data_type: &DataType) -> Type {
-    if data_type.is_integer() {
-        Type::INT8
-    } else {
-        into_pg_type(&wire_type(data_type)).unwrap_or(Type::TEXT)
+    match data_type {
+        DataType::UInt32 => Type::OID,
+        _ if data_type.is_integer() => Type::INT8,
+        DataType::List(element) => match pg_type(element.data_type()) {
+            Type::BOOL => Type::BOOL_ARRAY,
+            Type::OID => Type::OID_ARRAY,
+            Type::INT8 => Type::INT8_ARRAY,
+            Type::FLOAT4 | Type::FLOAT8 | Type::NUMERIC => Type::FLOAT8_ARRAY,
+            Type::DATE => Type::DATE_ARRAY,
+            Type::TIMESTAMP => Type::TIMESTAMP_ARRAY,
+            Type::TIMESTAMPTZ => Type::TIMESTAMPTZ_ARRAY,
+            Type::INTERVAL => Type::INTERVAL_ARRAY,
+            _ => Type::TEXT_ARRAY,
+        },
+        _ => into_pg_type(&wire_type(data_type)).unwrap_or(Type::TEXT),
     }
 }
 
@@ -38,7 +49,9 @@ pub(super) fn arrow_type(declared: &Type) -> DataType {
         "bool" => DataType::Boolean,
         "int2" | "int4" | "int8" | "oid" => DataType::Int64,
         "float4" | "float8" | "numeric" => DataType::Float64,
-        "timestamp" | "timestamptz" | "date" => DataType::Timestamp(TimeUnit::Nanosecond, None),
+        "timestamptz" => DataType::Timestamp(TimeUnit::Nanosecond, Some(UTC.into())),
+        "timestamp" => wall_clock_type(),
+        "date" => DataType::Date32,
         "interval" => DataType::Interval(IntervalUnit::MonthDayNano),
         _ => DataType::Utf8,
     }
@@ -97,13 +110,10 @@ fn from_text(text: &str, pg_type: &Type) -> Option<Value> {
         )),
         "int2" | "int4" | "int8" | "oid" | "numeric" => parse_number(text.trim())?,
         "float4" | "float8" => Value::float(text.trim().parse().ok()?),
-        "timestamp" | "timestamptz" | "date" => match text.split_at_checked(DATE_CHARS) {
-            // JDBC appends the client's offset to a date.
-            Some((date, rest)) if rest.starts_with(" +") || rest.starts_with(" -") => {
-                Value::Timestamp(date.to_owned())
-            }
-            _ => Value::Timestamp(text.to_owned()),
-        },
+        "timestamptz" => Value::Timestamp(text.to_owned()),
+        // These ignore an offset, which JDBC appends even to a date.
+        "timestamp" => Value::LocalTimestamp(WrittenTime::parse(text)?.local.to_string()),
+        "date" => Value::Date(WrittenTime::parse(text)?.local.date().to_string()),
         "interval" => Value::Interval(
             text.split_whitespace()
                 .map(spell_out_time)
@@ -137,43 +147,6 @@ fn parse_number(text: &str) -> Option<Value> {
         .or_else(|| text.parse().ok().map(Value::float))
 }
 
-/// Splits a one-dimensional array literal such as `{a,"b c",NULL}`.
-fn split_array(text: &str) -> Option<Vec<Option<String>>> {
-    let inner = text.trim().strip_prefix('{')?.strip_suffix('}')?;
-    let mut elements = Vec::new();
-    if inner.trim().is_empty() {
-        return Some(elements);
-    }
-
-    let mut element = String::new();
-    let mut in_quotes = false;
-    let mut was_quoted = false;
-    let mut characters = inner.chars().chain([',']);
-    while let Some(character) = characters.next() {
-        match character {
-            '\\' => element.push(characters.next()?),
-            '"' => (in_quotes, was_quoted) = (!in_quotes, true),
-            other if in_quotes => element.push(other),
-            '{' | '}' => return None,
-            ',' => {
-                let text = if was_quoted {
-                    element.as_str()
-                } else {
-                    element.trim_end()
-                };
-                elements.push(
-                    (was_quoted || !text.eq_ignore_ascii_case("null")).then(|| text.to_owned()),
-                );
-                (element, was_quoted) = (String::new(), false);
-            }
-            ' ' if was_quoted || element.is_empty() => {}
-            other => element.push(other),
-        }
-    }
-
-    (!in_quotes && element.is_empty()).then_some(elements)
-}
-
 fn from_binary(mut bytes: Bytes, pg_type: &Type) -> Option<Value> {
     let integer = |number: i64| Value::Plain(Parameter::Int(number));
     let value = match pg_type.name() {
@@ -185,9 +158,13 @@ fn from_binary(mut bytes: Bytes, pg_type: &Type) -> Option<Value> {
         "oid" => integer(bytes.try_get_u32().ok()?.into()),
         "float4" => Value::float(bytes.try_get_f32().ok()?.into()),
         "float8" => Value::float(bytes.try_get_f64().ok()?),
-        "numeric" => binary_numeric(&mut bytes)?,
-        "timestamp" | "timestamptz" => timestamp(bytes.try_get_i64().ok()?)?,
-        "date" => timestamp(i64::from(bytes.try_get_i32().ok()?).checked_mul(DAY_MICROS)?)?,
+        "numeric" => return parse_number(&binary_numeric(&bytes)?),
+        "timestamptz" => Value::Timestamp(format!("{}Z", timestamp(bytes.try_get_i64().ok()?)?)),
+        "timestamp" => Value::LocalTimestamp(timestamp(bytes.try_get_i64().ok()?)?.to_string()),
+        "date" => {
+            let micros = i64::from(bytes.try_get_i32().ok()?).checked_mul(DAY_MICROS)?;
+            Value::Date(timestamp(micros)?.date().to_string())
+        }
         "interval" => {
             let micros = bytes.try_get_i64().ok()?;
             let days = bytes.try_get_i32().ok()?;
@@ -208,9 +185,8 @@ fn from_binary(mut bytes: Bytes, pg_type: &Type) -> Option<Value> {
     bytes.is_empty().then_some(value)
 }
 
-fn timestamp(micros_since_2000: i64) -> Option<Value> {
-    let time = timestamp_us_to_datetime(micros_since_2000.checked_add(EPOCH_MICROS)?)?;
-    Some(Value::Timestamp(time.to_string()))
+fn timestamp(micros_since_2000: i64) -> Option<NaiveDateTime> {
+    timestamp_us_to_datetime(micros_since_2000.checked_add(EPOCH_MICROS)?)
 }
 
 /// Layout: dimensions, NULL flag and element type; length and lower bound per dimension; values.
@@ -230,26 +206,6 @@ fn binary_array(bytes: &mut Bytes, element: &Type) -> Option<Value> {
         });
     }
     Some(Value::List(elements))
-}
-
-/// Layout: number of digits, weight of the first, sign, display scale; digits in base 10,000.
-fn binary_numeric(bytes: &mut Bytes) -> Option<Value> {
-    let count = bytes.try_get_u16().ok()?;
-    let weight = bytes.try_get_i16().ok()?;
-    let mut text = match bytes.try_get_u16().ok()? {
-        0 => "0".to_owned(),
-        0x4000 => "-0".to_owned(),
-        _ => return None,
-    };
-    bytes.try_get_u16().ok()?;
-    for _ in 0..count {
-        text.push_str(&format!("{:04}", bytes.try_get_u16().ok()?));
-    }
-    match 4 * (i32::from(weight) + 1 - i32::from(count)) {
-        zeros @ 0..=20 => text.push_str(&"0".repeat(zeros as usize)),
-        exponent => text.push_str(&format!("e{exponent}")),
-    }
-    parse_number(&text)
 }
 
 #[cfg(test)]

@@ -8,18 +8,28 @@ use arrow_pg::datatypes::into_pg_type;
 use arrow_pg::encoder::{Encoder, encode_value};
 use pgwire::api::results::{DataRowEncoder, FieldFormat, FieldInfo};
 use pgwire::error::PgWireResult;
-use pgwire::messages::data::{FieldDescription, RowDescription};
+use pgwire::messages::data::{DataRow, FieldDescription, RowDescription};
 use pgwire::messages::extendedquery::PortalSuspended;
 use pgwire::messages::response::CommandComplete;
-use query::ResultStream;
+use query::column_names::visible_name;
+use query::session_zone::{format_wall_clock, is_wall_clock};
+use query::{ResultStream, TimeZone};
 
 use super::error::{PROGRAM_LIMIT_EXCEEDED, PgError, Result};
 use super::wire::{Formats, Writer};
 use crate::result_cast::{cast_batch, map_schema};
 
+/// The zone in the wire type of a `timestamptz`. The wire type of a `timestamp` has none.
+pub(super) const UTC: &str = "+00:00";
+
 /// Returns the columns in which a result with `schema` is sent.
 pub(super) fn wire_schema(schema: &Schema) -> SchemaRef {
-    map_schema(schema, wire_type)
+    let schema = map_schema(schema, wire_type);
+    let fields = schema.fields().iter().map(|field| {
+        let name = visible_name(field.name());
+        field.as_ref().clone().with_name(name)
+    });
+    Arc::new(Schema::new(fields.collect::<Vec<Field>>()))
 }
 
 /// Returns the type in which values are sent. Those without a PostgreSQL equivalent become text.
@@ -31,7 +41,8 @@ pub(super) fn wire_type(data_type: &DataType) -> DataType {
         Decimal128(_, scale) if *scale >= 0 => data_type.clone(),
         Int8 | UInt8 => Int16,
         UInt16 | UInt32 => Int64,
-        Timestamp(_, zone) => Timestamp(TimeUnit::Microsecond, zone.clone()),
+        _ if is_wall_clock(data_type) => Timestamp(TimeUnit::Microsecond, None),
+        Timestamp(..) => Timestamp(TimeUnit::Microsecond, Some(UTC.into())),
         Date64 => Date32,
         Time32(_) | Time64(_) => Time64(TimeUnit::Microsecond),
         Duration(_) => Duration(TimeUnit::Microsecond),
@@ -41,6 +52,7 @@ pub(super) fn wire_type(data_type: &DataType) -> DataType {
             item @ (Boolean | Int16 | Int32 | Int64 | Float32 | Float64) => {
                 DataType::new_list(item.clone(), true)
             }
+            item @ Timestamp(..) => DataType::new_list(wire_type(item), true),
             Null | Utf8 | LargeUtf8 | Utf8View => DataType::new_list(Utf8, true),
             _ => Utf8,
         },
@@ -88,16 +100,30 @@ pub(super) struct Rows {
     /// The current batch, already cast.
     batch: RecordBatch,
     next_row: usize,
+    /// Number of rows that were returned or skipped.
+    position: usize,
+    encoder: DataRowEncoder,
+    zone: TimeZone,
 }
 
 impl Rows {
     /// Prepares to send `results` with the types of `schema`, which [`wire_schema`] returned.
-    pub(super) fn new(results: ResultStream, schema: SchemaRef, formats: &Formats) -> Result<Rows> {
+    /// Instants are shown in `zone`.
+    pub(super) fn new(
+        results: ResultStream,
+        schema: SchemaRef,
+        formats: &Formats,
+        zone: TimeZone,
+    ) -> Result<Rows> {
+        let fields = Arc::new(field_infos(&schema, formats)?);
         Ok(Rows {
             results,
-            fields: Arc::new(field_infos(&schema, formats)?),
+            encoder: DataRowEncoder::new(fields.clone()),
+            fields,
+            position: 0,
             batch: RecordBatch::new_empty(schema),
             next_row: 0,
+            zone,
         })
     }
 
@@ -105,40 +131,89 @@ impl Rows {
         describe(&self.fields)
     }
 
+    /// Changes the formats of the following rows.
+    pub(super) fn set_formats(&mut self, formats: &Formats) -> Result<()> {
+        self.fields = Arc::new(field_infos(self.batch.schema_ref(), formats)?);
+        self.encoder = DataRowEncoder::new(self.fields.clone());
+        Ok(())
+    }
+
+    /// Returns the number of rows that were returned or skipped.
+    pub(super) fn position(&self) -> usize {
+        self.position
+    }
+
     /// Sends up to `max_rows` rows, followed by CommandComplete, or by PortalSuspended if more may
     /// follow.
     pub(super) async fn send(&mut self, writer: &mut Writer, max_rows: usize) -> Result<()> {
-        let mut encoder = DataRowEncoder::new(self.fields.clone());
-        for sent in 0..max_rows {
-            while self.next_row == self.batch.num_rows() {
-                let Some(batch) = self.results.next().await else {
-                    return writer.send(CommandComplete::new(format!("SELECT {sent}")));
-                };
-                self.batch = cast_batch(&batch?, self.batch.schema_ref())?;
-                self.next_row = 0;
-            }
+        let sent = self.send_rows(writer, max_rows).await?;
+        if sent < max_rows {
+            writer.send(CommandComplete::new(format!("SELECT {sent}")))
+        } else {
+            writer.send(PortalSuspended::new())
+        }
+    }
 
-            for (position, column) in self.batch.columns().iter().enumerate() {
-                let field = self.batch.schema_ref().field(position);
-                encode_cell(
-                    &mut encoder,
-                    column,
-                    self.next_row,
-                    field,
-                    &self.fields[position],
-                )?;
-            }
+    /// Sends up to `max_rows` rows, and returns their number.
+    pub(super) async fn send_rows(
+        &mut self,
+        writer: &mut Writer,
+        max_rows: usize,
+    ) -> Result<usize> {
+        let mut sent = 0;
+        while sent < max_rows
+            && let Some(row) = self.next().await?
+        {
+            writer.send(row)?;
+            writer.flush_if_full().await?;
+            sent += 1;
+        }
+        Ok(sent)
+    }
 
-            self.next_row += 1;
-            writer.send(encoder.take_row())?;
-            if writer.is_full() {
-                writer.flush().await?;
-                // A fast client must not let this loop delay the other connections of the thread.
-                tokio::task::yield_now().await;
-            }
+    /// Skips up to `max_rows` rows, and returns their number.
+    pub(super) async fn skip(&mut self, max_rows: usize) -> Result<usize> {
+        let mut skipped = 0;
+        while skipped < max_rows && self.has_row().await? {
+            let rows = (self.batch.num_rows() - self.next_row).min(max_rows - skipped);
+            self.next_row += rows;
+            self.position += rows;
+            skipped += rows;
+        }
+        Ok(skipped)
+    }
+
+    /// Encodes the next row.
+    pub(super) async fn next(&mut self) -> Result<Option<DataRow>> {
+        if !self.has_row().await? {
+            return Ok(None);
         }
 
-        writer.send(PortalSuspended::new())
+        for (position, column) in self.batch.columns().iter().enumerate() {
+            encode_cell(
+                &mut self.encoder,
+                column,
+                self.next_row,
+                self.batch.schema_ref().field(position),
+                &self.fields[position],
+                &self.zone,
+            )?;
+        }
+        self.next_row += 1;
+        self.position += 1;
+        Ok(Some(self.encoder.take_row()))
+    }
+
+    /// Waits until the current batch has another row. Returns `false` at the end of the result.
+    async fn has_row(&mut self) -> Result<bool> {
+        while self.next_row == self.batch.num_rows() {
+            let Some(batch) = self.results.next().await else {
+                return Ok(false);
+            };
+            self.batch = cast_batch(&batch?, self.batch.schema_ref())?;
+            self.next_row = 0;
+        }
+        Ok(true)
     }
 }
 
@@ -150,6 +225,7 @@ fn encode_cell(
     row: usize,
     field: &Field,
     info: &FieldInfo,
+    zone: &TimeZone,
 ) -> PgWireResult<()> {
     if column.is_null(row) {
         return Encoder::encode_field(encoder, &None::<i16>, info);
@@ -158,8 +234,8 @@ fn encode_cell(
         (FieldFormat::Text, DataType::Float64) => {
             Some(float_text(column.as_primitive::<Float64Type>().value(row)))
         }
-        (FieldFormat::Text, DataType::Timestamp(_, zone)) => {
-            timestamp_text(column.as_primitive(), row, zone.as_deref())
+        (FieldFormat::Text, DataType::Timestamp(..)) => {
+            timestamp_text(column.as_primitive(), row, zone)
         }
         _ => None,
     };
@@ -169,19 +245,17 @@ fn encode_cell(
     }
 }
 
-/// Returns the time in `zone`, followed by its offset.
+/// Returns an instant in `zone`, followed by its offset, or a wall-clock time as it is.
 fn timestamp_text(
     times: &TimestampMicrosecondArray,
     row: usize,
-    zone: Option<&str>,
+    zone: &TimeZone,
 ) -> Option<String> {
-    let Some(zone) = zone else {
-        return Some(times.value_as_datetime(row)?.to_string());
-    };
-    let time = times.value_as_datetime_with_tz(row, zone.parse().ok()?)?;
-    let offset = time.format("%:z").to_string();
-    let offset = offset.strip_suffix(":00").unwrap_or(&offset);
-    Some(format!("{}{offset}", time.naive_local()))
+    let time = times.value_as_datetime(row)?;
+    Some(match times.timezone() {
+        Some(_) => zone.format(time),
+        None => format_wall_clock(time),
+    })
 }
 
 /// Returns the shortest text that reads back as `value`.

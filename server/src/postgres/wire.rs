@@ -17,6 +17,8 @@ use super::error::{FEATURE_NOT_SUPPORTED, PROGRAM_LIMIT_EXCEEDED, PgError, Resul
 const HEADER_BYTES: usize = 5;
 /// Minimum free space in the buffer for a read.
 const READ_BYTES: usize = 8 << 10;
+/// The same while the data of `COPY` arrives.
+const COPY_READ_BYTES: usize = 64 << 10;
 /// An incomplete message is charged to admission control from this size.
 const UNMETERED_BYTES: usize = 16 << 10;
 /// Responses are buffered up to this size, unless the client waits for them.
@@ -46,6 +48,10 @@ pub(super) enum Request {
         max_rows: usize,
     },
     Close(Target),
+    /// A part of the body of a CopyData message, which may be of any size.
+    CopyData(Bytes),
+    CopyDone,
+    CopyFail(String),
     Flush,
     Sync,
     Terminate,
@@ -72,6 +78,11 @@ pub(super) enum Target {
 pub(super) struct Formats(Vec<bool>);
 
 impl Formats {
+    /// Returns one format for all values.
+    pub(super) fn all(is_binary: bool) -> Formats {
+        Formats(vec![is_binary])
+    }
+
     /// Returns for each of `count` values whether it is binary.
     pub(super) fn expand(&self, count: usize) -> Result<Vec<bool>> {
         match self.0.len() {
@@ -175,13 +186,15 @@ fn decode(kind: u8, body: &mut Bytes) -> Result<Request> {
             },
         },
         b'C' => Request::Close(get_target(body)?),
+        b'c' => Request::CopyDone,
+        b'f' => Request::CopyFail(get_string(body)?),
         b'H' => Request::Flush,
         b'S' => Request::Sync,
         b'X' => Request::Terminate,
         _ => {
             return Err(PgError::new(
                 FEATURE_NOT_SUPPORTED,
-                "COPY and function call messages are not supported",
+                "function call messages are not supported",
             ));
         }
     };
@@ -205,6 +218,7 @@ pub(super) fn split(
         Reader {
             input,
             buffer: BytesMut::new(),
+            copy_bytes_left: None,
             max_message_bytes,
             admission,
         },
@@ -219,6 +233,8 @@ pub(super) fn split(
 pub(super) struct Reader {
     input: ReadHalf<Box<dyn Socket>>,
     buffer: BytesMut,
+    /// The unread bytes of the last message, if that is a CopyData message.
+    copy_bytes_left: Option<usize>,
     pub(super) max_message_bytes: usize,
     admission: AdmissionController,
 }
@@ -252,11 +268,25 @@ impl Reader {
 
     /// Reads more bytes, and returns whether the connection is still open.
     async fn fill(&mut self) -> bool {
-        self.buffer.reserve(READ_BYTES);
+        self.buffer.reserve(match self.copy_bytes_left {
+            Some(_) => COPY_READ_BYTES,
+            None => READ_BYTES,
+        });
         matches!(self.input.read_buf(&mut self.buffer).await, Ok(1..))
     }
 
+    /// Takes what has arrived of the `left` bytes that remain of a CopyData message.
+    fn take_copy_data(&mut self, left: usize) -> Request {
+        let data = self.buffer.split_to(self.buffer.len().min(left));
+        self.copy_bytes_left = Some(left - data.len());
+        Request::CopyData(data.freeze())
+    }
+
     fn take_message(&mut self) -> Result<Option<Request>> {
+        if let Some(left @ 1..) = self.copy_bytes_left {
+            return Ok((!self.buffer.is_empty()).then(|| self.take_copy_data(left)));
+        }
+
         let Some(&[kind, a, b, c, d]) = self.buffer.first_chunk::<HEADER_BYTES>() else {
             return Ok(None);
         };
@@ -267,6 +297,12 @@ impl Reader {
                 "malformed message: invalid type {kind} or length {length}"
             )));
         }
+        if kind == b'd' {
+            self.buffer.advance(HEADER_BYTES);
+            return Ok(Some(self.take_copy_data(length - (HEADER_BYTES - 1))));
+        }
+
+        self.copy_bytes_left = None;
         if length > self.max_message_bytes {
             let limit = self.max_message_bytes;
             return Err(PgError::new(
@@ -313,6 +349,16 @@ impl Writer {
 
     pub(super) fn is_full(&self) -> bool {
         self.buffer.len() >= WRITE_BYTES
+    }
+
+    /// Sends the buffered rows of a result once there are enough.
+    pub(super) async fn flush_if_full(&mut self) -> Result<()> {
+        if self.is_full() {
+            self.flush().await?;
+            // A fast client must not let a result delay the other connections of the thread.
+            tokio::task::yield_now().await;
+        }
+        Ok(())
     }
 
     /// Sends the buffered messages.

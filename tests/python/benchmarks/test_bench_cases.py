@@ -11,6 +11,7 @@ SMALL = "--rows 4000 --devices 20"
 # The flags of each case, and one figure of its results.
 NODE_CASES = {
     "ndjson": (f"{SMALL} --rounds 1", "ndjson_to_line_protocol"),
+    "copy": (f"{SMALL} --rounds 1", "copy_to_line_protocol"),
     "import": (f"{SMALL} --rounds 1", "parquet_to_bulk"),
     "mqtt": (f"{SMALL} --rounds 2 --idle-connections 50", "one_line_messages"),
     "backup": ("--rows 2000 --devices 20", "second_to_first"),

@@ -116,3 +116,96 @@ def test_query_stops_when_it_is_killed_or_its_call_ends(node):
         with pytest.raises(pyarrow.flight.FlightTimedOutError):
             client.do_get(ticket, options).read_all()
         node.wait_for_endless_queries(0)
+
+
+def test_wide_rows_fit_the_default_message_limit_of_clients(node):
+    sql = "SELECT repeat('ä', value % 1000) AS text FROM generate_series(1, 10000)"
+    limit = [("grpc.max_receive_message_length", 4 << 20)]
+    headers = [(b"authorization", f"Bearer {ADMIN}".encode())]
+    with pyarrow.flight.connect(node.flight_url, generic_options=limit) as client:
+        ticket = pyarrow.flight.Ticket(json.dumps({"sql_query": sql}))
+        table = client.do_get(ticket, pyarrow.flight.FlightCallOptions(headers=headers)).read_all()
+    assert sorted(table["text"].to_pylist()) == sorted("ä" * (n % 1000) for n in range(10_000))
+
+
+@pytest.mark.parametrize("table", ["m", "iox.m"])
+def test_tags_are_marked_for_influxdb3_clients(node, table):
+    sql = f"SELECT h, h AS device, note FROM {table}"
+    schema = node.do_get({"database": "home", "sql_query": sql}).schema
+    roles = [field.metadata[b"iox::column::type"].decode() for field in schema]
+    assert roles == [f"iox::column_type::{role}" for role in ["tag", "tag", "field::string"]]
+
+
+def readings(sensors, values):
+    """Returns rows with one time, which only the text column `sensor` distinguishes."""
+    times = pyarrow.array([START] * len(sensors), pyarrow.timestamp("us", "Europe/Vienna"))
+    sensors = pyarrow.array(sensors).dictionary_encode()
+    return pyarrow.table({"time": times, "sensor": sensors, "v": values})
+
+
+def test_adbc_ingests_in_every_mode(node):
+    def ingest(mode, sensors):
+        rows = readings(sensors, [1.5] * len(sensors))
+        assert cursor.adbc_ingest("Bulk Load", rows, mode, db_schema_name="other") == len(sensors)
+        cursor.execute('SELECT time, sensor, v FROM other."Bulk Load" ORDER BY sensor')
+        stored = cursor.fetchall()
+        assert {(time, v) for time, _, v in stored} == {(START.replace(tzinfo=None), 1.5)}
+        return "".join(sensor for _, sensor, _ in stored)
+
+    with connect(node) as connection, connection.cursor() as cursor:
+        with pytest.raises(adbc_driver_flightsql.dbapi.Error, match="not found"):
+            ingest("append", ["a"])
+        assert ingest("create", ["a", "b"]) == "ab"
+        with pytest.raises(adbc_driver_flightsql.dbapi.Error, match="already exists"):
+            ingest("create", ["x"])
+        assert ingest("append", ["c"]) == "abc"
+
+        # A table without a time is refused before the old one is dropped.
+        with pytest.raises(adbc_driver_flightsql.dbapi.Error, match="missing column 'time'"):
+            cursor.adbc_ingest(
+                "Bulk Load", pyarrow.table({"v": [1]}), "replace", db_schema_name="other"
+            )
+        assert ingest("create_append", ["d"]) == "abcd"
+        assert ingest("replace", ["e"]) == "e"
+        cursor.execute('DROP TABLE other."Bulk Load"')
+        assert ingest("create_append", ["f"]) == "f"
+
+
+def test_ingested_rows_do_not_merge_silently(node):
+    rows = readings(["a", "b"], [1.0, 2.0]).select(["time", "v", "sensor"])
+    with connect(node) as connection, connection.cursor() as cursor:
+        with pytest.raises(adbc_driver_flightsql.dbapi.Error, match=r"row 2: two rows.*'sensor'"):
+            cursor.adbc_ingest("merged", rows, db_schema_name="other")
+
+        tag = rows.schema.field("sensor").with_metadata(
+            {"iox::column::type": "iox::column_type::tag"}
+        )
+        marked = pyarrow.table(rows.columns, schema=rows.schema.set(2, tag))
+        assert cursor.adbc_ingest("merged", marked, "replace", db_schema_name="other") == 2
+
+
+def test_ingestion_needs_the_permissions_of_its_statements(node):
+    for permission, mode in [("read", "create"), ("read", "append"), ("write", "replace")]:
+        token = node.create_token(f"ingest-{mode}", permission, "home")
+        rows = pyarrow.table({"time": [START], "v": [0.0]})
+        with (
+            connect(
+                node, {"adbc.flight.sql.authorization_header": f"Bearer {token}"}
+            ) as connection,
+            connection.cursor() as cursor,
+            pytest.raises(adbc_driver_flightsql.dbapi.Error, match="PermissionDenied"),
+        ):
+            cursor.adbc_ingest("m", rows, mode)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_rows", [100, 400_000])
+def test_adbc_ingests_small_and_large_batches(node, batch_rows):
+    count = 400_000
+    times = pyarrow.array(range(count), pyarrow.timestamp("s"))
+    rows = pyarrow.table({"time": times, "n": pyarrow.array(range(count))})
+    with connect(node) as connection, connection.cursor() as cursor:
+        batches = rows.to_reader(batch_rows)
+        assert cursor.adbc_ingest("large", batches, "replace", db_schema_name="other") == count
+        cursor.execute("SELECT count(*), sum(n) FROM other.large")
+        assert cursor.fetchone() == (count, sum(range(count)))

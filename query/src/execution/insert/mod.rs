@@ -8,11 +8,13 @@
 //! | `target` | the columns that the query's result is written to |
 //! | `lineage` | which columns of a query come from tags |
 //! | `source` | the query's rows, in batches that are worth a write |
+//! | `copy` | `COPY … FROM STDIN`, whose rows come from the client instead |
 //! | `convert` | casts of values to the types of their columns |
 //! | `overwrites` | the check that no row overwrites another |
 //! | `sink` | writes, with backpressure |
 
 mod convert;
+mod copy;
 pub(super) mod lineage;
 mod overwrites;
 mod sink;
@@ -26,10 +28,11 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
+use model::{Catalog, TableSchema};
 use sql::limits;
 use sql::syntax::read_only;
 
-use self::sink::Sink;
+use self::sink::{Numbering, Sink};
 use self::source::SourceRows;
 use super::QueryExecution;
 use super::describe::{describe_command, parameter_fields};
@@ -54,6 +57,30 @@ struct InsertPlan<'a> {
     query: LogicalPlan,
     /// The target of each column of the query; empty for a new table.
     columns: Vec<ColumnDef>,
+}
+
+fn ensure_database_exists(catalog: &Catalog, database: &str) -> Result<()> {
+    if catalog.database(database).is_none() && database != DEFAULT_DATABASE {
+        return Err(Error::DatabaseNotFound {
+            name: database.to_owned(),
+        });
+    }
+    Ok(())
+}
+
+/// Looks up the existing table that a statement writes to.
+fn find_table<'a>(catalog: &'a Catalog, database: &str, name: &str) -> Result<&'a TableSchema> {
+    ensure_database_exists(catalog, database)?;
+    let schema = catalog.database(database);
+    if let Some((source, _)) = schema.and_then(|schema| schema.view(name)) {
+        return Err(Error::sql(format!(
+            "{name} is a materialized view and cannot be written: insert into its table {}",
+            source.name
+        )));
+    }
+
+    let table = schema.and_then(|schema| schema.tables.get(name));
+    Ok(table.ok_or_else(|| Error::table_not_found(database, name))?)
 }
 
 impl QueryExecution {
@@ -85,28 +112,15 @@ impl QueryExecution {
         insert: &'a Insert,
     ) -> Result<InsertPlan<'a>> {
         let database = insert.table.database.as_deref().unwrap_or(&self.database);
-        let schema = query_ctx.catalog.database(database);
-        if schema.is_none() && database != DEFAULT_DATABASE {
-            return Err(Error::DatabaseNotFound {
-                name: database.to_owned(),
-            });
-        }
-
         let existing = match &insert.destination {
             Destination::Existing { columns } => {
-                let name = insert.table.table.as_str();
-                if let Some((source, _)) = schema.and_then(|schema| schema.view(name)) {
-                    return Err(Error::sql(format!(
-                        "{name} is a materialized view and cannot be written: insert into its \
-                         table {}",
-                        source.name
-                    )));
-                }
-                let table = schema.and_then(|schema| schema.tables.get(name));
-                let table = table.ok_or_else(|| Error::table_not_found(database, name))?;
+                let table = find_table(&query_ctx.catalog, database, &insert.table.table)?;
                 Some(target::Candidates::new(table, columns)?)
             }
-            Destination::New { .. } => None,
+            Destination::New { .. } => {
+                ensure_database_exists(&query_ctx.catalog, database)?;
+                None
+            }
         };
 
         let session = self.new_session(query_ctx);
@@ -154,6 +168,10 @@ impl QueryExecution {
         }
 
         let reads_target = existing.is_some_and(|table| lineage::reads_table(&query, table.id));
+        let query = match &query_ctx.time_zone {
+            Some(zone) if !zone.is_utc() => target::with_instants(query, &columns)?,
+            _ => query,
+        };
         let (query, physical, _) = self.physical_plan(query_ctx, &session, query).await?;
         if existing.is_none() {
             let routing_tag = schema.map_or(DEFAULT_ROUTING_TAG, |schema| &*schema.routing_tag);
@@ -161,7 +179,12 @@ impl QueryExecution {
             columns = columns::declare(derived, routing_tag)?;
         }
         let runtime = session.runtime_env().clone();
-        let mut sink = Sink::new(self, insert, database, &columns, &runtime.memory_pool)?;
+        let sink = Sink::new(self, database, table, &columns, &runtime.memory_pool)?;
+        let numbering = if insert.is_values {
+            Numbering::Listed
+        } else {
+            Numbering::Computed
+        };
 
         let shards = scanned_shards(&physical);
         let mode = self.execution_mode(query_ctx, &shards).await?;
@@ -177,7 +200,7 @@ impl QueryExecution {
             .await?;
 
         let mut source = SourceRows::new(output.stream);
-        let mut batches = sink.convert(source.next_batch().await?)?;
+        let mut batches = sink.convert(source.next_batch().await?, &numbering)?;
         // A scan takes its read view when it starts, which on another node may be after our first
         // write. It would then return the statement's own rows.
         if reads_target {
@@ -193,11 +216,11 @@ impl QueryExecution {
         }
 
         loop {
-            sink.write(batches).await?;
+            sink.write(batches, &numbering).await?;
             if source.is_exhausted() {
                 break;
             }
-            batches = sink.convert(source.next_batch().await?)?;
+            batches = sink.convert(source.next_batch().await?, &numbering)?;
         }
 
         drop(source);

@@ -4,6 +4,7 @@
 //! block each other.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use datafusion::arrow::array::RecordBatch;
@@ -14,7 +15,6 @@ use super::convert::{convert_batch, remove_empty_rows};
 use super::overwrites::{Overwrite, OverwriteCheck};
 use crate::Result;
 use crate::commands::columns::{ColumnDef, Role};
-use crate::commands::table_syntax::Insert;
 use crate::error::Error;
 use crate::execution::QueryExecution;
 use crate::execution::side_effects::{Progress, SideEffects};
@@ -27,23 +27,34 @@ const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The writing side of one statement.
+/// The origin of rows, which decides how an error refers to one.
+pub(super) enum Numbering {
+    /// A query. Its rows have no numbers, and those without a field are skipped.
+    Computed,
+    /// A `VALUES` list.
+    Listed,
+    /// The client's data, with the position of each row of the current batch.
+    Positions {
+        unit: &'static str,
+        positions: Vec<u64>,
+    },
+}
+
+/// The writing side of one statement. It can convert a batch while it writes the one before.
 pub(super) struct Sink<'a> {
     writer: &'a dyn BatchWriter,
     side_effects: &'a SideEffects,
     target: TargetTable,
     columns: &'a [ColumnDef],
-    /// Whether the client listed the rows, so that each has a number and must be stored.
-    is_values: bool,
     overwrites: OverwriteCheck,
-    rows: u64,
+    rows: AtomicU64,
 }
 
 impl<'a> Sink<'a> {
     pub(super) fn new(
         execution: &'a QueryExecution,
-        insert: &Insert,
         database: &str,
+        table: &str,
         columns: &'a [ColumnDef],
         pool: &Arc<dyn MemoryPool>,
     ) -> Result<Sink<'a>> {
@@ -59,35 +70,37 @@ impl<'a> Sink<'a> {
             side_effects: &execution.side_effects,
             target: TargetTable {
                 database: database.to_owned(),
-                table: insert.table.table.clone(),
+                table: table.to_owned(),
                 tags: tags.map(|column| column.name.clone()).collect(),
             },
             columns,
-            is_values: insert.is_values,
             overwrites: OverwriteCheck::new(execution.options.insert_window.clone(), pool),
-            rows: 0,
+            rows: AtomicU64::new(0),
         })
     }
 
     /// Returns the number of rows that were written.
     pub(super) fn rows(&self) -> u64 {
-        self.rows
+        self.rows.load(Ordering::Relaxed)
     }
 
-    /// Converts rows of the query into the batches to write, and checks them against earlier rows.
-    pub(super) fn convert(&self, rows: RecordBatch) -> Result<Vec<RecordBatch>> {
+    /// Converts rows into the batches to write, and checks them against earlier rows.
+    pub(super) fn convert(
+        &self,
+        rows: RecordBatch,
+        numbering: &Numbering,
+    ) -> Result<Vec<RecordBatch>> {
         let mut batches = Vec::new();
         let mut earlier_rows = 0;
         for piece in batch_limits::split_batch(rows) {
             let mut batch = convert_batch(&piece, self.columns)
                 .map_err(|e| self.to_query_error(WriteError::Failed(e.kind(), e.to_string())))?;
-            if !self.is_values {
+            if matches!(numbering, Numbering::Computed) {
                 batch = remove_empty_rows(&batch, self.columns)?;
             }
 
             if let Some(Overwrite { row, reason }) = self.overwrites.add(&batch, self.columns)? {
-                let row_number = (earlier_rows + row + 1) as u64;
-                return Err(self.to_query_error(WriteError::RowRejected { row_number, reason }));
+                return Err(self.rejection(numbering, self.rows(), earlier_rows + row, reason));
             }
             earlier_rows += batch.num_rows();
             if batch.num_rows() > 0 {
@@ -98,18 +111,31 @@ impl<'a> Sink<'a> {
     }
 
     /// Writes `batches` in order, and halves those that are too large.
-    pub(super) async fn write(&mut self, mut batches: Vec<RecordBatch>) -> Result<()> {
+    pub(super) async fn write(
+        &self,
+        mut batches: Vec<RecordBatch>,
+        numbering: &Numbering,
+    ) -> Result<()> {
+        let rows_before = self.rows();
         batches.reverse();
         while let Some(batch) = batches.pop() {
             let rows = batch.num_rows();
             let half = batch.num_rows() / 2;
             match self.write_with_backoff(&batch).await {
                 Ok(()) => {
-                    self.rows += rows as u64;
-                    self.side_effects.set(Progress::Rows(self.rows));
+                    self.rows.fetch_add(rows as u64, Ordering::Relaxed);
+                    self.side_effects.set(Progress::Rows(self.rows()));
                 }
                 Err(WriteError::TooLarge(_)) if half > 0 => {
                     batches.extend([batch.slice(half, rows - half), batch.slice(0, half)]);
+                }
+                Err(WriteError::RowRejected { row_number, reason }) => {
+                    let row = (self.rows() - rows_before + row_number).saturating_sub(1);
+                    return Err(self.rejection(numbering, rows_before, row as usize, reason));
+                }
+                Err(WriteError::TooLarge(reason)) => {
+                    let row = self.rows() - rows_before;
+                    return Err(self.rejection(numbering, rows_before, row as usize, reason));
                 }
                 Err(error) => return Err(self.to_query_error(error)),
             }
@@ -122,7 +148,7 @@ impl<'a> Sink<'a> {
         let mut delay = MIN_RETRY_DELAY;
         loop {
             let before = self.side_effects.get();
-            self.side_effects.set(Progress::Rows(self.rows));
+            self.side_effects.set(Progress::Rows(self.rows()));
             let outcome = self.writer.write(&self.target, batch).await;
             match &outcome {
                 Err(WriteError::Overloaded(_)) if started.elapsed() < OVERLOAD_TIMEOUT => {}
@@ -141,12 +167,32 @@ impl<'a> Sink<'a> {
         }
     }
 
+    /// Returns the error for the row at index `row` of a batch that follows `rows_before` rows.
+    fn rejection(
+        &self,
+        numbering: &Numbering,
+        rows_before: u64,
+        row: usize,
+        reason: String,
+    ) -> Error {
+        let position = match numbering {
+            Numbering::Computed => None,
+            Numbering::Listed => Some(("row", rows_before + row as u64 + 1)),
+            Numbering::Positions { unit, positions } => positions.get(row).map(|at| (*unit, *at)),
+        };
+        self.invalid_input(match position {
+            Some((unit, number)) => format!("{unit} {number}: {reason}"),
+            None => reason,
+        })
+    }
+
+    /// Returns the error for rows that cannot be stored.
+    pub(super) fn invalid_input(&self, reason: String) -> Error {
+        self.to_query_error(WriteError::Failed(ErrorKind::InvalidRequest, reason))
+    }
+
     fn to_query_error(&self, error: WriteError) -> Error {
         let (kind, reason) = match error {
-            WriteError::RowRejected { row_number, reason } if self.is_values => (
-                ErrorKind::InvalidRequest,
-                format!("row {}: {reason}", self.rows + row_number),
-            ),
             WriteError::RowRejected { reason, .. } | WriteError::TooLarge(reason) => {
                 (ErrorKind::InvalidRequest, reason)
             }

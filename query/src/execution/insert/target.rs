@@ -1,15 +1,16 @@
 //! The columns that the result of a query is written to.
 
 use std::collections::HashSet;
-use std::iter::once;
+use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema};
-use datafusion::logical_expr::{Expr, LogicalPlan};
+use datafusion::logical_expr::{Expr, LogicalPlan, Projection, cast};
 use datafusion::sql::sqlparser::ast::{
     self, CastKind, ExactNumberInfo, Ident, SelectItem, SetExpr, TimezoneInfo, Value,
 };
 use model::schema::TIME_COLUMN;
 use model::{ColumnType, TableSchema};
+use sql::session_zone::INSTANT;
 
 use crate::Result;
 use crate::commands::columns::{self, ColumnDef, Role};
@@ -25,8 +26,7 @@ pub(super) struct Candidates {
 }
 
 impl Candidates {
-    /// Returns the `listed` columns. Without a list, they are in the order of `CREATE TABLE`, or of
-    /// `SELECT *` for a table that a write created.
+    /// Returns the `listed` columns, or else all in their declared order.
     pub(super) fn new(table: &TableSchema, listed: &[String]) -> Result<Candidates> {
         if !listed.is_empty() {
             let columns = listed.iter().map(|name| find_column(table, name));
@@ -36,23 +36,16 @@ impl Candidates {
             });
         }
 
-        let stored = table.tags().into_iter().chain(table.fields());
-        let wildcard: Vec<ColumnDef> = once(ColumnDef::time())
-            .chain(stored.map(ColumnDef::from))
-            .collect();
-        let columns = match table.declared_time_position {
-            Some(position) => {
-                let mut columns: Vec<_> = table.columns().iter().map(ColumnDef::from).collect();
-                columns.insert(usize::from(position).min(columns.len()), ColumnDef::time());
-                columns
-            }
-            None => wildcard.clone(),
-        };
-
         Ok(Candidates {
-            columns,
-            wildcard: Some(wildcard),
+            columns: columns::declared_order(table),
+            wildcard: Some(columns::wildcard_order(table)),
         })
+    }
+
+    /// Returns the columns for rows that have a value for each.
+    pub(super) fn into_all(self) -> Result<Vec<ColumnDef>> {
+        columns::validate(&self.columns)?;
+        Ok(self.columns)
     }
 
     /// Returns the target of each column of a query with `schema`. As in PostgreSQL, a query may
@@ -131,8 +124,20 @@ fn name_repeated_items(items: &mut [SelectItem]) {
 
 /// Gives a string or number literal the type of its column, so that it fits with the other rows.
 fn assign_literal_type(value: &mut ast::Expr, role: Role) {
-    let ast::Expr::Value(literal) = value else {
-        return;
+    let literal = match value {
+        ast::Expr::Value(literal) => literal,
+        // Otherwise the instants in other rows would become wall-clock times, which may be ambiguous.
+        ast::Expr::Cast { data_type, .. }
+        | ast::Expr::TypedString(ast::TypedString { data_type, .. })
+            if role == Role::Time
+                && matches!(
+                    data_type,
+                    ast::DataType::Timestamp(_, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone)
+                ) =>
+        {
+            return cast_value(value, ast::DataType::Timestamp(None, TimezoneInfo::Tz));
+        }
+        _ => return,
     };
 
     let data_type = match (&literal.value, role) {
@@ -141,7 +146,7 @@ fn assign_literal_type(value: &mut ast::Expr, role: Role) {
             return;
         }
         (Value::SingleQuotedString(_), role) => match role {
-            Role::Time => ast::DataType::Timestamp(None, TimezoneInfo::None),
+            Role::Time => ast::DataType::Timestamp(None, TimezoneInfo::Tz),
             Role::Field(ColumnType::F64) => ast::DataType::Double(ExactNumberInfo::None),
             Role::Field(ColumnType::I64) => ast::DataType::BigInt(None),
             Role::Field(ColumnType::U64) => ast::DataType::BigIntUnsigned(None),
@@ -150,7 +155,10 @@ fn assign_literal_type(value: &mut ast::Expr, role: Role) {
         },
         _ => return,
     };
+    cast_value(value, data_type);
+}
 
+fn cast_value(value: &mut ast::Expr, data_type: ast::DataType) {
     *value = ast::Expr::Cast {
         kind: CastKind::Cast,
         expr: Box::new(value.clone()),
@@ -158,6 +166,33 @@ fn assign_literal_type(value: &mut ast::Expr, role: Role) {
         array: false,
         format: None,
     };
+}
+
+/// Casts the column of `query` that becomes the time to an instant, so that the session's zone applies
+/// to text, dates and wall-clock times. `columns` is empty for a new table.
+pub(super) fn with_instants(query: LogicalPlan, columns: &[ColumnDef]) -> Result<LogicalPlan> {
+    let mut values = Vec::new();
+    for (position, (table, field)) in query.schema().iter().enumerate() {
+        let is_time = match field.data_type() {
+            DataType::Timestamp(..) | DataType::Date32 | DataType::Date64 => {
+                (columns.get(position)).is_none_or(|column| column.role == Role::Time)
+            }
+            data_type => {
+                data_type.is_string()
+                    && (columns.get(position)).is_some_and(|column| column.role == Role::Time)
+            }
+        };
+        let value = Expr::Column((table, field).into());
+        values.push(if is_time {
+            cast(value, INSTANT).alias_qualified(table.cloned(), field.name())
+        } else {
+            value
+        });
+    }
+    Ok(LogicalPlan::Projection(Projection::try_new(
+        values,
+        Arc::new(query),
+    )?))
 }
 
 /// Returns the parameters that are whole values of `query`, with the types of their `columns`.
@@ -184,32 +219,7 @@ pub(super) fn assigned_parameters(query: &LogicalPlan, columns: &[ColumnDef]) ->
 
 /// Returns the columns of a table for rows with `schema`. `from_tags` has a flag for each column.
 pub(super) fn new_columns(schema: &Schema, from_tags: &[bool]) -> Result<Vec<ColumnDef>> {
-    let mut columns = Vec::new();
-    for (field, &is_from_tags) in schema.fields().iter().zip(from_tags) {
-        let name = field.name().clone();
-        let data_type = field.data_type();
-        let role = match data_type {
-            DataType::Timestamp(..) | DataType::Date32 | DataType::Date64 => Role::Time,
-            DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => {
-                if is_from_tags {
-                    Role::Tag
-                } else {
-                    Role::Field(ColumnType::Str)
-                }
-            }
-            DataType::Boolean => Role::Field(ColumnType::Bool),
-            _ if data_type.is_signed_integer() => Role::Field(ColumnType::I64),
-            _ if data_type.is_unsigned_integer() => Role::Field(ColumnType::U64),
-            _ if data_type.is_numeric() => Role::Field(ColumnType::F64),
-            _ => {
-                return Err(Error::sql(format!(
-                    "column '{name}' has type {data_type}, which cannot be stored: cast it to \
-                     DOUBLE, BIGINT, BOOLEAN or TEXT"
-                )));
-            }
-        };
-        columns.push(ColumnDef { name, role });
-    }
-
-    Ok(columns)
+    (schema.fields().iter().zip(from_tags))
+        .map(|(field, &is_tag)| ColumnDef::for_field(field, is_tag))
+        .collect()
 }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::{RecordBatch, RecordBatchOptions};
 use datafusion::arrow::compute::{CastOptions, cast_with_options};
-use datafusion::arrow::datatypes::{DataType, FieldRef, Fields, Schema, SchemaRef, TimeUnit};
+use datafusion::arrow::datatypes::{
+    DataType, Field, FieldRef, Fields, Schema, SchemaRef, TimeUnit,
+};
 use datafusion::arrow::ipc::writer::StreamWriter;
 use parking_lot::Mutex;
 use parquet::arrow::ArrowWriter;
@@ -21,6 +23,10 @@ use crate::Result;
 /// Maximum rows and bytes of a row group in a result. A row group is buffered until it is written.
 const ROW_GROUP_ROWS: usize = 128 << 10;
 const ROW_GROUP_BYTES: usize = 64 << 20;
+
+/// The key in a field's metadata under which InfluxDB 3 stores its role, and the value for a tag.
+const ROLE_KEY: &str = "iox::column::type";
+const TAG_ROLE: &str = "iox::column_type::tag";
 
 /// Output buffer shared with a writer, and drained after each batch.
 #[derive(Clone, Default)]
@@ -95,8 +101,9 @@ fn to_parquet_field(field: &FieldRef) -> FieldRef {
     Arc::new(field.as_ref().clone().with_data_type(data_type))
 }
 
-/// Marks a text column as a tag or a field with the metadata of InfluxDB 3, for `alluvium write`.
-fn mark_role(field: FieldRef, source: Option<&SourceTable>) -> FieldRef {
+/// Marks a text column as a tag or a field with the metadata of InfluxDB 3, for its clients and
+/// for `alluvium write`.
+pub(crate) fn mark_role(field: FieldRef, source: Option<&SourceTable>) -> FieldRef {
     let values = match field.data_type() {
         DataType::Dictionary(_, values) => values.as_ref(),
         plain => plain,
@@ -109,13 +116,18 @@ fn mark_role(field: FieldRef, source: Option<&SourceTable>) -> FieldRef {
         return field;
     };
     let role = if source.tags.contains(field.name()) {
-        "iox::column_type::tag"
+        TAG_ROLE
     } else {
         "iox::column_type::field::string"
     };
     let mut metadata = field.metadata().clone();
-    metadata.insert("iox::column::type".to_owned(), role.to_owned());
+    metadata.insert(ROLE_KEY.to_owned(), role.to_owned());
     Arc::new(field.as_ref().clone().with_metadata(metadata))
+}
+
+/// Returns whether `field` has the metadata that [`mark_role`] gives a tag.
+pub(crate) fn is_marked_as_tag(field: &Field) -> bool {
+    field.metadata().get(ROLE_KEY).map(String::as_str) == Some(TAG_ROLE)
 }
 
 impl ParquetEncoder {

@@ -16,6 +16,7 @@ use datafusion::arrow::datatypes::{DataType, SchemaRef};
 use sql::functions::casts::MAX_TYPE_DEPTH;
 use sql::syntax::source_table::SourceTable;
 
+pub(crate) use self::binary::{is_marked_as_tag, mark_role};
 use crate::Result;
 use crate::error::Error;
 

@@ -1,0 +1,87 @@
+//! `COPY … FROM STDIN`: stores the rows that the client's protocol decodes.
+//!
+//! A batch is decoded and checked while the one before it is written. The writes are sequential, so
+//! the rows that a failed statement has stored are the first ones of its data.
+
+use std::sync::Arc;
+
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::{Field, Schema};
+use futures::StreamExt;
+
+use super::sink::{Numbering, Sink};
+use super::{find_table, target};
+use crate::Result;
+use crate::commands::columns::ColumnDef;
+use crate::commands::copy_syntax::{CopyTable, wrong_protocol_error};
+use crate::execution::QueryExecution;
+use crate::execution::describe::describe_command;
+use crate::execution::outcome::CommandOutcome;
+use crate::execution::output::PlanOutput;
+use crate::execution::side_effects::Progress;
+use crate::options::row_input::InputStream;
+use crate::runtime::context::QueryContext;
+
+/// Rows that are ready to be written.
+struct CheckedRows {
+    batches: Vec<RecordBatch>,
+    numbering: Numbering,
+}
+
+impl QueryExecution {
+    /// Runs or describes a `COPY` into `copy`, whose write permission has been checked.
+    pub(in crate::execution) async fn run_copy(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        copy: &CopyTable,
+    ) -> Result<PlanOutput> {
+        if self.options.describe_only {
+            return Ok(describe_command(&CommandOutcome::Rows(0), Vec::new()));
+        }
+        let input = self.options.row_input.as_ref();
+        let input = input.ok_or_else(wrong_protocol_error)?;
+
+        // The columns are fixed once the client starts to send.
+        self.ensure_fresh_catalog(query_ctx).await?;
+        let database = copy.name.database.as_deref().unwrap_or(&self.database);
+        let table = find_table(&query_ctx.catalog, database, &copy.name.table)?;
+        let columns = target::Candidates::new(table, &copy.columns)?.into_all()?;
+
+        let session = self.new_session(query_ctx);
+        let pool = &session.runtime_env().memory_pool;
+        let sink = Sink::new(self, database, &copy.name.table, &columns, pool)?;
+
+        // The input cannot be read twice, so this ends the retries.
+        self.side_effects.set(Progress::Started);
+        let stream = input.open(to_schema(&columns));
+        let mut stream = stream.ok_or_else(wrong_protocol_error)?;
+
+        let mut next = read_rows(&mut stream, &sink).await;
+        while let Some(rows) = next? {
+            let write = sink.write(rows.batches, &rows.numbering);
+            // An invalid row must not abandon the write, whose rows are reported as stored.
+            let read = async { Ok(read_rows(&mut stream, &sink).await) };
+            ((), next) = futures::future::try_join(write, read).await?;
+        }
+        Ok(CommandOutcome::Rows(sink.rows()).into())
+    }
+}
+
+fn to_schema(columns: &[ColumnDef]) -> Schema {
+    let field = |column: &ColumnDef| Field::new(&column.name, column.role.data_type(), true);
+    Schema::new(columns.iter().map(field).collect::<Vec<_>>())
+}
+
+async fn read_rows(stream: &mut InputStream, sink: &Sink<'_>) -> Result<Option<CheckedRows>> {
+    let Some(input) = stream.next().await else {
+        return Ok(None);
+    };
+    let input = input.map_err(|reason| sink.invalid_input(reason))?;
+
+    let numbering = Numbering::Positions {
+        unit: input.unit,
+        positions: input.positions,
+    };
+    let batches = sink.convert(input.rows, &numbering)?;
+    Ok(Some(CheckedRows { batches, numbering }))
+}

@@ -1,0 +1,10 @@
+#![no_main]
+
+use ingest::copy::{CopyDecoder, DataError, Format, Header, Options};
+
+#[path = "../checks/copy.rs"]
+mod checks;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| {
+    checks::check(data);
+});
