@@ -1,8 +1,9 @@
 //! Assigns unique timestamps to points that have none.
 //!
-//! Such a point gets the arrival time of its body plus its line number in nanoseconds, so a long
-//! body extends past its arrival time. The next body starts after that range, because two points of
-//! one series with the same timestamp would merge into one row. Nodes do not coordinate their
+//! The first such point of a body gets its arrival time, rounded up to a whole microsecond, which is
+//! all that PostgreSQL's clients can read and send back. Each further line adds a nanosecond, so a
+//! long body extends past its arrival time. The next body starts after that range, because two points
+//! of one series with the same timestamp would merge into one row. Nodes do not coordinate their
 //! ranges.
 
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -13,6 +14,17 @@ use model::Timestamp;
 /// larger lead means that the clock was set back.
 const MAX_LEAD_NS: i64 = 10_000_000_000;
 
+/// A microsecond in nanoseconds.
+pub const MICROSECOND: usize = 1_000;
+
+/// Returns the first time from `earliest` on at which line `first_line` of a body gets a whole
+/// microsecond, if it is the body's base timestamp.
+pub fn align_base(earliest: Timestamp, first_line: usize) -> Timestamp {
+    let time = earliest.0.saturating_add(first_line as i64);
+    let padding = time.wrapping_neg().rem_euclid(MICROSECOND as i64);
+    Timestamp(earliest.0.saturating_add(padding))
+}
+
 /// Allocates non-overlapping ranges of nanosecond timestamps on this node.
 #[derive(Debug, Default)]
 pub struct TimestampAllocator {
@@ -21,14 +33,11 @@ pub struct TimestampAllocator {
 
 impl TimestampAllocator {
     /// Reserves the `count` nanoseconds that follow the returned timestamp, which is the later of
-    /// `now` and the end of the previous range.
-    pub fn allocate(&self, now: Timestamp, count: usize) -> Timestamp {
+    /// `now` and the end of the previous range, [aligned](align_base) for `first_line`.
+    pub fn allocate(&self, now: Timestamp, first_line: usize, count: usize) -> Timestamp {
         let range_start = |last: i64| {
-            if (now.0..now.0.saturating_add(MAX_LEAD_NS)).contains(&last) {
-                last
-            } else {
-                now.0
-            }
+            let is_ahead = (now.0..now.0.saturating_add(MAX_LEAD_NS)).contains(&last);
+            align_base(if is_ahead { Timestamp(last) } else { now }, first_line).0
         };
         let mut last = self.last.load(Relaxed);
         while let Err(newer) = self.last.compare_exchange_weak(
@@ -50,12 +59,13 @@ mod tests {
     #[test]
     fn ranges_do_not_overlap_unless_the_clock_jumps_far_back() {
         let allocator = TimestampAllocator::default();
-        let allocate = |now, count| allocator.allocate(Timestamp(now), count).0;
+        // Returns the time of the first line.
+        let allocate = |now, count| allocator.allocate(Timestamp(now), 1, count).0 + 1;
         let start = 1_700_000_000_000_000_000;
-        assert_eq!(allocate(start, 1_000), start);
-        assert_eq!(allocate(start + 10, 5), start + 1_000);
-        assert_eq!(allocate(start - 1_000_000_000, 5), start + 1_005);
-        assert_eq!(allocate(start + 2_000, 5), start + 2_000);
-        assert_eq!(allocate(start - MAX_LEAD_NS, 5), start - MAX_LEAD_NS);
+        assert_eq!(allocate(start - 1, 1_001), start);
+        assert_eq!(allocate(start + 10, 5), start + 2_000);
+        assert_eq!(allocate(start - 1_000_000_000, 5), start + 3_000);
+        assert_eq!(allocate(start + 7_001, 5), start + 8_000);
+        assert_eq!(allocate(start - MAX_LEAD_NS - 1, 5), start - MAX_LEAD_NS);
     }
 }

@@ -31,6 +31,39 @@ pub trait Decoder: Debug + Send + Sync + 'static {
     fn as_line_protocol(&self) -> Option<LineProtocolDecoder> {
         None
     }
+
+    /// Returns the sizes of the messages of a body, if it is [joined](JoinedMessages).
+    fn message_lengths(&self) -> &[usize] {
+        &[]
+    }
+}
+
+/// The decoder for one body that consists of several messages, separated by newlines. Each is decoded
+/// like a body of its own, and so gets an arrival time that is a whole microsecond.
+#[derive(Debug)]
+pub struct JoinedMessages {
+    /// The decoder of each message.
+    pub decoder: Arc<dyn Decoder>,
+    /// The size of each message in bytes.
+    pub lengths: Vec<usize>,
+}
+
+impl Decoder for JoinedMessages {
+    fn decode(&self, message: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
+        self.decoder.decode(message, sink)
+    }
+
+    fn settings(&self) -> Vec<&str> {
+        self.decoder.settings()
+    }
+
+    fn as_line_protocol(&self) -> Option<LineProtocolDecoder> {
+        self.decoder.as_line_protocol()
+    }
+
+    fn message_lengths(&self) -> &[usize] {
+        &self.lengths
+    }
 }
 
 /// The decoder for line protocol.

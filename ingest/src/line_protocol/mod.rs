@@ -52,14 +52,14 @@ use cluster::ShardMap;
 use model::schema::{ColumnChange, NewColumn};
 use model::{Cutoffs, DatabaseSchema, PointBatch, TableSchema, Timestamp};
 
-pub use self::decoder::{Decoder, LineProtocolDecoder, RecordSink};
+pub use self::decoder::{Decoder, JoinedMessages, LineProtocolDecoder, RecordSink};
 pub use self::line_error::{LineError, MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
 pub use self::multi_body::{AcceptedBody, BodyInput, ParsedBodies};
 pub use self::precision::Precision;
 
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
-use crate::timestamps::TimestampAllocator;
+use crate::timestamps::{MICROSECOND, TimestampAllocator};
 
 use self::column_builder::RawCell;
 use self::fast_path::Lookahead;
@@ -141,8 +141,8 @@ impl Default for LineLimits {
 pub struct ParseOptions<'a> {
     /// The unit of timestamps.
     pub precision: Precision,
-    /// Arrival time of the body. A line without a timestamp gets this time plus its line number in
-    /// nanoseconds.
+    /// Arrival time of the body. A line without a timestamp gets the base timestamp, which is at or
+    /// just after this time, plus its line number in nanoseconds.
     pub arrival: Timestamp,
     /// Allocator that keeps generated timestamps unique across bodies. If `None`, they are based
     /// directly on `arrival`.
@@ -267,7 +267,12 @@ pub struct Parser {
     /// The error that fails the whole body, once one has occurred.
     body_error: Option<Error>,
     /// Size of the current body in bytes.
-    body_bytes: usize,
+    /// Number of nanoseconds that the current body can assign to its lines.
+    span_ns: usize,
+    /// Whether the current body consists of several messages.
+    is_joined: bool,
+    /// The distance from the body's base timestamp to that of its current message, in nanoseconds.
+    message_offset: usize,
     /// Field values of the current line on the fast path.
     raw_cells: Vec<RawCell>,
     /// Tags of the current fast-path line if its series is not cached, as (position in the series
@@ -325,8 +330,12 @@ impl Parser {
             body.len()
         );
         self.begin(body.len(), options);
-        let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
-        let decoded = decoder.decode(body, &mut RecordSink::new(self, options, None));
+        let decoded = self.for_each_message(decoder, 0..body.len(), |parser, range| {
+            let message = &body[range];
+            let message = message.strip_prefix(BYTE_ORDER_MARK).unwrap_or(message);
+            parser.lookahead.clear();
+            decoder.decode(message, &mut RecordSink::new(parser, options, None))
+        });
         let parsed = self.finish();
         self.body_error.take().map_or(decoded, Err).map(|()| parsed)
     }
@@ -367,7 +376,6 @@ impl Parser {
         }
         self.lookahead.clear();
         self.batch_epoch += 1;
-        self.body_bytes = body_bytes;
         let max_cells = MAX_CELLS.min(BASE_CELLS + CELLS_PER_BYTE * body_bytes);
         self.set_cell_budget(body_bytes, max_cells);
     }
@@ -400,14 +408,44 @@ impl Parser {
     /// Returns the timestamp for a line that has none. The first call allocates one nanosecond per
     /// body byte, which is an upper limit on the number of lines.
     fn generate_timestamp(&mut self, line_number: usize, options: &ParseOptions<'_>) -> Timestamp {
-        let base_timestamp =
-            self.parsed
-                .base_timestamp
-                .get_or_insert_with(|| match options.timestamps {
-                    Some(timestamps) => timestamps.allocate(options.arrival, self.body_bytes),
-                    None => options.arrival,
-                });
-        Timestamp(base_timestamp.0.saturating_add(line_number as i64))
+        let base_timestamp = self.parsed.base_timestamp.get_or_insert_with(|| {
+            // The messages of a joined body are all aligned for their first line.
+            let first_line = if self.is_joined { 1 } else { line_number };
+            match options.timestamps {
+                Some(timestamps) => timestamps.allocate(options.arrival, first_line, self.span_ns),
+                None => options.arrival,
+            }
+        });
+        let offset = self.message_offset + line_number;
+        Timestamp(base_timestamp.0.saturating_add(offset as i64))
+    }
+
+    /// Calls `parse` with the range of each message of a body, which is the whole body unless it is
+    /// [joined](JoinedMessages).
+    fn for_each_message<E>(
+        &mut self,
+        decoder: &dyn Decoder,
+        body: Range<usize>,
+        mut parse: impl FnMut(&mut Parser, Range<usize>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let lengths = decoder.message_lengths();
+        self.is_joined = !lengths.is_empty();
+        self.message_offset = 0;
+        if !self.is_joined {
+            self.span_ns = body.len();
+            return parse(self, body);
+        }
+
+        let span = |length: &usize| length.next_multiple_of(MICROSECOND);
+        self.span_ns = lengths.iter().map(span).sum();
+        let mut start = body.start;
+        for length in lengths {
+            let end = body.end.min(start + length);
+            parse(self, start.min(end)..end)?;
+            self.message_offset += span(length);
+            start = end + 1;
+        }
+        Ok(())
     }
 
     /// Moves the rows of all tables into the result.

@@ -137,20 +137,29 @@ impl Parser {
         options: &ParseOptions<'_>,
         shard_indexes: &mut Vec<u32>,
     ) -> Option<AcceptedBody> {
-        self.body_bytes = range.len();
+        // The removal of a byte order mark would shift the messages of a joined body.
+        let lengths = decoder.message_lengths();
+        if !lengths.is_empty() && lengths.iter().sum::<usize>() + lengths.len() != range.len() + 1 {
+            return None;
+        }
+
         self.parsed.base_timestamp = None;
         self.parsed.absent_values = 0;
         let first_row = shard_indexes.len();
-        match decoder.as_line_protocol() {
-            Some(dialect) => self.parse_one_text(dialect, text, range, options, shard_indexes)?,
-            None => {
-                let mut sink = RecordSink::new(self, options, Some(&mut *shard_indexes));
-                decoder.decode(&text.as_bytes()[range], &mut sink).ok()?;
-                if sink.has_skipped() {
-                    return None;
+        self.for_each_message(decoder, range, |parser, range| {
+            let is_accepted = match decoder.as_line_protocol() {
+                Some(dialect) => parser
+                    .parse_one_text(dialect, text, range, options, shard_indexes)
+                    .is_some(),
+                None => {
+                    let mut sink = RecordSink::new(parser, options, Some(&mut *shard_indexes));
+                    decoder.decode(&text.as_bytes()[range], &mut sink).is_ok()
+                        && !sink.has_skipped()
                 }
-            }
-        }
+            };
+            is_accepted.then_some(()).ok_or(())
+        })
+        .ok()?;
         (shard_indexes.len() > first_row).then_some(AcceptedBody {
             rows: first_row..shard_indexes.len(),
             base_timestamp: self.parsed.base_timestamp,

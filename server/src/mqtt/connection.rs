@@ -314,7 +314,8 @@ impl Connection<'_> {
             if let Some(will) = will
                 && let Ok(mut writer) = client.message_writer()
             {
-                writer.base_timestamp = Some(client.activity.latest());
+                writer.base_timestamp =
+                    Some(ingest::timestamps::align_base(client.activity.latest(), 1));
                 will.store(&writer).await;
             }
             // A demoted connection can be evicted, which would lose the will.

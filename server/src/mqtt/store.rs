@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use bytes::Bytes;
 use cluster::{Access, Permission};
 use futures::future::join_all;
-use ingest::line_protocol::Precision;
+use ingest::line_protocol::{JoinedMessages, Precision};
 use ingest::mapping::{Mapping, is_senml_content_type};
+use ingest::timestamps::MICROSECOND;
 use ingest::{Decoder, JsonDecoder, LineProtocolDecoder, WriteRequest, WriteSummary};
-use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG, validate_database_name, validate_name};
+use model::schema::{DEFAULT_DATABASE, validate_database_name, validate_name};
 use model::{ErrorKind, Timestamp};
 
 use super::MqttOptions;
@@ -129,11 +130,15 @@ impl MessageWriter<'_> {
         }
 
         let ingest = &self.options.ingest;
+        let lengths: Vec<usize> = payloads.iter().map(Bytes::len).collect();
         let mut bodies = Bodies::new(payloads);
         let mut outcomes = Vec::with_capacity(count);
         while let Some((messages, body)) = bodies.next_body() {
             let is_single = messages.len() == 1;
-            let rejection = match self.write_body(&route, &body, is_single).await {
+            let rejection = match self
+                .write_body(&route, &body, &lengths[messages.clone()])
+                .await
+            {
                 Ok(summary) if !summary.has_rejected_lines() => {
                     outcomes.resize(messages.end, Outcome::Stored);
                     continue;
@@ -166,21 +171,31 @@ impl MessageWriter<'_> {
         outcomes
     }
 
-    /// Writes one body, and waits while the node is overloaded.
+    /// Writes one body of messages with these `lengths`, and waits while the node is overloaded.
     async fn write_body(
         &self,
         route: &Route<'_>,
         body: &Bytes,
-        accept_partial: bool,
+        lengths: &[usize],
     ) -> Result<WriteSummary, ingest::Error> {
         let ingest = &self.options.ingest;
+        let is_single = lengths.len() == 1;
+        let decoder: Arc<dyn Decoder> = if is_single {
+            route.decoder.clone()
+        } else {
+            Arc::new(JoinedMessages {
+                decoder: route.decoder.clone(),
+                lengths: lengths.to_vec(),
+            })
+        };
         let request = WriteRequest {
             database: route.database,
-            decoder: &route.decoder,
+            decoder: &decoder,
             precision: route.precision,
-            accept_partial,
+            accept_partial: is_single,
             idempotency_key: None,
             base_timestamp: self.base_timestamp,
+            may_create_database: true,
         };
 
         let mut backoff = Backoff::default();
@@ -189,8 +204,9 @@ impl MessageWriter<'_> {
             let error = match ingest.write(&request, body.clone(), &mut permit).await {
                 Ok(summary) => {
                     if let Some(base) = summary.base_timestamp {
-                        // A body has no more lines than bytes.
-                        let end = base.0.saturating_add(body.len() as i64);
+                        // A body has no more lines than bytes, and each further message is aligned.
+                        let span = body.len() + (lengths.len() - 1) * MICROSECOND;
+                        let end = base.0.saturating_add(span as i64);
                         self.activity.advance_to(Timestamp(end));
                     }
                     return Ok(summary);
@@ -224,9 +240,11 @@ impl MessageWriter<'_> {
             ["alluvium", database, table, device] if !device.is_empty() => {
                 validate_name("table", table).map_err(|error| error.to_string())?;
                 let catalog = self.options.cluster.catalog();
-                let schema = catalog.database(database);
-                let tag = schema.map_or(DEFAULT_ROUTING_TAG, |schema| &*schema.routing_tag);
-                let tags = vec![(tag.to_owned(), device.to_owned())];
+                let tag = match catalog.database(database) {
+                    Some(schema) => schema.routing_tag.to_string(),
+                    None => catalog.draft_database(database).routing_tag.to_string(),
+                };
+                let tags = vec![(tag, device.to_owned())];
                 (database, json_decoder(table, Mapping::default(), tags))
             }
             _ => {

@@ -104,6 +104,21 @@ def test_pipelined_messages_keep_their_order_around_invalid_ones(node):
     assert len(rejections(node, f"%{topic}")) == 3
 
 
+@pytest.mark.parametrize(
+    "topic, payload",
+    [
+        ("alluvium/home/aligned/d", '[{"n": 0}, {"n": 1}]'),
+        ("alluvium/home", "lines n=0\nlines n=1"),
+    ],
+)
+def test_each_pipelined_message_arrives_at_a_whole_microsecond(node, topic, payload):
+    packets = [publish_packet(topic, payload, n + 1) for n in range(100)]
+    for _ in range(2):
+        exchange(node.mqtt_port, connect_packet() + b"".join(packets))
+    table = "aligned" if "aligned" in topic else "lines"
+    assert column(node, f"SELECT time::bigint % 1000 - n FROM {table}") == [0] * 400
+
+
 @pytest.mark.parametrize("version, codes", [(V3, [0, 0, 0, 0]), (V5, [0x99, 0x99, 0x90, 0])])
 def test_invalid_messages_are_acknowledged_and_recorded(node, version, codes):
     db = f"invalid{int(version)}"
