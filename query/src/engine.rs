@@ -226,11 +226,17 @@ impl Engine {
         sql: &'a str,
         options: RunOptions,
     ) -> BoxFuture<'a, Result<ResultStream>> {
+        let mut now = (self.executor.options.clock)();
+        if options.time_zone.is_some() {
+            // A PostgreSQL client reads microseconds, by which it must find a row stored at `now()`.
+            now.0 -= now.0.rem_euclid(1_000);
+        }
+
         let request = QueryRequest {
             database,
             sql,
             options,
-            now: (self.executor.options.clock)(),
+            now,
             scope: ExecutionScope::Cluster,
         };
         // Boxed rather than an `async fn`, which every crate that awaits it would compile again,

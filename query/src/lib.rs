@@ -56,6 +56,8 @@ pub use runtime::metrics::Metrics;
 pub use runtime::result_stream::{QuerySummary, RESULT_CHANNEL_CAPACITY, ResultStream};
 pub use sql::functions::time_bucket::parse_duration_nanos;
 pub use sql::runtime::accounting;
+pub use sql::session_zone::{self, TimeZone};
+pub use sql::syntax::column_names;
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

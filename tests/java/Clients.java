@@ -21,7 +21,7 @@ import org.influxdb.dto.Query;
 import org.influxdb.dto.QueryResult;
 
 public class Clients {
-    static final Timestamp START = Timestamp.valueOf("2026-01-01 00:00:00");
+    static final Timestamp START = new Timestamp(1_767_225_600_000L);
 
     public static void main(String[] args) throws Exception {
         String http = "127.0.0.1:" + args[1], postgres = "127.0.0.1:" + args[2], token = args[3];
@@ -100,6 +100,8 @@ public class Clients {
     static void testPostgresFeatures(Connection connection) throws SQLException {
         DatabaseMetaData metadata = connection.getMetaData();
         expect(column(metadata.getTypeInfo(), "TYPE_NAME").contains("float8"), true);
+        expect(metadata.getSQLKeywords().contains("ilike"), true);
+        expect(column(metadata.getFunctions(null, "public", "%"), "FUNCTION_NAME"), List.of());
         expect(column(metadata.getIndexInfo(null, "public", "m", false, false), "INDEX_NAME"), List.of());
         expect(connection.getSchema(), "public");
         expect(connection.isValid(60), true);

@@ -9,6 +9,7 @@
 //! | [`asof_join`], [`gap_fill`] | `ASOF JOIN`; `time_bucket_gapfill`, `locf` and `interpolate` |
 //! | [`cancellation`] | cancellation checks in operators and rules that do not yield |
 //! | [`workarounds`] | fixes for cases in which DataFusion deviates from SQL semantics |
+//! | [`session_zone`] | PostgreSQL's timestamp types and the time zone of a session |
 //! | [`functions`] | the available SQL functions and their limits |
 //! | [`limits`] | size and complexity limits of a statement, checked before planning |
 //! | [`syntax`] | dialect, parameters, the read-only check and syntax tree helpers |
@@ -26,6 +27,7 @@ pub mod functions;
 pub mod gap_fill;
 pub mod limits;
 pub mod runtime;
+pub mod session_zone;
 pub mod syntax;
 pub mod walk;
 pub mod workarounds;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use datafusion::arrow::datatypes::DataType;
 use serde::{Deserialize, Serialize};
+use sql::session_zone::is_wall_clock;
 
 use super::kind::StatementKind;
 use super::prepared::{Placeholder, PreparedStatement, too_many_bytes};
@@ -23,8 +24,12 @@ pub enum Value {
     Plain(Parameter),
     /// A float as text. Unlike a literal, it may be `NaN` or infinite.
     Double(String),
-    /// A timestamp or date as text. It is in UTC unless it has an offset.
+    /// An instant as text. Without an offset, it is in the session's zone, or else in UTC.
     Timestamp(String),
+    /// A wall-clock time as text, without an offset.
+    LocalTimestamp(String),
+    /// A date as text.
+    Date(String),
     /// An interval as text, such as `1 days 5 microseconds`.
     Interval(String),
     /// A list.
@@ -126,7 +131,9 @@ impl Bound {
                 return self.push_parameter(parameter.clone(), name, placeholder);
             }
             // The plan cache recognizes a time bound only as a plain string.
-            Value::Timestamp(text) if placeholder.is_time_bound => {
+            Value::Timestamp(text) | Value::LocalTimestamp(text) | Value::Date(text)
+                if placeholder.is_time_bound =>
+            {
                 return self.push_parameter(Parameter::Text(text.clone()), name, placeholder);
             }
             Value::List(elements) => {
@@ -144,7 +151,9 @@ impl Bound {
                 return bytes;
             }
             Value::Double(text) => (text, "DOUBLE"),
-            Value::Timestamp(text) => (text, "TIMESTAMP"),
+            Value::Timestamp(text) => (text, "TIMESTAMPTZ"),
+            Value::LocalTimestamp(text) => (text, "TIMESTAMP"),
+            Value::Date(text) => (text, "DATE"),
             Value::Interval(text) => (text, "INTERVAL"),
         };
 
@@ -229,7 +238,9 @@ fn sql_type(data_type: &DataType) -> String {
     match data_type {
         DataType::List(element) => return format!("{}[]", sql_type(element.data_type())),
         DataType::Boolean => "BOOLEAN",
-        DataType::Timestamp(..) | DataType::Date32 => "TIMESTAMP",
+        _ if is_wall_clock(data_type) => "TIMESTAMP",
+        DataType::Timestamp(..) => "TIMESTAMPTZ",
+        DataType::Date32 => "DATE",
         DataType::Interval(_) => "INTERVAL",
         _ if data_type.is_integer() => "BIGINT",
         _ if data_type.is_numeric() => "DOUBLE",

@@ -1,14 +1,15 @@
 //! The settings of a session, under PostgreSQL's names.
 //!
-//! `statement_timeout`, `consistency` and `default_transaction_read_only` change how statements run.
-//! Settings that describe fixed behavior keep their value. Any other setting is only stored, because
-//! drivers set many that have no equivalent here.
+//! `statement_timeout`, `consistency`, `timezone` and `transaction_read_only` change how statements
+//! run. Settings that describe fixed behavior keep their value. Any other setting is only stored,
+//! because drivers set many that have no equivalent here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::Permission;
+use sql::session_zone::TimeZone;
 
 use super::Session;
 use crate::Result;
@@ -20,7 +21,10 @@ const MAX_SETTINGS: usize = 256;
 /// Maximum size of the name and the value of a setting together, in bytes.
 const MAX_SETTING_BYTES: usize = 1_024;
 
-pub(super) const READ_ONLY_SETTING: &str = "default_transaction_read_only";
+/// The setting from which the protocol initializes [`TRANSACTION_READ_ONLY`] for each transaction.
+pub const DEFAULT_READ_ONLY: &str = "default_transaction_read_only";
+/// The setting that is `on` while no statement may change data.
+pub const TRANSACTION_READ_ONLY: &str = "transaction_read_only";
 
 /// The settings that cannot be changed. Clients choose their catalog queries by the version.
 const FIXED: [(&str, &str); 15] = [
@@ -30,6 +34,7 @@ const FIXED: [(&str, &str); 15] = [
     ("default_transaction_isolation", "read committed"),
     ("integer_datetimes", "on"),
     ("intervalstyle", "postgres"),
+    ("jit", "off"),
     ("max_identifier_length", "63"),
     ("max_index_keys", "32"),
     ("search_path", "public"),
@@ -40,17 +45,17 @@ const FIXED: [(&str, &str); 15] = [
     ),
     ("server_version_num", "150000"),
     ("standard_conforming_strings", "on"),
-    ("timezone", "UTC"),
     ("transaction_isolation", "read committed"),
 ];
 /// The other settings that exist from the start.
-const DEFAULTS: [(&str, &str); 6] = [
+const DEFAULTS: [(&str, &str); 7] = [
     ("application_name", ""),
     ("consistency", "linearizable"),
-    (READ_ONLY_SETTING, "off"),
+    (DEFAULT_READ_ONLY, "off"),
     ("extra_float_digits", "1"),
     ("statement_timeout", "0"),
-    ("transaction_read_only", "off"),
+    ("timezone", "UTC"),
+    (TRANSACTION_READ_ONLY, "off"),
 ];
 
 /// Returns the initial settings. Only PostgreSQL clients can read them.
@@ -77,10 +82,13 @@ impl Session {
 
     /// Returns whether the client has requested that no statement changes data.
     pub fn is_read_only(&self) -> bool {
-        let value = self.setting(READ_ONLY_SETTING).unwrap_or("off");
-        !["off", "false", "no", "0"]
-            .iter()
-            .any(|off| value.eq_ignore_ascii_case(off))
+        let value = self.options.settings.get(TRANSACTION_READ_ONLY);
+        value.is_some_and(|value| value == "on")
+    }
+
+    /// Returns the zone in which the session shows times, and reads those without an offset.
+    pub fn time_zone(&self) -> TimeZone {
+        self.options.time_zone.clone().unwrap_or_else(TimeZone::utc)
     }
 
     /// Changes a setting, or restores its default if `value` is `None`. Returns `false` if the
@@ -101,7 +109,7 @@ impl Session {
         }
 
         let default = self.default_settings.get(&name).cloned();
-        let Some(value) = value.map(str::to_owned).or(default) else {
+        let Some(mut value) = value.map(str::to_owned).or(default) else {
             Arc::make_mut(&mut self.options.settings).remove(&name);
             return Ok(true);
         };
@@ -129,6 +137,20 @@ impl Session {
             ("consistency", "linearizable") => self.options.consistency = Consistency::Linearizable,
             ("consistency", "stale") => self.options.consistency = Consistency::Stale,
             ("consistency", _) => return Err(invalid("linearizable or stale")),
+            ("timezone", text) if self.options.time_zone.is_some() => {
+                let zone = TimeZone::from_setting(text).ok_or_else(|| {
+                    invalid("a name such as 'Europe/Vienna', or a number of hours")
+                })?;
+                value = zone.name().to_owned();
+                self.options.time_zone = Some(zone);
+            }
+            (DEFAULT_READ_ONLY | TRANSACTION_READ_ONLY, text) => {
+                value = match text.to_ascii_lowercase().as_str() {
+                    "on" | "true" | "t" | "yes" | "y" | "1" => "on".to_owned(),
+                    "off" | "false" | "f" | "no" | "n" | "0" => "off".to_owned(),
+                    _ => return Err(invalid("on or off")),
+                };
+            }
             _ => {}
         }
 
@@ -144,7 +166,7 @@ impl Session {
             .map(|schema| schema.trim().trim_matches(['"', '\'']))
             .take_while(|&schema| schema != "public" && schema != self.database)
             .filter(|&schema| self.options.access.allows(Permission::Read, Some(schema)))
-            .find(|&schema| catalog.databases.contains_key(schema));
+            .find(|&schema| catalog.database(schema).is_some());
 
         match other {
             Some(database) => Err(Error::sql(format!(
@@ -159,11 +181,13 @@ impl Session {
         self.default_settings = self.options.settings.clone();
     }
 
-    /// Restores the default of every setting.
+    /// Restores the default of every setting. A read-only transaction stays read-only.
     pub fn reset_settings(&mut self) {
         for name in self.options.settings.clone().keys() {
-            // The defaults were valid when they were set.
-            let _ = self.set(name, None);
+            if name != TRANSACTION_READ_ONLY {
+                // The defaults were valid when they were set.
+                let _ = self.set(name, None);
+            }
         }
     }
 }

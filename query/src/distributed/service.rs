@@ -272,8 +272,14 @@ impl PeerService {
             .wait_for_catalog(&self.distributed.cluster)
             .await?;
 
+        let time_zone = statement.time_zone.map(|name| {
+            let unknown =
+                || Error::sql(format!("time zone '{name}' is unknown: upgrade all nodes"));
+            crate::TimeZone::from_name(&name).ok_or_else(unknown)
+        });
         let options = RunOptions {
             parameters: statement.parameters,
+            time_zone: time_zone.transpose()?,
             ..query_headers.run_options()
         };
         let results = self

@@ -57,6 +57,7 @@ impl QueryExecution {
         let (fingerprint, values) = Fingerprint::from_statement(
             &self.database,
             access.only_database(),
+            options.time_zone.as_ref(),
             &tokens,
             &self.sql,
             self.now,
@@ -121,6 +122,7 @@ impl QueryExecution {
         let request = client::RunRequest {
             sql: sql.to_owned(),
             parameters: self.options.parameters.clone(),
+            time_zone: (self.options.time_zone.as_ref()).map(|zone| zone.name().to_owned()),
         };
         let (schema, rows) =
             client::run_statement(query_ctx.clone(), node, class, &request).await?;

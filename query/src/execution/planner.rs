@@ -21,9 +21,10 @@ use futures::TryStreamExt;
 use futures::future::try_join_all;
 use sql::asof_join;
 use sql::limits;
+use sql::session_zone;
 use sql::syntax::dialect::AlluviumDialect;
 use sql::syntax::names::quote_keyword_names;
-use sql::syntax::{date_formats, function_aliases, parameters, read_only};
+use sql::syntax::{column_names, date_formats, fetch, function_aliases, parameters, read_only};
 use sql::walk::WalkPlan;
 use sql::workarounds::name_resolution::named_casts;
 use sql::workarounds::name_resolution::natural::NaturalJoinNames;
@@ -81,7 +82,15 @@ impl QueryExecution {
             return None;
         }
         let only_database = query_ctx.only_database.as_ref();
-        Fingerprint::from_statement(&query_ctx.database, only_database, tokens, sql, self.now)
+        let zone = query_ctx.time_zone.as_ref();
+        Fingerprint::from_statement(
+            &query_ctx.database,
+            only_database,
+            zone,
+            tokens,
+            sql,
+            self.now,
+        )
     }
 
     /// Takes the query's plan from the cache, or else plans the query and offers it to the cache.
@@ -236,7 +245,10 @@ impl QueryExecution {
         let mut tokens = tokens.map_err(|e| Error::sql_at(e.message, e.location))?;
         quote_keyword_names(&mut tokens, &query_ctx.catalog, &self.database)?;
 
-        let mut statement = parse(session, sql, ParserInput::Tokens(tokens), |_| Ok(()))?;
+        let mut statement = parse(session, sql, ParserInput::Tokens(tokens), |ast| {
+            self.rewrite_for_session(ast, sql);
+            Ok(())
+        })?;
         if let Some(ast) =
             sql_statement(&mut statement).filter(|_| !self.options.parameters.is_empty())
         {
@@ -260,11 +272,24 @@ impl QueryExecution {
         quote_keyword_names(&mut tokens, &query_ctx.catalog, &self.database)?;
         let input = ParserInput::Tokens(compat::rewrite_tokens(query_ctx.dialect, &tokens));
         parse(session, sql, input, |ast| {
+            self.rewrite_for_session(ast, sql);
             if !self.options.parameters.is_empty() {
                 parameters::bind_parameters(ast, &self.options.parameters, max_bytes)?;
             }
             compat::rewrite_statement(ast, &tokens, &query_ctx)
         })
+    }
+
+    /// Gives a statement of a PostgreSQL session its column names and its time zone syntax.
+    fn rewrite_for_session(&self, statement: &mut ast::Statement, sql: &str) {
+        if self.options.time_zone.is_none() {
+            return;
+        }
+        // The columns of the query inside a command may be stored, and need plain names.
+        if sql == self.sql {
+            column_names::name_columns(statement);
+        }
+        session_zone::rewrite_syntax(statement);
     }
 
     /// Evaluates the uncorrelated scalar subqueries, innermost first, and replaces them with their
@@ -449,7 +474,11 @@ fn parse(
 }
 
 /// Parses `input`, which must be exactly one statement. `sql` is its text.
-pub(super) fn parse_one(sql: &str, input: ParserInput<'_>) -> Result<Statement> {
+pub(super) fn parse_one(sql: &str, mut input: ParserInput<'_>) -> Result<Statement> {
+    if let ParserInput::Tokens(tokens) = &mut input {
+        fetch::translate_fetch_clauses(tokens)?;
+    }
+
     let mut statements = DFParserBuilder::new(input)
         .with_dialect(&AlluviumDialect::default())
         .with_recursion_limit(SqlParserOptions::default().recursion_limit.get())

@@ -13,6 +13,7 @@ use sql::functions::operators::LimitOperators;
 use sql::functions::pattern_checks::LimitPatterns;
 use sql::functions::time_bucket::NormalizeBucketArguments;
 use sql::gap_fill::PlanGapFill;
+use sql::session_zone::{ApplyTimeZone, TimeZone, UnifyTimestampOperands};
 use sql::workarounds::{
     aggregate, disabled_rules, functional_deps, numeric, ordering, predicate, reset_properties,
     subquery, temporal, window,
@@ -27,10 +28,13 @@ use super::optimizer::time_ordered_limit::TimeOrderedLimit;
 use crate::catalog::materialized_view::rewrite::UseMaterializedViews;
 use crate::options::Optimizations;
 
-/// Returns the analyzer rules.
-pub(super) fn analyzer() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
+/// Returns the analyzer rules. Only a PostgreSQL session has a time zone.
+pub(super) fn analyzer(time_zone: Option<&TimeZone>) -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     let mut rules = RuleList::new(Analyzer::new().rules, |rule| rule.name());
     rules.add(Arc::new(LimitPatterns));
+    if time_zone.is_some() {
+        rules.add(Arc::new(UnifyTimestampOperands));
+    }
     rules.add(Arc::new(NormalizeBucketArguments));
     rules.add(Arc::new(PlanGapFill));
     rules.add(Arc::new(temporal::mixed_zones::RejectMixedZones));
@@ -45,6 +49,9 @@ pub(super) fn analyzer() -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     // These include type coercion.
     rules.add_remaining_builtin();
 
+    if let Some(zone) = time_zone {
+        rules.add(Arc::new(ApplyTimeZone(zone.clone())));
+    }
     rules.add(Arc::new(functional_deps::RemoveInvalidKeys));
     rules.add(Arc::new(aggregate::null_sum::CastNullSums));
     rules.add(Arc::new(temporal::zones::AssumeUtcAfterCoercion));

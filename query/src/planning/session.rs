@@ -1,7 +1,7 @@
 //! DataFusion session configuration.
 //!
 //! Building a session registers about 300 functions and rules, so one is built per database and
-//! cloned for each query.
+//! time zone, and cloned for each query.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -29,6 +29,7 @@ use sql::functions::call_budget::insert_budget_checks;
 use sql::functions::operators::{LimitOperators, limit_regex_operators};
 use sql::gap_fill;
 use sql::gap_fill::GapFillPlanner;
+use sql::session_zone::{self, ApplyTimeZone, TimeZone, WallClockTypes};
 use sql::workarounds;
 use sql::workarounds::aggregate::string_accumulators::cast_view_arguments;
 use sql::workarounds::functional_deps::RemoveInvalidKeys;
@@ -39,9 +40,10 @@ use sql::workarounds::temporal::interval_arithmetic::IntervalArithmeticPlanner;
 
 use super::rules;
 use crate::catalog::CatalogList;
+use crate::catalog::pg_catalog::PgCatalog;
 use crate::catalog::system::SystemTables;
 use crate::names::CATALOG;
-use crate::options::{Optimizations, QueryOptions};
+use crate::options::{Dialect, Optimizations, QueryOptions};
 use crate::runtime::context::QueryContext;
 use crate::runtime::memory::spill;
 use crate::scan::latest::LatestFunction;
@@ -57,7 +59,15 @@ const MAX_CACHED_SESSIONS: usize = 64;
 /// window functions above a scan of several shards.
 const MIN_PARTITIONS: usize = 2;
 
-/// Prebuilt sessions, by database.
+/// The properties in which prebuilt sessions differ.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+struct SessionKey {
+    database: Arc<str>,
+    optimizations: Optimizations,
+    time_zone: Option<TimeZone>,
+}
+
+/// Prebuilt sessions.
 pub(crate) struct SessionCache {
     env: Arc<RuntimeEnv>,
     partitions: usize,
@@ -67,7 +77,7 @@ pub(crate) struct SessionCache {
     base_config: SessionConfig,
     /// A session that serves only as a function registry.
     functions: OnceLock<SessionState>,
-    cache: Mutex<HashMap<(Arc<str>, Optimizations), SessionState>>,
+    cache: Mutex<HashMap<SessionKey, SessionState>>,
 }
 
 impl SessionCache {
@@ -114,12 +124,23 @@ impl SessionCache {
         query_ctx: &Arc<QueryContext>,
         system_tables: &Arc<SystemTables>,
     ) -> SessionState {
-        let mut state = self.base_session(&query_ctx.database, query_ctx.optimizations);
+        let mut state = self.base_session(SessionKey {
+            database: query_ctx.database.clone(),
+            optimizations: query_ctx.optimizations,
+            time_zone: query_ctx.time_zone.clone(),
+        });
         query_ctx.attach_to(state.config_mut());
         state.register_catalog_list(Arc::new(CatalogList {
             query_ctx: query_ctx.clone(),
             system_tables: system_tables.clone(),
         }));
+        if query_ctx.dialect == Dialect::Postgres {
+            let catalog = PgCatalog {
+                query_ctx: query_ctx.clone(),
+                system_tables: system_tables.clone(),
+            };
+            catalog.register_functions(&mut state);
+        }
         state.execution_props_mut().query_execution_start_time =
             Some(DateTime::from_timestamp_nanos(query_ctx.now.0));
         state
@@ -127,7 +148,7 @@ impl SessionCache {
 
     /// Returns the session for a stage from another node, with the given configuration.
     pub(crate) fn stage_session(&self, config: SessionConfig) -> SessionState {
-        let mut state = self.base_session(&"".into(), Optimizations::On);
+        let mut state = self.base_session(SessionKey::default());
         *state.config_mut() = config.with_extension(self.scan_resources.clone());
         spill::configure(state.config_mut().options_mut(), self.memory_bytes);
         state
@@ -139,7 +160,7 @@ impl SessionCache {
         query_ctx.attach_to(&mut config);
         let functions = self
             .functions
-            .get_or_init(|| self.build_session("", Optimizations::On));
+            .get_or_init(|| self.build_session(&SessionKey::default()));
         Arc::new(TaskContext::from(functions).with_session_config(config))
     }
 
@@ -160,12 +181,11 @@ impl SessionCache {
         ))
     }
 
-    fn base_session(&self, database: &Arc<str>, optimizations: Optimizations) -> SessionState {
-        let key = (database.clone(), optimizations);
+    fn base_session(&self, key: SessionKey) -> SessionState {
         if let Some(cached) = self.cache.lock().get(&key) {
             return cached.clone();
         }
-        let state = self.build_session(database, optimizations);
+        let state = self.build_session(&key);
         let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED_SESSIONS {
             cache.clear();
@@ -174,10 +194,11 @@ impl SessionCache {
         state
     }
 
-    fn build_session(&self, database: &str, optimizations: Optimizations) -> SessionState {
+    fn build_session(&self, key: &SessionKey) -> SessionState {
+        let optimizations = key.optimizations;
         let mut config = SessionConfig::new()
             .with_create_default_catalog_and_schema(false)
-            .with_default_catalog_and_schema(CATALOG, database)
+            .with_default_catalog_and_schema(CATALOG, &*key.database)
             .with_information_schema(true)
             .with_extension(self.scan_resources.clone())
             .with_target_partitions(self.partitions);
@@ -212,23 +233,33 @@ impl SessionCache {
             options.optimizer.repartition_aggregations = false;
         }
 
-        let mut state = SessionStateBuilder::new()
+        let time_zone = key.time_zone.as_ref();
+        let mut builder = SessionStateBuilder::new();
+        let mut timestamp = session_zone::INSTANT;
+        if time_zone.is_some() {
+            builder = builder.with_type_planner(Arc::new(WallClockTypes));
+            timestamp = session_zone::wall_clock_type();
+        }
+
+        let mut state = builder
             .with_config(config)
             .with_runtime_env(self.env.clone())
             .with_expr_planners(vec![
-                Arc::new(DateArithmeticPlanner),
+                Arc::new(DateArithmeticPlanner { timestamp }),
                 Arc::new(IntervalArithmeticPlanner),
                 Arc::new(LimitOperators),
             ])
             .with_relation_planners(vec![
                 Arc::new(RemoveInvalidKeys),
-                Arc::new(TableFunctionPlanner),
+                Arc::new(TableFunctionPlanner {
+                    time_zone: time_zone.cloned().map(ApplyTimeZone),
+                }),
             ])
             .with_default_features()
             .with_query_planner(Arc::new(AlluviumQueryPlanner {
                 max_gap_fill_buckets: self.max_gap_fill_buckets,
             }))
-            .with_analyzer_rules(planner_rules::analyzer_rules(rules::analyzer()))
+            .with_analyzer_rules(planner_rules::analyzer_rules(rules::analyzer(time_zone)))
             .with_optimizer_rules(planner_rules::optimizer_rules(rules::logical(
                 optimizations,
             )))
@@ -240,6 +271,7 @@ impl SessionCache {
         functions::register(&mut state);
         gap_fill::register(&mut state);
         asof_join::register(&mut state);
+        session_zone::register(&mut state, time_zone.is_some());
         workarounds::register(&mut state);
         functions::apply_limits(&mut state);
         state.register_udtf("latest", Arc::new(LatestFunction));

@@ -61,6 +61,9 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 pub(crate) struct RunRequest {
     pub sql: String,
     pub parameters: BTreeMap<String, Parameter>,
+    /// The name of the time zone, if the statement is from a PostgreSQL session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
 }
 
 /// Returns a node's name, for error messages.

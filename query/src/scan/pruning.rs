@@ -381,7 +381,7 @@ fn is_string_type(data_type: &DataType) -> bool {
 
 /// Returns whether `zone` is a name of UTC.
 pub(crate) fn is_utc(zone: &str) -> bool {
-    matches!(zone, "+00:00" | "UTC" | "Z" | "+00" | "Etc/UTC")
+    matches!(zone, "+00:00" | "-00:00" | "UTC" | "Z" | "+00" | "Etc/UTC")
 }
 
 #[cfg(test)]

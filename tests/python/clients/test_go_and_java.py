@@ -45,6 +45,6 @@ def classpath(tmp_path_factory):
 @pytest.mark.skipif(not all(map(shutil.which, ["mvn", "javac"])), reason="needs mvn and a JDK")
 @pytest.mark.parametrize("client", ["pgjdbc", "flight-sql-jdbc", "influxdb-java"])
 def test_java_client(node, classpath, client):
-    options = ["--add-opens=java.base/java.nio=ALL-UNNAMED", "-Duser.timezone=UTC"]
+    options = ["--add-opens=java.base/java.nio=ALL-UNNAMED", "-Duser.timezone=Europe/Vienna"]
     arguments = [client, node.port, node.pg_port, ADMIN]
     run("java", "java", *options, "--class-path", classpath, "Clients.java", *arguments)

@@ -18,7 +18,7 @@ import yaml
 from psycopg import pq
 
 from harness import ROOT
-from harness.protocol_node import ADMIN, COLUMNS, MINUTE, START
+from harness.protocol_node import ADMIN, COLUMNS, MINUTE, START, in_utc
 
 GRAFANA = ROOT / "docs/grafana"
 FROM, TO = "'2026-01-01T00:00:00Z'", "'2026-01-01T01:00:00.123Z'"
@@ -125,7 +125,7 @@ POSTGRES_REQUESTS = {
         FROM information_schema.tables WHERE quote_ident(table_schema) NOT IN ({HIDDEN})
         ORDER BY CASE WHEN {IS_IN_PATH} THEN 0 ELSE 1 END, 1""": [('"Mixed Case"',), ("m",)],
     columns_request('"Mixed Case"'): [
-        ('"time"', "timestamp without time zone"),
+        ('"time"', "timestamp with time zone"),
         ('"Value"', "double precision"),
     ],
     f"SELECT schema_name FROM information_schema.schemata WHERE schema_name NOT IN ({HIDDEN}, "
@@ -160,7 +160,7 @@ POSTGRES_REQUESTS = {
 def test_postgres_data_source_request(node, sql):
     with node.connect() as connection:
         # Without parameters, psycopg uses the simple query protocol.
-        assert connection.execute(sql, prepare=False).fetchall() == POSTGRES_REQUESTS[sql]
+        assert in_utc(connection.execute(sql, prepare=False)) == POSTGRES_REQUESTS[sql]
 
 
 def test_postgres_data_source_pings_and_lists(node):

@@ -21,7 +21,7 @@ import sqlalchemy
 
 from harness import ROOT, TIMEOUT_S
 from harness.dev_cluster import DevCluster
-from harness.protocol_node import ADMIN, COLUMNS, ENDLESS_SQL, MINUTE, ROWS, START
+from harness.protocol_node import ADMIN, COLUMNS, ENDLESS_SQL, MINUTE, ROWS, START, in_utc
 from harness.server import Server
 
 ALL_ROWS = f"SELECT {', '.join(COLUMNS)} FROM m ORDER BY h, time"
@@ -35,22 +35,23 @@ def sqlstate(connection, sql):
 
 
 @pytest.mark.skipif(shutil.which("psql") is None, reason="needs psql (postgresql-client)")
-def test_psql_lists_and_describes(node):
+def test_psql_lists_and_describes(postgres):
     def psql(command):
         arguments = ["psql", "--no-psqlrc", "--no-align", "--tuples-only", "--command", command]
         result = subprocess.run(
-            [*arguments, node.pg_url()], capture_output=True, text=True, timeout=TIMEOUT_S
+            [*arguments, postgres.pg_url()], capture_output=True, text=True, timeout=TIMEOUT_S
         )
         assert (result.returncode, result.stderr) == (0, ""), command
         return [line.split("|") for line in result.stdout.splitlines()]
 
     assert {"home", "other"} <= {row[0] for row in psql(r"\l")}
-    tables = [["public", name, "table", "alluvium"] for name in ("Mixed Case", "m")]
+    owner = "alluvium" if postgres.is_alluvium else "any"
+    tables = [["public", name, "table", owner] for name in ("Mixed Case", "m")]
     assert psql(r"\dt") == tables
     assert [row[:4] for row in psql(r"\dt+")] == tables
     for command in (r"\d m", r"\d+ public.m"):
         assert {row[0]: row[1] for row in psql(command)} == {
-            "time": "timestamp without time zone",
+            "time": "timestamp with time zone",
             "h": "text",
             "v": "double precision",
             "n": "bigint",
@@ -59,17 +60,18 @@ def test_psql_lists_and_describes(node):
             "note": "text",
         }
     assert psql("SELECT time, v, ok FROM public.m WHERE h = 'b'") == [
-        ["2026-01-01 00:00:00", "88", "f"]
+        ["2026-01-01 00:00:00+00", "88", "f"]
     ]
 
 
 @pytest.mark.parametrize("binary", [False, True])
-def test_psycopg_reads_every_type(node, binary):
-    with node.connect() as connection:
+def test_psycopg_reads_every_type(postgres, binary):
+    with postgres.connect() as connection:
         cursor = connection.cursor(binary=binary)
-        assert cursor.execute(ALL_ROWS).fetchall() == ROWS
-        computed = """SELECT time::date AS day, max(time) OVER () - time AS age, [n, NULL] AS list,
-            1.25::decimal(5, 2) AS d, '-inf'::double AS low, CASE WHEN ok THEN INTERVAL '1 day' END
+        assert in_utc(cursor.execute(ALL_ROWS)) == ROWS
+        computed = """SELECT time::date AS day, max(time) OVER () - time AS age,
+            ARRAY[n, NULL] AS list, 1.25::decimal(5, 2) AS d, '-inf'::float8 AS low,
+            CASE WHEN ok THEN INTERVAL '1 day' END
             FROM m WHERE h = 'a' ORDER BY m.time"""
         constants = (decimal.Decimal("1.25"), -math.inf)
         assert cursor.execute(computed).fetchall() == [
@@ -114,7 +116,7 @@ def test_prepared_statement_uses_the_plan_cache(node):
 def test_asyncpg_prepares_pools_and_streams(node):
     async def run():
         async with asyncpg.create_pool(node.pg_url(), min_size=1, max_size=1) as pool:
-            assert [tuple(row) for row in await pool.fetch(ALL_ROWS)] == ROWS
+            assert in_utc(await pool.fetch(ALL_ROWS)) == ROWS
             sql = "SELECT n FROM m WHERE h = $1 AND time > $2 AND v > $3 AND n < $4 LIMIT $5"
             since = START.replace(tzinfo=datetime.UTC)
             assert await pool.fetchval(sql, "a", since, 0.5, 9, 1) == 2
@@ -157,10 +159,9 @@ def test_statements_of_bi_tools(node):
         connection.execute("SET ROLE NONE")
         connection.execute("SET SESSION AUTHORIZATION DEFAULT")
         cursor = connection.execute("SELECT c.oid, c.* FROM pg_class c WHERE relname = 'm'")
-        row = dict(
-            zip([column.name for column in cursor.description], cursor.fetchone(), strict=True)
-        )
-        assert row["relname"] == "m" and row["oid"] == row["oid_1"]
+        assert [column.name for column in cursor.description[:3]] == ["oid", "oid", "relname"]
+        oid, repeated, name = cursor.fetchone()[:3]
+        assert (repeated, name) == (oid, "m")
         identifier = uuid.UUID(int=0x0123456789ABCDEF << 60)
         assert connection.execute("SELECT %s", [identifier]).fetchone() == (str(identifier),)
         bound = "TO_TIMESTAMP('2026-01-01 00:00:30.000000', 'YYYY-MM-DD HH24:MI:SS.US')"
@@ -173,8 +174,8 @@ def test_statements_of_bi_tools(node):
             connection.execute("SELECT to_char(time, 'YYYY-Q') FROM m")
 
 
-def test_sqlalchemy_reflects_and_pandas_reads(node):
-    engine = sqlalchemy.create_engine(node.pg_url().replace("postgresql", "postgresql+psycopg"))
+def test_sqlalchemy_reflects_and_pandas_reads(postgres):
+    engine = sqlalchemy.create_engine(postgres.pg_url().replace("postgresql", "postgresql+psycopg"))
     inspector = sqlalchemy.inspect(engine)
     assert inspector.get_schema_names() == ["information_schema", "public"]
     assert sorted(inspector.get_table_names()) == ["Mixed Case", "m"]
@@ -187,7 +188,7 @@ def test_sqlalchemy_reflects_and_pandas_reads(node):
     assert pandas.read_sql_table("Mixed Case", engine)["Value"].tolist() == [1.0]
     sql = sqlalchemy.text("SELECT time, v FROM m WHERE h = :h ORDER BY time")
     frame = pandas.read_sql(sql, engine, params={"h": "a"})
-    assert frame.to_dict("list") == {"time": [START, START + MINUTE], "v": [1.5, 2.5]}
+    assert in_utc(frame.itertuples(index=False)) == [(START, 1.5), (START + MINUTE, 2.5)]
     engine.dispose()
 
 
@@ -242,9 +243,9 @@ def test_settings_are_set_shown_and_reset(node):
         def show(name):
             return connection.execute(f"SHOW {name}").fetchone()[0]
 
-        connection.execute("SET application_name TO 'second'; SET TIME ZONE 'Asia/Tokyo'")
-        assert (show("application_name"), show("TIME ZONE")) == ("second", "UTC")
-        assert warnings == ["timezone cannot be changed and remains 'UTC'"]
+        connection.execute("SET application_name TO 'second'; SET DateStyle = German")
+        assert (show("application_name"), show("DateStyle")) == ("second", "ISO, MDY")
+        assert warnings == ["datestyle cannot be changed and remains 'ISO, MDY'"]
         with connection.transaction():
             connection.execute("SET LOCAL statement_timeout = '100ms'")
             assert sqlstate(connection, ENDLESS_SQL) == "57014"

@@ -97,9 +97,19 @@ class Node(Server):
             assert time.monotonic() < deadline, rows
 
 
+def in_utc(rows):
+    """Returns the rows as tuples whose times are in UTC without a zone, like those of `ROWS`."""
+
+    def convert(value):
+        is_instant = isinstance(value, datetime.datetime) and value.tzinfo
+        return value.astimezone(datetime.UTC).replace(tzinfo=None) if is_instant else value
+
+    return [tuple(map(convert, row)) for row in rows]
+
+
 def select(node, sql):
     with node.connect() as connection:
-        return connection.execute(sql).fetchall()
+        return in_utc(connection.execute(sql))
 
 
 def kinds(node, table):

@@ -6,6 +6,7 @@ use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Column, DFSchema, Result, plan_err};
 use datafusion::logical_expr::{Aggregate, Expr, ExprSchemable, JoinType, LogicalPlan, cast};
 
+use crate::session_zone::LOCAL_DATE;
 use crate::walk::WalkTree;
 use crate::workarounds::ordering::ordering_barrier::without_opaque;
 
@@ -90,7 +91,7 @@ fn bucketed_time(expr: &Expr) -> Option<&Expr> {
     match expr {
         Expr::Cast(cast) if *cast.field.data_type() == DataType::Date32 => Some(&cast.expr),
         Expr::ScalarFunction(call) => match (call.name(), &call.args[..]) {
-            ("time_bucket" | "date_bin" | "date_trunc", [_, time, ..]) => Some(time),
+            ("time_bucket" | "date_bin" | "date_trunc" | LOCAL_DATE, [_, time, ..]) => Some(time),
             _ => None,
         },
         _ => None,

@@ -1,8 +1,10 @@
 //! SQL text and syntax trees: the dialect, parameters and the read-only check.
 
 pub mod ast_util;
+pub mod column_names;
 pub mod date_formats;
 pub mod dialect;
+pub mod fetch;
 pub mod function_aliases;
 pub mod names;
 pub mod parameters;

@@ -33,12 +33,16 @@ use datafusion::sql::sqlparser::parser::Parser;
 
 use super::temporal::{literal_without_seconds, zones};
 use crate::functions::pattern_checks::PatternChecker;
+use crate::session_zone::ApplyTimeZone;
 use crate::walk::WalkTree;
 
 /// Relation planner for table functions. Otherwise equivalent to DataFusion's (datafusion-sql 55.2,
 /// `create_default_relation`).
 #[derive(Debug)]
-pub struct TableFunctionPlanner;
+pub struct TableFunctionPlanner {
+    /// The rule of a PostgreSQL session.
+    pub time_zone: Option<ApplyTimeZone>,
+}
 
 impl RelationPlanner for TableFunctionPlanner {
     fn plan_relation(
@@ -79,7 +83,7 @@ impl RelationPlanner for TableFunctionPlanner {
 
         let arguments: Vec<Expr> = raw_args
             .iter()
-            .map(|argument| plan_argument(argument, context))
+            .map(|argument| plan_argument(argument, self.time_zone.as_ref(), context))
             .collect::<Result<_>>()?;
         let name = name.to_ascii_lowercase();
         let scan_name = scan_name(&name, &arguments);
@@ -109,14 +113,21 @@ fn scan_name(function: &str, arguments: &[Expr]) -> TableReference {
     TableReference::bare(format!("{function}({})", arguments.join(", ")))
 }
 
-fn plan_argument(argument: &FunctionArg, context: &mut dyn RelationPlannerContext) -> Result<Expr> {
+fn plan_argument(
+    argument: &FunctionArg,
+    time_zone: Option<&ApplyTimeZone>,
+    context: &mut dyn RelationPlannerContext,
+) -> Result<Expr> {
     let FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) = argument else {
         return plan_err!("table functions accept only positional value arguments, got {argument}");
     };
     let empty_schema = DFSchema::empty();
     let value = context.sql_expr_to_logical_expr(value.clone(), &empty_schema)?;
     // The argument is evaluated before the analyzer runs.
-    let value = PatternChecker::default().check_all(value)?.data;
+    let mut value = PatternChecker::default().check_all(value)?.data;
+    if let Some(rule) = time_zone {
+        value = rule.rewrite_argument(value)?;
+    }
     Ok(value
         .transform_up_dyn(|expr| {
             zones::cast_via_utc(expr, &empty_schema)?

@@ -4,6 +4,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use chrono::{NaiveDate, Offset, TimeZone};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::datasource::source_as_provider;
 use datafusion::logical_expr::{Aggregate, Expr, TableScan};
@@ -77,7 +78,14 @@ pub(super) fn bucket_step(expr: &Expr) -> Option<i64> {
             match Alignment::parse(alignment).ok()? {
                 Alignment::Origin(origin) => origin,
                 Alignment::Zone(_) if alignment.try_as_str()?.is_some_and(is_utc) => 0,
-                Alignment::Zone(_) => ZONE_STEP,
+                Alignment::Zone(zone) => {
+                    // A fixed offset can have any number of minutes.
+                    let offset = zone.offset_from_utc_date(&NaiveDate::from_yo_opt(2020, 1)?);
+                    gcd(
+                        ZONE_STEP,
+                        i64::from(offset.fix().local_minus_utc()) * SECOND,
+                    )
+                }
             }
         }
     };

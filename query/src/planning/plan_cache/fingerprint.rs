@@ -11,6 +11,7 @@ use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::Timestamp;
 use model::schema::TIME_COLUMN;
+use sql::session_zone::{TimeZone, WrittenTime};
 
 /// Maximum length in bytes of a statement that is worth caching.
 pub(crate) const MAX_CACHED_SQL_BYTES: usize = 4_096;
@@ -23,6 +24,8 @@ pub(crate) struct Fingerprint {
     /// The token's database restriction. A plan that reads other databases must not be served to a
     /// restricted client.
     only_database: Option<Arc<str>>,
+    /// The time zone of a PostgreSQL session.
+    time_zone: Option<TimeZone>,
     tokens: Vec<Token>,
 }
 
@@ -52,6 +55,7 @@ impl Fingerprint {
     pub(crate) fn from_statement(
         database: &Arc<str>,
         only_database: Option<&Arc<str>>,
+        time_zone: Option<&TimeZone>,
         tokens: &[TokenWithSpan],
         sql: &str,
         now: Timestamp,
@@ -63,13 +67,14 @@ impl Fingerprint {
         let mut fingerprint = Fingerprint {
             database: database.clone(),
             only_database: only_database.cloned(),
+            time_zone: time_zone.cloned(),
             tokens: Vec::with_capacity(tokens.len()),
         };
         let mut values = LiteralValues::new();
         for token in tokens {
             let value = match &token.token {
                 Token::SingleQuotedString(text) => {
-                    LiteralValue::from_literal(&fingerprint.tokens, text, now)
+                    LiteralValue::from_literal(&fingerprint.tokens, text, now, time_zone)
                 }
                 _ => None,
             };
@@ -92,15 +97,15 @@ impl Fingerprint {
 impl LiteralValue {
     /// Classifies the string literal `text` that follows the tokens `before`. Returns `None` if it
     /// cannot be substituted.
-    fn from_literal(before: &[Token], text: &str, now: Timestamp) -> Option<LiteralValue> {
+    fn from_literal(
+        before: &[Token],
+        text: &str,
+        now: Timestamp,
+        zone: Option<&TimeZone>,
+    ) -> Option<LiteralValue> {
         let (column, op, timestamp, from_now) = match before {
             [.., Token::Word(_), Token::Eq] => return Some(LiteralValue::Tag(text.to_owned())),
-            [.., Token::Word(column), op] => (
-                column,
-                op,
-                string_to_datetime(&Utc, text).ok()?.timestamp_nanos_opt()?,
-                false,
-            ),
+            [.., Token::Word(column), op] => (column, op, parse_time(text, zone)?, false),
             [
                 ..,
                 Token::Word(column),
@@ -111,7 +116,7 @@ impl LiteralValue {
                 Token::Minus,
                 Token::Word(unit),
             ] if clock.value.eq_ignore_ascii_case("now") && unit.keyword == Keyword::INTERVAL => {
-                (column, op, subtract_interval(now, text)?, true)
+                (column, op, subtract_interval(now, text, zone)?, true)
             }
             _ => return None,
         };
@@ -138,17 +143,29 @@ impl LiteralValue {
     }
 }
 
+/// Returns the time that a literal means, in nanoseconds.
+fn parse_time(text: &str, zone: Option<&TimeZone>) -> Option<i64> {
+    let time = match zone {
+        Some(zone) => WrittenTime::parse(text)?.to_instant(zone)?.and_utc(),
+        None => string_to_datetime(&Utc, text).ok()?,
+    };
+    time.timestamp_nanos_opt()
+}
+
 /// Returns `now` minus `interval`, in nanoseconds.
 ///
 /// Returns `None` for months, whose length depends on the calendar, and for a number without a
 /// unit, which the planner interprets as seconds or as the unit that follows the string.
-fn subtract_interval(now: Timestamp, interval: &str) -> Option<i64> {
+fn subtract_interval(now: Timestamp, interval: &str, zone: Option<&TimeZone>) -> Option<i64> {
     if !interval.ends_with(char::is_alphabetic) {
         return None;
     }
     let interval = parse_interval_month_day_nano(interval)
         .ok()
         .filter(|interval| interval.months == 0)?;
+    if let Some(zone) = zone {
+        return zone.add_interval(now.0, interval.checked_neg()?);
+    }
     let days = i64::from(interval.days).checked_mul(Timestamp::DAY)?;
     now.0.checked_sub(days.checked_add(interval.nanoseconds)?)
 }

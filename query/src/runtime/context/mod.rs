@@ -23,6 +23,7 @@ use hyper::body::Incoming;
 use model::{Catalog, Epoch, NodeId, ShardId, Timestamp};
 use parking_lot::Mutex;
 use sql::runtime::cancel::QueryCancellation;
+use sql::session_zone::TimeZone;
 use tokio::sync::{OnceCell, SetOnce};
 
 use crate::error::Error;
@@ -67,6 +68,10 @@ pub(crate) struct QueryContext {
     pub dialect: Dialect,
     /// The settings of the client's session.
     pub settings: Arc<BTreeMap<String, String>>,
+    /// The time zone of a PostgreSQL session.
+    pub time_zone: Option<TimeZone>,
+    /// The number by which PostgreSQL clients refer to the session.
+    pub process_id: Option<i32>,
     pub optimizations: Optimizations,
     pub partial: PartialResults,
     pub consistency: Consistency,
@@ -137,17 +142,7 @@ impl QueryContext {
         let only_database = options.access.only_database().cloned();
         let mut catalog = cluster.catalog();
         if let Some(only_database) = &only_database {
-            let databases = catalog
-                .database(only_database)
-                .map(|database| (only_database.clone(), database.clone()))
-                .into_iter()
-                .collect();
-            catalog = Arc::new(Catalog {
-                databases,
-                version: catalog.version,
-                next_table: catalog.next_table,
-                ..Catalog::default()
-            });
+            catalog = Arc::new(catalog.restricted_to(only_database));
         }
 
         QueryContext {
@@ -159,6 +154,8 @@ impl QueryContext {
             database: params.database,
             dialect: options.dialect,
             settings: options.settings.clone(),
+            time_zone: options.time_zone.clone(),
+            process_id: options.process_id,
             optimizations: options.optimizations,
             partial: options.partial,
             consistency: options.consistency,
@@ -218,7 +215,7 @@ impl QueryContext {
     pub(crate) fn can_see(&self, database: &str) -> bool {
         self.only_database
             .as_deref()
-            .is_none_or(|only_database| only_database == database)
+            .is_none_or(|only_database| model::policy::covers(only_database, database))
     }
 
     /// Attaches this context to a session configuration.

@@ -14,7 +14,7 @@
 //! the timestamp range.
 
 use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
-use datafusion::arrow::datatypes::{DataType, IntervalMonthDayNano, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, IntervalMonthDayNano};
 use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
 use datafusion::logical_expr::{Expr, ExprSchemable, cast};
@@ -24,7 +24,10 @@ use model::Timestamp;
 /// Expression planner that casts the date operand to a timestamp. It runs during SQL planning, so
 /// that all plan nodes are built with the resulting type.
 #[derive(Debug)]
-pub struct DateArithmeticPlanner;
+pub struct DateArithmeticPlanner {
+    /// The type of a date with a time of day.
+    pub timestamp: DataType,
+}
 
 impl ExprPlanner for DateArithmeticPlanner {
     fn plan_binary_op(
@@ -58,10 +61,7 @@ impl ExprPlanner for DateArithmeticPlanner {
                 .then_some(&mut binary.right)
         };
         if let Some(date) = date {
-            *date = cast(
-                std::mem::take(date),
-                DataType::Timestamp(TimeUnit::Nanosecond, None),
-            );
+            *date = cast(std::mem::take(date), self.timestamp.clone());
         }
         Ok(PlannerResult::Original(binary))
     }

@@ -1,7 +1,7 @@
 //! The PostgreSQL data types that the catalog lists, with the identifiers of `pg_type.dat`.
 
 use datafusion::arrow::datatypes::DataType;
-use model::TableSchema;
+use model::TableId;
 
 /// A row of `pg_type`.
 #[derive(Clone, Copy, Debug)]
@@ -22,12 +22,26 @@ impl PgType {
     pub(crate) fn category(self) -> &'static str {
         match self.name {
             "bool" => "B",
-            "bytea" => "U",
-            "text" | "varchar" => "S",
+            "bytea" | "uuid" => "U",
+            "char" => "Z",
+            "text" | "varchar" | "bpchar" | "name" => "S",
             "date" | "time" | "timestamp" | "timestamptz" => "D",
             "interval" => "T",
             _ => "N",
         }
+    }
+
+    /// Returns the value of `typbyval`.
+    pub(crate) fn is_by_value(self) -> bool {
+        (1..=8).contains(&self.length)
+    }
+
+    /// Returns the name of the function that ends in `in`, `out`, `recv` or `send`.
+    pub(crate) fn io_function(self, suffix: &str) -> String {
+        let has_underscore =
+            matches!(self.category(), "D" | "T") || matches!(self.name, "numeric" | "uuid");
+        let separator = if has_underscore { "_" } else { "" };
+        format!("{}{separator}{suffix}", self.name)
     }
 }
 
@@ -51,27 +65,46 @@ const BOOL: PgType = pg_type(16, "bool", "boolean", 1, 1000);
 const INT8: PgType = pg_type(20, "int8", "bigint", 8, 1016);
 const TEXT: PgType = pg_type(25, "text", "text", -1, 1009);
 const FLOAT8: PgType = pg_type(701, "float8", "double precision", 8, 1022);
-const TIMESTAMP: PgType = pg_type(1114, "timestamp", "timestamp without time zone", 8, 1115);
+const TIMESTAMPTZ: PgType = pg_type(1184, "timestamptz", "timestamp with time zone", 8, 1185);
 const NUMERIC: PgType = pg_type(1700, "numeric", "numeric", -1, 1231);
 
-/// The types that columns and results can have.
-pub(crate) const TYPES: [PgType; 15] = [
+/// The types that columns, results and parameters can have.
+pub(crate) const TYPES: [PgType; 20] = [
     BOOL,
     pg_type(17, "bytea", "bytea", -1, 1001),
+    pg_type(18, "char", "\"char\"", 1, 1002),
+    pg_type(19, "name", "name", 64, 1003),
     INT8,
     pg_type(21, "int2", "smallint", 2, 1005),
     pg_type(23, "int4", "integer", 4, 1007),
     TEXT,
+    pg_type(26, "oid", "oid", 4, 1028),
     pg_type(700, "float4", "real", 4, 1021),
     FLOAT8,
+    pg_type(1042, "bpchar", "character", -1, 1014),
     pg_type(1043, "varchar", "character varying", -1, 1015),
     pg_type(1082, "date", "date", 4, 1182),
     pg_type(1083, "time", "time without time zone", 8, 1183),
-    TIMESTAMP,
-    pg_type(1184, "timestamptz", "timestamp with time zone", 8, 1185),
+    pg_type(1114, "timestamp", "timestamp without time zone", 8, 1115),
+    TIMESTAMPTZ,
     pg_type(1186, "interval", "interval", 16, 1187),
     NUMERIC,
+    pg_type(2950, "uuid", "uuid", 16, 2951),
 ];
+
+/// The object identifier of the first of the [`io_functions`]. PostgreSQL leaves this range unused.
+const FIRST_FUNCTION_OID: i64 = 9_000;
+
+/// Returns the identifiers and names of the input and output functions of all types and of arrays.
+pub(crate) fn io_functions() -> impl Iterator<Item = (i64, String)> {
+    let names = ["in", "out", "recv", "send"]
+        .into_iter()
+        .flat_map(|suffix| {
+            let names = TYPES.map(|pg_type| pg_type.io_function(suffix));
+            names.into_iter().chain([format!("array_{suffix}")])
+        });
+    (FIRST_FUNCTION_OID..).zip(names)
+}
 
 /// Returns the type of a table column.
 pub(crate) fn column_type(data_type: &DataType) -> PgType {
@@ -80,7 +113,7 @@ pub(crate) fn column_type(data_type: &DataType) -> PgType {
         DataType::Int64 => INT8,
         DataType::UInt64 => NUMERIC,
         DataType::Float64 => FLOAT8,
-        DataType::Timestamp(..) => TIMESTAMP,
+        DataType::Timestamp(..) => TIMESTAMPTZ,
         _ => TEXT,
     }
 }
@@ -88,7 +121,7 @@ pub(crate) fn column_type(data_type: &DataType) -> PgType {
 /// The lowest object identifier of a user-defined object (`FirstNormalObjectId`).
 pub(crate) const FIRST_USER_OID: i64 = 16_384;
 
-/// Returns the object identifier of a table.
-pub(crate) fn table_oid(table: &TableSchema) -> i64 {
-    FIRST_USER_OID + i64::from(table.id.0)
+/// Returns the object identifier of a table or a materialized view.
+pub(crate) fn table_oid(table: TableId) -> i64 {
+    FIRST_USER_OID + i64::from(table.0)
 }

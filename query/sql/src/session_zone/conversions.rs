@@ -1,0 +1,264 @@
+//! Applies the session's zone to the expressions whose result depends on it.
+//!
+//! After type coercion, every conversion is a cast, whether the user wrote it or not. Each keeps its
+//! type, and gets an operand for which Arrow's cast, which assumes UTC, gives the right value.
+
+use std::mem::take;
+
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::common::config::ConfigOptions;
+use datafusion::common::tree_node::Transformed;
+use datafusion::common::{DFSchema, Result, ScalarValue};
+use datafusion::logical_expr::expr::{Cast, ScalarFunction, TryCast};
+use datafusion::logical_expr::simplify::SimplifyContext;
+use datafusion::logical_expr::{
+    BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, ScalarUDF, cast, lit,
+};
+use datafusion::optimizer::AnalyzerRule;
+use datafusion::optimizer::simplify_expressions::ExprSimplifier;
+
+use super::functions::{Conversion, INTERVAL};
+use super::text::{self, WrittenTime};
+use super::{INSTANT, TimeZone, is_date, is_instant, is_wall_clock, operands, wall_clock_type};
+use crate::expr_util::rewrite_all_exprs_with_schema;
+use crate::functions::time_bucket::TimeBucket;
+use crate::walk::WalkTree;
+
+/// Analyzer rule that applies a zone. It runs directly after type coercion.
+#[derive(Clone, Debug)]
+pub struct ApplyTimeZone(pub TimeZone);
+
+impl AnalyzerRule for ApplyTimeZone {
+    fn name(&self) -> &str {
+        "apply_time_zone"
+    }
+
+    fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
+        rewrite_all_exprs_with_schema(plan, |expr, schema| Ok(self.rewrite(expr, schema)))
+    }
+}
+
+fn as_text(expr: &Expr) -> Option<&str> {
+    expr.as_literal()?.try_as_str()?
+}
+
+/// Casts `value` unless it has the type already.
+fn with_type(value: Expr, data_type: DataType, schema: &DFSchema) -> Expr {
+    if value.get_type(schema).is_ok_and(|found| found == data_type) {
+        value
+    } else {
+        cast(value, data_type)
+    }
+}
+
+impl ApplyTimeZone {
+    /// Applies the zone to an argument of a table function, which no analyzer rule sees.
+    pub(crate) fn rewrite_argument(&self, argument: Expr) -> Result<Expr> {
+        let schema = DFSchema::empty();
+        let mut argument = argument
+            .transform_up_dyn(|expr| Ok(operands::unify(expr, &schema)))?
+            .data;
+        if argument
+            .get_type(&schema)
+            .is_ok_and(|found| is_date(&found))
+        {
+            argument = cast(argument, INSTANT);
+        }
+
+        let simplifier = ExprSimplifier::new(SimplifyContext::builder().build());
+        let mut argument = simplifier
+            .coerce(argument, &schema)?
+            .transform_up_dyn(|expr| Ok(self.rewrite(expr, &schema)))?
+            .data;
+
+        // `generate_series` takes its steps in the zone of its start.
+        if !self.0.is_utc() {
+            self.attach_zone(&mut argument, &schema);
+        }
+        Ok(argument)
+    }
+
+    fn rewrite(&self, mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
+        let is_changed = match &mut expr {
+            Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field }) => {
+                self.prepare_cast(expr, field.data_type(), schema)
+            }
+            Expr::ScalarFunction(call) => {
+                let is_changed = self.prepare_arguments(call, schema);
+                if let Some(replacement) = self.replace_call(call, schema) {
+                    return Transformed::yes(replacement);
+                }
+                is_changed
+            }
+            Expr::BinaryExpr(sum) => match self.replace_sum(sum, schema) {
+                Some(replacement) => return Transformed::yes(replacement),
+                None => false,
+            },
+            _ => false,
+        };
+        Transformed::new_transformed(expr, is_changed)
+    }
+
+    /// Rewrites the operand of a cast to `target`. Returns whether it has changed.
+    fn prepare_cast(&self, operand: &mut Expr, target: &DataType, schema: &DFSchema) -> bool {
+        let Ok(source) = operand.get_type(schema) else {
+            return false;
+        };
+        let zone = &self.0;
+
+        *operand = if source.is_string() && (is_instant(target) || is_wall_clock(target)) {
+            resolve_text(take(operand), is_instant(target).then_some(zone), schema)
+        } else if is_date(target)
+            && let Some(written) = as_text(operand).and_then(WrittenTime::parse)
+        {
+            lit(written.local.date().to_string())
+        } else if target.is_string() && is_instant(&source) {
+            Conversion::Format.call(Some(zone), [with_type(take(operand), INSTANT, schema)])
+        } else if target.is_string() && is_wall_clock(&source) {
+            let time = with_type(take(operand), wall_clock_type(), schema);
+            Conversion::Format.call(None, [time])
+        } else if zone.is_utc() {
+            return false;
+        } else if is_instant(target) && (is_wall_clock(&source) || is_date(&source)) {
+            self.to_instant(take(operand), schema)
+        } else if is_instant(&source) && is_date(target) {
+            Conversion::Date.call(Some(zone), [with_type(take(operand), INSTANT, schema)])
+        } else if is_instant(&source) && target.is_temporal() && !is_instant(target) {
+            self.to_local(take(operand), schema)
+        } else if let DataType::Timestamp(unit, _) = target
+            && is_wall_clock(target)
+            && source.is_numeric()
+        {
+            // A number counts from the Unix epoch.
+            let instant = cast(take(operand), DataType::Timestamp(*unit, None));
+            self.to_local(instant, schema)
+        } else {
+            return false;
+        };
+        true
+    }
+
+    fn to_local(&self, instant: Expr, schema: &DFSchema) -> Expr {
+        Conversion::Timezone.call(Some(&self.0), [with_type(instant, INSTANT, schema)])
+    }
+
+    /// Converts a wall-clock time or a date. A literal stays one, since it may be out of range.
+    fn to_instant(&self, local: Expr, schema: &DFSchema) -> Expr {
+        if let Expr::Cast(Cast { expr, field }) = &local
+            && [wall_clock_type(), DataType::Date32].contains(field.data_type())
+            && let Some(text) = as_text(expr).and_then(|text| text::resolve(text, Some(&self.0)))
+        {
+            return lit(text);
+        }
+        Conversion::Timezone.call(Some(&self.0), [with_type(local, wall_clock_type(), schema)])
+    }
+
+    /// Gives `time` the zone as part of its type, if it is an instant. Returns whether it is one.
+    fn attach_zone(&self, time: &mut Expr, schema: &DFSchema) -> bool {
+        let is_changed = time.get_type(schema).is_ok_and(|found| is_instant(&found));
+        if is_changed {
+            for zone in ["+00:00".to_owned(), self.0.arrow_name()] {
+                let zoned = DataType::Timestamp(TimeUnit::Nanosecond, Some(zone.into()));
+                *time = cast(take(time), zoned);
+            }
+        }
+        is_changed
+    }
+
+    /// Rewrites the arguments of a function that converts them. Returns whether one has changed.
+    fn prepare_arguments(&self, call: &mut ScalarFunction, schema: &DFSchema) -> bool {
+        match (call.func.name(), &mut call.args[..]) {
+            ("arrow_cast", [value, target]) => as_text(target)
+                .and_then(|name| name.parse().ok())
+                .is_some_and(|target| self.prepare_cast(value, &target, schema)),
+            ("to_char", [time, _]) => self.attach_zone(time, schema),
+            _ if self.0.is_utc() => false,
+            ("date_part", [field, time]) => {
+                let is_epoch =
+                    as_text(field).is_some_and(|name| name.eq_ignore_ascii_case("epoch"));
+                !is_epoch && self.attach_zone(time, schema)
+            }
+            ("to_date", [time]) => self.prepare_cast(time, &DataType::Date32, schema),
+            (name, [time]) if name.starts_with("to_timestamp") || name == "to_unixtime" => {
+                self.prepare_cast(time, &INSTANT, schema)
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the replacement of a call that computes in local time, and moves its arguments there.
+    fn replace_call(&self, call: &mut ScalarFunction, schema: &DFSchema) -> Option<Expr> {
+        let func = call.func.clone();
+        match (func.name(), &mut call.args[..]) {
+            _ if self.0.is_utc() => None,
+            ("date_trunc", [unit, time]) => {
+                let data_type = time.get_type(schema).ok().filter(is_instant)?;
+                let width = match as_text(unit).map(str::to_ascii_lowercase).as_deref() {
+                    Some("hour") => "1h",
+                    Some("day") => "1d",
+                    Some("week") => "1w",
+                    Some("month") => "1mo",
+                    Some("quarter") => "3mo",
+                    Some("year") => "12mo",
+                    // No zone has an offset with seconds any more.
+                    Some(_) => return None,
+                    None => {
+                        let local = func.call(vec![take(unit), self.to_local(take(time), schema)]);
+                        let start = self.to_instant(local, schema);
+                        return Some(with_type(start, data_type, schema));
+                    }
+                };
+                // Materialized views and the aggregates over steps recognize this function.
+                let arguments = vec![lit(width), take(time), lit(self.0.arrow_name())];
+                Some(ScalarUDF::new_from_impl(TimeBucket::new()).call(arguments))
+            }
+            ("to_timestamp", [_, format]) => {
+                let format = as_text(format)?;
+                let specifiers = ["%z", "%:z", "%::z", "%#z", "%Z", "%+", "%s"];
+                if specifiers.iter().any(|offset| format.contains(offset)) {
+                    return None;
+                }
+                Some(self.to_instant(func.call(take(&mut call.args)), schema))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the replacement of an instant plus or minus an interval that may have days or months.
+    fn replace_sum(&self, sum: &mut BinaryExpr, schema: &DFSchema) -> Option<Expr> {
+        if self.0.is_utc() || !matches!(sum.op, Operator::Plus | Operator::Minus) {
+            return None;
+        }
+        let is_interval = |expr: &Expr| match expr.as_literal() {
+            Some(ScalarValue::IntervalMonthDayNano(Some(value))) => {
+                value.months != 0 || value.days != 0
+            }
+            _ => matches!(expr.get_type(schema), Ok(DataType::Interval(_))),
+        };
+        let instant_type = |expr: &Expr| expr.get_type(schema).ok().filter(is_instant);
+
+        // Check the right operand first: in a long sum it is the short one.
+        let (data_type, time, interval) = if is_interval(&sum.right) {
+            (instant_type(&sum.left)?, &mut sum.left, &mut sum.right)
+        } else {
+            let data_type = instant_type(&sum.right).filter(|_| is_interval(&sum.left))?;
+            (data_type, &mut sum.right, &mut sum.left)
+        };
+
+        let time = with_type(take(&mut **time), INSTANT, schema);
+        let mut interval = with_type(take(&mut **interval), INTERVAL, schema);
+        if sum.op == Operator::Minus {
+            interval = Expr::Negative(Box::new(interval));
+        }
+        let result = Conversion::AddInterval.call(Some(&self.0), [time, interval]);
+        Some(with_type(result, data_type, schema))
+    }
+}
+
+/// Returns `value` as text that is cast to the right instant in `zone`, or else wall-clock time.
+fn resolve_text(value: Expr, zone: Option<&TimeZone>, schema: &DFSchema) -> Expr {
+    match as_text(&value) {
+        Some(text) => text::resolve(text, zone).map_or(value, lit),
+        None => Conversion::Resolve.call(zone, [with_type(value, DataType::Utf8, schema)]),
+    }
+}

@@ -1,0 +1,270 @@
+//! Time zones under PostgreSQL's names, and conversions between instants and local times.
+//!
+//! PostgreSQL has two sign conventions. A plain number of hours or an interval in `SET TIME ZONE` is
+//! positive east of Greenwich. Any other offset in a zone's name, such as `UTC+2` or `+02:00`,
+//! follows POSIX and is positive west of it.
+
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+
+use chrono::{
+    DateTime, LocalResult, Months, NaiveDateTime, Offset, TimeDelta, TimeZone as _, Timelike,
+};
+use datafusion::arrow::array::timezone::Tz;
+use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
+use datafusion::arrow::datatypes::IntervalMonthDayNano;
+
+/// Common abbreviations that are not names of zones, with their hours east of Greenwich.
+const ABBREVIATIONS: [(&str, i32); 15] = [
+    ("AEDT", 11),
+    ("AEST", 10),
+    ("BST", 1),
+    ("CDT", -5),
+    ("CEST", 2),
+    ("CST", -6),
+    ("EDT", -4),
+    ("EEST", 3),
+    ("JST", 9),
+    ("KST", 9),
+    ("MDT", -6),
+    ("PDT", -7),
+    ("PST", -8),
+    ("WEST", 1),
+    ("Z", 0),
+];
+
+/// A time zone. Two zones are equal if their names are.
+#[derive(Clone, Debug)]
+pub struct TimeZone {
+    name: Arc<str>,
+    rules: Tz,
+    is_utc: bool,
+}
+
+impl PartialEq for TimeZone {
+    fn eq(&self, other: &TimeZone) -> bool {
+        self.name == other.name
+    }
+}
+
+impl Eq for TimeZone {}
+
+impl Hash for TimeZone {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.name.hash(state);
+    }
+}
+
+impl TimeZone {
+    /// Returns UTC.
+    pub fn utc() -> TimeZone {
+        TimeZone::new("UTC", "+00:00").expect("UTC is a valid offset")
+    }
+
+    fn new(name: &str, arrow_name: &str) -> Option<TimeZone> {
+        let rules = arrow_name.parse().ok()?;
+        let is_utc = matches!(
+            arrow_name.trim_start_matches("Etc/"),
+            "+00:00" | "UTC" | "GMT"
+        );
+        Some(TimeZone {
+            name: name.into(),
+            rules,
+            is_utc,
+        })
+    }
+
+    /// Returns the zone of a fixed offset, which must be whole minutes and less than a day.
+    fn fixed(name: &str, seconds_east: i32) -> Option<TimeZone> {
+        let sign = if seconds_east < 0 { '-' } else { '+' };
+        let minutes = seconds_east.unsigned_abs() / 60;
+        let arrow_name = format!("{sign}{:02}:{:02}", minutes / 60, minutes % 60);
+        TimeZone::new(name, &arrow_name).filter(|_| seconds_east % 60 == 0)
+    }
+
+    /// Returns the zone of an interval east of Greenwich, under a name such as `<+02>-02`.
+    pub(super) fn from_interval(interval: IntervalMonthDayNano) -> Option<TimeZone> {
+        let seconds = i32::try_from(interval.nanoseconds / 1_000_000_000).ok()?;
+        let east = format_offset(seconds);
+        let west = if seconds < 0 { '+' } else { '-' };
+        TimeZone::fixed(&format!("<{east}>{west}{}", &east[1..]), seconds)
+            .filter(|_| interval.months == 0 && interval.days == 0)
+    }
+
+    /// Parses the name of a zone as `AT TIME ZONE` does, in any letter case: `Europe/Vienna`, `CEST`
+    /// or a POSIX offset such as `UTC-2`.
+    pub fn from_name(name: &str) -> Option<TimeZone> {
+        let mut known = chrono_tz::TZ_VARIANTS.iter().map(|zone| zone.name());
+        if let Some(known) = known.find(|known| known.eq_ignore_ascii_case(name)) {
+            return TimeZone::new(known, known);
+        }
+
+        let name = name.to_ascii_uppercase();
+        if let Some((_, hours)) = ABBREVIATIONS.iter().find(|(known, _)| *known == name) {
+            return TimeZone::fixed(&name, hours * 3_600);
+        }
+
+        let offset = match name.strip_prefix('<') {
+            Some(quoted) => quoted.split_once('>')?.1,
+            None => name.trim_start_matches(|c: char| c.is_ascii_alphabetic()),
+        };
+        TimeZone::fixed(&name, -parse_offset(offset)?)
+    }
+
+    /// Parses a value of the setting `TimeZone`: a name, a number of hours or `INTERVAL '…'`.
+    pub fn from_setting(value: &str) -> Option<TimeZone> {
+        let from_seconds = |seconds: i32| {
+            let nanoseconds = i64::from(seconds) * 1_000_000_000;
+            TimeZone::from_interval(IntervalMonthDayNano::new(0, 0, nanoseconds))
+        };
+
+        if let Ok(hours) = value.parse::<f64>() {
+            return from_seconds((hours * 3_600.0).round() as i32).filter(|_| hours.is_finite());
+        }
+        match value.to_ascii_lowercase().strip_prefix("interval") {
+            Some(quoted) => {
+                let text = quoted.trim().trim_matches('\'');
+                match parse_offset(text) {
+                    Some(seconds) => from_seconds(seconds),
+                    None => TimeZone::from_interval(parse_interval_month_day_nano(text).ok()?),
+                }
+            }
+            None => TimeZone::from_name(value),
+        }
+    }
+
+    /// Returns the name that PostgreSQL reports, which [`TimeZone::from_name`] accepts.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the name for Arrow's types and for `time_bucket`.
+    pub(super) fn arrow_name(&self) -> String {
+        self.rules.to_string()
+    }
+
+    pub(super) fn rules(&self) -> Tz {
+        self.rules
+    }
+
+    /// Returns whether the zone is known to be UTC.
+    pub fn is_utc(&self) -> bool {
+        self.is_utc
+    }
+
+    /// Returns the offset in seconds east of Greenwich at the UTC time `instant`.
+    pub(super) fn offset_at(&self, instant: NaiveDateTime) -> i32 {
+        let offset = self.rules.offset_from_utc_datetime(&instant);
+        offset.fix().local_minus_utc()
+    }
+
+    /// Returns the local time at the UTC time `instant`, or `None` on overflow.
+    pub(super) fn to_local(&self, instant: NaiveDateTime) -> Option<NaiveDateTime> {
+        instant.checked_add_signed(TimeDelta::seconds(self.offset_at(instant).into()))
+    }
+
+    /// Returns the UTC time at which clocks show `local`, or `None` on overflow.
+    ///
+    /// As in PostgreSQL, a repeated time is the later one, and a skipped time has the offset from
+    /// before the change.
+    pub fn to_instant(&self, local: NaiveDateTime) -> Option<NaiveDateTime> {
+        let offset = match self.rules.offset_from_local_datetime(&local) {
+            LocalResult::Single(offset) | LocalResult::Ambiguous(_, offset) => {
+                offset.fix().local_minus_utc()
+            }
+            LocalResult::None => self.offset_at(local.checked_sub_signed(TimeDelta::days(1))?),
+        };
+        local.checked_sub_signed(TimeDelta::seconds(offset.into()))
+    }
+
+    /// Adds `interval` to an instant in nanoseconds: first its months and then its days on the local
+    /// calendar, and then the rest. Returns `None` on overflow.
+    pub fn add_interval(&self, instant: i64, interval: IntervalMonthDayNano) -> Option<i64> {
+        let mut time = from_nanos(instant);
+        if interval.months != 0 {
+            let local = self.to_local(time)?;
+            let months = Months::new(interval.months.unsigned_abs());
+            let shifted = if interval.months < 0 {
+                local.checked_sub_months(months)
+            } else {
+                local.checked_add_months(months)
+            };
+            time = self.to_instant(shifted?)?;
+        }
+        if interval.days != 0 {
+            let days = TimeDelta::days(interval.days.into());
+            time = self.to_instant(self.to_local(time)?.checked_add_signed(days)?)?;
+        }
+        to_nanos(time)?.checked_add(interval.nanoseconds)
+    }
+}
+
+pub(super) fn from_nanos(nanoseconds: i64) -> NaiveDateTime {
+    DateTime::from_timestamp_nanos(nanoseconds).naive_utc()
+}
+
+pub(super) fn to_nanos(time: NaiveDateTime) -> Option<i64> {
+    time.and_utc().timestamp_nanos_opt()
+}
+
+/// Parses `[+-]H[:MM[:SS]]` into seconds, of which there are less than a day's.
+pub(super) fn parse_offset(text: &str) -> Option<i32> {
+    let (sign, digits) = match text.strip_prefix('-') {
+        Some(digits) => (-1, digits),
+        None => (1, text.strip_prefix('+').unwrap_or(text)),
+    };
+    let mut parts = digits.split(':').map(|part| part.parse::<u32>().ok());
+    let hours = parts.next()??;
+    let minutes = parts.next().unwrap_or(Some(0))?;
+    let seconds = parts.next().unwrap_or(Some(0))?;
+    let time = chrono::NaiveTime::from_hms_opt(hours, minutes, seconds)?;
+    (parts.next().is_none()).then(|| sign * time.num_seconds_from_midnight() as i32)
+}
+
+/// Formats an offset as `+02`, with minutes and seconds only if it has them.
+pub(super) fn format_offset(seconds_east: i32) -> String {
+    let sign = if seconds_east < 0 { '-' } else { '+' };
+    let seconds = seconds_east.unsigned_abs();
+    let hours = seconds / 3_600;
+    match (seconds / 60 % 60, seconds % 60) {
+        (0, 0) => format!("{sign}{hours:02}"),
+        (minutes, 0) => format!("{sign}{hours:02}:{minutes:02}"),
+        (minutes, seconds) => format!("{sign}{hours:02}:{minutes:02}:{seconds:02}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reported_name_selects_the_same_offset() {
+        for (setting, name, hours_east) in [
+            ("europe/vienna", "Europe/Vienna", 1.0),
+            ("+02", "<+02>-02", 2.0),
+            ("-3.5", "<-03:30>+03:30", -3.5),
+            ("INTERVAL '+05:45'", "<+05:45>-05:45", 5.75),
+            ("utc+2", "UTC+2", -2.0),
+            ("+02:00", "+02:00", -2.0),
+        ] {
+            let zone = TimeZone::from_setting(setting).unwrap();
+            assert_eq!(zone.name(), name);
+            for zone in [zone, TimeZone::from_name(name).unwrap()] {
+                let offset = f64::from(zone.offset_at(from_nanos(0)));
+                assert_eq!(offset, hours_east * 3_600.0, "{setting}");
+            }
+        }
+        for invalid in [
+            "",
+            "Mars/Olympus",
+            "NaN",
+            "1e9",
+            "-1e99",
+            "UTC+24",
+            "<",
+            "é",
+        ] {
+            assert_eq!(TimeZone::from_setting(invalid), None, "{invalid}");
+        }
+    }
+}
