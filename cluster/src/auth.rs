@@ -128,7 +128,8 @@ impl Token {
     /// Returns whether the token grants `permission` on `database`. `None` stands for all databases
     /// and for cluster-wide operations.
     pub fn allows(&self, permission: Permission, database: Option<&str>) -> bool {
-        let is_in_scope = self.database.is_none() || self.database.as_deref() == database;
+        let is_in_scope = (self.database.as_deref())
+            .is_none_or(|scope| database.is_some_and(|name| model::policy::covers(scope, name)));
         is_in_scope
             && (self.permissions.contains(&permission)
                 || self.permissions.contains(&Permission::Admin))
@@ -176,6 +177,16 @@ impl Access {
                 })
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Returns the name by which the client may refer to `policy`: its name in the catalog, or `D/P`
+    /// if the token is for this policy alone. Returns `None` if it is outside the token's database.
+    pub fn visible_name<'a>(&'a self, policy: &'a model::DatabaseSchema) -> Option<&'a Arc<str>> {
+        match self.only_database() {
+            Some(scope) if policy.is_named(scope) => Some(scope),
+            Some(scope) if !policy.is_within(scope) => None,
+            _ => Some(&policy.name),
         }
     }
 

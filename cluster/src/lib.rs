@@ -11,7 +11,7 @@
 //! | `cluster` | the facade: start, stop and access to the services |
 //! | `startup`, `verify` | startup stages and wiring; offline checks |
 //! | `rpc_server` | handlers for inbound peer RPC |
-//! | `service` | catalog, token, placement, maintenance and status operations |
+//! | `service` | catalog, token, task, placement, maintenance and status operations |
 //! | `backup` | snapshots and files for backups; offline restore |
 //! | `recovery` | operator-initiated recovery after quorum loss |
 //! | `controller` | replicas, membership, balancing, splits, retention, failure detection |
@@ -98,9 +98,12 @@ pub use service::maintenance::MaintenanceService;
 pub use service::placement::PlacementService;
 pub use service::replication::{Replication, VoterProblem, VoterStatus};
 pub use service::status::{ClusterHealth, ShardStatus, StatusService};
+pub use service::tasks::{ListedTask, TaskService};
 pub use service::tokens::TokenService;
 pub use shard_map::ShardMap;
 pub use state::operations::{OperationKind, OperationState, ShardOperation};
+pub use state::policies::PolicyRole;
+pub use state::tasks::{Task, TaskId, TaskKind, TaskProgress, TaskRun};
 pub use storage::log_entry::{ApplyOutcome, RetryWindow, ShardWrite};
 pub use tier::{LostObject, StoreReport, check_object_store};
 pub use verify::{check_data_dir, find_shards_without_manifest, read_catalog};

@@ -29,12 +29,11 @@ pub enum Error {
         /// The limit in bytes.
         limit: u64,
     },
-    /// The database that represents a retention policy does not exist, and auto-creation is
-    /// disabled. The message must not say "database not found", or Telegraf would keep re-creating
-    /// the base database.
+    /// The retention policy does not exist, and auto-creation is disabled. The message must not
+    /// say "database not found", or Telegraf would keep re-creating the database.
     #[error(
-        "retention policy not found: \"{policy}\": create the database \"{database}/{policy}\" \
-         for it"
+        "retention policy not found: \"{policy}\": create it with CREATE RETENTION POLICY \
+         \"{policy}\" ON \"{database}\" DURATION INF REPLICATION 1"
     )]
     RetentionPolicyNotFound {
         /// The base database, which exists.

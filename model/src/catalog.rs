@@ -8,15 +8,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::dropped::DroppedObject;
 use crate::ids::{DatabaseId, TableId};
+use crate::policy::RetentionPolicy;
 use crate::schema::{SchemaError, TableSchema, validate_name};
 use crate::view::MaterializedView;
 
-/// The schema of one database.
+/// The schema of one retention policy of a database. Most databases have only one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseSchema {
     /// Database id.
     pub id: DatabaseId,
-    /// Database name.
+    /// `D` for the default policy of the database `D`, and `D/P` for another policy `P`.
     pub name: Arc<str>,
     /// The tag whose value determines a point's shard. Fixed at creation.
     pub routing_tag: Arc<str>,
@@ -113,9 +114,9 @@ pub struct DatabaseOptions {
     /// keeps new files local.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier_after_ns: Option<i64>,
-    /// The name of the default InfluxDB 1 retention policy; `None` for `autogen`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub default_policy: Option<Arc<str>>,
+    /// The retention policy that the schema represents.
+    #[serde(default, skip_serializing_if = "RetentionPolicy::is_first")]
+    pub policy: RetentionPolicy,
 }
 
 /// A new value for one of the [`DatabaseOptions`].
@@ -127,8 +128,6 @@ pub enum DatabaseOption {
     FutureLimit(Option<i64>),
     /// See [`DatabaseOptions::tier_after_ns`].
     TierAfter(Option<i64>),
-    /// See [`DatabaseOptions::default_policy`].
-    DefaultPolicy(Option<Arc<str>>),
 }
 
 impl DatabaseOptions {
@@ -138,7 +137,6 @@ impl DatabaseOptions {
             DatabaseOption::StrictSchema(is_strict) => self.strict_schema = is_strict,
             DatabaseOption::FutureLimit(limit) => self.future_limit_ns = limit,
             DatabaseOption::TierAfter(age) => self.tier_after_ns = age,
-            DatabaseOption::DefaultPolicy(name) => self.default_policy = name,
         }
     }
 }
@@ -148,11 +146,15 @@ impl DatabaseOptions {
 pub struct Catalog {
     /// Incremented on every change.
     pub version: u64,
-    /// Databases by name.
+    /// The retention policies of all databases, by [`DatabaseSchema::name`].
     pub databases: BTreeMap<Arc<str>, Arc<DatabaseSchema>>,
     /// The databases that were dropped and are not purged yet.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hidden_databases: BTreeMap<DatabaseId, Arc<DatabaseSchema>>,
+    /// For each other policy of a dropped database, the default policy, which stands for the
+    /// database in `dropped`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub hidden_with: BTreeMap<DatabaseId, DatabaseId>,
     /// The changes that can be undone, by id. There is one for every hidden object.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub dropped: BTreeMap<u64, DroppedObject>,
@@ -199,9 +201,9 @@ impl fmt::Debug for TableIndex {
 }
 
 impl Catalog {
-    /// Returns the database with the given name.
+    /// Returns the default policy of the database `D`, or the policy `D/P`.
     pub fn database(&self, name: &str) -> Option<&Arc<DatabaseSchema>> {
-        self.databases.get(name)
+        (self.databases.get(name)).or_else(|| self.aliased_default_policy(name))
     }
 
     /// Returns the databases that have rows in the shards: the visible ones, and then the hidden
@@ -213,6 +215,13 @@ impl Catalog {
     /// Returns the visible or hidden database with the given id.
     pub fn stored_database(&self, id: DatabaseId) -> Option<&Arc<DatabaseSchema>> {
         self.stored_databases().find(|database| database.id == id)
+    }
+
+    /// Returns the hidden policy `id` and, if it stands for a dropped database, the other policies
+    /// of that.
+    pub fn hidden_policies(&self, id: DatabaseId) -> impl Iterator<Item = &Arc<DatabaseSchema>> {
+        (self.hidden_databases.values())
+            .filter(move |policy| policy.id == id || self.hidden_with.get(&policy.id) == Some(&id))
     }
 
     /// Returns whether a table or view exists, and neither it nor its database has been dropped.

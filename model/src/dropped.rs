@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::{Catalog, DatabaseSchema};
 use crate::ids::{DatabaseId, TableId};
 use crate::point::Timestamp;
+use crate::policy::split_policy;
 use crate::schema::{MAX_NAME_BYTES, sql_name};
 use crate::table_change::TableRetention;
 
@@ -28,8 +29,10 @@ pub struct UndoWindow {
 /// The kind of a [`DroppedObject`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DroppedKind {
-    /// A database with all its tables and views.
+    /// A database with all its retention policies.
     Database,
+    /// A retention policy with all its tables and views.
+    Policy,
     /// A table.
     Table,
     /// A materialized view.
@@ -48,6 +51,7 @@ impl DroppedKind {
     pub fn name(self) -> &'static str {
         match self {
             DroppedKind::Database => "database",
+            DroppedKind::Policy => "retention policy",
             DroppedKind::Table => "table",
             DroppedKind::View => "view",
             DroppedKind::Retention { .. } => "retention",
@@ -89,10 +93,21 @@ impl DroppedObject {
         }
     }
 
+    /// Returns whether the change concerns only the database or retention policy `scope`.
+    pub fn is_within(&self, catalog: &Catalog, scope: &str) -> bool {
+        (catalog.stored_database(self.database)).is_some_and(|database| match self.kind {
+            DroppedKind::Database => *database.name == *scope,
+            _ => database.is_within(scope),
+        })
+    }
+
     /// Returns whether a visible object has the `name` under which this one would come back.
     pub fn is_name_taken(&self, catalog: &Catalog, name: &str) -> bool {
         match self.kind {
-            DroppedKind::Database => catalog.databases.contains_key(name),
+            DroppedKind::Database | DroppedKind::Policy => match split_policy(name) {
+                (database, Some(policy)) => catalog.policy(database, policy).is_some(),
+                (database, None) => catalog.databases.contains_key(database),
+            },
             DroppedKind::Table | DroppedKind::View => {
                 (catalog.stored_database(self.database)).is_some_and(|d| d.has_name(name))
             }

@@ -12,6 +12,7 @@
 //! | [`schema`] | [`TableSchema`], schema conflicts and name validation |
 //! | [`table_change`] | [`TableChange`], the changes of `ALTER TABLE` |
 //! | [`catalog`] | [`DatabaseSchema`] and [`Catalog`] |
+//! | [`policy`] | [`RetentionPolicy`], and the names `D` and `D/P` |
 //! | [`cutoffs`] | [`Cutoffs`], the retention cutoffs of databases and tables |
 //! | [`dropped`] | [`DroppedObject`], a drop or a shortened retention that can be undone |
 //! | [`duplicates`] | Detects rows of a file or statement that would overwrite each other |
@@ -33,6 +34,7 @@ pub mod ids;
 pub mod keyed_hash;
 pub mod period;
 pub mod point;
+pub mod policy;
 pub mod prefetch;
 pub mod schema;
 pub mod table_change;
@@ -46,6 +48,7 @@ pub use error::{DecodeError, ErrorKind};
 pub use ids::{ColumnId, DatabaseId, Epoch, LogIndex, NodeId, ReplicaId, ShardId, TableId, Term};
 pub use keyed_hash::keyed_hash;
 pub use point::{FieldValue, SeriesKey, Timestamp, routing_hash};
+pub use policy::RetentionPolicy;
 pub use prefetch::prefetch;
 pub use schema::{Column, ColumnKind, ColumnType, TableSchema};
 pub use table_change::{TableChange, TableRetention};

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{ColumnId, DatabaseId, TableId};
+use crate::policy::split_policy;
 use crate::table_change::TableRetention;
 use crate::view::MaterializedView;
 
@@ -131,6 +132,10 @@ pub struct Column {
     /// Set if an integer column may hold a value beyond [`MAX_EXACT_INTEGER`]. It prevents widening.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub large_value: Option<LargeValue>,
+    /// Whether the column is called `x_field` or `x_tag` because it was written as `x`, which was
+    /// the name of a column of the other kind.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_generated_name: bool,
 }
 
 /// The reason why widening an integer column could round a stored value.
@@ -148,15 +153,31 @@ impl Column {
         matches!(self.kind, ColumnKind::Field(kind) if kind.is_integer())
             && self.large_value.is_none()
     }
+
+    /// Returns whether this is a tag.
+    pub fn is_tag(&self) -> bool {
+        matches!(self.kind, ColumnKind::Tag { .. })
+    }
+
+    /// Returns whether `alteration` would change the column.
+    pub fn can_alter(&self, alteration: Alteration) -> bool {
+        match alteration {
+            Alteration::WidenToFloat | Alteration::RecordLargeValue(_) => self.can_widen(),
+            Alteration::RecordGeneratedName => !self.has_generated_name,
+        }
+    }
 }
 
-/// A change to an integer column. The two exclude each other: the first to be committed is final.
+/// A change that a write makes to a column. The first two apply to integer columns and exclude each
+/// other: the first to be committed is final.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Alteration {
     /// Changes the type to float. Stored integers are converted when they are read.
     WidenToFloat,
     /// Sets [`Column::large_value`].
     RecordLargeValue(i128),
+    /// Sets [`Column::has_generated_name`].
+    RecordGeneratedName,
 }
 
 /// A request to alter an existing column.
@@ -504,19 +525,20 @@ impl TableSchema {
             name: new.name.clone(),
             kind,
             large_value: None,
+            has_generated_name: false,
         });
         self.version += 1;
         Ok(true)
     }
 
-    /// Alters the column called `name` if it [can be widened](Column::can_widen). Returns whether
+    /// Alters the column called `name` if [that changes it](Column::can_alter). Returns whether
     /// it did.
     pub fn alter(&mut self, name: &str, alteration: Alteration) -> bool {
         let Some(&index) = self.by_name.get(name) else {
             return false;
         };
         let column = &mut self.columns[index];
-        if !column.can_widen() {
+        if !column.can_alter(alteration) {
             return false;
         }
         match alteration {
@@ -524,6 +546,7 @@ impl TableSchema {
             Alteration::RecordLargeValue(value) => {
                 column.large_value = Some(LargeValue::Recorded(value))
             }
+            Alteration::RecordGeneratedName => column.has_generated_name = true,
         }
         self.version += 1;
         true
@@ -539,8 +562,8 @@ impl TableSchema {
         let max_lost = limit.saturating_sub(self.columns.len()) as u16;
         self.next_column = self.next_column.saturating_add(max_lost);
         // Ensure that rows written with the lost columns do not have a newer schema version than
-        // the table. Each column may also have been altered once.
-        self.version += u32::from(max_lost) + limit as u32;
+        // the table. Each column may also have been altered twice.
+        self.version += u32::from(max_lost) + 2 * limit as u32;
     }
 
     /// Stops the automatic widening of all integer columns, because the record of a large value may
@@ -588,18 +611,18 @@ pub fn validate_name(object_kind: &str, name: &str) -> Result<(), SchemaError> {
     Err(invalid_name(object_kind, name, reason))
 }
 
-/// Validates a database name. In addition to [`validate_name`], rejects the names reserved by SQL,
-/// case-insensitively.
+/// Validates `D` or `D/P`. In addition to [`validate_name`], rejects the database names reserved by
+/// SQL, case-insensitively.
 pub fn validate_database_name(name: &str) -> Result<(), SchemaError> {
-    validate_name("database", name)?;
+    let (database, policy) = split_policy(name);
+    validate_name("database", database)?;
     if RESERVED_DATABASE_NAMES
         .iter()
-        .any(|reserved| name.eq_ignore_ascii_case(reserved))
+        .any(|reserved| database.eq_ignore_ascii_case(reserved))
     {
-        Err(invalid_name("database", name, "is reserved".to_owned()))
-    } else {
-        Ok(())
+        return Err(invalid_name("database", database, "is reserved".to_owned()));
     }
+    policy.map_or(Ok(()), |policy| validate_name("retention policy", policy))
 }
 
 fn invalid_name(object_kind: &str, name: &str, reason: String) -> SchemaError {
@@ -607,28 +630,6 @@ fn invalid_name(object_kind: &str, name: &str, reason: String) -> SchemaError {
         object_kind: object_kind.to_owned(),
         name: name[..name.floor_char_boundary(64)].to_owned(),
         reason,
-    }
-}
-
-/// Returns whether `name` is empty or names the default retention policy of InfluxDB 1.
-pub fn is_default_policy(name: &str) -> bool {
-    matches!(name, "autogen" | "default" | "")
-}
-
-/// Returns the database that holds the InfluxDB 1 retention policy `policy` of `database`.
-pub fn policy_database(database: &str, policy: &str) -> String {
-    if is_default_policy(policy) {
-        database.to_owned()
-    } else {
-        format!("{database}/{policy}")
-    }
-}
-
-/// Returns the database of an InfluxDB 2 bucket. InfluxDB 1 names its buckets `database/policy`.
-pub fn bucket_database(bucket: &str) -> &str {
-    match bucket.rsplit_once('/') {
-        Some((database, policy)) if !database.is_empty() && is_default_policy(policy) => database,
-        _ => bucket,
     }
 }
 

@@ -199,7 +199,9 @@ async fn list_databases(client: &Client) -> anyhow::Result<Vec<String>> {
         #[serde(rename = "iox::database")]
         name: String,
     }
-    let response = client.get(DATABASE_API_PATH).await?;
+    let response = client
+        .get(&format!("{DATABASE_API_PATH}?policies=all"))
+        .await?;
     let entries: Vec<DatabaseEntry> = serde_json::from_slice(&response)?;
     Ok(entries.into_iter().map(|database| database.name).collect())
 }

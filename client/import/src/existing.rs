@@ -3,6 +3,7 @@
 use client::Client;
 use http::StatusCode;
 use model::ColumnType;
+use model::policy::system_table_filter;
 use serde::Deserialize;
 
 use crate::error::Result;
@@ -19,11 +20,12 @@ struct SchemaRow {
 /// Returns the schema of `table` in the client's database. It is empty if the database does not
 /// exist, or if the token may not read it.
 pub(crate) async fn fetch_table(client: &Client, table: &str) -> Result<ExistingTable> {
-    let [database, table] = [client.db.as_str(), table].map(|name| name.replace('\'', "''"));
+    let filter = system_table_filter(&client.db);
+    let table = table.replace('\'', "''");
     let sql = format!(
         "SELECT \"column\" AS name, kind, type AS type_name FROM system.columns \
-         WHERE database = '{database}' AND \"table\" = '{table}' UNION ALL \
-         SELECT routing_tag, 'routing', '' FROM system.databases WHERE database = '{database}'"
+         WHERE {filter} AND \"table\" = '{table}' UNION ALL \
+         SELECT routing_tag, 'routing', '' FROM system.databases WHERE {filter}"
     );
 
     let mut existing = ExistingTable::default();

@@ -10,10 +10,14 @@
 //! ```
 //!
 //! As in `influx -import`, each context lasts until it is replaced or the input ends.
+//!
+//! An export has one `CREATE DATABASE … WITH NAME` per retention policy, and does not say which is
+//! the default. The import takes `autogen`, or else the first.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 
-use model::schema::policy_database;
+use model::policy::{FIRST_POLICY, policy_database};
 
 use crate::batcher::TextBatch;
 use crate::error::{Error, Result};
@@ -21,7 +25,11 @@ use crate::grammar::{Directive, Grammar};
 use crate::item::{Batch, Item, Positions, ReadContext, Target};
 
 /// The statements that an import executes. None of them can remove rows.
-const ALLOWED_STATEMENTS: [&str; 2] = ["CREATE DATABASE ", "CREATE RETENTION POLICY "];
+const ALLOWED_STATEMENTS: [&str; 3] = [
+    "CREATE DATABASE ",
+    "CREATE RETENTION POLICY ",
+    "CREATE CONTINUOUS QUERY ",
+];
 
 pub(crate) fn read(input: Box<dyn Read + Send>, context: &ReadContext) -> Result<()> {
     // One command can import line protocol together with files that need these options.
@@ -66,6 +74,7 @@ pub(crate) fn read(input: Box<dyn Read + Send>, context: &ReadContext) -> Result
 }
 
 fn emit_statements(batch: &TextBatch, context: &ReadContext) -> Result<()> {
+    let mut statements = Vec::new();
     let lines = (batch.first_line..).zip(batch.text.split(|byte| *byte == b'\n'));
     for (position, line) in lines.filter(|(_, line)| Grammar::LineProtocol.is_record(line)) {
         let text = String::from_utf8_lossy(line);
@@ -76,11 +85,61 @@ fn emit_statements(batch: &TextBatch, context: &ReadContext) -> Result<()> {
             .any(|start| upper.starts_with(start))
             && !text.contains(';')
         {
-            context.emit(Item::Statement { position, text })?;
+            statements.push((position, text));
         } else {
-            let reason = "expected one CREATE DATABASE or CREATE RETENTION POLICY before # DML";
+            let reason = "expected one CREATE DATABASE, RETENTION POLICY or CONTINUOUS QUERY \
+                          before # DML";
             context.reject(position, reason, line)?;
         }
     }
+
+    let mut defaults = BTreeMap::new();
+    for (database, policy) in statements
+        .iter()
+        .filter_map(|(_, text)| exported_policy(text))
+    {
+        if policy == FIRST_POLICY || !defaults.contains_key(database) {
+            defaults.insert(database, policy);
+        }
+    }
+
+    // The default policies come first, because any other would create its database with `autogen`.
+    let mut others = Vec::new();
+    for &(position, ref text) in &statements {
+        match exported_policy(text) {
+            Some((database, policy)) if defaults[database] != policy => {
+                others.push((position, database, policy));
+            }
+            _ => context.emit(Item::Statement {
+                position,
+                text: text.clone(),
+            })?,
+        }
+    }
+
+    for (position, database, policy) in others {
+        let default = defaults[database];
+        context.note(&format!(
+            "the export does not say which retention policy of {database} is the default, so a new \
+             database gets {default}; for {policy}, run ALTER RETENTION POLICY \"{policy}\" ON \
+             \"{database}\" DEFAULT"
+        ))?;
+        let text = format!("CREATE DATABASE \"{database}/{policy}\"");
+        context.emit(Item::Statement { position, text })?;
+    }
     Ok(())
+}
+
+/// Returns the database and the policy of `CREATE DATABASE d WITH NAME p`, without their quotes.
+fn exported_policy(statement: &str) -> Option<(&str, &str)> {
+    fn unquote(name: &str) -> Option<&str> {
+        match name.strip_prefix('"') {
+            Some(rest) => rest.strip_suffix('"'),
+            None => Some(name).filter(|name| !name.contains(' ')),
+        }
+    }
+
+    let names = statement.strip_prefix("CREATE DATABASE ")?;
+    let (database, policy) = names.split_once(" WITH NAME ")?;
+    Some((unquote(database)?, unquote(policy)?))
 }

@@ -36,7 +36,8 @@ pub struct CatalogService {
 }
 
 impl CatalogService {
-    /// Creates a database. Succeeds if one with the same name and settings already exists.
+    /// Creates the database `D` or the retention policy `D/P`. Succeeds if one with the same name
+    /// and settings already exists.
     ///
     /// `retention_ns` is in nanoseconds; `None` retains rows forever.
     ///
@@ -103,7 +104,7 @@ impl CatalogService {
         let mut rejected = Vec::new();
         for result in self
             .metadata
-            .add_columns(&schema.name, missing, self.column_limit())
+            .add_columns(&database.into(), missing, self.column_limit())
             .await?
         {
             match result {

@@ -17,7 +17,8 @@ pub enum Removal {
 }
 
 impl CatalogService {
-    /// Drops a database. Returns its entry in the list of dropped objects, unless it was purged.
+    /// Drops the database `D` with all its retention policies, or the policy `D/P`. Returns its
+    /// entry in the list of dropped objects, unless it was purged.
     ///
     /// # Errors
     ///
@@ -190,7 +191,7 @@ impl CatalogService {
         if let Some(dropped) = dropped.filter(|dropped| !dropped.kind.is_retention()) {
             let tables: Vec<_> = match dropped.table {
                 Some(id) => Vec::from_iter(catalog.table(id).map(|(_, table)| table)),
-                None => (catalog.stored_database(dropped.database).into_iter())
+                None => (catalog.hidden_policies(dropped.database))
                     .flat_map(|database| database.tables.values())
                     .collect(),
             };

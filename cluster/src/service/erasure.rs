@@ -170,21 +170,25 @@ fn find_targets(
     name: &str,
     devices: &[String],
 ) -> Vec<ErasureTarget> {
-    let policy_prefix = format!("{name}/");
-    let named = || (catalog.stored_databases()).filter(|database| *database.name == *name);
-    let policies =
-        || (catalog.stored_databases()).filter(|policy| policy.name.starts_with(&policy_prefix));
-    let mut targets: Vec<ErasureTarget> = named()
-        .chain(policies())
+    // A hidden policy is found by its name, and a visible one also by an alias.
+    let visible = catalog.database(name);
+    let is_covered = |policy: &&Arc<DatabaseSchema>| {
+        policy.is_within(name) || visible.is_some_and(|visible| visible.id == policy.id)
+    };
+    let policies = || catalog.stored_databases().filter(is_covered);
+    let mut targets: Vec<ErasureTarget> = policies()
         .map(|database| routing_tag_target(database, shard_map, devices))
         .collect();
 
     // A policy that routes by another tag has the database's routing tag as an ordinary one.
-    let device_tags: BTreeSet<&str> = match catalog.database(name) {
+    let device_tags: BTreeSet<&str> = match visible {
         Some(database) => BTreeSet::from([&*database.routing_tag]),
-        None => named().map(|database| &*database.routing_tag).collect(),
+        None => policies()
+            .filter(|policy| policy.is_default_policy())
+            .map(|database| &*database.routing_tag)
+            .collect(),
     };
-    for policy in policies() {
+    for policy in policies().filter(|policy| !policy.is_default_policy()) {
         for tag in &device_tags {
             targets.extend(other_tag_targets(policy, tag));
         }

@@ -7,8 +7,10 @@ pub(crate) mod dropped;
 pub(crate) mod erasure;
 pub(crate) mod maintenance;
 pub(crate) mod placement;
+mod policies;
 pub(crate) mod replication;
 pub(crate) mod status;
+pub(crate) mod tasks;
 pub(crate) mod tokens;
 mod views;
 mod widening;
@@ -21,6 +23,7 @@ use self::erasure::ErasureService;
 use self::maintenance::MaintenanceService;
 use self::placement::PlacementService;
 use self::status::StatusService;
+use self::tasks::TaskService;
 use self::tokens::TokenService;
 use crate::backup::BackupService;
 use crate::context::NodeContext;
@@ -58,5 +61,6 @@ pub(crate) struct Services {
     pub(crate) maintenance: MaintenanceService,
     pub(crate) placement: PlacementService,
     pub(crate) status: StatusService,
+    pub(crate) tasks: TaskService,
     pub(crate) tokens: TokenService,
 }

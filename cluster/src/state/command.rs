@@ -22,7 +22,9 @@ use crate::shard_map::ShardMap;
 use crate::state::backups::BackupProgress;
 use crate::state::claims::Claim;
 use crate::state::erasures::ErasureCommand;
+use crate::state::policies::PolicyCommand;
 use crate::state::retention::RetentionCommand;
+use crate::state::tasks::{MAX_TASKS, MAX_TASKS_PER_DATABASE, TaskCommand};
 use crate::{Error, Result};
 
 const FORMAT: u8 = 2;
@@ -171,6 +173,8 @@ pub(crate) enum Command {
     },
     /// Changes a retention period or its cutoffs.
     Retention(RetentionCommand),
+    /// Creates or alters a retention policy.
+    Policy(PolicyCommand),
     /// Alters a table, or renames a view. Succeeds if the change has already been made.
     AlterTable { table: TableId, change: TableChange },
     /// Creates a materialized view. Succeeds if an identical one exists.
@@ -191,6 +195,8 @@ pub(crate) enum Command {
     AcceptClaims { through: u64 },
     /// Starts or advances an erasure.
     Erasure(ErasureCommand),
+    /// Creates or drops a scheduled task, or records its progress.
+    Task(TaskCommand),
     /// Creates an access token. Succeeds if an identical one exists.
     CreateToken { token: Token },
     /// Creates an access token, replacing any with the same name.
@@ -229,6 +235,8 @@ pub(crate) enum CommandResult {
     TooManyTokens,
     /// The token is the last admin token for all databases, which is needed to manage tokens.
     LastAdminToken,
+    /// The maximum number of tasks has been reached.
+    TooManyTasks,
     /// The command was based on stale state, or refers to something that does not exist.
     PreconditionFailed,
 }
@@ -250,6 +258,11 @@ impl CommandResult {
                 name: name.to_owned(),
             }),
             CommandResult::TooManyTokens => Err(Error::TooManyTokens),
+            CommandResult::TooManyTasks => Err(Error::InvalidRequest(format!(
+                "too many tasks: database '{name}' may have {MAX_TASKS_PER_DATABASE}, and the \
+                 cluster {MAX_TASKS} (limit max_tasks, fixed); drop one that system.tasks lists, \
+                 or purge a dropped database that has some"
+            ))),
             CommandResult::LastAdminToken => Err(Error::AdminTokenRequired),
             CommandResult::TableNotFound => Err(Error::TableNotFound {
                 name: table.unwrap_or_default().to_owned(),
@@ -290,6 +303,7 @@ impl Command {
             | Command::Undrop { .. }
             | Command::Purge { .. }
             | Command::Retention(_)
+            | Command::Policy(_)
             | Command::AlterTable { .. }
             | Command::CreateView { .. }
             | Command::DropView { .. }
@@ -298,6 +312,7 @@ impl Command {
             | Command::RecordClaim(_)
             | Command::AcceptClaims { .. }
             | Command::Erasure(_)
+            | Command::Task(_)
             | Command::CreateToken { .. }
             | Command::ResetToken { .. }
             | Command::RevokeToken { .. } => ClusterVersion::OLDEST,
@@ -343,6 +358,7 @@ pub(crate) fn estimated_size(command: &Command) -> usize {
                 })
                 .sum(),
             Command::Erasure(command) => command.estimated_size(),
+            Command::Task(command) => command.estimated_size(),
             Command::CreateView { view, .. } => view_size(view),
             Command::AlterColumn { change, .. } => change.table.len() + change.column.len(),
             _ => 0,

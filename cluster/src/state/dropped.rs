@@ -1,4 +1,5 @@
-//! Dropping databases, tables and views, bringing them back, and purging them (decision 0045).
+//! Dropping databases, retention policies, tables and views, bringing them back, and purging them
+//! (decision 0045).
 //!
 //! A drop only moves an object out of reach of its name. A purge removes it from the catalog, and
 //! returns the tables for which every shard then needs a drop entry.
@@ -6,6 +7,7 @@
 use std::sync::Arc;
 
 use model::dropped::MAX_DROPPED_OBJECTS;
+use model::policy::{policy_database, split_policy};
 use model::schema::{
     MAX_DATABASES, MAX_TABLES_PER_DATABASE, SchemaError, validate_database_name, validate_name,
 };
@@ -42,13 +44,20 @@ impl ClusterState {
         result
     }
 
+    /// Drops the database `D` with all its policies, or the policy `D/P`.
     pub(super) fn drop_database(
         &mut self,
         name: &str,
         window: Option<UndoWindow>,
     ) -> CommandResult {
-        match self.catalog.database(name) {
-            Some(database) => self.drop_object(DroppedKind::Database, database.id, None, window),
+        let (kind, found) = match split_policy(name) {
+            (database, Some(policy)) => {
+                (DroppedKind::Policy, self.catalog.policy(database, policy))
+            }
+            (_, None) => (DroppedKind::Database, self.catalog.databases.get(name)),
+        };
+        match found {
+            Some(database) => self.drop_object(kind, database.id, None, window),
             None => CommandResult::DatabaseNotFound,
         }
     }
@@ -98,6 +107,7 @@ impl ClusterState {
         }
 
         match table {
+            None if kind == DroppedKind::Policy => self.hide_policy(database),
             None => self.hide_database(database),
             Some(id) => self.hide_table(database, id),
         }
@@ -113,7 +123,27 @@ impl ClusterState {
         }
     }
 
+    /// Hides the database whose default policy is `id`. Its other policies go with it, including
+    /// those that are hidden already.
     fn hide_database(&mut self, id: DatabaseId) {
+        let name = self.stored_database_mut(id).name.clone();
+        let others: Vec<DatabaseId> = (self.catalog.stored_databases())
+            .filter(|policy| policy.is_within(&name) && !policy.is_default_policy())
+            .map(|policy| policy.id)
+            .filter(|policy| !self.catalog.hidden_with.contains_key(policy))
+            .collect();
+
+        self.hide_schema(id);
+        for policy in others {
+            if !self.catalog.hidden_databases.contains_key(&policy) {
+                self.hide_schema(policy);
+            }
+            self.catalog_mut().hidden_with.insert(policy, id);
+        }
+    }
+
+    /// Moves one visible policy out of reach of its name.
+    pub(super) fn hide_schema(&mut self, id: DatabaseId) {
         let database = self.stored_database_mut(id);
         for table in database.tables.values_mut() {
             Arc::make_mut(table).fence_earlier_versions();
@@ -195,6 +225,7 @@ impl ClusterState {
                 };
                 return self.set_retention(scope, previous, now, Some(window));
             }
+            (DroppedKind::Policy, _) => self.show_policy(dropped.database, &new_name),
             (_, None) => self.show_database(dropped.database, new_name),
             (_, Some(table)) => self.show_table(dropped.database, table, new_name),
         }
@@ -212,15 +243,22 @@ impl ClusterState {
         let kind = dropped.kind.name();
         let refuse = |reason: String| Err(SchemaError::CannotUndo { reason });
 
-        // The containers come first: the database, then the table, then the view.
+        // The containers come first: the database, then the policy, the table and the view.
         let table = dropped.table.and_then(|id| catalog.table(id));
         let source = table.and_then(|(_, table)| table.view_source.as_ref());
-        let containers = [None, source.map(|source| source.id), dropped.table];
+        let leaves_database = dropped.kind == DroppedKind::Policy && name.is_some();
+        let default_policy = (catalog.hidden_with.get(&database.id)).filter(|_| !leaves_database);
+        let containers = [
+            (*default_policy.unwrap_or(&database.id), None),
+            (database.id, None),
+            (database.id, source.map(|source| source.id)),
+            (database.id, dropped.table),
+        ];
         let hidden_container = containers.into_iter().find_map(|container| {
             catalog.dropped.values().find(|other| {
                 other.id != dropped.id
                     && !other.kind.is_retention()
-                    && (other.database, other.table) == (dropped.database, container)
+                    && (other.database, other.table) == container
             })
         });
         if let Some(container) = hidden_container {
@@ -252,9 +290,16 @@ impl ClusterState {
         }
 
         let (count, limit) = match (dropped.kind, source) {
-            (DroppedKind::Database, _) => {
+            (DroppedKind::Database, _) if name.contains('/') => {
+                return refuse(format!(
+                    "cannot bring back the database '{own_name}' as the retention policy \
+                     '{name}'; choose a name without '/'"
+                ));
+            }
+            (DroppedKind::Database | DroppedKind::Policy, _) => {
                 validate_database_name(name)?;
-                (catalog.databases.len(), MAX_DATABASES)
+                let others = catalog.hidden_policies(database.id).count() - 1;
+                (catalog.databases.len() + others, MAX_DATABASES)
             }
             (_, None) => (database.tables.len(), MAX_TABLES_PER_DATABASE),
             (_, Some(source)) => (source.visible_views().count(), MAX_VIEWS_PER_TABLE),
@@ -269,10 +314,36 @@ impl ClusterState {
     }
 
     fn show_database(&mut self, id: DatabaseId, name: Arc<str>) {
-        self.stored_database_mut(id).name = name.clone();
+        let mut policies: Vec<_> = self.catalog.hidden_policies(id).cloned().collect();
+        // The first policy to be listed becomes the default.
+        policies.sort_by_key(|policy| policy.id != id);
+
+        for policy in policies {
+            let qualified_name = policy_database(&name, policy.policy_name());
+            let was_dropped_before = (self.catalog.dropped.values())
+                .any(|other| other.kind == DroppedKind::Policy && other.database == policy.id);
+            if was_dropped_before {
+                self.stored_database_mut(policy.id).name = qualified_name.into();
+                self.catalog_mut().hidden_with.remove(&policy.id);
+            } else {
+                self.show_policy(policy.id, &qualified_name);
+            }
+        }
+    }
+
+    /// Brings a policy back as `D/P`, or as the only policy of a new database `D`.
+    fn show_policy(&mut self, id: DatabaseId, name: &str) {
+        let schema = self.stored_database_mut(id);
+        schema.name = name.into();
+        if let (_, Some(policy)) = split_policy(name) {
+            schema.options.policy.name = policy.into();
+        }
+
         let catalog = self.catalog_mut();
-        let database = catalog.hidden_databases.remove(&id);
-        (catalog.databases).extend(database.map(|database| (name, database)));
+        catalog.hidden_with.remove(&id);
+        if let Some(policy) = catalog.hidden_databases.remove(&id) {
+            self.list_policy(policy);
+        }
     }
 
     fn show_table(&mut self, database: DatabaseId, id: TableId, name: Arc<str>) {
@@ -341,7 +412,24 @@ impl ClusterState {
     }
 
     /// Removes a hidden object and everything in it. Returns the ids of its tables and views.
-    fn purge_hidden(&mut self, database: DatabaseId, table: Option<TableId>) -> Vec<TableId> {
+    pub(super) fn purge_hidden(
+        &mut self,
+        database: DatabaseId,
+        table: Option<TableId>,
+    ) -> Vec<TableId> {
+        if table.is_some() {
+            return self.purge_in_policy(database, table);
+        }
+
+        let policies = self.catalog.hidden_policies(database);
+        let policies: Vec<DatabaseId> = policies.map(|policy| policy.id).collect();
+        (policies.into_iter())
+            .flat_map(|policy| self.purge_in_policy(policy, None))
+            .collect()
+    }
+
+    /// Removes a hidden table or view of one policy, or else that policy.
+    fn purge_in_policy(&mut self, database: DatabaseId, table: Option<TableId>) -> Vec<TableId> {
         let with_views = |table: &TableSchema| -> Vec<TableId> {
             let views = table.views.iter().map(|view| view.id);
             [table.id].into_iter().chain(views).collect()
@@ -351,9 +439,11 @@ impl ClusterState {
             None => {
                 let schema = self.catalog_mut().hidden_databases.remove(&database);
                 let schema = schema.expect("the database is hidden");
+                self.catalog_mut().hidden_with.remove(&database);
                 self.schema_bytes -= database_size(&schema);
                 Arc::make_mut(&mut self.lengthened).remove(&database);
                 Arc::make_mut(&mut self.paused_retention).remove(&database);
+                self.purge_tasks(database);
                 schema.stored_tables().flat_map(|t| with_views(t)).collect()
             }
             Some(id) => match self.stored_database_mut(database).hidden_tables.remove(&id) {

@@ -12,9 +12,11 @@ pub(crate) mod erasures;
 pub(crate) mod move_slots;
 pub(crate) mod operations;
 pub(crate) mod placement_policy;
+pub(crate) mod policies;
 pub(crate) mod retention;
 mod schema;
 mod shards;
+pub(crate) mod tasks;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -88,6 +90,9 @@ pub(crate) struct ClusterState {
     /// Pending and recently completed erasures.
     #[serde(default, skip_serializing_if = "Erasures::is_empty")]
     pub(crate) erasures: Arc<Erasures>,
+    /// Scheduled tasks, such as continuous queries.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) tasks: Arc<tasks::Tasks>,
     /// The most recent results of commands with a request id, oldest first.
     recent_results: Arc<VecDeque<(u128, CommandResult)>>,
     /// The id of the latest entry in the list of dropped objects.
@@ -127,6 +132,7 @@ impl Default for ClusterState {
             paused_retention: Arc::default(),
             claims: Arc::default(),
             erasures: Arc::default(),
+            tasks: Arc::default(),
             recent_results: Arc::default(),
             last_dropped: 0,
             next_database: 1,
@@ -397,6 +403,7 @@ impl ClusterState {
                 now,
                 request_id,
             } => self.apply_once(*request_id, |state| state.purge(*id, *now)),
+            Command::Policy(command) => self.apply_policy(command),
             Command::Retention(command) => self.apply_retention(command),
             Command::AlterTable { table, change } => self.alter_table(*table, change),
             Command::CreateView { source, view } => self.create_view(*source, view),
@@ -414,6 +421,7 @@ impl ClusterState {
                 CommandResult::Done
             }
             Command::Erasure(command) => self.apply_erasure(command),
+            Command::Task(command) => self.apply_task_command(command),
             Command::CreateToken { token } => match self.tokens.get(&token.name) {
                 Some(existing) if **existing == *token => CommandResult::Done,
                 Some(_) => CommandResult::TokenExists,

@@ -1,13 +1,12 @@
 //! Schema commands (databases, tables and columns) and schema size accounting.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::catalog::TableIndex;
+use model::policy::FIRST_POLICY;
 use model::schema::{
-    Alteration, ColumnChange, DEFAULT_ROUTING_TAG, MAX_DATABASES, MAX_SCHEMA_BYTES,
-    MAX_TABLES_PER_DATABASE, NewColumn, SchemaError, TIME_COLUMN, validate_database_name,
-    validate_name,
+    Alteration, ColumnChange, MAX_SCHEMA_BYTES, MAX_TABLES_PER_DATABASE, NewColumn, SchemaError,
+    TIME_COLUMN, validate_database_name, validate_name,
 };
 use model::{Catalog, ColumnId, DatabaseId, DatabaseOption, DatabaseSchema, TableId, TableSchema};
 
@@ -27,7 +26,7 @@ impl ClusterState {
         routing_tag: Option<&Arc<str>>,
         retention_ns: Option<i64>,
     ) -> CommandResult {
-        if let Some(existing) = self.catalog.databases.get(name) {
+        if let Some(existing) = self.catalog.database(name) {
             let is_identical = routing_tag
                 .is_none_or(|requested| *requested == existing.routing_tag)
                 && retention_ns.is_none_or(|requested| Some(requested) == existing.retention_ns);
@@ -40,35 +39,26 @@ impl ClusterState {
             };
         }
 
-        let routing_tag = routing_tag
-            .cloned()
-            .unwrap_or_else(|| DEFAULT_ROUTING_TAG.into());
-        if let Err(error) =
-            validate_database_name(name).and_then(|()| check_routing_tag(&routing_tag))
-        {
+        let mut schema = self.catalog.draft_database(name);
+        if let Some(routing_tag) = routing_tag {
+            schema.routing_tag = routing_tag.clone();
+        }
+        // A database that is created for `D/P` starts with its first policy, like any other.
+        let needs_first_policy = &**schema.policy_name() != FIRST_POLICY
+            && self.catalog.database(schema.base_name()).is_none();
+        let checked = validate_database_name(name)
+            .and_then(|()| check_routing_tag(&schema.routing_tag))
+            .and_then(|()| self.check_room_for(1 + usize::from(needs_first_policy)));
+        if let Err(error) = checked {
             return CommandResult::Schema(error);
         }
-        if self.catalog.databases.len() >= MAX_DATABASES {
-            return CommandResult::Schema(SchemaError::TooManyDatabases {
-                limit: MAX_DATABASES,
-            });
-        }
 
-        let id = DatabaseId(self.next_database);
-        self.next_database += 1;
-        let database = DatabaseSchema {
-            id,
-            name: name.clone(),
-            routing_tag,
-            retention_ns,
-            options: Default::default(),
-            view_names: Default::default(),
-            hidden_tables: Default::default(),
-            tables: BTreeMap::new(),
-        };
-        self.catalog_mut()
-            .databases
-            .insert(name.clone(), Arc::new(database));
+        if needs_first_policy {
+            let first = DatabaseSchema::empty(schema.id, schema.base_name(), &schema.routing_tag);
+            self.add_policy(first);
+        }
+        schema.retention_ns = retention_ns;
+        self.add_policy(schema);
         CommandResult::Done
     }
 
@@ -78,7 +68,7 @@ impl ClusterState {
         tables: &[(Arc<str>, Vec<NewColumn>)],
         column_limit: usize,
     ) -> CommandResult {
-        let Some(current) = self.catalog.databases.get(database) else {
+        let Some(current) = self.catalog.database(database) else {
             return CommandResult::DatabaseNotFound;
         };
         if missing_columns(current, tables).is_empty() {
@@ -142,6 +132,7 @@ impl ClusterState {
                 schema_bytes += table_size(&table) - existing.map_or(0, |table| table_size(table));
                 next_table += u32::from(existing.is_none());
                 schema.tables.insert(name.clone(), Arc::new(table));
+                schema.options.policy.is_placeholder = false;
             }
         }
 
@@ -151,7 +142,7 @@ impl ClusterState {
     }
 
     pub(super) fn alter_column(&mut self, database: &str, change: &ColumnChange) -> CommandResult {
-        let Some(current) = self.catalog.databases.get(database) else {
+        let Some(current) = self.catalog.database(database) else {
             return CommandResult::DatabaseNotFound;
         };
         if alterable_column(current, change).is_some()
@@ -168,7 +159,7 @@ impl ClusterState {
         table: &str,
         time_position: u16,
     ) -> CommandResult {
-        if !self.catalog.databases.contains_key(database) {
+        if self.catalog.database(database).is_none() {
             return CommandResult::DatabaseNotFound;
         }
         if let Some(table) = self.database_mut(database).tables.get_mut(table) {
@@ -184,7 +175,7 @@ impl ClusterState {
         database: &str,
         options: &[DatabaseOption],
     ) -> CommandResult {
-        if !self.catalog.databases.contains_key(database) {
+        if self.catalog.database(database).is_none() {
             return CommandResult::DatabaseNotFound;
         }
         let current = &mut self.database_mut(database).options;
@@ -235,12 +226,10 @@ impl ClusterState {
     }
 
     pub(super) fn database_mut(&mut self, name: &str) -> &mut DatabaseSchema {
-        Arc::make_mut(
-            self.catalog_mut()
-                .databases
-                .get_mut(name)
-                .expect("the caller checked that the database exists"),
-        )
+        let database = self.catalog.database(name);
+        let name = database.expect("the caller checked the name").name.clone();
+        let database = self.catalog_mut().databases.get_mut(&name);
+        Arc::make_mut(database.expect("a database is listed under its own name"))
     }
 }
 
@@ -297,7 +286,7 @@ pub(crate) fn alterable_column(
     let column = table.column(&change.column)?;
     let is_forbidden =
         database.options.strict_schema && change.alteration == Alteration::WidenToFloat;
-    (column.can_widen() && !is_forbidden).then_some((table.id, column.id))
+    (column.can_alter(change.alteration) && !is_forbidden).then_some((table.id, column.id))
 }
 
 fn check_routing_tag(name: &str) -> Result<(), SchemaError> {

@@ -36,7 +36,7 @@ use self::coalesce::CoalescedOutcome;
 use self::idempotency::IdempotencyTracker;
 use self::parse::{Arrival, DirectWrite};
 pub use self::preview::Preview;
-pub use self::request::{WriteRequest, WriteSummary};
+pub use self::request::{BatchOptions, WriteRequest, WriteSummary};
 pub use self::service::{Ingest, IngestOptions};
 use self::target::WriteTarget;
 use crate::admission::AdmissionPermit;
@@ -127,7 +127,7 @@ impl Ingest {
         database: &str,
         decoder: ArrowDecoder,
         batch: &RecordBatch,
-        accept_partial: bool,
+        options: BatchOptions,
     ) -> Result<WriteSummary, Error> {
         self.ensure_not_draining()?;
         let body = arrow_stream::encode(batch)?;
@@ -146,9 +146,10 @@ impl Ingest {
             database,
             decoder: &decoder,
             precision: Precision::Nanosecond,
-            accept_partial,
+            accept_partial: options.accept_partial,
             idempotency_key: None,
             base_timestamp: None,
+            may_create_database: options.may_create_database,
         };
         self.write(&request, body, &mut permit).await
     }
@@ -200,7 +201,7 @@ impl Ingest {
 
             // A shard was split or a table dropped: refresh, then retry those ranges only.
             dedup.finish_attempt(&stale);
-            self.retarget(&mut target, &stale).await?;
+            self.retarget(request, &mut target, &stale).await?;
         }
         Err(target.retryable_error())
     }
@@ -234,7 +235,7 @@ impl Ingest {
         if let Some(rejected) = Box::pin(self.validate_before_auto_create(write)).await? {
             return Ok(ControlFlow::Break(rejected));
         }
-        let database = self.get_or_create_database(name).await?;
+        let database = self.get_or_create_database(write.request).await?;
         Ok(ControlFlow::Continue(WriteTarget::new(database)))
     }
 }

@@ -3,11 +3,9 @@
 use std::sync::Arc;
 
 use model::DatabaseSchema;
-use model::schema::DEFAULT_ROUTING_TAG;
 
 use super::parse::Arrival;
 use super::request::WriteRequest;
-use super::schema::NO_DATABASE;
 use super::service::Ingest;
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
@@ -40,13 +38,9 @@ impl Ingest {
         let before = match self.refresh_and_get_database(name).await {
             Err(Error::Cluster(cluster::Error::DatabaseNotFound { .. }))
             | Err(Error::RetentionPolicyNotFound { .. })
-                if self.can_auto_create(name) =>
+                if self.can_auto_create(request) =>
             {
-                Arc::new(DatabaseSchema::empty(
-                    NO_DATABASE,
-                    name,
-                    DEFAULT_ROUTING_TAG,
-                ))
+                Arc::new(self.cluster.catalog().draft_database(name))
             }
             found => found?,
         };

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use cluster::ShardMap;
-use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
-use model::{DatabaseId, DatabaseSchema};
+use model::DatabaseSchema;
+use model::policy::{is_default_database, split_policy};
 
 use super::parse::DirectWrite;
-use super::request::WriteSummary;
+use super::request::{WriteRequest, WriteSummary};
 use super::service::Ingest;
 use super::target::WriteTarget;
 use crate::error::Error;
@@ -16,9 +16,6 @@ use crate::line_protocol::ParsedBody;
 /// Maximum number of attempts to add columns. The request fails if concurrent changes to the same
 /// tables outlast them.
 const MAX_SCHEMA_UPDATE_ATTEMPTS: usize = 6;
-
-/// Placeholder id for a database that does not exist. Real ids start at 1.
-pub(super) const NO_DATABASE: DatabaseId = DatabaseId(0);
 
 impl Ingest {
     /// Parses the body and commits any new tables and columns. Afterwards `target` has the schema
@@ -29,13 +26,15 @@ impl Ingest {
         target: &mut WriteTarget,
         map: &Arc<ShardMap>,
     ) -> Result<ParsedBody, Error> {
+        // The target's own name changes with the default policy of its database.
+        let name = write.request.database;
         let was_full = self.cluster.metadata().has_full_schema();
         let mut parsed = self.parse(write, target.database(), map).await?;
         if parsed.has_schema_rejections {
             // Clients drop rejected lines, so first check whether the conflicting table or database
             // has been dropped on another node.
             Box::pin(self.cluster.metadata().refresh()).await?;
-            let latest = self.get_or_create_database(&target.database().name).await?;
+            let latest = self.get_or_create_database(write.request).await?;
 
             let before = SchemaState {
                 database: target.database(),
@@ -59,9 +58,16 @@ impl Ingest {
                 return Ok(parsed);
             }
 
+            let database = target.database();
+            if database.options.policy.is_placeholder && !self.can_auto_create(write.request) {
+                target.set_database(self.refresh_and_get_database(name).await?);
+                parsed.batches = Vec::new();
+                parsed = self.parse(write, target.database(), map).await?;
+                continue;
+            }
+
             // Changes that cannot be made are rejected line by line in the next parse, when the
             // catalog shows the conflict.
-            let name = &target.database().name;
             let committed = match Box::pin(self.commit_schema_changes(name, parsed)).await {
                 Ok(()) => self.cluster.catalog().database(name).cloned(),
                 // The database was dropped in the meantime. Re-create it if allowed, as for writes
@@ -74,7 +80,7 @@ impl Ingest {
                 Some(database) => database,
                 None => {
                     Box::pin(self.cluster.metadata().refresh()).await?;
-                    self.get_or_create_database(&target.database().name).await?
+                    self.get_or_create_database(write.request).await?
                 }
             };
             target.set_database(latest);
@@ -108,11 +114,11 @@ impl Ingest {
         write: &mut DirectWrite<'_>,
     ) -> Result<Option<WriteSummary>, Error> {
         let request = write.request;
-        if !self.can_auto_create(request.database) {
+        if !self.can_auto_create(request) {
             return Ok(None);
         }
 
-        let empty = DatabaseSchema::empty(NO_DATABASE, request.database, DEFAULT_ROUTING_TAG);
+        let empty = self.cluster.catalog().draft_database(request.database);
 
         if self.cluster.metadata().has_full_schema() {
             // A full catalog rejects every line, and the local copy may not reflect that space was
@@ -132,11 +138,12 @@ impl Ingest {
     /// auto-creation applies.
     pub(super) async fn get_or_create_database(
         &self,
-        name: &str,
+        request: &WriteRequest<'_>,
     ) -> Result<Arc<DatabaseSchema>, Error> {
+        let name = request.database;
         match self.cluster.catalog().database(name) {
             Some(database) => Ok(database.clone()),
-            None if self.can_auto_create(name) => self
+            None if self.can_auto_create(request) => self
                 .cluster
                 .catalog_service()
                 .create_database(name, None, None)
@@ -154,8 +161,9 @@ impl Ingest {
 
     /// Returns whether a write creates the database if it is missing. The default database always
     /// appears to exist for queries, so it must for writes too.
-    pub(super) fn can_auto_create(&self, name: &str) -> bool {
-        self.options.auto_create_databases || name == DEFAULT_DATABASE
+    pub(super) fn can_auto_create(&self, request: &WriteRequest<'_>) -> bool {
+        (self.options.auto_create_databases && request.may_create_database)
+            || is_default_database(request.database)
     }
 
     /// Refreshes the catalog and looks up a database that is missing locally. Another node may have
@@ -167,21 +175,20 @@ impl Ingest {
         // Box this cold path to keep the write future small.
         Box::pin(self.cluster.metadata().refresh()).await?;
         let catalog = self.cluster.catalog();
-        catalog
-            .database(name)
-            .cloned()
-            .ok_or_else(|| match name.rsplit_once('/') {
-                Some((database, policy)) if catalog.database(database).is_some() => {
-                    Error::RetentionPolicyNotFound {
-                        database: database.to_owned(),
-                        policy: policy.to_owned(),
-                    }
-                }
-                _ => cluster::Error::DatabaseNotFound {
-                    name: name.to_owned(),
-                }
-                .into(),
-            })
+        let (database, policy) = split_policy(name);
+        let policy = match (catalog.database(name), policy) {
+            (Some(found), _) if found.options.policy.is_placeholder => found.policy_name(),
+            (Some(found), _) => return Ok(found.clone()),
+            (None, Some(policy)) if catalog.database(database).is_some() => policy,
+            (None, _) => {
+                let name = database.to_owned();
+                return Err(cluster::Error::DatabaseNotFound { name }.into());
+            }
+        };
+        Err(Error::RetentionPolicyNotFound {
+            database: database.to_owned(),
+            policy: policy.to_owned(),
+        })
     }
 }
 
@@ -200,6 +207,9 @@ fn may_accept_after_refresh(before: SchemaState<'_>, latest: SchemaState<'_>) ->
 
 #[cfg(test)]
 mod tests {
+    use model::DatabaseId;
+    use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
+
     use super::*;
 
     #[test]

@@ -1,6 +1,6 @@
 //! The write service of a node: its options, state and accessors.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -127,12 +127,16 @@ impl Ingest {
     pub fn rejected_lines(&self) -> Vec<RejectedLineRecord> {
         let catalog = self.cluster.catalog();
         let mut rows = self.rejected_log.snapshot();
-        rows.retain(|row| {
-            row.database_id.is_none_or(|id| {
-                catalog
-                    .database(&row.database)
-                    .is_some_and(|database| database.id == id)
-            })
+        let names: BTreeMap<DatabaseId, &Arc<str>> = (catalog.databases.values())
+            .map(|database| (database.id, &database.name))
+            .collect();
+        rows.retain_mut(|row| {
+            // The line is listed under the current name of its retention policy.
+            let name = row.database_id.map(|id| names.get(&id));
+            if let Some(Some(name)) = name {
+                row.database = Arc::clone(name);
+            }
+            name != Some(None)
         });
         rows
     }

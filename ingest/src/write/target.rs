@@ -9,7 +9,7 @@ use cluster::shard_map::ShardRange;
 use model::{Column, DatabaseSchema, TableId};
 
 use super::partition::{RowFilter, ShardBatches, partition_by_shard};
-use super::request::WriteSummary;
+use super::request::{WriteRequest, WriteSummary};
 use super::service::Ingest;
 use crate::error::Error;
 use crate::line_protocol::ParsedBatch;
@@ -121,6 +121,7 @@ impl Ingest {
     /// Refreshes the metadata that was stale, and narrows `target` to the rows in `stale`.
     pub(super) async fn retarget(
         &self,
+        request: &WriteRequest<'_>,
         target: &mut WriteTarget,
         stale: &StaleRanges,
     ) -> Result<(), Error> {
@@ -128,7 +129,7 @@ impl Ingest {
         if !stale.dropped.is_empty() {
             // The local catalog did not reflect the drop yet.
             Box::pin(self.cluster.metadata().refresh()).await?;
-            let latest = self.get_or_create_database(&target.database.name).await?;
+            let latest = self.get_or_create_database(request).await?;
             target.set_database(latest);
         }
         Ok(())

@@ -1,36 +1,31 @@
 //! Executes `DELETE`, `DROP SERIES` and `DROP MEASUREMENT`, and the delete API of InfluxDB 2. Each
-//! becomes one SQL statement per table.
+//! becomes one SQL statement per table. The statements cover all retention policies, and the API
+//! covers its bucket.
 
 use std::sync::Arc;
 
 use chrono::DateTime;
-use cluster::Permission;
 use futures::TryStreamExt;
-use query::{AccessMode, Engine, Error, Result, RunOptions};
+use model::Catalog;
+use query::{Engine, Error, Result, RunOptions};
 use sql::runtime::cancel::check_current;
 
 use crate::condition::{conjuncts, from_where, quote_identifier};
 use crate::context::{Context, Output};
 use crate::delete_checks::{check_condition, check_measurement, check_times};
 use crate::plan::{Scope, Table, TimeEvaluator, TimeRange};
+use crate::policy::authorize_change;
 use crate::syntax::{self, Delete, Expr, Kind, Measurement, Operator, Qualifier, Value};
 
 /// The key of a predicate that selects tables.
 const MEASUREMENT_KEY: &str = "_measurement";
 
-/// Checks that the request may remove data from the databases of `sources`.
+/// Checks that the request may remove data from all retention policies of the databases of
+/// `sources`.
 pub(crate) fn authorize(context: &Context, statement: &str, sources: &[Measurement]) -> Result<()> {
-    for source in sources {
-        let database = context.scope.database_of(source);
-        let access = &context.options.access;
-        access.check(Permission::Admin, Some(&database))?;
-    }
-    match context.options.access_mode {
-        AccessMode::ReadWrite => Ok(()),
-        AccessMode::ReadOnly => Err(Error::ReadOnly {
-            statement: statement.to_owned(),
-        }),
-    }
+    sources.iter().try_for_each(|source| {
+        authorize_change(context, statement, context.scope.whole_database_of(source))
+    })
 }
 
 /// Executes `DELETE` or `DROP SERIES`.
@@ -53,7 +48,11 @@ pub(crate) async fn delete(context: &Context, delete: &Delete) -> Result<()> {
 
 /// Executes `DROP MEASUREMENT`. As in InfluxDB, a missing measurement is not an error.
 pub(crate) async fn drop_measurement(context: &Context, source: &Measurement) -> Result<()> {
-    for table in find_tables(context, std::slice::from_ref(source)).await? {
+    let mut tables = find_tables(context, std::slice::from_ref(source)).await?;
+    // A view prevents the drop, which must then leave the other policies as they are.
+    tables.sort_by_key(|table| table.schema.visible_views().next().is_none());
+
+    for table in tables {
         let name = quote_identifier(&table.schema.name);
         run(context, &table, &format!("DROP TABLE IF EXISTS {name}")).await?;
     }
@@ -111,7 +110,8 @@ async fn delete_matches(context: &Context, predicate: &str, range: TimeRange) ->
     let terms = syntax::parse_predicate(predicate)
         .map_err(|reason| Error::sql(format!("invalid predicate: {reason}")))?;
 
-    let mut tables = find_tables(context, &[Measurement::all()]).await?;
+    let catalog = latest_catalog(context).await?;
+    let mut tables = context.scope.tables(&catalog, &[Measurement::all()])?;
     for term in terms.iter().filter(|term| term.key == MEASUREMENT_KEY) {
         check_measurement(&tables, &term.value)?;
     }
@@ -165,9 +165,15 @@ fn parse_time(name: &str, text: &str) -> Result<i64> {
 }
 
 async fn find_tables(context: &Context, sources: &[Measurement]) -> Result<Vec<Table>> {
+    let catalog = latest_catalog(context).await?;
+    let access = &context.options.access;
+    (context.scope).tables_in_all_policies(&catalog, access, sources)
+}
+
+async fn latest_catalog(context: &Context) -> Result<Arc<Catalog>> {
     // A stale catalog would take a new tag for one that no row has.
     context.cluster().metadata().refresh().await?;
-    context.scope.tables(&context.cluster().catalog(), sources)
+    Ok(context.cluster().catalog())
 }
 
 /// Deletes from each of `tables`, once the delete is known to be valid for all of them.

@@ -9,7 +9,9 @@ use model::Catalog;
 use query::{Engine, Error, Parameter, PartialResults, Result, RunOptions};
 
 use crate::context::{Context, parse_error};
+use crate::continuous;
 use crate::delete;
+use crate::into;
 use crate::plan::{Plan, Planner, Scope};
 use crate::policy;
 use crate::select::Cursor;
@@ -90,6 +92,7 @@ fn authorize(context: &Context, statement: &Statement) -> Result<()> {
     let access = &context.options.access;
     match statement {
         Statement::CreateDatabase { name, .. } => access.check(Permission::Write, Some(name))?,
+        Statement::DropDatabase(name) => policy::authorize_change(context, "DROP DATABASE", name)?,
         Statement::RetentionPolicy(change) => policy::authorize(context, change)?,
         // Write-only clients send this too. The result is filtered by the client's access.
         Statement::ShowDatabases => {}
@@ -99,6 +102,13 @@ fn authorize(context: &Context, statement: &Statement) -> Result<()> {
         }
         Statement::Show(show) => authorize_reads(context, &show.sources)?,
         Statement::Select(select) => authorize_select(context, select)?,
+        Statement::SelectInto(select) => {
+            authorize_select(context, select)?;
+            into::authorize(context, select)?;
+        }
+        Statement::ContinuousQuery(change) => continuous::authorize(context, change)?,
+        // The result is filtered by the client's access.
+        Statement::ShowContinuousQueries => {}
         Statement::Delete(rows) => delete::authorize(context, "DELETE", &rows.sources)?,
         Statement::DropMeasurement(source) => {
             delete::authorize(context, "DROP MEASUREMENT", std::slice::from_ref(source))?;
@@ -130,6 +140,8 @@ fn authorize_reads(context: &Context, measurements: &[Measurement]) -> Result<()
 /// The result of a statement that has been started.
 pub(crate) struct StatementResult {
     pub shape: Arc<Shape>,
+    /// A consequence of the statement that the client may not expect.
+    pub warning: Option<String>,
     /// The series of a `SHOW`.
     listed: std::vec::IntoIter<Series>,
     /// The series of a `SELECT`.
@@ -153,14 +165,24 @@ pub(crate) async fn start(
     shows: &mut ShowExecutor<'_>,
 ) -> Result<StatementResult> {
     let cluster = context.cluster();
+    let mut warning = None;
     let listing = match statement {
         Statement::Select(select) => {
             let plan = Arc::new(plan_select(context, select).await?);
             return Ok(StatementResult {
                 shape: plan.shape.clone(),
+                warning: None,
                 listed: Vec::new().into_iter(),
                 cursor: Some(Cursor::new(plan)),
             });
+        }
+        Statement::SelectInto(select) => into::execute(context, select).await?,
+        Statement::ContinuousQuery(change) => {
+            continuous::apply(context, change).await?;
+            Listing::default()
+        }
+        Statement::ShowContinuousQueries => {
+            continuous::list(context, &*latest_or_cached_catalog(cluster).await)?
         }
         Statement::Show(show) => {
             context.refresh_catalog().await?;
@@ -177,16 +199,16 @@ pub(crate) async fn start(
                 database.as_ref().unwrap_or(&context.scope.database),
             )?
         }
-        Statement::CreateDatabase {
-            name,
-            retention_ns,
-            policy,
-        } => {
-            policy::create_database(context, name, *retention_ns, policy.as_deref()).await?;
+        Statement::CreateDatabase { name, policy } => {
+            policy::create_database(context, name, policy.as_ref()).await?;
+            Listing::default()
+        }
+        Statement::DropDatabase(name) => {
+            policy::drop_database(context, name).await?;
             Listing::default()
         }
         Statement::RetentionPolicy(change) => {
-            policy::apply(context, change).await?;
+            warning = policy::apply(context, change).await?;
             Listing::default()
         }
         Statement::Delete(rows) => {
@@ -201,6 +223,7 @@ pub(crate) async fn start(
 
     Ok(StatementResult {
         shape: Arc::new(listing.shape),
+        warning,
         listed: listing.series.into_iter(),
         cursor: None,
     })

@@ -69,11 +69,17 @@ impl InfluxQuery {
         })
     }
 
-    /// Returns whether any statement is `CREATE DATABASE`.
-    pub fn creates_database(&self) -> bool {
+    /// Returns the name of the first statement that changes something even in a read-only request,
+    /// because InfluxDB's clients send it with `GET`.
+    pub fn change_allowed_with_get(&self) -> Option<&'static str> {
         self.statements
             .iter()
-            .any(|statement| matches!(statement, Statement::CreateDatabase { .. }))
+            .find_map(|statement| match statement {
+                Statement::CreateDatabase { .. } => Some("CREATE DATABASE"),
+                Statement::SelectInto(_) => Some("SELECT INTO"),
+                Statement::ContinuousQuery(change) => Some(change.statement_name()),
+                _ => None,
+            })
     }
 
     /// Executes the statements in order and returns the body of the response.
@@ -131,6 +137,7 @@ async fn write_series(
 ) -> Result<()> {
     let mut result = start(context, statement, shows).await?;
     writer.shape = result.shape.clone();
+    writer.warning = result.warning.take();
     while let Some(series) = result.next(context).await? {
         writer.push(series)?;
         writer.send(output).await?;
@@ -163,6 +170,7 @@ struct ResponseWriter {
     format: ResponseFormat,
     statement_id: i64,
     shape: Arc<Shape>,
+    warning: Option<String>,
     /// The series that `rows` belong to.
     key: Option<SeriesKey>,
     rows: Elements,
@@ -182,6 +190,7 @@ impl ResponseWriter {
             format,
             statement_id: 0,
             shape: Arc::default(),
+            warning: None,
             key: None,
             rows: elements(),
             series: elements(),
@@ -289,14 +298,25 @@ impl ResponseWriter {
 
     fn end_result(&mut self, error: Option<&str>, is_partial: bool) {
         let has_series = self.series.len > 0;
+        let warning = self.warning.take();
+        let optional_keys = [has_series, warning.is_some(), error.is_some(), is_partial];
         let encoder = self.results.add();
-        encoder.open_map(
-            1 + usize::from(has_series) + usize::from(error.is_some()) + usize::from(is_partial),
-        );
+        encoder.open_map(1 + optional_keys.into_iter().filter(|has_key| *has_key).count());
         encoder.key("statement_id");
         encoder.value(&Value::Integer(self.statement_id));
         if has_series {
             self.series.move_to("series", encoder);
+        }
+        if let Some(text) = warning {
+            encoder.key("messages");
+            encoder.open_array(1);
+            encoder.open_map(2);
+            encoder.key("level");
+            encoder.string("warning");
+            encoder.key("text");
+            encoder.string(&text);
+            encoder.close_map();
+            encoder.close_array();
         }
         if let Some(error) = error {
             encoder.key("error");

@@ -1,21 +1,27 @@
 //! Executes `SHOW` statements.
 //!
-//! Results come from the catalog, except that tag values and statements with a `WHERE` clause run
-//! SQL. They are buffered, within a row budget for the whole request.
+//! Results come from the catalog, except that tag values, series, counts and statements with a
+//! `WHERE` clause run SQL. They are buffered, within a row budget for the whole request.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use model::Catalog;
-use model::schema::{DEFAULT_DATABASE, is_default_policy};
+use model::policy::split_policy;
+use model::schema::DEFAULT_DATABASE;
 use query::{Error, Result};
 use sql::runtime::cancel::check_current;
 
+use crate::cardinality::Counter;
 use crate::condition::{conjuncts, from_where, quote_identifier};
 use crate::context::Context;
-use crate::plan::{Table, TimeEvaluator};
+use crate::plan::{Table, TimeEvaluator, TimeRange, qualified_condition, written_name};
+use crate::policy::DEFAULT_SHARD_DURATION_NS;
 use crate::select::decode;
 use crate::series::{Column, Row, Series, SeriesKey, Shape};
-use crate::syntax::{Kind, Page, Show, ShowKind, Value};
+use crate::show_condition::{MeasurementFilter, series_condition, tag_value_count_condition};
+use crate::syntax::{Cardinality, Expr, Kind, Page, Show, ShowKind, Value};
+use crate::tag_sets::{for_each_tag_set, has_rows, series_key};
 
 /// Maximum number of rows that all `SHOW` statements of a request list, before `OFFSET`.
 const MAX_RESULT_ROWS: usize = 100_000;
@@ -29,7 +35,7 @@ pub(crate) struct Listing {
 
 impl Listing {
     /// Creates an empty result with string columns.
-    fn new(columns: &[&str]) -> Listing {
+    pub(crate) fn new(columns: &[&str]) -> Listing {
         let column = |name: &&str| Column {
             name: Arc::from(*name),
             kind: Some(Kind::String),
@@ -49,7 +55,7 @@ impl Listing {
     }
 }
 
-fn series(name: &str, rows: Vec<Vec<Value>>) -> Series {
+pub(crate) fn series(name: &str, rows: Vec<Vec<Value>>) -> Series {
     Series {
         key: SeriesKey {
             measurement: name.into(),
@@ -59,6 +65,48 @@ fn series(name: &str, rows: Vec<Vec<Value>>) -> Series {
             .into_iter()
             .map(|values| Row { time: 0, values })
             .collect(),
+    }
+}
+
+/// The tables and the rows that a `SHOW` statement is about.
+struct Selection {
+    /// Sorted by name. A measurement has a table in each retention policy that it was written to.
+    tables: Vec<Table>,
+    /// The conditions other than those on time.
+    condition: Option<Expr>,
+    range: TimeRange,
+}
+
+impl Selection {
+    /// Returns the tables of each measurement.
+    fn measurements(&self) -> Vec<&[Table]> {
+        let tables = &self.tables;
+        tables
+            .chunk_by(|a, b| a.schema.name == b.schema.name)
+            .collect()
+    }
+
+    /// Returns the SQL conditions for the series of `table`, or `None` if it has none to list.
+    fn filters(&self, table: &Table) -> Result<Option<Vec<String>>> {
+        check_current()?;
+        let condition = self.condition.as_ref();
+        let condition = condition.map(|condition| series_condition(&table.schema, condition));
+        conjuncts(&table.schema, condition.as_ref(), self.range)
+    }
+
+    /// Like [`filters`](Self::filters), for `SHOW SERIES`. InfluxDB resolves its names as in a
+    /// `SELECT`, and with a time range it also compares them that way.
+    fn series_filters(&self, table: &Table) -> Result<Option<Vec<String>>> {
+        check_current()?;
+        let condition = self.condition.as_ref().map(|condition| {
+            let condition = qualified_condition(std::slice::from_ref(table), condition);
+            if self.range == TimeRange::ALL {
+                series_condition(&table.schema, &condition)
+            } else {
+                condition
+            }
+        });
+        conjuncts(&table.schema, condition.as_ref(), self.range)
     }
 }
 
@@ -77,17 +125,13 @@ impl<'a> ShowExecutor<'a> {
         }
     }
 
-    fn is_visible(&self, database: &str) -> bool {
-        let only = self.context.options.access.only_database();
-        only.is_none_or(|only| **only == *database)
-    }
-
-    /// Lists the databases that the client has access to.
+    /// Lists the databases that the client has access to, or the policy that its token is for.
     pub(crate) fn databases(&mut self, catalog: &Catalog) -> Result<Listing> {
-        let visible = catalog
-            .databases
-            .keys()
-            .filter(|name| self.is_visible(name));
+        let access = &self.context.options.access;
+        let visible = catalog.databases.values().filter_map(|policy| {
+            let name = access.visible_name(policy)?;
+            (policy.is_default_policy() || access.only_database() == Some(name)).then_some(name)
+        });
         let rows: Vec<Vec<Value>> = visible.map(|name| vec![Value::string(name)]).collect();
         self.charge_rows(rows.len())?;
         // Unlike other series, this one is present even when it is empty.
@@ -96,36 +140,24 @@ impl<'a> ShowExecutor<'a> {
         Ok(listing)
     }
 
-    /// Lists the retention policies of `database`: its default policy, if the database exists, and
-    /// one for each `database/policy` database, as created by `/write?rp=`.
+    /// Lists the retention policies of `database`, in order of creation.
     pub(crate) fn policies(&mut self, catalog: &Catalog, database: &str) -> Result<Listing> {
-        let row = |name: &str, retention_ns: Option<i64>, is_default: bool| {
-            vec![
-                Value::string(name),
-                Value::string(&format_duration(retention_ns)),
-                Value::string("168h0m0s"),
-                Value::Integer(1),
-                Value::Boolean(is_default),
-            ]
-        };
+        if catalog.database(database).is_none() && database != DEFAULT_DATABASE {
+            let name = split_policy(database).0.to_owned();
+            return Err(Error::DatabaseNotFound { name });
+        }
 
         let mut rows = Vec::new();
-        if let Some(own) = catalog.database(database) {
-            rows.push(row("autogen", own.retention_ns, true));
-        }
-        let prefix = format!("{database}/");
-        for (name, other) in &catalog.databases {
-            if let Some(policy) = name.strip_prefix(prefix.as_str())
-                && !is_default_policy(policy)
-                && self.is_visible(name)
-            {
-                rows.push(row(policy, other.retention_ns, false));
-            }
-        }
-
-        if rows.is_empty() && database != DEFAULT_DATABASE {
-            let name = database.to_owned();
-            return Err(Error::DatabaseNotFound { name });
+        for schema in catalog.policies(database) {
+            let policy = &schema.options.policy;
+            let shard_duration_ns = policy.shard_duration_ns.or(Some(DEFAULT_SHARD_DURATION_NS));
+            rows.push(vec![
+                Value::string(&policy.name),
+                Value::string(&format_duration(schema.retention_ns)),
+                Value::string(&format_duration(shard_duration_ns)),
+                Value::Integer(policy.replication.into()),
+                Value::Boolean(schema.is_default_policy()),
+            ]);
         }
         self.charge_rows(rows.len())?;
 
@@ -139,7 +171,7 @@ impl<'a> ShowExecutor<'a> {
         let mut listing = Listing::new(&columns);
         listing.shape.columns[3].kind = Some(Kind::Integer);
         listing.shape.columns[4].kind = Some(Kind::Boolean);
-        listing.push("", rows, Page::ALL);
+        listing.series.push(series("", rows));
         Ok(listing)
     }
 
@@ -150,85 +182,201 @@ impl<'a> ShowExecutor<'a> {
             zone: None,
         };
         let (condition, range) = times.split(show.condition.as_ref())?;
-        let mut listing = match show.kind {
-            ShowKind::Measurements => Listing::new(&["name"]),
-            ShowKind::TagKeys => Listing::new(&["tagKey"]),
-            ShowKind::TagValues(_) => Listing::new(&["key", "value"]),
-            ShowKind::FieldKeys => Listing::new(&["fieldKey", "fieldType"]),
+        let selection = Selection {
+            tables: self.find_tables(catalog, show)?,
+            condition,
+            range,
         };
 
-        let mut measurements = Vec::new();
-        for table in self.context.scope.tables(catalog, &show.sources)? {
-            check_current()?;
-            let Some(filters) = conjuncts(&table.schema, condition.as_ref(), range)? else {
-                continue;
-            };
-            if show.kind != ShowKind::Measurements {
-                let rows = self.describe(show, &table, &filters).await?;
-                self.charge_rows(rows.len())?;
-                listing.push(&table.schema.name, rows, show.page);
-            } else if measurements.len() < show.page.end()
-                && (filters.is_empty() || self.has_rows(&table, &filters).await?)
-            {
-                self.charge_rows(1)?;
-                measurements.push(vec![Value::string(&table.schema.name)]);
+        let columns: &[&str] = match &show.kind {
+            ShowKind::Measurements => return self.measurements(&selection, show.page).await,
+            ShowKind::Series => return self.series(&selection, show.page).await,
+            ShowKind::Cardinality(statement) => {
+                return self.cardinality(statement, &selection, show.page).await;
             }
-        }
+            ShowKind::TagKeys => &["tagKey"],
+            ShowKind::TagValues(_) => &["key", "value"],
+            ShowKind::FieldKeys => &["fieldKey", "fieldType"],
+        };
 
-        listing.push("measurements", measurements, show.page);
+        let mut listing = Listing::new(columns);
+        for tables in selection.measurements() {
+            let max_rows = self.max_rows(show.page);
+            let mut rows = BTreeSet::new();
+            for table in tables {
+                if let Some(filters) = selection.filters(table)? {
+                    for row in self.describe(&show.kind, table, &filters, max_rows).await? {
+                        keep_smallest(&mut rows, row, max_rows);
+                    }
+                }
+            }
+
+            self.charge_rows(rows.len())?;
+            let to_values = |row: Vec<Arc<str>>| row.into_iter().map(Value::String).collect();
+            let rows = rows.into_iter().map(to_values).collect();
+            listing.push(&tables[0].schema.name, rows, show.page);
+        }
         Ok(listing)
     }
 
-    /// Lists the field keys, tag keys or tag values of one table, sorted by name.
+    /// Returns the tables that `show` covers. As in InfluxDB, naming a retention policy restricts
+    /// only field keys and cardinalities.
+    fn find_tables(&self, catalog: &Catalog, show: &Show) -> Result<Vec<Table>> {
+        let scope = &self.context.scope;
+        let names_policy = (show.sources.iter())
+            .any(|source| scope.database_of(source) != scope.whole_database_of(source));
+        if names_policy && matches!(show.kind, ShowKind::FieldKeys | ShowKind::Cardinality(_)) {
+            return scope.tables(catalog, &show.sources);
+        }
+        scope.tables_in_all_policies(catalog, &self.context.options.access, &show.sources)
+    }
+
+    async fn measurements(&mut self, selection: &Selection, page: Page) -> Result<Listing> {
+        let mut rows = Vec::new();
+        for tables in selection.measurements() {
+            check_current()?;
+            let filter = MeasurementFilter {
+                context: self.context,
+                tables,
+                range: selection.range,
+            };
+            if rows.len() < page.end() && filter.accepts(selection.condition.as_ref()).await? {
+                self.charge_rows(1)?;
+                rows.push(vec![Value::string(&tables[0].schema.name)]);
+            }
+        }
+
+        let mut listing = Listing::new(&["name"]);
+        listing.push("measurements", rows, page);
+        Ok(listing)
+    }
+
+    /// Lists series keys. Unlike in other statements, `page` counts across measurements.
+    async fn series(&mut self, selection: &Selection, page: Page) -> Result<Listing> {
+        let max_rows = self.max_rows(page);
+        let mut rows = Vec::new();
+        for tables in selection.measurements() {
+            let max_tag_sets = max_rows - rows.len();
+            if max_tag_sets == 0 {
+                break;
+            }
+
+            let mut tag_sets = BTreeSet::new();
+            for table in tables {
+                if let Some(filters) = selection.series_filters(table)? {
+                    let keep = |tags| keep_smallest(&mut tag_sets, tags, max_tag_sets);
+                    for_each_tag_set(self.context, table, &filters, |_| true, keep).await?;
+                }
+            }
+            for tags in tag_sets {
+                let key = series_key(&tables[0].schema.name, &tags);
+                rows.push(vec![Value::string(&key)]);
+            }
+        }
+
+        self.charge_rows(rows.len())?;
+        let mut listing = Listing::new(&["key"]);
+        listing.push("", rows, page);
+        Ok(listing)
+    }
+
+    /// Executes `SHOW … CARDINALITY`. As in InfluxDB, its condition means the same as in `SELECT`.
+    async fn cardinality(
+        &mut self,
+        statement: &Cardinality,
+        selection: &Selection,
+        page: Page,
+    ) -> Result<Listing> {
+        let condition = selection.condition.as_ref().map(|condition| {
+            let condition = qualified_condition(&selection.tables, condition);
+            match statement.counted {
+                ShowKind::TagValues(_) => tag_value_count_condition(&condition),
+                _ => condition,
+            }
+        });
+
+        let mut counter = Counter::new(self.context, statement, &selection.tables)?;
+        for tables in selection.measurements() {
+            let known = counter.counts.len();
+            counter
+                .add_measurement(tables, condition.as_ref(), selection.range)
+                .await?;
+            self.charge_rows(counter.counts.len() - known)?;
+        }
+
+        let mut listing = Listing::new(&["count"]);
+        if statement.is_estimate {
+            listing = Listing::new(&["cardinality estimation"]);
+            counter
+                .counts
+                .entry(series("", Vec::new()).key)
+                .or_default();
+        }
+        listing.shape.columns[0].kind = Some(Kind::Integer);
+        listing.shape.tags = counter.tags;
+
+        // Each count is a series with one row.
+        for (key, count) in counter.counts.into_iter().filter(|_| page.contains(0)) {
+            let values = vec![Value::Integer(count as i64)];
+            let rows = vec![Row { time: 0, values }];
+            listing.series.push(Series { key, rows });
+        }
+        Ok(listing)
+    }
+
+    /// Lists the first `max_rows` field keys, tag keys or tag values of one table, sorted by name.
     async fn describe(
         &self,
-        show: &Show,
+        kind: &ShowKind,
         table: &Table,
         filters: &[String],
-    ) -> Result<Vec<Vec<Value>>> {
-        let mut columns: Vec<&model::Column> = match show.kind {
+        max_rows: usize,
+    ) -> Result<Vec<Vec<Arc<str>>>> {
+        let mut columns: Vec<&model::Column> = match kind {
             ShowKind::FieldKeys => table.schema.fields().collect(),
             _ => table.schema.tags(),
         };
-        columns.sort_by(|left, right| left.name.cmp(&right.name));
+        columns.sort_by_key(|column| written_name(&table.schema, column));
 
-        // Fetch one row more than the budget allows, to detect overflow.
-        let max_rows = show.page.end().min(self.remaining_rows + 1);
         let mut rows = Vec::new();
         for column in columns {
             if rows.len() >= max_rows {
                 break;
             }
 
-            let key = Value::string(&column.name);
+            let key: Arc<str> = written_name(&table.schema, column).into();
             let quoted = quote_identifier(&column.name);
             let with_tag = [filters, &[format!("{quoted} IS NOT NULL")]].concat();
-            match &show.kind {
-                ShowKind::FieldKeys => rows.push(vec![key, Value::string(column.kind.name())]),
-                ShowKind::TagValues(tags) if tags.matches(&column.name) => {
+            match kind {
+                ShowKind::FieldKeys => rows.push(vec![key, column.kind.name().into()]),
+                ShowKind::TagValues(tags) if tags.matches(&key) => {
                     let sql = format!(
                         "SELECT DISTINCT {quoted}{} ORDER BY {quoted} LIMIT {}",
                         from_where(&table.schema, &with_tag),
                         max_rows - rows.len()
                     );
                     for value in self.first_column(table, &sql).await? {
-                        rows.push(vec![key.clone(), value]);
+                        if let Value::String(value) = value {
+                            rows.push(vec![key.clone(), value]);
+                        }
                     }
                 }
                 ShowKind::TagKeys => {
-                    let is_used = filters.is_empty() || self.has_rows(table, &with_tag).await?;
+                    let is_used =
+                        filters.is_empty() || has_rows(self.context, table, &with_tag).await?;
                     rows.extend(is_used.then_some(vec![key]));
                 }
-                ShowKind::TagValues(_) | ShowKind::Measurements => {}
+                _ => {}
             }
         }
 
         Ok(rows)
     }
 
-    async fn has_rows(&self, table: &Table, filters: &[String]) -> Result<bool> {
-        let sql = format!("SELECT ''{} LIMIT 1", from_where(&table.schema, filters));
-        Ok(!self.first_column(table, &sql).await?.is_empty())
+    /// Returns how many rows to fetch for `page`: at most one more than the budget allows, to
+    /// detect overflow.
+    fn max_rows(&self, page: Page) -> usize {
+        page.end().min(self.remaining_rows + 1)
     }
 
     async fn first_column(&self, table: &Table, sql: &str) -> Result<Vec<Value>> {
@@ -248,6 +396,14 @@ impl<'a> ShowExecutor<'a> {
             ))
         })?;
         Ok(())
+    }
+}
+
+/// Adds `item` to a set that holds only its `limit` smallest items.
+fn keep_smallest<T: Ord>(set: &mut BTreeSet<T>, item: T, limit: usize) {
+    set.insert(item);
+    if set.len() > limit {
+        set.pop_last();
     }
 }
 

@@ -5,22 +5,20 @@
 
 use std::sync::Arc;
 
-use arrow::array::{
-    ArrayRef, BooleanArray, Float64Array, Int64Array, RecordBatch, StringArray,
-    TimestampNanosecondArray, UInt64Array,
-};
+use arrow::array::RecordBatch;
 use arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use datafusion::common::DataFusionError;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use query::{BATCH_ROWS, Engine, Error, Format, Result, RunOptions};
 
+use crate::arrays::{data_type, to_array};
 use crate::context::{Context, Output};
 use crate::execute::{StatementResult, prepare, start};
 use crate::plan::Scope;
 use crate::series::{Row, SeriesKey};
 use crate::show::ShowExecutor;
-use crate::syntax::{Kind, Statement, Value};
+use crate::syntax::{Statement, Value};
 
 /// Size of the strings at which a batch ends early.
 const MAX_BATCH_STRING_BYTES: usize = 1 << 20;
@@ -83,6 +81,10 @@ async fn prepare_one(
             statement: "CREATE DATABASE".to_owned(),
             hint: "send it to /query or /sql".to_owned(),
         }),
+        (Some(Statement::DropDatabase(_)), _) => Err(Error::NotAllowed {
+            statement: "DROP DATABASE".to_owned(),
+            hint: "send it to /query or /sql".to_owned(),
+        }),
         (Some(Statement::RetentionPolicy(change)), _) => Err(Error::NotAllowed {
             statement: change.statement_name().to_owned(),
             hint: "send it to /query".to_owned(),
@@ -90,6 +92,14 @@ async fn prepare_one(
         (Some(Statement::Delete(_) | Statement::DropMeasurement(_)), _) => Err(Error::NotAllowed {
             statement: "Deleting with InfluxQL".to_owned(),
             hint: "send the statement to /query, or use SQL".to_owned(),
+        }),
+        (Some(Statement::SelectInto(_)), _) => Err(Error::NotAllowed {
+            statement: "SELECT INTO".to_owned(),
+            hint: "send it to /query, or use INSERT … SELECT in SQL".to_owned(),
+        }),
+        (Some(Statement::ContinuousQuery(change)), _) => Err(Error::NotAllowed {
+            statement: change.statement_name().to_owned(),
+            hint: "send it to /query".to_owned(),
         }),
         (Some(statement), true) => Ok((context, statement)),
         _ => Err(Error::sql(
@@ -234,41 +244,5 @@ impl TableCursor {
             arrays.push(to_array(field.data_type(), values));
         }
         Ok(RecordBatch::try_new(self.schema.clone(), arrays).map_err(DataFusionError::from)?)
-    }
-}
-
-fn data_type(kind: Option<Kind>) -> DataType {
-    match kind {
-        None | Some(Kind::Float) => DataType::Float64,
-        Some(Kind::Integer) => DataType::Int64,
-        Some(Kind::Unsigned) => DataType::UInt64,
-        Some(Kind::Boolean) => DataType::Boolean,
-        Some(Kind::String | Kind::Tag) => DataType::Utf8,
-    }
-}
-
-fn to_array(data_type: &DataType, values: &[Value]) -> ArrayRef {
-    let values = values.iter();
-    let integer = |value: &Value| value.as_i128().or_else(|| Some(value.as_f64()? as i128));
-    let signed = |value: &Value| i64::try_from(integer(value)?).ok();
-
-    match data_type {
-        DataType::Float64 => Arc::new(values.map(Value::as_f64).collect::<Float64Array>()),
-        DataType::Int64 => Arc::new(values.map(signed).collect::<Int64Array>()),
-        DataType::Timestamp(..) => {
-            Arc::new(values.map(signed).collect::<TimestampNanosecondArray>())
-        }
-        DataType::UInt64 => {
-            let unsigned = values.map(|value| u64::try_from(integer(value)?).ok());
-            Arc::new(unsigned.collect::<UInt64Array>())
-        }
-        DataType::Boolean => {
-            let flags = values.map(|value| match value {
-                Value::Boolean(flag) => Some(*flag),
-                _ => None,
-            });
-            Arc::new(flags.collect::<BooleanArray>())
-        }
-        _ => Arc::new(values.map(Value::as_str).collect::<StringArray>()),
     }
 }

@@ -6,7 +6,7 @@
 
 pub(crate) mod compat;
 pub(crate) mod materialized_view;
-mod pg_catalog;
+pub(crate) mod pg_catalog;
 pub(crate) mod system;
 
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use datafusion::common::Result;
 use datafusion::logical_expr::TableType;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use futures::future::BoxFuture;
-use model::schema::DEFAULT_DATABASE;
+use model::policy::is_default_database;
 use model::{Catalog, DatabaseSchema};
 use sql::boxed_future::ready;
 
@@ -35,7 +35,8 @@ use crate::scan::table_provider::{ScanKind, ShardedTable};
 /// new node that has not created it yet.
 pub(crate) fn is_readable(catalog: &Catalog, database: &str) -> bool {
     catalog.database(database).is_some()
-        || [DEFAULT_DATABASE, SYSTEM, INFORMATION_SCHEMA].contains(&database)
+        || is_default_database(database)
+        || [SYSTEM, INFORMATION_SCHEMA].contains(&database)
 }
 
 /// Returns whether a statement may be served from the catalog alone. Such a statement reads no
@@ -117,9 +118,9 @@ impl CatalogProvider for DatabaseCatalog {
         self.query_ctx
             .catalog
             .databases
-            .keys()
-            .filter_map(|name| match alias {
-                Some(alias) if *name == self.query_ctx.database => Some(alias.to_owned()),
+            .iter()
+            .filter_map(|(name, schema)| match alias {
+                Some(alias) if schema.is_named(&self.query_ctx.database) => Some(alias.to_owned()),
                 Some(alias) if **name == *alias => None,
                 _ => Some(name.to_string()),
             })
@@ -130,7 +131,10 @@ impl CatalogProvider for DatabaseCatalog {
     fn schema(&self, name: &str) -> Option<Arc<dyn SchemaProvider>> {
         let dialect = self.query_ctx.dialect;
         if dialect == Dialect::Postgres && name == PG_CATALOG {
-            return Some(Arc::new(PgCatalog(self.query_ctx.clone())));
+            return Some(Arc::new(PgCatalog {
+                query_ctx: self.query_ctx.clone(),
+                system_tables: self.system_tables.clone(),
+            }));
         }
         let name = if database_alias(dialect) == Some(name) {
             &*self.query_ctx.database

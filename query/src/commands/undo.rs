@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use cluster::{Cluster, Removal};
+use model::policy::{covers, split_policy};
 use model::{Catalog, DroppedKind, DroppedObject};
 
 use super::cursor::{TableName, TokenCursor};
@@ -108,7 +109,10 @@ pub(super) async fn undrop(
     let catalog = cluster.catalog();
     let dropped = match &statement.target {
         UndropTarget::Id(id) => find_by_id(&catalog, *id, only_database)?,
-        UndropTarget::Database(name) => find_by_name(&catalog, DroppedKind::Database, name, name)?,
+        UndropTarget::Database(name) => match split_policy(name) {
+            (_, Some(_)) => find_by_name(&catalog, DroppedKind::Policy, name, name)?,
+            (_, None) => find_by_name(&catalog, DroppedKind::Database, name, name)?,
+        },
         UndropTarget::Table(kind, name) => {
             let database = name.database.as_deref().unwrap_or(database);
             find_by_name(&catalog, *kind, database, &name.table)?
@@ -116,8 +120,9 @@ pub(super) async fn undrop(
     };
 
     let new_name = statement.new_name.as_deref();
-    if let (DroppedKind::Database, Some(only), Some(name)) = (dropped.kind, only_database, new_name)
-        && name != &**only
+    if let (None, Some(only), Some(name)) = (dropped.table, only_database, new_name)
+        && !dropped.kind.is_retention()
+        && !covers(only, name)
     {
         return Err(Error::sql(format!(
             "the token is restricted to database {only} and cannot create {name}: use an admin \
@@ -163,8 +168,7 @@ fn find_by_id(
     only_database: Option<&Arc<str>>,
 ) -> Result<DroppedObject> {
     let is_accessible = |dropped: &&DroppedObject| {
-        let database = dropped.resolve(catalog).map(|(database, _)| &database.name);
-        only_database.is_none() || database == only_database
+        only_database.is_none_or(|only| dropped.is_within(catalog, only))
     };
     let dropped = catalog.dropped.get(&id).filter(is_accessible).copied();
     dropped.ok_or_else(|| not_listed(&format!("id {id}")))
@@ -179,7 +183,7 @@ fn find_by_name(
 ) -> Result<DroppedObject> {
     let has_name = |dropped: &&DroppedObject| {
         let names = dropped.resolve(catalog);
-        names.is_some_and(|(schema, own)| &*schema.name == database && &**own == name)
+        names.is_some_and(|(schema, own)| schema.is_named(database) && &**own == name)
     };
     let of_kind = (catalog.dropped.values().rev()).filter(|dropped| dropped.kind == kind);
     let newest_first: Vec<&DroppedObject> = of_kind.filter(has_name).collect();

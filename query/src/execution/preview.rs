@@ -80,13 +80,8 @@ impl QueryExecution {
 
         let catalog = &query_ctx.catalog;
         let named = catalog.database(&self.database);
-        let policy_prefix = format!("{}/", self.database);
         let mut total = Some(0);
-        for database in catalog.databases.values() {
-            if database.name != self.database && !database.name.starts_with(&policy_prefix) {
-                continue;
-            }
-
+        for database in catalog.policies(&self.database) {
             // A retention policy may route by another tag than its database.
             let tags = [
                 &*database.routing_tag,

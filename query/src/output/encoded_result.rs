@@ -112,9 +112,9 @@ async fn source_table(
     if cluster.peers().is_some() && query_ctx.consistency != Consistency::Stale {
         cluster.metadata().refresh().await?;
     }
-    let mut catalog = Arc::unwrap_or_clone(cluster.catalog());
+    let mut catalog = cluster.catalog();
     if let Some(only) = &query_ctx.only_database {
-        catalog.databases.retain(|name, _| name == only);
+        catalog = Arc::new(catalog.restricted_to(only));
     }
 
     let text = sql.to_owned();

@@ -1,7 +1,7 @@
 //! Handlers for InfluxDB 2's buckets and organizations.
 //!
-//! A bucket is a database, and its ID is the database's in 16 hexadecimal digits. There is one
-//! organization, which has whatever name the client asks for.
+//! A bucket is a retention policy, named `D` or `D/P`. Its ID is the policy's in 16 hexadecimal
+//! digits. There is one organization, which has whatever name the client asks for.
 //!
 //! ```text
 //! GET   /api/v2/orgs[?org=]
@@ -19,7 +19,7 @@ use cluster::{Access, Permission, Removal};
 use http::{Method, StatusCode};
 use influxql::latest_or_cached_catalog;
 use model::DatabaseSchema;
-use model::schema::{bucket_database, validate_database_name};
+use model::schema::validate_database_name;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -104,7 +104,7 @@ pub(super) async fn list_buckets(State(api): State<Arc<ApiState>>, request: Requ
     let databases = visible_databases(&api, &access).await;
     let mut matching = databases
         .iter()
-        .filter(|database| name.is_empty() || *database.name == *bucket_database(&name))
+        .filter(|database| name.is_empty() || database.is_named(&name))
         .filter(|database| id.is_empty() || bucket_id(database) == id)
         .filter(|database| bucket_id(database) > after)
         .skip(offset.parse().unwrap_or(0));
@@ -127,7 +127,7 @@ pub(super) async fn create_bucket(
     let access = access_of(&request);
     let created = async {
         let bucket = BucketRequest::read(&api, request).await?;
-        let name = bucket_database(bucket.name.as_deref().unwrap_or_default());
+        let name = bucket.name.as_deref().unwrap_or_default();
         access.check(Permission::Write, Some(name))?;
         validate_database_name(name).map_err(ApiError::InvalidDatabaseName)?;
         let retention_ns = bucket.retention_ns()?;
@@ -164,7 +164,7 @@ pub(super) async fn get_or_update_bucket(
         access.check(Permission::Admin, Some(&*database.name))?;
         let bucket = BucketRequest::read(&api, request).await?;
         if let Some(name) = &bucket.name
-            && *bucket_database(name) != *database.name
+            && !database.is_named(name)
         {
             let hint = "a bucket cannot be renamed";
             return Err(ApiError::invalid_parameter("name", name, hint));
@@ -193,8 +193,11 @@ pub(super) async fn get_or_update_bucket(
 /// Returns the databases that the caller has access to, sorted by ID.
 pub(super) async fn visible_databases(api: &ApiState, access: &Access) -> Vec<Arc<DatabaseSchema>> {
     let catalog = latest_or_cached_catalog(&api.cluster).await;
-    let mut databases: Vec<Arc<DatabaseSchema>> = catalog.databases.values().cloned().collect();
-    databases.retain(|d| access.only_database().is_none_or(|only| *only == d.name));
+    let restricted = access
+        .only_database()
+        .map(|scope| catalog.restricted_to(scope));
+    let visible = &restricted.as_ref().unwrap_or(&catalog).databases;
+    let mut databases: Vec<Arc<DatabaseSchema>> = visible.values().cloned().collect();
     databases.sort_by_key(|database| database.id);
     databases
 }

@@ -7,6 +7,7 @@
 //! DELETE ?db=home                                   200
 //! ```
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::{Extension, Request, State};
@@ -15,6 +16,7 @@ use cluster::{Permission, Removal};
 use http::StatusCode;
 use influxql::latest_or_cached_catalog;
 use model::period::parse_period;
+use model::policy::FIRST_POLICY;
 use model::schema::validate_database_name;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -96,19 +98,35 @@ pub(super) async fn create_database(
     }
 }
 
-/// Lists the databases that the caller has access to.
+/// Lists the databases that the caller has access to, and their other retention policies as `D/P`.
+///
+/// With `policies=all`, a default policy is also listed as `D/P`, unless it is a sole `autogen`.
 pub(super) async fn list_databases(State(api): State<Arc<ApiState>>, request: Request) -> Response {
     let access = access_of(&request);
+    let lists_defaults = query_parameter(request.uri().query(), "policies") == "all";
     let catalog = latest_or_cached_catalog(&api.cluster).await;
-    let visible = catalog
-        .databases
-        .keys()
-        .filter(|name| access.only_database().is_none_or(|only| only == *name));
-    let names: Vec<Value> = visible.map(|name| json!({"iox::database": name})).collect();
+
+    let mut visible = BTreeSet::new();
+    for policy in catalog.databases.values() {
+        let Some(name) = access.visible_name(policy) else {
+            continue;
+        };
+        visible.insert(name.to_string());
+
+        if lists_defaults && policy.is_default_policy() && !policy.options.policy.is_placeholder {
+            let has_others = catalog.policies(&policy.name).len() > 1;
+            if has_others || &**policy.policy_name() != FIRST_POLICY {
+                visible.insert(policy.qualified_name());
+            }
+        }
+    }
+
+    let names = visible.iter().map(|name| json!({"iox::database": name}));
+    let names: Vec<Value> = names.collect();
     json_value_response(StatusCode::OK, &Value::Array(names))
 }
 
-/// Drops a database with all its data.
+/// Drops the database `D` with all its retention policies, or the policy `D/P`.
 pub(super) async fn drop_database(
     State(api): State<Arc<ApiState>>,
     Extension(id): Extension<RequestId>,

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use cluster::Permission;
 use http::StatusCode;
 use influxql::delete_by_predicate;
-use model::schema::bucket_database;
 use query::{Engine, RunOptions};
 use serde::Deserialize;
 
@@ -99,7 +98,7 @@ async fn read_request(
     }
 
     let database = match (name.is_empty(), id.is_empty()) {
-        (false, _) => bucket_database(&name).to_owned(),
+        (false, _) => name,
         (true, false) => {
             let databases = visible_databases(api, &options.access).await;
             let found = databases.iter().find(|database| bucket_id(database) == id);

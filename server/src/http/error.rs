@@ -76,7 +76,7 @@ pub(super) fn method_not_allowed_response<B>(
 pub(super) fn dialect_for_uri(uri: &Uri) -> Dialect {
     match uri.path() {
         "/query" => Dialect::InfluxV1,
-        "/api/v2/delete" => Dialect::InfluxV2,
+        "/api/v2/delete" | "/api/v2/query" => Dialect::InfluxV2,
         path => Dialect::detect(path, uri.query().unwrap_or_default()).unwrap_or(Dialect::InfluxV3),
     }
 }

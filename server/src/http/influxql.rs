@@ -31,6 +31,9 @@ use super::sql::{HandlerError, RequestError, SqlParams, influx_v3_params};
 /// Number of rows per chunk if `chunk_size` is absent or invalid, as in InfluxDB.
 const DEFAULT_CHUNK_ROWS: usize = 10_000;
 
+/// InfluxDB's values of `consistency`. They concern writes, which always reach a quorum.
+const WRITE_CONSISTENCY_LEVELS: [&str; 5] = ["", "any", "one", "quorum", "all"];
+
 /// Handles `GET`, `HEAD` and `POST /query`.
 pub(super) async fn handle_query(
     State(api): State<Arc<ApiState>>,
@@ -120,6 +123,11 @@ fn decode_request(uri: &Uri, form: &[u8], encoding: Encoding) -> Result<QueryReq
         params.parse_form(source).map_err(DecodeError::Request)?;
     }
 
+    let is_for_writes = |level: &mut String| {
+        (WRITE_CONSISTENCY_LEVELS.iter()).any(|known| level.eq_ignore_ascii_case(known))
+    };
+    params.consistency.take_if(is_for_writes);
+
     let (policy, format) = influx_v1_params(sources, encoding);
     Ok(QueryRequest {
         params,
@@ -141,9 +149,11 @@ async fn run_query(
     let (database, text, options) = statement(&mut params, parts)?;
     let query = InfluxQuery::parse(&api.engine, database, &policy, text, options).await?;
     // The router dispatches HEAD requests to the GET handler.
-    if parts.method == Method::HEAD && query.creates_database() {
-        let message = "CREATE DATABASE is not allowed in a HEAD request: use POST";
-        return Err(RequestError(StatusCode::BAD_REQUEST, message.to_owned()).into());
+    if parts.method == Method::HEAD
+        && let Some(statement) = query.change_allowed_with_get()
+    {
+        let message = format!("{statement} is not allowed in a HEAD request: use POST");
+        return Err(RequestError(StatusCode::BAD_REQUEST, message).into());
     }
     Ok(body_response(query.execute(format), format.encoding.media_type()).await?)
 }

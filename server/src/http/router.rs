@@ -19,7 +19,8 @@ use query::Engine;
 use super::buckets::{create_bucket, get_or_update_bucket, list_buckets, list_orgs};
 use super::databases::{create_database, drop_database, list_databases};
 use super::delete::handle_delete;
-use super::error::{error_response, method_not_allowed_response};
+use super::dialect::Dialect;
+use super::error::{error_response, error_response_in_dialect, method_not_allowed_response};
 use super::influxql::{handle_query, handle_query_influxql};
 use super::request_id::RequestId;
 use super::services::ApiState;
@@ -77,6 +78,7 @@ pub fn influx_router(ingest: Arc<Ingest>, engine: Arc<Engine>, cluster: Arc<Clus
                 .delete(drop_database),
         )
         .route("/api/v2/delete", post(handle_delete))
+        .route("/api/v2/query", get(reject_flux).post(reject_flux))
         .route("/api/v2/orgs", get(list_orgs))
         .route("/api/v2/buckets", get(list_buckets).post(create_bucket))
         .route(
@@ -92,13 +94,12 @@ async fn method_not_allowed(Extension(id): Extension<RequestId>, request: Reques
 }
 
 async fn not_found(Extension(id): Extension<RequestId>, request: Request) -> Response {
-    let hint = match request.uri().path() {
-        "/api/v2/query" => "; Flux is not supported, use SQL at /api/v3/query_sql or /sql",
-        _ => "",
-    };
-    error_response(
-        StatusCode::NOT_FOUND,
-        &format!("not found: {}{hint}", request.uri().path()),
-        id,
-    )
+    let message = format!("not found: {}", request.uri().path());
+    error_response(StatusCode::NOT_FOUND, &message, id)
+}
+
+async fn reject_flux(Extension(id): Extension<RequestId>) -> Response {
+    let message = "Flux is not supported: use InfluxQL at /query, or SQL at /sql or \
+                   /api/v3/query_sql. In Grafana, set the query language to InfluxQL or SQL";
+    error_response_in_dialect(StatusCode::BAD_REQUEST, Dialect::InfluxV2, message, id)
 }

@@ -24,7 +24,7 @@ pub const BUCKET_PATH_PREFIX: &str = "/api/v2/buckets/";
 pub(super) const TOKEN_PATH: &str = "/api/v3/configure/token";
 
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 35] = [
+pub static ROUTES: [(&str, AuthRequirement); 36] = [
     ("/write", AuthRequirement::Token),
     ("/api/v2/write", AuthRequirement::Token),
     ("/api/v3/write_lp", AuthRequirement::Token),
@@ -35,6 +35,7 @@ pub static ROUTES: [(&str, AuthRequirement); 35] = [
     ("/api/v3/configure/database", AuthRequirement::Token),
     (TOKEN_PATH, AuthRequirement::GlobalAdmin),
     ("/api/v2/delete", AuthRequirement::Token),
+    ("/api/v2/query", AuthRequirement::Token),
     ("/api/v2/orgs", AuthRequirement::Token),
     ("/api/v2/buckets", AuthRequirement::Token),
     (BUCKET_PATH_PREFIX, AuthRequirement::Token),

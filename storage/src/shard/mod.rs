@@ -391,7 +391,7 @@ impl Shard {
             let deleted = sealed.flush_filter(&schema);
             (sorted.len() > 0).then(|| {
                 Ok(FlushTable {
-                    database: database.name.clone(),
+                    database: database.storage_name(),
                     schema,
                     days: rows.rows_per_day(),
                     rows: deleted.apply(&request.table, sorted.read_for_flush(&request)),
@@ -557,7 +557,7 @@ impl Shard {
         let edit = compaction::compact(
             &self.parquet,
             &plan,
-            database.name.clone(),
+            database.storage_name(),
             schema,
             cutoff,
             view.range,

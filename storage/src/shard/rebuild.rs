@@ -165,7 +165,7 @@ impl Shard {
             Some((database, schema)) => {
                 let level = lost.iter().map(|file| file.level).max().unwrap_or_default();
                 let spec = FileSpec {
-                    database: database.name.clone(),
+                    database: database.storage_name(),
                     table: schema.clone(),
                     day: None,
                     level,

@@ -104,7 +104,8 @@ impl Shard {
             return Ok(None);
         }
 
-        let outputs = self.write_state(&flushed, database.name.clone(), table, &progress, &days)?;
+        let outputs =
+            self.write_state(&flushed, database.storage_name(), table, &progress, &days)?;
         self.state.lock().stage_written(&outputs);
 
         let files = flushed.files.get(&id).into_iter().flatten();

@@ -354,6 +354,19 @@ def test_creating_or_choosing_a_database_keeps_the_statement(console):
 
 
 @slow
+def test_every_retention_policy_can_be_chosen(server, console):
+    server.request("/write", "earlier v=1", db="d")
+    server.request(
+        "/query", "", q="CREATE RETENTION POLICY p ON d DURATION 9d REPLICATION 1 DEFAULT"
+    )
+    server.request("/write", "later v=1", db="d")
+    page = console.open("query")
+    for name, table in [("d/p", "later"), ("d/autogen", "earlier"), ("d", "later")]:
+        page.get_by_label("Database", exact=True).select_option(name)
+        expect(page.get_by_text(table, exact=True).first).to_be_visible()
+
+
+@slow
 def test_hostile_names_are_displayed_as_text(server, console):
     write(server, sensor_lines(HOSTILE))
     page = console.open("devices")

@@ -1,4 +1,4 @@
-"""InfluxDB's clients manage retention policies and buckets, which are databases."""
+"""InfluxDB's clients manage retention policies and buckets."""
 
 import json
 
@@ -14,7 +14,8 @@ DAY_S = 86400
 
 
 def retention_days(node, db):
-    (row,) = node.sql(f"SELECT retention_ns FROM system.databases WHERE database = '{db}'", db)
+    sql = f"SELECT retention_ns FROM system.databases WHERE '{db}' IN (database, qualified_name)"
+    (row,) = node.sql(sql, db)
     return row["retention_ns"] and row["retention_ns"] / 10**9 / DAY_S
 
 
@@ -30,7 +31,7 @@ def rule(days):
     return influxdb_client.BucketRetentionRules(type="expire", every_seconds=days * DAY_S)
 
 
-def test_retention_policy_is_a_database(node):
+def test_client_creates_alters_and_drops_a_policy(node):
     client = v1_client(node, "app")
     with pytest.raises(InfluxDBClientError, match="database not found: app"):
         client.create_retention_policy("week", "7d", 1)
@@ -46,30 +47,19 @@ def test_retention_policy_is_a_database(node):
     assert policies == {"autogen": "720h0m0s", "week": "48h0m0s"}
     with pytest.raises(InfluxDBClientError, match="retention policy not found: month"):
         client.alter_retention_policy("month", duration="2d")
+    client.drop_retention_policy("week")
+    assert [policy["name"] for policy in client.get_list_retention_policies()] == ["autogen"]
+    client.drop_database("app")
+    assert {"name": "app"} not in client.get_list_database()
 
 
-def test_default_policy_lengthens_a_retention_but_never_shortens_it(node):
+def test_each_policy_keeps_its_retention_when_the_default_changes(node):
     node.sql("CREATE DATABASE d WITH (retention = '30d')", "home")
     client = v1_client(node, "d")
     client.create_retention_policy("short", "1d", 1, default=True)
-    assert (retention_days(node, "d"), retention_days(node, "d/short")) == (30, 1)
-    client.create_retention_policy("long", "90d", 1, default=True)
-    assert retention_days(node, "d") == 90
-    client.create_retention_policy("forever", "INF", 1)
-    client.alter_retention_policy("forever", default=True)
-    assert retention_days(node, "d") is None
-
-
-def test_altering_the_default_policy_alters_the_database(node):
-    client = v1_client(node, "r")
-    client.query("CREATE DATABASE r WITH DURATION 1d NAME p", method="POST")
-    for days in (365, 30):
-        client.alter_retention_policy("p", duration=f"{days}d")
-        assert (retention_days(node, "r"), retention_days(node, "r/p")) == (days, days)
-    client.create_retention_policy("q", "1d", 1, default=True)
-    for policy, days, expected in [("q", 2, 30), ("p", 90, 30), ("q", 60, 60)]:
-        client.alter_retention_policy(policy, duration=f"{days}d")
-        assert retention_days(node, "r") == expected
+    assert [retention_days(node, db) for db in ("d", "d/short", "d/autogen")] == [1, 1, 30]
+    client.alter_retention_policy("autogen", duration="90d", default=True)
+    assert [retention_days(node, db) for db in ("d", "d/short", "d/autogen")] == [90, 1, 90]
 
 
 def test_retention_policy_needs_a_post(node):

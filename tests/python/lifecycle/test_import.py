@@ -105,6 +105,7 @@ def test_each_section_of_an_export_goes_to_its_own_database(node):
         "CREATE RETENTION POLICY week ON one DURATION 5200w REPLICATION 1 DEFAULT\n"
         "# DML\n"
         "# CONTEXT-DATABASE:one\n"
+        "# CONTEXT-RETENTION-POLICY:autogen\n"
         "air c=20 1000\n"
         "# CONTEXT-DATABASE:two\n"
         "air c=99 1000\n"
@@ -113,9 +114,9 @@ def test_each_section_of_an_export_goes_to_its_own_database(node):
         "air c=7 1000\n",
     )
     assert "standard input:3: skipped CREATE DATABASE two" in stderr and "stored 3 lines" in stderr
-    stored = [lines(node, db, "air") for db in ("one", "two", "one/week")]
+    stored = [lines(node, db, "air") for db in ("one/autogen", "two", "one/week")]
     assert stored == [["air c=20.0 1000"], ["air c=99.0 1000"], ["air c=7.0 1000"]]
-    assert (retention(node, "one"), retention(node, "two")) == (None, 36500 * 86400 * 10**9)
+    assert (retention(node, "one/autogen"), retention(node, "two")) == (None, 36500 * 86400 * 10**9)
 
 
 def test_export_cannot_shorten_a_retention(node):

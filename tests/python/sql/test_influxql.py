@@ -150,6 +150,12 @@ GRAFANA_REQUESTS = [
     f'SELECT value FROM events, "°C" WHERE {RANGE}',
     f"SELECT first(v), last(v) FROM ties WHERE {RANGE} GROUP BY time(1h)",
     f"SELECT count(watts) FROM power WHERE time < {START + 4 * HOUR}s GROUP BY time(1h)",
+    "SELECT * FROM (SELECT max(watts) FROM power GROUP BY device_id) LIMIT 3",
+    'SHOW TAG VALUES FROM climate WITH KEY = "site" ORDER BY time DESC',
+    # Variables that are empty, undefined or formatted as a glob.
+    "SELECT last(watts) * sqrt(3) AS \"\" FROM power tz('')",
+    r"SELECT count(watts) FROM power WHERE site !~ /^${site}$|{a,b}/ AND site =~ /[n[]o{1,}/",
+    r"SELECT count(watts) FROM power WHERE device_id =~ /\Qd.\E[][:digit:]]|^\p{L}\x{31}/",
 ]
 
 
@@ -164,7 +170,7 @@ def test_grafana_selects_a_retention_policy(node):
     for source in ['"week"."power"', "power"]:
         assert values(node, f"SELECT sum(watts) FROM {source}", rp="week") == [[0, 5]]
         text = f"SHOW TAG VALUES FROM {source} WITH KEY = device_id"
-        assert values(node, text, rp="week") == [["device_id", "d9"]]
+        assert ["device_id", "d9"] in values(node, text, rp="week")
 
 
 def test_grafana_restricts_tags_by_time(node):
@@ -207,12 +213,127 @@ def test_empty_results_and_errors_match_influxdb(node, oracle):
         assert query(node, text) == query(oracle, text), text
 
 
-def test_integral_is_cut_at_buckets_without_points(node):
-    assert node.request("/write", "m v=2 0\nm v=2 30", db="area", precision="s")[0] == 204
-    text = "SELECT integral(v) FROM m WHERE time >= 0 AND time <= 30s GROUP BY time(10s)"
-    expected = [[0, 20], [10, 20], [20, 20]]
-    assert values(node, text, db="area", epoch="s") == expected
-    assert values(node, f"{text} ORDER BY time DESC", db="area", epoch="s") == expected[::-1]
+def write_to_both(node, oracle, database, lines, **parameters):
+    for server in (node, oracle):
+        assert "error" not in str(query(server, f"CREATE DATABASE {database}", post=True))
+        status, _, body = server.request("/write", lines, db=database, precision="s", **parameters)
+        assert status == 204, body
+
+
+def assert_no_results(node, oracle, texts, **parameters):
+    for text in texts:
+        for server in (node, oracle):
+            assert query(server, text, **parameters) == {"results": [{"statement_id": 0}]}, text
+
+
+def test_integral_over_buckets_without_points_matches_influxdb(node, oracle):
+    write_to_both(node, oracle, "area", "m v=2 0\nm v=2 30\nm v=4 35\nm v=4 70")
+    text = "SELECT integral(v) FROM m WHERE time >= 0 AND time <= {}s GROUP BY time(10s)"
+    assert_same_results(node, oracle, [text.format(end) for end in (30, 35, 70)], db="area")
+    descending = f"{text.format(35)} ORDER BY time DESC"
+    assert values(node, descending, db="area", epoch="s") == [[30, 55], [0, 20]]
+
+
+def test_field_and_tag_with_one_name_match_influxdb(node, oracle):
+    # The tag arrives first in `t` and last in `u`. The names of `w` only look generated.
+    write_to_both(node, oracle, "twins", "t,core=a core=5,v=1 1\nu core=5,v=1 1")
+    lines = "t,core=b core=7,v=2 2\nt,core=b v=3 3\nu,core=b v=2 2\nu,core=c core=9 3\n"
+    write_to_both(node, oracle, "twins", lines + "w,core=b,v_tag=x core_field=1,v=2 1")
+    forms = [
+        "SELECT * FROM {}",
+        "SELECT * FROM {} GROUP BY core",
+        "SELECT *::field FROM {} GROUP BY *",
+        "SELECT core, core::tag, core::field, core::integer FROM {}",
+        "SELECT /co/ FROM {}",
+        "SELECT max(core), core::tag FROM {}",
+        "SELECT mean(*) FROM {}",
+        "SELECT sum(core) FROM {} WHERE core > 5 AND core::tag != 'a' GROUP BY core",
+        "SELECT top(v, core::tag, 2) FROM {}",
+        "SELECT sum(core) FROM (SELECT core FROM {} GROUP BY core) GROUP BY core",
+        "SHOW FIELD KEYS FROM {}",
+        "SHOW TAG KEYS FROM {}",
+        "SHOW TAG VALUES FROM {} WITH KEY = core WHERE core::tag = 'b'",
+        "SHOW SERIES FROM {}",
+    ]
+    texts = [form.format(table) for form in forms for table in "tu"]
+    texts += ["SELECT * FROM w", "SHOW FIELD KEYS", "SHOW MEASUREMENTS WHERE core = 'b'"]
+    assert_same_results(node, oracle, texts, db="twins")
+    assert_no_results(node, oracle, ["SELECT v FROM t WHERE core = 'a'"], db="twins")
+
+    # SQL keeps the generated names, and InfluxQL accepts them too.
+    assert node.sql("SELECT max(core_field) AS m FROM t", db="twins") == [{"m": 7}]
+    assert values(node, "SELECT sum(core_field) FROM t", db="twins") == [[0, 12]]
+
+    (ambiguous,) = query(node, "DELETE FROM u WHERE core = 'b'", post=True, db="twins")["results"]
+    assert "fields are not supported" in ambiguous["error"]
+    query(node, "DELETE FROM u WHERE core::tag = 'b'", post=True, db="twins")
+    assert values(node, "SHOW SERIES FROM u", db="twins") == [["u"], ["u,core=c"]]
+
+
+def test_conditions_on_missing_names_and_other_types_match_influxdb(node, oracle):
+    lines = """w,h=a,wired=true v=1,s="x",ok=true,n=4i 1
+w,h=b,wired=false v=-2,ok=false,n=-3i 2
+w,h=c v=0,n=6i 3
+x,h=c v=5 4"""
+    write_to_both(node, oracle, "odd", lines)
+    conditions = ["x::field != 'a'", "x::field = ''", "x::field !~ /a/", "x::field =~ /.*/"]
+    conditions += ["s != 'a'", "_name = 'x'", "n / 4 = 1", "v / 0 = 0", "n / v = 0", "n ^ 1 = 5"]
+    texts = [f"SELECT v FROM w, x WHERE {condition}" for condition in conditions]
+    texts += [f"SELECT v FROM (SELECT * FROM w) WHERE {c}" for c in ["ok != true", "wired != 'x'"]]
+    for condition in ["wired = true", "wired != 1 AND h != 'a'", "s = 'z'", "x::field != 'z'"]:
+        for statement in ["TAG VALUES FROM w WITH KEY = h", "TAG KEYS FROM w", "SERIES FROM w"]:
+            texts.append(f"SHOW {statement} WHERE {condition}")
+    for condition in ["h != 'a'", "wired =~ /.*/", "h = 'c' AND wired = 'true'", "_name = 'x'"]:
+        texts.append(f"SHOW MEASUREMENTS WHERE {condition}")
+    assert_same_results(node, oracle, texts, db="odd")
+
+    conditions = ["x::field != 1", "x::string != 'a'", "h::field != 'a'", "wired = true", "y = z"]
+    texts = [f"SELECT v FROM w WHERE {condition}" for condition in conditions]
+    texts += ['SHOW TAG VALUES WITH KEY = h WHERE wired = "true"']
+    texts += ["SHOW SERIES WHERE wired = true AND time > 0", "SHOW SERIES WHERE x::field = 'z'"]
+    texts += ["SHOW MEASUREMENTS WHERE h = ''", "SHOW SERIES CARDINALITY WHERE wired = true"]
+    assert_no_results(node, oracle, texts, db="odd")
+    (result,) = query(node, "SHOW MEASUREMENTS WHERE wired = true", db="odd")["results"]
+    assert "invalid tag comparison" in result["error"]
+
+
+def test_series_and_their_counts_match_influxdb(node, oracle):
+    series = ["a,h=z,k=1", "a,h=z!", "a,k=z", "a", "a,h=z", "a!,h=z", r"x\ y,h\=1=a\,b\ c"]
+    write_to_both(node, oracle, "shapes", "\n".join(f"{key} v=1,w=2 1" for key in series))
+    texts = ["SHOW SERIES", "SHOW SERIES ON shapes FROM /a/ WHERE h =~ /z/ LIMIT 2 OFFSET 2"]
+    texts += ["SHOW SERIES FROM a WHERE k != '' AND time > 0"]
+    clauses = ["", "ON shapes", "FROM /a/", "WHERE h = 'z'", "GROUP BY h", "GROUP BY *", "LIMIT 1"]
+    for clause in clauses:
+        for exact in ["", "EXACT"]:
+            for counted in ["SERIES", "MEASUREMENT", "TAG KEY", "FIELD KEY"]:
+                texts.append(f"SHOW {counted} {exact} CARDINALITY {clause}")
+    for clause in ["= h", "IN (h, k)", "!~ /^h$/", "= h WHERE k != 'z'", "= h GROUP BY k"]:
+        texts.append(f"SHOW TAG VALUES CARDINALITY WITH KEY {clause}")
+    assert_same_results(node, oracle, texts, db="shapes")
+    texts = ["SHOW SERIES FROM missing", "SHOW SERIES EXACT CARDINALITY OFFSET 1"]
+    assert_no_results(node, oracle, texts, db="shapes")
+
+
+def test_series_and_their_counts_cover_all_retention_policies(node, oracle):
+    write_to_both(node, oracle, "both", "m,h=a v=1 1\nm,h=c v=1 1")
+    for server in (node, oracle):
+        query(server, "CREATE RETENTION POLICY p ON both DURATION INF REPLICATION 1", post=True)
+    write_to_both(node, oracle, "both", "m,h=a w=1 1\nm,h=b,k=1 v=1 1\nn,h=a v=1 1", rp="p")
+    texts = ["SHOW SERIES", "SHOW SERIES LIMIT 2 OFFSET 1", "SHOW SERIES CARDINALITY"]
+    texts += ["SHOW MEASUREMENT CARDINALITY", "SHOW MEASUREMENTS WHERE h != 'b'"]
+    assert_same_results(node, oracle, texts, db="both")
+    for counted, expected in [("SERIES", 3), ("TAG KEY", 2), ("FIELD KEY", 2)]:
+        assert values(node, f"SHOW {counted} EXACT CARDINALITY FROM m", db="both") == [[expected]]
+
+
+def test_results_that_are_not_finite_are_null(node):
+    assert node.request("/write", "m v=0 1\nm v=-1 2\nm v=1 3", db="domain")[0] == 204
+    rows = values(node, "SELECT ln(v), sqrt(v) FROM m", db="domain", epoch="ns")
+    assert rows == [[1, None, 0], [2, None, None], [3, 0, 1]]
+    text = "SELECT v FROM m WHERE sqrt(v) > 0 OR pow(v, -1) > 0 OR acos(v * 2) > 3"
+    assert values(node, text, db="domain", epoch="ns") == [[3, 1]]
+    text = "SELECT v FROM (SELECT v FROM m) WHERE log(v, 2) = 0"
+    assert values(node, text, db="domain", epoch="ns") == [[3, 1]]
 
 
 def test_unsigned_counter_does_not_wrap_around(node):
@@ -227,9 +348,14 @@ def test_unsigned_counter_does_not_wrap_around(node):
     [
         ("SELECT holt_winters(mean(watts), 1, 0) FROM power", 200, "holt_winters() is not"),
         ("SELECT holt_winters_with_fit(mean(watts), 1, 0) FROM power", 200, "_with_fit() is not"),
-        ("SELECT watts INTO copy FROM power", 400, "SELECT INTO is not supported"),
-        ("CREATE CONTINUOUS QUERY c ON d BEGIN END", 400, "CREATE CONTINUOUS QUERY is not"),
         ('from(bucket: "d") |> range(start: -1h)', 400, "Flux is not supported"),
+        ("SHOW SUBSCRIPTIONS", 400, "SHOW SUBSCRIPTIONS is not supported"),
+        ("CREATE USER u WITH PASSWORD 'p'", 400, "CREATE USER is not supported"),
+        ("DROP SHARD 1", 400, "DROP SHARD is not supported"),
+        ("SHOW DATABASES; explain SELECT v FROM m", 400, "EXPLAIN is not supported"),
+        ("SELECT pow(watts) FROM power", 200, "use pow(expression, expression)"),
+        ("SELECT watts & 1 FROM power", 200, "& needs an integer"),
+        (f"SELECT level FROM power WHERE {'ln(' * 40}watts{')' * 40} > 0", 200, "max_condition"),
         ("SELECT watts FORM power", 400, "error parsing query: found FORM, expected FROM"),
         (f"SELECT {'(' * 5000}v FROM m", 400, "limit max_depth"),
         ("SELECT watts FROM power WHERE site = $site", 400, "missing parameter: site"),
@@ -254,6 +380,10 @@ def test_show_statements_share_a_row_budget(node):
     results = query(node, "SHOW TAG VALUES WITH KEY = k;" * 10, db="many")["results"]
     assert len(results[8]["series"][0]["values"]) == 10_001
     assert "limit max_result_rows" in results[9]["error"]
+    results = query(node, "SHOW SERIES;" * 10, db="many")["results"]
+    assert len(results[8]["series"][0]["values"]) == 10_001
+    assert "limit max_result_rows" in results[9]["error"]
+    assert values(node, "SHOW SERIES LIMIT 1 OFFSET 2", db="many") == [["m,k=10"]]
 
 
 def test_series_continues_across_batches(node):

@@ -386,10 +386,8 @@ async fn fetch_shard_count(client: &Client) -> Option<u64> {
 
 /// Returns the query that lists the tables of a database.
 fn list_tables_sql(database: &str) -> String {
-    format!(
-        "SELECT * FROM system.tables WHERE \"database\" = {}",
-        quote_literal(database)
-    )
+    let filter = model::policy::system_table_filter(database);
+    format!("SELECT * FROM system.tables WHERE {filter}")
 }
 
 /// Quotes a name as a SQL string literal.
@@ -413,10 +411,10 @@ fn unquote_identifier(input: &str) -> String {
 /// `database.table`.
 fn list_columns_sql(database: &str, table: &str) -> Vec<String> {
     let build_query = |database: &str, table: &str| {
-        let database = quote_literal(database);
+        let filter = model::policy::system_table_filter(database);
         let table = quote_literal(table);
         format!(
-            "SELECT \"column\", kind, type FROM system.columns WHERE \"database\" = {database} \
+            "SELECT \"column\", kind, type FROM system.columns WHERE {filter} \
              AND \"table\" = {table} ORDER BY position"
         )
     };

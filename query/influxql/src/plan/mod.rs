@@ -4,14 +4,16 @@
 //! |---|---|
 //! | `bind` | resolves expressions to inputs and calls |
 //! | `fields` | wildcards and column names |
-//! | `function`, `term` | the functions; resolved expressions |
-//! | `source` | databases, tables and their columns |
+//! | `function`, `math`, `term` | the functions; resolved expressions |
+//! | `source`, `names` | databases, tables and their columns |
 //! | `grid`, `time` | time buckets; time ranges |
 
 mod bind;
 mod fields;
 mod function;
 mod grid;
+mod math;
+mod names;
 mod source;
 mod term;
 mod time;
@@ -25,14 +27,17 @@ use model::schema::TIME_COLUMN;
 
 use self::bind::Binder;
 pub(crate) use self::bind::invalid_condition;
-pub(crate) use self::function::{Aggregate, Call, Math, Transform};
+pub(crate) use self::fields::ranking_columns;
+pub(crate) use self::function::{Aggregate, Call, Transform};
 pub(crate) use self::grid::Grid;
+pub(crate) use self::math::Math;
+pub(crate) use self::names::{find_field, find_tag, written_name};
 use self::source::SourceColumns;
-pub(crate) use self::source::{Scope, Table, kind_of, qualified_kind};
+pub(crate) use self::source::{Scope, Table, kind_of, qualified_condition, qualified_kind};
 pub(crate) use self::term::{Term, holds};
 pub(crate) use self::time::{TimeEvaluator, TimeRange};
 use super::series::{Column, Shape};
-use super::syntax::{Expr, Fill, Kind, Measurement, Page, Select, Sources};
+use super::syntax::{Expr, Fill, Kind, Measurement, Page, Qualifier, Select, Sources};
 use query::{Error, Result};
 use sql::runtime::cancel::check_current;
 
@@ -171,49 +176,62 @@ impl<'a> Planner<'a> {
             zone,
         };
 
-        let (condition, range) = times.split(select.condition.as_ref())?;
+        let (mut condition, range) = times.split(select.condition.as_ref())?;
         let (mut tags, own_grid) = dimensions(select, &times)?;
         let timeline = timeline(select, range, own_grid, &times, outer)?;
         let mut grouped = tags.clone();
         tags.extend(outer.iter().flat_map(|outer| outer.tags.iter().cloned()));
 
-        let mut columns = SourceColumns::default();
         let mut tables = Vec::new();
-        let mut subqueries = Vec::new();
-        match &select.sources {
+        let mut merged = Vec::new();
+        let selects = match &select.sources {
+            Sources::Subqueries(selects) => selects,
             Sources::Measurements(measurements) => {
                 tables = self.scope.tables(self.catalog, measurements)?;
                 self.depends_on_new_names |=
                     depends_on_new_names(select, measurements, &tables, &tags);
-                tables
-                    .iter()
-                    .for_each(|table| columns.add_table(&table.schema));
-            }
-            Sources::Subqueries(selects) => {
-                let lookback = select
-                    .fields
-                    .iter()
-                    .map(|f| function::lookback(&f.expr))
-                    .max();
-                let range = timeline.extended_range(lookback.unwrap_or(0));
-                let inherited = OuterQuery {
-                    timeline: Timeline {
-                        range,
-                        readable: if outer.is_some() {
-                            timeline.readable
-                        } else {
-                            range
-                        },
-                        ..timeline
-                    },
-                    tags: tags.clone(),
-                };
 
-                for select in selects {
-                    let plan = self.plan_select(select, Some(&inherited))?;
-                    columns.add_subquery(&plan.shape);
-                    subqueries.push(Arc::new(plan));
+                // The series of one measurement in several policies are merged like subqueries.
+                if (tables.windows(2)).any(|pair| pair[0].schema.name == pair[1].schema.name) {
+                    let condition = condition.take();
+                    for table in tables.drain(..) {
+                        merged.push(table.to_subquery(condition.clone(), timeline.is_descending));
+                    }
                 }
+                &merged
+            }
+        };
+
+        let mut columns = SourceColumns::default();
+        for table in &tables {
+            columns.add_table(&table.schema);
+        }
+
+        let mut subqueries = Vec::new();
+        if !selects.is_empty() {
+            let lookback = select
+                .fields
+                .iter()
+                .map(|f| function::lookback(&f.expr))
+                .max();
+            let range = timeline.extended_range(lookback.unwrap_or(0));
+            let inherited = OuterQuery {
+                timeline: Timeline {
+                    range,
+                    readable: if outer.is_some() {
+                        timeline.readable
+                    } else {
+                        range
+                    },
+                    ..timeline
+                },
+                tags: tags.clone(),
+            };
+
+            for select in selects {
+                let plan = self.plan_select(select, Some(&inherited))?;
+                columns.add_subquery(&plan.shape);
+                subqueries.push(Arc::new(plan));
             }
         }
 
@@ -241,6 +259,7 @@ impl<'a> Planner<'a> {
             let condition = condition.map(|c| binder.condition(&c)).transpose()?;
             Source::Subqueries(subqueries, condition)
         } else {
+            condition.iter_mut().for_each(|c| columns.qualify(c));
             Source::Tables(tables, condition)
         };
 
@@ -260,9 +279,9 @@ impl<'a> Planner<'a> {
                 zone,
             }),
             timeline,
-            // The enclosing statement would ignore rows of nulls.
+            // The enclosing statement or the target would ignore rows of nulls.
             fill: match &select.fill {
-                Fill::Null if outer.is_some() => Fill::None,
+                Fill::Null if outer.is_some() || select.target.is_some() => Fill::None,
                 fill => fill.clone(),
             },
             rows: select.rows,
@@ -277,6 +296,13 @@ impl<'a> Planner<'a> {
         }
         Ok(plan)
     }
+}
+
+/// Returns the time buckets of a statement's own `GROUP BY`. They must not depend on `now()`.
+pub(crate) fn own_grid(select: &Select) -> Result<Option<Grid>> {
+    let zone = select.zone.as_deref().map(parse_zone).transpose()?;
+    let (_, grid) = dimensions(select, &TimeEvaluator { now: 0, zone })?;
+    Ok(grid)
 }
 
 fn parse_zone(name: &str) -> Result<Tz> {
@@ -415,13 +441,26 @@ fn depends_on_new_names(
     tables: &[Table],
     tags: &BTreeSet<Arc<str>>,
 ) -> bool {
-    let is_missing = |name: &str| tables.iter().any(|t| t.schema.column(name).is_none());
-    let is_unknown =
-        |expr: &Expr| matches!(expr, Expr::Column(name, _) if !expr.is_time() && is_missing(name));
+    let is_missing = |name: &str, qualifier: Option<Qualifier>| {
+        tables.iter().any(|table| match qualifier {
+            Some(Qualifier::TAG) => find_tag(&table.schema, name).is_none(),
+            Some(_) => find_field(&table.schema, name).is_none(),
+            None => table.schema.column(name).is_none(),
+        })
+    };
+    let is_unknown = |expr: &Expr| match expr {
+        Expr::Column(name, qualifier) => !expr.is_time() && is_missing(name, *qualifier),
+        // A function reads a field, which may have arrived after a tag of its name.
+        Expr::Call(_, arguments) => {
+            let field = Some(Qualifier::Field);
+            matches!(&arguments[..], [Expr::Column(name, None), ..] if is_missing(name, field))
+        }
+        _ => false,
+    };
     let mut fields = select.fields.iter().map(|field| &field.expr);
     tables.len() != measurements.len()
         || measurements.iter().any(|m| !m.name.is_list())
-        || tags.iter().any(|tag| is_missing(tag))
+        || tags.iter().any(|tag| is_missing(tag, Some(Qualifier::TAG)))
         || select.dimensions.iter().any(Expr::is_wildcard)
         || select.condition.iter().any(|c| c.any(&is_unknown))
         || fields.any(|expr| expr.any(&Expr::is_wildcard) || expr.any(&is_unknown))

@@ -1,6 +1,8 @@
 //! The syntax tree of InfluxQL statements.
 
+use super::continuous::ContinuousChange;
 use super::matcher::{NameMatcher, Pattern};
+use super::policy::{FirstPolicy, PolicyStatement};
 use super::value::{Kind, Value};
 
 /// A supported statement.
@@ -9,11 +11,12 @@ pub(crate) enum Statement {
     /// `CREATE DATABASE name [WITH [DURATION d] … [NAME policy]]`
     CreateDatabase {
         name: String,
-        retention_ns: Option<i64>,
-        policy: Option<String>,
+        policy: Option<FirstPolicy>,
     },
-    /// `CREATE RETENTION POLICY` or `ALTER RETENTION POLICY`
-    RetentionPolicy(RetentionPolicy),
+    /// `DROP DATABASE name`
+    DropDatabase(String),
+    /// `CREATE`, `ALTER` or `DROP RETENTION POLICY`
+    RetentionPolicy(PolicyStatement),
     /// `SHOW DATABASES`
     ShowDatabases,
     /// `SHOW RETENTION POLICIES [ON database]`
@@ -22,6 +25,12 @@ pub(crate) enum Statement {
     Show(Box<Show>),
     /// `SELECT`
     Select(Box<Select>),
+    /// `SELECT` with a [`target`](Select::target)
+    SelectInto(Box<Select>),
+    /// `CREATE CONTINUOUS QUERY` or `DROP CONTINUOUS QUERY`
+    ContinuousQuery(Box<ContinuousChange>),
+    /// `SHOW CONTINUOUS QUERIES`
+    ShowContinuousQueries,
     /// `DELETE` or `DROP SERIES`
     Delete(Box<Delete>),
     /// `DROP MEASUREMENT name`
@@ -29,12 +38,13 @@ pub(crate) enum Statement {
 }
 
 impl Statement {
-    /// Returns whether the statement deletes or drops something, or changes a retention.
+    /// Returns whether the statement deletes, drops or overwrites something, or changes a retention.
     pub(crate) fn can_remove_data(&self) -> bool {
         !matches!(
             self,
             Statement::CreateDatabase { .. }
                 | Statement::ShowDatabases
+                | Statement::ShowContinuousQueries
                 | Statement::ShowRetentionPolicies { .. }
                 | Statement::Show(_)
                 | Statement::Select(_)
@@ -49,35 +59,6 @@ pub(crate) struct Delete {
     pub is_drop_series: bool,
     pub sources: Vec<Measurement>,
     pub condition: Option<Expr>,
-}
-
-/// A statement that creates or alters a retention policy.
-#[derive(Debug, PartialEq)]
-pub(crate) struct RetentionPolicy {
-    pub name: String,
-    pub database: String,
-    pub action: PolicyAction,
-    /// Whether the statement has the keyword `DEFAULT`.
-    pub is_default: bool,
-}
-
-impl RetentionPolicy {
-    pub(crate) fn statement_name(&self) -> &'static str {
-        match self.action {
-            PolicyAction::Create(_) => "CREATE RETENTION POLICY",
-            PolicyAction::SetDuration(_) | PolicyAction::KeepDuration => "ALTER RETENTION POLICY",
-        }
-    }
-}
-
-/// The change to a retention policy. Durations are in nanoseconds, and `None` means unlimited.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PolicyAction {
-    Create(Option<i64>),
-    /// `ALTER` with `DURATION`.
-    SetDuration(Option<i64>),
-    /// `ALTER` without `DURATION`.
-    KeepDuration,
 }
 
 /// A `SHOW` statement about measurements.
@@ -98,12 +79,27 @@ pub(crate) enum ShowKind {
     /// The values of the matching tags.
     TagValues(NameMatcher),
     FieldKeys,
+    Series,
+    /// The number of objects of another kind.
+    Cardinality(Box<Cardinality>),
+}
+
+/// The parts of `SHOW … CARDINALITY` that other `SHOW` statements lack.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Cardinality {
+    pub counted: ShowKind,
+    /// Whether InfluxDB would estimate one number for the whole database.
+    pub is_estimate: bool,
+    /// The entries of `GROUP BY`.
+    pub dimensions: Vec<Expr>,
 }
 
 /// A `SELECT` statement or a subquery.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Select {
     pub fields: Vec<Field>,
+    /// The measurement of `INTO`. That of the backreference `:MEASUREMENT` matches all names.
+    pub target: Option<Measurement>,
     pub sources: Sources,
     pub condition: Option<Expr>,
     /// The entries of `GROUP BY`.
@@ -238,6 +234,10 @@ pub(crate) enum Qualifier {
     Kind(Kind),
 }
 
+impl Qualifier {
+    pub(crate) const TAG: Qualifier = Qualifier::Kind(Kind::Tag);
+}
+
 /// A binary operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operator {
@@ -256,10 +256,13 @@ pub(crate) enum Operator {
     Multiply,
     Divide,
     Modulo,
+    BitAnd,
+    BitOr,
+    BitXor,
 }
 
 impl Operator {
-    pub(crate) const ALL: [Operator; 15] = [
+    pub(crate) const ALL: [Operator; 18] = [
         Operator::Or,
         Operator::And,
         Operator::Equal,
@@ -275,6 +278,9 @@ impl Operator {
         Operator::Multiply,
         Operator::Divide,
         Operator::Modulo,
+        Operator::BitAnd,
+        Operator::BitOr,
+        Operator::BitXor,
     ];
 
     pub(crate) fn text(self) -> &'static str {
@@ -294,6 +300,9 @@ impl Operator {
             Operator::Multiply => "*",
             Operator::Divide => "/",
             Operator::Modulo => "%",
+            Operator::BitAnd => "&",
+            Operator::BitOr => "|",
+            Operator::BitXor => "^",
         }
     }
 
@@ -302,12 +311,17 @@ impl Operator {
         match self {
             Operator::Or => 1,
             Operator::And => 2,
-            Operator::Add | Operator::Subtract => 4,
-            Operator::Multiply | Operator::Divide | Operator::Modulo => 5,
+            Operator::Add | Operator::Subtract | Operator::BitOr | Operator::BitXor => 4,
+            Operator::Multiply | Operator::Divide | Operator::Modulo | Operator::BitAnd => 5,
             _ => 3,
         }
     }
 
+    pub(crate) fn is_bitwise(self) -> bool {
+        matches!(self, Operator::BitAnd | Operator::BitOr | Operator::BitXor)
+    }
+
+    /// Returns whether the operator computes a value, as opposed to a condition.
     pub(crate) fn is_arithmetic(self) -> bool {
         self.precedence() >= Operator::Add.precedence()
     }

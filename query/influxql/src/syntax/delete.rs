@@ -21,7 +21,7 @@ impl Parser<'_> {
             |source: &Measurement| source.database.is_some() || source.policy.is_some();
         if sources.iter().any(is_qualified) {
             let message = "a delete cannot name a database or retention policy: select them with \
-                           the parameters db and rp, and put a name with dots in double quotes";
+                           the parameter db, as D or D/P, and put a name with dots in double quotes";
             return Err(message.to_owned());
         }
 

@@ -91,11 +91,14 @@ fn compile(text: &str) -> Result<Regex, String> {
 }
 
 /// Translates from InfluxDB's syntax, in which `\w`, `\d`, `\s`, `\b` and their negations are ASCII
-/// only, and `\<`, `\>`, `&&` and `~~` are plain text.
+/// only. `\<`, `\>`, `&&`, `~~`, `\Q…\E`, `[` in a class and a `{` that starts no repetition are
+/// plain text.
 fn from_go_syntax(text: &str) -> String {
     let mut output = String::new();
     let mut chars = text.chars();
+    let mut is_in_class = false;
     while let Some(c) = chars.next() {
+        let rest = chars.as_str();
         let escaped = if c == '\\' { chars.next() } else { None };
         match escaped {
             Some('w') => output.push_str("[[:word:]]"),
@@ -107,11 +110,55 @@ fn from_go_syntax(text: &str) -> String {
             Some('b') => output.push_str(r"(?-u:\b)"),
             Some('B') => output.push_str(r"(?-u:\B)"),
             Some(bracket @ ('<' | '>')) => output.push(bracket),
-            None if c == '&' || c == '~' => output.extend(['\\', c]),
+            Some('Q') => {
+                let (quoted, after) = rest[1..].split_once(r"\E").unwrap_or((&rest[1..], ""));
+                output.push_str(&regex::escape(quoted));
+                chars = after.chars();
+            }
+            Some(letter @ ('p' | 'P' | 'x')) if rest[1..].starts_with('{') => {
+                output.extend([c, letter].into_iter().chain(chars.next()));
+            }
+            None if c == '[' && !is_in_class => {
+                // A closing bracket at the start of a class is one of its characters.
+                let start = ["^]", "]"].into_iter().find(|s| rest.starts_with(s));
+                let start = start.unwrap_or_default();
+                output.extend(["[", start]);
+                chars = rest[start.len()..].chars();
+                is_in_class = true;
+            }
+            None if c == '[' => {
+                let (name, after) = rest.split_at(named_class_len(rest));
+                output.extend([if name.is_empty() { r"\[" } else { "[" }, name]);
+                chars = after.chars();
+            }
+            None if c == ']' => {
+                output.push(c);
+                is_in_class = false;
+            }
+            None if c == '&' || c == '~' || (c == '{' && !is_repetition(rest)) => {
+                output.extend(['\\', c]);
+            }
             _ => output.extend([c].into_iter().chain(escaped)),
         }
     }
     output
+}
+
+/// Returns the length of `:name:]` at the start of `text`, or 0 if it starts with something else.
+fn named_class_len(text: &str) -> usize {
+    let after_name = text
+        .strip_prefix(':')
+        .map(|name| name.trim_start_matches(|c: char| c == '^' || c.is_ascii_lowercase()));
+    let after = after_name.and_then(|rest| rest.strip_prefix(":]"));
+    after.map_or(0, |after| text.len() - after.len())
+}
+
+/// Returns whether `text` starts with `n}`, `n,}` or `n,m}`.
+fn is_repetition(text: &str) -> bool {
+    let is_digit = |c: char| c.is_ascii_digit();
+    let rest = text.trim_start_matches(is_digit);
+    let maximum = rest.strip_prefix(',').unwrap_or(rest);
+    text.starts_with(is_digit) && maximum.trim_start_matches(is_digit).starts_with('}')
 }
 
 fn parse_literals(text: &str) -> Option<BTreeSet<String>> {

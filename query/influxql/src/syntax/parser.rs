@@ -2,23 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use super::ast::{Measurement, Page, PolicyAction, RetentionPolicy, Show, ShowKind, Statement};
+use super::ast::{Measurement, Page, Statement};
 use super::lexer::{Lexeme, Token, check_escapes, check_limit, tokenize};
 use super::matcher::{NameMatcher, Pattern};
+use super::policy::PolicyAction;
 use super::value::Value;
 
 /// Maximum number of statements per request.
 const MAX_STATEMENTS: usize = 100;
 
 /// Keywords that are names only when quoted.
-const RESERVED: &str = "and as by from group into limit offset on or order select slimit soffset \
+pub(super) const RESERVED: &str = "and as by from group into limit offset on or order select slimit soffset \
                         where with";
-/// The first words of InfluxDB's statements.
-const VERBS: &str = "alter create delete drop explain grant kill revoke set show";
-/// The words that follow a verb in the name of a statement.
-const OBJECTS: &str = "analyze cardinality continuous database diagnostics exact field grants \
-                       groups key measurement password policy queries query retention series \
-                       shard shards stats subscription subscriptions tag user users values";
 
 /// The statements of a request.
 #[derive(Debug, PartialEq)]
@@ -52,27 +47,20 @@ pub(crate) fn parse(
         }
     }
 
-    let patterns = parser
-        .lexemes
-        .into_iter()
-        .filter_map(|lexeme| match lexeme.token {
-            Token::Regex(pattern) => Some(pattern),
-            _ => None,
-        });
     Ok(ParsedRequest {
         statements,
-        patterns: patterns.collect(),
+        patterns: parser.into_patterns(),
     })
 }
 
-fn is_one_of(word: &str, list: &str) -> bool {
+pub(super) fn is_one_of(word: &str, list: &str) -> bool {
     list.split(' ').any(|item| item.eq_ignore_ascii_case(word))
 }
 
 /// The state of parsing one request.
 pub(super) struct Parser<'a> {
     query: &'a str,
-    lexemes: Vec<Lexeme<'a>>,
+    pub lexemes: Vec<Lexeme<'a>>,
     pub position: usize,
     /// Number of enclosing parentheses and signs.
     pub depth: usize,
@@ -81,7 +69,10 @@ pub(super) struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    fn new(query: &'a str, parameters: &BTreeMap<String, Value>) -> Result<Parser<'a>, String> {
+    pub(super) fn new(
+        query: &'a str,
+        parameters: &BTreeMap<String, Value>,
+    ) -> Result<Parser<'a>, String> {
         Ok(Parser {
             query,
             lexemes: tokenize(query, parameters)?,
@@ -89,6 +80,16 @@ impl<'a> Parser<'a> {
             depth: 0,
             operators: 0,
         })
+    }
+
+    /// Returns the regular expressions of the whole text.
+    pub(super) fn into_patterns(self) -> Vec<Pattern> {
+        let tokens = self.lexemes.into_iter().map(|lexeme| lexeme.token);
+        let patterns = tokens.filter_map(|token| match token {
+            Token::Regex(pattern) => Some(pattern),
+            _ => None,
+        });
+        patterns.collect()
     }
 
     pub(super) fn peek(&self) -> Option<&Token> {
@@ -167,7 +168,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    fn count(&mut self) -> Result<usize, String> {
+    pub(super) fn count(&mut self) -> Result<usize, String> {
         let count = self.take(|token| match token {
             Token::Literal(Value::Integer(count)) => usize::try_from(*count).ok(),
             _ => None,
@@ -211,6 +212,13 @@ impl<'a> Parser<'a> {
 
     /// Parses `name`, `policy.name`, `database.policy.name` or `database..name`.
     pub(super) fn measurement(&mut self) -> Result<Measurement, String> {
+        let mut measurement = self.qualifiers()?;
+        measurement.name = self.name_or_pattern()?;
+        Ok(measurement)
+    }
+
+    /// Parses the database and the policy before a name, and returns all their measurements.
+    pub(super) fn qualifiers(&mut self) -> Result<Measurement, String> {
         let mut qualifiers = Vec::new();
         while qualifiers.len() < 2 && self.is_at(1, ".") {
             qualifiers.push(Some(self.name()?));
@@ -224,11 +232,11 @@ impl<'a> Parser<'a> {
         Ok(Measurement {
             database,
             policy,
-            name: self.name_or_pattern()?,
+            name: NameMatcher::all(),
         })
     }
 
-    fn name_or_pattern(&mut self) -> Result<NameMatcher, String> {
+    pub(super) fn name_or_pattern(&mut self) -> Result<NameMatcher, String> {
         Ok(match self.pattern() {
             Some(pattern) => NameMatcher::matching(pattern),
             None => NameMatcher::listed([self.name()?]),
@@ -237,13 +245,29 @@ impl<'a> Parser<'a> {
 
     fn statement(&mut self) -> Result<Statement, String> {
         if self.is_at(0, "SELECT") {
-            Ok(Statement::Select(Box::new(self.select()?)))
+            let select = Box::new(self.select()?);
+            Ok(match select.target {
+                Some(_) => Statement::SelectInto(select),
+                None => Statement::Select(select),
+            })
+        } else if self.accept("CREATE CONTINUOUS QUERY") {
+            self.continuous_query(true)
+        } else if self.accept("DROP CONTINUOUS QUERY") {
+            self.continuous_query(false)
+        } else if self.accept("SHOW CONTINUOUS QUERIES") {
+            Ok(Statement::ShowContinuousQueries)
         } else if self.accept("CREATE DATABASE") {
             self.create_database()
         } else if self.accept("CREATE RETENTION POLICY") {
-            self.retention_policy(true)
+            self.retention_policy(PolicyAction::Create)
         } else if self.accept("ALTER RETENTION POLICY") {
-            self.retention_policy(false)
+            self.retention_policy(PolicyAction::Alter)
+        } else if self.accept("DROP RETENTION POLICY") {
+            self.check_escapes()?;
+            self.retention_policy(PolicyAction::Drop)
+        } else if self.accept("DROP DATABASE") {
+            self.check_escapes()?;
+            Ok(Statement::DropDatabase(self.name()?))
         } else if self.accept("DELETE") {
             self.delete(false)
         } else if self.accept("DROP SERIES") {
@@ -257,168 +281,8 @@ impl<'a> Parser<'a> {
         } else if self.accept("SHOW RETENTION POLICIES") {
             let database = self.clause("ON", Self::name)?;
             Ok(Statement::ShowRetentionPolicies { database })
-        } else if self.accept("SHOW MEASUREMENTS") {
-            self.show(ShowKind::Measurements)
-        } else if self.accept("SHOW FIELD KEYS") {
-            self.show(ShowKind::FieldKeys)
-        } else if self.accept("SHOW TAG KEYS") {
-            self.show(ShowKind::TagKeys)
-        } else if !self.is_at(3, "CARDINALITY")
-            && !self.is_at(3, "EXACT")
-            && self.accept("SHOW TAG VALUES")
-        {
-            self.show(ShowKind::TagValues(NameMatcher::default()))
         } else {
-            Err(self.unsupported_statement())
+            self.show()?.ok_or_else(|| self.unsupported_statement())
         }
-    }
-
-    /// Returns the error for a statement that is not supported, with its name if it has one.
-    fn unsupported_statement(&self) -> String {
-        let mut words = self.lexemes[self.position..].iter().map(|l| l.text);
-        let name = match words.next() {
-            Some(verb) if is_one_of(verb, VERBS) => {
-                let objects = words.take(4).take_while(|word| is_one_of(word, OBJECTS));
-                let words: Vec<&str> = std::iter::once(verb).chain(objects).collect();
-                words.join(" ").to_ascii_uppercase()
-            }
-            Some("from" | "import") => "Flux".to_owned(),
-            _ => return self.unexpected("SELECT, SHOW or CREATE DATABASE"),
-        };
-        format!(
-            "{name} is not supported. The InfluxQL statements are SELECT, DELETE, DROP SERIES, \
-             DROP MEASUREMENT, CREATE DATABASE, CREATE and ALTER RETENTION POLICY, and SHOW \
-             DATABASES, RETENTION POLICIES, MEASUREMENTS, FIELD KEYS, TAG KEYS and TAG VALUES. \
-             For anything else use SQL: POST /sql?db=… or /api/v3/query_sql"
-        )
-    }
-
-    /// Parses the rest of a `SHOW` statement about measurements.
-    fn show(&mut self, mut kind: ShowKind) -> Result<Statement, String> {
-        let database = self.clause("ON", Self::name)?;
-        let mut sources = if kind != ShowKind::Measurements && self.accept("FROM") {
-            self.list(Self::measurement)?
-        } else {
-            let name = self.clause("WITH MEASUREMENT", Self::name_comparison)?;
-            vec![name.map_or_else(Measurement::all, Measurement::unqualified)]
-        };
-        for source in sources.iter_mut().filter(|s| s.database.is_none()) {
-            source.database.clone_from(&database);
-        }
-
-        if let ShowKind::TagValues(tags) = &mut kind {
-            self.expect("WITH KEY")?;
-            *tags = self.name_comparison()?;
-        }
-        let condition = match kind {
-            ShowKind::FieldKeys => None,
-            _ => self.clause("WHERE", Self::expr)?,
-        };
-
-        Ok(Statement::Show(Box::new(Show {
-            kind,
-            sources,
-            condition,
-            page: self.page("LIMIT", "OFFSET")?,
-        })))
-    }
-
-    /// Parses `= name`, `!= name`, `=~ /pattern/`, `!~ /pattern/` or `IN (name, …)`.
-    fn name_comparison(&mut self) -> Result<NameMatcher, String> {
-        if self.accept("IN (") {
-            let names = self.list(Self::name)?;
-            self.expect(")")?;
-            return Ok(NameMatcher::listed(names));
-        }
-        let negated = self.accept("!=") || self.accept("!~");
-        if !(negated || self.accept("=") || self.accept("=~")) {
-            return Err(self.unexpected("=, !=, =~, !~ or IN"));
-        }
-        Ok(NameMatcher {
-            negated,
-            ..self.name_or_pattern()?
-        })
-    }
-
-    /// Parses `name [WITH [DURATION d] [REPLICATION n] [SHARD DURATION d] [NAME n]]`. Replication
-    /// and shard duration are ignored.
-    fn create_database(&mut self) -> Result<Statement, String> {
-        let name = self.name()?;
-        let mut retention_ns = None;
-        let mut policy = None;
-        if self.accept("WITH") {
-            let start = self.position;
-            loop {
-                if self.accept("DURATION") {
-                    retention_ns = self.retention_ns()?;
-                } else if self.accept("NAME") {
-                    policy = Some(self.name()?);
-                } else if self.accept("REPLICATION") {
-                    self.count()?;
-                } else if self.accept("SHARD DURATION") {
-                    self.retention_ns()?;
-                } else if self.position == start {
-                    return Err(self.unexpected("DURATION, NAME, REPLICATION or SHARD DURATION"));
-                } else {
-                    break;
-                }
-            }
-        }
-
-        Ok(Statement::CreateDatabase {
-            name,
-            retention_ns,
-            policy,
-        })
-    }
-
-    /// Parses `name ON database [DURATION d] [REPLICATION n] [SHARD DURATION d] [DEFAULT]`.
-    /// Replication and shard duration are ignored.
-    fn retention_policy(&mut self, is_create: bool) -> Result<Statement, String> {
-        let name = self.name()?;
-        self.expect("ON")?;
-        let database = self.name()?;
-
-        let start = self.position;
-        let mut duration = None;
-        let mut is_default = false;
-        loop {
-            if self.accept("DURATION") {
-                duration = Some(self.retention_ns()?);
-            } else if self.accept("REPLICATION") {
-                self.count()?;
-            } else if self.accept("SHARD DURATION") {
-                self.retention_ns()?;
-            } else if self.accept("DEFAULT") {
-                is_default = true;
-            } else {
-                break;
-            }
-        }
-
-        let action = match duration {
-            Some(retention_ns) if is_create => PolicyAction::Create(retention_ns),
-            Some(retention_ns) => PolicyAction::SetDuration(retention_ns),
-            None if is_create || self.position == start => return Err(self.unexpected("DURATION")),
-            None => PolicyAction::KeepDuration,
-        };
-        Ok(Statement::RetentionPolicy(RetentionPolicy {
-            name,
-            database,
-            action,
-            is_default,
-        }))
-    }
-
-    /// Parses a retention period. Returns `None` for `INF` and for zero, which mean unlimited.
-    fn retention_ns(&mut self) -> Result<Option<i64>, String> {
-        if self.accept("INF") {
-            return Ok(None);
-        }
-        let duration = self.take(|token| match token {
-            Token::Duration(ns) => Some(Some(*ns).filter(|ns| *ns > 0)),
-            _ => None,
-        });
-        duration.ok_or_else(|| self.unexpected("duration"))
     }
 }

@@ -124,28 +124,7 @@ impl SystemTables {
             "tables" => schemas::tables(&query_ctx.catalog),
             "columns" => schemas::columns(&query_ctx.catalog),
             "materialized_views" => schemas::materialized_views(&query_ctx.catalog),
-            "queries" => {
-                let mut queries =
-                    vec![(self.cluster.this_node().name.clone(), self.registry.list())];
-                queries.extend(client::list_queries(&self.cluster).await);
-
-                // A restricted token sees only the text of its own queries, because other queries
-                // may name other databases.
-                let redact = |query: QueryInfo| {
-                    if query_ctx.only_database.is_none() || query.was_issued_by(&query_ctx.access) {
-                        query
-                    } else {
-                        query.redacted()
-                    }
-                };
-                for (_, queries) in &mut queries {
-                    let visible = std::mem::take(queries)
-                        .into_iter()
-                        .filter(|query| query_ctx.can_see(&query.database));
-                    *queries = visible.map(redact).collect();
-                }
-                schemas::queries(&queries)
-            }
+            "queries" => schemas::queries(&self.queries(query_ctx).await),
             "moves" => {
                 // Refresh, so that recently committed operations are listed.
                 if self.cluster.metadata().refresh().await.is_err() {
@@ -179,7 +158,15 @@ impl SystemTables {
                 if self.cluster.metadata().refresh().await.is_err() {
                     tracing::info!("metadata group has no leader; listing cached drops");
                 }
-                schemas::dropped(&self.cluster.catalog(), |name| query_ctx.can_see(name))
+                schemas::dropped(&self.cluster.catalog(), query_ctx.only_database.as_deref())
+            }
+            "tasks" => {
+                if self.cluster.metadata().refresh().await.is_err() {
+                    tracing::info!("metadata group has no leader; listing cached tasks");
+                }
+                let mut tasks = self.cluster.task_service().list();
+                tasks.retain(|listed| query_ctx.can_see(&listed.database));
+                schemas::tasks(&tasks)
             }
             "rejected_lines" => {
                 let mut lines = (self.sources.rejected_lines)();
@@ -209,6 +196,29 @@ impl SystemTables {
         };
 
         to_mem_table(columns).map(|t| Some(Arc::new(t) as Arc<dyn TableProvider>))
+    }
+
+    /// Returns the running and recent queries that the client may see, by the name of their node.
+    pub(super) async fn queries(&self, query_ctx: &QueryContext) -> Vec<(String, Vec<QueryInfo>)> {
+        let mut queries = vec![(self.cluster.this_node().name.clone(), self.registry.list())];
+        queries.extend(client::list_queries(&self.cluster).await);
+
+        // A restricted token sees only the text of its own queries, because other queries
+        // may name other databases.
+        let redact = |query: QueryInfo| {
+            if query_ctx.only_database.is_none() || query.was_issued_by(&query_ctx.access) {
+                query
+            } else {
+                query.redacted()
+            }
+        };
+        for (_, queries) in &mut queries {
+            let visible = std::mem::take(queries)
+                .into_iter()
+                .filter(|query| query_ctx.can_see(&query.database));
+            *queries = visible.map(redact).collect();
+        }
+        queries
     }
 
     /// Returns the nodes of the cluster, each with its status.

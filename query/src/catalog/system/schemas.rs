@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use cluster::backup::{BackupRecord, BackupState};
-use cluster::{ErasureStatus, Replication, ShardOperation, ShardStatus, VoterStatus};
+use cluster::{ErasureStatus, ListedTask, Replication, ShardOperation, ShardStatus, VoterStatus};
 use datafusion::arrow::array::{
     ArrayRef, BooleanArray, Date32Array, Float64Array, Int64Array, StringBuilder,
     TimestampNanosecondArray, UInt64Array,
@@ -202,6 +202,7 @@ pub(crate) fn files(files: &[(ShardId, FileMeta)], catalog: &Catalog, cluster_id
 
 pub(crate) fn databases(catalog: &Catalog) -> Columns {
     let all = || catalog.databases.values();
+    let qualified_names: Vec<String> = all().map(|d| d.qualified_name()).collect();
     vec![
         ("database", strings(all().map(|d| &*d.name))),
         ("routing_tag", strings(all().map(|d| &*d.routing_tag))),
@@ -233,6 +234,10 @@ pub(crate) fn databases(catalog: &Catalog) -> Columns {
                     .map(|d| d.options.tier_after_ns)
                     .collect::<Int64Array>(),
             ),
+        ),
+        (
+            "qualified_name",
+            strings(qualified_names.iter().map(String::as_str)),
         ),
     ]
 }
@@ -297,11 +302,18 @@ pub(crate) fn materialized_views(catalog: &Catalog) -> Columns {
     ]
 }
 
-/// Lists the changes that can be undone in the databases for which `is_visible` holds.
-pub(crate) fn dropped(catalog: &Catalog, is_visible: impl Fn(&str) -> bool) -> Columns {
+/// Lists the changes that can be undone within `scope`, or else in all databases.
+pub(crate) fn dropped(catalog: &Catalog, scope: Option<&str>) -> Columns {
     let all: Vec<_> = (catalog.dropped.values())
-        .filter_map(|dropped| Some((dropped, dropped.resolve(catalog)?)))
-        .filter(|(_, (database, _))| is_visible(&database.name))
+        .filter(|dropped| scope.is_none_or(|scope| dropped.is_within(catalog, scope)))
+        .filter_map(|dropped| {
+            let (database, name) = dropped.resolve(catalog)?;
+            let container = match dropped.kind {
+                model::DroppedKind::Policy => database.base_name(),
+                _ => &database.name,
+            };
+            Some((dropped, (container, name)))
+        })
         .collect();
     let objects = || all.iter().map(|(dropped, _)| *dropped);
     let names = || all.iter().map(|(_, names)| *names);
@@ -309,7 +321,7 @@ pub(crate) fn dropped(catalog: &Catalog, is_visible: impl Fn(&str) -> bool) -> C
     vec![
         ("id", counts(objects().map(|d| d.id))),
         ("kind", strings(objects().map(|d| d.kind.name()))),
-        ("database", strings(names().map(|(d, _)| &*d.name))),
+        ("database", strings(names().map(|(database, _)| database))),
         ("name", strings(names().map(|(_, name)| &**name))),
         (
             "dropped_at",
@@ -323,6 +335,37 @@ pub(crate) fn dropped(catalog: &Catalog, is_visible: impl Fn(&str) -> bool) -> C
             "undo",
             strings(objects().map(|d| d.undo_statement(catalog))),
         ),
+    ]
+}
+
+pub(crate) fn tasks(listed: &[ListedTask]) -> Columns {
+    let tasks = || listed.iter().map(|listed| &listed.task);
+    let runs = || tasks().map(|task| task.progress.last_run.as_ref());
+
+    vec![
+        ("database", strings(listed.iter().map(|l| &l.database))),
+        ("name", strings(tasks().map(|t| &t.name))),
+        ("kind", strings(tasks().map(|t| t.kind.name()))),
+        (
+            "last_run",
+            nullable_timestamps(runs().map(|r| Some(r?.started.0))),
+        ),
+        ("error", nullable_strings(runs().map(|r| r?.error.as_ref()))),
+        ("rows", nullable_counts(runs().map(|r| Some(r?.rows)))),
+        (
+            "elapsed_us",
+            nullable_counts(runs().map(|r| Some(r?.elapsed_us))),
+        ),
+        ("node_id", nullable_strings(runs().map(|r| Some(&r?.node)))),
+        (
+            "next_run",
+            timestamps(tasks().map(|t| t.progress.next_run.0)),
+        ),
+        (
+            "skipped_until",
+            nullable_timestamps(tasks().map(|t| Some(t.progress.skipped_until?.0))),
+        ),
+        ("definition", strings(tasks().map(|t| &t.definition))),
     ]
 }
 

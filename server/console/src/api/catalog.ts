@@ -23,9 +23,17 @@ export interface Catalog {
   tables: Table[];
 }
 
-/** Lists databases. Unlike SQL, this works without knowing a database that the token may read. */
+/** Selects the rows of `$db` in a system table, which lists a default policy `D/P` as `D`. */
+export const IN_DATABASE =
+  "database IN (SELECT database FROM system.databases WHERE $db IN (database, qualified_name))";
+
+/**
+ * Lists databases and retention policies. Unlike SQL, this works without knowing a database that
+ * the token may read.
+ */
 export async function listDatabases(signal?: AbortSignal): Promise<string[]> {
-  const response = await request("api/v3/configure/database", { format: "json" }, { signal });
+  const parameters = { format: "json", policies: "all" };
+  const response = await request("api/v3/configure/database", parameters, { signal });
   const databases: { "iox::database": string }[] = await response.json();
   return databases.map((database) => database["iox::database"]);
 }
@@ -36,11 +44,11 @@ export async function loadCatalog(db: string, signal: AbortSignal): Promise<Cata
     select<Row>({ db, sql, params: { db }, isStale: true }, signal);
   const [[database], columns] = await Promise.all([
     read<{ routing_tag: string; retention_ns: string | null }>(
-      "SELECT routing_tag, retention_ns FROM system.databases WHERE database = $db",
+      `SELECT routing_tag, retention_ns FROM system.databases WHERE ${IN_DATABASE}`,
     ),
     read<Column & { table: string }>(
       `SELECT "table", "column" AS name, kind, type FROM system.columns
-       WHERE database = $db ORDER BY "table", position`,
+       WHERE ${IN_DATABASE} ORDER BY "table", position`,
     ),
   ]);
   const tables: Table[] = [];

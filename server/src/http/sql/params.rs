@@ -25,7 +25,7 @@ pub(in crate::http) struct SqlParams {
     format: Option<String>,
     timeout: Option<String>,
     partial: Option<String>,
-    consistency: Option<String>,
+    pub consistency: Option<String>,
     max_lag: Option<String>,
     irreversible: Option<String>,
     parameters: BTreeMap<String, Parameter>,

@@ -12,10 +12,8 @@ use std::sync::Arc;
 use ingest::line_protocol::Precision;
 use ingest::mapping::{Mapping, OPTION_NAMES, is_senml_content_type};
 use ingest::{ArrowDecoder, Decoder, JsonDecoder};
-use model::schema::{
-    DEFAULT_DATABASE, TIME_COLUMN, bucket_database, is_default_policy, validate_database_name,
-    validate_name,
-};
+use model::policy::policy_database;
+use model::schema::{DEFAULT_DATABASE, TIME_COLUMN, validate_database_name, validate_name};
 
 use crate::http::api_error::ApiError;
 use crate::http::dialect::{ARROW_PATH, Dialect, JSON_PATH};
@@ -77,7 +75,8 @@ impl<'a> WriteParams<'a> {
 
         let mut raw = RawWriteParams::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-            if value.is_empty() {
+            // A bare `dry_run` must not count as absent, because the body would be stored.
+            if value.is_empty() && name != "dry_run" {
                 continue;
             }
             match &*name {
@@ -152,6 +151,7 @@ impl<'a> RawWriteParams<'a> {
                 table,
                 tag_columns: mapping.tags,
                 time_column: mapping.time_key.unwrap_or_else(|| TIME_COLUMN.to_owned()),
+                first_field: None,
             }))
         }))
     }
@@ -203,13 +203,8 @@ impl<'a> RawWriteParams<'a> {
         };
 
         let mut database = self.database.unwrap_or(Cow::Borrowed(DEFAULT_DATABASE));
-        // As in InfluxDB 3, a non-default retention policy maps to a separate database.
-        if let Some(policy) = self.retention_policy.filter(|p| !is_default_policy(p)) {
-            database = format!("{database}/{policy}").into();
-        }
-        // InfluxDB 1's v2 compatibility API names buckets `database/policy`.
-        if dialect == Dialect::InfluxV2 && bucket_database(&database).len() < database.len() {
-            database = bucket_database(&database).to_owned().into();
+        if let Some(policy) = self.retention_policy.filter(|policy| !policy.is_empty()) {
+            database = policy_database(&database, &policy).into();
         }
         validate_database_name(&database).map_err(ApiError::InvalidDatabaseName)?;
 
@@ -319,31 +314,17 @@ mod tests {
     }
 
     #[test]
-    fn retention_policy_maps_to_a_separate_database() {
-        assert_eq!(parse("/write", "db=d&rp=autogen").database, "d");
-        assert_eq!(parse("/write", "db=d&rp=default").database, "d");
-        assert_eq!(parse("/write", "rp=&db=d").database, "d");
-        assert_eq!(parse("/write", "rp=two_weeks&db=d").database, "d/two_weeks");
-        for (bucket, database) in [
-            ("d/autogen", "d"),
-            ("d/default", "d"),
-            ("d/", "d"),
-            ("d/two_weeks", "d/two_weeks"),
-            ("/autogen", "/autogen"),
-            ("autogen", "autogen"),
+    fn retention_policy_qualifies_the_database() {
+        for (path, query, database) in [
+            ("/write", "rp=&db=d", "d"),
+            ("/write", "db=d&rp=autogen", "d/autogen"),
+            ("/write", "rp=two_weeks&db=d", "d/two_weeks"),
+            ("/write", "rp=two_weeks&db=d/day", "d/two_weeks"),
+            ("/api/v2/write", "bucket=d/autogen", "d/autogen"),
+            ("/api/v3/write_lp", "db=d/autogen", "d/autogen"),
         ] {
-            assert_eq!(
-                parse("/api/v2/write", &format!("bucket={bucket}")).database,
-                database,
-                "{bucket}"
-            );
+            assert_eq!(parse(path, query).database, database, "{query}");
         }
-        // The other endpoints have a separate policy parameter, or none.
-        assert_eq!(parse("/write", "db=d/autogen").database, "d/autogen");
-        assert_eq!(
-            parse("/api/v3/write_lp", "db=d/autogen").database,
-            "d/autogen"
-        );
     }
 
     #[test]

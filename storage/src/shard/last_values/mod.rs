@@ -175,7 +175,7 @@ impl Shard {
         }
 
         let spec = FileSpec {
-            database: database.name.clone(),
+            database: database.storage_name(),
             table: schema.clone(),
             day: None,
             level: 0,

@@ -2,7 +2,13 @@
 
 import { ChevronRight, Clock, Hash, Table2, Tag, ToggleLeft, Type } from "lucide";
 import { useState } from "preact/hooks";
-import { type Catalog, type Column, numericFields, type Table } from "../../api/catalog";
+import {
+  type Catalog,
+  type Column,
+  IN_DATABASE,
+  numericFields,
+  type Table,
+} from "../../api/catalog";
 import { quoteName, selectQueued } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { linkTo } from "../../state/route";
@@ -25,7 +31,7 @@ const EAGERLY_COUNTED_TABLES = 12;
 export function SchemaTree({ catalog }: { catalog: Catalog }) {
   const { db, tables, retentionMs } = catalog;
   const { data: sizes, error } = useResource(async (signal) => {
-    const sql = `SELECT "table", sum(bytes) AS bytes FROM system.files WHERE database = $db GROUP BY 1`;
+    const sql = `SELECT "table", sum(bytes) AS bytes FROM system.files WHERE ${IN_DATABASE} GROUP BY 1`;
     const rows = await selectQueued<{ table: string; bytes: string }>(
       { db, sql, params: { db } },
       signal,

@@ -1,5 +1,6 @@
 // The lines of any client that the cluster has recently rejected, with their reasons.
 
+import { IN_DATABASE } from "../../api/catalog";
 import { select } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { formatTime } from "../../ui/format";
@@ -8,7 +9,7 @@ import { Card, Empty, Loaded, Scroller } from "../../ui/layout";
 const MAX_LINES = 100;
 const POLL_INTERVAL_MS = 5_000;
 const REJECTED_SQL = `SELECT time, original_line, error_message FROM system.rejected_lines
-WHERE database = $db ORDER BY time DESC, line_number LIMIT ${MAX_LINES}`;
+WHERE database = $db OR ${IN_DATABASE} ORDER BY time DESC, line_number LIMIT ${MAX_LINES}`;
 
 interface RejectedLine {
   time: string;
