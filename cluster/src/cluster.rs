@@ -39,6 +39,7 @@ use crate::service::erasure::ErasureService;
 use crate::service::maintenance::MaintenanceService;
 use crate::service::placement::PlacementService;
 use crate::service::status::StatusService;
+use crate::service::tasks::TaskService;
 use crate::service::tokens::TokenService;
 use crate::shard_map::ShardMap;
 use crate::{Result, startup};
@@ -155,6 +156,11 @@ impl Cluster {
     /// Returns the service that manages access tokens.
     pub fn token_service(&self) -> &TokenService {
         &self.services.tokens
+    }
+
+    /// Returns the service that manages scheduled tasks.
+    pub fn task_service(&self) -> &TaskService {
+        &self.services.tasks
     }
 
     /// Returns the service that deletes rows.

@@ -79,6 +79,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         accept_partial: true,
         idempotency_key: None,
         base_timestamp: None,
+        may_create_database: true,
     };
 
     // Generate up to a million rows and send them repeatedly. The cost of a write does not depend

@@ -5,7 +5,7 @@ pub(crate) const CATALOG: &str = "alluvium";
 /// Name of the schema that contains the system tables.
 pub(crate) const SYSTEM: &str = "system";
 /// Names of all system tables.
-pub(crate) const SYSTEM_TABLES: [&str; 16] = [
+pub(crate) const SYSTEM_TABLES: [&str; 17] = [
     "nodes",
     "shards",
     "files",
@@ -22,4 +22,5 @@ pub(crate) const SYSTEM_TABLES: [&str; 16] = [
     "backups",
     "materialized_views",
     "dropped",
+    "tasks",
 ];

@@ -12,6 +12,7 @@
 //! | `mqtt` | the MQTT port |
 //! | `flight_sql` | Arrow Flight and Flight SQL, which `http` serves |
 //! | `result_cast` | casts of results to the types that a protocol sends |
+//! | `scheduler` | runs continuous queries while this node leads the metadata group |
 //! | `peer` | the peer port |
 //! | [`admin`] | cluster status and the planning of admin operations |
 //! | [`auth`] | access tokens, independent of the protocol |
@@ -39,5 +40,6 @@ pub mod os;
 mod peer;
 mod postgres;
 mod result_cast;
+mod scheduler;
 pub mod telemetry;
 pub mod topic;

@@ -83,6 +83,7 @@ fn decoder(target: &Target) -> Box<dyn Decoder> {
             ..JsonDecoder::new(&target.table)
         }),
         BodyFormat::Arrow => Box::new(ArrowDecoder {
+            first_field: None,
             table: target.table.clone(),
             tag_columns: target.mapping.tags.clone(),
             time_column: target

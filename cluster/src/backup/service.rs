@@ -113,6 +113,7 @@ impl BackupService {
             ));
         };
 
+        let earlier_tasks = self.metadata.state().tasks.clone();
         let last_erased = self.metadata.state().erasures.last_completed();
         let mut snapshots = Vec::new();
         for shard in self.metadata.shards() {
@@ -131,6 +132,7 @@ impl BackupService {
         }
 
         metadata.backups = Arc::default();
+        metadata.rewind_tasks(&earlier_tasks);
         let index = BackupIndex {
             started_at: record.started_at,
             metadata,

@@ -27,6 +27,7 @@ use crate::service::erasure::ErasureService;
 use crate::service::maintenance::MaintenanceService;
 use crate::service::placement::PlacementService;
 use crate::service::status::StatusService;
+use crate::service::tasks::TaskService;
 use crate::service::tokens::TokenService;
 use crate::startup::metadata::wait_until_fenced;
 use crate::startup::rejoin::ROLLED_BACK;
@@ -137,6 +138,10 @@ pub(super) fn build(
             replicas: replicas.clone(),
             router: router.clone(),
             node_health: node_health.clone(),
+        },
+        tasks: TaskService {
+            context: context.clone(),
+            metadata: metadata.clone(),
         },
         tokens: TokenService {
             metadata: metadata.clone(),

@@ -102,6 +102,7 @@ mod tests {
             accept_partial: true,
             idempotency_key,
             base_timestamp: None,
+            may_create_database: true,
         };
         IdempotencyTracker::new(&request, b"cpu v=1")
     }

@@ -21,6 +21,17 @@ pub struct WriteRequest<'a> {
     pub idempotency_key: Option<&'a str>,
     /// If set, points without a timestamp are stored just after this time instead of their arrival.
     pub base_timestamp: Option<Timestamp>,
+    /// Whether a missing database is created, provided that the node's settings allow that.
+    pub may_create_database: bool,
+}
+
+/// The parameters of a [`WriteRequest`] that a batch from this process can choose.
+#[derive(Clone, Copy, Debug)]
+pub struct BatchOptions {
+    /// See [`WriteRequest::accept_partial`].
+    pub accept_partial: bool,
+    /// See [`WriteRequest::may_create_database`].
+    pub may_create_database: bool,
 }
 
 /// The outcome of writing one body.

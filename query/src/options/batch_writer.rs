@@ -34,6 +34,15 @@ pub enum WriteError {
     Failed(ErrorKind, String),
 }
 
+/// The invalid rows of a batch whose other rows were stored.
+#[derive(Clone, Debug)]
+pub struct RejectedRows {
+    /// Number of rejected rows.
+    pub count: u64,
+    /// The reason for the first rejection.
+    pub reason: String,
+}
+
 /// Stores batches of rows.
 pub trait BatchWriter: Send + Sync {
     /// Resolves once all rows of `batch` are durable and visible. It never waits for admission.
@@ -43,4 +52,15 @@ pub trait BatchWriter: Send + Sync {
         target: &TargetTable,
         batch: &RecordBatch,
     ) -> BoxFuture<'static, Result<(), WriteError>>;
+
+    /// Like [`write`](Self::write), but an invalid row does not keep the others from being stored,
+    /// and a missing database is not created.
+    ///
+    /// The columns from position `first_field` on are fields, even if a tag has the same name.
+    fn write_valid_rows(
+        &self,
+        target: &TargetTable,
+        batch: &RecordBatch,
+        first_field: usize,
+    ) -> BoxFuture<'static, Result<Option<RejectedRows>, WriteError>>;
 }

@@ -1,12 +1,13 @@
-//! Connects `INSERT` to the write path, so that `query` and `ingest` need not know each other.
+//! Connects `INSERT` and `SELECT INTO` to the write path, so that `query` and `ingest` need not
+//! know each other.
 
 use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use futures::future::BoxFuture;
-use ingest::{ArrowDecoder, Ingest};
+use ingest::{ArrowDecoder, BatchOptions, Ingest, WriteSummary};
 use model::ErrorKind;
-use query::options::batch_writer::{BatchWriter, TargetTable, WriteError};
+use query::options::batch_writer::{BatchWriter, RejectedRows, TargetTable, WriteError};
 use tokio::runtime::Handle;
 
 /// Writes the batches of SQL statements through [`Ingest`].
@@ -17,40 +18,87 @@ pub(super) struct IngestWriter {
     pub(super) runtime: Handle,
 }
 
+impl IngestWriter {
+    /// Starts to write `batch`. The future resolves to the summary of the write.
+    fn start_write(
+        &self,
+        target: &TargetTable,
+        batch: &RecordBatch,
+        first_field: Option<usize>,
+        options: BatchOptions,
+    ) -> impl Future<Output = Result<WriteSummary, WriteError>> + use<> {
+        let decoder = ArrowDecoder {
+            tag_columns: target.tags.clone(),
+            first_field,
+            ..ArrowDecoder::new(&target.table)
+        };
+        let ingest = self.ingest.clone();
+        let database = target.database.clone();
+        let write = write_batch(ingest, database, decoder, batch.clone(), options);
+        let task = self.runtime.spawn(write);
+        async move {
+            task.await
+                .map_err(|error| WriteError::Failed(ErrorKind::Internal, error.to_string()))?
+        }
+    }
+}
+
 impl BatchWriter for IngestWriter {
     fn write(
         &self,
         target: &TargetTable,
         batch: &RecordBatch,
     ) -> BoxFuture<'static, Result<(), WriteError>> {
-        let write = write_batch(self.ingest.clone(), target.clone(), batch.clone());
-        let task = self.runtime.spawn(write);
+        let options = BatchOptions {
+            accept_partial: false,
+            may_create_database: true,
+        };
+        let write = self.start_write(target, batch, None, options);
         Box::pin(async move {
-            task.await
-                .map_err(|error| WriteError::Failed(ErrorKind::Internal, error.to_string()))?
+            match write.await?.rejected.first() {
+                None => Ok(()),
+                Some(first) => Err(WriteError::RowRejected {
+                    row_number: first.line_number as u64,
+                    reason: first.reason.clone(),
+                }),
+            }
+        })
+    }
+
+    fn write_valid_rows(
+        &self,
+        target: &TargetTable,
+        batch: &RecordBatch,
+        first_field: usize,
+    ) -> BoxFuture<'static, Result<Option<RejectedRows>, WriteError>> {
+        let options = BatchOptions {
+            accept_partial: true,
+            may_create_database: false,
+        };
+        let write = self.start_write(target, batch, Some(first_field), options);
+        Box::pin(async move {
+            let summary = write.await?;
+            Ok(summary.rejected.first().map(|first| RejectedRows {
+                count: summary.rejected_count,
+                reason: first.reason.clone(),
+            }))
         })
     }
 }
 
 async fn write_batch(
     ingest: Arc<Ingest>,
-    target: TargetTable,
+    database: String,
+    decoder: ArrowDecoder,
     batch: RecordBatch,
-) -> Result<(), WriteError> {
-    let decoder = ArrowDecoder {
-        tag_columns: target.tags,
-        ..ArrowDecoder::new(&target.table)
-    };
-    let written = ingest.write_batch(&target.database, decoder, &batch, false);
+    options: BatchOptions,
+) -> Result<WriteSummary, WriteError> {
+    let written = ingest.write_batch(&database, decoder, &batch, options);
     let summary = written.await.map_err(to_write_error)?;
-    let Some(first) = summary.rejected.first() else {
-        return Ok(());
-    };
-    ingest.record_rejected_lines(&target.database, &summary, "");
-    Err(WriteError::RowRejected {
-        row_number: first.line_number as u64,
-        reason: first.reason.clone(),
-    })
+    if !summary.rejected.is_empty() {
+        ingest.record_rejected_lines(&database, &summary, "");
+    }
+    Ok(summary)
 }
 
 fn to_write_error(error: ingest::Error) -> WriteError {

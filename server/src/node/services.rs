@@ -27,6 +27,7 @@ use crate::net::tls::ReloadableTls;
 use crate::os::host;
 use crate::peer::PeerListener;
 use crate::postgres::{self, PostgresMetrics, PostgresOptions};
+use crate::scheduler::{self, TaskMetrics};
 use crate::telemetry::{self, ingest_history::IngestHistory, shard_metrics::ShardMetrics};
 
 /// Bound client socket with its connection, TLS and authentication settings.
@@ -119,6 +120,11 @@ pub(super) fn start_services(
     let mqtt_metrics = MqttMetrics::default();
     mqtt_metrics.register(&mut registry);
     registry.register_collector(Box::new(ShardMetrics::new(cluster.clone())));
+
+    let task_metrics = TaskMetrics::default();
+    task_metrics.register(&mut registry);
+    let run_tasks = scheduler::run(engine.clone(), task_metrics, shutdown.clone());
+    tokio::spawn(run_tasks);
 
     let verifier_for = |listener: &TcpListener| {
         // Revoking the last token opens this port only if the whole node is on loopback.

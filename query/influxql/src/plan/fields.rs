@@ -7,7 +7,7 @@ use query::{Error, Result};
 
 use super::function::accepts;
 use super::source::{SourceColumns, qualified_kind};
-use crate::syntax::{Expr, Field, Kind};
+use crate::syntax::{Expr, Field, Kind, Qualifier};
 
 /// Maximum number of columns in the result of a statement.
 const MAX_COLUMNS: usize = 4_000;
@@ -29,14 +29,21 @@ pub(super) fn expand(
                 alias: None,
             }));
         } else {
-            for (name, &kind) in &columns.kinds {
+            // A tag follows the field of the same name.
+            let candidates = columns.kinds.iter().flat_map(|(name, &kind)| {
+                let is_also_tag = kind != Kind::Tag && columns.tags.contains(name);
+                std::iter::once((name, kind)).chain(is_also_tag.then_some((name, Kind::Tag)))
+            });
+            for (name, kind) in candidates {
                 let is_eligible = match function {
                     Some(function) => kind != Kind::Tag && accepts(function, kind),
                     None => kind != Kind::Tag || !grouped.contains(name),
                 };
                 if is_eligible && selects(argument, name, kind) {
+                    let qualifier = (kind == Kind::Tag).then_some(Qualifier::TAG);
+                    let column = Expr::Column(name.to_string(), qualifier);
                     expanded.push(Field {
-                        expr: with_column(&field.expr, name),
+                        expr: with_column(&field.expr, column),
                         alias: function.map(|_| format!("{}_{name}", field_name(field))),
                     });
                 }
@@ -65,7 +72,7 @@ pub(super) fn selects(expr: &Expr, name: &str, kind: Kind) -> bool {
 
 /// Returns the arguments between the first and the last one of `top` or `bottom`. They become
 /// columns of the result.
-pub(super) fn ranking_columns(expr: &Expr) -> &[Expr] {
+pub(crate) fn ranking_columns(expr: &Expr) -> &[Expr] {
     match expr {
         Expr::Call(name, arguments)
             if arguments.len() > 2 && (name == "top" || name == "bottom") =>
@@ -88,14 +95,14 @@ fn innermost(mut expr: &Expr) -> (Option<&str>, &Expr) {
 }
 
 /// Returns `expr` with its [`innermost`] argument replaced by a column.
-fn with_column(expr: &Expr, column: &str) -> Expr {
+fn with_column(expr: &Expr, column: Expr) -> Expr {
     match expr {
         Expr::Call(name, arguments) if !arguments.is_empty() => {
             let first = with_column(&arguments[0], column);
             let arguments = std::iter::once(first).chain(arguments[1..].iter().cloned());
             Expr::Call(name.clone(), arguments.collect())
         }
-        _ => Expr::Column(column.to_owned(), None),
+        _ => column,
     }
 }
 
@@ -119,6 +126,9 @@ pub(super) fn column_names(fields: &[Field]) -> Vec<String> {
 fn field_name(field: &Field) -> String {
     fn collect<'a>(expr: &'a Expr, names: &mut Vec<&'a str>) {
         match expr {
+            // InfluxDB evaluates a function of constants before it names the column.
+            Expr::Call(_, arguments) if arguments.iter().all(|a| matches!(a, Expr::Literal(_))) => {
+            }
             Expr::Column(name, _) | Expr::Call(name, _) => names.push(name),
             Expr::Binary(_, left, right) => {
                 collect(left, names);

@@ -13,9 +13,9 @@ const MAX_PATTERNS: usize = 20;
 const MAX_BOUND_BYTES: usize = 1 << 20;
 
 /// Operators and punctuation. Each precedes its prefixes.
-const SYMBOLS: [&str; 20] = [
+const SYMBOLS: [&str; 24] = [
     "::", "=~", "!~", "!=", "<>", "<=", ">=", "=", "<", ">", "+", "-", "*", "/", "%", "(", ")",
-    ",", ".", ";",
+    ",", ".", ";", ":", "&", "|", "^",
 ];
 
 #[derive(Debug)]

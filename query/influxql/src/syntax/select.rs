@@ -26,9 +26,7 @@ impl Parser<'_> {
     pub(super) fn select(&mut self) -> Result<Select, String> {
         self.expect("SELECT")?;
         let fields = self.list(Self::field)?;
-        if self.is_at(0, "INTO") {
-            return Err("SELECT INTO is not supported: read the result and write it".to_owned());
-        }
+        let target = self.clause("INTO", Self::target)?;
 
         self.expect("FROM")?;
         let sources = if self.is_at(0, "(") {
@@ -41,6 +39,7 @@ impl Parser<'_> {
 
         Ok(Select {
             fields,
+            target,
             sources,
             condition,
             dimensions: dimensions.unwrap_or_default(),
@@ -48,7 +47,7 @@ impl Parser<'_> {
             is_descending: self.clause("ORDER BY", Self::direction)?,
             rows: self.page("LIMIT", "OFFSET")?,
             series: self.page("SLIMIT", "SOFFSET")?,
-            zone: self.clause("tz (", Self::zone)?,
+            zone: self.clause("tz (", Self::zone)?.filter(|z| !z.is_empty()),
         })
     }
 
@@ -75,7 +74,7 @@ impl Parser<'_> {
     fn field(&mut self) -> Result<Field, String> {
         Ok(Field {
             expr: self.expr()?,
-            alias: self.clause("AS", Self::name)?,
+            alias: self.clause("AS", Self::name)?.filter(|a| !a.is_empty()),
         })
     }
 
@@ -102,7 +101,7 @@ impl Parser<'_> {
     }
 
     /// Parses the rest of `ORDER BY`, and returns whether the order is descending.
-    fn direction(&mut self) -> Result<bool, String> {
+    pub(super) fn direction(&mut self) -> Result<bool, String> {
         let time = self.take(|token| match token {
             Token::Word(name) | Token::Quoted(name) if name.eq_ignore_ascii_case("time") => {
                 Some(())
@@ -133,7 +132,7 @@ impl Parser<'_> {
         self.binary(0)
     }
 
-    fn exprs(&mut self) -> Result<Vec<Expr>, String> {
+    pub(super) fn exprs(&mut self) -> Result<Vec<Expr>, String> {
         self.list(Self::expr)
     }
 

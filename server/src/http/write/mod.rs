@@ -275,6 +275,7 @@ where
         accept_partial: params.accept_partial,
         idempotency_key: write_headers.key.as_deref(),
         base_timestamp: None,
+        may_create_database: true,
     };
     if params.is_dry_run {
         // Box this cold path to keep the write future small.

@@ -191,7 +191,7 @@ async fn show_tag_values_reads_the_stored_rows() {
 async fn unsupported_influxql_suggests_sql() {
     let node = IngestNode::start().await;
     let response = node
-        .send("GET /query?db=d&q=SHOW+CONTINUOUS+QUERIES", &[], b"")
+        .send("GET /query?db=d&q=from(bucket)", &[], b"")
         .await;
     assert_eq!(response.status, 400);
     let error = response.error();

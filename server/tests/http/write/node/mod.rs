@@ -32,6 +32,7 @@ pub(crate) fn write_request(database: &str, precision: Precision) -> WriteReques
         accept_partial: true,
         idempotency_key: None,
         base_timestamp: None,
+        may_create_database: true,
     }
 }
 

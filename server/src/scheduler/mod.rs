@@ -1,0 +1,328 @@
+//! The scheduler of the cluster's tasks (docs/design/decisions/0052-scheduled-tasks.md).
+//!
+//! Every node has a scheduler, and that of the metadata leader is active. It keeps the progress of
+//! each task in memory and records it in the metadata, from where the next leader continues. A run
+//! that was not recorded is repeated, so tasks run at least once for each scheduled time.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `job` | the kinds of task |
+//! | `policy` | the scheduled times that a run covers |
+
+mod job;
+mod policy;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::{ListedTask, TaskId, TaskProgress, TaskRun};
+use futures::StreamExt;
+use futures::future::{AbortHandle, Abortable, BoxFuture};
+use futures::stream::FuturesUnordered;
+use model::Timestamp;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use query::Engine;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use self::job::{Job, Outcome};
+use self::policy::{RunPlan, Schedule, plan_run};
+
+/// Interval at which the active scheduler looks for due tasks.
+const TICK: Duration = Duration::from_millis(250);
+/// Interval at which any other scheduler checks whether it has become active.
+const STANDBY_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between two records of progress in the metadata.
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of tasks that run at the same time.
+const MAX_RUNNING: usize = 4;
+/// Minimum time between the starts of two runs of a task, unless it is catching up.
+const MIN_RUN_INTERVAL: Duration = Duration::from_millis(500);
+/// Initial and maximum delay before a failed run is repeated.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Maximum length of a recorded error.
+const MAX_ERROR_CHARS: usize = 500;
+
+/// Prometheus metrics of the tasks that this node has run.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TaskMetrics {
+    runs: Counter,
+    failures: Counter,
+    skips: Counter,
+}
+
+impl TaskMetrics {
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "alluvium_task_runs",
+            "Runs of scheduled tasks, such as continuous queries",
+            self.runs.clone(),
+        );
+        registry.register(
+            "alluvium_task_failures",
+            "Runs of scheduled tasks that ended with an error, which system.tasks shows",
+            self.failures.clone(),
+        );
+        registry.register(
+            "alluvium_task_skips",
+            "Times that a scheduled task skipped runs that were too old to catch up",
+            self.skips.clone(),
+        );
+    }
+}
+
+/// Runs the cluster's tasks whenever this node leads the metadata group, until it shuts down.
+pub(crate) async fn run(
+    engine: Arc<Engine>,
+    metrics: TaskMetrics,
+    mut shutdown: watch::Receiver<Option<Instant>>,
+) {
+    let cluster = engine.cluster();
+    let schedule = async {
+        loop {
+            tokio::time::sleep(STANDBY_INTERVAL).await;
+            // A new leader may not have applied the last records of its predecessor yet.
+            if is_needed(&engine) && cluster.metadata().refresh().await.is_ok() {
+                Scheduler::new(engine.clone(), metrics.clone()).run().await;
+            }
+        }
+    };
+    tokio::select! {
+        () = schedule => {}
+        _ = shutdown.changed() => {}
+    }
+}
+
+/// Returns whether there are tasks for this node to run.
+fn is_needed(engine: &Engine) -> bool {
+    let tasks = engine.cluster().task_service();
+    tasks.is_scheduler() && !tasks.list().is_empty()
+}
+
+/// The scheduler's state of one task.
+struct Entry {
+    listed: ListedTask,
+    job: Result<Job, query::Error>,
+    progress: TaskProgress,
+    /// The earliest start of the next run. The task that has waited longest goes first.
+    not_before: Instant,
+    /// The delay after the latest run, if that has to be repeated.
+    retry_delay: Option<Duration>,
+    /// The handle that cancels the current run.
+    running: Option<AbortHandle>,
+}
+
+/// A run that has ended.
+struct FinishedRun {
+    id: TaskId,
+    plan: RunPlan,
+    started: Timestamp,
+    started_at: Instant,
+    outcome: Outcome,
+}
+
+/// The state of one period in which this node runs the tasks. Dropping it cancels their runs.
+struct Scheduler {
+    engine: Arc<Engine>,
+    metrics: TaskMetrics,
+    entries: BTreeMap<TaskId, Entry>,
+    running: FuturesUnordered<Abortable<BoxFuture<'static, FinishedRun>>>,
+    /// The latest record of progress, which may still be on its way.
+    recording: Option<JoinHandle<()>>,
+    next_record: Instant,
+}
+
+impl Scheduler {
+    fn new(engine: Arc<Engine>, metrics: TaskMetrics) -> Scheduler {
+        Scheduler {
+            engine,
+            metrics,
+            entries: BTreeMap::new(),
+            running: FuturesUnordered::new(),
+            recording: None,
+            next_record: Instant::now(),
+        }
+    }
+
+    /// Runs until this node loses the leadership, or no task is left.
+    async fn run(mut self) {
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => self.load_tasks(),
+                Some(Ok(run)) = self.running.next() => self.finish_run(run),
+            }
+            if self.entries.is_empty() || !self.engine.cluster().task_service().is_scheduler() {
+                return;
+            }
+
+            self.start_due_runs();
+            self.record_progress();
+        }
+    }
+
+    /// Adopts new tasks, and cancels those that were dropped.
+    fn load_tasks(&mut self) {
+        let mut earlier = std::mem::take(&mut self.entries);
+        for listed in self.engine.cluster().task_service().list() {
+            let id = listed.task.id;
+            let entry = match earlier.remove(&id) {
+                Some(entry) => Entry { listed, ..entry },
+                None => Entry {
+                    job: Job::load(&listed.task),
+                    progress: listed.task.progress.clone(),
+                    listed,
+                    not_before: Instant::now(),
+                    retry_delay: None,
+                    running: None,
+                },
+            };
+            self.entries.insert(id, entry);
+        }
+
+        for run in earlier.into_values().filter_map(|entry| entry.running) {
+            run.abort();
+        }
+    }
+
+    fn start_due_runs(&mut self) {
+        let started = (self.engine.options().clock)();
+        let started_at = Instant::now();
+        let mut waiting: Vec<&mut Entry> = (self.entries.values_mut())
+            .filter(|entry| entry.running.is_none() && entry.not_before <= started_at)
+            .collect();
+        waiting.sort_by_key(|entry| entry.not_before);
+
+        for entry in waiting {
+            if self.running.len() >= MAX_RUNNING {
+                break;
+            }
+            let Some(plan) = entry.plan_run(started) else {
+                continue;
+            };
+
+            let engine = self.engine.clone();
+            let listed = entry.listed.clone();
+            let job = entry.job.as_ref().cloned().map_err(Outcome::failed);
+            let run = async move {
+                let outcome = match job {
+                    Ok(job) => job.run(&engine, &listed, plan.scheduled.clone()).await,
+                    Err(outcome) => outcome,
+                };
+                FinishedRun {
+                    id: listed.task.id,
+                    plan,
+                    started,
+                    started_at,
+                    outcome,
+                }
+            };
+            let (handle, registration) = AbortHandle::new_pair();
+            entry.running = Some(handle);
+            (self.running).push(Abortable::new(Box::pin(run), registration));
+        }
+    }
+
+    fn finish_run(&mut self, run: FinishedRun) {
+        let Some(entry) = self.entries.get_mut(&run.id) else {
+            return;
+        };
+        let database = &entry.listed.database;
+        let task = &entry.listed.task.name;
+
+        self.metrics.runs.inc();
+        if run.plan.skips_runs {
+            self.metrics.skips.inc();
+            tracing::warn!(%database, %task, "task is too far behind; skipping its oldest runs");
+        }
+        if let Some(error) = &run.outcome.error {
+            self.metrics.failures.inc();
+            let last_run = entry.progress.last_run.as_ref();
+            if last_run.is_none_or(|last| last.error.is_none()) {
+                tracing::warn!(%database, %task, %error, "task failed; see system.tasks");
+            }
+        }
+
+        entry.advance(run, &self.engine.cluster().this_node().name);
+    }
+
+    /// Starts to record the progress that the metadata lacks. A failed record is thereby repeated.
+    fn record_progress(&mut self) {
+        let is_busy = (self.recording.as_ref()).is_some_and(|task| !task.is_finished());
+        if is_busy || Instant::now() < self.next_record {
+            return;
+        }
+        let changed: Vec<(TaskId, TaskProgress)> = (self.entries.iter())
+            .filter(|(_, entry)| entry.progress != entry.listed.task.progress)
+            .map(|(id, entry)| (*id, entry.progress.clone()))
+            .collect();
+        if changed.is_empty() {
+            return;
+        }
+
+        let cluster = self.engine.cluster().clone();
+        self.next_record = Instant::now() + RECORD_INTERVAL;
+        self.recording = Some(tokio::spawn(async move {
+            if let Err(error) = cluster.task_service().record(changed).await {
+                tracing::debug!(%error, "failed to record the progress of tasks; retrying");
+            }
+        }));
+    }
+}
+
+impl Entry {
+    fn plan_run(&self, now: Timestamp) -> Option<RunPlan> {
+        let next_run = self.progress.next_run;
+        let Ok(job) = &self.job else {
+            // The run only reports the error.
+            return Some(RunPlan {
+                scheduled: next_run..=next_run,
+                skips_runs: false,
+                is_catching_up: false,
+            });
+        };
+        // A merged run may have failed because of its size.
+        let may_merge = job.can_merge_runs() && self.retry_delay.is_none();
+        plan_run(job, next_run, now, may_merge)
+    }
+
+    /// Updates the progress after a run on `node`, and sets the earliest start of the next one.
+    fn advance(&mut self, run: FinishedRun, node: &str) {
+        let FinishedRun { plan, outcome, .. } = run;
+        let (first, last) = plan.scheduled.into_inner();
+        let truncate = |error: String| format!("{error:.MAX_ERROR_CHARS$}").into();
+        self.running = None;
+        self.progress.last_run = Some(TaskRun {
+            started: run.started,
+            elapsed_us: run.started_at.elapsed().as_micros() as u64,
+            node: node.into(),
+            rows: outcome.rows,
+            error: outcome.error.map(truncate),
+        });
+        if plan.skips_runs {
+            self.progress.skipped_until = Some(first);
+        }
+
+        if let Ok(job) = &self.job
+            && outcome.is_complete
+        {
+            self.progress.next_run = job.next_run(last);
+            self.retry_delay = None;
+            self.not_before = if plan.is_catching_up {
+                Instant::now()
+            } else {
+                run.started_at + MIN_RUN_INTERVAL
+            };
+        } else {
+            let delay = (self.retry_delay).map_or(MIN_RETRY_DELAY, |d| MAX_RETRY_DELAY.min(2 * d));
+            self.progress.next_run = first;
+            self.retry_delay = Some(delay);
+            self.not_before = Instant::now() + delay;
+        }
+    }
+}

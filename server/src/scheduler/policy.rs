@@ -1,0 +1,140 @@
+//! Chooses the scheduled times that the next run of a task covers. Pure.
+
+use std::ops::RangeInclusive;
+
+use model::Timestamp;
+
+const SECOND: i64 = 1_000_000_000;
+/// Delay of a run after its scheduled time, in which the last writes of its interval can finish.
+const START_DELAY: i64 = SECOND;
+/// Age beyond which an overdue run is skipped, unless it is the latest one.
+const MAX_CATCH_UP: i64 = 7 * Timestamp::DAY;
+/// Maximum distance between the first and the last scheduled time of one run.
+const MAX_MERGED_SPAN: i64 = 600 * SECOND;
+/// Difference between clocks that is waited out, instead of being treated as a clock error.
+const MAX_CLOCK_SKEW: i64 = 60 * SECOND;
+/// Earliest plausible time (2020). A clock that reads earlier is not synchronized yet.
+const MIN_VALID_TIME: Timestamp = Timestamp(1_577_836_800 * SECOND);
+
+/// The times at which a task is due.
+pub(super) trait Schedule {
+    /// Returns the latest scheduled time that is not after `time`.
+    fn latest_run(&self, time: Timestamp) -> Timestamp;
+
+    /// Returns the first scheduled time after `time`.
+    fn next_run(&self, time: Timestamp) -> Timestamp;
+}
+
+/// The work of one run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct RunPlan {
+    /// The scheduled times that it covers.
+    pub scheduled: RangeInclusive<Timestamp>,
+    /// Whether earlier times are skipped because they are too old.
+    pub skips_runs: bool,
+    /// Whether later times are due as well.
+    pub is_catching_up: bool,
+}
+
+/// Returns the next run of a task that has completed all times before `next_run`, if one is due.
+pub(super) fn plan_run(
+    schedule: &dyn Schedule,
+    next_run: Timestamp,
+    now: Timestamp,
+    may_merge: bool,
+) -> Option<RunPlan> {
+    if now < MIN_VALID_TIME {
+        return None;
+    }
+    let due_until = Timestamp(now.0 - START_DELAY);
+    let latest = schedule.latest_run(due_until);
+
+    // Progress that was recorded under a clock far ahead would stop the task until that time.
+    let upcoming = schedule.next_run(Timestamp(now.0.saturating_add(MAX_CLOCK_SKEW)));
+    let next_run = if next_run > upcoming {
+        latest
+    } else {
+        next_run
+    };
+    if next_run > due_until {
+        return None;
+    }
+
+    let oldest = schedule.next_run(Timestamp(now.0 - MAX_CATCH_UP));
+    let first = next_run.max(oldest.min(latest));
+    let span = if may_merge { MAX_MERGED_SPAN } else { 0 };
+    let reach = due_until.min(Timestamp(first.0.saturating_add(span)));
+    let last = schedule.latest_run(reach).max(first);
+
+    Some(RunPlan {
+        scheduled: first..=last,
+        skips_runs: first > next_run,
+        is_catching_up: last < latest,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A Thursday at midnight, in seconds.
+    const START: i64 = 1_767_225_600;
+    const DAY: i64 = 86_400;
+
+    /// A period in seconds.
+    struct Every(i64);
+
+    impl Schedule for Every {
+        fn latest_run(&self, time: Timestamp) -> Timestamp {
+            Timestamp(time.0 - (time.0 - at(0).0).rem_euclid(self.0 * SECOND))
+        }
+
+        fn next_run(&self, time: Timestamp) -> Timestamp {
+            Timestamp(self.latest_run(time).0 + self.0 * SECOND)
+        }
+    }
+
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp((START + seconds) * SECOND)
+    }
+
+    fn plan(period: i64, next_run: i64, now: i64) -> Option<RunPlan> {
+        plan_run(&Every(period), at(next_run), at(now), true)
+    }
+
+    #[test]
+    fn run_starts_shortly_after_its_time() {
+        assert_eq!(plan(60, 60, 60), None);
+        let run = plan(60, 60, 61).unwrap();
+        assert_eq!(run.scheduled, at(60)..=at(60));
+        assert!(!run.skips_runs && !run.is_catching_up);
+    }
+
+    #[test]
+    fn missed_runs_are_caught_up_in_steps() {
+        let run = plan(60, 60, DAY).unwrap();
+        assert_eq!(run.scheduled, at(60)..=at(660));
+        assert!(!run.skips_runs && run.is_catching_up);
+
+        let single = plan_run(&Every(60), at(60), at(DAY), false).unwrap();
+        assert_eq!(single.scheduled, at(60)..=at(60));
+    }
+
+    #[test]
+    fn runs_beyond_the_limit_are_skipped_except_for_the_latest() {
+        let hourly = plan(3_600, 0, 10 * DAY).unwrap();
+        assert_eq!(*hourly.scheduled.start(), at(3 * DAY + 3_600));
+        assert!(hourly.skips_runs);
+
+        let monthly = plan(30 * DAY, 30 * DAY, 50 * DAY).unwrap();
+        assert_eq!(monthly.scheduled, at(30 * DAY)..=at(30 * DAY));
+        assert!(!monthly.skips_runs);
+    }
+
+    #[test]
+    fn task_resumes_after_a_wrong_clock_is_corrected() {
+        assert_eq!(plan(1, 30, 0), None);
+        assert_eq!(plan(60, DAY, 90).unwrap().scheduled, at(60)..=at(60));
+        assert_eq!(plan(60, 0, -START), None);
+    }
+}
