@@ -268,6 +268,7 @@ impl Error {
     // keeps the message and the kind.
     fn duplicate(&self) -> Error {
         match self {
+            Error::Forbidden(error) => Error::Forbidden(error.clone()),
             Error::Sql {
                 message,
                 position,

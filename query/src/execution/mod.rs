@@ -160,6 +160,12 @@ impl Executor {
             database: request.database,
             sql: request.sql,
             access: &request.options.access,
+            process_id: request.options.process_id,
+            application: request
+                .options
+                .settings
+                .get("application_name")
+                .map_or("", String::as_str),
             started: request.now,
             timeout,
             is_query_management: parser::is_query_management(request.sql),

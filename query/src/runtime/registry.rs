@@ -37,6 +37,11 @@ pub(crate) fn query_id_range(node: NodeId) -> Range<u64> {
     start..start + IDS_PER_NODE
 }
 
+/// Hashes a query id into 31 bits, by Fibonacci hashing.
+fn derive_process_id(id: u64) -> i32 {
+    (id.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 33) as i32
+}
+
 /// Counters of a running query. They are read by its result stream, `system.queries` and the
 /// metrics.
 #[derive(Debug, Default)]
@@ -75,6 +80,10 @@ pub(crate) struct AdmissionRequest<'a> {
     pub sql: &'a str,
     /// The client's token.
     pub access: &'a Access,
+    /// The process id of the client's session, if it has one.
+    pub process_id: Option<i32>,
+    /// The name that the client gave itself.
+    pub application: &'a str,
     pub started: Timestamp,
     pub timeout: Duration,
     /// Whether the statement may use the [`RESERVED_SLOTS`].
@@ -83,6 +92,8 @@ pub(crate) struct AdmissionRequest<'a> {
 
 struct RunningQuery {
     access: Access,
+    process_id: i32,
+    application: String,
     database: String,
     sql: String,
     started: Timestamp,
@@ -109,6 +120,10 @@ pub(crate) struct QueryInfo {
     pub token: Option<String>,
     /// Creation time of that token.
     pub token_created: Option<Timestamp>,
+    /// The process id of the client's session, or one that is derived from the query's id.
+    pub process_id: i32,
+    /// The name that the client gave itself.
+    pub application: String,
 }
 
 impl RunningQuery {
@@ -126,6 +141,8 @@ impl RunningQuery {
             error,
             token: Some(self.access.name().to_owned()),
             token_created: self.access.created(),
+            process_id: self.process_id,
+            application: self.application.clone(),
         }
     }
 }
@@ -149,6 +166,7 @@ impl QueryInfo {
     pub(crate) fn redacted(self) -> QueryInfo {
         QueryInfo {
             sql: String::new(),
+            application: String::new(),
             error: None,
             ..self
         }
@@ -215,6 +233,8 @@ impl QueryRegistry {
         let cancellation = QueryCancellation::timeout(id, request.timeout);
         let entry = RunningQuery {
             access: request.access.clone(),
+            process_id: request.process_id.unwrap_or_else(|| derive_process_id(id)),
+            application: request.application.to_owned(),
             database: request.database.to_owned(),
             sql: without_erased_ids(truncate(request.sql)),
             started: request.started,
@@ -396,6 +416,8 @@ mod tests {
             database: "d",
             sql: "SELECT 1",
             access: &Access::Everything,
+            process_id: None,
+            application: "",
             started: Timestamp(0),
             timeout: Duration::from_secs(3_600),
             is_query_management: false,

@@ -272,9 +272,10 @@ async fn log_in<'a>(
         }
     };
 
-    let session = open_session(services, &credential, &parameters).await?;
+    let mut session = open_session(services, &credential, &parameters).await?;
     let registration = Registration::new(services, slot, &session)?;
     let (process_id, secret) = registration.key;
+    session.set_process_id(process_id);
     writer.send(Authentication::Ok)?;
     writer.send(BackendKeyData::new(process_id, SecretKey::I32(secret)))?;
     Ok(Some((session, credential, registration)))

@@ -1,103 +1,102 @@
 //! PostgreSQL's catalog and session functions, expanded in the syntax tree.
 //!
-//! Each is a constant for the session or a short expression, so none needs a UDF. They exist only
-//! for PostgreSQL clients.
+//! Most are a constant for the session or a short expression, so they need no UDF and can run on
+//! any node. They exist only for PostgreSQL clients.
 
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    Array, DataType, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Value,
-    VisitorMut,
+    Expr, FunctionArguments, GroupByExpr, SelectItem, SetExpr, Statement, Value, VisitorMut,
 };
 use sql::walk::WalkSyntaxMut;
 
-use super::types::{TYPES, table_oid};
-use super::{OWNER, PG_CATALOG, PUBLIC, apply_template};
+use super::arrays::{self, array};
+use super::keywords::{parse_ident, quote_ident_template};
+use super::{
+    OWNER, PG_CATALOG, PUBLIC, apply_template, arguments_mut, call, format, identifiers,
+    is_placeholder, parse_template, take, typed_null,
+};
 use crate::Result;
 use crate::catalog::compat::{as_call, as_string, string};
+use crate::catalog::pg_catalog::names::{Lookup, ObjectKind};
 use crate::error::Error;
 use crate::runtime::context::QueryContext;
-
-/// The keywords that `quote_ident` quotes, from PostgreSQL 15's `pg_get_keywords()`.
-const KEYWORDS: &str = "\
-    all|analyse|analyze|and|any|array|as|asc|asymmetric|authorization|between|bigint|binary|\
-    bit|boolean|both|case|cast|char|character|check|coalesce|collate|collation|column|\
-    concurrently|constraint|create|cross|current_catalog|current_date|current_role|\
-    current_schema|current_time|current_timestamp|current_user|dec|decimal|default|deferrable|\
-    desc|distinct|do|else|end|except|exists|extract|false|fetch|float|for|foreign|freeze|\
-    from|full|grant|greatest|group|grouping|having|ilike|in|initially|inner|inout|int|\
-    integer|intersect|interval|into|is|isnull|join|lateral|leading|least|left|like|limit|\
-    localtime|localtimestamp|national|natural|nchar|none|normalize|not|notnull|null|nullif|\
-    numeric|offset|on|only|or|order|out|outer|overlaps|overlay|placing|position|precision|\
-    primary|real|references|returning|right|row|select|session_user|setof|similar|smallint|\
-    some|substring|symmetric|table|tablesample|then|time|timestamp|to|trailing|treat|trim|\
-    true|union|unique|user|using|values|varchar|variadic|verbose|when|where|window|with";
 
 /// The expansion of a function.
 #[derive(Clone, Copy)]
 enum Expansion {
-    Bool(bool),
-    Null,
+    /// This SQL expression, whatever the arguments.
+    Constant(&'static str),
     Text(&'static str),
+    /// This SQL expression, in which `x` is the first argument.
+    Template(&'static str),
+    /// This SQL expression, in which `x` is the result of `array_length` for the arguments.
+    OfArrayLength(&'static str),
+    /// None, because `catalog::pg_catalog` registers the function.
+    Registered,
+    /// An error with this remedy.
+    Unsupported(&'static str),
     Database,
     Version,
+    ProcessId,
     SearchPath,
     Setting,
+    SetConfig,
+    Format,
     FormatType,
     QuoteIdent,
     ParseIdent,
-    TableOid,
-    TypeOid,
 }
 
 fn expansion(function: &str) -> Option<Expansion> {
+    let has_form = |start: &str, end: &str| function.starts_with(start) && function.ends_with(end);
     Some(match function {
         // The catalog lists only what the client may read.
-        "pg_table_is_visible"
-        | "pg_type_is_visible"
-        | "pg_has_role"
-        | "has_database_privilege"
-        | "has_schema_privilege"
-        | "has_table_privilege"
-        | "has_column_privilege"
-        | "has_any_column_privilege"
-        | "has_type_privilege" => Expansion::Bool(true),
-        "pg_is_other_temp_schema" | "pg_is_in_recovery" => Expansion::Bool(false),
-        "pg_get_expr"
-        | "pg_get_constraintdef"
-        | "pg_get_indexdef"
-        | "pg_get_partkeydef"
-        | "pg_get_serial_sequence"
-        | "pg_get_viewdef"
-        | "obj_description"
-        | "col_description"
-        | "shobj_description"
-        | "pg_database_size"
-        | "pg_relation_size"
-        | "pg_table_size"
-        | "pg_total_relation_size"
-        | "pg_size_pretty"
-        | "pg_backend_pid"
-        | "pg_advisory_unlock_all" => Expansion::Null,
+        _ if has_form("pg_", "_is_visible") || has_form("has_", "_privilege") => {
+            Expansion::Constant("true")
+        }
+        "pg_has_role" => Expansion::Constant("true"),
+        "pg_is_other_temp_schema" | "pg_is_in_recovery" => Expansion::Constant("false"),
+        "pg_my_temp_schema" => Expansion::Constant("0"),
+        "pg_get_viewdef" => Expansion::Registered,
+        "pg_cancel_backend" => Expansion::Template("pg_cancel_backend(CAST(x AS BIGINT))"),
+        "pg_get_expr" | "pg_get_serial_sequence" | "pg_size_pretty" | "pg_advisory_unlock_all" => {
+            Expansion::Constant("CAST(NULL AS TEXT)")
+        }
+        "obj_description" | "col_description" | "shobj_description" => {
+            Expansion::Constant("CAST(NULL AS TEXT)")
+        }
+        _ if has_form("pg_get_", "def") || has_form("pg_get_function_", "") => {
+            Expansion::Constant("CAST(NULL AS TEXT)")
+        }
+        _ if has_form("pg_", "_size") => Expansion::Constant("CAST(NULL AS BIGINT)"),
         "pg_get_userbyid" | "current_user" | "session_user" => Expansion::Text(OWNER),
         "pg_encoding_to_char" => Expansion::Text("UTF8"),
+        "pg_tablespace_location" => Expansion::Text(""),
         "current_schema" => Expansion::Text(PUBLIC),
+        "quote_literal" => Expansion::Template(format::QUOTE_LITERAL),
+        "array_upper" => Expansion::OfArrayLength("nullif(CAST(x AS BIGINT), 0)"),
+        "array_lower" => Expansion::OfArrayLength("CASE WHEN x > 0 THEN 1 END"),
+        "pg_terminate_backend" => {
+            Expansion::Unsupported("use pg_cancel_backend, or revoke the session's token")
+        }
         "current_database" | "current_catalog" => Expansion::Database,
         "version" => Expansion::Version,
+        "pg_backend_pid" => Expansion::ProcessId,
         "current_schemas" => Expansion::SearchPath,
         "current_setting" => Expansion::Setting,
+        "set_config" => Expansion::SetConfig,
+        "format" => Expansion::Format,
         "format_type" => Expansion::FormatType,
         "quote_ident" => Expansion::QuoteIdent,
         "parse_ident" => Expansion::ParseIdent,
-        "to_regclass" => Expansion::TableOid,
-        "to_regtype" => Expansion::TypeOid,
         _ => return None,
     })
 }
 
-/// Returns whether the lower-case `name` is a function that this module expands.
+/// Returns whether the lower-case `name` is a function that only PostgreSQL clients have.
 pub(super) fn is_function(name: &str) -> bool {
-    expansion(name).is_some()
+    expansion(name).is_some() || identifiers::function_kind(name).is_some()
 }
 
 /// Returns whether the lower-case `name` is a function that is called without parentheses. `user`
@@ -109,16 +108,20 @@ pub(super) fn is_variable(name: &str) -> bool {
     )
 }
 
-/// Expands the functions and the casts to object identifier types.
+/// Expands the functions and the array literals.
 pub(super) fn expand(statement: &mut Statement, query_ctx: &QueryContext) -> Result<()> {
     statement
-        .visit_mut_dyn(&mut Expander { query_ctx })
+        .visit_mut_dyn(&mut Expander {
+            query_ctx,
+            format_specifiers: 0,
+        })
         .break_value()
         .map_or(Ok(()), Err)
 }
 
 struct Expander<'a> {
     query_ctx: &'a QueryContext,
+    format_specifiers: usize,
 }
 
 impl VisitorMut for Expander<'_> {
@@ -158,6 +161,8 @@ impl VisitorMut for Expander<'_> {
             **pattern = apply_template(SLASH_TO_BACKSLASH, pattern);
             *escape_char = None;
         }
+        arrays::rewrite(expr);
+        aggregate_array_subquery(expr);
         match self.expand_expr(expr) {
             Ok(Some(expanded)) => *expr = expanded,
             Ok(None) => {}
@@ -173,16 +178,7 @@ const SLASH_TO_BACKSLASH: &str =
 
 impl Expander<'_> {
     /// Returns the replacement for `expr`, if it has one. Its operand may then have been moved.
-    fn expand_expr(&self, expr: &mut Expr) -> Result<Option<Expr>> {
-        if let Expr::Cast {
-            expr: operand,
-            data_type,
-            ..
-        } = expr
-        {
-            return Ok(self.expand_cast(operand, data_type));
-        }
-
+    fn expand_expr(&mut self, expr: &mut Expr) -> Result<Option<Expr>> {
         let (name, arguments) = match &*expr {
             Expr::Identifier(name)
                 if name.quote_style.is_none() && is_variable(&name.value.to_ascii_lowercase()) =>
@@ -195,52 +191,77 @@ impl Expander<'_> {
             return Ok(None);
         };
 
-        let first = arguments.first().copied();
-        let literal = first.and_then(as_string);
+        let count = arguments.len();
+        let literals: Vec<Option<String>> = arguments
+            .iter()
+            .take(2)
+            .map(|argument| as_string(argument).map(str::to_owned))
+            .collect();
+        let literal = literals.first().and_then(Option::as_deref);
+        let has_placeholder = arguments.iter().take(2).any(|value| is_placeholder(value));
+        let is_false = arguments.first() == Some(&&Expr::value(Value::Boolean(false)));
+        let mut arguments = arguments_mut(expr).into_iter();
+
         Ok(match expansion {
-            Expansion::Bool(value) => Some(Expr::value(Value::Boolean(value))),
-            Expansion::Null => Some(Expr::value(Value::Null)),
+            Expansion::Constant(sql) => Some(parse_template(sql)),
             Expansion::Text(text) => Some(string(text)),
+            Expansion::Template(sql) => arguments.next().map(|value| apply_template(sql, value)),
+            Expansion::OfArrayLength(sql) => {
+                let mut length = call("array_length", arguments.map(take).collect());
+                Some(apply_template(sql, &mut length))
+            }
+            Expansion::Registered => None,
+            Expansion::Unsupported(remedy) => {
+                return Err(Error::sql(format!("{name} is not supported: {remedy}")));
+            }
             Expansion::Database => Some(string(&self.query_ctx.database)),
             Expansion::Version => {
                 let version = self.query_ctx.settings.get("server_version");
                 version.map(|version| string(&format!("PostgreSQL {version}")))
             }
+            Expansion::ProcessId => {
+                let id = self.query_ctx.process_id;
+                id.map(|id| parse_template(&format!("CAST({id} AS INT)")))
+            }
+            Expansion::SearchPath if is_false => Some(array(vec![string(PUBLIC)])),
             Expansion::SearchPath => Some(array(vec![string(PG_CATALOG), string(PUBLIC)])),
-            // A statement that is only described has placeholders instead of literals.
-            Expansion::Setting | Expansion::TableOid | Expansion::TypeOid
-                if first.is_some_and(is_placeholder) =>
-            {
-                Some(Expr::value(Value::Null))
+            Expansion::Setting | Expansion::SetConfig if has_placeholder => {
+                Some(typed_null("TEXT"))
             }
             Expansion::Setting => literal
-                .map(|name| self.setting(name, arguments.len() > 1))
+                .map(|name| self.setting(name, count > 1))
                 .transpose()?,
-            Expansion::FormatType => first_argument(expr).map(format_type),
-            Expansion::QuoteIdent => first_argument(expr).map(quote_ident),
+            Expansion::SetConfig => match &literals[..] {
+                [Some(name), Some(value)] if self.setting(name, true)? == string(value) => {
+                    Some(string(value))
+                }
+                _ => return Err(Error::sql("set_config cannot change a setting: use SET")),
+            },
+            Expansion::Format => match literal {
+                Some(pattern) => {
+                    let values = arguments.skip(1).collect();
+                    Some(format::expand(
+                        pattern,
+                        values,
+                        &mut self.format_specifiers,
+                    )?)
+                }
+                None if has_placeholder => Some(typed_null("TEXT")),
+                None => {
+                    let message = "format() requires a constant format string: use concat()";
+                    return Err(Error::sql(message));
+                }
+            },
+            Expansion::FormatType => {
+                let function = Lookup::Name(ObjectKind::Type).function_name();
+                arguments.next().map(|oid| call(&function, vec![take(oid)]))
+            }
+            Expansion::QuoteIdent => arguments
+                .next()
+                .map(|name| apply_template(&quote_ident_template(), name)),
             Expansion::ParseIdent => literal
                 .map(|name| array(parse_ident(name).iter().map(|part| string(part)).collect())),
-            Expansion::TableOid => literal.map(|name| self.find_table(name)),
-            Expansion::TypeOid => literal.map(find_type),
         })
-    }
-
-    fn expand_cast(&self, operand: &mut Expr, data_type: &DataType) -> Option<Expr> {
-        if !matches!(data_type, DataType::Regclass | DataType::Custom(..)) {
-            return None;
-        }
-        match (
-            data_type.to_string().to_ascii_lowercase().as_str(),
-            as_string(operand),
-        ) {
-            ("regclass", Some(name)) => Some(self.find_table(name)),
-            ("regtype", Some(name)) => Some(find_type(name)),
-            ("regtype", None) => Some(format_type(operand)),
-            ("regproc", Some(name)) => Some(string(name.trim_start_matches("pg_catalog."))),
-            ("oid", _) => Some(apply_template("CAST(x AS BIGINT)", operand)),
-            ("name" | "\"char\"", _) => Some(apply_template("CAST(x AS TEXT)", operand)),
-            _ => None,
-        }
     }
 
     fn setting(&self, name: &str, may_be_missing: bool) -> Result<Expr> {
@@ -252,82 +273,26 @@ impl Expander<'_> {
             ))),
         }
     }
-
-    /// Returns the object identifier of a table of the session's database, or NULL.
-    fn find_table(&self, name: &str) -> Expr {
-        let name = parse_ident(name).pop().unwrap_or_default();
-        let database = self.query_ctx.catalog.database(&self.query_ctx.database);
-        let table = database.and_then(|database| database.tables.get(name.as_str()));
-        oid_literal(table.map(|table| table_oid(table)))
-    }
 }
 
-/// Returns the first positional argument of a function call.
-fn first_argument(expr: &mut Expr) -> Option<&mut Expr> {
-    let Expr::Function(call) = expr else {
-        return None;
-    };
-    let FunctionArguments::List(list) = &mut call.args else {
-        return None;
-    };
-    list.args.iter_mut().find_map(|argument| match argument {
-        FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) => Some(value),
-        _ => None,
-    })
-}
-
-fn is_placeholder(expr: &Expr) -> bool {
-    match expr {
-        Expr::Cast { expr: inner, .. } => is_placeholder(inner),
-        _ => matches!(expr, Expr::Value(literal) if matches!(literal.value, Value::Placeholder(_))),
-    }
-}
-
-fn array(elem: Vec<Expr>) -> Expr {
-    Expr::Array(Array { elem, named: false })
-}
-
-fn oid_literal(oid: Option<i64>) -> Expr {
-    Expr::value(oid.map_or(Value::Null, |oid| Value::Number(oid.to_string(), false)))
-}
-
-fn find_type(name: &str) -> Expr {
-    let found = TYPES
-        .iter()
-        .find(|pg_type| pg_type.name == name || pg_type.sql_name == name);
-    oid_literal(found.map(|pg_type| pg_type.oid))
-}
-
-fn format_type(oid: &mut Expr) -> Expr {
-    let branches = TYPES.map(|pg_type| format!("WHEN {} THEN '{}'", pg_type.oid, pg_type.sql_name));
-    apply_template(&format!("CASE x {} END", branches.join(" ")), oid)
-}
-
-/// Quotes the name, removes the quotes if it is a plain word, and restores them if it is a keyword.
-fn quote_ident(name: &mut Expr) -> Expr {
-    let quoted = r#"'"' || replace(x, '"', '""') || '"'"#;
-    let plain = format!(r#"regexp_replace({quoted}, '^"([a-z_][a-z0-9_]*)"$', '\1')"#);
-    apply_template(
-        &format!(r#"regexp_replace({plain}, '^({KEYWORDS})$', '"\1"')"#),
-        name,
-    )
-}
-
-/// Splits a qualified name into its parts and removes their quotes. Case is preserved, as in all of
-/// alluvium's names.
-fn parse_ident(name: &str) -> Vec<String> {
-    let mut parts = Vec::new();
-    let mut part = String::new();
-    let mut is_quoted = false;
-    let mut characters = name.chars().peekable();
-    while let Some(character) = characters.next() {
-        match character {
-            '"' if is_quoted && characters.next_if_eq(&'"').is_some() => part.push('"'),
-            '"' => is_quoted = !is_quoted,
-            '.' if !is_quoted => parts.push(std::mem::take(&mut part)),
-            other => part.push(other),
+/// Turns `ARRAY(SELECT x FROM …)` into a subquery with `array_agg`, if it has only a filter.
+fn aggregate_array_subquery(expr: &mut Expr) {
+    if let Expr::Function(call) = expr
+        && call.name.to_string().eq_ignore_ascii_case("array")
+        && let FunctionArguments::Subquery(query) = &mut call.args
+        && query.order_by.is_none()
+        && query.limit_clause.is_none()
+        && let SetExpr::Select(select) = &mut *query.body
+        && select.distinct.is_none()
+        && select.group_by == GroupByExpr::Expressions(Vec::new(), Vec::new())
+        && let [SelectItem::UnnamedExpr(item) | SelectItem::ExprWithAlias { expr: item, .. }] =
+            &mut select.projection[..]
+    {
+        *item = apply_template("array_agg(x)", item);
+        if let FunctionArguments::Subquery(query) =
+            std::mem::replace(&mut call.args, FunctionArguments::None)
+        {
+            *expr = apply_template("coalesce(x, [])", &mut Expr::Subquery(query));
         }
     }
-    parts.push(part);
-    parts
 }

@@ -1,14 +1,20 @@
-//! Rewrites for PostgreSQL clients, mainly for the catalog queries of psql, JDBC, SQLAlchemy and
-//! Grafana. `catalog::pg_catalog` provides the relations that remain after them.
+//! Rewrites of PostgreSQL's syntax, mainly for the catalog queries of drivers and tools.
+//! `catalog::pg_catalog` provides the relations.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `relations` | the names of the catalog relations, and the removal of the empty ones |
-//! | `functions` | catalog functions, session functions and casts to object identifiers |
-//! | `types` | the data types that the catalog lists |
+//! | `relations` | qualifies the catalog relations, and simplifies the queries on the empty ones |
+//! | `functions`, `format` | catalog functions, session functions and `format()` |
+//! | `identifiers` | casts to `regclass` and the other object identifier types |
+//! | `arrays` | array literals |
+//! | `types`, `keywords` | the data types and the keywords that the catalog lists |
 
+pub(crate) mod arrays;
+mod format;
 mod functions;
-pub(crate) mod relations;
+mod identifiers;
+pub(crate) mod keywords;
+mod relations;
 pub(crate) mod types;
 
 use std::collections::HashSet;
@@ -16,7 +22,8 @@ use std::ops::ControlFlow;
 
 use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
 use datafusion::sql::sqlparser::ast::{
-    Expr, Ident, Select, SelectItem, SelectItemQualifiedWildcardKind, Statement, Value, VisitorMut,
+    Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Ident, Query, Select, SelectItem,
+    SelectItemQualifiedWildcardKind, SetExpr, Statement, Value, VisitorMut,
 };
 use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::keywords::Keyword;
@@ -54,10 +61,11 @@ fn words(tokens: &[TokenWithSpan]) -> impl Iterator<Item = (String, Option<&Toke
 
 pub(super) fn needs_rewrite(tokens: &[TokenWithSpan]) -> bool {
     reads_catalog(tokens)
+        || arrays::has_literal(tokens)
         || words(tokens).any(|(word, next)| match next {
             Some(Token::Period) => word == PUBLIC || word == PG_CATALOG,
             Some(Token::LParen) => functions::is_function(&word),
-            _ => functions::is_variable(&word) || word == "regclass" || word == "regtype",
+            _ => functions::is_variable(&word) || identifiers::is_type(&word),
         })
 }
 
@@ -86,9 +94,9 @@ pub(super) fn rewrite_tokens(tokens: &[TokenWithSpan]) -> Vec<TokenWithSpan> {
             previous(distance).is_some_and(|previous| is_word(previous, name))
         };
         let ends_qualifier = token.token == Token::Period && follows(1, PG_CATALOG);
-        // psql has a column named "Collate", which is no keyword because it is quoted.
-        let follows_collate =
-            matches!(previous(1), Some(Token::Word(word)) if word.keyword == Keyword::COLLATE);
+        // The word is a column's name if it is quoted or follows `AS`.
+        let follows_collate = !follows(2, "as")
+            && matches!(previous(1), Some(Token::Word(word)) if word.keyword == Keyword::COLLATE);
         let ends_collation = follows_collate && !is_word(&token.token, PG_CATALOG);
 
         if ends_qualifier || ends_collation {
@@ -121,7 +129,8 @@ pub(super) fn rewrite_statement(
     if reads_catalog {
         relations::resolve(statement);
     }
-    functions::expand(statement, query_ctx)
+    functions::expand(statement, query_ctx)?;
+    identifiers::expand(statement, query_ctx)
 }
 
 /// Names the result columns that the later rewrites would rename or make indistinguishable.
@@ -217,13 +226,67 @@ fn take(expr: &mut Expr) -> Expr {
     std::mem::replace(expr, Expr::value(Value::Null))
 }
 
+fn parse_template(template: &str) -> Expr {
+    Parser::new(&GenericDialect)
+        .try_with_sql(template)
+        .and_then(|mut parser| parser.parse_expr())
+        .expect("built-in templates are valid SQL")
+}
+
+fn typed_null(sql_type: &str) -> Expr {
+    parse_template(&format!("CAST(NULL AS {sql_type})"))
+}
+
+/// Returns a call of the built-in function `name`.
+fn call(name: &str, arguments: Vec<Expr>) -> Expr {
+    let mut expr = parse_template(&format!("{name}()"));
+    if let Expr::Function(call) = &mut expr
+        && let FunctionArguments::List(list) = &mut call.args
+    {
+        let arguments = arguments.into_iter().map(FunctionArgExpr::Expr);
+        list.args = arguments.map(FunctionArg::Unnamed).collect();
+    }
+    expr
+}
+
+/// Returns the positional arguments of a function call.
+fn arguments_mut(expr: &mut Expr) -> Vec<&mut Expr> {
+    let Expr::Function(call) = expr else {
+        return Vec::new();
+    };
+    let FunctionArguments::List(list) = &mut call.args else {
+        return Vec::new();
+    };
+    let arguments = list.args.iter_mut().filter_map(|argument| match argument {
+        FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) => Some(value),
+        _ => None,
+    });
+    arguments.collect()
+}
+
+/// Returns the expression of a `SELECT` that has one column.
+fn only_column(query: &mut Query) -> Option<&mut Expr> {
+    let SetExpr::Select(select) = &mut *query.body else {
+        return None;
+    };
+    match &mut select.projection[..] {
+        [SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. }] => Some(expr),
+        _ => None,
+    }
+}
+
+/// Returns whether `expr` is a parameter, which has no value while a statement is only described.
+fn is_placeholder(expr: &Expr) -> bool {
+    match expr {
+        Expr::Cast { expr: inner, .. } => is_placeholder(inner),
+        _ => matches!(expr, Expr::Value(literal) if matches!(literal.value, Value::Placeholder(_))),
+    }
+}
+
 /// Parses the built-in expression `template` and moves `argument` into the place of its identifier
 /// `x`. A template uses `x` once, so nested expansions grow linearly.
 fn apply_template(template: &str, argument: &mut Expr) -> Expr {
-    let mut expr = Parser::new(&GenericDialect)
-        .try_with_sql(template)
-        .and_then(|mut parser| parser.parse_expr())
-        .expect("built-in templates are valid SQL");
+    let mut expr = parse_template(template);
     let _ = visit_expressions_mut(&mut expr, |part| {
         if matches!(part, Expr::Identifier(name) if name.value == "x") {
             *part = take(argument);

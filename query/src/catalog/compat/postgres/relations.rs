@@ -1,11 +1,11 @@
 //! Resolves the catalog relations in a statement.
 //!
 //! alluvium has no indexes, constraints, defaults or comments, so most relations are always empty.
-//! The queries on them use the most syntax that DataFusion lacks. They are removed before planning,
-//! which needs neither their columns nor their functions:
+//! The queries on them use the most syntax that DataFusion lacks. Whatever cannot affect the result
+//! is therefore removed before planning:
 //!
-//! - An inner join with an empty relation has no rows.
-//! - A left join with one adds only NULL columns.
+//! - A query on an inner join with an empty relation keeps only the names and types of its columns.
+//! - A left join with one loses its condition.
 //! - A scalar subquery without rows is NULL.
 
 use std::collections::HashSet;
@@ -13,77 +13,89 @@ use std::ops::ControlFlow;
 
 use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
 use datafusion::sql::sqlparser::ast::{
-    Expr, FunctionArguments, GroupByExpr, Ident, JoinOperator, ObjectName, Query, Select,
-    SelectItem, SetExpr, Statement, TableFactor, TableWithJoins, Value, VisitMut, VisitorMut,
+    BinaryOperator, CaseWhen, Expr, FunctionArguments, GroupByExpr, Ident, JoinConstraint,
+    JoinOperator, ObjectName, Query, Select, SelectItem, SelectItemQualifiedWildcardKind, SetExpr,
+    Statement, TableAliasColumnDef, TableFactor, TableWithJoins, Value, VisitorMut,
 };
 use sql::syntax::ast_util::table_alias;
-use sql::walk::{WalkSyntaxMut, visit_expressions, visit_expressions_mut};
+use sql::walk::{WalkSyntaxMut, visit_expressions};
 
-use super::{PG_CATALOG, apply_template, item_name, name_columns, unique_name};
-use crate::catalog::compat::as_call;
+use super::{PG_CATALOG, apply_template, item_name, parse_template, typed_null, unique_name};
+use crate::catalog::compat::{as_call, as_string};
+use crate::catalog::pg_catalog::definitions::{self, Relation};
+use crate::catalog::pg_catalog::has_rows;
 
-/// The relations of `pg_catalog` that have rows.
-const RELATIONS: &str = "pg_attribute pg_class pg_database pg_namespace pg_roles pg_settings \
-    pg_tables pg_tablespace pg_type pg_user";
-/// The relations of `pg_catalog` that are always empty.
-const EMPTY_RELATIONS: &str = "pg_am pg_attrdef pg_auth_members pg_collation pg_constraint \
-    pg_depend pg_description pg_enum pg_event_trigger pg_extension pg_foreign_server \
-    pg_foreign_table pg_index pg_indexes pg_inherits pg_matviews pg_opclass pg_partitioned_table \
-    pg_policy pg_proc pg_publication pg_publication_namespace pg_publication_rel pg_range \
-    pg_rewrite pg_sequence pg_sequences pg_shdescription pg_stat_user_tables pg_statistic_ext \
-    pg_trigger pg_views";
-/// The views of `information_schema` that have rows. They are served from `pg_catalog`, because
-/// DataFusion reserves that schema for its own views.
-const VIEWS: &str = "columns schemata tables";
-/// The views of `information_schema` that are always empty.
-const EMPTY_VIEWS: &str = "check_constraints constraint_column_usage key_column_usage parameters \
-    referential_constraints routines sequences table_constraints triggers views";
 /// Aggregates that return NULL for no rows.
-const NULL_AGGREGATES: &str = "array_agg bool_and bool_or max min string_agg sum";
-
-fn contains(list: &str, name: &str) -> bool {
-    list.split(' ').any(|listed| listed == name)
-}
+const NULL_AGGREGATES: [&str; 9] = [
+    "array_agg",
+    "avg",
+    "bool_and",
+    "bool_or",
+    "json_agg",
+    "max",
+    "min",
+    "string_agg",
+    "sum",
+];
+/// The values of `typtype` that no type has: composite, domain, enum, multirange and range.
+const ABSENT_TYPE_KINDS: [&str; 5] = ["c", "d", "e", "m", "r"];
+/// Maximum number of columns to which the wildcards of a statement are expanded.
+const MAX_EXPANDED_COLUMNS: usize = 10_000;
 
 /// Returns whether `name` is a relation of `pg_catalog`.
 pub(super) fn is_relation(name: &str) -> bool {
-    name.starts_with("pg_") && (contains(RELATIONS, name) || contains(EMPTY_RELATIONS, name))
+    name.starts_with("pg_") && definitions::relation(name).is_some()
 }
 
-/// Returns whether `catalog::pg_catalog` must provide `name`.
-pub(crate) fn has_rows(name: &str) -> bool {
-    contains(RELATIONS, name) || contains(VIEWS, name)
-}
-
-/// Qualifies the catalog relations that have rows, and removes the others.
+/// Qualifies the catalog relations, and simplifies the queries on the empty ones.
 pub(super) fn resolve(statement: &mut Statement) {
-    let _ = statement.visit_mut_dyn(&mut Resolver);
+    let _ = statement.visit_mut_dyn(&mut Resolver {
+        expanded_columns: 0,
+    });
 }
 
-struct Resolver;
+struct Resolver {
+    expanded_columns: usize,
+}
 
 impl VisitorMut for Resolver {
     type Break = ();
 
-    fn pre_visit_relation(&mut self, name: &mut ObjectName) -> ControlFlow<()> {
-        if let Some(relation) = find_relation(name, RELATIONS, VIEWS) {
-            *name = ObjectName::from(vec![Ident::new(PG_CATALOG), Ident::new(relation)]);
+    fn pre_visit_table_factor(&mut self, table: &mut TableFactor) -> ControlFlow<()> {
+        if let TableFactor::Table { name, args, .. } = table
+            && let Some(relation) = find_relation(name)
+        {
+            *name = ObjectName::from(vec![Ident::new(PG_CATALOG), Ident::new(relation.name)]);
+            *args = None;
         }
         ControlFlow::Continue(())
     }
 
     fn post_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
-        let mut removed = Vec::new();
-        if prune_body(&mut query.body, &mut removed) {
+        if self.prune_body(&mut query.body) {
             query.order_by = None;
-        } else {
-            replace_with_null(&mut query.order_by, &removed)
         }
         ControlFlow::Continue(())
     }
 
     fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
-        if let Some(value) = constant_value(expr) {
+        if let Expr::Case {
+            operand: None,
+            conditions,
+            ..
+        } = expr
+        {
+            for when in conditions
+                .iter_mut()
+                .filter(|when| is_for_absent_type(when))
+            {
+                when.result = Expr::value(Value::Null);
+            }
+        }
+
+        if is_empty_array(expr) {
+            *expr = parse_template("CAST([] AS TEXT[])");
+        } else if let Some(value) = constant_value(expr) {
             *expr = Expr::value(value);
         } else if let Expr::Subquery(query) = expr {
             aggregate_lookup(query);
@@ -92,19 +104,43 @@ impl VisitorMut for Resolver {
     }
 }
 
-/// Returns the last part of `name` if it is one of the `relations` or `information_schema`'s
-/// `views`.
-fn find_relation(name: &ObjectName, relations: &str, views: &str) -> Option<String> {
+/// Returns the catalog relation that `name` refers to, before or after it was qualified.
+fn find_relation(name: &ObjectName) -> Option<&'static Relation> {
     let parts: Vec<&str> = name
         .0
         .iter()
         .filter_map(|part| Some(part.as_ident()?.value.as_str()))
         .collect();
-    match parts[..] {
-        [relation] if contains(relations, relation) => Some(relation.to_owned()),
-        [.., INFORMATION_SCHEMA, view] if contains(views, view) => Some(view.to_owned()),
-        _ => None,
-    }
+    let relation = definitions::relation(parts.last()?)?;
+    let is_match = match parts[..] {
+        [_] => !relation.is_in_information_schema,
+        [.., INFORMATION_SCHEMA, _] => relation.is_in_information_schema,
+        [PG_CATALOG, _] => true,
+        _ => false,
+    };
+    is_match.then_some(relation)
+}
+
+/// Returns whether a branch of `CASE` runs a subquery for a kind of type that does not exist.
+fn is_for_absent_type(when: &CaseWhen) -> bool {
+    let Expr::BinaryOp {
+        left,
+        op: BinaryOperator::Eq,
+        right,
+    } = &when.condition
+    else {
+        return false;
+    };
+    matches!(when.result, Expr::Subquery(_))
+        && matches!(&**left, Expr::CompoundIdentifier(parts)
+            if parts.last().is_some_and(|column| column.value == "typtype"))
+        && as_string(right).is_some_and(|kind| ABSENT_TYPE_KINDS.contains(&kind))
+}
+
+/// Returns whether `expr` is `ARRAY(…)` of a query without rows.
+fn is_empty_array(expr: &Expr) -> bool {
+    matches!(expr, Expr::Function(call)
+        if matches!(&call.args, FunctionArguments::Subquery(query) if has_no_rows(&query.body)))
 }
 
 /// Returns the value of an expression that is determined by a subquery without rows.
@@ -117,10 +153,6 @@ fn constant_value(expr: &Expr) -> Option<Value> {
         | Expr::InSubquery {
             subquery, negated, ..
         } if has_no_rows(&subquery.body) => Some(Value::Boolean(*negated)),
-        Expr::Function(call) => match &call.args {
-            FunctionArguments::Subquery(query) if has_no_rows(&query.body) => Some(Value::Null),
-            _ => None,
-        },
         Expr::Case {
             conditions,
             else_result,
@@ -154,7 +186,7 @@ fn aggregate_lookup(query: &mut Query) {
     }
 }
 
-/// Returns whether `body` has the form that [`replace_select`] gives to a query without rows.
+/// Returns whether `body` has the form that [`Resolver::replace_select`] gives to a query without rows.
 fn has_no_rows(body: &SetExpr) -> bool {
     match body {
         SetExpr::Select(select) => {
@@ -168,9 +200,12 @@ fn has_no_rows(body: &SetExpr) -> bool {
 fn is_empty(table: &TableFactor) -> bool {
     match table {
         TableFactor::Table { name, .. } => {
-            find_relation(name, EMPTY_RELATIONS, EMPTY_VIEWS).is_some()
+            find_relation(name).is_some_and(|relation| !has_rows(relation.name))
         }
         TableFactor::Derived { subquery, .. } => has_no_rows(&subquery.body),
+        TableFactor::NestedJoin {
+            table_with_joins, ..
+        } => is_empty_join(table_with_joins),
         // All array columns of the catalog are NULL.
         TableFactor::UNNEST { array_exprs, .. } => {
             matches!(array_exprs[..], [Expr::CompoundIdentifier(_)])
@@ -179,126 +214,264 @@ fn is_empty(table: &TableFactor) -> bool {
     }
 }
 
-fn is_left_join(operator: &JoinOperator) -> bool {
-    matches!(operator, JoinOperator::Left(_) | JoinOperator::LeftOuter(_))
-}
-
-fn is_inner_join(operator: &JoinOperator) -> bool {
-    matches!(
-        operator,
-        JoinOperator::Join(_) | JoinOperator::Inner(_) | JoinOperator::CrossJoin(_)
-    )
-}
-
 fn is_empty_join(tables: &TableWithJoins) -> bool {
-    tables
-        .joins
-        .iter()
-        .fold(
-            is_empty(&tables.relation),
-            |has_no_rows, join| match &join.join_operator {
-                operator if is_inner_join(operator) => has_no_rows || is_empty(&join.relation),
-                operator => has_no_rows && is_left_join(operator),
-            },
-        )
+    let mut has_no_rows = is_empty(&tables.relation);
+    for join in &tables.joins {
+        has_no_rows = match join.join_operator {
+            JoinOperator::Join(_) | JoinOperator::Inner(_) | JoinOperator::CrossJoin(_) => {
+                has_no_rows || is_empty(&join.relation)
+            }
+            JoinOperator::Left(_) | JoinOperator::LeftOuter(_) => has_no_rows,
+            _ => false,
+        };
+    }
+    has_no_rows
 }
 
-/// Removes the empty relations from `body`, and returns whether that replaced all of it. Adds the
-/// qualifiers of the removed left joins to `removed`.
-fn prune_body(body: &mut SetExpr, removed: &mut Vec<String>) -> bool {
-    match body {
-        SetExpr::Select(select) if select.from.iter().any(is_empty_join) => {
-            replace_select(select);
-            true
+fn remove_left_join_conditions(select: &mut Select) {
+    for join in select.from.iter_mut().flat_map(|tables| &mut tables.joins) {
+        if let JoinOperator::Left(JoinConstraint::On(condition))
+        | JoinOperator::LeftOuter(JoinConstraint::On(condition)) = &mut join.join_operator
+            && is_empty(&join.relation)
+        {
+            *condition = Expr::value(Value::Boolean(false));
+            replace_unnest(&mut join.relation);
         }
-        SetExpr::Select(select) => {
-            remove_left_joins(select, removed);
-            false
-        }
-        SetExpr::SetOperation { left, right, .. } => {
-            prune_body(left, &mut Vec::new());
-            prune_body(right, &mut Vec::new());
-            let are_empty = has_no_rows(left) && has_no_rows(right);
-            if are_empty {
-                let first = (**left).clone();
-                *body = first;
-            }
-            are_empty
-        }
-        _ => false,
     }
 }
 
-/// Replaces a `SELECT` without input rows with `SELECT NULL AS name, … WHERE false`, or with the
-/// single row that its aggregates return.
-fn replace_select(select: &mut Select) {
-    let mut used = HashSet::new();
-    let mut has_aggregate = false;
-    for (position, item) in select.projection.iter_mut().enumerate() {
-        let function = match &*item {
-            SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. } => {
-                as_call(expr).map(|(name, _)| name).unwrap_or_default()
-            }
-            _ => String::new(),
-        };
-        let is_count = function == "count";
-        has_aggregate |= is_count || contains(NULL_AGGREGATES, &function);
+/// Replaces `unnest` of a column, which DataFusion cannot join, with a query without rows.
+fn replace_unnest(table: &mut TableFactor) {
+    let TableFactor::UNNEST {
+        alias: Some(alias), ..
+    } = table
+    else {
+        return;
+    };
+    if alias.columns.is_empty() {
+        alias
+            .columns
+            .push(TableAliasColumnDef::from_name(&alias.name.value));
+    }
 
-        *item = SelectItem::ExprWithAlias {
-            alias: unique_name(item_name(item), position, &mut used),
-            expr: Expr::value(if is_count {
+    let nulls = (0..alias.columns.len()).map(|index| format!("NULL AS c{index}"));
+    let nulls = nulls.collect::<Vec<_>>().join(", ");
+    if let Expr::Subquery(subquery) = parse_template(&format!("(SELECT {nulls} WHERE false)")) {
+        *table = TableFactor::Derived {
+            lateral: false,
+            subquery,
+            alias: Some(alias.clone()),
+            sample: None,
+        };
+    }
+}
+
+impl Resolver {
+    /// Simplifies the queries on empty relations in `body`, and returns whether that replaced all
+    /// of it.
+    fn prune_body(&mut self, body: &mut SetExpr) -> bool {
+        match body {
+            SetExpr::Select(select) => {
+                remove_left_join_conditions(select);
+                select.from.iter().any(is_empty_join) && self.replace_select(select)
+            }
+            SetExpr::SetOperation { left, right, .. } => {
+                self.prune_body(left);
+                self.prune_body(right);
+                let are_empty = has_no_rows(left) && has_no_rows(right);
+                if are_empty {
+                    let first = (**left).clone();
+                    *body = first;
+                }
+                are_empty
+            }
+            _ => false,
+        }
+    }
+
+    /// Replaces a `SELECT` without input rows with `SELECT NULL AS name, … WHERE false`, or with
+    /// the single row that its aggregates return. Returns false if its columns are unknown.
+    fn replace_select(&mut self, select: &mut Select) -> bool {
+        let Some(columns) = self.result_columns(select) else {
+            return false;
+        };
+
+        let no_groups = GroupByExpr::Expressions(Vec::new(), Vec::new());
+        let mut aggregates = EmptyAggregates::default();
+        if select.group_by == no_groups {
+            let _ = select.projection.visit_mut_dyn(&mut aggregates);
+            let _ = select.having.visit_mut_dyn(&mut aggregates);
+        }
+
+        select.selection = select.having.take();
+        if !aggregates.has_any {
+            let mut used = HashSet::new();
+            let items = columns.into_iter().enumerate();
+            let items = items.map(|(position, column)| SelectItem::ExprWithAlias {
+                expr: column.null,
+                alias: unique_name(column.name, position, &mut used),
+            });
+            select.projection = items.collect();
+            select.selection = Some(Expr::value(Value::Boolean(false)));
+        }
+        select.from.clear();
+        select.group_by = no_groups;
+        select.distinct = None;
+        true
+    }
+
+    /// Returns the columns of `select`, unless a wildcard cannot be expanded.
+    fn result_columns(&mut self, select: &Select) -> Option<Vec<NullColumn>> {
+        let mut sources = Vec::new();
+        for tables in &select.from {
+            collect_sources(tables, &mut sources);
+        }
+
+        let mut columns = Vec::new();
+        for item in &select.projection {
+            let qualifier = match item {
+                SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. } => {
+                    columns.push(NullColumn {
+                        name: item_name(item),
+                        null: column_null(expr, &sources).unwrap_or(Expr::value(Value::Null)),
+                    });
+                    continue;
+                }
+                SelectItem::Wildcard(_) => None,
+                SelectItem::QualifiedWildcard(
+                    SelectItemQualifiedWildcardKind::ObjectName(table),
+                    _,
+                ) => Some(table.0.last()?.as_ident()?),
+                _ => return None,
+            };
+
+            for source in sources.iter().filter(|source| source.is_named(qualifier)) {
+                let expanded = source.columns.as_ref()?;
+                self.expanded_columns += expanded.len();
+                if self.expanded_columns > MAX_EXPANDED_COLUMNS {
+                    return None;
+                }
+                columns.extend_from_slice(expanded);
+            }
+        }
+        Some(columns)
+    }
+}
+
+/// A column of a result without rows.
+#[derive(Clone)]
+struct NullColumn {
+    name: String,
+    /// NULL, which has the column's type if that is known.
+    null: Expr,
+}
+
+/// A relation in `FROM`.
+struct Source {
+    qualifier: Option<String>,
+    /// `None` if they are unknown before planning.
+    columns: Option<Vec<NullColumn>>,
+}
+
+impl Source {
+    fn is_named(&self, qualifier: Option<&Ident>) -> bool {
+        qualifier.is_none_or(|qualifier| self.qualifier.as_ref() == Some(&qualifier.value))
+    }
+}
+
+fn collect_sources(tables: &TableWithJoins, sources: &mut Vec<Source>) {
+    let joined = tables.joins.iter().map(|join| &join.relation);
+    for table in [&tables.relation].into_iter().chain(joined) {
+        let mut qualifier = table_alias(table).map(|alias| alias.name.value.clone());
+        let columns = match table {
+            TableFactor::NestedJoin {
+                table_with_joins, ..
+            } => {
+                collect_sources(table_with_joins, sources);
+                continue;
+            }
+            TableFactor::Table { name, .. } if let Some(relation) = find_relation(name) => {
+                qualifier.get_or_insert_with(|| relation.name.to_owned());
+                let columns = relation.columns.iter().map(|column| NullColumn {
+                    name: column.name.to_owned(),
+                    null: typed_null(column.sql_type),
+                });
+                Some(columns.collect())
+            }
+            TableFactor::Derived { subquery, .. } => replaced_columns(&subquery.body),
+            _ => None,
+        };
+        sources.push(Source { qualifier, columns });
+    }
+}
+
+/// Returns the columns of a query that [`Resolver::replace_select`] has left without rows.
+fn replaced_columns(body: &SetExpr) -> Option<Vec<NullColumn>> {
+    let select = body.as_select().filter(|_| has_no_rows(body))?;
+    let is_null =
+        |expr: &Expr| matches!(expr, Expr::Value(literal) if literal.value == Value::Null);
+    let columns = select.projection.iter().map(|item| match item {
+        SelectItem::ExprWithAlias { expr, alias }
+            if is_null(expr) || matches!(expr, Expr::Cast { expr, .. } if is_null(expr)) =>
+        {
+            Some(NullColumn {
+                name: alias.value.clone(),
+                null: expr.clone(),
+            })
+        }
+        _ => None,
+    });
+    columns.collect()
+}
+
+/// Returns NULL with the type of `expr`, if that is a column of one of the `sources`.
+fn column_null(expr: &Expr, sources: &[Source]) -> Option<Expr> {
+    let (qualifier, name) = match expr {
+        Expr::Identifier(name) => (None, name),
+        Expr::CompoundIdentifier(parts) => (parts.iter().nth_back(1), parts.last()?),
+        _ => return None,
+    };
+    let sources = sources.iter().filter(|source| source.is_named(qualifier));
+    let mut columns = sources.flat_map(|source| source.columns.iter().flatten());
+    let column = columns.find(|column| column.name == name.value)?;
+    Some(column.null.clone())
+}
+
+/// Replaces the aggregates outside subqueries with their results for no rows.
+#[derive(Default)]
+struct EmptyAggregates {
+    subquery_depth: usize,
+    has_any: bool,
+}
+
+impl VisitorMut for EmptyAggregates {
+    type Break = ();
+
+    fn pre_visit_query(&mut self, _: &mut Query) -> ControlFlow<()> {
+        self.subquery_depth += 1;
+        ControlFlow::Continue(())
+    }
+
+    fn post_visit_query(&mut self, _: &mut Query) -> ControlFlow<()> {
+        self.subquery_depth -= 1;
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
+        if self.subquery_depth == 0
+            && matches!(expr, Expr::Function(call) if call.over.is_none())
+            && let Some((name, _)) = as_call(expr)
+            && (name == "count" || NULL_AGGREGATES.contains(&&*name))
+        {
+            self.has_any = true;
+            *expr = Expr::value(if name == "count" {
                 Value::Number("0".to_owned(), false)
             } else {
                 Value::Null
-            }),
-        };
-    }
-
-    let no_groups = GroupByExpr::Expressions(Vec::new(), Vec::new());
-    let has_row = has_aggregate && select.group_by == no_groups && select.having.is_none();
-    select.selection = Some(Expr::value(Value::Boolean(has_row)));
-    select.from.clear();
-    (select.group_by, select.having, select.distinct) = (no_groups, None, None);
-}
-
-fn remove_left_joins(select: &mut Select, removed: &mut Vec<String>) {
-    for tables in &mut select.from {
-        tables.joins.retain(|join| {
-            let is_removed = is_left_join(&join.join_operator) && is_empty(&join.relation);
-            if is_removed {
-                removed.extend(qualifier(&join.relation));
-            }
-            !is_removed
-        });
-    }
-    let removed: &[String] = removed;
-    if !removed.is_empty() {
-        name_columns(select, |expr| is_column_of(expr, removed));
-        replace_with_null(select, removed);
-    }
-}
-
-fn qualifier(table: &TableFactor) -> Option<String> {
-    match (table_alias(table), table) {
-        (Some(alias), _) => Some(alias.name.value.clone()),
-        (None, TableFactor::Table { name, .. }) => Some(name.0.last()?.as_ident()?.value.clone()),
-        _ => None,
-    }
-}
-
-fn is_column_of(expr: &Expr, qualifiers: &[String]) -> bool {
-    matches!(expr, Expr::CompoundIdentifier(parts)
-        if matches!(&parts[..], [qualifier, _] if qualifiers.contains(&qualifier.value)))
-}
-
-/// Replaces the columns of the relations with these `qualifiers` with NULL.
-fn replace_with_null(node: &mut impl VisitMut, qualifiers: &[String]) {
-    let _ = visit_expressions_mut(node, |expr| {
-        if is_column_of(expr, qualifiers) {
-            *expr = Expr::value(Value::Null);
+            });
         }
-        ControlFlow::<()>::Continue(())
-    });
+        ControlFlow::Continue(())
+    }
 }
 
 #[cfg(test)]
@@ -309,24 +482,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_relations_are_removed() {
+    fn queries_on_empty_relations_are_simplified() {
         for (sql, expected) in [
             (
                 "SELECT c.oid, unknown(i.x) AS y FROM pg_class c, pg_inherits i ORDER BY z",
-                "SELECT NULL AS \"oid\", NULL AS \"y\" WHERE false",
+                "SELECT CAST(NULL AS BIGINT) AS \"oid\", NULL AS \"y\" WHERE false",
             ),
             (
-                "SELECT relname, am.amname FROM pg_class LEFT JOIN pg_am am ON am.oid = relam",
-                "SELECT relname, NULL AS \"amname\" FROM pg_catalog.pg_class",
+                "SELECT amname FROM pg_class LEFT JOIN pg_am ON unknown(relam)",
+                "SELECT amname FROM pg_catalog.pg_class LEFT JOIN pg_catalog.pg_am ON false",
             ),
             (
                 "SELECT (SELECT adbin FROM pg_attrdef), NOT EXISTS (SELECT 1 FROM pg_index)",
                 "SELECT NULL, true",
             ),
-            (
-                "SELECT count(*) FROM pg_extension",
-                "SELECT 0 AS \"count\" WHERE true",
-            ),
+            ("SELECT count(*) > 0 FROM pg_extension", "SELECT 0 > 0"),
         ] {
             let mut statement = Parser::parse_sql(&GenericDialect, sql).unwrap().remove(0);
             resolve(&mut statement);

@@ -1,0 +1,195 @@
+//! The catalog's rows about the tables and materialized views of the session's database. As in
+//! PostgreSQL, `information_schema` omits materialized views.
+
+use std::sync::Arc;
+
+use datafusion::common::Result;
+use model::{DatabaseSchema, TableSchema};
+use storage::scan::arrow_schema;
+
+use super::rows::Rows;
+use super::{OWNER_OID, PUBLIC_OID};
+use crate::catalog::compat::postgres::types::{PgType, column_type, table_oid};
+use crate::catalog::compat::postgres::{OWNER, PG_CATALOG, PUBLIC};
+use crate::catalog::materialized_view::definition::view_query;
+use crate::catalog::materialized_view::provider::view_provider;
+use crate::runtime::context::QueryContext;
+
+/// A table or a materialized view.
+struct Class<'a> {
+    oid: i64,
+    name: &'a str,
+    is_view: bool,
+    attributes: Vec<Attribute>,
+}
+
+/// A column of a [`Class`].
+struct Attribute {
+    name: String,
+    /// Position in the table, from 1.
+    number: i64,
+    pg_type: PgType,
+    is_nullable: bool,
+}
+
+/// Returns the session's database, unless it has not been created yet.
+pub(super) fn database(query_ctx: &QueryContext) -> Option<&Arc<DatabaseSchema>> {
+    query_ctx.catalog.database(&query_ctx.database)
+}
+
+fn user_tables(query_ctx: &QueryContext) -> impl Iterator<Item = &Arc<TableSchema>> {
+    let database = database(query_ctx).into_iter();
+    database.flat_map(|database| database.tables.values())
+}
+
+fn classes(query_ctx: &QueryContext) -> Result<Vec<Class<'_>>> {
+    let Some(database) = database(query_ctx) else {
+        return Ok(Vec::new());
+    };
+
+    let mut schemas = Vec::new();
+    for table in database.tables.values() {
+        schemas.push((table.id, &*table.name, arrow_schema(table)));
+    }
+    for (source, view) in database.views() {
+        let schema = view_provider(database, source, view)?.schema();
+        schemas.push((view.id, &*view.definition.name, schema));
+    }
+
+    let classes = schemas.into_iter().map(|(id, name, schema)| {
+        let is_view = !database.tables.contains_key(name);
+        let fields = schema.fields().iter().zip(1..);
+        let attributes = fields.map(|(field, number)| Attribute {
+            name: field.name().clone(),
+            number,
+            pg_type: column_type(field.data_type()),
+            is_nullable: is_view || field.is_nullable(),
+        });
+        Class {
+            oid: table_oid(id),
+            name,
+            is_view,
+            attributes: attributes.collect(),
+        }
+    });
+    Ok(classes.collect())
+}
+
+pub(super) fn pg_class(query_ctx: &QueryContext) -> Result<Rows> {
+    let classes = classes(query_ctx)?;
+    let all = || classes.iter();
+    Ok(Rows::default()
+        .integers("oid", all().map(|class| class.oid))
+        .strings("relname", all().map(|class| class.name))
+        .strings(
+            "relkind",
+            all().map(|class| if class.is_view { "m" } else { "r" }),
+        )
+        .integers("relnatts", all().map(|class| class.attributes.len() as i64))
+        .constant("relnamespace", PUBLIC_OID)
+        .constant("relowner", OWNER_OID)
+        .constant("relpersistence", "p")
+        .constant("relreplident", "d")
+        .constant("relispopulated", true)
+        .constant("reltuples", -1))
+}
+
+pub(super) fn pg_attribute(query_ctx: &QueryContext) -> Result<Rows> {
+    let classes = classes(query_ctx)?;
+    let all = || classes.iter().flat_map(|class| &class.attributes);
+    let owners = classes
+        .iter()
+        .flat_map(|class| class.attributes.iter().map(|_| class.oid));
+    Ok(Rows::default()
+        .integers("attrelid", owners)
+        .strings("attname", all().map(|column| &column.name))
+        .integers("atttypid", all().map(|column| column.pg_type.oid))
+        .integers("attlen", all().map(|column| column.pg_type.length))
+        .integers("attnum", all().map(|column| column.number))
+        .booleans("attnotnull", all().map(|column| !column.is_nullable))
+        .booleans("attbyval", all().map(|column| column.pg_type.is_by_value()))
+        .constant("atttypmod attstattarget attcacheoff", -1)
+        .constant("attislocal", true)
+        .constant("attalign", "i")
+        .constant("attstorage", "p"))
+}
+
+pub(super) fn pg_tables(query_ctx: &QueryContext) -> Result<Rows> {
+    Ok(Rows::default()
+        .strings("tablename", user_tables(query_ctx).map(|table| &table.name))
+        .constant("schemaname", PUBLIC)
+        .constant("tableowner", OWNER)
+        .constant("hasindexes hasrules hastriggers rowsecurity", false))
+}
+
+pub(super) fn pg_matviews(query_ctx: &QueryContext) -> Result<Rows> {
+    let views = || database(query_ctx).into_iter().flat_map(|d| d.views());
+    let queries = views().map(|(source, view)| view_query(source, &view.definition));
+    Ok(Rows::default()
+        .strings(
+            "matviewname",
+            views().map(|(_, view)| &view.definition.name),
+        )
+        .strings("definition", queries)
+        .constant("schemaname", PUBLIC)
+        .constant("matviewowner", OWNER)
+        .constant("hasindexes", false)
+        .constant("ispopulated", true))
+}
+
+pub(super) fn tables(query_ctx: &QueryContext) -> Result<Rows> {
+    Ok(Rows::default()
+        .strings(
+            "table_name",
+            user_tables(query_ctx).map(|table| &table.name),
+        )
+        .constant("table_catalog", &*query_ctx.database)
+        .constant("table_schema", PUBLIC)
+        .constant("table_type", "BASE TABLE")
+        .constant("is_insertable_into", "YES")
+        .constant("is_typed", "NO"))
+}
+
+pub(super) fn columns(query_ctx: &QueryContext) -> Result<Rows> {
+    let mut tables = classes(query_ctx)?;
+    tables.retain(|class| !class.is_view);
+    let all = || tables.iter().flat_map(|table| &table.attributes);
+    let owners = tables
+        .iter()
+        .flat_map(|table| table.attributes.iter().map(|_| table.name));
+    let by_type = |values: &'static [(&str, i64)]| {
+        all().map(move |column| {
+            let found = values.iter().find(|(name, _)| *name == column.pg_type.name);
+            found.map(|(_, value)| *value)
+        })
+    };
+
+    Ok(Rows::default()
+        .strings("table_name", owners)
+        .strings("column_name", all().map(|column| &column.name))
+        .integers("ordinal_position", all().map(|column| column.number))
+        .integers("dtd_identifier", all().map(|column| column.number))
+        .strings(
+            "is_nullable",
+            all().map(|column| if column.is_nullable { "YES" } else { "NO" }),
+        )
+        .strings("data_type", all().map(|column| column.pg_type.sql_name))
+        .strings("udt_name", all().map(|column| column.pg_type.name))
+        .integers("character_octet_length", by_type(&[("text", 1 << 30)]))
+        .integers(
+            "numeric_precision",
+            by_type(&[("int8", 64), ("float8", 53)]),
+        )
+        .integers(
+            "numeric_precision_radix",
+            by_type(&[("int8", 2), ("float8", 2), ("numeric", 10)]),
+        )
+        .integers("numeric_scale", by_type(&[("int8", 0)]))
+        .integers("datetime_precision", by_type(&[("timestamptz", 6)]))
+        .constant("table_catalog udt_catalog", &*query_ctx.database)
+        .constant("table_schema", PUBLIC)
+        .constant("udt_schema", PG_CATALOG)
+        .constant("is_self_referencing is_identity identity_cycle", "NO")
+        .constant("is_generated", "NEVER")
+        .constant("is_updatable", "YES"))
+}
