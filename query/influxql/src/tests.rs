@@ -11,7 +11,7 @@ use query::Result;
 
 use super::plan::{Plan, Planner, Scope, Source};
 use super::select::sql::table_query;
-use super::syntax::{self, Statement, Value};
+use super::syntax::{self, FirstPolicy, PolicySettings, Statement, Value};
 
 #[path = "../../../tests/fuzz/checks/influxql.rs"]
 mod fuzz_checks;
@@ -167,19 +167,31 @@ fn only_wildcards_and_unknown_names_need_a_current_catalog() {
 
 #[test]
 fn create_database_accepts_the_options_of_influxdb() {
-    for (options, retention_ns, policy) in [
-        ("", None, None),
-        (
-            "WITH DURATION 1h30m REPLICATION 1 NAME x;",
-            Some(5_400_000_000_000),
-            Some("x"),
-        ),
-        ("with duration inf shard duration 1d", None, None),
+    let named = FirstPolicy {
+        name: Some("x".to_owned()),
+        settings: PolicySettings {
+            duration_ns: Some(5_400_000_000_000),
+            replication: Some(1),
+            shard_duration_ns: None,
+        },
+    };
+    let unlimited = FirstPolicy {
+        name: None,
+        settings: PolicySettings {
+            duration_ns: Some(0),
+            replication: None,
+            shard_duration_ns: Some(86_400_000_000_000),
+        },
+    };
+
+    for (options, policy) in [
+        ("", None),
+        ("WITH DURATION 1h30m REPLICATION 1 NAME x;", Some(named)),
+        ("with duration inf shard duration 1d", Some(unlimited)),
     ] {
         let expected = Statement::CreateDatabase {
             name: "a \"b\"".to_owned(),
-            retention_ns,
-            policy: policy.map(str::to_owned),
+            policy,
         };
         let text = format!(r#"create database "a \"b\"" {options}"#);
         assert_eq!(parse(&text), Ok(vec![expected]));
@@ -191,10 +203,15 @@ fn errors_name_the_statement_or_the_position() {
     for (text, expected) in [
         ("drop user ann", "DROP USER is not supported"),
         ("DELETE", "found EOF, expected FROM, WHERE"),
-        ("SHOW SERIES FROM m", "SHOW SERIES is not supported"),
+        ("SHOW SHARD GROUPS", "SHOW SHARD GROUPS is not supported"),
+        ("CREATE USER key", "CREATE USER is not supported"),
+        (
+            "SHOW TAGS",
+            "found TAGS, expected the rest of a SHOW statement",
+        ),
         (
             "SHOW TAG VALUES CARDINALITY",
-            "SHOW TAG VALUES CARDINALITY is not supported",
+            "found EOF, expected WITH KEY",
         ),
         (
             "SHOW TAG VALUES FROM m",
