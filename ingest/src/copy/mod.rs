@@ -147,8 +147,8 @@ impl CopyDecoder {
         self.buffer = buffer;
 
         let columns = self.columns.iter_mut();
-        let arrays = columns.map(|column| (&column.name, column.values.finish()));
-        let batch = RecordBatch::try_from_iter(arrays);
+        let arrays = columns.map(|column| (&column.name, column.values.finish(), true));
+        let batch = RecordBatch::try_from_iter_with_nullable(arrays);
         Ok(DecodedRows {
             batch: batch.expect("every column has a value in each row"),
             lines: std::mem::take(&mut self.lines),

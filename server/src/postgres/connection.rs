@@ -32,6 +32,8 @@ pub(super) struct Connection {
     pub(super) statements: HashMap<String, Arc<Statement>>,
     /// Portals by name.
     pub(super) portals: HashMap<String, Portal>,
+    /// The cursor that an error ended last. Drivers still close it.
+    pub(super) failed_cursor: Option<String>,
     /// The channel to the task's reader, once the connection is served.
     pub(super) data_requests: Option<DataRequests>,
     /// The open transaction block.
@@ -53,6 +55,7 @@ impl Connection {
             writer,
             statements: HashMap::new(),
             portals: HashMap::new(),
+            failed_cursor: None,
             data_requests: None,
             transaction: None,
             setting_changes: SettingChanges::default(),

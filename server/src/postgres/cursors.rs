@@ -31,21 +31,36 @@ impl Connection {
         bound: &Bound,
         protocol: Protocol<'_>,
     ) -> Result<()> {
+        // A failure is recorded first, because a cancel request drops this future.
+        let earlier_failure;
         match transfer {
+            Transfer::Declare(declare) => {
+                earlier_failure = self.failed_cursor.replace(declare.name.clone());
+                self.declare(declare, statement, bound, protocol).await?;
+            }
+            Transfer::Fetch(fetch) => {
+                earlier_failure = self.failed_cursor.replace(fetch.name.clone());
+                self.fetch(fetch, protocol).await?;
+            }
+            Transfer::Close(name) => return self.close_cursor(name.as_deref()),
             // Box this rare path to keep the future of every request small.
-            Transfer::Copy(copy) => Box::pin(self.copy(copy, statement, bound)).await,
-            Transfer::Declare(declare) => self.declare(declare, statement, bound, protocol).await,
-            Transfer::Fetch(fetch) => self.fetch(fetch, protocol).await,
-            Transfer::Close(Some(name)) => {
-                // A cursor whose query has failed is gone, but drivers still close it.
-                self.portals.remove(name);
-                self.send_complete("CLOSE CURSOR")
-            }
-            Transfer::Close(None) => {
-                self.portals.clear();
-                self.send_complete("CLOSE CURSOR ALL")
-            }
+            Transfer::Copy(copy) => return Box::pin(self.copy(copy, statement, bound)).await,
         }
+        self.failed_cursor = earlier_failure;
+        Ok(())
+    }
+
+    /// Closes the cursor `name`, or all cursors.
+    fn close_cursor(&mut self, name: Option<&str>) -> Result<()> {
+        let Some(name) = name else {
+            self.portals.clear();
+            return self.send_complete("CLOSE CURSOR ALL");
+        };
+        let failed = self.failed_cursor.take_if(|failed| failed == name);
+        if self.portals.remove(name).is_none() && failed.is_none() {
+            return Err(not_found_error(name));
+        }
+        self.send_complete("CLOSE CURSOR")
     }
 
     /// Describes the rows of `transfer`. Only `FETCH` has any.
@@ -129,7 +144,7 @@ impl Connection {
     fn take_cursor(&mut self, name: &str) -> Result<Portal> {
         let portal = self.portals.remove(name);
         let cursor = portal.filter(|portal| portal.statement.is_query());
-        cursor.ok_or_else(|| PgError::new("34000", format!("cursor \"{name}\" does not exist")))
+        cursor.ok_or_else(|| not_found_error(name))
     }
 
     /// Closes the portals that do not outlast a transaction.
@@ -141,6 +156,10 @@ impl Connection {
             portal.lifetime == Lifetime::Session
         });
     }
+}
+
+fn not_found_error(name: &str) -> PgError {
+    PgError::new("34000", format!("cursor \"{name}\" does not exist"))
 }
 
 /// The numbers of rows by which a `FETCH` advances.

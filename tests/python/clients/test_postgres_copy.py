@@ -385,6 +385,16 @@ def test_only_a_committed_cursor_with_hold_outlasts_its_transaction(postgres):
             assert not exists("d")
 
 
+def test_closing_a_failed_cursor_does_not_hide_its_error(postgres):
+    with postgres.connect(autocommit=False) as connection:
+        with pytest.raises(psycopg.Error, match="zero"), connection.cursor("c") as cursor:
+            cursor.execute("SELECT 1 / (100000 - n) FROM generate_series(1, 100000) AS t (n)")
+            cursor.fetchall()
+        connection.rollback()
+        with pytest.raises(psycopg.errors.InvalidCursorName):
+            connection.execute("CLOSE c")
+
+
 def test_cursors_count_as_queries_and_end_with_their_connection(tmp_path):
     node = Node(tmp_path, "--query-max-concurrent", 2)
     try:

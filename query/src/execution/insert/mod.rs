@@ -80,7 +80,8 @@ fn find_table<'a>(catalog: &'a Catalog, database: &str, name: &str) -> Result<&'
     }
 
     let table = schema.and_then(|schema| schema.tables.get(name));
-    Ok(table.ok_or_else(|| Error::table_not_found(database, name))?)
+    let table = table.map(Arc::as_ref);
+    table.ok_or_else(|| Error::table_not_found(database, name))
 }
 
 impl QueryExecution {
