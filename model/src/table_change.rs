@@ -147,6 +147,7 @@ impl TableSchema {
             ));
         }
         self.columns[index].name = name.clone();
+        self.columns[index].has_generated_name = false;
         Ok(())
     }
 

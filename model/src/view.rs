@@ -206,6 +206,7 @@ impl MaterializedView {
                 name: format!("{}({argument})", state.kind.name()).into(),
                 kind,
                 large_value: None,
+                has_generated_name: false,
             });
         }
 

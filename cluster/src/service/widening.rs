@@ -13,7 +13,7 @@ use crate::state::alterable_column;
 use crate::state::command::Command;
 
 impl CatalogService {
-    /// Commits changes to integer columns. A change has no effect if another one came first, so the
+    /// Commits changes to columns. A change has no effect if another one came first, so the
     /// caller must read the outcome from the catalog.
     ///
     /// # Errors

@@ -95,6 +95,11 @@ impl ConflictRules {
                 if names.contains(generated.as_str()) {
                     return Err(name_collision(name, &generated));
                 }
+                let is_recorded = existing(&generated).is_some_and(|c| c.has_generated_name);
+                if !is_recorded && name != TIME_COLUMN {
+                    let alteration = (generated.clone(), Alteration::RecordGeneratedName);
+                    resolution.alterations.push(alteration);
+                }
                 resolution.renames.push((index, generated.clone()));
                 stored_name = Cow::Owned(generated);
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 use model::schema::{Alteration, ColumnChange, LargeValue, NewColumn};
-use model::{ColumnKind, DatabaseId, TableId, TableSchema};
+use model::{Column, ColumnKind, DatabaseId, TableId, TableSchema};
 
 use super::ParsedBody;
 
@@ -83,16 +83,12 @@ impl SchemaChanges {
                     });
                 }
 
-                let alteration = match column.large_value {
-                    Some(LargeValue::Recorded(value)) => Alteration::RecordLargeValue(value),
-                    None if before.is_some() => Alteration::WidenToFloat,
-                    None | Some(LargeValue::Unknown) => continue,
-                };
-                parsed.column_changes.push(ColumnChange {
+                let changes = alterations(before, column).map(|alteration| ColumnChange {
                     table: schema.name.clone(),
                     column: column.name.clone(),
                     alteration,
                 });
+                parsed.column_changes.extend(changes);
             }
 
             if !new_columns.is_empty() {
@@ -102,4 +98,21 @@ impl SchemaChanges {
             }
         }
     }
+}
+
+/// Returns the alterations that turn `before`, or a new column if that is `None`, into `after`.
+fn alterations(before: Option<&Column>, after: &Column) -> impl Iterator<Item = Alteration> {
+    let of_type = match after.large_value {
+        Some(LargeValue::Recorded(value)) if before.is_none_or(Column::can_widen) => {
+            Some(Alteration::RecordLargeValue(value))
+        }
+        _ if before.is_some_and(|before| before.kind != after.kind) => {
+            Some(Alteration::WidenToFloat)
+        }
+        _ => None,
+    };
+    let is_newly_marked =
+        after.has_generated_name && !before.is_some_and(|before| before.has_generated_name);
+    let of_name = is_newly_marked.then_some(Alteration::RecordGeneratedName);
+    of_type.into_iter().chain(of_name)
 }

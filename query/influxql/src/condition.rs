@@ -9,11 +9,17 @@
 use model::{TableSchema, Timestamp};
 use query::Result;
 
-use crate::plan::{Math, TimeRange, holds, invalid_condition, kind_of, qualified_kind};
+use crate::arithmetic::{self, Number};
+use crate::plan::{
+    Math, TimeRange, find_field, find_tag, holds, invalid_condition, kind_of, qualified_kind,
+};
 use crate::syntax::{Expr, Kind, Operator, Pattern, Qualifier, Value};
 
 const TRUE: &str = "TRUE";
 const FALSE: &str = "FALSE";
+
+/// The tag whose value is the name of the measurement.
+pub(crate) const NAME_TAG: &str = "_name";
 
 /// Returns the SQL conditions that together select the rows of `table` that are in `range` and
 /// satisfy `condition`. Returns `None` if no row can match.
@@ -50,8 +56,12 @@ pub(crate) fn from_where(table: &TableSchema, conjuncts: &[String]) -> String {
 /// Returns the SQL for the column `name` as a value of type `kind`, or `None` if `table` has no
 /// such column.
 pub(crate) fn column(table: &TableSchema, name: &str, kind: Kind) -> Option<String> {
-    let stored = kind_of(table.column(name)?.kind);
-    let name = quote_identifier(name);
+    let column = match kind {
+        Kind::Tag => find_tag(table, name)?,
+        _ => find_field(table, name)?,
+    };
+    let stored = kind_of(column.kind);
+    let name = quote_identifier(&column.name);
     match kind {
         _ if kind == stored => Some(name),
         _ if !stored.is_numeric() => None,
@@ -104,11 +114,16 @@ fn predicate(table: &TableSchema, expr: &Expr) -> Result<String> {
             return Ok(regex_match(operand(table, left)?, pattern, is_negated));
         }
         _ => {
-            return Ok(comparison(
-                operator,
-                operand(table, left)?,
-                operand(table, right)?,
-            ));
+            let has_two_names = matches!((left, right), (Expr::Column(..), Expr::Column(..)));
+            return Ok(match (operand(table, left)?, operand(table, right)?) {
+                // A missing tag equals the empty string, but no other tag. This keeps a value in
+                // double quotes from selecting the series that lack the tag.
+                (Operand::Constant(_), _) if has_two_names => constant(false),
+                (_, Operand::Constant(_)) if has_two_names && operator == Operator::Equal => {
+                    constant(false)
+                }
+                (left, right) => comparison(operator, left, right),
+            });
         }
     };
 
@@ -141,60 +156,85 @@ impl Operand {
     /// as strings.
     fn into_sql(self) -> Option<(String, Kind)> {
         Some(match self {
-            Operand::Constant(Value::Null) => return None,
-            Operand::Constant(Value::Float(value)) => (format!("{value:e}"), Kind::Float),
-            Operand::Constant(Value::Integer(value)) => (value.to_string(), Kind::Float),
-            Operand::Constant(Value::Unsigned(value)) => (value.to_string(), Kind::Float),
             Operand::Constant(Value::String(text)) => (quote_string(&text), Kind::String),
             Operand::Constant(Value::Boolean(value)) => (constant(value), Kind::Boolean),
+            Operand::Constant(value) => (Number::constant(&value)?.sql, Kind::Float),
             Operand::Sql(sql, Kind::Tag) => (format!("coalesce({sql}, '')"), Kind::String),
             Operand::Sql(sql, kind) if kind.is_numeric() => (sql, Kind::Float),
             Operand::Sql(sql, kind) => (sql, kind),
         })
     }
+
+    fn as_constant(&self) -> Option<Value> {
+        match self {
+            Operand::Constant(value) => Some(value.clone()),
+            Operand::Sql(..) => None,
+        }
+    }
+
+    fn into_number(self) -> Option<Number> {
+        match self {
+            Operand::Constant(value) => Number::constant(&value),
+            Operand::Sql(sql, kind) => kind.is_numeric().then_some(Number { sql, kind }),
+        }
+    }
 }
 
 fn operand(table: &TableSchema, expr: &Expr) -> Result<Operand> {
-    let number = |expr: &Expr| -> Result<Option<String>> {
-        let sql = operand(table, expr)?.into_sql();
-        Ok(sql
-            .filter(|(_, kind)| kind.is_numeric())
-            .map(|(sql, _)| sql))
-    };
-
     let computed = match expr {
         Expr::Literal(value) => return Ok(Operand::Constant(value.clone())),
         Expr::Duration(ns) => return Ok(Operand::Constant(Value::Integer(*ns))),
-        Expr::Column(name, qualifier) => {
-            let stored = table.column(name).map(|column| kind_of(column.kind));
-            let kind = stored.and_then(|stored| qualified_kind(stored, *qualifier));
-            let sql = kind.and_then(|kind| column(table, name, kind));
-            return Ok(match (sql.zip(kind), qualifier) {
-                (Some((sql, kind)), _) => Operand::Sql(sql, kind),
-                (None, None | Some(Qualifier::Kind(Kind::Tag))) => {
-                    Operand::Constant(Value::string(""))
-                }
-                (None, Some(_)) => Operand::Constant(Value::Null),
-            });
-        }
-        Expr::Call(name, arguments) if Math::from_name(name).is_some() && arguments.len() == 1 => {
-            number(&arguments[0])?.map(|argument| format!("{name}({argument})"))
+        Expr::Column(name, qualifier) => return Ok(named_operand(table, name, *qualifier)),
+        Expr::Call(name, arguments) => {
+            let function = Math::from_name(name).ok_or_else(|| invalid_condition(expr))?;
+            function.check_argument_count(arguments.len())?;
+            let operands = arguments.iter().map(|argument| operand(table, argument));
+            let operands: Vec<Operand> = operands.collect::<Result<_>>()?;
+
+            let values: Option<Vec<Value>> = operands.iter().map(Operand::as_constant).collect();
+            if let Some(values) = values {
+                return Ok(Operand::Constant(function.apply(&values)));
+            }
+            let numbers: Option<Vec<Number>> =
+                operands.into_iter().map(Operand::into_number).collect();
+            let call = numbers.map(|numbers| arithmetic::call(function, &numbers));
+            call.transpose()?
         }
         Expr::Binary(operator, left, right) if operator.is_arithmetic() => {
-            let operands = number(left)?.zip(number(right)?);
-            operands.map(|(left, right)| match operator {
-                Operator::Divide => format!("(CAST({left} AS DOUBLE) / nullif({right}, 0))"),
-                Operator::Modulo => format!("({left} % nullif({right}, 0))"),
-                _ => format!("({left} {} {right})", operator.text()),
-            })
+            let left = operand(table, left)?;
+            let right = operand(table, right)?;
+            if let (Operand::Constant(left), Operand::Constant(right)) = (&left, &right) {
+                return Ok(Operand::Constant(left.calculate(*operator, right)));
+            }
+            match left.into_number().zip(right.into_number()) {
+                Some((left, right)) => arithmetic::calculate(*operator, &left, &right)?,
+                None => None,
+            }
         }
         _ => return Err(invalid_condition(expr)),
     };
 
     Ok(match computed {
-        Some(sql) => Operand::Sql(sql, Kind::Float),
+        Some(Number { sql, kind }) => Operand::Sql(sql, kind),
         None => Operand::Constant(Value::Null),
     })
+}
+
+/// Resolves a name. Without a qualifier, it means a field if there is one, and otherwise a tag.
+fn named_operand(table: &TableSchema, name: &str, qualifier: Option<Qualifier>) -> Operand {
+    let field = find_field(table, name);
+    let kind = match (qualifier, field) {
+        (Some(Qualifier::TAG), _) | (None, None) => Some(Kind::Tag),
+        (_, field) => field.and_then(|field| qualified_kind(kind_of(field.kind), qualifier)),
+    };
+    let Some(kind) = kind else {
+        return Operand::Constant(Value::Null);
+    };
+    match column(table, name, kind) {
+        Some(sql) => Operand::Sql(sql, kind),
+        None if name == NAME_TAG => Operand::Constant(Value::string(&table.name)),
+        None => Operand::Constant(Value::string("")),
+    }
 }
 
 fn comparison(operator: Operator, left: Operand, right: Operand) -> String {

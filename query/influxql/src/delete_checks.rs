@@ -5,10 +5,9 @@
 //! expressions, and the time with constants.
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime};
-use model::ColumnKind;
 use query::{Error, Result};
 
-use crate::plan::Table;
+use crate::plan::{Table, find_field, find_tag};
 use crate::syntax::{Expr, Kind, Operator, Qualifier, Value};
 
 /// The remedy for wrong quotes.
@@ -135,10 +134,8 @@ pub(crate) fn check_condition(tables: &[Table], condition: &Expr) -> Result<()> 
 
 /// Checks that `name` is a tag of one of `tables`, and cannot mean a field of another.
 fn check_tag(tables: &[Table], name: &str, qualifier: Option<Qualifier>) -> Result<()> {
-    let columns = tables.iter().filter_map(|table| table.schema.column(name));
-    let is_tag = |kind: ColumnKind| matches!(kind, ColumnKind::Tag { .. });
-    let has_tag = columns.clone().any(|column| is_tag(column.kind));
-    let has_field = columns.clone().any(|column| !is_tag(column.kind));
+    let has_tag = tables.iter().any(|t| find_tag(&t.schema, name).is_some());
+    let has_field = tables.iter().any(|t| find_field(&t.schema, name).is_some());
 
     let means_field = match qualifier {
         None => has_field,

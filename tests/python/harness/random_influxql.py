@@ -144,6 +144,56 @@ class Generator:
         tail = f"{self.order()} {self.page()}"
         return f"SELECT {columns} FROM {source} {self.where()} {group_by(self.tags())} {tail}"
 
+    def math(self, argument):
+        # InfluxDB cannot encode an infinite result, so no logarithm gets a zero.
+        return self.pick(
+            [
+                f"{self.pick(['sin', 'cos', 'atan', 'sqrt', 'floor', 'ceil'])}({argument})",
+                f"{self.pick(['asin', 'acos', 'tan', 'exp'])}({argument} / 9999.5)",
+                f"{self.pick(['ln', 'log2', 'log10'])}({argument} + 0.00001)",
+                f"log({argument} + 0.00001, 3)",
+                f"pow({argument}, {self.pick([2, 0.5, 3])})",
+                f"atan2(7, {argument})",
+            ]
+        )
+
+    def math_query(self):
+        field, tags = self.field(), self.tags()
+        source = f"FROM {self.table} {self.where()}"
+        buckets = f"{group_by(self.interval(), tags)} {self.fill(tags)}"
+        # In a condition, InfluxDB rejects log() and finds only fields that are whole arguments.
+        test = self.pick(
+            ["sin({})", "sqrt({})", "ln({})", "log10({})", "pow({}, 2)", "atan2({}, 3)"]
+        )
+        # InfluxDB passes NaN on from a subquery, and would truncate `sqrt(…) + 1` there.
+        inner = f"SELECT sqrt({field}) + 0.5 AS x {source} AND {field} > 0"
+        return self.pick(
+            [
+                f"SELECT {self.math(field)}, {self.math(self.field())} * 2 {source}",
+                f"SELECT {self.math(f'mean({field})')} {source} {buckets}",
+                f"SELECT {self.pick(['sin(*)', 'pow(*, 2)', 'sqrt(max(*))'])} {source}",
+                f"SELECT count({field}) FROM {self.table} WHERE {test.format(field)} > 0.001",
+                f"SELECT {self.math('max(x)')} FROM ({inner}) WHERE x > 1",
+                f"SELECT level & 3, level | 8, level ^ 1 {source} AND level / 2 & 1 = 1",
+            ]
+        )
+
+    def listing_query(self):
+        # InfluxDB applies a time range to whole shards, so there is none.
+        source = self.pick(["", f"FROM {self.table}", "FROM /^(power|climate)$/"])
+        condition = self.pick(["site = 'north'", "device_id !~ /1/", "site != 'north'"])
+        where = self.maybe(f"WHERE {condition}")
+        counted = self.pick(["SERIES", "MEASUREMENT", "TAG KEY", "FIELD KEY"])
+        # InfluxDB's exact counts cover the default retention policy only.
+        counts = f"EXACT CARDINALITY FROM climate {{}} {where} {self.maybe('GROUP BY site')}"
+        return self.pick(
+            [
+                f"SHOW SERIES {source} {where} {self.maybe('LIMIT 3')}",
+                f"SHOW {counted} {counts.format('')}",
+                f"SHOW TAG VALUES {counts.format('WITH KEY =~ /e/')}",
+            ]
+        )
+
     def total_query(self):
         columns = self.pick(
             [
@@ -220,13 +270,14 @@ class Generator:
         return f"SELECT {columns} FROM {self.table} {self.where()} {groups}"
 
     def energy_query(self):
-        # Every bucket has points, and one level is the most frequent in each series. InfluxDB
-        # misplaces the last bucket of all but one series, and truncates integers between buckets.
+        # One level is the most frequent in each series. InfluxDB misplaces the last bucket of all
+        # but one series, and truncates integers between buckets.
         self.table, unit = "power", self.maybe(", 1h", ", 1m")
         columns, groups = self.pick(
             [
                 (f"integral({self.field()}{unit})", ""),
                 (f"integral(watts{unit})", "GROUP BY time(2h, 15m)"),
+                (f"integral(watts{unit})", "GROUP BY time(4m)"),
                 ("integral(watts) / 3600000", "GROUP BY time(3h)"),
                 ("mode(level), mean(watts)", group_by(self.tags())),
             ]

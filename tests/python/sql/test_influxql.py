@@ -152,6 +152,7 @@ GRAFANA_REQUESTS = [
     f"SELECT count(watts) FROM power WHERE time < {START + 4 * HOUR}s GROUP BY time(1h)",
     "SELECT * FROM (SELECT max(watts) FROM power GROUP BY device_id) LIMIT 3",
     'SHOW TAG VALUES FROM climate WITH KEY = "site" ORDER BY time DESC',
+    "SELECT round(last(*)) FROM climate",
     # Variables that are empty, undefined or formatted as a glob.
     "SELECT last(watts) * sqrt(3) AS \"\" FROM power tz('')",
     r"SELECT count(watts) FROM power WHERE site !~ /^${site}$|{a,b}/ AND site =~ /[n[]o{1,}/",

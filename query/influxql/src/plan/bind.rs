@@ -5,8 +5,9 @@
 use query::{Error, Result};
 
 use super::fields::ranking_columns;
-use super::function::{Aggregate, Call, Math, Transform, accepts, invalid_arguments, lookback};
-use super::source::{SourceColumns, qualified_kind};
+use super::function::{Aggregate, Call, Transform, accepts, invalid_arguments, lookback};
+use super::math::Math;
+use super::source::SourceColumns;
 use super::term::Term;
 use crate::series::Column;
 use crate::syntax::{Expr, Kind, Operator, Qualifier};
@@ -36,14 +37,9 @@ impl Binder<'_> {
                 let index = self.input(name, *qualifier);
                 Ok((Term::Input(index), self.inputs[index].kind))
             }
-            Expr::Call(name, arguments) => match (Math::from_name(name), arguments.as_slice()) {
-                (Some(function), [argument]) => {
-                    let (argument, kind) = self.output(argument)?;
-                    check_type(name, kind)?;
-                    Ok((Term::Math(function, Box::new(argument)), kind))
-                }
-                (Some(_), _) => Err(invalid_arguments(name, "expression)")),
-                (None, _) => {
+            Expr::Call(name, arguments) => match Math::from_name(name) {
+                Some(function) => self.math(function, arguments),
+                None => {
                     let mut call = self.call(expr, name, arguments)?;
                     call.lookback = lookback(expr);
                     let kind = call.kind();
@@ -60,6 +56,7 @@ impl Binder<'_> {
                     .zip(right_kind)
                     .map(|(left, right)| match operator {
                         Operator::Divide => Kind::Float,
+                        _ if operator.is_bitwise() => left.max(right),
                         _ => left.combine(right),
                     });
                 let term = Term::Binary(*operator, Box::new(left), Box::new(right));
@@ -75,23 +72,39 @@ impl Binder<'_> {
         }
     }
 
+    /// Binds the call of a mathematical function in a result column. Strings and booleans give
+    /// null, because `round(last(*))` also expands to those.
+    fn math(&mut self, function: Math, arguments: &[Expr]) -> Result<(Term, Option<Kind>)> {
+        function.check_argument_count(arguments.len())?;
+        let mut terms = Vec::new();
+        let mut result_kind = None;
+        for argument in arguments {
+            let (term, kind) = self.output(argument)?;
+            terms.push(term);
+            result_kind = result_kind.or(kind.map(|kind| function.result_kind(kind)));
+        }
+        Ok((Term::Math(function, terms), result_kind))
+    }
+
     /// Binds the `WHERE` clause of a statement that reads subqueries.
     pub(super) fn condition(&mut self, expr: &Expr) -> Result<Term> {
         match expr {
             Expr::Literal(value) => Ok(Term::Constant(value.clone())),
             Expr::Column(name, qualifier) => {
                 let index = self.input(name, *qualifier);
+                // A tag that the subquery returns as a column is null where it is missing.
                 Ok(match self.inputs[index].kind {
-                    None | Some(Kind::Tag) => Term::Tag(index),
+                    None => Term::Tag(index),
+                    Some(Kind::Tag) if self.source.tags.contains(name.as_str()) => Term::Tag(index),
                     Some(_) => Term::Input(index),
                 })
             }
-            Expr::Call(name, arguments) => match (Math::from_name(name), arguments.as_slice()) {
-                (Some(function), [argument]) => {
-                    Ok(Term::Math(function, Box::new(self.condition(argument)?)))
-                }
-                _ => Err(invalid_condition(expr)),
-            },
+            Expr::Call(name, arguments) => {
+                let function = Math::from_name(name).ok_or_else(|| invalid_condition(expr))?;
+                function.check_argument_count(arguments.len())?;
+                let terms = arguments.iter().map(|argument| self.condition(argument));
+                Ok(Term::Math(function, terms.collect::<Result<_>>()?))
+            }
             Expr::Binary(operator, left, right) => {
                 let left = Box::new(self.condition(left)?);
                 Ok(match (*operator, &**right) {
@@ -130,10 +143,9 @@ impl Binder<'_> {
 
     /// Returns the index of a column among the inputs, adding it if necessary.
     fn input(&mut self, name: &str, qualifier: Option<Qualifier>) -> usize {
-        let stored = self.source.kinds.get(name);
         let column = Column {
             name: name.into(),
-            kind: stored.and_then(|stored| qualified_kind(*stored, qualifier)),
+            kind: self.source.kind(name, qualifier),
         };
         intern(&mut self.inputs, column)
     }
@@ -225,7 +237,12 @@ fn intern<T: PartialEq>(items: &mut Vec<T>, item: T) -> usize {
 fn check_type(function: &str, kind: Option<Kind>) -> Result<()> {
     match kind {
         Some(kind) if !accepts(function, kind) => Err(Error::sql(format!(
-            "type error: {function} needs a number, but its argument has the type {}",
+            "type error: {function} needs {}, but its argument has the type {}",
+            if accepts(function, Kind::Float) {
+                "a number"
+            } else {
+                "an integer or a boolean"
+            },
             format!("{kind:?}").to_lowercase()
         ))),
         _ => Ok(()),
@@ -236,7 +253,7 @@ fn check_type(function: &str, kind: Option<Kind>) -> Result<()> {
 pub(crate) fn invalid_condition(expr: &Expr) -> Error {
     Error::sql(match expr {
         Expr::Call(name, _) => format!(
-            "invalid function call in condition: {name:.40}(); only abs, ceil, floor and round \
+            "invalid function call in condition: {name:.40}(); only mathematical functions \
              are allowed, and now() in comparisons with time"
         ),
         _ => "invalid condition expression: compare a tag or a field with a value".to_owned(),

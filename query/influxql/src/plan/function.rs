@@ -189,47 +189,14 @@ impl Transform {
 pub(super) fn lookback(expr: &Expr) -> i64 {
     match expr {
         Expr::Binary(_, left, right) => lookback(left).max(lookback(right)),
-        Expr::Call(name, arguments) => match arguments.split_first() {
-            Some((first, options)) => match Transform::parse(name, options, None) {
-                Ok(None | Some(Transform::CumulativeSum)) | Err(_) => lookback(first),
-                Ok(Some(_)) => 1 + lookback(first),
-            },
-            None => 0,
-        },
+        Expr::Call(name, arguments) => {
+            let inner = arguments.iter().map(lookback).max().unwrap_or(0);
+            match Transform::parse(name, arguments.get(1..).unwrap_or_default(), None) {
+                Ok(None | Some(Transform::CumulativeSum)) | Err(_) => inner,
+                Ok(Some(_)) => 1 + inner,
+            }
+        }
         _ => 0,
-    }
-}
-
-/// A function of one number. It has the same name in SQL.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Math {
-    Abs,
-    Ceil,
-    Floor,
-    Round,
-}
-
-impl Math {
-    pub(crate) fn from_name(name: &str) -> Option<Math> {
-        match name {
-            "abs" => Some(Math::Abs),
-            "ceil" => Some(Math::Ceil),
-            "floor" => Some(Math::Floor),
-            "round" => Some(Math::Round),
-            _ => None,
-        }
-    }
-
-    /// Applies the function. The result has the type of the argument.
-    pub(super) fn apply(self, value: Value) -> Value {
-        match (self, value) {
-            (Math::Abs, Value::Integer(value)) => Value::Integer(value.wrapping_abs()),
-            (Math::Abs, Value::Float(value)) => Value::Float(value.abs()),
-            (Math::Ceil, Value::Float(value)) => Value::Float(value.ceil()),
-            (Math::Floor, Value::Float(value)) => Value::Float(value.floor()),
-            (Math::Round, Value::Float(value)) => Value::Float(value.round()),
-            (_, value) => value,
-        }
     }
 }
 
@@ -238,6 +205,7 @@ pub(super) fn accepts(name: &str, kind: Kind) -> bool {
     match name {
         "count" | "first" | "last" | "distinct" | "elapsed" | "mode" => true,
         "min" | "max" => kind.is_numeric() || kind == Kind::Boolean,
+        "&" | "|" | "^" => matches!(kind, Kind::Integer | Kind::Unsigned | Kind::Boolean),
         _ => kind.is_numeric(),
     }
 }

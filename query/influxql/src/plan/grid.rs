@@ -40,7 +40,7 @@ impl Grid {
     }
 
     /// Returns the start of the bucket after the one that begins at `start`.
-    fn next_bucket(&self, start: i64) -> Option<i64> {
+    pub(crate) fn next_bucket(&self, start: i64) -> Option<i64> {
         let mut probe = start.checked_add(self.width)?;
         loop {
             let bucket = self.bucket(probe);

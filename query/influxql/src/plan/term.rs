@@ -1,6 +1,6 @@
 //! Expressions whose names are resolved, and their evaluation on one row.
 
-use super::function::Math;
+use super::math::Math;
 use crate::syntax::{Operator, Pattern, Value};
 
 /// An expression over the inputs and the calls of a plan.
@@ -11,7 +11,7 @@ pub(crate) enum Term {
     /// An input in which null stands for the empty string, as a missing tag does in conditions.
     Tag(usize),
     Call(usize),
-    Math(Math, Box<Term>),
+    Math(Math, Vec<Term>),
     Binary(Operator, Box<Term>, Box<Term>),
     /// A regex match, which is inverted if the flag is set.
     Matches(Box<Term>, Pattern, bool),
@@ -25,15 +25,25 @@ impl Term {
             Term::Tag(index) if inputs[*index].is_null() => Value::string(""),
             Term::Input(index) | Term::Tag(index) => inputs[*index].clone(),
             Term::Call(index) => calls[*index].clone(),
-            Term::Math(function, argument) => function.apply(argument.evaluate(inputs, calls)),
+            Term::Math(function, arguments) => {
+                let values = arguments.iter().map(|term| term.evaluate(inputs, calls));
+                function.apply(&values.collect::<Vec<_>>())
+            }
             Term::Matches(operand, pattern, is_negated) => {
                 let value = operand.evaluate(inputs, calls);
                 let matches = |text: &str| pattern.matches(text) != *is_negated;
                 Value::Boolean(value.as_str().is_some_and(matches))
             }
             Term::Binary(operator, left, right) => {
-                let left = left.evaluate(inputs, calls);
-                let right = right.evaluate(inputs, calls);
+                let mut left = left.evaluate(inputs, calls);
+                let mut right = right.evaluate(inputs, calls);
+                // As in InfluxDB, null counts as false beside a boolean.
+                if let (Value::Boolean(_), null @ Value::Null)
+                | (null @ Value::Null, Value::Boolean(_)) = (&mut left, &mut right)
+                {
+                    *null = Value::Boolean(false);
+                }
+
                 if operator.is_arithmetic() {
                     left.calculate(*operator, &right)
                 } else {

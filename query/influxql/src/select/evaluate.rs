@@ -73,7 +73,7 @@ impl SeriesEvaluator {
                     if plan.returns_inputs {
                         point.inputs = row.values[first_input..].to_vec();
                     }
-                    reducer.push(plan, aggregate, point)?;
+                    reducer.push(plan, aggregate, point);
                 }
             }
         }

@@ -27,7 +27,7 @@ pub(super) use self::table::decode;
 use super::context::Context;
 use super::plan::{Plan, Source};
 use super::series::{Row, Series, SeriesKey, Shape};
-use super::syntax::{Page, Value};
+use super::syntax::{Kind, Page, Value};
 use ::sql::runtime::cancel::check_current;
 use query::Result;
 
@@ -124,9 +124,12 @@ impl Cursor {
             }
         }
         let timeline = self.plan.timeline;
+        let sorts_by_time = !lists_selected_points(&self.plan);
         for (key, mut rows) in merged {
             if self.pager.admits(self.plan.series, &key) {
-                rows.sort_by(|left, right| timeline.order(left.time, right.time));
+                if sorts_by_time {
+                    rows.sort_by(|left, right| timeline.order(left.time, right.time));
+                }
                 if timeline.is_descending {
                     self.input.push_front(Series { key, rows })
                 } else {
@@ -206,6 +209,16 @@ fn needs_sorting(plan: &Plan) -> bool {
     merges_series || (plan.timeline.is_descending && plan.series != Page::ALL)
 }
 
+/// Returns whether the plan is like `SELECT * FROM (SELECT last(v) FROM m GROUP BY host)`. InfluxDB
+/// returns these rows in the order of the subquery's series, and not by time.
+fn lists_selected_points(plan: &Plan) -> bool {
+    let Source::Subqueries(plans, _) = &plan.source else {
+        return false;
+    };
+    let has_one_selector = matches!(&plans[..], [only] if only.keeps_point_time());
+    has_one_selector && plan.calls.is_empty() && !plan.timeline.is_descending
+}
+
 /// Converts a piece of a subquery's result, which has the given `shape`, to input of `plan`.
 fn to_input(plan: &Plan, shape: &Shape, series: Series) -> Series {
     let Series { key, mut rows } = series;
@@ -218,8 +231,9 @@ fn to_input(plan: &Plan, shape: &Shape, series: Series) -> Series {
     let mut origins = Vec::with_capacity(plan.inputs.len());
     for input in &plan.inputs {
         let position = shape.columns.iter().position(|c| c.name == input.name);
-        let tag = tag_value(&input.name).map_or(Value::Null, Value::String);
-        origins.push((input.kind, position, tag));
+        let tag = tag_value(&input.name);
+        let position = position.filter(|_| input.kind != Some(Kind::Tag) || tag.is_none());
+        origins.push((input.kind, position, tag.map_or(Value::Null, Value::String)));
     }
 
     for row in &mut rows {

@@ -4,9 +4,7 @@
 use std::cmp::Ordering;
 use std::collections::HashSet;
 
-use query::Result;
-
-use crate::plan::{Aggregate, Plan, TimeRange};
+use crate::plan::{Aggregate, Plan};
 use crate::syntax::{Operator, Value};
 
 /// Number of new points after which a selector discards those that it cannot return any more.
@@ -45,19 +43,16 @@ pub(super) struct Reducer {
     pruned_len: usize,
     /// Time and value of the latest point of an integral.
     previous: Option<(i64, f64)>,
+    /// The greatest time among the points of an integral.
+    end: Option<i64>,
 }
 
 impl Reducer {
     /// Adds a point that is not null. Without an aggregate, the point itself is a result.
-    pub(super) fn push(
-        &mut self,
-        plan: &Plan,
-        aggregate: Option<&Aggregate>,
-        point: Point,
-    ) -> Result<()> {
+    pub(super) fn push(&mut self, plan: &Plan, aggregate: Option<&Aggregate>, point: Point) {
         match aggregate {
             None => self.results.push(point),
-            Some(Aggregate::Integral(unit)) => self.integrate(plan, *unit, &point)?,
+            Some(Aggregate::Integral(unit)) => self.integrate(plan, *unit, &point),
             Some(aggregate) => {
                 let bucket = bucket_of(plan, point.time);
                 if bucket != self.bucket {
@@ -74,7 +69,6 @@ impl Reducer {
                 }
             }
         }
-        Ok(())
     }
 
     /// Returns the results in the order of the plan.
@@ -82,12 +76,14 @@ impl Reducer {
         if let Some(aggregate) = aggregate {
             self.close_bucket(plan, aggregate);
         }
-        // The integral of a single point is zero. InfluxDB omits it at the start of a bucket.
-        if let Some((time, _)) = self.previous
-            && self.results.is_empty()
-            && (plan.timeline.grid.is_none() || bucket_of(plan, time) != time)
-        {
-            self.add_area(bucket_of(plan, time), 0.0);
+        // InfluxDB omits the last bucket of an integral if its only point is at its start.
+        if let Some(end) = self.end {
+            let bucket = bucket_of(plan, end);
+            if plan.timeline.grid.is_some() && bucket == end {
+                self.results.retain(|point| point.time != bucket);
+            } else if self.results.is_empty() {
+                self.add_area(bucket, 0.0);
+            }
         }
         self.results
     }
@@ -112,11 +108,13 @@ impl Reducer {
         self.results.append(&mut points);
     }
 
-    /// Adds the trapezoid between the previous point and `point`, cut at bucket boundaries.
-    fn integrate(&mut self, plan: &Plan, unit: i64, point: &Point) -> Result<()> {
+    /// Adds the trapezoid between the previous point and `point`, cut where the earlier one's bucket
+    /// ends. The area of buckets without points thus goes to the next bucket that has one.
+    fn integrate(&mut self, plan: &Plan, unit: i64, point: &Point) {
+        self.end = self.end.max(Some(point.time));
         let current = (point.time, point.value.as_f64().unwrap_or(f64::NAN));
         let Some(previous) = self.previous.replace(current).filter(|p| p.0 != current.0) else {
-            return Ok(());
+            return;
         };
         let ((start, start_value), (end, end_value)) = if previous.0 < current.0 {
             (previous, current)
@@ -131,24 +129,17 @@ impl Reducer {
         };
 
         let first_bucket = bucket_of(plan, start);
-        let Some(grid) = plan
-            .timeline
-            .grid
-            .filter(|g| g.bucket(end - 1) != first_bucket)
-        else {
+        let grid = plan.timeline.grid;
+        let boundary = grid.and_then(|grid| grid.next_bucket(first_bucket));
+        let Some(boundary) = boundary.filter(|boundary| *boundary < end) else {
             self.add_area(first_bucket, area(start, end));
-            return Ok(());
+            return;
         };
 
-        let buckets = grid.buckets(TimeRange {
-            start,
-            end: end - 1,
-        })?;
-        let mut pieces = Vec::with_capacity(buckets.len());
-        for (index, &bucket) in buckets.iter().enumerate() {
-            let to = buckets.get(index + 1).copied().unwrap_or(end);
-            pieces.push((bucket, area(bucket.max(start), to)));
-        }
+        let mut pieces = [
+            (first_bucket, area(start, boundary)),
+            (bucket_of(plan, end), area(boundary, end)),
+        ];
         if plan.timeline.is_descending {
             pieces.reverse();
         }
@@ -156,7 +147,6 @@ impl Reducer {
         for (bucket, piece) in pieces {
             self.add_area(bucket, piece);
         }
-        Ok(())
     }
 
     fn add_area(&mut self, bucket: i64, area: f64) {

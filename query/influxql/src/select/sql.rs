@@ -11,7 +11,7 @@ use model::TableSchema;
 use query::Result;
 
 use crate::condition::{column, conjuncts, from_where, quote_time, time_bounds};
-use crate::plan::{Aggregate, Grid, Plan, TimeRange};
+use crate::plan::{Aggregate, Grid, Plan, TimeRange, written_name};
 use crate::syntax::{Expr, Kind, Page};
 
 /// A generated query.
@@ -79,8 +79,10 @@ pub(crate) fn table_query(
             let mut indexes = 0..inputs.len();
             indexes.any(|i| *plan.inputs[i].name == *name && inputs[i].is_some() && is_required(i))
         };
-        let reads_all_fields =
-            !table.has_dropped_columns() && table.fields().all(|field| is_covered(&field.name));
+        let reads_all_fields = !table.has_dropped_columns()
+            && table
+                .fields()
+                .all(|field| is_covered(written_name(table, field)));
         if required.len() == 1 || !reads_all_fields {
             let tests: Vec<String> = required
                 .iter()

@@ -115,6 +115,9 @@ impl Value {
     /// Applies an arithmetic operator. Returns null unless both operands are numbers. As in
     /// InfluxDB, integers wrap around, a quotient is a float, and division by zero gives zero.
     pub(crate) fn calculate(&self, operator: Operator, other: &Value) -> Value {
+        if operator.is_bitwise() {
+            return self.combine_bits(operator, other);
+        }
         if let (&Value::Integer(left), &Value::Integer(right)) = (self, other) {
             match operator {
                 Operator::Add => return Value::Integer(left.wrapping_add(right)),
@@ -135,6 +138,27 @@ impl Value {
             Operator::Divide => Value::Float(left / right),
             Operator::Modulo => Value::Float(left % right),
             _ => Value::Null,
+        }
+    }
+
+    /// Applies a bitwise operator to two integers or two booleans. Any other pair gives null.
+    fn combine_bits(&self, operator: Operator, other: &Value) -> Value {
+        let apply = |left: i128, right: i128| match operator {
+            Operator::BitAnd => left & right,
+            Operator::BitOr => left | right,
+            _ => left ^ right,
+        };
+        match (self, other) {
+            (&Value::Boolean(left), &Value::Boolean(right)) => {
+                Value::Boolean(apply(left.into(), right.into()) != 0)
+            }
+            (&Value::Integer(left), &Value::Integer(right)) => {
+                Value::Integer(apply(left.into(), right.into()) as i64)
+            }
+            _ => match (self.as_i128(), other.as_i128()) {
+                (Some(left), Some(right)) => Value::Unsigned(apply(left, right) as u64),
+                _ => Value::Null,
+            },
         }
     }
 }
