@@ -45,6 +45,8 @@ def classpath(tmp_path_factory):
 @pytest.mark.skipif(not all(map(shutil.which, ["mvn", "javac"])), reason="needs mvn and a JDK")
 @pytest.mark.parametrize("client", ["pgjdbc", "flight-sql-jdbc", "influxdb-java"])
 def test_java_client(node, classpath, client):
-    options = ["--add-opens=java.base/java.nio=ALL-UNNAMED", "-Duser.timezone=Europe/Vienna"]
+    # The Flight SQL driver sends a timestamp as the local time of the JVM.
+    zone = "Europe/Vienna" if client == "pgjdbc" else "UTC"
+    options = ["--add-opens=java.base/java.nio=ALL-UNNAMED", f"-Duser.timezone={zone}"]
     arguments = [client, node.port, node.pg_port, ADMIN]
     run("java", "java", *options, "--class-path", classpath, "Clients.java", *arguments)

@@ -169,7 +169,7 @@ def test_statements_of_bi_tools(node):
                   FROM m WHERE time >= {bound} AND time > TO_DATE('2025-12-31', 'YYYY-MM-DD')"""
         result = connection.execute(sql).pgresult
         assert result.ntuples == 1 and result.get_value(0, 0) == b"2026-01-01T00:01"
-        assert result.get_value(0, 1) == b"2026-01-01 05:31:00+05:30"
+        assert result.get_value(0, 1) == b"2026-01-01 05:31:00"
         with pytest.raises(psycopg.Error, match="unsupported date format at 'Q'"):
             connection.execute("SELECT to_char(time, 'YYYY-Q') FROM m")
 

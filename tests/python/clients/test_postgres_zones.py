@@ -102,6 +102,8 @@ EXPRESSIONS = [
     ("date_part('dow', time)::int", 5, "4"),
     ("extract(epoch FROM time)::bigint", 6, "1792888200"),
     ("extract(epoch FROM time::timestamp)::bigint", 6, "1792895400"),
+    ("extract(timezone FROM time)::int", 6, "7200"),
+    ("extract(timezone_hour FROM time)::int", 7, "1"),
     ("to_char(time, 'YYYY-MM-DD HH24:MI TZH:TZM')", 5, "2026-07-02 00:30 +02:00"),
     ("to_char(time AT TIME ZONE 'UTC', 'DD HH24:MI')", 5, "01 22:30"),
     ("time AT TIME ZONE 'Asia/Tokyo'", 4, "2026-07-02 06:30:00"),
@@ -123,6 +125,8 @@ EXPRESSIONS = [
     ("extract(epoch FROM time - TIMESTAMP '2026-03-29 00:00')::int", 3, "9000"),
     ("coalesce(time, TIMESTAMP '2026-01-01')", 6, "2026-10-25 02:30:00+02"),
     ("CASE WHEN v < 0 THEN time ELSE TIMESTAMP '2026-01-01' END", 6, "2026-01-01 00:00:00+01"),
+    ("CASE time WHEN TIMESTAMP '2026-10-25 02:30' THEN 1 ELSE 0 END", 6, "0"),
+    ("lag(time, 1, '2026-01-01') OVER ()", 6, "2026-01-01 00:00:00+01"),
     ("greatest(time, '2026-12-24 18:00')", 6, "2026-12-24 18:00:00+01"),
     ("date_bin('1 day', time, '2026-01-01 00:00+00')", 5, "2026-07-01 02:00:00+02"),
     ("date_bin('1 day', time, TIMESTAMP '2026-01-01')", 5, "2026-07-01 01:00:00+02"),
@@ -165,6 +169,8 @@ CONDITIONS = {
     "extract(year FROM time) = 2027": [8],
     "time AT TIME ZONE 'UTC' >= '2026-12-31 23:30'": [8],
     "time > TIMESTAMPTZ '2026-10-26 02:00' - INTERVAL '1 day'": [7, 8],
+    "time = ANY(ARRAY['2026-07-01 23:30:00']::timestamptz[])": [4],
+    "(time, h) IN (('2026-07-01 23:30:00', 'a'), ('2026-10-25 02:30:00', 'a'))": [4, 7],
     "time IN (SELECT TIMESTAMP '2026-07-01 23:30')": [4],
     "time < TIMESTAMP '9999-12-31 23:59' AND time < 'infinity' AND time > '2027-01-01'": [8],
 }
@@ -189,6 +195,14 @@ def test_groups_and_series_follow_local_days(vienna):
     assert texts(vienna, "SELECT min(time), min(time::date) FROM days WHERE v = 5") == [
         ["2026-07-02 00:30:00.25+02", "2026-07-02"]
     ]
+
+    for sql in (
+        "SELECT DISTINCT time::date FROM days ORDER BY time::date DESC LIMIT 1",
+        "SELECT * FROM (SELECT d.time::date FROM days d ORDER BY d.time DESC LIMIT 1) x",
+    ):
+        assert texts(vienna, sql) == [["2027-01-01"]]
+    union = "SELECT TIMESTAMP '2026-10-25 02:30' UNION SELECT time FROM days WHERE v = 6 ORDER BY 1"
+    assert texts(vienna, union) == [["2026-10-25 02:30:00+02"], ["2026-10-25 02:30:00+01"]]
 
     midnights = [["2026-03-29 00:00:00+01"], ["2026-03-30 00:00:00+02"]]
     for kind in ("TIMESTAMPTZ", "DATE"):
@@ -403,7 +417,8 @@ def test_buckets_keep_their_meaning(node):
         ]
 
         filled = """SELECT time_bucket_gapfill('1h', time), max(v) FROM days
-            WHERE time >= '2026-07-02' AND time < TIMESTAMP '2026-07-02 02:00' GROUP BY 1 ORDER BY 1"""
+            WHERE time >= '2026-07-02' AND time < TIMESTAMP '2026-07-02 02:00'
+            GROUP BY 1 ORDER BY 1"""
         assert texts(connection, filled) == [
             ["2026-07-02 00:00:00+02", "5"],
             ["2026-07-02 01:00:00+02", None],
@@ -431,7 +446,8 @@ def test_local_days_prune_scans_and_use_only_views_that_fit(node):
         for name, width, is_used in (("daily", "1d", False), ("quarters", "15m", True)):
             connection.execute(
                 f"""CREATE MATERIALIZED VIEW {name} AS
-                SELECT time_bucket('{width}', time) AS time, h, sum(v) AS total FROM viewed GROUP BY 1, 2"""
+                SELECT time_bucket('{width}', time) AS time, h, sum(v) AS total
+                FROM viewed GROUP BY 1, 2"""
             )
             assert (name in plan(sql)) == is_used
             assert texts(connection, sql) == expected

@@ -106,7 +106,7 @@ def test_conditions_delete_what_duckdb_deletes(node):
             assert connection.execute(delete).statusmessage == f"DELETE {count}", condition
             query = f"SELECT time, h, room, v FROM {table} ORDER BY time, h NULLS FIRST"
             expected = oracle.execute(query).fetchall()
-            assert connection.execute(query).fetchall() == expected, condition
+            assert select(node, query) == expected, condition
 
 
 def test_only_listed_rows_are_limited(node):

@@ -84,11 +84,18 @@ impl ApplyTimeZone {
                 self.prepare_cast(expr, field.data_type(), schema)
             }
             Expr::ScalarFunction(call) => {
-                let is_changed = self.prepare_arguments(call, schema);
                 if let Some(replacement) = self.replace_call(call, schema) {
                     return Transformed::yes(replacement);
                 }
-                is_changed
+                self.prepare_arguments(call, schema)
+            }
+            // The function casts its default itself.
+            Expr::WindowFunction(call) if ["lag", "lead"].contains(&call.fun.name()) => {
+                match &mut call.params.args[..] {
+                    [value, _, default] => (value.get_type(schema))
+                        .is_ok_and(|target| self.prepare_cast(default, &target, schema)),
+                    _ => false,
+                }
             }
             Expr::BinaryExpr(sum) => match self.replace_sum(sum, schema) {
                 Some(replacement) => return Transformed::yes(replacement),
@@ -101,6 +108,9 @@ impl ApplyTimeZone {
 
     /// Rewrites the operand of a cast to `target`. Returns whether it has changed.
     fn prepare_cast(&self, operand: &mut Expr, target: &DataType, schema: &DFSchema) -> bool {
+        if target.is_nested() {
+            return self.prepare_elements(operand, target, schema);
+        }
         let Ok(source) = operand.get_type(schema) else {
             return false;
         };
@@ -136,6 +146,30 @@ impl ApplyTimeZone {
             return false;
         };
         true
+    }
+
+    /// Casts the elements of `ARRAY[…]` or of a row one by one, if they become timestamps.
+    fn prepare_elements(&self, operand: &mut Expr, target: &DataType, schema: &DFSchema) -> bool {
+        let Expr::ScalarFunction(call) = operand else {
+            return false;
+        };
+        let fields = match (call.name(), target) {
+            ("make_array", DataType::List(field)) => vec![field; call.args.len()],
+            ("struct", DataType::Struct(fields)) => fields.iter().collect(),
+            _ => return false,
+        };
+
+        let mut is_changed = false;
+        for (element, field) in call.args.iter_mut().zip(fields) {
+            let target = field.data_type();
+            let has_timestamps = matches!(target, DataType::Timestamp(..) | DataType::Struct(_));
+            if has_timestamps && element.get_type(schema).is_ok_and(|found| found != *target) {
+                self.prepare_cast(element, target, schema);
+                *element = cast(take(element), target.clone());
+                is_changed = true;
+            }
+        }
+        is_changed
     }
 
     fn to_local(&self, instant: Expr, schema: &DFSchema) -> Expr {
@@ -190,6 +224,18 @@ impl ApplyTimeZone {
     fn replace_call(&self, call: &mut ScalarFunction, schema: &DFSchema) -> Option<Expr> {
         let func = call.func.clone();
         match (func.name(), &mut call.args[..]) {
+            ("date_part", [field, time]) => {
+                let field = as_text(field)?.to_ascii_lowercase();
+                let part: fn(Expr) -> Expr = match field.as_str() {
+                    "timezone" => |seconds| seconds,
+                    "timezone_hour" => |seconds| seconds / lit(3_600),
+                    "timezone_minute" => |seconds| seconds % lit(3_600) / lit(60),
+                    _ => return None,
+                };
+                time.get_type(schema).ok().filter(is_instant)?;
+                let time = with_type(take(time), INSTANT, schema);
+                Some(part(Conversion::Offset.call(Some(&self.0), [time])))
+            }
             _ if self.0.is_utc() => None,
             ("date_trunc", [unit, time]) => {
                 let data_type = time.get_type(schema).ok().filter(is_instant)?;

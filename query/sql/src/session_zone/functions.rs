@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arrow_util::calendar::Calendar;
 use datafusion::arrow::array::{
-    Array, ArrayRef, AsArray, Date32Array, StringArray, TimestampNanosecondArray,
+    Array, ArrayRef, AsArray, Date32Array, Int32Array, StringArray, TimestampNanosecondArray,
 };
 use datafusion::arrow::datatypes::{
     DataType, Date32Type, IntervalMonthDayNano, IntervalMonthDayNanoType, IntervalUnit,
@@ -38,6 +38,8 @@ pub(super) enum Conversion {
     Timezone,
     /// From an instant to its local date.
     Date,
+    /// From an instant to the zone's offset then, in seconds east of Greenwich.
+    Offset,
     /// From a timestamp to text. A wall-clock time has a NULL zone.
     Format,
     /// From text to text, by [`text::resolve`].
@@ -64,8 +66,8 @@ impl Conversion {
 /// Registers the functions, which any node may receive in a plan. A statement can call only
 /// `timezone`, and only if its session has one.
 pub fn register(session: &mut SessionState, has_time_zone: bool) {
-    use Conversion::{AddInterval, Date, Format, Resolve, Timezone};
-    for conversion in [Timezone, Date, Format, Resolve, AddInterval] {
+    use Conversion::{AddInterval, Date, Format, Offset, Resolve, Timezone};
+    for conversion in [Timezone, Date, Offset, Format, Resolve, AddInterval] {
         let mut udf = conversion.udf();
         if conversion == Timezone && has_time_zone {
             udf = udf.with_aliases([TIMEZONE]);
@@ -87,6 +89,7 @@ impl ScalarUDFImpl for ConversionUdf {
         match self.conversion {
             Conversion::Timezone => "alluvium.timezone",
             Conversion::Date => LOCAL_DATE,
+            Conversion::Offset => "alluvium.zone_offset",
             Conversion::Format => "alluvium.format_time",
             Conversion::Resolve => "alluvium.resolve_time",
             Conversion::AddInterval => "alluvium.add_interval",
@@ -108,7 +111,7 @@ impl ScalarUDFImpl for ConversionUdf {
             (Conversion::Timezone | Conversion::Format, [_, time]) if is_wall_clock(time) => {
                 vec![zone, wall_clock_type()]
             }
-            (Conversion::Timezone | Conversion::Format | Conversion::Date, [_, _]) => {
+            (conversion, [_, _]) if conversion != Conversion::AddInterval => {
                 vec![zone, INSTANT]
             }
             _ => return plan_err!("expected a time zone and a timestamp"),
@@ -120,6 +123,7 @@ impl ScalarUDFImpl for ConversionUdf {
             Conversion::Timezone if !types.iter().any(is_wall_clock) => wall_clock_type(),
             Conversion::Timezone | Conversion::AddInterval => INSTANT,
             Conversion::Date => DataType::Date32,
+            Conversion::Offset => DataType::Int32,
             Conversion::Format | Conversion::Resolve => DataType::Utf8,
         })
     }
@@ -243,6 +247,12 @@ fn evaluate(conversion: Conversion, zones: &mut Zones, values: &[ArrayRef]) -> R
                 Ok(local.map(|local| Date32Type::from_naive_date(local.date())))
             })?;
             Arc::new(dates)
+        }
+        Conversion::Offset => {
+            let offsets: Int32Array = zones.map(times(), |zone, time| {
+                Ok(zone.map(|zone| zone.offset_at(from_nanos(time))))
+            })?;
+            Arc::new(offsets)
         }
         Conversion::Format => {
             let texts: StringArray = zones.map(times(), |zone, time| {

@@ -4,6 +4,8 @@
 //! merges the two instants of a repeated hour and hides `time` from pruning.
 
 use std::cell::Cell;
+use std::collections::HashSet;
+use std::sync::Arc;
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::config::ConfigOptions;
@@ -11,7 +13,9 @@ use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result};
 use datafusion::logical_expr::expr::{Between, InList};
 use datafusion::logical_expr::utils::merge_schema;
-use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, cast};
+use datafusion::logical_expr::{
+    BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, Projection, Union, cast,
+};
 use datafusion::optimizer::AnalyzerRule;
 
 use super::{INSTANT, is_date, is_instant, is_wall_clock, wall_clock_type};
@@ -30,7 +34,14 @@ impl AnalyzerRule for UnifyTimestampOperands {
 
     fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
         let has_changed = Cell::new(false);
-        let plan = plan.transform_up_with_subqueries_dyn(|node| {
+        let plan = plan.transform_up_with_subqueries_dyn(|mut node| {
+            if let LogicalPlan::Union(union) = &mut node
+                && unify_inputs(&mut union.inputs)?
+            {
+                *union = Union::try_new_with_loose_types(std::mem::take(&mut union.inputs))?;
+                has_changed.set(true);
+            }
+
             let schema = merge_schema(&node.inputs());
             let node = rewrite_node_exprs(node, |expr| {
                 expr.transform_up_dyn(|expr| Ok(unify(expr, &schema)))
@@ -48,12 +59,55 @@ impl AnalyzerRule for UnifyTimestampOperands {
     }
 }
 
+/// Casts the wall-clock times in each column of a union that also has instants. Returns whether there
+/// were any.
+fn unify_inputs(inputs: &mut [Arc<LogicalPlan>]) -> Result<bool> {
+    let fields = inputs
+        .iter()
+        .flat_map(|input| input.schema().fields().iter().enumerate());
+    let instants: HashSet<usize> = fields
+        .filter_map(|(position, field)| is_instant(field.data_type()).then_some(position))
+        .collect();
+
+    let mut is_changed = false;
+    for input in inputs {
+        let mut is_mixed = false;
+        let mut columns = Vec::new();
+        for (position, (table, field)) in input.schema().iter().enumerate() {
+            let mut column = Expr::Column((table, field).into());
+            if instants.contains(&position) && is_wall_clock(field.data_type()) {
+                column = cast(column, INSTANT).alias_qualified(table.cloned(), field.name());
+                is_mixed = true;
+            }
+            columns.push(column);
+        }
+        if is_mixed {
+            *input = Arc::new(LogicalPlan::Projection(Projection::try_new(
+                columns,
+                input.clone(),
+            )?));
+            is_changed = true;
+        }
+    }
+    Ok(is_changed)
+}
+
 pub(super) fn unify(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     let is_changed = match &mut expr {
         Expr::ScalarFunction(call)
             if ["time_bucket", "time_bucket_gapfill", "date_bin"].contains(&call.name()) =>
         {
             unify_bucket_arguments(&mut call.args, schema)
+        }
+        Expr::Case(case) => {
+            let mut compared: Vec<&mut Expr> = case.expr.as_deref_mut().into_iter().collect();
+            let mut results: Vec<&mut Expr> = case.else_expr.as_deref_mut().into_iter().collect();
+            let has_operand = !compared.is_empty();
+            for (when, then) in &mut case.when_then_expr {
+                compared.extend(has_operand.then_some(&mut **when));
+                results.push(then);
+            }
+            unify_operands(compared, schema) | unify_operands(results, schema)
         }
         other => unify_operands(operands(other), schema),
     };
@@ -73,11 +127,6 @@ fn operands(expr: &mut Expr) -> Vec<&mut Expr> {
             expr, low, high, ..
         }) => vec![expr, low, high],
         Expr::InList(InList { expr, list, .. }) => list.iter_mut().chain([&mut **expr]).collect(),
-        Expr::Case(case) => {
-            let results = case.when_then_expr.iter_mut().map(|(_, then)| then);
-            let results = results.chain(&mut case.else_expr);
-            results.map(|result| &mut **result).collect()
-        }
         Expr::ScalarFunction(call) => match call.name() {
             "coalesce" | "nvl" | "nullif" | "greatest" | "least" | "make_array" => {
                 call.args.iter_mut().collect()

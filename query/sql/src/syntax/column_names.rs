@@ -7,12 +7,12 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    DataType, Expr, GroupByExpr, Ident, OrderByKind, Query, Select, SelectItem,
+    DataType, Distinct, Expr, GroupByExpr, Ident, OrderByKind, Query, Select, SelectItem,
     SelectItemQualifiedWildcardKind, SetExpr, Statement, TimezoneInfo, TrimWhereField, Value,
     VisitorMut,
 };
 
-use crate::walk::WalkSyntaxMut;
+use crate::walk::{WalkSyntaxMut, visit_expressions};
 
 /// The name of a column for which there is no better one.
 pub const UNNAMED_COLUMN: &str = "?column?";
@@ -39,14 +39,15 @@ impl VisitorMut for ColumnNamer {
 
     fn pre_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
         let mut sort_keys = Vec::new();
-        if let Some(OrderByKind::Expressions(keys)) = query.order_by.as_ref().map(|by| &by.kind) {
-            sort_keys.extend(keys.iter().map(|key| &key.expr));
+        if let Some(OrderByKind::Expressions(keys)) = query.order_by.as_mut().map(|by| &mut by.kind)
+        {
+            sort_keys.extend(keys.iter_mut().map(|key| &mut key.expr));
         }
 
         let mut pending = vec![&mut *query.body];
         while let Some(body) = pending.pop() {
             match body {
-                SetExpr::Select(select) => name_items(select, &sort_keys, self.depth > 0),
+                SetExpr::Select(select) => name_items(select, &mut sort_keys, self.depth > 0),
                 SetExpr::SetOperation { left, right, .. } => {
                     pending.extend([&mut **left, &mut **right]);
                 }
@@ -65,18 +66,26 @@ impl VisitorMut for ColumnNamer {
 }
 
 /// Names the items of `select`. In the outermost query, only sort and group keys can refer to them.
-fn name_items(select: &mut Select, sort_keys: &[&Expr], is_nested: bool) {
+fn name_items(select: &mut Select, sort_keys: &mut [&mut Expr], is_nested: bool) {
+    // With `DISTINCT`, DataFusion finds a sort key that repeats an item only if that has no alias.
+    if matches!(select.distinct, Some(Distinct::Distinct))
+        && !replace_with_positions(sort_keys, &select.projection)
+    {
+        return;
+    }
+
     let group_keys = match &select.group_by {
         GroupByExpr::Expressions(keys, _) => &keys[..],
         GroupByExpr::All(_) => &[],
     };
-    let keys = group_keys.iter().chain(sort_keys.iter().copied());
+    let keys = group_keys.iter().chain(sort_keys.iter().map(|key| &**key));
     let referenced: HashSet<&str> = keys
         .filter_map(|key| match key {
             Expr::Identifier(name) => Some(name.value.as_str()),
             _ => None,
         })
         .collect();
+    let inputs = input_columns(sort_keys, &select.projection);
 
     // Aliases and plain columns have the first claim to a name.
     let mut order: Vec<usize> = (0..select.projection.len()).collect();
@@ -97,7 +106,9 @@ fn name_items(select: &mut Select, sort_keys: &[&Expr], is_nested: bool) {
             _ => continue,
         };
 
-        let is_visible = !is_computed || is_nested || referenced.contains(name.as_str());
+        let is_visible = !is_computed
+            || referenced.contains(name.as_str())
+            || (is_nested && !inputs.contains(&name));
         let alias = if !is_visible || is_in_wildcard || !used.insert(name.clone()) {
             format!("{name}{SUFFIX_START}{position}")
         } else if is_computed {
@@ -110,6 +121,49 @@ fn name_items(select: &mut Select, sort_keys: &[&Expr], is_nested: bool) {
             alias: Ident::with_quote('"', alias),
         };
     }
+}
+
+/// Returns the position of the item without an alias that `key` repeats.
+fn position_of(key: &Expr, items: &[SelectItem]) -> Option<usize> {
+    (items.iter()).position(|item| matches!(item, SelectItem::UnnamedExpr(expr) if expr == key))
+}
+
+/// Replaces the sort keys that repeat an item with its position. Returns whether all keys are then
+/// columns or positions.
+fn replace_with_positions(keys: &mut [&mut Expr], items: &[SelectItem]) -> bool {
+    let has_wildcard = items.iter().any(|item| {
+        matches!(
+            item,
+            SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..)
+        )
+    });
+    keys.iter_mut().all(|key| {
+        if matches!(
+            key,
+            Expr::Identifier(_) | Expr::CompoundIdentifier(_) | Expr::Value(_)
+        ) {
+            return true;
+        }
+        let position = position_of(key, items).filter(|_| !has_wildcard);
+        if let Some(position) = position {
+            **key = Expr::value(Value::Number((position + 1).to_string(), false));
+        }
+        position.is_some()
+    })
+}
+
+/// Returns the columns in the sort keys that repeat no item, which an alias must not shadow.
+fn input_columns(keys: &[&mut Expr], items: &[SelectItem]) -> HashSet<String> {
+    let mut names = HashSet::new();
+    for key in keys.iter().filter(|key| position_of(key, items).is_none()) {
+        let _ = visit_expressions(&**key, |part| {
+            if matches!(part, Expr::Identifier(_) | Expr::CompoundIdentifier(_)) {
+                names.insert(column_name(part));
+            }
+            ControlFlow::<()>::Continue(())
+        });
+    }
+    names
 }
 
 fn is_computed(item: &SelectItem) -> bool {
