@@ -7,6 +7,7 @@ pgjdbc are imitated by statements of our own that use the same constructs.
 import asyncio
 import concurrent.futures
 import datetime
+import json
 import shutil
 import subprocess
 
@@ -18,6 +19,7 @@ from pgcli.pgexecute import PGExecute
 from pgspecial.main import PGSpecial
 
 from harness import TIMEOUT_S, wait_until
+from harness.dev_cluster import DevCluster
 from harness.protocol_node import ADMIN, COLUMNS, ENDLESS_SQL, START, select
 
 TYPES = {
@@ -438,3 +440,34 @@ def test_restricted_token_finds_no_object_of_another_database(node):
         (SELECT string_agg(datname, ',') FROM pg_database)"""
     with node.connect(token=node.create_token("reader", "read", "home")) as connection:
         assert connection.execute(sql).fetchall() == [(str(oid), None, None, 0, "home")]
+
+
+@pytest.mark.slow
+@pytest.mark.serial
+def test_query_on_another_node_is_cancelled(tmp_path):
+    (tmp_path / "c").mkdir()
+    (tmp_path / "c/alluvium.toml").write_text('pg_listen = "127.0.0.1:0"\n')
+    cluster = DevCluster(tmp_path / "c", "--ingest", 1, "--storage", 3, "--query", 2)
+
+    def connect(name):
+        address = json.loads((tmp_path / "c" / name / "node.json").read_text())["pg"]
+        return psycopg.connect(f"postgresql://{address}/default", autocommit=True)
+
+    try:
+        lines = "\n".join(f"m,device_id=d{n} v={n}i 1" for n in range(20))
+        cluster.request_until(lambda r: r[0] == 204, "ingest-1", "/write?db=default", lines)
+        with (
+            concurrent.futures.ThreadPoolExecutor() as pool,
+            connect("query-1") as victim,
+            connect("query-2") as admin,
+        ):
+            # The storage nodes evaluate these expressions.
+            sql = "SELECT max(format('%I=%s', device_id, v)) FROM m WHERE v = ANY('{1,2}'::int[])"
+            assert admin.execute(sql).fetchall() == [("d2=2",)]
+
+            running = pool.submit(victim.execute, ENDLESS_SQL)
+            cancel = f"SELECT pg_cancel_backend({victim.info.backend_pid})"
+            wait_until("the query is found", lambda: admin.execute(cancel).fetchone()[0])
+            assert isinstance(running.exception(TIMEOUT_S), psycopg.errors.QueryCanceled)
+    finally:
+        cluster.terminate()
