@@ -3,7 +3,7 @@
 use client::Client;
 use http::StatusCode;
 use model::ColumnType;
-use model::policy::system_table_filter;
+use model::policy::{split_policy, system_table_filter};
 use serde::Deserialize;
 
 use crate::error::Result;
@@ -20,25 +20,18 @@ struct SchemaRow {
 /// Returns the schema of `table` in the client's database. It is empty if the database does not
 /// exist, or if the token may not read it.
 pub(crate) async fn fetch_table(client: &Client, table: &str) -> Result<ExistingTable> {
-    let filter = system_table_filter(&client.db);
-    let table = table.replace('\'', "''");
-    let sql = format!(
-        "SELECT \"column\" AS name, kind, type AS type_name FROM system.columns \
-         WHERE {filter} AND \"table\" = '{table}' UNION ALL \
-         SELECT routing_tag, 'routing', '' FROM system.databases WHERE {filter}"
-    );
+    let mut rows = fetch_rows(client, table).await?;
+    if let (database, Some(_)) = split_policy(&client.db)
+        && rows.is_empty()
+    {
+        // A new retention policy inherits the routing tag of its database.
+        let mut client = client.clone();
+        client.db = database.to_owned();
+        rows = fetch_rows(&client, table).await?;
+        rows.retain(|row| row.kind == "routing");
+    }
 
     let mut existing = ExistingTable::default();
-    let response = match client.sql(&sql, "json").await {
-        Err(client::Error::Rejected(response))
-            if [StatusCode::FORBIDDEN, StatusCode::NOT_FOUND].contains(&response.status) =>
-        {
-            return Ok(existing);
-        }
-        response => response?,
-    };
-
-    let rows: Vec<SchemaRow> = serde_json::from_slice(&client::read_body(response).await?)?;
     for row in rows {
         let mut types = (1..).map_while(ColumnType::from_u8);
         let field = types.find(|field| row.kind == "field" && field.name() == row.type_name);
@@ -49,4 +42,25 @@ pub(crate) async fn fetch_table(client: &Client, table: &str) -> Result<Existing
         }
     }
     Ok(existing)
+}
+
+async fn fetch_rows(client: &Client, table: &str) -> Result<Vec<SchemaRow>> {
+    let filter = system_table_filter(&client.db);
+    let table = table.replace('\'', "''");
+    let sql = format!(
+        "SELECT \"column\" AS name, kind, type AS type_name FROM system.columns \
+         WHERE {filter} AND \"table\" = '{table}' UNION ALL \
+         SELECT routing_tag, 'routing', '' FROM system.databases WHERE {filter}"
+    );
+
+    let response = match client.sql(&sql, "json").await {
+        Err(client::Error::Rejected(response))
+            if [StatusCode::FORBIDDEN, StatusCode::NOT_FOUND].contains(&response.status) =>
+        {
+            return Ok(Vec::new());
+        }
+        response => response?,
+    };
+
+    Ok(serde_json::from_slice(&client::read_body(response).await?)?)
 }

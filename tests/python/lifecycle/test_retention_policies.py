@@ -122,6 +122,12 @@ def test_new_policy_inherits_the_options_but_not_the_retention(node):
     assert sorted(list(row.values()) for row in rows) == expected
 
 
+def test_import_into_a_new_policy_uses_the_inherited_routing_tag(node, db, tmp_path):
+    (tmp_path / "m.csv").write_text("time,v,site\n2026-01-01T00:00:00Z,1,7\n")
+    node.cli("write", "--db", f"{db}/new", "--table", "m", tmp_path / "m.csv")
+    assert node.sql("SELECT site FROM m", f"{db}/new") == [{"site": "7"}]
+
+
 def test_write_to_a_policy_creates_its_database_with_autogen(node):
     node.write("implied/week", "m v=1")
     assert policies(node, "implied") == ["autogen*", "week"]
