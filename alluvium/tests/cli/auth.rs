@@ -346,8 +346,14 @@ fn every_route_requires_a_sufficient_token() {
     }
 
     // In tests/python, test_protocol_tokens.py checks the permissions of Flight calls, and
-    // test_retention_clients.py those of single buckets. Every token may list the organization.
-    let elsewhere = [FLIGHT_PATH_PREFIX, BUCKET_PATH_PREFIX, "/api/v2/orgs"];
+    // test_retention_clients.py those of single buckets. Every token may list the organization,
+    // and gets the same rejection of Flux.
+    let elsewhere = [
+        FLIGHT_PATH_PREFIX,
+        BUCKET_PATH_PREFIX,
+        "/api/v2/orgs",
+        "/api/v2/query",
+    ];
     for (path, needs) in ROUTES
         .iter()
         .filter(|(path, needs)| *needs == AuthRequirement::Token && !elsewhere.contains(path))
