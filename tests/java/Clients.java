@@ -30,7 +30,7 @@ public class Clients {
                 String url = "jdbc:postgresql://" + postgres + "/home";
                 try (Connection connection = DriverManager.getConnection(url, "any", token)) {
                     testMetadata(connection.getMetaData(), "public");
-                    testPreparedStatement(connection, START);
+                    testPreparedStatement(connection);
                     testPostgresFeatures(connection);
                 }
             }
@@ -39,8 +39,7 @@ public class Clients {
                 try (Connection connection = DriverManager.getConnection(url, "any", token)) {
                     expect(connection.getMetaData().getDatabaseProductName(), "alluvium");
                     testMetadata(connection.getMetaData(), "iox");
-                    // This driver treats a timestamp without a zone as a wall-clock time.
-                    testPreparedStatement(connection, Timestamp.valueOf("2026-01-01 00:00:00"));
+                    testPreparedStatement(connection);
                 }
             }
             case "influxdb-java" -> testMessagePack("http://" + http, token);
@@ -79,17 +78,17 @@ public class Clients {
         expect(column(metadata.getImportedKeys(null, schema, "m"), "FK_NAME"), List.of());
     }
 
-    static void testPreparedStatement(Connection connection, Timestamp start) throws SQLException {
+    static void testPreparedStatement(Connection connection) throws SQLException {
         String sql = "SELECT time, v, n FROM m WHERE h = ? AND time > ? AND n < ?";
         try (PreparedStatement statement = connection.prepareStatement(sql)) {
             // From the sixth execution on, pgjdbc uses a named statement and binary results.
             for (int run = 0; run < 8; run++) {
                 statement.setString(1, "a");
-                statement.setTimestamp(2, start);
+                statement.setTimestamp(2, START);
                 statement.setLong(3, 10 + run);
                 try (ResultSet rows = statement.executeQuery()) {
                     expect(rows.next(), true);
-                    expect(rows.getTimestamp("time").getTime() - start.getTime(), 60_000L);
+                    expect(rows.getTimestamp("time").getTime() - START.getTime(), 60_000L);
                     expect(rows.getDouble("v"), 2.5);
                     expect(rows.getLong("n"), 2L);
                     expect(rows.next(), false);
