@@ -5,6 +5,7 @@ The tests that take the fixture `postgres` also run against PostgreSQL 15.
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from datetime import UTC, date, datetime
@@ -451,6 +452,22 @@ def test_local_days_prune_scans_and_use_only_views_that_fit(node):
             )
             assert (name in plan(sql)) == is_used
             assert texts(connection, sql) == expected
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Vienna"])
+def test_plans_are_cached_in_every_zone(node, zone):
+    def hits():
+        metrics = node.request("/metrics")[2].decode()
+        return int(re.search(r"^\w+plan_cache_hits_total (\d+)", metrics, re.MULTILINE)[1])
+
+    create_days(node)
+    before = hits()
+    with connect(node, zone) as connection:
+        for day in range(1, 11):
+            since = datetime(2026, 7, day, 12, tzinfo=VIENNA)
+            sql = "SELECT min(v) FROM days WHERE h = %s AND time >= %s"
+            assert values(connection, sql, ["a", since]) == [4 if day == 1 else 6]
+    assert hits() - before >= 8
 
 
 def test_arrival_time_finds_the_first_row_of_its_body(node):

@@ -244,7 +244,10 @@ async fn rows_coalesced_with_a_dropped_table_are_stored_once() {
         ["1970-01-01T00:00:02 a 2.0"]
     );
     let expected_rows: Vec<String> = (0..20)
-        .map(|device| format!("2023-11-14T22:13:20.{:09} d{device} 1.0", device + 1))
+        .map(|device| match device {
+            0 => "2023-11-14T22:13:20.000001 d0 1.0".to_owned(),
+            _ => format!("2023-11-14T22:13:20.000001{device:03} d{device} 1.0"),
+        })
         .collect();
     assert_eq!(nodes.storage.rows("d", "cpu").await[1..], expected_rows);
     assert_eq!(nodes.storage.applied_rows(), 2 + 21);

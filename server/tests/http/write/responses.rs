@@ -447,13 +447,13 @@ async fn invalid_parameters_are_named_in_the_error() {
 }
 
 #[tokio::test]
-async fn missing_timestamp_is_arrival_plus_line_number() {
+async fn missing_timestamps_start_at_a_whole_microsecond() {
     let node = IngestNode::start().await;
     node.write_ok("/write?db=d", "# one\ncpu v=1\n\ncpu v=2")
         .await;
     let rows = [
-        "2023-11-14T22:13:20.000000002 1.0",
-        "2023-11-14T22:13:20.000000004 2.0",
+        "2023-11-14T22:13:20.000001 1.0",
+        "2023-11-14T22:13:20.000001002 2.0",
     ];
     assert_eq!(node.rows("d", "cpu").await, rows);
 }
