@@ -119,7 +119,7 @@ fn emit_statements(batch: &TextBatch, context: &ReadContext) -> Result<()> {
 
     for (position, database, policy) in others {
         let default = defaults[database];
-        context.note(&format!(
+        context.note(format!(
             "the export does not say which retention policy of {database} is the default, so a new \
              database gets {default}; for {policy}, run ALTER RETENTION POLICY \"{policy}\" ON \
              \"{database}\" DEFAULT"

@@ -190,9 +190,7 @@ async fn show_tag_values_reads_the_stored_rows() {
 #[tokio::test]
 async fn unsupported_influxql_suggests_sql() {
     let node = IngestNode::start().await;
-    let response = node
-        .send("GET /query?db=d&q=from(bucket)", &[], b"")
-        .await;
+    let response = node.send("GET /query?db=d&q=from(bucket)", &[], b"").await;
     assert_eq!(response.status, 400);
     let error = response.error();
     assert!(
