@@ -55,6 +55,15 @@ impl Job {
         }
     }
 
+    /// Returns whether this job may read what `other`, of the same database, writes.
+    pub(super) fn may_read_from(&self, other: &Job) -> bool {
+        match (self, other) {
+            (Job::ContinuousQuery(query), Job::ContinuousQuery(other)) => {
+                query.may_read_from(other)
+            }
+        }
+    }
+
     pub(super) async fn run(
         &self,
         engine: &Arc<Engine>,

@@ -7,7 +7,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `job` | the kinds of task |
-//! | `policy` | the scheduled times that a run covers |
+//! | `policy` | the order of tasks, and the scheduled times that a run covers |
 
 mod job;
 mod policy;
@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use self::job::{Job, Outcome};
-use self::policy::{RunPlan, Schedule, plan_run};
+use self::policy::{RunPlan, Schedule, plan_run, prerequisites};
 
 /// Interval at which the active scheduler looks for due tasks.
 const TICK: Duration = Duration::from_millis(250);
@@ -108,6 +108,8 @@ struct Entry {
     listed: ListedTask,
     job: Result<Job, query::Error>,
     progress: TaskProgress,
+    /// The tasks that write its inputs. It runs for a scheduled time only after they have.
+    inputs: Vec<TaskId>,
     /// The earliest start of the next run. The task that has waited longest goes first.
     not_before: Instant,
     /// The delay after the latest run, if that has to be repeated.
@@ -169,6 +171,7 @@ impl Scheduler {
     /// Adopts new tasks, and cancels those that were dropped.
     fn load_tasks(&mut self) {
         let mut earlier = std::mem::take(&mut self.entries);
+        let count_before = earlier.len();
         for listed in self.engine.cluster().task_service().list() {
             let id = listed.task.id;
             let entry = match earlier.remove(&id) {
@@ -177,6 +180,7 @@ impl Scheduler {
                     job: Job::load(&listed.task),
                     progress: listed.task.progress.clone(),
                     listed,
+                    inputs: Vec::new(),
                     not_before: Instant::now(),
                     retry_delay: None,
                     running: None,
@@ -185,14 +189,38 @@ impl Scheduler {
             self.entries.insert(id, entry);
         }
 
+        if !earlier.is_empty() || self.entries.len() != count_before {
+            self.order_tasks();
+        }
         for run in earlier.into_values().filter_map(|entry| entry.running) {
             run.abort();
+        }
+    }
+
+    /// Finds the inputs of each task.
+    fn order_tasks(&mut self) {
+        let entries: Vec<&Entry> = self.entries.values().collect();
+        let ids: Vec<TaskId> = self.entries.keys().copied().collect();
+        let reads = |a: usize, b: usize| match (&entries[a].job, &entries[b].job) {
+            _ if entries[a].listed.database != entries[b].listed.database => false,
+            (Ok(reader), Ok(writer)) => reader.may_read_from(writer),
+            _ => false,
+        };
+
+        let prerequisites = prerequisites(ids.len(), reads);
+        for (entry, inputs) in self.entries.values_mut().zip(prerequisites) {
+            entry.inputs = inputs.into_iter().map(|index| ids[index]).collect();
         }
     }
 
     fn start_due_runs(&mut self) {
         let started = (self.engine.options().clock)();
         let started_at = Instant::now();
+        let entries = self.entries.iter();
+        let next_runs: BTreeMap<TaskId, Timestamp> = entries
+            .map(|(id, entry)| (*id, entry.progress.next_run))
+            .collect();
+
         let mut waiting: Vec<&mut Entry> = (self.entries.values_mut())
             .filter(|entry| entry.running.is_none() && entry.not_before <= started_at)
             .collect();
@@ -202,7 +230,8 @@ impl Scheduler {
             if self.running.len() >= MAX_RUNNING {
                 break;
             }
-            let Some(plan) = entry.plan_run(started) else {
+            let inputs_next_run = entry.inputs.iter().map(|id| next_runs[id]).min();
+            let Some(plan) = entry.plan_run(started, inputs_next_run) else {
                 continue;
             };
 
@@ -276,7 +305,7 @@ impl Scheduler {
 }
 
 impl Entry {
-    fn plan_run(&self, now: Timestamp) -> Option<RunPlan> {
+    fn plan_run(&self, now: Timestamp, inputs_next_run: Option<Timestamp>) -> Option<RunPlan> {
         let next_run = self.progress.next_run;
         let Ok(job) = &self.job else {
             // The run only reports the error.
@@ -288,7 +317,7 @@ impl Entry {
         };
         // A merged run may have failed because of its size.
         let may_merge = job.can_merge_runs() && self.retry_delay.is_none();
-        plan_run(job, next_run, now, may_merge)
+        plan_run(job, next_run, inputs_next_run, now, may_merge)
     }
 
     /// Updates the progress after a run on `node`, and sets the earliest start of the next one.

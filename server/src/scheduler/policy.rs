@@ -1,4 +1,4 @@
-//! Chooses the scheduled times that the next run of a task covers. Pure.
+//! Chooses the order of tasks, and the scheduled times that the next run of one covers. Pure.
 
 use std::ops::RangeInclusive;
 
@@ -37,9 +37,11 @@ pub(super) struct RunPlan {
 }
 
 /// Returns the next run of a task that has completed all times before `next_run`, if one is due.
+/// Its inputs are complete for the times before `inputs_next_run`, if other tasks write them.
 pub(super) fn plan_run(
     schedule: &dyn Schedule,
     next_run: Timestamp,
+    inputs_next_run: Option<Timestamp>,
     now: Timestamp,
     may_merge: bool,
 ) -> Option<RunPlan> {
@@ -56,14 +58,17 @@ pub(super) fn plan_run(
     } else {
         next_run
     };
-    if next_run > due_until {
-        return None;
-    }
 
     let oldest = schedule.next_run(Timestamp(now.0 - MAX_CATCH_UP));
     let first = next_run.max(oldest.min(latest));
+    let ready_until =
+        inputs_next_run.map_or(due_until, |time| due_until.min(Timestamp(time.0 - 1)));
+    if first > ready_until {
+        return None;
+    }
+
     let span = if may_merge { MAX_MERGED_SPAN } else { 0 };
-    let reach = due_until.min(Timestamp(first.0.saturating_add(span)));
+    let reach = ready_until.min(Timestamp(first.0.saturating_add(span)));
     let last = schedule.latest_run(reach).max(first);
 
     Some(RunPlan {
@@ -71,6 +76,31 @@ pub(super) fn plan_run(
         skips_runs: first > next_run,
         is_catching_up: last < latest,
     })
+}
+
+/// Returns, for each of `count` tasks, the tasks that must run before it. `reads(a, b)` is whether
+/// task `a` reads what task `b` writes. In a cycle, the task that is reached first goes last.
+pub(super) fn prerequisites(count: usize, reads: impl Fn(usize, usize) -> bool) -> Vec<Vec<usize>> {
+    // A depth-first search, which ignores the edges to tasks that are still on its stack.
+    let mut prerequisites = vec![Vec::new(); count];
+    let mut is_reached = vec![false; count];
+    let mut is_finished = vec![false; count];
+    for root in (0..count).rev() {
+        let is_new = !std::mem::replace(&mut is_reached[root], true);
+        let mut stack = Vec::from_iter(is_new.then_some(root));
+        while let Some(&task) = stack.last() {
+            let inputs = (0..count).filter(|&other| reads(task, other));
+            if let Some(next) = inputs.clone().find(|&other| !is_reached[other]) {
+                is_reached[next] = true;
+                stack.push(next);
+            } else {
+                prerequisites[task].extend(inputs.filter(|&other| is_finished[other]));
+                is_finished[task] = true;
+                stack.pop();
+            }
+        }
+    }
+    prerequisites
 }
 
 #[cfg(test)]
@@ -99,7 +129,7 @@ mod tests {
     }
 
     fn plan(period: i64, next_run: i64, now: i64) -> Option<RunPlan> {
-        plan_run(&Every(period), at(next_run), at(now), true)
+        plan_run(&Every(period), at(next_run), None, at(now), true)
     }
 
     #[test]
@@ -116,7 +146,7 @@ mod tests {
         assert_eq!(run.scheduled, at(60)..=at(660));
         assert!(!run.skips_runs && run.is_catching_up);
 
-        let single = plan_run(&Every(60), at(60), at(DAY), false).unwrap();
+        let single = plan_run(&Every(60), at(60), None, at(DAY), false).unwrap();
         assert_eq!(single.scheduled, at(60)..=at(60));
     }
 
@@ -129,6 +159,21 @@ mod tests {
         let monthly = plan(30 * DAY, 30 * DAY, 50 * DAY).unwrap();
         assert_eq!(monthly.scheduled, at(30 * DAY)..=at(30 * DAY));
         assert!(!monthly.skips_runs);
+    }
+
+    #[test]
+    fn run_covers_only_times_whose_inputs_are_complete() {
+        let after = |inputs: i64| plan_run(&Every(60), at(60), Some(at(inputs)), at(DAY), true);
+        assert_eq!(after(60), None);
+        assert_eq!(after(180).unwrap().scheduled, at(60)..=at(120));
+    }
+
+    #[test]
+    fn chains_are_ordered_and_cycles_follow_the_order_of_creation() {
+        let chain = prerequisites(3, |a, b| [(0, 2), (1, 0)].contains(&(a, b)));
+        assert_eq!(chain, [vec![2], vec![0], vec![]]);
+        let cycle = prerequisites(2, |_, _| true);
+        assert_eq!(cycle, [vec![], vec![0]]);
     }
 
     #[test]

@@ -434,6 +434,24 @@ def test_intervals_are_caught_up_after_a_crash_and_a_restore(server, tmp_path):
         db.node.kill()
 
 
+def test_chained_queries_see_complete_inputs_also_after_a_crash(server):
+    db = Database(server)
+    db.fill_seconds()
+    # The last step of the chain is created first.
+    for target, source, width in [("c", "p.b", 2), ("b", "p.a", 1), ("a", "m", 1)]:
+        select = f"SELECT sum(v) AS v INTO p.{target} FROM {source} GROUP BY time({width}s)"
+        db.run(f"{CREATE} {target} ON {{db}} BEGIN {select} END")
+    start = (int(time.time()) + 2) // 2 * 2
+    text = f"SELECT v FROM p.c WHERE time >= {start}s"
+    assert wait_for(lambda: db.values(text))[0] == [start, 2]
+
+    server.kill()
+    wait_for(lambda: time.time() > start + 8)
+    server.start()
+    rows = wait_for(lambda: len(rows := db.values(text)) >= 4 and rows)
+    assert rows[:4] == [[start + 2 * n, 2] for n in range(4)]
+
+
 def test_export_with_a_continuous_query_is_imported(ours, tmp_path):
     export = tmp_path / "export.txt"
     export.write_text(

@@ -5,6 +5,7 @@
 
 mod schedule;
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -18,7 +19,9 @@ use crate::context::{Context, Output, parse_error};
 use crate::into::{Written, check_target, write_result};
 use crate::plan::{Planner, Scope, TimeEvaluator, TimeRange};
 use crate::show::{Listing, series};
-use crate::syntax::{ContinuousChange, Definition, Expr, Operator, Page, Select, Sources, Value};
+use crate::syntax::{
+    ContinuousChange, Definition, Expr, Measurement, Operator, Page, Select, Sources, Value,
+};
 
 /// Checks that the client administers the database, and that a new query has a valid schedule.
 pub(crate) fn authorize(context: &Context, change: &ContinuousChange) -> Result<()> {
@@ -158,6 +161,39 @@ pub struct ContinuousQuery {
     definition: Arc<str>,
     schedule: Schedule,
     can_merge_runs: bool,
+    sources: Vec<Tables>,
+    target: Option<Tables>,
+}
+
+/// The measurements that a statement names.
+#[derive(Clone, Debug)]
+struct Tables {
+    policy: Option<String>,
+    /// `None` for a pattern, which may match any name.
+    names: Option<BTreeSet<String>>,
+}
+
+impl Tables {
+    fn of(measurement: &Measurement) -> Tables {
+        let name = &measurement.name;
+        let is_listed = name.pattern.is_none() && !name.negated;
+        Tables {
+            policy: measurement.policy.clone(),
+            names: is_listed.then(|| name.listed.clone()),
+        }
+    }
+
+    fn read_by(select: &Select) -> Vec<Tables> {
+        match &select.sources {
+            Sources::Measurements(measurements) => measurements.iter().map(Tables::of).collect(),
+            Sources::Subqueries(selects) => selects.iter().flat_map(Tables::read_by).collect(),
+        }
+    }
+
+    fn may_overlap(&self, other: &Tables) -> bool {
+        let names = self.names.as_ref().zip(other.names.as_ref());
+        self.policy == other.policy && names.is_none_or(|(a, b)| !a.is_disjoint(b))
+    }
 }
 
 impl ContinuousQuery {
@@ -172,7 +208,15 @@ impl ContinuousQuery {
             definition: text.clone(),
             schedule: Schedule::new(&definition)?,
             can_merge_runs: !depends_on_range(&definition.select),
+            sources: Tables::read_by(&definition.select),
+            target: definition.select.target.as_ref().map(Tables::of),
         })
+    }
+
+    /// Returns whether this query may read what `other`, of the same database, writes.
+    pub fn may_read_from(&self, other: &ContinuousQuery) -> bool {
+        let target = other.target.as_ref();
+        target.is_some_and(|target| self.sources.iter().any(|source| source.may_overlap(target)))
     }
 
     /// Returns the latest scheduled time that is not after `time`.
