@@ -117,6 +117,8 @@ fn parse_control(words: &[&str]) -> Option<Control> {
         ["begin", ..] | ["start", "transaction", ..] => Control::Begin {
             read_only: access_mode(words),
         },
+        // Ending the block instead would drop its READ ONLY.
+        ["commit" | "end" | "rollback" | "abort", .., "and", "chain"] => return None,
         ["commit" | "end", ..] => Control::Commit,
         ["rollback", rest @ ..] if rest.contains(&"to") => Control::RollbackToSavepoint,
         ["rollback" | "abort", ..] => Control::Rollback,

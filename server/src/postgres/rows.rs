@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, TimestampMicrosecondArray};
-use arrow::datatypes::{DataType, Field, Float64Type, Schema, SchemaRef, TimeUnit};
+use arrow::datatypes::{
+    DataType, Field, Float64Type, Schema, SchemaRef, TimeUnit, TimestampNanosecondType,
+};
 use arrow_pg::datatypes::into_pg_type;
 use arrow_pg::encoder::{Encoder, encode_value};
 use pgwire::api::results::{DataRowEncoder, FieldFormat, FieldInfo};
@@ -30,6 +32,16 @@ pub(super) fn wire_schema(schema: &Schema) -> SchemaRef {
         field.as_ref().clone().with_name(name)
     });
     Arc::new(Schema::new(fields.collect::<Vec<Field>>()))
+}
+
+/// Returns `schema` with nanoseconds in its instants. Only the text format can show them.
+pub(super) fn with_nanoseconds(schema: &Schema) -> SchemaRef {
+    map_schema(schema, |data_type| match data_type {
+        DataType::Timestamp(_, zone @ Some(_)) => {
+            DataType::Timestamp(TimeUnit::Nanosecond, zone.clone())
+        }
+        other => other.clone(),
+    })
 }
 
 /// Returns the type in which values are sent. Those without a PostgreSQL equivalent become text.
@@ -233,6 +245,12 @@ fn encode_cell(
     let text = match (info.format(), column.data_type()) {
         (FieldFormat::Text, DataType::Float64) => {
             Some(float_text(column.as_primitive::<Float64Type>().value(row)))
+        }
+        (FieldFormat::Text, DataType::Timestamp(TimeUnit::Nanosecond, _)) => {
+            let time = column
+                .as_primitive::<TimestampNanosecondType>()
+                .value_as_datetime(row);
+            time.map(|time| zone.format(time))
         }
         (FieldFormat::Text, DataType::Timestamp(..)) => {
             timestamp_text(column.as_primitive(), row, zone)

@@ -211,6 +211,24 @@ def test_groups_and_series_follow_local_days(vienna):
         assert texts(vienna, f"SELECT * FROM {series}") == midnights
 
 
+def test_watermark_of_an_empty_range_is_its_default(vienna):
+    sql = "SELECT coalesce(max(time), '1970-01-01') FROM days WHERE v < -100"
+    assert texts(vienna, sql) == [["1970-01-01 00:00:00+01"]]
+
+
+def test_chained_transaction_does_not_become_writable(vienna):
+    with pytest.raises(psycopg.Error):
+        vienna.execute("BEGIN READ ONLY; COMMIT AND CHAIN; DELETE FROM days WHERE h = 'none'")
+
+
+def test_copy_keeps_the_nanoseconds_of_a_time(node):
+    with connect(node) as connection:
+        node.create_table("exact", COLUMNS)
+        connection.execute("INSERT INTO exact VALUES ('2026-01-01 00:00:00.123456789Z', 'a', 1)")
+        with connection.cursor().copy("COPY exact TO STDOUT CSV") as copy:
+            assert b"".join(copy).startswith(b"2026-01-01 01:00:00.123456789+01,")
+
+
 def test_current_date_is_local(postgres):
     # These zones are 25 hours apart, so they never have the same date.
     for zone in ("Pacific/Kiritimati", "Pacific/Pago_Pago"):

@@ -82,6 +82,16 @@ fn replace(expr: &mut Expr) -> Option<Expr> {
         ("localtimestamp", []) => cast(now(), TIMESTAMP),
         ("date", [time]) => cast(take(time), ast::DataType::Date),
         ("to_local_time", [time]) => cast(take(time), TIMESTAMP),
+        // DataFusion finds no common type for a timestamp and a literal in quotes.
+        ("coalesce" | "greatest" | "least", all) if all.iter().any(|value| is_time(value)) => {
+            for value in all {
+                if matches!(value, Expr::Value(literal) if matches!(literal.value, Value::SingleQuotedString(_)))
+                {
+                    **value = cast(take(value), TIMESTAMPTZ);
+                }
+            }
+            return None;
+        }
         // The zone is repeated, so it must not be an expression that could contain this one.
         ("date_trunc", [unit, time, zone])
             if matches!(
@@ -95,6 +105,27 @@ fn replace(expr: &mut Expr) -> Option<Expr> {
         }
         _ => return None,
     })
+}
+
+/// Returns whether `expr` is the column `time`, or its minimum or maximum.
+fn is_time(expr: &Expr) -> bool {
+    let is_named = |name: Option<&ast::Ident>, wanted: &str| {
+        name.is_some_and(|name| name.value.eq_ignore_ascii_case(wanted))
+    };
+    match expr {
+        Expr::Identifier(name) => is_named(Some(name), "time"),
+        Expr::CompoundIdentifier(names) => is_named(names.last(), "time"),
+        Expr::Function(ast::Function {
+            name,
+            args: FunctionArguments::List(list),
+            ..
+        }) => {
+            let name = name.0.last().and_then(|part| part.as_ident());
+            (is_named(name, "min") || is_named(name, "max"))
+                && matches!(&list.args[..], [FunctionArg::Unnamed(FunctionArgExpr::Expr(e))] if is_time(e))
+        }
+        _ => false,
+    }
 }
 
 fn take(expr: &mut Expr) -> Expr {

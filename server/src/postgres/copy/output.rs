@@ -11,7 +11,7 @@ use query::ResultStream;
 use super::format_code;
 use crate::postgres::connection::Connection;
 use crate::postgres::error::Result;
-use crate::postgres::rows::{Rows, wire_schema};
+use crate::postgres::rows::{Rows, wire_schema, with_nanoseconds};
 use crate::postgres::wire::{Formats, get_value};
 
 impl Connection {
@@ -22,7 +22,11 @@ impl Connection {
         results: ResultStream,
     ) -> Result<u64> {
         let is_binary = options.format == Format::Binary;
-        let schema = wire_schema(results.schema());
+        let mut schema = wire_schema(results.schema());
+        if !is_binary {
+            // With less, copying the rows back would store them again at other times.
+            schema = with_nanoseconds(&schema);
+        }
         let names: Vec<&str> = schema.fields().iter().map(|f| f.name().as_str()).collect();
         options.check_columns(&names)?;
         let zone = self.session.time_zone();
