@@ -606,14 +606,14 @@ mod tests {
         };
         assert_queries(
             "Phone",
-            &["\"database\" = 'home' AND \"table\" = 'Phone' ORDER"],
+            &["database = 'home' AND \"table\" = 'Phone' ORDER"],
         );
         assert_queries("\"a 'b \"\"c.d\"", &["\"table\" = 'a ''b \"c.d' ORDER"]);
         assert_queries(
             "sys.\"cpu\"",
             &[
                 "\"table\" = 'sys.\"cpu\"' ORDER",
-                "\"database\" = 'sys' AND \"table\" = 'cpu' ORDER",
+                "database = 'sys' AND \"table\" = 'cpu' ORDER",
             ],
         );
     }

@@ -25,7 +25,7 @@ use crate::output::table::{TextTable, escape_control_chars};
     alluvium write --db home points.lp more.lp.gz\n  \
     alluvium write influxdb-export.gz\n  \
     alluvium write --table air --tags room --time-column ts --dry-run air.csv\n  \
-    alluvium write --table meter --time-column Date,Hour --time-zone Europe/Vienna meter.csv\n  \
+    alluvium write --table m --time-column Date,Hour --time-zone CET meter.csv\n  \
     alluvium write --db home --table phone phone.parquet\n  \
     zstdcat points.lp.zst | alluvium write --db home --precision s\n  \
     alluvium simulate --points 1000 --out - | alluvium write")]
