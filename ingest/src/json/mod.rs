@@ -4,6 +4,7 @@
 //! `senml` resolves SenML. This module turns the rows into tags, fields and the time, as specified
 //! in `docs/reference/json.md`.
 
+mod names;
 mod records;
 mod rows;
 mod scanner;
@@ -21,7 +22,7 @@ pub use self::rows::{FALLBACK_TIME_KEY, Role, Row, RowValue, Rows, ValueKind};
 pub use self::senml::SenmlTime;
 use crate::error::Error;
 use crate::line_protocol::line_error::LineError;
-use crate::line_protocol::record::{Record, Value};
+use crate::line_protocol::record::{Record, Span, Value};
 use crate::line_protocol::{Decoder, Precision, RecordSink};
 use crate::mapping::{Mapping, ParsedTime, RepeatedHour, TimeParser};
 
@@ -81,6 +82,7 @@ impl Decoder for JsonDecoder {
             is_strict: sink.is_strict(),
             repeated_hour: RepeatedHour::default(),
             duplicates: None,
+            columns: Vec::new(),
             number: 0,
         };
         while !sink.is_done()
@@ -119,6 +121,8 @@ struct RecordBuilder<'a> {
     repeated_hour: RepeatedHour,
     /// The rows of the current message, if messages can have several.
     duplicates: Option<DuplicateCheck>,
+    /// The index in the table of the column for each [`Leaf::name_id`], once it has been looked up.
+    columns: Vec<Option<Option<u16>>>,
     /// The 1-based position of the current row in the body.
     number: usize,
 }
@@ -143,6 +147,8 @@ impl RecordBuilder<'_> {
         if self.is_batched() || (rows.is_in_array() && identifier_of(row.values()).is_some()) {
             self.check_duplicate(row, time)?;
         }
+
+        self.look_up_columns(row, sink);
 
         let record = sink.begin_record();
         // The spans of the row stay valid, because the record's buffer is empty.
@@ -213,6 +219,30 @@ impl RecordBuilder<'_> {
         }))
     }
 
+    #[inline]
+    fn look_up_columns(&mut self, row: &Row<'_>, sink: &mut RecordSink<'_>) {
+        for leaf in &row.leaves {
+            let Some(id) = leaf.name_id.map(usize::from) else {
+                continue;
+            };
+            if id >= self.columns.len() {
+                self.columns.resize(id + 1, None);
+            }
+            let look_up = || sink.column_index(&self.decoder.table, row.text(leaf.name));
+            self.columns[id].get_or_insert_with(look_up);
+        }
+    }
+
+    /// Returns the name of `leaf`, with its column if that is known.
+    #[inline]
+    fn name_of(&self, leaf: &Leaf) -> Span {
+        let mut name = leaf.name;
+        name.column = leaf
+            .name_id
+            .and_then(|id| self.columns[usize::from(id)].flatten());
+        name
+    }
+
     /// Adds the table and the constant tags to a record.
     #[inline]
     fn add_constants(&self, record: &mut Record) {
@@ -235,13 +265,13 @@ impl RecordBuilder<'_> {
             Some(constant) if constant != row.text(leaf.value) => {
                 return self.add_field(record, row, leaf);
             }
-            None if leaf.value.bytes() > 0 => record.tags.push((leaf.name, leaf.value)),
+            None if leaf.value.bytes() > 0 => record.tags.push((self.name_of(leaf), leaf.value)),
             _ => {}
         }
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn add_field(&self, record: &mut Record, row: &Row<'_>, leaf: &Leaf) -> Result<(), LineError> {
         let value = match leaf.kind {
             ValueKind::Null | ValueKind::Placeholder => None,
@@ -253,7 +283,7 @@ impl RecordBuilder<'_> {
         };
 
         match value {
-            Some(value) => record.fields.push((leaf.name, value)),
+            Some(value) => record.fields.push((self.name_of(leaf), value)),
             None if self.is_strict && leaf.kind != ValueKind::Null => {
                 return Err(LineError::strict(format!(
                     "field '{:.255}' is {:.64}, and the database has strict_schema: send a finite \

@@ -5,6 +5,7 @@ use std::ops::Range;
 use hashbrown::HashMap;
 use model::schema::TIME_COLUMN;
 
+use super::names::Names;
 use super::records::Records;
 use super::scanner::{Kind, Member, Token};
 use super::senml::{Pack, SENML_TAGS, SenmlTime};
@@ -59,6 +60,8 @@ pub(super) struct Leaf {
     pub(super) value: Span,
     pub(super) kind: ValueKind,
     pub(super) role: Role,
+    /// A number that stands for the name throughout the body, if it has one.
+    pub(super) name_id: Option<u8>,
     origin: Origin,
 }
 
@@ -128,6 +131,7 @@ impl Row<'_> {
             value: self.copy(text),
             kind,
             role,
+            name_id: None,
             origin: Origin::Key,
         };
         self.leaves.push(leaf);
@@ -135,7 +139,7 @@ impl Row<'_> {
 
     /// Returns the span of the contents of a string, or of the JSON text of any other value. The
     /// positions of `token` count from `offset`.
-    #[inline]
+    #[inline(always)]
     fn span_of(&mut self, token: &Token, offset: usize) -> Result<Span, LineError> {
         let start = offset + token.range.start;
         let end = offset + token.range.end;
@@ -366,7 +370,7 @@ struct Arrays {
 
 /// Turns the members of an object into leaves.
 struct Flattener<'a> {
-    roles: HashMap<std::borrow::Cow<'a, str>, Role>,
+    names: Names<'a>,
     records_key: Option<&'a str>,
     max_bytes: usize,
     /// The members of the object.
@@ -405,7 +409,7 @@ impl<'a> Flattener<'a> {
         }
 
         Flattener {
-            roles,
+            names: Names::new(roles),
             records_key: mapping.records.as_deref(),
             max_bytes,
             members: Vec::with_capacity(16),
@@ -428,7 +432,7 @@ impl<'a> Flattener<'a> {
         let mut may_have_equal_names = !row.leaves.is_empty();
         // The members that are deeper than this belong to a value that is taken whole.
         let mut max_depth = usize::MAX;
-        for Member { key, value, depth } in &self.members {
+        for (position, Member { key, value, depth }) in self.members.iter().enumerate() {
             if *depth > max_depth {
                 continue;
             }
@@ -442,8 +446,7 @@ impl<'a> Flattener<'a> {
                 self.prefix.truncate(self.prefix_ends[*depth - 1]);
                 nested_name(row, &self.prefix, key, offset, self.max_bytes)?
             };
-            let role = self.roles.get(row.text(name)).copied();
-            let role = role.unwrap_or(Role::Field);
+            let (role, name_id) = self.names.look_up(position, row.text(name));
 
             let kind = match value.kind {
                 Kind::Null => ValueKind::Null,
@@ -486,6 +489,7 @@ impl<'a> Flattener<'a> {
                 value: row.span_of(value, offset)?,
                 kind,
                 role,
+                name_id,
                 origin: if *depth == 0 {
                     Origin::Key
                 } else {
@@ -495,6 +499,7 @@ impl<'a> Flattener<'a> {
             row.leaves.push(leaf);
         }
 
+        self.names.finish_object();
         if may_have_equal_names {
             row.resolve_equal_names(&mut self.order)?;
         }

@@ -109,6 +109,19 @@ impl Scanner<'_> {
             }
             Some(b'{') => self.object(depth, is_listed)?,
             Some(b'[') => self.array(depth, is_listed)?,
+            _ => return self.scalar(first),
+        };
+        Ok(Token {
+            kind,
+            range: start..self.at,
+        })
+    }
+
+    /// Scans a value that is no object or array. `first` is its first byte.
+    #[inline(always)]
+    fn scalar(&mut self, first: Option<u8>) -> Result<Token, &'static str> {
+        let start = self.at;
+        let kind = match first {
             Some(b'"') => self.string()?,
             Some(b'0'..=b'9') => self.number()?,
             Some(b'-') if self.bytes.get(start + 1).is_some_and(u8::is_ascii_digit) => {
@@ -126,7 +139,7 @@ impl Scanner<'_> {
     }
 
     /// Scans the value of `key`, which is in a container at `depth`.
-    #[inline]
+    #[inline(always)]
     fn member(&mut self, key: Token, depth: usize, is_listed: bool) -> Result<(), &'static str> {
         let index = self.members.len();
         if !is_listed || index >= self.max_members {
@@ -134,8 +147,9 @@ impl Scanner<'_> {
             return self.value(depth + 1, false).map(drop);
         }
 
-        if !matches!(self.peek(), Some(b'{' | b'[')) {
-            let value = self.value(depth + 1, false)?;
+        let first = self.peek();
+        if !matches!(first, Some(b'{' | b'[')) {
+            let value = self.scalar(first)?;
             self.members.push(Member { key, value, depth });
             self.columns += 1;
             return Ok(());
