@@ -81,9 +81,8 @@ def measure_each_build(case, context):
     """Runs a case on one build after another, and returns the results by label."""
     results = {}
     for build in context.builds:
-        label = context.arguments.case + ("" if build.name == ALLUVIUM else f" ({build.name})")
         with context.scratch(builds=[build]) as scratch:
-            results[label] = case.measure(scratch)
+            results[context.label(build)] = case.measure(scratch)
     return results
 
 

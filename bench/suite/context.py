@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 
 from harness import ROOT
+from suite.contestants import ALLUVIUM
 
 # The load generator, which passes its own path, and Cargo's target directory.
 BENCH = pathlib.Path(os.environ.get("BENCH", ROOT / "target/release/bench"))
@@ -52,6 +53,10 @@ class Context:
     @property
     def build(self):
         return self.builds[0]
+
+    def label(self, build):
+        """Returns the key of a build's results."""
+        return self.arguments.case + ("" if build.name == ALLUVIUM else f" ({build.name})")
 
     @contextlib.contextmanager
     def scratch(self, **changes):

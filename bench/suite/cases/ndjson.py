@@ -1,10 +1,12 @@
 """Bulk writes of NDJSON against line protocol with the same rows.
 
-Every measurement starts an empty node.
+Every measurement starts an empty node. With `--against`, the binaries take turns within each round,
+and `speed_to_baseline` has the quartiles of the rounds' ratios.
 """
 
 import os
 
+from suite.contestants import ALLUVIUM
 from suite.context import Case
 from suite.fleet import first_lines, simulate, write_lines
 from suite.node import start_node
@@ -12,7 +14,7 @@ from suite.options import number
 from suite.process import expect
 from suite.progress import step
 from suite.server import DATABASE
-from suite.timing import medians, take_turns
+from suite.timing import medians, paired_ratios, quartiles, take_turns
 
 JSON_TARGET = f"/api/v1/write/json?db={DATABASE}&table=phone&precision=ns"
 BOOLEANS = {"t": "true", "f": "false"}
@@ -32,6 +34,30 @@ def to_json(line):
 
 
 def measure(context):
+    with context.scratch() as scratch:
+        seconds = time_loads(scratch)
+
+    rows = context.arguments.rows
+    median = medians(seconds)
+    results = {}
+    for build in context.builds:
+        result = results[context.label(build)] = {
+            "rows": rows,
+            "line_protocol_rows_per_s": round(rows / median["line protocol", build]),
+            "ndjson_rows_per_s": round(rows / median["NDJSON", build]),
+            "ndjson_to_line_protocol": median["line protocol", build] / median["NDJSON", build],
+        }
+        if build.name == ALLUVIUM and context.arguments.against:
+            baseline = context.builds[1]
+            result["speed_to_baseline"] = {
+                name: quartiles(paired_ratios(seconds[name, baseline], seconds[name, build]))
+                for name in ("line protocol", "NDJSON")
+            }
+    return results
+
+
+def time_loads(context):
+    """Returns the seconds of each round, by format and build."""
     arguments = context.arguments
     rows = arguments.rows
     with step("generating lines"):
@@ -43,8 +69,10 @@ def measure(context):
         warm_up = first_lines(path, 5000)
     loads = {"line protocol": [path], "NDJSON": [records, "--target", JSON_TARGET]}
 
-    def load(name, index):
-        with step(f"round {index + 1}: writing {name}"), start_node(context) as node:
+    def load(contestant, index):
+        name, build = contestant
+        text = f"round {index + 1}: writing {name} to {build.name}"
+        with step(text), start_node(context, build=build) as node:
             # Line protocol creates the table, so that both formats have the same tags and types.
             node.load(warm_up)
             os.sync()
@@ -52,13 +80,8 @@ def measure(context):
             expect("the stored rows", node.count("phone"), rows)
         return seconds, None
 
-    seconds = medians(take_turns(loads, load, arguments.rounds))
-    return {
-        "rows": rows,
-        "line_protocol_rows_per_s": round(rows / seconds["line protocol"]),
-        "ndjson_rows_per_s": round(rows / seconds["NDJSON"]),
-        "ndjson_to_line_protocol": seconds["line protocol"] / seconds["NDJSON"],
-    }
+    contestants = [(name, build) for name in loads for build in context.builds]
+    return take_turns(contestants, load, arguments.rounds)
 
 
 CASE = Case(
@@ -67,6 +90,7 @@ CASE = Case(
     [
         number("--rows", "rows of each load", 2_000_000),
         number("--devices", "simulated devices", 10_000),
-        number("--rounds", "loads of each format", 3),
+        number("--rounds", "loads of each format", 5),
     ],
+    compares_builds=True,
 )

@@ -1,6 +1,7 @@
 """Runs each case of `bench` that prints JSON on tiny data. Times are not judged."""
 
 import json
+import re
 
 import pytest
 
@@ -73,6 +74,15 @@ def test_write_speed_is_relative_to_the_baseline(tmp_path):
 
 
 def test_other_cases_run_once_for_each_build(tmp_path):
-    results = measure(tmp_path, f"ndjson {SMALL} --rounds 1", "--against", BINARY)
+    results = measure(tmp_path, f"copy {SMALL} --rounds 1", "--against", BINARY)
 
-    assert list(results) == ["ndjson", "ndjson (baseline)"]
+    assert list(results) == ["copy", "copy (baseline)"]
+
+
+def test_builds_take_turns_with_ndjson(tmp_path, capfd):
+    results = measure(tmp_path, f"ndjson {SMALL} --rounds 2", "--against", BINARY)
+
+    turns = re.findall(r"writing NDJSON to (\w+)", capfd.readouterr().err)
+    assert turns == ["alluvium", "baseline", "baseline", "alluvium"]
+    assert results["ndjson"]["speed_to_baseline"]["NDJSON"]["p50"] > 0
+    assert results["ndjson (baseline)"]["ndjson_rows_per_s"] > 0
