@@ -2,9 +2,14 @@
 
 ALLUVIUM = "alluvium"
 BASELINE = "baseline"
+CLICKHOUSE = "ClickHouse"
 DUCKDB = "DuckDB"
 QUESTDB = "QuestDB"
+NEWER_VICTORIAMETRICS = "newer VictoriaMetrics"
+# The suffixes of the further nodes of a build.
 AFTER_COMPACT = " after COMPACT"
+WITH_LATE_ROWS = " with late rows"
+WITH_RESENT_WRITES = " with resent writes"
 
 
 def compacted(build):

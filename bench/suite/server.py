@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import pathlib
 import select
 import shutil
@@ -25,7 +26,9 @@ IDLE_CORES = 0.2
 def generate_load(path, *flags, lines_per_request=5000, connections=2, timeout_s=None):
     """Runs `bench load` on a file of lines, and returns its figures."""
     shape = ["--lines", lines_per_request, "--connections", connections]
-    return json.loads(run(BENCH, "load", path, *shape, *flags, timeout=timeout_s))
+    # A backtrace would push the server's responses out of an error message.
+    environment = os.environ | {"RUST_LIB_BACKTRACE": "0"}
+    return json.loads(run(BENCH, "load", path, *shape, *flags, timeout=timeout_s, env=environment))
 
 
 class Client:
@@ -38,7 +41,7 @@ class Client:
         self.timeout_s = timeout_s or REQUEST_TIMEOUT_S
         self.connection = http.client.HTTPConnection(address, timeout=self.timeout_s)
 
-    def request(self, method, path, **parameters):
+    def request(self, method, path, body=None, **parameters):
         """Returns the seconds that a request took, and the body of its response."""
         target = f"{path}?{urllib.parse.urlencode(parameters)}" if parameters else path
         # An idle connection is readable only if the server has closed it.
@@ -47,7 +50,7 @@ class Client:
 
         try:
             started = time.perf_counter()
-            self.connection.request(method, target)
+            self.connection.request(method, target, body)
             response = self.connection.getresponse()
             body = response.read()
             seconds = time.perf_counter() - started
@@ -61,8 +64,11 @@ class Client:
 
     def request_json(self, method, path, **parameters):
         seconds, body = self.request(method, path, **parameters)
+        return seconds, self.parse_json(body)
+
+    def parse_json(self, body):
         try:
-            return seconds, json.loads(body)
+            return json.loads(body)
         except ValueError:
             raise BenchmarkError(f"{self.name} returned invalid JSON: {body[-300:]}") from None
 
@@ -75,6 +81,10 @@ class Client:
             if time.monotonic() - started >= self.timeout_s:
                 raise self.timeout_error(sql.split()[0], error) from None
             raise
+
+    def write(self, lines):
+        """Sends one request of line protocol."""
+        self.request("POST", "/write", lines, db=DATABASE)
 
     def rows(self, sql, db=DATABASE):
         return self.sql(sql, db)[1]

@@ -2,8 +2,8 @@
 
 import math
 
-from suite.compare.goals import better_peers, time_ratio
-from suite.contestants import ALLUVIUM, compacted
+from suite.compare.goals import describe_rivals, select_peers, time_ratio
+from suite.contestants import ALLUVIUM, WITH_LATE_ROWS, WITH_RESENT_WRITES, compacted
 from suite.report import format_number
 from suite.svg import STYLES, WIDTH, document, marker, text
 
@@ -24,13 +24,29 @@ def bar_chart(title, values):
     return document(title, 44 + 22 * len(values), parts)
 
 
+def choose_columns(suite):
+    """Returns the title and the divisors of the ratio columns, and the heading for each engine."""
+    if ALLUVIUM + WITH_LATE_ROWS in suite["engines"]:
+        headings = {ALLUVIUM + WITH_LATE_ROWS: "late", ALLUVIUM + WITH_RESENT_WRITES: "resent"}
+        return "÷ ordered rows", [ALLUVIUM], headings
+
+    peers = select_peers(suite)
+    if not peers:
+        return "", [], {}
+    headings = {ALLUVIUM: "live"}
+    if compacted(ALLUVIUM) in suite["engines"]:
+        headings = {ALLUVIUM: "as loaded", compacted(ALLUVIUM): "compacted"}
+    return f"alluvium ÷ {describe_rivals(peers)}", peers, headings
+
+
 def query_chart(suite, engines, notes=()):
     """Draws the median time of each query on a logarithmic scale, with a marker for each engine.
 
-    Two columns give alluvium's ratios to the better peer. Missing markers are explained below the
-    chart, followed by `notes`.
+    Columns on the right give alluvium's ratios. Missing markers are explained below the chart,
+    followed by `notes`.
     """
-    queries, peers = suite["queries"], better_peers(suite)
+    queries = suite["queries"]
+    ratio_title, rivals, headings = choose_columns(suite)
     times = [r[e]["median_ms"] for r in queries.values() for e in engines if "median_ms" in r[e]]
     low = math.floor(math.log10(min(times, default=1)))
     high = math.floor(math.log10(max(times, default=1))) + 1
@@ -44,9 +60,9 @@ def query_chart(suite, engines, notes=()):
         parts += [marker(engine, x, y, engine), text(x + 12, y, engine)]
     top = 72 + math.ceil(len(engines) / 4) * 18
     bottom = top + ROW * len(queries)
-    parts.append(text(WIDTH - 10, top - 28, f"alluvium ÷ best of {', '.join(peers)}", "end"))
-    columns = [(RIGHT + 65, ALLUVIUM, "as loaded"), (WIDTH - 10, compacted(ALLUVIUM), "compacted")]
-    parts += [text(x, top - 12, heading, "end") for x, _, heading in columns]
+    parts.append(text(WIDTH - 10, top - 28, ratio_title, "end"))
+    columns = dict(zip(headings, [RIGHT + 65, WIDTH - 10], strict=False))
+    parts += [text(x, top - 12, headings[engine], "end") for engine, x in columns.items()]
     for power in range(low, high + 1):
         x = position(10**power)
         label = f"{10**power:g} ms" if power < 3 else f"{10 ** (power - 3)} s"
@@ -66,8 +82,8 @@ def query_chart(suite, engines, notes=()):
             else:
                 verb = "cannot express" if "inexpressible" in results[engine] else "failed"
                 missing.setdefault(f"{engine} {verb}", []).append(query)
-        for x, engine, _ in columns:
-            ratio = time_ratio(results, engine, peers)
+        for engine, x in columns.items():
+            ratio = time_ratio(results, engine, rivals)
             style = 'fill="#b00020" font-weight="bold"' if (ratio or 0) > 1 else 'fill="#222"'
             parts.append(text(x, y, format_number(ratio), "end", style))
     gaps = [

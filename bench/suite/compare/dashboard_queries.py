@@ -28,6 +28,12 @@ TOP_TEN = """SELECT device_id, max($field) AS value FROM phone
              GROUP BY device_id ORDER BY value DESC LIMIT 10"""
 LOW_BATTERY = "SELECT DISTINCT device_id FROM phone WHERE $window AND battery_pct < $percent"
 
+LAST_POINT = f"""SELECT time, {COLUMNS} FROM phone WHERE device_id = '$device'
+                 ORDER BY time DESC LIMIT 1"""
+ONE_HOUR = f"""SELECT time, {COLUMNS} FROM phone WHERE device_id = '$device' AND $window
+               ORDER BY time"""
+COUNT = "SELECT count(*) AS value FROM $table"
+
 
 def choose_parameters(devices, round_number, rng):
     """Returns the parameters of one round. The simulator's phones have even numbers."""
@@ -45,8 +51,8 @@ def choose_parameters(devices, round_number, rng):
 QUERIES = [
     Query(
         "last point of one device",
-        sql=f"""SELECT time, {COLUMNS} FROM phone WHERE device_id = '$device'
-                ORDER BY time DESC LIMIT 1""",
+        sql=LAST_POINT,
+        clickhouse=LAST_POINT,
         questdb=f"""SELECT timestamp AS time, {COLUMNS} FROM phone WHERE device_id = '$device'
                     LATEST ON timestamp PARTITION BY device_id""",
         influxql=f"""SELECT {COLUMNS} FROM phone WHERE device_id = '$device'
@@ -57,8 +63,8 @@ QUERIES = [
     Query(
         "one hour of one device",
         window_s=HOUR,
-        sql=f"""SELECT time, {COLUMNS} FROM phone WHERE device_id = '$device' AND $window
-                ORDER BY time""",
+        sql=ONE_HOUR,
+        clickhouse=ONE_HOUR,
         questdb=f"""SELECT timestamp AS time, {COLUMNS} FROM phone
                     WHERE device_id = '$device' AND $window""",
         influxql=f"SELECT {COLUMNS} FROM phone WHERE device_id = '$device' AND $window",
@@ -71,6 +77,9 @@ QUERIES = [
         sql="""SELECT date_bin(INTERVAL '1 minute', time) AS bucket,
                    avg($field) AS avg, min($field) AS min, max($field) AS max
                FROM phone WHERE device_id = '$device' AND $window GROUP BY 1 ORDER BY 1""",
+        clickhouse="""SELECT toStartOfMinute(time) AS bucket,
+                          avg($field) AS avg, min($field) AS min, max($field) AS max
+                      FROM phone WHERE device_id = '$device' AND $window GROUP BY 1 ORDER BY 1""",
         questdb="""SELECT timestamp AS bucket, avg($field) avg, min($field) min, max($field) max
                    FROM phone WHERE device_id = '$device' AND $window SAMPLE BY 1m""",
         influxql="""SELECT mean($field) AS avg, min($field), max($field) FROM phone
@@ -84,6 +93,8 @@ QUERIES = [
         step_s=5 * MINUTE,
         sql="""SELECT date_bin(INTERVAL '5 minutes', time) AS bucket, avg($field) AS value
                FROM phone GROUP BY 1 ORDER BY 1""",
+        clickhouse="""SELECT toStartOfFiveMinutes(time) AS bucket, avg($field) AS value
+                      FROM phone GROUP BY 1 ORDER BY 1""",
         questdb="SELECT timestamp AS bucket, avg($field) AS value FROM phone SAMPLE BY 5m",
         influxql="""SELECT mean($field) AS value FROM phone WHERE $window
                     GROUP BY time(5m) fill(none)""",
@@ -93,6 +104,7 @@ QUERIES = [
         "latest of every device",
         sql="SELECT device_id, $field AS value FROM latest(phone)",
         duckdb="SELECT device_id, arg_max($field, time) AS value FROM phone GROUP BY 1",
+        clickhouse="SELECT device_id, argMax($field, time) AS value FROM phone GROUP BY 1",
         questdb="""SELECT device_id, $field AS value FROM phone
                    LATEST ON timestamp PARTITION BY device_id""",
         influxql="SELECT last($field) AS value FROM phone GROUP BY device_id",
@@ -103,6 +115,8 @@ QUERIES = [
         step_s=HOUR,
         sql=f"""SELECT region, model, date_bin(INTERVAL '1 hour', time) AS bucket, {SUMMARY}
                 FROM phone GROUP BY 1, 2, 3""",
+        clickhouse=f"""SELECT region, model, toStartOfHour(time) AS bucket, {SUMMARY}
+                       FROM phone GROUP BY 1, 2, 3""",
         questdb=f"SELECT region, model, timestamp AS bucket, {SUMMARY} FROM phone SAMPLE BY 1h",
         influxql=f"""SELECT {SUMMARY.replace("avg(", "mean(")} FROM phone WHERE $window
                      GROUP BY time(1h), region, model fill(none)""",
@@ -113,6 +127,7 @@ QUERIES = [
         window_s=10 * MINUTE,
         is_recent=True,
         sql=LOW_BATTERY,
+        clickhouse=LOW_BATTERY,
         questdb=LOW_BATTERY,
         influxql="""SELECT battery_pct FROM phone WHERE $window AND battery_pct < $percent
                     GROUP BY device_id LIMIT 1""",
@@ -122,6 +137,7 @@ QUERIES = [
         "top 10 devices by max",
         has_ties=True,
         sql=TOP_TEN,
+        clickhouse=TOP_TEN,
         questdb=TOP_TEN,
         influxql="""SELECT top(m, device_id, 10) AS value
                     FROM (SELECT max($field) AS m FROM phone GROUP BY device_id)""",
@@ -129,8 +145,9 @@ QUERIES = [
     ),
     Query(
         "count(*)",
-        sql="SELECT count(*) AS value FROM $table",
-        questdb="SELECT count(*) AS value FROM $table",
+        sql=COUNT,
+        clickhouse=COUNT,
+        questdb=COUNT,
         influxql="SELECT count(battery_pct) AS value FROM $table",
         metricsql="sum(count_over_time(${table}_battery_pct[$length]))",
     ),
@@ -138,6 +155,8 @@ QUERIES = [
         "p95 by region",
         approximate_in=("questdb", "influxql"),
         sql="SELECT region, quantile_cont(heart_rate, $quantile) AS value FROM watch GROUP BY 1",
+        clickhouse="""SELECT region, quantileExactInclusive($quantile)(heart_rate) AS value
+                      FROM watch GROUP BY 1""",
         questdb="SELECT region, approx_percentile(heart_rate, $quantile, 2) AS value FROM watch",
         influxql="SELECT percentile(heart_rate, $percentile) AS value FROM watch GROUP BY region",
         metricsql=Inexpressible("A quantile spans one series, or one point of each series."),

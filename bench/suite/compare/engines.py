@@ -1,15 +1,19 @@
-"""The four servers: their settings, query endpoints and files.
+"""The servers: their settings, query endpoints and files.
 
 Settings differ from the defaults only to bind to loopback, to turn off usage reports, request logs
 and result caches, and to lift limits that the load would exceed.
 """
 
+import time
+
 from harness.ports import free_port
 from suite.compare.queries import format_time
-from suite.contestants import QUESTDB, compacted
+from suite.contestants import AFTER_COMPACT, NEWER_VICTORIAMETRICS, QUESTDB
 from suite.node import Node
 from suite.process import BenchmarkError, run, total_bytes
 from suite.server import DATABASE, REQUEST_TIMEOUT_S, Server
+
+QUESTDB_TYPES = {"VARCHAR": "SYMBOL", "BIGINT": "LONG", "DOUBLE": "DOUBLE", "BOOLEAN": "BOOLEAN"}
 
 
 class Engine(Server):
@@ -17,10 +21,18 @@ class Engine(Server):
 
     - `dialect`: the attribute of a `Query` that holds its text.
     - `version` and `durability`: its version, and the meaning of an acknowledgement.
-    - `query(statement)`: returns the seconds until the last byte of the response, and the rows as
-      dictionaries.
+    - `send(client, statement)` and `decode(body)`, unless it overrides `query`. They are separate
+      so that concurrent clients can decode later, which would delay the other threads.
     - `stop_and_measure()`: stops the server and returns the bytes of its data.
     """
+
+    # Whether its queries are timed. Otherwise only its ingest and size are measured.
+    is_queried = True
+
+    def query(self, statement):
+        """Returns the seconds until the last byte of the response, and the rows as dictionaries."""
+        seconds, body = self.send(self, statement)
+        return seconds, self.decode(body)
 
     def create_database(self, dataset):
         """Prepares for the first write, which creates the tables."""
@@ -38,11 +50,11 @@ class Alluvium(Node, Engine):
     dialect = "sql"
     durability = "Synced: the WAL is fsynced before every acknowledgement."
 
-    def __init__(self, context, build, is_compacted):
+    def __init__(self, context, build, suffix=""):
         super().__init__(context, build=build)
-        self.name = compacted(build.name) if is_compacted else build.name
+        self.name = build.name + suffix
         self.version = run(self.program, "--version").partition(" ")[2].strip()
-        self.is_compacted = is_compacted
+        self.is_compacted = suffix == AFTER_COMPACT
 
     def check_ready(self):
         self.request("GET", "/sql", q="SELECT 1")
@@ -51,8 +63,19 @@ class Alluvium(Node, Engine):
         sql = f"CREATE DATABASE {DATABASE} WITH (routing_tag = '{dataset.device_tag}')"
         self.request("POST", "/sql", q=sql)
 
-    def query(self, statement):
-        return self.sql(statement.text)
+    def settle(self, seconds):
+        """Completes the compactions that follow a load, so that they slow no other server down."""
+        if self.is_compacted:
+            self.compact()
+        else:
+            time.sleep(seconds)
+            self.wait_until_idle()
+
+    def send(self, client, statement):
+        return client.request("POST", "/sql", db=DATABASE, timeout="24h", q=statement.text)
+
+    def decode(self, body):
+        return self.parse_json(body)
 
     def stop_and_measure(self):
         self.sql("FLUSH")
@@ -91,12 +114,27 @@ class QuestDb(Peer):
         main = ["--module-path", self.program, "--module", "io.questdb/io.questdb.ServerMain"]
         return ["java", "-XX:+UseParallelGC", *main, "-d", self.data]
 
-    def query(self, statement):
-        seconds, result = self.request_json("GET", "/exec", query=statement.text)
+    def create_database(self, dataset):
+        """Creates tables with deduplication if they need it. Otherwise the first write does."""
+        if not dataset.has_repeats:
+            return
+        for table, columns in dataset.tables.items():
+            cells = ", ".join(f"{name} {QUESTDB_TYPES[kind]}" for name, kind in columns.items())
+            sql = (
+                f"CREATE TABLE {table} ({cells}, timestamp TIMESTAMP) TIMESTAMP(timestamp) "
+                f"PARTITION BY DAY WAL DEDUP UPSERT KEYS(timestamp, {dataset.device_tag})"
+            )
+            self.request("GET", "/exec", query=sql)
+
+    def send(self, client, statement):
+        return client.request("GET", "/exec", query=statement.text)
+
+    def decode(self, body):
+        result = self.parse_json(body)
         if "error" in result:
             raise BenchmarkError(result["error"])
         names = [column["name"] for column in result["columns"]]
-        return seconds, [dict(zip(names, row, strict=True)) for row in result["dataset"]]
+        return [dict(zip(names, row, strict=True)) for row in result["dataset"]]
 
     def stop_and_measure(self):
         self.stop()
@@ -212,4 +250,14 @@ class VictoriaMetrics(Peer):
         return total_bytes([*self.data.glob("data/**/*"), *self.data.glob("indexdb/**/*")])
 
 
-PEERS = {"questdb": QuestDb, "victoriametrics": VictoriaMetrics, "influxdb": InfluxDb}
+class NewerVictoriaMetrics(VictoriaMetrics):
+    name = NEWER_VICTORIAMETRICS
+    is_queried = False
+
+
+SERVERS = {
+    "questdb": QuestDb,
+    "victoriametrics": VictoriaMetrics,
+    "newer-victoriametrics": NewerVictoriaMetrics,
+    "influxdb": InfluxDb,
+}

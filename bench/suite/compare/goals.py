@@ -6,12 +6,19 @@ from suite.contestants import (
     AFTER_COMPACT,
     ALLUVIUM,
     BASELINE,
+    CLICKHOUSE,
     DUCKDB,
     QUESTDB,
+    WITH_LATE_ROWS,
+    WITH_RESENT_WRITES,
     compacted,
     on_files_of,
 )
 from suite.report import ratio_row
+
+DASHBOARD_PEERS = [QUESTDB, DUCKDB, CLICKHOUSE]
+# The goal for the geometric mean of the query times, relative to the best of `DASHBOARD_PEERS`.
+DASHBOARD_GOALS = {"day": 0.7, "month": 1.0}
 
 
 def time_ratio(results, engine, rivals):
@@ -23,15 +30,20 @@ def time_ratio(results, engine, rivals):
     return None if None in times else times[0] / min(times[1:])
 
 
-def better_peers(suite):
-    """Returns the peers that the dashboard goals refer to, as far as they were selected."""
-    return [name for name in (QUESTDB, DUCKDB) if name in suite["engines"]]
+def select_peers(suite):
+    """Returns those of `DASHBOARD_PEERS` that took part in a suite."""
+    return [name for name in DASHBOARD_PEERS if name in suite["engines"]]
+
+
+def describe_rivals(rivals):
+    *others, last = rivals
+    return f"the best of {', '.join(others)} and {last}" if others else last
 
 
 def query_ratios(suite, engine, rivals, mean_goal=None, worst_goal=None):
     ratios = [time_ratio(results, engine, rivals) for results in suite["queries"].values()]
     is_complete = None not in ratios
-    to = rivals[0] if len(rivals) == 1 else f"the better of {' and '.join(rivals)}"
+    to = describe_rivals(rivals)
     mean = statistics.geometric_mean(ratios) if is_complete else None
     yield ratio_row(f"{engine} to {to}, geometric mean", mean, mean_goal)
     yield ratio_row(f"{engine} to {to}, worst", max(ratios) if is_complete else None, worst_goal)
@@ -51,22 +63,52 @@ def baseline_ratio(suite, suffixes, read):
     return means[0] / means[1]
 
 
+def late_ratios(suite):
+    for build in (ALLUVIUM, BASELINE):
+        if build in suite["engines"]:
+            goal = 1.3 if build == ALLUVIUM else None
+            for suffix in (WITH_LATE_ROWS, WITH_RESENT_WRITES):
+                yield from query_ratios(suite, build + suffix, [build], goal)
+
+
+def live_ratios(suite):
+    for name, result in suite["engines"].items():
+        # A comparison with an overloaded server would say little.
+        share = result.get("live", {}).get("sustained_share")
+        yield ratio_row(f"{name}, sustained share of the offered load", share, at_least=0.8)
+    if QUESTDB in suite["engines"]:
+        yield from query_ratios(suite, ALLUVIUM, [QUESTDB], 0.5)
+    if BASELINE in suite["engines"]:
+        yield from query_ratios(suite, ALLUVIUM, [BASELINE])
+
+
 def suite_ratios(name, suite):
     """Yields the ratios of one suite. Those without a `goal` are for information."""
+    if name == "late":
+        return late_ratios(suite)
+    if name == "live":
+        return live_ratios(suite)
+    return loaded_ratios(name, suite)
+
+
+def loaded_ratios(name, suite):
+    """Yields the ratios of a suite that queries after its load."""
     has_baseline = BASELINE in suite["engines"]
     for build in [ALLUVIUM, BASELINE] if has_baseline else [ALLUVIUM]:
         if name == "iot":
             goal = 0.6 if build == ALLUVIUM else None
             yield from query_ratios(suite, compacted(build), [on_files_of(build)], goal)
         elif suite["queries"]:
-            goals = (0.8, 1.5) if build == ALLUVIUM and QUESTDB in suite["engines"] else ()
+            peers = select_peers(suite)
+            has_goals = build == ALLUVIUM and peers == DASHBOARD_PEERS
+            goals = (DASHBOARD_GOALS[name], 1.5) if has_goals else ()
             for engine in (build, compacted(build)):
-                yield from query_ratios(suite, engine, better_peers(suite), *goals)
+                yield from query_ratios(suite, engine, peers, *goals)
     if not has_baseline:
         return
     suffixes = ["", AFTER_COMPACT] if suite["queries"] else [""]
     rate = baseline_ratio(suite, suffixes, lambda result: result["ingest"]["rows_per_s"])
-    yield ratio_row("ingest rate to baseline", rate, at_least=0.95 if suite["queries"] else None)
+    yield ratio_row("ingest rate to baseline", rate, at_least=0.95)
     if suite["queries"]:
         for suffix in suffixes:
             size = baseline_ratio(suite, [suffix], lambda result: result["bytes_per_row"])

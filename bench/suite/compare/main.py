@@ -1,28 +1,52 @@
-"""Ingest, size and queries against QuestDB, VictoriaMetrics, InfluxDB and DuckDB.
+"""Ingest, size and queries against QuestDB, DuckDB, ClickHouse, VictoriaMetrics and InfluxDB.
 
 Installs the peers below the target directory, loads the same lines into each, checks all results
 against DuckDB, and writes report.json, report.html and queries.svg to `--out` or TARGET/compare.
 
-  bench compare                                  everything, with 10 million rows
-  bench compare --suites day --peers questdb     the dashboard goals only
-  bench compare --against OLD_BINARY --peers ''  before and after a change, with DuckDB only
+  bench compare                                                everything, with 10 million rows
+  bench compare --suites day,month --peers questdb,clickhouse  the dashboard goals
+  bench compare --suites late,live --peers questdb             the goals for late and repeated rows
+  bench compare --against OLD_BINARY --peers ''                before and after a change
 """
+
+import contextlib
 
 from suite.compare import goals, report
 from suite.compare.peers import PEERS
 from suite.compare.suites import SUITES
 from suite.context import Case
 from suite.install import TOOLS
-from suite.options import number, subset
+from suite.options import Option, number, positive, subset
 from suite.process import BenchmarkError
 from suite.progress import log
 from suite.report import report_header
 
+# The suites that write while they query. They share their lines.
+STREAM_SUITES = ["late", "live"]
 
-def measure(context):
-    # This imports DuckDB, which other cases do not need.
+
+def run_suites(context, peers):
+    """Yields the name and the results of each selected suite."""
+    # These import DuckDB, which other cases do not need.
+    from suite.compare import live
     from suite.compare.measure import run_suite
 
+    with contextlib.ExitStack() as cleanup:
+        stream = None
+        for name in context.arguments.suites:
+            if name in STREAM_SUITES and not stream:
+                stream = cleanup.enter_context(live.open_stream(context))
+            with context.scratch() as scratch:
+                if name == "late":
+                    suite = live.run_late(scratch, stream)
+                elif name == "live":
+                    suite = live.run_live(scratch, stream, peers)
+                else:
+                    suite = run_suite(name, scratch, peers)
+            yield name, suite
+
+
+def measure(context):
     arguments = context.arguments
     if arguments.devices > arguments.rows:
         raise BenchmarkError("--devices must not exceed --rows")
@@ -31,13 +55,20 @@ def measure(context):
     peers = {peer: PEERS[peer](TOOLS) for peer in arguments.peers}
     out = context.create_report_directory()
 
-    results = report_header(arguments, "rounds", "query_seconds", "serve_flag") | {"suites": {}}
-    for name in arguments.suites:
-        with context.scratch() as scratch:
-            suite = run_suite(name, scratch, peers)
-        results["suites"][name] = suite | {"ratios": list(goals.suite_ratios(name, suite))}
-        # An interrupted run keeps the suites that it has completed.
-        report.write_files(results, out)
+    options = [
+        "rounds",
+        "query_seconds",
+        "settle_seconds",
+        "live_rows",
+        "live_queries",
+        "serve_flag",
+    ]
+    results = report_header(arguments, *options) | {"suites": {}}
+    with contextlib.closing(run_suites(context, peers)) as suites:
+        for name, suite in suites:
+            results["suites"][name] = suite | {"ratios": list(goals.suite_ratios(name, suite))}
+            # An interrupted run keeps the suites that it has completed.
+            report.write_files(results, out)
 
     print(report.to_text(results), end="", flush=True)
     log(f"the reports are in {out}")
@@ -49,7 +80,7 @@ CASE = Case(
     __doc__,
     measure,
     [
-        subset("--suites", "suites to run", SUITES),
+        subset("--suites", "suites to run", [*SUITES, *STREAM_SUITES]),
         subset("--peers", "peers besides DuckDB", PEERS),
         number("--rows", "rows of `day`; others use fewer", 10_000_000, minimum=10_000),
         number("--devices", "devices of `day`; others use fewer", 10_000, minimum=10),
@@ -60,6 +91,11 @@ CASE = Case(
             2,
             minimum=0,
         ),
+        number(
+            "--settle-seconds", "pause in which alluvium starts to compact a load", 30, minimum=0
+        ),
+        number("--live-rows", "rows per second that `live` offers", 2000, minimum=4),
+        Option("--live-queries", "queries per second that `live` offers", type=positive, default=4),
     ],
     compares_builds=True,
     needs_packages=True,

@@ -10,15 +10,16 @@ import statistics
 import time
 
 from suite.compare import engines
+from suite.compare.clickhouse import ClickHouse
 from suite.compare.oracle import DuckDb, find_difference
 from suite.compare.queries import Inexpressible
 from suite.compare.suites import SUITES
-from suite.contestants import DUCKDB, on_files_of
+from suite.contestants import AFTER_COMPACT, CLICKHOUSE, DUCKDB, on_files_of
 from suite.process import BenchmarkError
 from suite.progress import log, step
 
 # The time that a server has to apply the writes that it has acknowledged.
-VISIBLE_TIMEOUT_S = 180
+VISIBLE_TIMEOUT_S = 900
 JIT_WARM_UP_S = 1
 
 
@@ -41,6 +42,8 @@ def run_suite(suite, context, peers):
             result = results[server.name] = describe(server)
             with step(f"{suite}: loading {dataset.rows:,} rows into {server.name}"), record(result):
                 result["ingest"] = load(server, dataset, oracle, time_range)
+                if isinstance(server, engines.Alluvium):
+                    server.settle(arguments.settle_seconds)
                 loaded.append(server)
             if "error" in result:
                 server.kill()
@@ -48,20 +51,27 @@ def run_suite(suite, context, peers):
 
         readers = []
         for server in loaded:
-            if isinstance(server, engines.Alluvium) and server.is_compacted:
-                with step(f"{suite}: compacting {server.name}"), record(results[server.name]):
-                    server.compact()
-                    if suite == "iot":
-                        readers.append(DuckDb(on_files_of(server.name)))
-                        cleanup.callback(readers[-1].close)
-                        readers[-1].attach_files(server.list_files())
+            if suite == "iot" and isinstance(server, engines.Alluvium) and server.is_compacted:
+                with record(results[server.name]):
+                    readers.append(DuckDb(on_files_of(server.name)))
+                    cleanup.callback(readers[-1].close)
+                    readers[-1].attach_files(server.list_files())
         loaded = [server for server in loaded if "error" not in results[server.name]]
 
+        if "clickhouse" in peers and ClickHouse.can_run(dataset.queries):
+            clickhouse = ClickHouse(directory / "clickhouse", *peers["clickhouse"])
+            cleanup.callback(clickhouse.close)
+            result = results[CLICKHOUSE] = describe(clickhouse)
+            with step(f"{suite}: loading {dataset.rows:,} rows into {CLICKHOUSE}"), record(result):
+                clickhouse.load_tables(dataset, oracle)
+                loaded.append(clickhouse)
+
         queries = {}
+        rivals = [engine for engine in loaded if engine.is_queried] + readers
         for number, query in enumerate(dataset.queries, 1):
             with step(f"{suite}: query {number} of {len(dataset.queries)}, {query.name}"):
                 queries[query.name] = time_query(
-                    query, dataset, time_range, oracle, loaded + readers, arguments
+                    query, dataset, time_range, oracle, rivals, arguments
                 )
 
         if dataset.queries:
@@ -70,14 +80,16 @@ def run_suite(suite, context, peers):
                     with record(results[engine.name]):
                         bytes_per_row = engine.stop_and_measure() / dataset.rows
                         results[engine.name]["bytes_per_row"] = bytes_per_row
-        return {
-            "title": dataset.title,
-            "rows": dataset.rows,
-            "devices": dataset.devices,
-            "hours": (time_range[1] - time_range[0]) / 3_600_000,
-            "engines": results,
-            "queries": queries,
-        }
+        return describe_dataset(dataset, time_range) | {"engines": results, "queries": queries}
+
+
+def describe_dataset(dataset, time_range):
+    return {
+        "title": dataset.title,
+        "rows": dataset.rows,
+        "devices": dataset.devices,
+        "hours": (time_range[1] - time_range[0]) / 3_600_000,
+    }
 
 
 def create_servers(dataset, context, peers):
@@ -87,12 +99,13 @@ def create_servers(dataset, context, peers):
     same rounds. Two binaries load in the order A, B, B, A, which cancels a steady drift in speed.
     """
     for build in context.builds:
-        yield engines.Alluvium(context, build, is_compacted=False)
+        yield engines.Alluvium(context, build)
     if dataset.queries:
         for build in reversed(context.builds):
-            yield engines.Alluvium(context, build, is_compacted=True)
+            yield engines.Alluvium(context, build, AFTER_COMPACT)
     for peer, installation in peers.items():
-        yield engines.PEERS[peer](context, *installation)
+        if peer in engines.SERVERS:
+            yield engines.SERVERS[peer](context, *installation)
 
 
 def describe(engine):
@@ -190,10 +203,15 @@ def time_query(query, dataset, time_range, oracle, rivals, arguments):
                     result["ms"].append(seconds * 1000)
                     result["rows"].append(len(rows))
         active = [e for e in active if should_continue(e, results[e.name], arguments.query_seconds)]
+    add_medians(results)
+    return results
+
+
+def add_medians(results):
+    """Completes the result of each engine for one query, unless it has failed."""
     for result in results.values():
         if result.get("ms") and "error" not in result:
             result["median_ms"] = statistics.median(result["ms"])
-    return results
 
 
 def warm_up(server, query, dataset, time_range):

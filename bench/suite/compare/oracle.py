@@ -32,22 +32,25 @@ class DuckDb:
     def execute(self, sql, parameters=()):
         return self.connection.execute(sql, parameters).fetchall()
 
-    def load_lines(self, dataset):
+    def load_lines(self, dataset, is_numbered=False):
         """Parses the lines with SQL, in arrival order, so that no code of alluvium is involved.
 
-        The generated lines have no escapes and no string fields.
+        The generated lines have no escapes and no string fields. With `is_numbered`, the column
+        `line` has the position of each row in the file, counted from 0.
         """
+        numbering = ", row_number() OVER () - 1 AS line" if is_numbered else ""
         for table, columns in dataset.tables.items():
-            cells = []
+            cells = ["line"] if is_numbered else []
             for name, kind in columns.items():
                 text = f"rtrim(cells.{name}, 'i')" if kind == "BIGINT" else f"cells.{name}"
                 cells.append(f"{text}::{kind} AS {name}")
             self.execute(
                 f"""CREATE TABLE {table} AS
                     SELECT make_timestamp(ns // 1000) AS time, {", ".join(cells)}
-                    FROM (SELECT from_json({LINE_AS_JSON}, ?) AS cells, ns
-                          FROM read_csv(?, delim = ' ', header = false, auto_detect = false,
-                              columns = {{tags: 'VARCHAR', fields: 'VARCHAR', ns: 'BIGINT'}})
+                    FROM (SELECT from_json({LINE_AS_JSON}, ?) AS cells, * EXCLUDE (tags, fields)
+                          FROM (SELECT *{numbering} FROM read_csv(
+                              ?, delim = ' ', header = false, auto_detect = false,
+                              columns = {{tags: 'VARCHAR', fields: 'VARCHAR', ns: 'BIGINT'}}))
                           WHERE starts_with(tags, '{table},'))""",
                 [json.dumps(dict.fromkeys(columns, "VARCHAR")), str(dataset.path)],
             )
@@ -87,10 +90,11 @@ class DuckDb:
 
 
 def to_milliseconds(value):
+    """Converts a time in UTC, in the form in which an engine returns it."""
     if isinstance(value, str):
         value = datetime.datetime.fromisoformat(value.removesuffix("Z"))
     if isinstance(value, datetime.datetime):
-        return (value - EPOCH) // datetime.timedelta(milliseconds=1)
+        return (value.replace(tzinfo=None) - EPOCH) // datetime.timedelta(milliseconds=1)
     return value
 
 

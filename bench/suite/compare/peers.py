@@ -4,27 +4,61 @@ Debian packages are unpacked, not installed, so no service starts. An installati
 later runs; delete its directory to get a newer Debian version.
 """
 
+import functools
 import os
 import shutil
+import sys
 
 from suite.install import install_once
 from suite.process import BenchmarkError, run
 from suite.progress import step
 
 QUESTDB_VERSION = "9.3.4"
+CHDB_VERSION = "26.11.1"
+# Debian 13. Its build of VictoriaMetrics also runs on Debian 12.
+NEWER_DEBIAN = "trixie"
+DEBIAN_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 MAVEN_COPY = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy"
 
 
-def unpack_debian(tools, package, program):
-    """Returns the path of `program` from a Debian package, and the version of the package."""
-    directory = tools / package
+def select_release(release, directory):
+    """Returns the options with which apt-get sees only `release`, on this system's mirror.
+
+    The package lists go to `directory`, so those of the system do not change.
+    """
+    mirrors = run("apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian").split()
+    if not mirrors:
+        raise BenchmarkError("apt-get has no package list of Debian")
+
+    (directory / "lists/partial").mkdir(parents=True)
+    sources = directory / "sources.list"
+    sources.write_text(f"deb [signed-by={DEBIAN_KEYRING}] {mirrors[0]} {release} main\n")
+    settings = {
+        "Dir::Etc::SourceList": sources,
+        "Dir::Etc::SourceParts": "-",
+        "Dir::State::Lists": directory / "lists",
+        "Dir::State::Status": os.devnull,
+        "Dir::Cache": directory,
+    }
+    return [f"--option={name}={value}" for name, value in settings.items()]
+
+
+def unpack_debian(package, program, tools, release=None):
+    """Returns the path of `program` from a Debian package, and the version of the package.
+
+    The package is that of this system's release, unless `release` is given.
+    """
+    directory = tools / (f"{package}-{release}" if release else package)
 
     def install():
+        apt = ["apt-get", *(select_release(release, directory / "apt") if release else [])]
         try:
-            run("apt-get", "download", package, cwd=directory)
+            run(*apt, "download", package, cwd=directory)
         except BenchmarkError:
-            run("apt-get", "update")
-            run("apt-get", "download", package, cwd=directory)
+            run(*apt, "update")
+            run(*apt, "download", package, cwd=directory)
+        shutil.rmtree(directory / "apt", ignore_errors=True)
+
         [archive] = directory.glob("*.deb")
         run("dpkg-deb", "--extract", archive, directory)
         (directory / "version").write_text(run("dpkg-deb", "--field", archive, "Version"))
@@ -77,9 +111,26 @@ def install_questdb(tools):
     return directory / f"questdb-{QUESTDB_VERSION}.jar", QUESTDB_VERSION
 
 
+def install_clickhouse(tools):
+    """Returns the directory of the Python package `chdb`, which is ClickHouse, and its version."""
+    directory = tools / f"chdb-{CHDB_VERSION}"
+
+    def install():
+        # Of its dependencies, PyArrow is already installed, and pandas is only for data frames.
+        pip = [sys.executable, "-m", "pip", "install", "--only-binary=:all:", "--no-deps"]
+        run(*pip, "--target", directory, f"chdb-core=={CHDB_VERSION}")
+
+    install_once(directory, "Check pip's settings, or omit clickhouse from --peers.", install)
+    return directory, CHDB_VERSION
+
+
+install_victoriametrics = functools.partial(unpack_debian, "victoria-metrics", "victoria-metrics")
+
 # Each function takes the directory of all installations, and returns a program and its version.
 PEERS = {
     "questdb": install_questdb,
-    "victoriametrics": lambda tools: unpack_debian(tools, "victoria-metrics", "victoria-metrics"),
-    "influxdb": lambda tools: unpack_debian(tools, "influxdb", "influxd"),
+    "clickhouse": install_clickhouse,
+    "victoriametrics": install_victoriametrics,
+    "newer-victoriametrics": functools.partial(install_victoriametrics, release=NEWER_DEBIAN),
+    "influxdb": functools.partial(unpack_debian, "influxdb", "influxd"),
 }

@@ -40,6 +40,8 @@ class Query:
     influxql: str | Inexpressible
     metricsql: str | Inexpressible
     duckdb: str | None = None
+    # ClickHouse takes part in a suite if all its queries have this text.
+    clickhouse: str | None = None
     # The length of the window. Without it, the window covers all rows.
     window_s: int | None = None
     # Whether the window ends with the last row, instead of at a random time.
@@ -68,6 +70,8 @@ class Query:
 
     def bind(self, dialect, window, parameters):
         start, stop = map(format_time, window)
+        if dialect == "clickhouse":
+            start, stop = start.removesuffix("Z"), stop.removesuffix("Z")
         column = "timestamp" if dialect == "questdb" else "time"
         text = string.Template(self.text(dialect)).substitute(
             parameters,

@@ -3,7 +3,7 @@
 from html import escape
 
 from suite.compare.charts import bar_chart, query_chart
-from suite.contestants import AFTER_COMPACT, BASELINE
+from suite.contestants import AFTER_COMPACT, BASELINE, WITH_LATE_ROWS, WITH_RESENT_WRITES
 from suite.report import describe_run, format_number, ratio_table, text_table, write_json
 from suite.svg import STYLES
 
@@ -55,6 +55,21 @@ def ingest_table(suite):
     return rows
 
 
+def live_table(suite):
+    columns = {
+        "rows_per_s": "Rows/s",
+        "queries_per_s": "Queries/s",
+        "catch_up_s": "Seconds until all rows are visible",
+        "query_p95_ms": "p95 of all queries, ms",
+    }
+    rows = [
+        [name, *(format_number(result["live"][key]) for key in columns)]
+        for name, result in suite_engines(suite).items()
+        if "live" in result
+    ]
+    return [["Engine", *columns.values()], *rows]
+
+
 def query_table(suite):
     def cell(result):
         if "inexpressible" in result:
@@ -71,7 +86,7 @@ def engine_table(report):
     rows = [
         [name, result["version"], result["durability"]]
         for name, result in engines.items()
-        if not name.endswith(AFTER_COMPACT)
+        if not name.endswith((AFTER_COMPACT, WITH_LATE_ROWS, WITH_RESENT_WRITES))
     ]
     return [["Engine", "Version", "Durability"], *rows]
 
@@ -90,9 +105,8 @@ def to_text(report):
     parts = [describe_run(report), "\n\n", text_table(engine_table(report), str.ljust)]
     for suite in report["suites"].values():
         parts.append(f"== {describe_suite(suite)}\n\n")
-        parts += map(
-            text_table, [ingest_table(suite), query_table(suite), ratio_table(suite["ratios"])]
-        )
+        tables = [ingest_table(suite), live_table(suite), query_table(suite)]
+        parts += map(text_table, [*tables, ratio_table(suite["ratios"])])
     return "".join(parts)
 
 
@@ -112,11 +126,11 @@ def suite_to_html(suite):
             html_table([["Query", "Engine", "Text"], *texts], "texts"),
             "</details>",
         ]
-    rates = {name: r["ingest"]["rows_per_s"] for name, r in engines.items() if "ingest" in r}
-    parts.append(bar_chart("Acknowledged rows per second, higher is better", rates))
+    if rates := {name: r["ingest"]["rows_per_s"] for name, r in engines.items() if "ingest" in r}:
+        parts.append(bar_chart("Acknowledged rows per second, higher is better", rates))
     if sizes := {name: r["bytes_per_row"] for name, r in engines.items() if "bytes_per_row" in r}:
         parts.append(bar_chart("Bytes per row on disk, lower is better", sizes))
-    return "\n".join([*parts, html_table(ingest_table(suite))])
+    return "\n".join([*parts, html_table(ingest_table(suite)), html_table(live_table(suite))])
 
 
 def to_html(report):
@@ -126,7 +140,7 @@ def to_html(report):
             '<meta name="viewport" content="width=device-width, initial-scale=1">',
             f"<title>alluvium and its peers</title>\n<style>{CSS}</style>",
             f"<h1>alluvium and its peers</h1>\n<p>{escape(describe_run(report))} All engines got "
-            "the same lines, and every timed result was checked against DuckDB. A ratio of times "
+            "the same lines, and the results were checked against DuckDB. A ratio of times "
             "below 1 means that alluvium is faster.</p>",
             html_table(engine_table(report), "texts"),
             html_table([["Errors"], *([error] for error in list_errors(report))], "texts"),

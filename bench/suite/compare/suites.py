@@ -1,4 +1,4 @@
-"""The suites: the lines that each one loads, and the queries that it runs on them."""
+"""The suites without writes between their queries: the lines of each one, and its queries."""
 
 import dataclasses
 import functools
@@ -50,6 +50,8 @@ class Dataset:
     queries: list
     # Returns the parameters of the queries, given the number of a round and a random generator.
     choose_parameters: Callable
+    # Whether some rows are sent more than once.
+    has_repeats: bool = False
 
 
 def simulate(title, path, binary, rows, devices, interval_s):

@@ -1,7 +1,6 @@
 """Runs `bench compare` on tiny data, with the real peers. Times are not judged."""
 
 import json
-import math
 import shutil
 import statistics
 import xml.etree.ElementTree
@@ -14,12 +13,15 @@ from harness.bench import run_bench
 SERVERS = {"alluvium", "QuestDB", "VictoriaMetrics", "InfluxDB"}
 
 pytestmark = [pytest.mark.slow, pytest.mark.serial]
+needs_peers = pytest.mark.skipif(
+    not all(map(shutil.which, ["apt-get", "java", "mvn"])), reason="needs apt-get, java and mvn"
+)
 
 
 def compare(directory, *flags):
     """Returns the suites of the report. The command fails if any result differs from DuckDB's."""
     size = ["--rows", "10000", "--devices", "20", "--rounds", "1", "--serve-flag=--shards=2"]
-    assert run_bench(directory, "compare", *size, *flags).returncode == 0
+    assert run_bench(directory, "compare", *size, "--settle-seconds=0", *flags).returncode == 0
     assert {path.name for path in directory.iterdir()} == {
         "report.json",
         "report.html",
@@ -28,15 +30,26 @@ def compare(directory, *flags):
     return json.loads((directory / "report.json").read_text())["suites"]
 
 
-@pytest.mark.skipif(
-    not all(map(shutil.which, ["apt-get", "java", "mvn"])), reason="needs apt-get, java and mvn"
-)
+def read_ratios(suite):
+    return {row["ratio"]: row for row in suite["ratios"]}
+
+
+def mean_ratio(suite, engine, *rivals):
+    """Returns the geometric mean of the times of `engine` to those of its fastest rival."""
+    return statistics.geometric_mean(
+        results[engine]["median_ms"] / min(results[rival]["median_ms"] for rival in rivals)
+        for results in suite["queries"].values()
+    )
+
+
+@needs_peers
 def test_all_peers_agree_with_duckdb(tmp_path):
     suites = compare(tmp_path, "--suites", "month,iot,one-line")
 
     assert [len(suite["queries"]) for suite in suites.values()] == [10, 13, 0]
     for suite in suites.values():
-        assert all(suite["engines"][name]["ingest"]["rows_per_s"] > 0 for name in SERVERS)
+        for name in SERVERS | {"newer VictoriaMetrics"}:
+            assert suite["engines"][name]["ingest"]["rows_per_s"] > 0
         for query, results in suite["queries"].items():
             timed = {name for name, result in results.items() if "median_ms" in result}
             inexpressible = {name for name, result in results.items() if "inexpressible" in result}
@@ -45,9 +58,37 @@ def test_all_peers_agree_with_duckdb(tmp_path):
     assert "DuckDB on files of alluvium" in suites["iot"]["queries"]["avg-load"]
     assert all(result["bytes_per_row"] > 0 for result in suites["month"]["engines"].values())
 
+    goal = read_ratios(suites["month"])[
+        "alluvium to the best of QuestDB, DuckDB and ClickHouse, geometric mean"
+    ]
+    expected = mean_ratio(suites["month"], "alluvium", "QuestDB", "DuckDB", "ClickHouse")
+    assert (goal["value"], goal["goal"]) == (pytest.approx(expected), "at most 1.0")
+
     assert "cannot express" in (tmp_path / "report.html").read_text()
     labels = set(xml.etree.ElementTree.parse(tmp_path / "queries.svg").getroot().itertext())
-    assert labels >= SERVERS | set(suites["month"]["queries"])
+    assert labels >= SERVERS | {"ClickHouse"} | set(suites["month"]["queries"])
+
+
+@needs_peers
+def test_queries_during_late_and_repeated_writes_agree_with_duckdb(tmp_path):
+    load = ["--live-rows", "1000", "--live-queries", "10"]
+    suites = compare(tmp_path, "--suites", "late,live", "--peers", "questdb", *load)
+
+    for suite, engine, rival, goal in [
+        ("late", "alluvium with late rows", "alluvium", "at most 1.3"),
+        ("late", "alluvium with resent writes", "alluvium", "at most 1.3"),
+        ("live", "alluvium", "QuestDB", "at most 0.5"),
+    ]:
+        row = read_ratios(suites[suite])[f"{engine} to {rival}, geometric mean"]
+        assert row["value"] == pytest.approx(mean_ratio(suites[suite], engine, rival))
+        assert row["goal"] == goal
+
+    for name in ("alluvium", "QuestDB"):
+        assert 0 < suites["live"]["engines"][name]["live"]["rows_per_s"] <= 1000
+        for results in suites["live"]["queries"].values():
+            # Each of the four clients has timed the query, and each round has checked it.
+            assert len(results[name]["ms"]) == 4
+            assert results[name]["checked"] >= 2
 
 
 def test_second_binary_is_reported_as_the_baseline(tmp_path):
@@ -56,10 +97,6 @@ def test_second_binary_is_reported_as_the_baseline(tmp_path):
     ratios = {row["ratio"]: row["value"] for row in day["ratios"]}
     assert ratios["bytes after COMPACT to baseline"] == pytest.approx(1, abs=0.1)
     assert ratios["ingest rate to baseline"] > 0
-    logarithms = [
-        math.log(results["alluvium"]["median_ms"] / results["baseline"]["median_ms"])
-        for results in day["queries"].values()
-    ]
-    expected = math.exp(statistics.mean(logarithms))
+    expected = mean_ratio(day, "alluvium", "baseline")
     assert ratios["alluvium to baseline, geometric mean"] == pytest.approx(expected)
     assert all(results["DuckDB"]["rows"] != [0] for results in list(day["queries"].values())[:6])

@@ -1,0 +1,98 @@
+"""ClickHouse in this process, from the package `chdb`."""
+
+import importlib
+import signal
+import sys
+import time
+
+import pyarrow
+
+from suite.contestants import CLICKHOUSE
+from suite.process import BenchmarkError
+
+TYPES = {
+    "VARCHAR": "LowCardinality(String)",
+    "BIGINT": "Int64",
+    "DOUBLE": "Float64",
+    "BOOLEAN": "Bool",
+}
+SETTINGS = "session_timezone = 'UTC', output_format_arrow_compression_method = 'none'"
+
+
+class ClickHouse:
+    """One session on the directory `path`. It has the query methods of an `Engine`."""
+
+    name = CLICKHOUSE
+    dialect = "clickhouse"
+    durability = "In process. It does not accept line protocol, so its load is not timed."
+    is_queried = True
+
+    def __init__(self, path, packages, version):
+        self.path = path
+        self.version = version
+        if str(packages) not in sys.path:
+            sys.path.append(str(packages))
+
+        self.session = importlib.import_module("chdb.session").Session(str(path))
+        # The session replaces the handler of Ctrl-C, which must still stop the servers.
+        signal.signal(signal.SIGINT, signal.getsignal(signal.SIGINT))
+        self.execute(f"SET {SETTINGS}")
+
+    @staticmethod
+    def can_run(queries):
+        return bool(queries) and all(query.clickhouse for query in queries)
+
+    def execute(self, sql):
+        """Returns the seconds that a statement took, and its result as an Arrow stream."""
+        try:
+            started = time.perf_counter()
+            result = self.session.query(sql, "ArrowStream")
+            return time.perf_counter() - started, result.bytes()
+        except RuntimeError as error:
+            raise BenchmarkError(f"{self.name} failed: {error}") from None
+
+    def rows(self, sql):
+        return decode(self.execute(sql)[1])
+
+    def load_tables(self, dataset, oracle):
+        """Copies the tables of DuckDB, ordered by device and time, and merges each into one part.
+
+        A column is nullable only if it has NULLs, because such columns are slower.
+        """
+        file = self.path.with_suffix(".parquet")
+        for table, columns in dataset.tables.items():
+            cells = ["time DateTime64(3, 'UTC')"]
+            for name, kind in columns.items():
+                [(has_nulls,)] = oracle.execute(f"SELECT count({name}) < count(*) FROM {table}")
+                cells.append(f"{name} {TYPES[kind]}{' NULL' if has_nulls else ''}")
+            self.execute(
+                f"CREATE TABLE {table} ({', '.join(cells)}) "
+                f"ENGINE = MergeTree ORDER BY ({dataset.device_tag}, time)"
+            )
+
+            oracle.connection.table(table).write_parquet(str(file))
+            self.execute(f"INSERT INTO {table} SELECT * FROM file('{file}')")
+            self.execute(f"OPTIMIZE TABLE {table} FINAL")
+            file.unlink()
+
+    def reconnect(self):
+        """Does nothing, because there is no socket."""
+
+    def query(self, statement):
+        seconds, stream = self.execute(statement.text)
+        return seconds, decode(stream)
+
+    def stop_and_measure(self):
+        # A timer deletes the parts that have been merged.
+        [row] = self.rows("SELECT sum(bytes_on_disk) AS bytes FROM system.parts WHERE active")
+        self.close()
+        return row["bytes"]
+
+    def close(self):
+        self.session.close()
+
+
+def decode(stream):
+    rows = pyarrow.ipc.open_stream(stream).read_all().to_pylist() if stream else []
+    # A bucket has the type DateTime, which arrives as a number of seconds.
+    return [row | {"bucket": 1000 * row["bucket"]} if "bucket" in row else row for row in rows]
