@@ -17,13 +17,14 @@ from suite.options import Option, number, positive, subset
 from suite.process import BenchmarkError
 from suite.progress import log
 from suite.report import describe_run, ratio_table, report_header, text_table, write_json
-from suite.scale import history_cases, shard_cases, write_cases
+from suite.scale import history_cases, present_case, shard_cases, write_cases
 from suite.scale.curve import CaseRun
 from suite.scale.plot import curve_chart, curve_table, list_failures
 
 CASES = {
     "devices": write_cases.DEVICES,
     "latest": history_cases.LATEST,
+    "history": present_case.HISTORY,
     "shards": shard_cases.SHARDS,
     "idle": shard_cases.IDLE,
     "restart": history_cases.RESTART,
@@ -40,7 +41,9 @@ def run_case(name, context):
 
     return {
         "title": case.title,
-        **report_header(context.arguments, "percent", "serve_flag"),
+        **report_header(
+            context.arguments, "percent", "connections", "settle_seconds", "serve_flag"
+        ),
         "dimension": case.dimension,
         "figures": case.figures,
         "curves": {
@@ -83,7 +86,9 @@ CASE = Case(
     [
         subset("--cases", "cases to run", CASES),
         Option("--percent", "share of the full sizes and idle times", type=positive, default=100),
-        number("--rounds", "measurements at each end of a curve [default: 1 to 5]", None),
+        number("--rounds", "measurements at each end of a curve [default: 1 to 7]", None),
+        number("--connections", "connections of `shards`", shard_cases.GOAL_CONNECTIONS),
+        number("--settle-seconds", "wait after the load of `history`", 120, minimum=0),
         Option("--timeout", "seconds for one load, statement or start", type=positive, default=600),
         Option("--against-timeout", "the same for the baseline", type=positive, default=120),
     ],

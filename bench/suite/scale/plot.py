@@ -12,6 +12,8 @@ LEFT, RIGHT, TOP, BOTTOM = 80, 38, 68, 248
 GRAY = 'fill="#555"'
 # A figure whose values differ by more than this factor gets a logarithmic axis.
 MAX_LINEAR_RANGE = 30
+# A table with more figures has a row for each, instead of a column.
+MAX_FIGURE_COLUMNS = 6
 
 
 def list_failures(report, build):
@@ -28,7 +30,8 @@ def curve_table(report):
         for point in points:
             values = [format_number(point["medians"].get(name)) for name in report["figures"]]
             rows.append([build, f"{point['size']:,}", *values, "failed" if point["error"] else ""])
-    return rows
+    is_too_wide = len(report["figures"]) > MAX_FIGURE_COLUMNS
+    return list(zip(*rows, strict=True)) if is_too_wide else rows
 
 
 def vertical_axis(values):

@@ -15,6 +15,7 @@ COOL_DOWN_S = 5
 IDLE_S, BUSY_S = 15, 10
 BUSY_LOOPS_PER_CORE = 2
 THREAD_SAMPLES = 10
+GOAL_CONNECTIONS = 32
 
 
 def warm_up(run, nodes, path):
@@ -29,7 +30,7 @@ def total_cpu_seconds(nodes):
 
 def measure_writes(run):
     with run.step("generating lines"):
-        counts = [run.scaled(rows, minimum=100) for rows in [100_000, *[300_000] * 3]]
+        counts = [run.scaled(rows, minimum=100) for rows in [100_000, *[500_000] * 3]]
         devices = run.scaled(10_000, minimum=10)
         lines = run.generate_lines(run.directory, devices, counts)
 
@@ -40,7 +41,7 @@ def measure_writes(run):
             cpu_before = total_cpu_seconds(nodes)
             # With a third for each node, two thirds are forwarded, wherever the leaders are.
             seconds = sum(
-                node.load(path)["seconds"]
+                node.load(path, connections=run.context.arguments.connections)["seconds"]
                 for node, path in zip(nodes, lines.paths[1:], strict=True)
             )
             cpu_seconds = total_cpu_seconds(nodes) - cpu_before
@@ -55,6 +56,13 @@ def measure_writes(run):
         )
 
     run.measure_points(measure)
+
+
+def write_ratios(run):
+    connections = run.context.arguments.connections
+    goal = 0.6 if connections == GOAL_CONNECTIONS else None
+    for row in run.growth_rows("rows_per_s", at_least=goal):
+        yield row | {"ratio": f"{connections} connections, {row['ratio']}"}
 
 
 def observe_idle(nodes, seconds):
@@ -111,7 +119,7 @@ SHARDS = ScaleCase(
         "peak_memory_mib": "peak memory per node in MiB",
     },
     measure_writes,
-    lambda run: run.growth_rows("rows_per_s", at_least=0.6),
+    write_ratios,
 )
 IDLE = ScaleCase(
     "An idle node of three by the number of shards",

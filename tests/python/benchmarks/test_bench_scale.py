@@ -25,8 +25,8 @@ def labels(path):
     return "\n".join(xml.etree.ElementTree.parse(path).getroot().itertext())
 
 
-def test_every_case_has_a_curve_and_a_goal(tmp_path):
-    code, reports = scale(tmp_path, "--rounds", "1")
+def test_case_has_a_curve_and_a_goal(tmp_path):
+    code, reports = scale(tmp_path, "--cases", ",".join(CASES), "--rounds", "1")
 
     assert code == 0
     assert reports.keys() == set(CASES)
@@ -38,6 +38,25 @@ def test_every_case_has_a_curve_and_a_goal(tmp_path):
         for row in report["ratios"]:
             assert (row["value"] is None) == (name == "cpu")
             assert row["goal"] in labels(tmp_path / f"{name}.svg")
+
+
+def test_history_relates_each_query_and_the_settled_size(tmp_path):
+    code, reports = scale(tmp_path, "--cases", "history", "--rounds", "2", "--settle-seconds", "1")
+
+    assert code == 0
+    report = reports["history"]
+    short, long = (point["medians"] for point in report["curves"]["alluvium"])
+    assert short.keys() == long.keys() == report["figures"].keys()
+    assert long["million_rows"] == pytest.approx(10 * short["million_rows"], rel=0.01)
+
+    ratios = {row["ratio"]: row["value"] for row in report["ratios"]}
+    size = ratios.pop("bytes 1 s after loading 30 days to those after COMPACT")
+    assert size == pytest.approx(long["settled_bytes"] / long["compacted_bytes"])
+    assert len(ratios) > 10
+    for label, value in ratios.items():
+        query = label.removesuffix(", 30 days to 3")
+        assert value == pytest.approx((long[query] + 5) / (short[query] + 5))
+        assert label in labels(tmp_path / "history.svg")
 
 
 def test_second_binary_takes_part_in_every_round_of_the_cpu_case(tmp_path):
