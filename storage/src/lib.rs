@@ -18,6 +18,7 @@
 //! | [`manifest`] | The set of live files |
 //! | `manifest_log` | The manifest file: a checkpoint and the changes since |
 //! | [`overlap`] | The record of which sources may share rows |
+//! | `shared_rows`, `row_set` | The versions of repeated rows, and which of them a scan reads |
 //! | [`compaction`] | Merging files into fewer files |
 //! | [`tombstone`] | Deletes, and the hiding of their rows until compaction removes them |
 //! | [`materialized`] | The stored state of materialized views |
@@ -52,11 +53,13 @@ pub mod overlap;
 pub mod page_cache;
 #[cfg(feature = "planted-bugs")]
 pub mod planted_bugs;
+mod row_set;
 pub mod scan;
 mod scan_request;
 pub mod schema_fence;
 mod series_keys;
 pub mod shard;
+mod shared_rows;
 pub mod snapshot;
 pub mod sst;
 pub mod thread_priority;

@@ -21,9 +21,10 @@ const ROW_BITS: u32 = 13;
 const BASE_PADDING: usize = 4_096;
 const PADDING_PER_VALUE: usize = 16;
 
-/// The location of a row: chunk index and row index within the chunk.
+/// The location of a row: chunk index and row index within the chunk. Its number is the row's
+/// [position](crate::row_set).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct RowAddress(u32);
+pub(super) struct RowAddress(pub(super) u32);
 
 impl RowAddress {
     pub(super) fn new(chunk: usize, row: usize) -> RowAddress {
@@ -106,6 +107,20 @@ impl Chunk {
     /// Returns the ids of the fields that have a column in this chunk.
     pub(super) fn fields(&self) -> impl Iterator<Item = ColumnId> {
         self.columns.iter().map(|column| column.id)
+    }
+
+    /// Returns the ids of the fields for which `row` has a value.
+    pub(super) fn fields_of(&self, row: usize) -> impl Iterator<Item = ColumnId> {
+        let columns = self.columns.iter();
+        columns
+            .filter(move |column| row < column.values.len() && column.is_valid(row))
+            .map(|column| column.id)
+    }
+
+    /// Returns the positions of the rows, given the index of the chunk.
+    pub(super) fn positions(&self, index: usize) -> Range<usize> {
+        let start = RowAddress::new(index, 0).0 as usize;
+        start..start + self.rows()
     }
 
     /// Returns whether appending `values` values from `batch` keeps null padding within its

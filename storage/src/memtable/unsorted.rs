@@ -1,14 +1,14 @@
 //! Reads the rows of a table snapshot in arrival order, for scans that need no order.
 //!
-//! This is valid only if no row has two versions. Nothing is sorted or gathered: times and fields
-//! are copied from the chunks, and tags are looked up by series id.
+//! The caller names the rows to skip, so that none of the others has two versions. Nothing is sorted
+//! or gathered: times and fields are copied from the chunks, and tags are looked up by series id.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use arrow::array::{
-    ArrayRef, BooleanArray, PrimitiveArray, RecordBatch, RecordBatchOptions, StringViewArray,
-    StringViewBuilder, TimestampNanosecondArray, UInt32Array, new_null_array,
+    ArrayRef, BooleanArray, BooleanBufferBuilder, PrimitiveArray, RecordBatch, RecordBatchOptions,
+    StringViewArray, StringViewBuilder, TimestampNanosecondArray, UInt32Array, new_null_array,
 };
 use arrow::buffer::{BooleanBuffer, Buffer, NullBuffer};
 use arrow::compute::{FilterBuilder, take};
@@ -22,11 +22,13 @@ use model::{Bitmap, ColumnId, ColumnKind, Values};
 use super::chunk::Chunk;
 use super::{TableRows, series_index};
 use crate::Result;
+use crate::row_set::RowSet;
 use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, projected_schema, widen_to};
 
 /// A scan of a table snapshot whose parts can be read concurrently.
 pub(crate) struct UnsortedScan {
     table: Arc<TableRows>,
+    skipped: RowSet,
     request: ScanRequest,
     schema: SchemaRef,
     /// Computed by the first part that needs it.
@@ -42,15 +44,20 @@ struct SeriesColumns {
 }
 
 impl UnsortedScan {
-    /// Prepares a scan of `table`, which must have no duplicate rows.
+    /// Prepares a scan of `table`, which must have no duplicate rows outside `skipped`.
     ///
     /// # Errors
     ///
     /// [`Error::StaleSchema`](crate::Error::StaleSchema) if a projected column has been widened.
-    pub(crate) fn new(table: Arc<TableRows>, request: &ScanRequest) -> Result<Arc<UnsortedScan>> {
+    pub(crate) fn new(
+        table: Arc<TableRows>,
+        skipped: RowSet,
+        request: &ScanRequest,
+    ) -> Result<Arc<UnsortedScan>> {
         request.ensure_not_widened(|id| table.has_floats(id))?;
         Ok(Arc::new(UnsortedScan {
             table,
+            skipped,
             request: request.clone(),
             schema: projected_schema(&request.table, &request.projection),
             series: OnceLock::new(),
@@ -72,9 +79,7 @@ impl UnsortedScan {
             }
         }
         let batches = batches.into_iter();
-        Box::new(batches.filter_map(move |(chunk, rows)| {
-            self.read_rows(&self.table.chunks[chunk], rows).map(Ok)
-        }))
+        Box::new(batches.filter_map(move |(chunk, rows)| self.read_rows(chunk, rows).map(Ok)))
     }
 
     fn series_columns(&self) -> SeriesColumns {
@@ -108,10 +113,12 @@ impl UnsortedScan {
         }
     }
 
-    /// Returns the matching ones of `rows`, or `None` if there are none.
-    fn read_rows(&self, chunk: &Chunk, rows: Range<usize>) -> Option<RecordBatch> {
+    /// Returns the matching ones of `rows` of chunk `number`, or `None` if there are none.
+    fn read_rows(&self, number: usize, rows: Range<usize>) -> Option<RecordBatch> {
+        let chunk = &self.table.chunks[number];
         let series = self.series.get_or_init(|| self.series_columns());
         let passes = self.evaluate_filters(chunk, rows.clone(), series);
+        let passes = self.without_skipped(passes, chunk.positions(number).start + rows.start);
         let count = passes.count_set_bits();
         if count == 0 {
             return None;
@@ -155,6 +162,18 @@ impl UnsortedScan {
         let options = RecordBatchOptions::new().with_row_count(Some(count));
         let batch = RecordBatch::try_new_with_options(self.schema.clone(), columns, &options);
         Some(batch.expect("the columns match the schema"))
+    }
+
+    /// Clears the bits of skipped rows in `passes`, whose first bit is that of position `start`.
+    fn without_skipped(&self, passes: BooleanBuffer, start: usize) -> BooleanBuffer {
+        let mut skipped = self.skipped.within(start..start + passes.len()).peekable();
+        if skipped.peek().is_none() {
+            return passes;
+        }
+        let mut kept = BooleanBufferBuilder::new(passes.len());
+        kept.append_buffer(&passes);
+        (skipped.flatten()).for_each(|position| kept.set_bit(position - start, false));
+        kept.finish()
     }
 
     /// Returns whether each of `rows` passes the request's filters.

@@ -9,10 +9,11 @@
 //! A scan reads only the sources that may match, and merges only those whose key ranges overlap.
 //! Other sources are passed through in key order. For callers that do not need series order,
 //! [`ReadView::scan_by_time`] also avoids merging sources with disjoint time ranges, and
-//! [`ReadView::scan_unordered`] merges only those that may share a row. [`ReadView::scan_parallel`]
-//! divides that work among several threads.
+//! [`ReadView::scan_unordered`] merges only the rows that have several versions.
+//! [`ReadView::scan_parallel`] divides that work among several threads.
 
 mod buckets;
+mod comparison;
 mod hash_range_filter;
 mod last_values;
 mod latest;

@@ -1,62 +1,49 @@
-//! Divides the sources of a scan into groups that share no row, so that most need no merge
-//! (decision 0037).
+//! Divides the rows of a scan into groups that can be read separately, so that nearly all need no
+//! merge (decision 0037).
 //!
-//! A memtable is compared with the older sources when a scan or its flush first needs the result.
-//! A row that is newer than all earlier rows of its series cannot be in any of them, and the
-//! last-value cache knows those times. The few other rows are looked up, so that rows which merely
-//! arrived out of order cause no merge. A file inherits the result from its memtable.
+//! A row of a memtable that is newer than all earlier rows of its series cannot be in an older
+//! source, and the last-value cache knows those times. The few other rows are looked up there. A
+//! file records the times at which its memtable had such rows, so that most files need no lookup.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arrow::array::AsArray;
-use arrow::datatypes::TimestampNanosecondType;
-use hashbrown::HashMap;
-use model::point::KeyTags;
-use model::{Catalog, ColumnKind, LogIndex, TableId, TableSchema};
+use model::{Catalog, ColumnId, LogIndex, TableSchema};
 
+use super::comparison::SourceRef;
 use super::live_files::LiveFiles;
-use super::{BatchIter, ParallelScan, ReadView, ScanRequest, TagFilter, layout};
+use super::{BatchIter, ParallelScan, ReadView, ScanColumn, ScanRequest};
 use crate::Result;
 use crate::manifest::FileMeta;
 use crate::memtable::TableRows;
-use crate::merge::SeriesRuns;
 use crate::overlap::Overlap;
-use crate::series_keys::KeyColumns;
+use crate::row_set::RowSet;
+use crate::shared_rows::{FieldSet, SharedRows, SourceLink, select_versions};
 
-/// A lookup may read the keys of this many file rows per row of the memtable, which costs a small
+/// A flush may read the keys of this many file rows per row of the memtable, which costs a small
 /// part of what writing that row did. It may always read [`MIN_LOOKUP_ROWS`].
 const LOOKUP_ROWS_PER_ROW: u64 = 8;
 const MIN_LOOKUP_ROWS: u64 = 4 << 20;
-/// Maximum number of devices for which a lookup uses a tag filter.
-const MAX_LOOKUP_DEVICES: usize = 32;
-/// Estimated number of rows that a lookup with a tag filter reads per device and file.
+/// Estimated number of rows that a lookup reads per device and file.
 const ROWS_PER_DEVICE: u64 = 32 << 10;
-const LOOKUP_BATCH_ROWS: usize = 8 << 10;
 
-/// The times of the memtable rows that an older source may have too, by series key.
-type Candidates<'a> = HashMap<&'a [u8], Vec<i64>>;
-
-/// A file or memtable of a read view.
-#[derive(Clone, Debug)]
-pub(crate) enum SourceRef {
-    File(Arc<FileMeta>),
-    /// An index into the view's memtables.
-    Memtable(usize),
-}
-
-/// Sources that share no row of a request with any source outside the group.
+/// Rows of a request that have no version outside the group, apart from replaced ones.
 #[derive(Clone, Debug)]
 pub(crate) struct SourceGroup {
-    /// The sources in write order.
-    pub(crate) sources: Vec<SourceRef>,
-    /// Whether there is only one source, and none of its rows has two versions.
+    /// The sources in write order, each with its rows that are not in the group.
+    pub(crate) sources: Vec<(SourceRef, RowSet)>,
+    /// Whether there is only one source, and none of the rows has two versions in the group.
     pub(crate) is_unique: bool,
 }
 
+/// The shared rows of each pair of sources that has some, by the newer and then the older source's
+/// index. A memtable with duplicate rows is paired with itself.
+type Links = BTreeMap<(usize, usize), SharedRows>;
+
 impl ReadView {
-    /// Reads the same rows as [`scan`](ReadView::scan) in no particular order, merging only sources
-    /// that may share a row. Blocks while it examines new memtable rows.
+    /// Reads the same rows as [`scan`](ReadView::scan) in no particular order, merging only rows
+    /// that have several versions. Blocks while it examines new rows.
     pub fn scan_unordered(&self, request: &ScanRequest) -> Result<BatchIter> {
         let options = ParallelScan {
             max_streams: 1,
@@ -65,53 +52,100 @@ impl ReadView {
         Ok(self.scan_parallel(request, options)?.swap_remove(0))
     }
 
-    /// Returns the sources that may have rows of a [prepared](ReadView::prepare_request) request,
-    /// in groups that can be read separately. Blocks while it examines new memtable rows.
+    /// Returns the rows of a [prepared](ReadView::prepare_request) request in groups that can be
+    /// read separately, with its projection. Blocks while it examines new rows.
     pub(crate) fn independent_groups(&self, request: &ScanRequest) -> Vec<SourceGroup> {
         if request.times.is_empty() {
             return Vec::new();
         }
 
-        let table = &request.table;
-        let start = *request.times.start();
-        let end = *request.times.end();
-        let mut sources = Vec::new();
-        let mut spans = Vec::new();
-        for file in self.matching_files(request) {
-            sources.push(SourceRef::File(file.clone()));
-            spans.push((file.min_time.max(start), file.max_time.min(end)));
+        let sources = self.matching_sources(request, self.memtables.len());
+        let mut links = self.find_links(&sources, request);
+        let labels = label_groups(sources.len(), links.keys().copied());
+
+        // Where the shared rows are not known, all connected sources are merged entirely.
+        let mut is_merged = vec![false; sources.len()];
+        for (&(newer, _), shared) in &links {
+            is_merged[labels[newer]] |= shared.known().is_none();
+        }
+        links.retain(|&(newer, _), _| !is_merged[labels[newer]]);
+
+        let links = links.iter().map(|(&(newer, older), shared)| SourceLink {
+            older,
+            newer,
+            rows: shared.known().unwrap_or_default(),
+            newer_end: sources[newer].end_position(),
+        });
+        let fields = FieldSet::required(projected_fields(request));
+        let selections = select_versions(sources.len(), &Vec::from_iter(links), fields);
+
+        let mut unique = Vec::new();
+        let mut merges: BTreeMap<usize, Vec<(SourceRef, RowSet)>> = BTreeMap::new();
+        for ((source, label), selection) in sources.into_iter().zip(labels).zip(selections) {
+            if is_merged[label] {
+                (merges.entry(label).or_default()).push((source, RowSet::default()));
+                continue;
+            }
+            if !selection.merged.is_empty() {
+                let others = selection.merged.complement();
+                (merges.entry(label).or_default()).push((source.clone(), others));
+            }
+            unique.push(SourceGroup {
+                sources: vec![(source, selection.skipped)],
+                is_unique: true,
+            });
         }
 
-        for (index, memtable) in self.memtables.iter().enumerate() {
-            if let Some(rows) = memtable.tables.get(&table.id)
-                && rows.may_match(request)
-            {
-                let (first, last) = rows.time_range();
-                sources.push(SourceRef::Memtable(index));
-                spans.push((first.max(start), last.min(end)));
+        // A merge is one task, so it starts first.
+        let merges = merges.into_values().map(|sources| SourceGroup {
+            sources,
+            is_unique: false,
+        });
+        merges.chain(unique).collect()
+    }
+
+    /// Returns the files, and those of the first `memtables` memtables, that may have rows of
+    /// `request`, in write order.
+    fn matching_sources(&self, request: &ScanRequest, memtables: usize) -> Vec<SourceRef> {
+        let files = self.matching_files(request).cloned().map(SourceRef::File);
+        let memtables = self.memtables[..memtables].iter().enumerate();
+        let memtables = memtables.filter_map(|(index, memtable)| {
+            let rows = memtable.tables.get(&request.table.id)?;
+            (rows.may_match(request)).then(|| SourceRef::Memtable(index, rows.clone()))
+        });
+        files.chain(memtables).collect()
+    }
+
+    /// Compares the sources that may share a row in the time range of `request`.
+    fn find_links(&self, sources: &[SourceRef], request: &ScanRequest) -> Links {
+        let mut links = Links::new();
+        for (index, source) in sources.iter().enumerate() {
+            if let SourceRef::Memtable(_, rows) = source {
+                links.insert((index, index), rows.duplicates());
             }
         }
 
-        let labels = label_groups(&spans, |source| match &sources[source] {
-            SourceRef::File(file) => file.overlap,
-            SourceRef::Memtable(index) => self.memtable_overlap(*index, table),
-        });
-        let mut groups: BTreeMap<usize, Vec<SourceRef>> = BTreeMap::new();
-        for (label, source) in labels.into_iter().zip(sources) {
-            groups.entry(label).or_default().push(source);
+        let start = *request.times.start();
+        let end = *request.times.end();
+        let spans = sources.iter().map(SourceRef::time_range);
+        let spans = Vec::from_iter(spans.map(|(first, last)| (first.max(start), last.min(end))));
+        let overlaps = vec![OnceCell::new(); sources.len()];
+        for (older, newer) in intersecting_pairs(&spans) {
+            let overlap = overlaps[newer].get_or_init(|| match &sources[newer] {
+                SourceRef::File(file) => file.overlap,
+                SourceRef::Memtable(index, rows) => self.late_times(*index, rows, &request.table),
+            });
+            let (first, last) = spans[older];
+            if let Some(late) = overlap.times()
+                && first.max(*late.start()) <= last.min(*late.end())
+            {
+                let shared = self.shared_rows(&sources[older], &sources[newer], &late, request);
+                links.insert((newer, older), shared);
+            }
         }
 
-        let group = |sources: Vec<SourceRef>| SourceGroup {
-            is_unique: match &sources[..] {
-                [SourceRef::File(_)] => true,
-                [SourceRef::Memtable(index)] => {
-                    !self.memtables[*index].tables[&table.id].may_have_duplicates(table)
-                }
-                _ => false,
-            },
-            sources,
-        };
-        groups.into_values().map(group).collect()
+        links.retain(|_, shared| !shared.is_empty());
+        links
     }
 
     /// Reads one of the [independent groups](ReadView::independent_groups) of `request`.
@@ -122,15 +156,17 @@ impl ReadView {
     ) -> Result<BatchIter> {
         let mut files = Vec::new();
         let mut memtables = Vec::new();
-        for source in &group.sources {
+        for (source, _) in &group.sources {
             match source {
                 SourceRef::File(file) => files.push(file.clone()),
-                SourceRef::Memtable(index) => memtables.push(self.memtables[*index].clone()),
+                SourceRef::Memtable(index, _) => memtables.push(self.memtables[*index].clone()),
             }
         }
+        let sources = group.sources.iter();
         let view = ReadView {
             files: LiveFiles::new([(request.table.id, files.into())].into()),
             memtables,
+            skipped_rows: sources.map(|(s, rows)| (s.id(), rows.clone())).collect(),
             ..self.clone()
         };
         view.scan_by_time(request)
@@ -148,83 +184,65 @@ impl ReadView {
         else {
             return;
         };
-        for file in files {
+        for files in files.chunk_by_mut(|a, b| a.table == b.table) {
             // Series keys can only be read with a schema that has all their tags.
-            if let Some((_, table)) = catalog.table(file.table)
+            if let Some((_, table)) = catalog.table(files[0].table)
+                && let Some(rows) = self.memtables[index].tables.get(&table.id)
                 && self
                     .prepare_request(&ScanRequest::full_table(table, 1))
                     .is_ok()
             {
-                file.overlap = self.memtable_overlap(index, table);
+                let overlap = self.sealed_overlap(index, rows, table);
+                files.iter_mut().for_each(|file| file.overlap = overlap);
             }
         }
     }
 
-    /// Returns the overlap of the rows of `table` in the memtable at `index`.
-    fn memtable_overlap(&self, index: usize, table: &Arc<TableSchema>) -> Overlap {
-        let Some(rows) = self.memtables[index].tables.get(&table.id) else {
-            return Overlap::Unknown;
+    /// Returns the overlap of `rows`, which are in the sealed memtable at `index`. If looking up its
+    /// late rows would delay the flush, they all count as shared.
+    fn sealed_overlap(
+        &self,
+        index: usize,
+        rows: &Arc<TableRows>,
+        table: &Arc<TableSchema>,
+    ) -> Overlap {
+        let assumed = self.late_times(index, rows, table);
+        let Some(late) = assumed.times() else {
+            return assumed;
         };
-        rows.overlap_with_older(|first_row, known| {
-            // Older views may still show expired rows that this one has lost.
-            let last_expired = self.cutoffs.of(table.database, table.id).0.checked_sub(1);
-            let candidates = self.find_candidates(index, table.id, rows, first_row, last_expired);
-            let times = candidates.values().flatten();
-            let (Some(&first), Some(&last)) = (times.clone().min(), times.max()) else {
-                return known;
-            };
 
-            let assumed = known.union(Overlap::Within(first, last));
-            if assumed == known || Some(first) <= last_expired {
+        let request = ScanRequest {
+            times: late.clone(),
+            cancelled: self.parquet.closing().clone(),
+            ..ScanRequest::full_table(table, 1)
+        };
+        // Older views may still show expired rows that this one has lost.
+        let has_expired = *late.start() < self.cutoffs.of(table.database, table.id).0;
+        if has_expired || !self.is_lookup_affordable(&request, rows) {
+            return assumed;
+        }
+
+        let newer = SourceRef::Memtable(index, rows.clone());
+        let mut overlap = Overlap::Disjoint;
+        for older in self.matching_sources(&request, index) {
+            let shared = self.shared_rows(&older, &newer, &late, &request);
+            let Some(shared) = shared.known() else {
                 return assumed;
-            }
-
-            let request = ScanRequest {
-                projection: layout(table, []),
-                times: first..=last,
-                tags: Vec::from_iter(device_filter(table, &candidates)),
-                cancelled: self.parquet.closing().clone(),
-                ..ScanRequest::full_table(table, LOOKUP_BATCH_ROWS)
             };
-            if !self.is_lookup_affordable(&request, rows) {
-                return assumed;
-            }
-
-            match self.look_up(index, &request, candidates) {
-                Ok(found) => known.union(found),
-                Err(error) => {
-                    tracing::debug!(table = %table.id, %error, "overlap lookup failed; sources will be merged");
-                    assumed
-                }
-            }
-        })
+            let times = shared.iter().filter_map(|row| rows.time_at(row.newer));
+            overlap = times.fold(overlap, |all, time| all.union(Overlap::Within(time, time)));
+        }
+        overlap
     }
 
-    /// Returns the rows of a table in the memtables before the one at `index`.
-    fn older_memtable_rows(
-        &self,
-        index: usize,
-        table: TableId,
-    ) -> impl Iterator<Item = &Arc<TableRows>> {
-        let older = self.memtables[..index].iter();
-        older.filter_map(move |memtable| memtable.tables.get(&table))
-    }
-
-    /// Returns those of `rows`, from number `first_row` on, that have expired or that are not known
-    /// to be newer than all rows of their series in older sources.
-    fn find_candidates<'a>(
-        &self,
-        index: usize,
-        table: TableId,
-        rows: &'a TableRows,
-        first_row: usize,
-        last_expired: Option<i64>,
-    ) -> Candidates<'a> {
-        let files = self.files.get(&table).into_iter().flatten();
+    /// Returns the times of those of `rows`, in the memtable at `index`, that have expired or that
+    /// are not known to be newer than all rows of their series in older sources.
+    fn late_times(&self, index: usize, rows: &TableRows, table: &TableSchema) -> Overlap {
+        let files = self.files.get(&table.id).into_iter().flatten();
         let in_files = files.map(|file| file.max_time).max();
-        let in_memory = self.older_memtable_rows(index, table);
-        let elsewhere = in_memory
-            .map(|rows| rows.time_range().1)
+        let last_expired = self.cutoffs.of(table.database, table.id).0.checked_sub(1);
+        let elsewhere = (self.memtables[..index].iter())
+            .filter_map(|memtable| Some(memtable.tables.get(&table.id)?.time_range().1))
             .max()
             .max(last_expired);
 
@@ -234,22 +252,17 @@ impl ReadView {
         let last_delete = self.tombstones.last().map(|tombstone| tombstone.index);
         let has_later_delete = memtable.sealed_at.is_some() && last_delete >= memtable.sealed_at;
         let is_complete = !has_later_delete && !self.range.is_narrower_than(memtable.range_version);
-        let cache = self.last_cache.get(table).filter(|_| is_complete);
-        let limit_of = |key: &[u8]| {
+        let cache = self.last_cache.get(table.id).filter(|_| is_complete);
+        rows.find_late_rows(in_files.max(elsewhere), |key| {
             cache
                 .map_or(in_files, |cache| cache.newest_time(key))
                 .max(elsewhere)
-        };
-
-        match in_files.max(elsewhere) {
-            Some(max_limit) => rows.times_up_to(first_row, max_limit, limit_of),
-            None => Candidates::new(),
-        }
+        })
     }
 
     /// Returns whether the files of a lookup for `rows` are local and small enough.
     fn is_lookup_affordable(&self, request: &ScanRequest, rows: &TableRows) -> bool {
-        let devices = request.estimate_matching_series(usize::MAX) as u64;
+        let devices = rows.count_late_series() as u64;
         let cost = |file: &Arc<FileMeta>| {
             if file.is_tiered() {
                 u64::MAX
@@ -261,95 +274,35 @@ impl ReadView {
         costs.fold(0, u64::saturating_add)
             <= MIN_LOOKUP_ROWS.max(rows.rows() as u64 * LOOKUP_ROWS_PER_ROW)
     }
-
-    /// Returns the times of the `candidates` that a source before the memtable at `index` has.
-    /// Deleted rows and those of other shards count too.
-    fn look_up(
-        &self,
-        index: usize,
-        request: &ScanRequest,
-        mut candidates: Candidates<'_>,
-    ) -> Result<Overlap> {
-        candidates
-            .values_mut()
-            .for_each(|times| times.sort_unstable());
-
-        let files = self
-            .matching_files(request)
-            .map(|file| self.parquet.scan(file, request));
-        let memtables = self
-            .older_memtable_rows(index, request.table.id)
-            .filter(|rows| rows.may_match(request))
-            .map(|rows| Ok(rows.sorted(request).read(request)));
-
-        let tags = KeyColumns::for_table(&request.table);
-        let mut overlap = Overlap::Disjoint;
-        for source in files.chain(memtables) {
-            for batch in source? {
-                let batch = batch?;
-                let times: &[i64] = batch
-                    .column(0)
-                    .as_primitive::<TimestampNanosecondType>()
-                    .values();
-                let runs = SeriesRuns::with_keys(&batch, tags);
-                for run in 0..runs.len() {
-                    let Some(wanted) = candidates.get(runs.key(run)) else {
-                        continue;
-                    };
-                    for &time in &times[runs.start(run)..runs.end(run)] {
-                        if wanted.binary_search(&time).is_ok() {
-                            overlap = overlap.union(Overlap::Within(time, time));
-                        }
-                    }
-                }
-            }
-        }
-
-        Ok(overlap)
-    }
 }
 
-/// Returns a filter for the devices of `candidates`, if there are few.
-fn device_filter(table: &TableSchema, candidates: &Candidates<'_>) -> Option<TagFilter> {
-    let tag = *table.tags().first()?;
-    if tag.kind != (ColumnKind::Tag { position: 0 }) || candidates.len() > MAX_LOOKUP_DEVICES {
-        return None;
-    }
-    let devices: BTreeSet<Option<String>> = candidates
-        .keys()
-        .map(|key| {
-            let device = KeyTags::new(key).next()?;
-            Some(device.expect("series keys are well-formed")?.into_owned())
-        })
-        .collect();
-    Some(TagFilter {
-        column: tag.id,
-        values: devices.into_iter().collect(),
-    })
+fn projected_fields(request: &ScanRequest) -> impl Iterator<Item = ColumnId> {
+    let fields = request.table.fields().map(|field| field.id);
+    fields.filter(|id| request.projection.contains(&ScanColumn::Column(*id)))
 }
 
-/// Labels each source with the position of the first source of its group.
-///
-/// `spans` has the first and last time of each source, in write order. `overlap_of` is called only
-/// for a source whose span intersects that of an older one.
-fn label_groups(spans: &[(i64, i64)], overlap_of: impl Fn(usize) -> Overlap) -> Vec<usize> {
-    let mut labels: Vec<usize> = (0..spans.len()).collect();
-    let mut by_start = labels.clone();
+/// Returns the pairs of `spans` that intersect, as the lower and the higher index.
+fn intersecting_pairs(spans: &[(i64, i64)]) -> Vec<(usize, usize)> {
+    let mut by_start: Vec<usize> = (0..spans.len()).collect();
     by_start.sort_unstable_by_key(|&source| spans[source]);
+    let mut pairs = Vec::new();
     for (position, &a) in by_start.iter().enumerate() {
         let following = by_start[position + 1..].iter();
-        for &b in following.take_while(|&&b| spans[b].0 <= spans[a].1) {
-            let first = spans[b].0;
-            let last = spans[a].1.min(spans[b].1);
-            let kept = labels[a].min(labels[b]);
-            let replaced = labels[a].max(labels[b]);
-            if kept != replaced
-                && let Some(shared) = overlap_of(a.max(b)).times()
-                && first.max(*shared.start()) <= last.min(*shared.end())
-            {
-                let members = labels.iter_mut().filter(|label| **label == replaced);
-                members.for_each(|label| *label = kept);
-            }
+        let intersecting = following.take_while(|&&b| spans[b].0 <= spans[a].1);
+        pairs.extend(intersecting.map(|&b| (a.min(b), a.max(b))));
+    }
+    pairs
+}
+
+/// Labels each of `sources` sources with the first source that `links` connect it to.
+fn label_groups(sources: usize, links: impl Iterator<Item = (usize, usize)>) -> Vec<usize> {
+    let mut labels: Vec<usize> = (0..sources).collect();
+    for (a, b) in links {
+        let kept = labels[a].min(labels[b]);
+        let replaced = labels[a].max(labels[b]);
+        if kept != replaced {
+            let members = labels.iter_mut().filter(|label| **label == replaced);
+            members.for_each(|label| *label = kept);
         }
     }
     labels
@@ -360,28 +313,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sources_are_grouped_only_where_the_newer_one_may_share_rows() {
-        use Overlap::{Disjoint, Unknown, Within};
-        let spans = [(0, 10), (8, 20), (18, 30), (5, 25), (40, 50)];
-        for (overlaps, expected) in [
-            (
-                [Unknown, Disjoint, Disjoint, Disjoint, Unknown],
-                [0, 1, 2, 3, 4],
-            ),
-            (
-                [Unknown, Unknown, Disjoint, Disjoint, Unknown],
-                [0, 0, 2, 3, 4],
-            ),
-            (
-                [Disjoint, Within(11, 20), Disjoint, Within(22, 23), Unknown],
-                [0, 1, 2, 2, 4],
-            ),
-            (
-                [Disjoint, Disjoint, Within(20, 20), Within(10, 10), Unknown],
-                [0, 0, 0, 0, 4],
-            ),
-        ] {
-            assert_eq!(label_groups(&spans, |source| overlaps[source]), expected);
-        }
+    fn sources_are_connected_through_those_that_they_intersect() {
+        let pairs = intersecting_pairs(&[(0, 10), (40, 50), (18, 30), (10, 18), (51, 60)]);
+        assert_eq!(pairs, [(0, 3), (2, 3)]);
+        assert_eq!(label_groups(5, pairs.into_iter()), [0, 1, 0, 0, 4]);
     }
 }

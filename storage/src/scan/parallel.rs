@@ -9,11 +9,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::overlap::{SourceGroup, SourceRef};
-use super::sources::{coalesce_batches, read_group};
+use super::comparison::SourceRef;
+use super::overlap::SourceGroup;
+use super::sources::{ScanSource, SourceData, coalesce_batches, read_group};
 use super::{BatchIter, ReadView, ScanRequest};
 use crate::Result;
 use crate::memtable::{TableRows, UnsortedScan};
+use crate::row_set::RowSet;
 use crate::scan_request::chain_streams;
 use crate::sst::FilePart;
 
@@ -30,7 +32,7 @@ type ScanTask = Box<dyn FnOnce() -> Result<BatchIter> + Send>;
 pub struct ParallelScan {
     /// Maximum number of streams.
     pub max_streams: usize,
-    /// Whether a memtable without duplicate rows is read in arrival order instead of being sorted.
+    /// Whether a memtable is read in arrival order instead of being sorted.
     pub skips_sorting: bool,
 }
 
@@ -38,7 +40,7 @@ impl ReadView {
     /// Returns one or more streams that together have the rows of [`scan`](ReadView::scan), in no
     /// particular order. They share their work, so a stream that is not read delays no other.
     ///
-    /// Only sources that may share a row are merged. Blocks while it examines new memtable rows.
+    /// Only rows that have several versions are merged. Blocks while it examines new rows.
     pub fn scan_parallel(
         &self,
         request: &ScanRequest,
@@ -82,24 +84,27 @@ impl ReadView {
         request: &ScanRequest,
     ) -> Result<BatchIter> {
         match self.unsorted_rows(group, request) {
-            Some(rows) => Ok(UnsortedScan::new(rows, request)?.read_part(0, 1)),
+            Some((rows, skipped)) => Ok(UnsortedScan::new(rows, skipped, request)?.read_part(0, 1)),
             None => self.read_source_group(group, request),
         }
     }
 
-    /// Returns the rows of `group`, if it is one memtable that can be read in arrival order. A
-    /// single batch is sorted anyway, which is cheap and keeps small results tidy.
-    fn unsorted_rows(&self, group: &SourceGroup, request: &ScanRequest) -> Option<Arc<TableRows>> {
-        let [SourceRef::Memtable(index)] = &group.sources[..] else {
+    /// Returns the rows of `group` and those to skip, if it is one memtable that can be read in
+    /// arrival order. A single batch is sorted anyway, which is cheap and keeps small results tidy.
+    fn unsorted_rows(
+        &self,
+        group: &SourceGroup,
+        request: &ScanRequest,
+    ) -> Option<(Arc<TableRows>, RowSet)> {
+        let [(SourceRef::Memtable(index, rows), skipped)] = &group.sources[..] else {
             return None;
         };
         let memtable = &self.memtables[*index];
-        let rows = memtable.tables.get(&request.table.id)?;
         let is_eligible = group.is_unique
             && rows.rows() > request.batch_rows
             && !self.range.is_narrower_than(memtable.range_version)
             && (self.memtable_tombstones(memtable.sealed_at, request)).is_empty();
-        is_eligible.then(|| rows.clone())
+        is_eligible.then(|| (rows.clone(), skipped.clone()))
     }
 }
 
@@ -122,27 +127,31 @@ fn divide_group(
     };
 
     let mut tasks: Vec<ScanTask> = Vec::new();
-    if let [SourceRef::File(file)] = &group.sources[..] {
+    if let [(SourceRef::File(file), skipped)] = &group.sources[..] {
         let count = tasks_for(file.rows, request, max_tasks);
         for index in 0..count {
             let view = view.clone();
             let request = request.clone();
             let file = file.clone();
+            let skipped = skipped.clone();
             let part = FilePart {
                 index,
                 count,
                 is_sorted: false,
             };
             tasks.push(Box::new(move || {
-                let source = view.file_source(&file, &request);
+                let source = ScanSource {
+                    data: SourceData::File(file.clone(), skipped),
+                    ..view.file_source(&file, &request)
+                };
                 read_group(vec![source], &view.parquet, &request, part)
             }));
         }
     } else if options.skips_sorting
-        && let Some(rows) = view.unsorted_rows(&group, request)
+        && let Some((rows, skipped)) = view.unsorted_rows(&group, request)
     {
         let count = tasks_for(rows.rows() as u64, request, max_tasks);
-        let scan = UnsortedScan::new(rows, request)?;
+        let scan = UnsortedScan::new(rows, skipped, request)?;
         for index in 0..count {
             let scan = scan.clone();
             tasks.push(Box::new(move || Ok(scan.read_part(index, count))));

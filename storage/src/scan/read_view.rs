@@ -24,8 +24,10 @@ use crate::manifest::FileMeta;
 use crate::materialized::Views;
 use crate::memtable::{MemtableSnapshot, TableRows};
 use crate::merge::{merge, projection_indices};
+use crate::row_set::RowSet;
 use crate::scan_request::{KeyFilter, chain_streams};
 use crate::schema_fence::SchemaFences;
+use crate::shared_rows::SourceId;
 use crate::sst::{FilePart, ParquetFiles};
 use crate::tombstone::{Tombstone, TombstoneFilter};
 use crate::{Error, Result};
@@ -73,6 +75,8 @@ pub struct ReadView {
     /// All views of a shard share the set.
     pub(crate) latest_readers: Arc<Mutex<BTreeSet<TableId>>>,
     pub(crate) parquet: Arc<ParquetFiles>,
+    /// The rows that scans leave out. Only the view of one group of a scan has any.
+    pub(crate) skipped_rows: Vec<(SourceId, RowSet)>,
 }
 
 impl fmt::Debug for ReadView {
@@ -213,7 +217,7 @@ impl ReadView {
     /// because it forces a merge of the many days it spans but has no rows for most devices.
     fn may_have_rows(&self, source: &ScanSource, request: &ScanRequest) -> bool {
         match &source.data {
-            SourceData::File(file) if file.day.is_none() && !file.has_merged_days() => {
+            SourceData::File(file, _) if file.day.is_none() && !file.has_merged_days() => {
                 let times = ScanRequest {
                     projection: vec![ScanColumn::Time],
                     fields: Vec::new(),
@@ -468,10 +472,16 @@ impl ReadView {
             .filter(may_match)
     }
 
+    /// Returns the rows of a source that scans leave out.
+    fn skipped_in(&self, source: SourceId) -> RowSet {
+        let entry = self.skipped_rows.iter().find(|(id, _)| *id == source);
+        entry.map_or_else(RowSet::default, |(_, rows)| rows.clone())
+    }
+
     /// Returns `file` as a source of `request`.
     pub(super) fn file_source(&self, file: &Arc<FileMeta>, request: &ScanRequest) -> ScanSource {
         ScanSource {
-            data: SourceData::File(file.clone()),
+            data: SourceData::File(file.clone(), self.skipped_in(SourceId::of_file(file))),
             hash_filter: self.hash_filter_for(file.range_version),
             tombstones: self.file_tombstones(file, request),
         }
@@ -491,7 +501,7 @@ impl ReadView {
                 .get(&request.table.id)
                 .filter(|rows| rows.may_match(request))
             {
-                let sorted = rows.sorted(request);
+                let sorted = rows.sorted_except(request, &self.skipped_in(rows.id()));
                 if sorted.len() > 0 {
                     sources.push(ScanSource {
                         data: SourceData::Memory(sorted),

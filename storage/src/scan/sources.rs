@@ -12,6 +12,7 @@ use crate::hash_range::HashRange;
 use crate::manifest::FileMeta;
 use crate::memtable::SortedRows;
 use crate::merge::merge;
+use crate::row_set::RowSet;
 use crate::scan_request::{chain_streams, layout};
 use crate::sst::{FilePart, ParquetFiles};
 use crate::tombstone::TombstoneFilter;
@@ -31,14 +32,15 @@ pub(super) struct ScanSource {
 }
 
 pub(super) enum SourceData {
-    File(Arc<FileMeta>),
+    /// A file, and the rows of it that are not read.
+    File(Arc<FileMeta>, RowSet),
     Memory(SortedRows),
 }
 
 impl ScanSource {
     pub(super) fn key_range(&self) -> (Vec<u8>, Vec<u8>) {
         let (min, max) = match &self.data {
-            SourceData::File(file) => (file.min_key.as_slice(), file.max_key.as_slice()),
+            SourceData::File(file, _) => (file.min_key.as_slice(), file.max_key.as_slice()),
             SourceData::Memory(rows) => rows.key_range().expect("memtable sources are never empty"),
         };
         (min.to_vec(), max.to_vec())
@@ -46,7 +48,7 @@ impl ScanSource {
 
     pub(super) fn time_range(&self) -> (i64, i64) {
         match &self.data {
-            SourceData::File(file) => (file.min_time, file.max_time),
+            SourceData::File(file, _) => (file.min_time, file.max_time),
             SourceData::Memory(rows) => rows.time_range(),
         }
     }
@@ -54,7 +56,7 @@ impl ScanSource {
     /// Returns whether deleted rows are skipped with a deletion vector. Computing one reads the
     /// whole file, so a request for specific devices evaluates the tombstones on its rows instead.
     fn uses_deletion_vector(&self, request: &ScanRequest) -> bool {
-        matches!(self.data, SourceData::File(_)) && !request.selects_devices()
+        matches!(self.data, SourceData::File(..)) && !request.selects_devices()
     }
 
     /// Returns whether the source is filtered by series key after it is decoded.
@@ -81,7 +83,7 @@ impl ScanSource {
         part: FilePart,
     ) -> Result<BatchIter> {
         // This also keeps a lost file from failing queries once its time range is deleted.
-        if let SourceData::File(file) = &self.data
+        if let SourceData::File(file, _) = &self.data
             && self.tombstones.hides_all(file, &request.times)
         {
             return Ok(Box::new(std::iter::empty()));
@@ -93,8 +95,8 @@ impl ScanSource {
             (TombstoneFilter::default(), self.tombstones)
         };
         let rows: BatchIter = match self.data {
-            SourceData::File(file) => {
-                let rows = parquet.scan_except(&file, request, part, &by_position)?;
+            SourceData::File(file, skipped) => {
+                let rows = parquet.scan_except(&file, request, part, &by_position, skipped)?;
                 Box::new(PinnedFileScan { rows, _file: file })
             }
             SourceData::Memory(rows) => rows.read(request),

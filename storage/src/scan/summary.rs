@@ -1,14 +1,16 @@
 //! Counts, minima and maxima of the rows of a request, from metadata wherever that is exact.
 //!
-//! A source answers from metadata if it shares no row with another, lies entirely within the time
-//! range, and is touched by no tag filter, tombstone or split. All other rows are scanned.
+//! A source answers from metadata if it lies entirely within the time range, and is touched by no tag
+//! filter, tombstone or split. If some of its rows have later versions, that holds only for the
+//! statistics of the time. All other rows are scanned.
 
 use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, TimestampNanosecondArray};
 use arrow::datatypes::Schema;
 
-use super::overlap::{SourceGroup, SourceRef};
+use super::comparison::SourceRef;
+use super::overlap::SourceGroup;
 use super::sources::coalesce_batches;
 use super::{BatchIter, ReadView, ScanColumn, ScanRequest, Statistic, summary_schema};
 use crate::Result;
@@ -96,20 +98,21 @@ impl ReadView {
 
         let is_covered =
             |first: i64, last: i64| request.times.contains(&first) && request.times.contains(&last);
-        match &group.sources[0] {
+        let (source, skipped) = &group.sources[0];
+        let values = match source {
             SourceRef::File(file) => {
                 let is_whole = is_covered(file.min_time, file.max_time)
                     && !self.range.is_narrower_than(file.range_version)
                     && TombstoneFilter::for_file(&self.tombstones, file).is_empty();
-                if is_whole {
-                    self.parquet.summarize(file, statistics, schema)
+                let is_about_time = |statistic: &Statistic| statistic.column() == ScanColumn::Time;
+                if is_whole && (skipped.is_empty() || statistics.iter().all(is_about_time)) {
+                    self.parquet.summarize(file, statistics, schema)?
                 } else {
-                    Ok(None)
+                    None
                 }
             }
-            SourceRef::Memtable(index) => {
+            SourceRef::Memtable(index, rows) => {
                 let memtable = &self.memtables[*index];
-                let rows = &memtable.tables[&request.table.id];
                 let (first, last) = rows.time_range();
                 let is_whole = is_covered(first, last)
                     && !self.range.is_narrower_than(memtable.range_version)
@@ -121,11 +124,21 @@ impl ReadView {
                 let times: ArrayRef = Arc::new(TimestampNanosecondArray::from(vec![first, last]));
                 let value = |statistic: &Statistic| match *statistic {
                     _ if !is_whole || statistic.column() != ScanColumn::Time => None,
-                    ROWS => Some(count_array(rows.rows() as u64)),
                     _ => Some(statistic.of(&times)),
                 };
-                Ok(statistics.iter().map(value).collect())
+                statistics.iter().map(value).collect()
             }
-        }
+        };
+
+        // The time of a skipped row is that of its later version, so only the count changes.
+        let rows = match source {
+            SourceRef::File(file) => file.rows,
+            SourceRef::Memtable(_, rows) => rows.rows() as u64,
+        };
+        let without_skipped = |(statistic, value): (&Statistic, ArrayRef)| match *statistic {
+            ROWS => count_array(rows - skipped.len() as u64),
+            _ => value,
+        };
+        Ok(values.map(|values| statistics.iter().zip(values).map(without_skipped).collect()))
     }
 }

@@ -4,15 +4,14 @@
 //! The first scan after a delete therefore computes the positions, and later scans skip them while
 //! decoding. A vector is never persisted. It stays in the file cache with the file's footer.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use model::LogIndex;
-use parquet::file::metadata::ParquetMetaData;
 
-use super::{FILE_CACHE, FilePart, ParquetFile, ParquetFiles, pruning};
+use super::{FILE_CACHE, FilePart, ParquetFile, ParquetFiles};
 use crate::Result;
 use crate::manifest::FileMeta;
+use crate::row_set::{RowSet, push_range};
 use crate::scan_request::{ScanRequest, layout};
 use crate::series_keys::KeyColumns;
 use crate::tombstone::TombstoneFilter;
@@ -25,36 +24,7 @@ const BATCH_ROWS: usize = 8 * 1024;
 pub(crate) struct DeletionVector {
     /// See [`TombstoneFilter::indexes`].
     tombstones: Vec<LogIndex>,
-    /// Sorted, disjoint ranges of row numbers, in stored order.
-    rows: Vec<Range<usize>>,
-}
-
-impl DeletionVector {
-    /// Removes the deleted rows from `ranges`, which are sorted ranges of the rows of `group`.
-    pub(super) fn exclude_from(
-        &self,
-        ranges: Vec<Range<usize>>,
-        metadata: &ParquetMetaData,
-        group: usize,
-    ) -> Vec<Range<usize>> {
-        if self.rows.is_empty() {
-            return ranges;
-        }
-        let rows_in = |group: usize| metadata.row_group(group).num_rows() as usize;
-        let first: usize = (0..group).map(rows_in).sum();
-        let end = first + rows_in(group);
-        let deleted = self.rows[self.rows.partition_point(|rows| rows.end <= first)..]
-            .iter()
-            .take_while(|rows| rows.start < end);
-        let mut kept = Vec::new();
-        let mut next = 0;
-        for rows in deleted {
-            kept.push(next..rows.start.saturating_sub(first));
-            next = rows.end.min(end) - first;
-        }
-        kept.push(next..end - first);
-        pruning::intersect(&ranges, &kept)
-    }
+    rows: RowSet,
 }
 
 impl ParquetFiles {
@@ -66,16 +36,16 @@ impl ParquetFiles {
         file: &Arc<ParquetFile>,
         filter: &TombstoneFilter,
         request: &ScanRequest,
-    ) -> Result<Arc<DeletionVector>> {
+    ) -> Result<RowSet> {
         if filter.is_empty() {
-            return Ok(Arc::default());
+            return Ok(RowSet::default());
         }
 
         let tombstones = filter.indexes();
         // Concurrent scans need the same vector, so let them wait.
         let mut cached = file.deletion_vector.lock();
         if cached.tombstones == tombstones {
-            return Ok(Arc::clone(&cached));
+            return Ok(cached.rows.clone());
         }
 
         let all_keys = ScanRequest {
@@ -84,27 +54,36 @@ impl ParquetFiles {
             ..ScanRequest::full_table(&request.table, BATCH_ROWS)
         };
         let tags = KeyColumns::for_table(&request.table);
-        let mut rows = Vec::<Range<usize>>::new();
+        let mut rows = Vec::new();
         let mut offset = 0;
-        for batch in file.scan_part(&all_keys, FilePart::STORED, Arc::default())? {
+        for batch in file.scan_part(&all_keys, FilePart::STORED, Vec::new())? {
             let batch = batch?;
             for deleted in filter.deleted_rows(&batch, tags) {
-                match rows.last_mut() {
-                    Some(last) if last.end == offset + deleted.start => {
-                        last.end = offset + deleted.end;
-                    }
-                    _ => rows.push(offset + deleted.start..offset + deleted.end),
-                }
+                push_range(&mut rows, offset + deleted.start..offset + deleted.end);
             }
             offset += batch.num_rows();
         }
 
-        let bytes = file.memory_bytes() + rows.capacity() * size_of::<Range<usize>>();
-        *cached = Arc::new(DeletionVector { tombstones, rows });
+        let rows = RowSet::from(rows);
+        *cached = DeletionVector {
+            tombstones,
+            rows: rows.clone(),
+        };
+        drop(cached);
+        self.update_cached_bytes(meta, file);
+        Ok(rows)
+    }
+
+    /// Charges the file cache for what scans have derived from `file`.
+    pub(crate) fn update_cached_bytes(&self, meta: &FileMeta, file: &Arc<ParquetFile>) {
+        // A scan that holds the lock calls this again.
+        let deleted = file.deletion_vector.try_lock();
+        let deleted_bytes = deleted.map_or(0, |deleted| deleted.rows.bytes());
+        let bytes = file.memory_bytes() + deleted_bytes + file.comparisons.bytes();
+
         let key = self.cache_key(&meta.path);
         let evicted = FILE_CACHE.lock().insert(key, file.clone(), bytes);
         let others = evicted.iter().filter(|other| !Arc::ptr_eq(other, file));
         others.for_each(|other| other.release_handle());
-        Ok(Arc::clone(&cached))
     }
 }

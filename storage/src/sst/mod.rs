@@ -37,6 +37,7 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::fs::FileSystem;
 use crate::manifest::{FileMeta, LAST_VALUES_EXTENSION, PARQUET_DIR, object_key};
+use crate::row_set::{RowSet, SeriesRows};
 use crate::scan_request::{BatchIter, ScanRequest};
 use crate::tier::Tier;
 use crate::tombstone::TombstoneFilter;
@@ -211,23 +212,31 @@ impl ParquetFiles {
         meta: &FileMeta,
         request: &ScanRequest,
     ) -> Result<BatchIter> {
-        self.scan_except(meta, request, FilePart::SORTED, &TombstoneFilter::default())
+        let tombstones = TombstoneFilter::default();
+        self.scan_except(
+            meta,
+            request,
+            FilePart::SORTED,
+            &tombstones,
+            RowSet::default(),
+        )
     }
 
-    /// Like [`scan`](ParquetFiles::scan), but reads only `part`, and skips the rows that
-    /// `tombstones` hides by means of a deletion vector. The request may have any projection.
+    /// Like [`scan`](ParquetFiles::scan), but reads only `part`, and skips `skipped` and the
+    /// rows that `tombstones` hides. The request may have any projection.
     pub(crate) fn scan_except(
         self: &Arc<Self>,
         meta: &FileMeta,
         request: &ScanRequest,
         part: FilePart,
         tombstones: &TombstoneFilter,
+        skipped: RowSet,
     ) -> Result<BatchIter> {
         let rows = self
             .open(meta)
             .and_then(|file| {
                 let deleted = self.deletion_vector(meta, &file, tombstones, request)?;
-                file.scan_part(request, part, deleted)
+                file.scan_part(request, part, vec![deleted, skipped])
             })
             .map_err(|error| self.record_error(meta, error))?;
         let files = self.clone();
@@ -235,6 +244,22 @@ impl ParquetFiles {
         Ok(Box::new(rows.map(move |batch| {
             batch.map_err(|error| files.record_error(&meta, error))
         })))
+    }
+
+    /// Returns the series, times and positions of the matching rows of a file, in stored order.
+    /// Records any corruption it encounters.
+    pub(crate) fn scan_keys(
+        self: &Arc<Self>,
+        meta: &Arc<FileMeta>,
+        request: &ScanRequest,
+    ) -> Result<impl Iterator<Item = Result<Vec<SeriesRows>>> + use<>> {
+        let runs = self
+            .open(meta)
+            .and_then(|file| file.scan_keys(request))
+            .map_err(|error| self.record_error(meta, error))?;
+        let files = self.clone();
+        let meta = meta.clone();
+        Ok(runs.map(move |runs| runs.map_err(|error| files.record_error(&meta, error))))
     }
 
     /// Returns the tags and fields that may be non-null in any of `files`. Records any corruption

@@ -31,6 +31,7 @@ use crate::fs::{FileSystem, ReadAt};
 use crate::manifest::FileMeta;
 use crate::page_cache::PageSlot;
 use crate::scan_request::{ScanColumn, ScanRequest};
+use crate::shared_rows::Comparisons;
 use crate::tier::TieredFile;
 use crate::{Error, Result};
 
@@ -58,7 +59,9 @@ pub struct ParquetFile {
     pub(super) min_time: i64,
     pub(super) max_time: i64,
     /// The deletion vector that was computed last.
-    pub(super) deletion_vector: Mutex<Arc<DeletionVector>>,
+    pub(super) deletion_vector: Mutex<DeletionVector>,
+    /// The rows that it shares with older files.
+    pub(crate) comparisons: Comparisons,
 }
 
 /// Access to the file's bytes.
@@ -292,6 +295,7 @@ impl ParquetFile {
             min_time,
             max_time,
             deletion_vector: Mutex::default(),
+            comparisons: Comparisons::default(),
         })
     }
 
@@ -327,6 +331,19 @@ impl ParquetFile {
             .iter()
             .enumerate()
             .filter_map(move |(leaf, column)| column.filter(|_| !is_empty(leaf)))
+    }
+
+    /// Returns the tags and fields for which every row has a value.
+    pub(crate) fn columns_without_nulls(&self) -> impl Iterator<Item = ColumnId> {
+        let is_full = |leaf: usize| {
+            let mut groups = self.arrow.metadata().row_groups().iter();
+            groups.all(|group| {
+                let statistics = group.column(leaf).statistics();
+                statistics.and_then(|statistics| statistics.null_count_opt()) == Some(0)
+            })
+        };
+        let leaves = self.leaves.iter().enumerate();
+        leaves.filter_map(move |(leaf, column)| column.filter(|_| is_full(leaf)))
     }
 
     /// Returns the number of rows.

@@ -10,11 +10,13 @@ mod batches;
 mod last_row;
 mod selection;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::TableRows;
 use super::chunk::{Chunk, RowAddress};
 use super::series_index;
+use crate::row_set::{RowSet, SeriesRows};
 use crate::scan_request::{KeyFilter, ScanRequest};
 
 /// Up to this many series are found by comparing series ids row by row, which is much cheaper than
@@ -40,7 +42,37 @@ pub(crate) struct SortedRows {
 impl TableRows {
     /// Returns the rows that match `request`, sorted.
     pub(crate) fn sorted(self: &Arc<TableRows>, request: &ScanRequest) -> SortedRows {
-        let mut sorted = self.group_by_series(request);
+        self.sorted_except(request, &RowSet::default())
+    }
+
+    /// Like [`sorted`](TableRows::sorted), without the rows in `skipped`.
+    pub(crate) fn sorted_except(
+        self: &Arc<TableRows>,
+        request: &ScanRequest,
+        skipped: &RowSet,
+    ) -> SortedRows {
+        let selected = self.selected_series(request);
+        let mut sorted = match self.few_selected_series(selected.as_deref()) {
+            Some(few) if skipped.is_empty() => self.group_few_series(few, request),
+            _ => {
+                let chunks = self.chunks.iter().enumerate();
+                let positions =
+                    chunks.flat_map(|(c, chunk)| skipped.gaps_within(chunk.positions(c)));
+                self.group_by_series(request, selected, positions.collect())
+            }
+        };
+        sorted.sort_and_group_duplicates();
+        sorted
+    }
+
+    /// Like [`sorted`](TableRows::sorted), for the rows at `positions`. They must be ascending, and
+    /// no range may span two chunks.
+    pub(crate) fn sorted_at(
+        self: &Arc<TableRows>,
+        request: &ScanRequest,
+        positions: Vec<Range<usize>>,
+    ) -> SortedRows {
+        let mut sorted = self.group_by_series(request, self.selected_series(request), positions);
         sorted.sort_and_group_duplicates();
         sorted
     }
@@ -87,26 +119,35 @@ impl TableRows {
         (rows_per_series * selected).min(self.rows) * ROW_BYTES
     }
 
-    /// Groups the matching rows by series, with series in key order and each series' rows in
-    /// arrival order.
-    fn group_by_series(self: &Arc<TableRows>, request: &ScanRequest) -> SortedRows {
-        let selected = self.selected_series(request);
-        if let Some(few) = self.few_selected_series(selected.as_deref()) {
-            return self.group_few_series(few, request);
-        }
+    /// Groups the matching rows at `positions` by series, with series in key order and each series'
+    /// rows in arrival order.
+    fn group_by_series(
+        self: &Arc<TableRows>,
+        request: &ScanRequest,
+        selected: Option<Vec<bool>>,
+        positions: Vec<Range<usize>>,
+    ) -> SortedRows {
+        let parts = positions.iter().filter_map(|positions| {
+            let first = RowAddress(positions.start as u32);
+            let chunk = &self.chunks[first.chunk()];
+            let rows = first.row()..first.row() + positions.len();
+            (request.overlaps_time(chunk.min_time(), chunk.max_time())).then_some((
+                first.chunk(),
+                chunk,
+                rows,
+            ))
+        });
 
         // Count the matching rows of each series. Unselected series count zero.
-        let mut counts = vec![0u32; self.series];
-        for chunk in &self.chunks {
-            if !request.overlaps_time(chunk.min_time(), chunk.max_time()) {
-                continue;
-            }
+        let mut counts = vec![0u32; parts.clone().next().map_or(0, |_| self.series)];
+        for (_, chunk, rows) in parts.clone() {
+            let series = &chunk.series()[rows.clone()];
             if request.times.contains(&chunk.min_time())
                 && request.times.contains(&chunk.max_time())
             {
-                chunk.series().iter().for_each(|&s| counts[s as usize] += 1);
+                series.iter().for_each(|&s| counts[s as usize] += 1);
             } else {
-                for (&series, time) in chunk.series().iter().zip(chunk.times()) {
+                for (&series, time) in series.iter().zip(&chunk.times()[rows]) {
                     counts[series as usize] += u32::from(request.times.contains(time));
                 }
             }
@@ -133,11 +174,9 @@ impl TableRows {
 
         let mut rows = vec![RowAddress::new(0, 0); end as usize];
         let mut times = vec![0i64; end as usize];
-        for (c, chunk) in self.chunks.iter().enumerate() {
-            if end == 0 || !request.overlaps_time(chunk.min_time(), chunk.max_time()) {
-                continue;
-            }
-            for (row, (&series, &time)) in chunk.series().iter().zip(chunk.times()).enumerate() {
+        for (c, chunk, part) in parts.take_while(|_| end > 0) {
+            let keys = (chunk.series()[part.clone()].iter()).zip(&chunk.times()[part.clone()]);
+            for (row, (&series, &time)) in part.zip(keys) {
                 let series = series as usize;
                 if request.times.contains(&time) && selected.as_ref().is_none_or(|w| w[series]) {
                     let position = next[series] as usize;
@@ -195,7 +234,7 @@ impl TableRows {
 
     /// Returns the series that have a nonzero count, in key order.
     fn series_in_key_order(&self, counts: &[u32]) -> Vec<u32> {
-        let with_rows = (0..self.series as u32).filter(|&s| counts[s as usize] > 0);
+        let with_rows = (0..counts.len() as u32).filter(|&s| counts[s as usize] > 0);
         // Keys tend to share a prefix (`device-…`). Skip it; the next 8 bytes almost always decide
         // the order.
         let mut common_prefix: Option<&[u8]> = None;
@@ -288,6 +327,20 @@ impl SortedRows {
     /// Returns the number of distinct rows.
     pub(crate) fn len(&self) -> usize {
         self.version_ends.as_ref().map_or(self.rows.len(), Vec::len)
+    }
+
+    /// Returns the rows of each series, with all their versions.
+    pub(crate) fn into_series_rows(self) -> impl Iterator<Item = SeriesRows> {
+        let mut start = 0;
+        self.runs.into_iter().map(move |(series, end)| {
+            let rows = start..end as usize;
+            start = rows.end;
+            SeriesRows {
+                key: series_index::key(&self.table.keys, series).to_vec(),
+                times: self.times[rows.clone()].to_vec(),
+                positions: self.rows[rows].iter().map(|row| row.0).collect(),
+            }
+        })
     }
 
     /// Returns the smallest and largest series keys, or `None` if there are no rows.

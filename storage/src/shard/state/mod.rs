@@ -515,6 +515,7 @@ impl ShardState {
             last_values: self.last_values.clone(),
             latest_readers: self.latest_readers.clone(),
             parquet,
+            skipped_rows: Vec::new(),
         }
     }
 

@@ -9,9 +9,11 @@
 //! | `row_group` | Selection and order of the rows of a row group, and their batches |
 //! | `column` | The decoded pages of a column chunk: filtering and gathering |
 //! | `decoder` | Reading, verifying and decoding pages |
+//! | `keys` | The series, times and positions of rows |
 
 mod column;
 mod decoder;
+mod keys;
 mod row_group;
 
 use std::sync::Arc;
@@ -20,8 +22,8 @@ use std::sync::atomic::Ordering;
 use arrow::datatypes::{DataType, SchemaRef};
 
 use self::row_group::RowGroupScan;
-use super::deletion_vector::DeletionVector;
 use super::{ParquetFile, pruning};
+use crate::row_set::RowSet;
 use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, chain_streams, projected_schema};
 use crate::{Error, Result};
 
@@ -83,16 +85,29 @@ impl ParquetFile {
     /// For large rows, batches are smaller than requested, so that each takes at most about 4 MiB
     /// plus one page per column.
     pub fn scan(self: &Arc<Self>, request: &ScanRequest) -> Result<BatchIter> {
-        self.scan_part(request, FilePart::SORTED, Arc::default())
+        self.scan_part(request, FilePart::SORTED, Vec::new())
     }
 
-    /// Like [`scan`](ParquetFile::scan), but reads only `part` and skips the rows in `deleted`.
+    /// Like [`scan`](ParquetFile::scan), but reads only `part` and skips the rows in `skipped`.
     pub(super) fn scan_part(
         self: &Arc<Self>,
         request: &ScanRequest,
         part: FilePart,
-        deleted: Arc<DeletionVector>,
+        skipped: Vec<RowSet>,
     ) -> Result<BatchIter> {
+        let groups = self.scan_row_groups(request, part, skipped)?;
+        Ok(chain_streams(
+            groups.map(|rows| Ok(Box::new(rows?) as BatchIter)),
+        ))
+    }
+
+    /// Returns the scans of the row groups that may have matching rows, and opens each on demand.
+    fn scan_row_groups(
+        self: &Arc<Self>,
+        request: &ScanRequest,
+        part: FilePart,
+        skipped: Vec<RowSet>,
+    ) -> Result<Box<dyn Iterator<Item = Result<RowGroupScan>> + Send>> {
         let leaf_of = |id| self.leaf_index(ScanColumn::Column(id));
         request.ensure_not_widened(|id| {
             leaf_of(id).is_some_and(|leaf| {
@@ -129,9 +144,8 @@ impl ParquetFile {
             request,
         });
 
-        Ok(chain_streams(groups.into_iter().map(move |group| {
-            let rows = RowGroupScan::new(context.clone(), group, &deleted, part.is_sorted)?;
-            Ok(Box::new(rows) as BatchIter)
+        Ok(Box::new(groups.into_iter().map(move |group| {
+            RowGroupScan::new(context.clone(), group, &skipped, part.is_sorted)
         })))
     }
 }

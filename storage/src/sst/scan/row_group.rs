@@ -14,9 +14,9 @@ use super::ScanContext;
 use super::column::{ColumnReader, runs_of, values_of};
 use crate::Result;
 use crate::page_cache::DecodedPage;
+use crate::row_set::RowSet;
 use crate::scan_request::{select_values, widen_to};
 use crate::sst::batch_ranges::{self, BatchRange};
-use crate::sst::deletion_vector::DeletionVector;
 use crate::sst::pruning::{self, PruningPredicate};
 use crate::sst::reader::corrupt;
 
@@ -28,6 +28,8 @@ const MAX_FIELD_GAP_ROWS: usize = 16;
 pub(super) struct RowGroupScan {
     context: Arc<ScanContext>,
     group: usize,
+    /// The position in the file of its first row.
+    pub(super) first_row: usize,
     /// The readers by leaf.
     columns: BTreeMap<usize, ColumnReader>,
     /// The rows that remain to be returned, in output order.
@@ -43,7 +45,7 @@ impl RowGroupScan {
     pub(super) fn new(
         context: Arc<ScanContext>,
         group: usize,
-        deleted: &DeletionVector,
+        skipped: &[RowSet],
         is_sorted: bool,
     ) -> Result<RowGroupScan> {
         context.ensure_not_cancelled()?;
@@ -57,9 +59,12 @@ impl RowGroupScan {
         let output_leaves: Vec<usize> = context.leaves.iter().copied().flatten().collect();
         // Columns added after the file was written are all null, but still take memory.
         let fixed_bytes = (request.projection.len() * VALUE_BYTES) as u64;
+        let rows_in = |group: usize| metadata.row_group(group).num_rows() as usize;
+        let first_row = (0..group).map(rows_in).sum();
         let mut scan = RowGroupScan {
             context: context.clone(),
             group,
+            first_row,
             columns: BTreeMap::new(),
             ranges: VecDeque::new(),
             band_rows: 1,
@@ -72,8 +77,15 @@ impl RowGroupScan {
             ),
         };
 
-        let candidates = pruning::prune_pages(metadata, group, &predicate);
-        let candidates = deleted.exclude_from(candidates, metadata, group);
+        let mut candidates = pruning::prune_pages(metadata, group, &predicate);
+        for skipped in skipped.iter().filter(|skipped| !skipped.is_empty()) {
+            let kept = skipped.gaps_within(first_row..first_row + rows_in(group));
+            let kept = kept
+                .iter()
+                .map(|rows| rows.start - first_row..rows.end - first_row);
+            candidates = pruning::intersect(&candidates, &Vec::from_iter(kept));
+        }
+
         let mut ranges = scan.apply_filters(candidates, &predicate)?;
         if ranges.is_empty() {
             return Ok(scan);
@@ -177,8 +189,13 @@ impl RowGroupScan {
         Ok(order.into_iter().map(|run| runs[run].clone()).collect())
     }
 
+    /// Returns whether a batch remains.
+    pub(super) fn has_rows(&self) -> bool {
+        !self.ranges.is_empty()
+    }
+
     /// Removes and returns the rows of the next batch.
-    fn take_ranges(&mut self) -> Vec<Range<usize>> {
+    pub(super) fn take_ranges(&mut self) -> Vec<Range<usize>> {
         let mut taken = Vec::new();
         let mut rows = 0;
         let mut max_rows = usize::MAX;
@@ -200,15 +217,15 @@ impl RowGroupScan {
         taken
     }
 
-    fn next_batch(&mut self) -> Result<RecordBatch> {
+    /// Reads the rows that were [taken](RowGroupScan::take_ranges) last.
+    pub(super) fn read_ranges(&mut self, ranges: &[Range<usize>]) -> Result<RecordBatch> {
         self.context.ensure_not_cancelled()?;
-        let ranges = self.take_ranges();
         let rows: usize = ranges.iter().map(|range| range.len()).sum();
         let context = &self.context;
         let mut arrays = Vec::with_capacity(context.leaves.len());
         for (leaf, field) in context.leaves.iter().zip(context.schema.fields()) {
             arrays.push(match leaf.and_then(|leaf| self.columns.get_mut(&leaf)) {
-                Some(column) => widen_to(column.gather(&ranges, rows)?, field.data_type()),
+                Some(column) => widen_to(column.gather(ranges, rows)?, field.data_type()),
                 None => new_null_array(field.data_type(), rows),
             });
         }
@@ -227,6 +244,7 @@ impl Iterator for RowGroupScan {
     type Item = Result<RecordBatch>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        (!self.ranges.is_empty()).then(|| self.next_batch())
+        let ranges = self.has_rows().then(|| self.take_ranges())?;
+        Some(self.read_ranges(&ranges))
     }
 }
