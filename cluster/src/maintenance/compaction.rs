@@ -24,6 +24,8 @@ use crate::{Error, Result};
 /// A day partition that has received no file for this long, or up to twice as long, is idle. An
 /// active one receives a file every ten minutes.
 const IDLE_AFTER: Duration = Duration::from_secs(3600);
+/// A day that has received no file for this long, although the shard was flushed, is finished.
+const FINISHED_AFTER: Duration = Duration::from_secs(120);
 
 /// Tracks the flushed index of a while ago. Wall-clock time is not used, because devices may write
 /// to any day at any time.
@@ -49,6 +51,63 @@ impl IdleTracker {
     }
 }
 
+/// Decides when days are compacted before they are idle: once a load has ended, or once later
+/// flushes have passed them by, as during a long backfill.
+struct FinishedDayTracker {
+    /// The time at which the flushed index was `checkpoint_index`.
+    checkpoint_at: Instant,
+    checkpoint_index: LogIndex,
+    /// The first log index after the last load that was compacted.
+    load_start: LogIndex,
+    /// The mode of the compactions that have yet to complete.
+    pending: Option<CompactionMode>,
+}
+
+impl FinishedDayTracker {
+    fn new(now: Instant, flushed: Option<LogIndex>) -> FinishedDayTracker {
+        FinishedDayTracker {
+            checkpoint_at: now,
+            checkpoint_index: flushed.unwrap_or_default(),
+            load_start: flushed.map_or(LogIndex(0), LogIndex::next),
+            pending: None,
+        }
+    }
+
+    /// Records the current flushed index. A day that is being written has a file in every flush, so
+    /// it is never finished.
+    fn record_flushed(&mut self, now: Instant, flushed: LogIndex) {
+        if flushed > self.checkpoint_index && now >= self.checkpoint_at + FINISHED_AFTER {
+            self.pending
+                .get_or_insert(CompactionMode::IncludeFinishedDays {
+                    since: self.checkpoint_index,
+                    load_start: None,
+                });
+            self.checkpoint_at = now;
+            self.checkpoint_index = flushed;
+        }
+    }
+
+    /// Records a load that ended at the flushed index `end`. Files up to `idle_index` do not count
+    /// as part of it, or a pause after weeks of writes would rewrite them all.
+    fn record_load(&mut self, end: LogIndex, idle_index: Option<LogIndex>) {
+        self.pending = Some(CompactionMode::IncludeFinishedDays {
+            since: end,
+            load_start: idle_index.max(Some(self.load_start)),
+        });
+    }
+
+    /// Records that the pending mode has nothing left to compact.
+    fn complete(&mut self) {
+        if let Some(CompactionMode::IncludeFinishedDays {
+            since,
+            load_start: Some(_),
+        }) = self.pending.take()
+        {
+            self.load_start = since.next();
+        }
+    }
+}
+
 impl MaintenanceContext {
     /// Runs the compaction loop until it is stopped.
     pub(crate) async fn run_compaction_loop(self, mut requests: Receiver<MaintenanceRequest>) {
@@ -71,6 +130,8 @@ impl MaintenanceContext {
             checkpoint_index: flushed(),
             idle_index: None,
         };
+        let mut finished_days =
+            FinishedDayTracker::new(Instant::now(), self.replica.store().stats().flushed);
 
         while let Some(waiters) = self
             .wait_for_requests(
@@ -84,9 +145,11 @@ impl MaintenanceContext {
             let elapsed = std::mem::replace(&mut last_scrub, Instant::now()).elapsed();
             scrub = self.scrub(scrub, elapsed).await;
 
+            let idle_mode = idle_tracker.compaction_mode(Instant::now(), flushed());
             let mut has_failed = false;
             if !self.replica.raft().is_leader() {
                 pending_edit = None;
+                finished_days.pending = None;
                 notify_waiters(waiters, &Err(self.replica.not_leader_error()));
                 backoff = None;
                 continue;
@@ -121,16 +184,26 @@ impl MaintenanceContext {
                 let _ = result_tx.send(result);
             }
 
+            finished_days.record_flushed(Instant::now(), flushed());
+            if let Some(end) = self.load_end.lock().take() {
+                finished_days.record_load(end, idle_tracker.idle_index);
+            }
+
             // Interrupt background compaction as soon as a request arrives.
-            if let Err(error) = self
-                .compact(
-                    None,
-                    idle_tracker.compaction_mode(Instant::now(), flushed()),
-                    &mut pending_edit,
-                    || requests.is_empty(),
-                )
-                .await
-            {
+            let should_continue = || requests.is_empty();
+            let compacted = async {
+                self.compact(None, idle_mode, &mut pending_edit, should_continue)
+                    .await?;
+                if let Some(mode) = finished_days.pending.filter(|_| should_continue()) {
+                    self.compact(None, mode, &mut pending_edit, should_continue)
+                        .await?;
+                    if should_continue() {
+                        finished_days.complete();
+                    }
+                }
+                Ok::<(), Error>(())
+            };
+            if let Err(error) = compacted.await {
                 backoff = Some(self.record_failure(MaintenanceJob::Compact, &error, backoff));
             } else if !has_failed {
                 backoff = None;
@@ -139,7 +212,6 @@ impl MaintenanceContext {
             self.refresh_views_in_background(&mut refresh_schedule, &mut pending_edit)
                 .await;
             if (tiering_backoff.as_ref()).is_none_or(TieringBackoff::has_elapsed) {
-                let should_continue = || requests.is_empty();
                 tiering_backoff = self.tier_files(tiering_backoff, should_continue).await;
             }
         }
@@ -229,6 +301,41 @@ fn is_tiling_disabled() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn finished(since: u64, load_start: Option<u64>) -> Option<CompactionMode> {
+        Some(CompactionMode::IncludeFinishedDays {
+            since: LogIndex(since),
+            load_start: load_start.map(LogIndex),
+        })
+    }
+
+    #[test]
+    fn day_is_finished_only_after_a_later_flush() {
+        let start = Instant::now();
+        let mut tracker = FinishedDayTracker::new(start, Some(LogIndex(10)));
+        let mut after = |minutes: u64, flushed| {
+            tracker.record_flushed(start + Duration::from_secs(60 * minutes), LogIndex(flushed));
+            tracker.pending.take()
+        };
+        assert_eq!(after(1, 20), None);
+        assert_eq!(after(2, 30), finished(10, None));
+        assert_eq!(after(11, 30), None);
+        assert_eq!(after(12, 40), finished(30, None));
+    }
+
+    #[test]
+    fn load_starts_after_the_last_compacted_load_and_the_idle_files() {
+        let mut tracker = FinishedDayTracker::new(Instant::now(), None);
+        tracker.record_load(LogIndex(10), None);
+        tracker.record_load(LogIndex(20), None);
+        assert_eq!(tracker.pending, finished(20, Some(0)));
+        tracker.complete();
+        tracker.record_load(LogIndex(30), Some(LogIndex(5)));
+        assert_eq!(tracker.pending, finished(30, Some(21)));
+        tracker.complete();
+        tracker.record_load(LogIndex(90), Some(LogIndex(70)));
+        assert_eq!(tracker.pending, finished(90, Some(70)));
+    }
 
     #[test]
     fn only_data_flushed_an_hour_ago_is_idle() {

@@ -15,6 +15,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::time::Instant;
 
 use super::idle::IdleDetector;
+use super::load::{LoadDetector, LoadEvent};
 use super::repair::FileRepairer;
 use super::{
     Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
@@ -22,6 +23,7 @@ use super::{
 };
 use crate::data_dir::blocking::run_blocking;
 use crate::raft::group;
+use crate::raft::log_store::RaftLog;
 use crate::replica::file_transfer::{self, MissingData};
 use crate::state::ClusterState;
 use crate::{Error, Result};
@@ -41,6 +43,9 @@ pub(crate) struct FlushAndRepairWorker {
     compaction_tx: Sender<MaintenanceRequest>,
     repairer: FileRepairer,
     idle_detector: IdleDetector,
+    load_detector: LoadDetector,
+    /// Whether a load has ended whose last rows are not flushed yet.
+    has_load_ended: bool,
     /// The leader that was last logged.
     logged_leader: Option<NodeId>,
     fetch_backoff: Option<FetchBackoff>,
@@ -76,11 +81,17 @@ impl FlushAndRepairWorker {
         context: MaintenanceContext,
         compaction_tx: Sender<MaintenanceRequest>,
     ) -> FlushAndRepairWorker {
+        let files = context.replica.store().files();
+        let uncompacted = files.iter().filter(|file| file.level == 0);
+        let uncompacted_rows = uncompacted.map(|file| file.rows).sum();
+
         FlushAndRepairWorker {
             repairer: FileRepairer::new(context.replica.clone(), context.peers.clone()),
             context,
             compaction_tx,
             idle_detector: IdleDetector::new(Instant::now()),
+            load_detector: LoadDetector::new(Instant::now(), uncompacted_rows),
+            has_load_ended: false,
             logged_leader: None,
             fetch_backoff: None,
             pending_rebuild: None,
@@ -103,6 +114,7 @@ impl FlushAndRepairWorker {
             if !is_idle {
                 self.free_disk_space().await;
             }
+            self.observe_load().await;
             self.repairer.poll();
             self.log_leader_change();
             self.fetch_missing_files(!waiters.is_empty()).await;
@@ -134,6 +146,9 @@ impl FlushAndRepairWorker {
         }
 
         let result = self.context.flush(seal, &mut self.pending_edit).await;
+        if seal && result.is_ok() && std::mem::take(&mut self.has_load_ended) {
+            *self.context.load_end.lock() = self.context.replica.store().stats().flushed;
+        }
         self.record_flush_result(&result);
         result.map(drop)
     }
@@ -142,6 +157,7 @@ impl FlushAndRepairWorker {
     async fn run_follower_round(&mut self, is_idle: bool) {
         self.backoff = None;
         self.unflushed_since = None;
+        self.has_load_ended = false;
         self.propagated_versions = None;
         self.pending_edit = None;
 
@@ -231,26 +247,45 @@ impl FlushAndRepairWorker {
             .unwrap_or(POLL_INTERVAL)
     }
 
-    /// Releases the log's segment pool if the disk is full or nearly so, if a flush has run out of
-    /// space, or if the shard is no longer written.
-    async fn free_disk_space(&self) {
-        let replica = self.context.replica.clone();
-        let is_full =
-            !replica.disk_space().has_ample_space() || replica.ensure_flushes_have_space().is_err();
-        if !is_full && self.idle_detector.unchanged_for() < MAX_UNFLUSHED_AGE {
-            return;
-        }
-        let release = move || {
-            if is_full {
-                replica.log().release_segment_pool()
-            } else {
-                replica.log().space().trim_idle()
+    /// Follows the write rate. When a load is ending, the log continues in a small segment, so that
+    /// the purge after its last flush releases all large ones.
+    async fn observe_load(&mut self) {
+        let replica = &self.context.replica;
+        let tables = replica.store().active_tables();
+        match (self.load_detector).observe(Instant::now(), replica.applied_rows(), tables) {
+            Some(LoadEvent::Ending) => {
+                // A full disk changes nothing, and the next append reports any other error.
+                self.with_log(|log| drop(log.space().leave_large_segment()))
+                    .await
             }
-            Ok(())
-        };
+            Some(LoadEvent::Ended) => self.has_load_ended = true,
+            None => {}
+        }
+    }
+
+    /// Releases the log's segment pool if the disk is full or nearly so, if a flush has run out of
+    /// space, if the shard is no longer written, or if a load has ended.
+    async fn free_disk_space(&self) {
+        let replica = &self.context.replica;
+        if !replica.disk_space().has_ample_space() || replica.ensure_flushes_have_space().is_err() {
+            self.with_log(RaftLog::release_segment_pool).await;
+        } else if self.idle_detector.unchanged_for() >= MAX_UNFLUSHED_AGE {
+            self.with_log(|log| log.space().trim_idle()).await;
+        } else if self.load_detector.is_after_load(Instant::now()) {
+            self.with_log(|log| log.space().trim()).await;
+        }
+    }
+
+    /// Runs a short blocking operation on the replica's log.
+    async fn with_log(&self, work: fn(&RaftLog)) {
+        let replica = self.context.replica.clone();
         let _permit = self.context.limiter.acquire_short_job().await;
         // This fails only during shutdown.
-        let _ = run_blocking(release).await;
+        let _ = run_blocking(move || {
+            work(replica.log());
+            Ok(())
+        })
+        .await;
     }
 
     /// Logs changes of the shard's leader. A shard is leaderless briefly during an election, or
@@ -374,6 +409,7 @@ impl FlushAndRepairWorker {
                 .any(|waiter| store.has_unflushed(waiter.table))
                 || self.context.replica.should_seal(),
             unflushed_for: has_unflushed.then(|| since.elapsed()),
+            has_load_ended: self.has_load_ended,
             log_bytes,
             log_bytes_at_seal: self.log_bytes_at_seal,
             seal_log_bytes: self.context.seal_log_bytes,
@@ -395,6 +431,8 @@ struct SealInputs {
     is_requested: bool,
     /// The time for which rows have been unflushed; `None` if there are none.
     unflushed_for: Option<Duration>,
+    /// Whether a load has ended. Its log is purged only after a seal, even if all rows are flushed.
+    has_load_ended: bool,
     log_bytes: u64,
     /// See [`FlushAndRepairWorker`].
     log_bytes_at_seal: u64,
@@ -425,6 +463,7 @@ fn is_seal_due(inputs: &SealInputs) -> bool {
     let is_overdue = inputs
         .unflushed_for
         .is_some_and(|unflushed_for| unflushed_for >= MAX_UNFLUSHED_AGE)
+        || inputs.has_load_ended
         || inputs.is_log_long();
     // While flushes fail, the overdue rows are already sealed, and another seal would only lengthen
     // the log.
@@ -693,6 +732,7 @@ mod tests {
         let quiet = SealInputs {
             is_requested: false,
             unflushed_for: None,
+            has_load_ended: false,
             log_bytes: 99,
             log_bytes_at_seal: 0,
             seal_log_bytes: 100,
@@ -718,6 +758,13 @@ mod tests {
             ),
             (old, true),
             (long, true),
+            (
+                SealInputs {
+                    has_load_ended: true,
+                    ..quiet
+                },
+                true,
+            ),
             // The log was sealed at this size and has not shrunk.
             (
                 SealInputs {

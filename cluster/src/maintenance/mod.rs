@@ -7,8 +7,8 @@
 //! Each shard has a flush task (`flush`) and a compaction task (`compaction`), so that a long
 //! compaction never delays the flush that frees memory. The tasks run on the Raft runtime and hand
 //! their disk work to other threads, so an idle shard occupies no thread. `limiter` caps how many
-//! jobs run at once on a node, and `idle` skips disk work that has nothing to do. Both tasks only
-//! propose edits, which every replica applies.
+//! jobs run at once on a node, `idle` skips disk work that has nothing to do, and `load` brings both
+//! jobs forward when a load has ended. Both tasks only propose edits, which every replica applies.
 //!
 //! A flush that runs out of space or hits an I/O error is retried with exponential backoff. A
 //! corrupt file is skipped until it is repaired (`repair`). Any other corruption stops this shard,
@@ -21,6 +21,7 @@ mod compaction;
 mod flush;
 mod idle;
 mod limiter;
+mod load;
 mod repair;
 mod tiering;
 mod views;
@@ -33,7 +34,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use model::{Catalog, TableId};
+use model::{Catalog, LogIndex, TableId};
+use parking_lot::Mutex;
 use storage::Shard;
 use storage::log_entry::{ApplyOutcome, Entry};
 use storage::manifest::ManifestEdit;
@@ -171,6 +173,7 @@ impl ShardMaintenance {
 
         let (stop, stopping) = watch::channel(None);
         let cancelled = replica.store().closing().clone();
+        let load_end = Arc::<Mutex<Option<LogIndex>>>::default();
         let context = || MaintenanceContext {
             stopping: stopping.clone(),
             replica: replica.clone(),
@@ -179,6 +182,7 @@ impl ShardMaintenance {
             limiter: limiter.clone(),
             object_store: object_store.clone(),
             seal_log_bytes: (SEAL_LOG_FACTOR * options.flush_bytes as u64).max(retained_log_bytes),
+            load_end: load_end.clone(),
             made_progress: AtomicBool::new(false),
         };
 
@@ -256,6 +260,9 @@ struct MaintenanceContext {
     limiter: Arc<JobLimiter>,
     object_store: Option<Arc<ClaimedStore>>,
     seal_log_bytes: u64,
+    /// The flushed index at the end of a load. The flush task sets it, and the compaction task takes
+    /// it.
+    load_end: Arc<Mutex<Option<LogIndex>>>,
     /// Whether this task has applied an edit since its last failure, which resets the backoff.
     made_progress: AtomicBool,
 }

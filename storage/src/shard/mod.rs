@@ -328,6 +328,11 @@ impl Shard {
         state.active_bytes() as u64 >= bytes || state.active_tables() >= MAX_MEMTABLE_TABLES
     }
 
+    /// Returns the number of tables in the active memtable. Its flush writes a file for each.
+    pub fn active_tables(&self) -> usize {
+        self.state.lock().active_tables()
+    }
+
     /// Returns whether there are unflushed rows in `table`, or in any table if it is `None`.
     pub fn has_unflushed(&self, table: Option<TableId>) -> bool {
         self.state.lock().has_unflushed(table)
@@ -454,12 +459,10 @@ impl Shard {
             let state = self.state.lock();
             if state.is_splitting() {
                 return match mode {
-                    CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
-                        Ok(None)
-                    }
                     CompactionMode::Full { .. } => Err(Error::Splitting {
                         shard: self.options.shard,
                     }),
+                    _ => Ok(None),
                 };
             }
             self.capture_files(&state)
@@ -494,7 +497,9 @@ impl Shard {
 
         let choose = |available_bytes| {
             let obstacles = match mode {
-                CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
+                CompactionMode::Incremental
+                | CompactionMode::IncludeIdleDays { .. }
+                | CompactionMode::IncludeFinishedDays { .. } => {
                     let mut corrupt_files = self.parquet.corruption().paths();
                     corrupt_files.extend(self.unavailable_files(&view));
                     CompactionConstraints {
@@ -529,7 +534,8 @@ impl Shard {
             match mode {
                 // Regular compactions go first, so that the files of a busy table do not pile up
                 // behind the idle days of others.
-                CompactionMode::IncludeIdleDays { .. } => {
+                CompactionMode::IncludeIdleDays { .. }
+                | CompactionMode::IncludeFinishedDays { .. } => {
                     next(CompactionMode::Incremental).or_else(|| next(mode))
                 }
                 _ => next(mode),

@@ -103,7 +103,7 @@ fn last_due(pending: &[Arc<Tombstone>], mode: CompactionMode) -> Option<LogIndex
         pending.len() >= MAX_PENDING_TOMBSTONES / 2 || bytes >= MAX_PENDING_TOMBSTONE_BYTES / 2;
     let urgent = pending.iter().rfind(|t| is_near_limit || t.is_erasure());
     let by_mode = match mode {
-        CompactionMode::Incremental => None,
+        CompactionMode::Incremental | CompactionMode::IncludeFinishedDays { .. } => None,
         CompactionMode::IncludeIdleDays { since } => Some(since),
         CompactionMode::Full { up_to } => Some(up_to),
     };

@@ -306,9 +306,25 @@ impl WalSpace {
     /// Deletes the pooled segments that only a busy log needs. Call this when nothing has been
     /// appended for a long time. Blocks.
     pub fn trim_idle(&self) {
-        self.log.index.write().peak_bytes = 0;
         self.log.requested_bytes.store(0, Ordering::Relaxed);
+        self.trim();
+    }
+
+    /// Deletes the pooled segments that only an earlier, higher write rate needed. Keeps any
+    /// reserved space. Blocks.
+    pub fn trim(&self) {
+        self.log.index.write().peak_bytes = 0;
         self.log.trim_pool();
+    }
+
+    /// Continues the log in a small segment if the active one is large, so that a later purge can
+    /// release it. Keeps any reserved space. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::DiskFull`](crate::Error::DiskFull) leaves the log unchanged.
+    pub fn leave_large_segment(&self) -> Result<()> {
+        self.log.leave_large_segment()
     }
 
     /// Deletes pooled segments to free disk space, keeping any reserved space. Blocks.

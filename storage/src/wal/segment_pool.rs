@@ -210,6 +210,45 @@ impl WalInner {
             .clamp(self.first_segment_bytes, self.max_segment_bytes)
     }
 
+    /// Returns the size of the smallest segment that satisfies the most recent space request.
+    pub(super) fn smallest_segment_bytes(&self) -> u64 {
+        let requested = self.requested_bytes.load(Ordering::Relaxed);
+        requested.max(self.first_segment_bytes)
+    }
+
+    /// Starts a segment of the smallest size if the active one has more than twice that.
+    pub(super) fn leave_large_segment(&self) -> Result<()> {
+        let len = self.smallest_segment_bytes();
+        let next_if_large = |tail: &WalTail| {
+            let is_large = (tail.active.as_ref()).is_some_and(|active| active.len() > 2 * len);
+            tail.next.filter(|_| is_large && tail.end > HEADER_BYTES)
+        };
+        if next_if_large(&self.tail.lock()).is_none() {
+            return Ok(());
+        }
+
+        let segment = {
+            let _prepare_guard = self.prepare_lock.lock();
+            self.ensure_running()?;
+            self.create_free_segment(len)?
+        };
+
+        // The lock excludes truncations, which require that every segment is synced.
+        let _sync_guard = self.sync_lock.lock();
+        self.ensure_running()?;
+        let mut tail = self.tail.lock();
+        // The active segment may back a larger reservation by now.
+        let Some(next) = next_if_large(&tail).filter(|_| self.smallest_segment_bytes() <= len)
+        else {
+            self.return_to_pool(vec![segment]);
+            return Ok(());
+        };
+        self.roll(&mut tail, segment, next)
+            .map_err(|e| self.stop(e))?;
+        drop(tail);
+        self.sync_locked().map_err(|e| self.stopped_error(&e))
+    }
+
     /// Deletes the pooled segments that are too large or too many for the working set.
     pub(super) fn trim_pool(&self) {
         let requested = self.requested_bytes.load(Ordering::Relaxed);
@@ -608,6 +647,50 @@ mod tests {
         wal.space().trim_idle();
         assert!(disk_bytes(&fs) < 2 * 16 * SEGMENT_BYTES, "{:?}", fs.files());
         append(&mut wal, next..next + 200, 2);
+    }
+
+    #[test]
+    fn wal_shrinks_to_small_segments_after_a_load() {
+        let fs = FaultInjectionFileSystem::new(1);
+        let mut wal = open_with(&fs, 16 * SEGMENT_BYTES);
+        append(&mut wal, 0..1_400, 1);
+        wal.space().leave_large_segment().unwrap();
+        append_and_purge(&mut wal, 1_400, 1, 1);
+        wal.space().trim();
+        assert!(disk_bytes(&fs) <= 4 * SEGMENT_BYTES, "{:?}", fs.files());
+    }
+
+    #[test]
+    fn no_record_is_lost_around_a_segment_that_stays_empty() {
+        let fs = FaultInjectionFileSystem::new(1);
+        let mut wal = open_with(&fs, 16 * SEGMENT_BYTES);
+        append(&mut wal, 0..600, 1);
+        let assert_recovers = |count: u64| {
+            let reader = open(&fs.power_loss(count)).reader();
+            let mut next = 0;
+            while next < count {
+                let records = reader.read(LogIndex(next), LogIndex(count), usize::MAX);
+                next = records.unwrap().last().unwrap().index.0 + 1;
+            }
+        };
+
+        wal.space().leave_large_segment().unwrap();
+        assert_eq!(wal.log.tail.lock().end, HEADER_BYTES);
+        assert_recovers(600);
+
+        let oversized = NewRecord {
+            kind: 1,
+            term: Term(1),
+            index: LogIndex(600),
+            payload: &[2; 2 * SEGMENT_BYTES as usize],
+        };
+        wal.append(&[oversized]).unwrap();
+        wal.sync().unwrap();
+        assert_recovers(601);
+
+        wal.truncate(LogIndex(599)).unwrap();
+        append(&mut wal, 599..610, 3);
+        assert_recovers(610);
     }
 
     #[test]

@@ -7,7 +7,6 @@
 //! is started again after a restart.
 
 use std::io::ErrorKind;
-use std::sync::atomic::Ordering;
 
 use super::WalSpace;
 use super::segment::parse_segment_number;
@@ -25,7 +24,7 @@ impl WalSpace {
         let _prepare_guard = log.prepare_lock.lock();
         log.ensure_running()?;
         // The discarded files may back a reservation, which this one takes over.
-        let replacement = log.create_free_segment(log.wipe_segment_bytes())?;
+        let replacement = log.create_free_segment(log.smallest_segment_bytes())?;
         let tail = log.tail.lock();
         let _recycle_guard = log.recycle_lock.lock();
         let mut pool = log.pool.lock();
@@ -70,12 +69,6 @@ impl WalSpace {
 }
 
 impl WalInner {
-    /// Returns the size of a segment that satisfies the most recent space request.
-    fn wipe_segment_bytes(&self) -> u64 {
-        let requested = self.requested_bytes.load(Ordering::Relaxed);
-        requested.max(self.first_segment_bytes)
-    }
-
     /// Starts a new segment if the active one is discarded. A truncation can make it so again.
     fn leave_discarded_segment(&self) -> Result<()> {
         let mut tail = self.tail.lock();
@@ -83,7 +76,7 @@ impl WalInner {
         let Some(next) = tail.next.filter(|_| is_discarded) else {
             return Ok(());
         };
-        let segment = self.take_free_segment(self.wipe_segment_bytes())?;
+        let segment = self.take_free_segment(self.smallest_segment_bytes())?;
         self.pool.lock().discard_through = tail.segment_number;
         self.roll(&mut tail, segment, next)
             .map_err(|e| self.stop(e))

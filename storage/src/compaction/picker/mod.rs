@@ -6,7 +6,7 @@
 //! log6(rows per day / rows per flush) times, which is once or twice in practice. Rows of small
 //! tables are rewritten a few more times, because small files are compacted as soon as none
 //! outweighs the rest. A day that receives no more files would never reach the threshold, so it is
-//! compacted once it is idle.
+//! compacted once it is idle. The files of a load that has ended are compacted fully, once.
 //!
 //! `late/` files contain rows of several days. They are compacted with each other, and a day with
 //! enough rows in them is split into its own file. The other days stay together, so that rows
@@ -121,12 +121,31 @@ pub enum CompactionMode {
         /// The flushed index at an earlier time. A day is idle if it has received no file since.
         since: LogIndex,
     },
+    /// Like `IncludeIdleDays`, for days that have been idle only briefly. Deletes keep waiting.
+    IncludeFinishedDays {
+        /// A day is finished if it has received no file since this flushed index.
+        since: LogIndex,
+        /// The first log index of a load that has ended at `since`. Its files are compacted as by
+        /// `Full`, within the limits of a background compaction.
+        load_start: Option<LogIndex>,
+    },
     /// Compacts until every row is stored once and highly compressed, considering only files up to
     /// a fixed log index. Without that limit, a shard that is being written to would never finish.
     Full {
         /// The flushed index at the time of the request.
         up_to: LogIndex,
     },
+}
+
+impl CompactionMode {
+    /// Returns the log index after which an idle day has no file, if idle days are compacted.
+    pub(crate) fn idle_since(self) -> Option<LogIndex> {
+        match self {
+            CompactionMode::IncludeIdleDays { since }
+            | CompactionMode::IncludeFinishedDays { since, .. } => Some(since),
+            CompactionMode::Incremental | CompactionMode::Full { .. } => None,
+        }
+    }
 }
 
 /// Constraints on the choice of input files.
@@ -184,8 +203,8 @@ pub fn pick_compaction<'a>(
 
     let is_eligible = |file: &FileMeta| {
         let is_in_scope = match mode {
-            CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => true,
             CompactionMode::Full { up_to } => file.to <= up_to,
+            _ => true,
         };
         is_in_scope
             && !constraints.corrupt_files.contains(&file.path)
@@ -207,8 +226,9 @@ pub fn pick_compaction<'a>(
             .or_else(|| pick_unknown_days(&files, is_eligible));
         let candidate = candidate.or_else(|| {
             if constraints.view_tables.contains(&table) {
-                None
-            } else {
+                return None;
+            }
+            pick_loaded(&files, mode, first_local_day, limits, is_eligible).or_else(|| {
                 small_days::pick_small_days(
                     &files,
                     mode,
@@ -216,7 +236,7 @@ pub fn pick_compaction<'a>(
                     limits.bytes,
                     is_eligible,
                 )
-            }
+            })
         });
         let candidate = candidate.or_else(|| pick_late(&files, mode, limits, is_eligible));
         let candidate = candidate.or_else(|| pick_day_files(&files, mode, limits, is_eligible));
@@ -341,10 +361,8 @@ fn pick_late(
     let late = small_days::unsettled_late_files(files, mode);
     late.split(|f| !is_eligible(f)).find_map(|run| {
         let run = match mode {
-            CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
-                &run[find_similar_size_run(run, FAN_IN, limits)?]
-            }
             CompactionMode::Full { .. } => &run[..run.len().min(limits.files)],
+            _ => &run[find_similar_size_run(run, FAN_IN, limits)?],
         };
 
         let separate_days: BTreeSet<i32> = match run {
@@ -413,17 +431,48 @@ fn pick_day_files(
             let runs = day_files.split(|f| f.day.is_none() || !is_eligible(f));
             runs.filter(|run| !run.is_empty()).find_map(|run| {
                 let candidate = match mode {
-                    CompactionMode::Incremental | CompactionMode::IncludeIdleDays { .. } => {
-                        find_similar_size_run(run, FAN_IN, limits)?
-                    }
                     CompactionMode::Full { .. } if run.len() > 1 || run[0].level == 0 => {
                         0..run.len().min(limits.files)
                     }
                     CompactionMode::Full { .. } => return None,
+                    _ => find_similar_size_run(run, FAN_IN, limits)?,
                 };
                 Some((clone_files(&run[candidate]), CompactionAction::Merge(day)))
             })
         })
+}
+
+/// Picks what a full compaction would among the files of a load that has ended. Older files take no
+/// part, so the cost is proportional to the load.
+fn pick_loaded(
+    files: &[&FileMeta],
+    mode: CompactionMode,
+    first_local_day: Option<i32>,
+    limits: InputLimits,
+    is_eligible: impl Fn(&FileMeta) -> bool,
+) -> Option<Candidate> {
+    let CompactionMode::IncludeFinishedDays {
+        since: end,
+        load_start: Some(start),
+    } = mode
+    else {
+        return None;
+    };
+
+    let full = CompactionMode::Full { up_to: end };
+    let is_loaded = |file: &FileMeta| {
+        start <= file.from && file.to <= end && !file.is_tiered() && is_eligible(file)
+    };
+    let fits = |(inputs, _): &Candidate| is_within_limits(inputs.iter(), limits.bytes);
+    small_days::pick_small_days(files, full, first_local_day, limits.bytes, is_loaded)
+        .or_else(|| pick_late(files, full, limits, is_loaded).filter(fits))
+        .or_else(|| pick_day_files(files, full, limits, is_loaded).filter(fits))
+}
+
+/// Returns whether `files` are small enough for one background compaction.
+fn is_within_limits<'a>(files: impl Iterator<Item = &'a FileMeta> + Clone, max_bytes: u64) -> bool {
+    files.clone().map(weight).sum::<u64>() <= MAX_ROWS
+        && files.map(|file| file.bytes).sum::<u64>() <= max_bytes
 }
 
 /// Picks files of an idle day, or an idle `late/` file, so that few files remain and none keeps the
@@ -434,9 +483,7 @@ fn pick_idle(
     limits: InputLimits,
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
-    let CompactionMode::IncludeIdleDays { since } = mode else {
-        return None;
-    };
+    let since = mode.idle_since()?;
 
     let mut idle_days = group_by_day(files)
         .into_iter()
@@ -473,7 +520,7 @@ fn pick_idle(
 /// indefinitely.
 fn is_worth_idle_compaction(files: &[&FileMeta], max_bytes: u64) -> bool {
     let total_weight: u64 = files.iter().map(|f| weight(f)).sum();
-    let fits = total_weight <= MAX_ROWS && files.iter().map(|f| f.bytes).sum::<u64>() <= max_bytes;
+    let fits = is_within_limits(files.iter().copied(), max_bytes);
     let is_small = files.len() > 1 && size_class(total_weight) == 0;
     fits && (is_small
         || files

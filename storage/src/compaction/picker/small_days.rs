@@ -33,9 +33,8 @@ pub(super) fn pick_small_days(
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
     let (last_index, min_inputs) = match mode {
-        CompactionMode::Incremental => return None,
-        CompactionMode::IncludeIdleDays { since } => (since, MIN_IDLE_INPUTS),
         CompactionMode::Full { up_to } => (up_to, 2),
+        _ => (mode.idle_since()?, MIN_IDLE_INPUTS),
     };
 
     let (small, others): (Vec<&FileMeta>, Vec<&FileMeta>) = (files.iter().copied())

@@ -670,6 +670,33 @@ fn background_compaction_of_a_year_of_small_days_leaves_few_files() {
     assert!(live.iter().all(|file| file.level <= 5));
 }
 
+fn after_load(log_range: std::ops::RangeInclusive<u64>) -> CompactionMode {
+    CompactionMode::IncludeFinishedDays {
+        since: LogIndex(*log_range.end()),
+        load_start: Some(LogIndex(*log_range.start())),
+    }
+}
+
+#[test]
+fn load_is_merged_fully_but_older_and_newer_files_are_left() {
+    let mut live = day_files(&[40 * M, 6 * M, M, M]);
+    live[0].level = 2;
+    live[1].level = 1;
+    let mut compact = |max_input_bytes| {
+        let constraints = CompactionConstraints {
+            max_input_bytes,
+            ..CompactionConstraints::default()
+        };
+        compact_all(&mut live, after_load(10..=29), &constraints);
+        let mut ranges: Vec<_> = live.iter().map(|file| (file.from.0, file.to.0)).collect();
+        ranges.sort_unstable();
+        ranges
+    };
+    let one_file = day_files(&[M])[0].bytes;
+    assert_eq!(compact(one_file).len(), 4, "the disk has too little space");
+    assert_eq!(compact(u64::MAX), [(0, 9), (10, 29), (30, 39)]);
+}
+
 #[test]
 fn file_flushed_after_the_request_does_not_split_merged_days() {
     let mut live = daily_files(0..30);
@@ -730,6 +757,23 @@ proptest! {
     }
 
     #[test]
+    fn first_load_ends_with_one_compacted_file_per_day(flushes in prop::collection::vec(any_flush(), 1..40)) {
+        let none = CompactionConstraints::default();
+        let mut live: Vec<FileMeta> = Vec::new();
+        for (i, (own, late, late_rows)) in (0u64..).zip(flushes) {
+            let name = format!("f{i}");
+            live.extend(own.iter().map(|(&day, &rows)| sized(&name, day, i..=i, rows)));
+            let late: Vec<i32> = late.into_iter().filter(|day| !own.contains_key(day)).collect();
+            if late.len() > 1 {
+                live.push(late_file(&name, &late, i..=i, late_rows));
+            }
+            compact_all(&mut live, CompactionMode::Incremental, &none);
+        }
+        compact_all(&mut live, after_load(0..=40), &none);
+        prop_assert_eq!(next_compaction(&live, FULL), None);
+    }
+
+    #[test]
     fn merging_small_days_preserves_write_order_and_terminates(
         flushes in prop::collection::vec((prop::collection::btree_set(0..40i32, 1..6), 0..12u32), 1..50),
         first_local_day in prop::option::of(0..40i32),
@@ -748,6 +792,7 @@ proptest! {
             let earlier = LogIndex(i.saturating_sub(2));
             let mode = match kind {
                 ..4 => CompactionMode::Full { up_to: earlier },
+                4..8 => after_load(i.saturating_sub(u64::from(kind).pow(2) - 14)..=earlier.0),
                 _ => CompactionMode::IncludeIdleDays { since: earlier },
             };
             compact_all(&mut live, mode, &constraints);
