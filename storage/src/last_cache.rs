@@ -26,9 +26,6 @@ use crate::tombstone::Condition;
 
 /// Number of series that are ruled out together by their key range.
 const BLOCK_SERIES: usize = 1024;
-/// Maximum number of series in a cached table. Every flush rebuilds the cache, which with more
-/// series would cost as much as writing the memtable.
-pub(crate) const MAX_CACHED_SERIES: usize = 128 << 10;
 
 /// The last-value cache of one shard, by table. Clones are copy-on-write.
 #[derive(Clone, Debug, Default)]
@@ -74,11 +71,12 @@ pub(crate) struct TableLastCache {
 
 impl TableLastCache {
     /// Builds the cache from sorted rows that have all of the table's columns. Returns `None` if it
-    /// would exceed `max_bytes` or [`MAX_CACHED_SERIES`].
+    /// would exceed `max_bytes` or `max_series`.
     pub(crate) fn from_sorted_rows(
         table: &TableSchema,
         rows: BatchIter,
         max_bytes: usize,
+        max_series: usize,
     ) -> Result<Option<TableLastCache>> {
         let columns = full_layout(table);
 
@@ -89,7 +87,7 @@ impl TableLastCache {
             let batch = copy_strings(&batch?);
             bytes += batch.get_array_memory_size();
             series += batch.num_rows();
-            if bytes > max_bytes || series > MAX_CACHED_SERIES {
+            if bytes > max_bytes || series > max_series {
                 return Ok(None);
             }
             batches.push(batch);

@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 const INPUT_FILE_BYTES: usize = 4 << 20;
 /// A compaction may have this many inputs however little memory there is.
 const MIN_INPUT_FILES: usize = 8;
+/// Number of series of a table that a node caches per core. Every flush rebuilds the last-value
+/// cache, which with more series would cost as much as writing the memtable.
+const CACHED_SERIES_PER_CORE: usize = 128 << 10;
 
 /// A node-wide number of bytes that is divided equally among its users. Clones refer to the same
 /// budget.
@@ -62,6 +65,8 @@ pub struct ShardMemory {
     /// Working memory in bytes of the flushes and compactions. Most jobs need a fraction of it, so
     /// each may use all, and the caller limits their number.
     pub maintenance_bytes: usize,
+    /// Number of cores of the node, which limits the series in its last-value caches.
+    pub cores: usize,
 }
 
 impl ShardMemory {
@@ -70,7 +75,15 @@ impl ShardMemory {
         ShardMemory {
             last_cache: SharedBudget::new(bytes),
             maintenance_bytes: usize::MAX,
+            cores: 1,
         }
+    }
+
+    /// Returns the number of series above which a shard does not cache the last values of a table.
+    /// The shards divide the node's limit, but each has at least that of one core.
+    pub(crate) fn max_cached_series(&self) -> usize {
+        let shards = self.last_cache.shares.load(Relaxed).max(1);
+        CACHED_SERIES_PER_CORE * self.cores.max(shards) / shards
     }
 
     /// Returns the number of files that a compaction has the memory to merge.
@@ -82,6 +95,19 @@ impl ShardMemory {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fewer_shards_cache_more_series_each() {
+        let memory = ShardMemory {
+            cores: 64,
+            ..ShardMemory::with_last_cache(0)
+        };
+        let mut shares = Vec::new();
+        for (shards, series) in [(16, 512 << 10), (64, 128 << 10), (256, 128 << 10)] {
+            shares.resize_with(shards, || memory.last_cache.allocate_share());
+            assert_eq!(memory.max_cached_series(), series);
+        }
+    }
 
     #[test]
     fn shares_add_up_to_the_budget() {

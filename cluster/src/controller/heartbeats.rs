@@ -187,8 +187,13 @@ impl HeartbeatSender {
     async fn exchange(self, node: NodeId, heartbeats: Vec<ShardHeartbeat>, sent_at: Instant) {
         let timeouts = self.peers.timeouts();
         let body = codec::encode_heartbeats(&heartbeats);
-        let call =
-            (self.peers).call_batched(node, ConnectionClass::Votes, "/peer/v1/heartbeats", body);
+        let call = (self.peers).call_batched(
+            node,
+            ConnectionClass::Votes,
+            None,
+            "/peer/v1/heartbeats",
+            body,
+        );
         // The lag of the voters reports a node that does not respond.
         let Ok(Ok(confirmations)) = tokio::time::timeout(timeouts.max_election(), call).await
         else {

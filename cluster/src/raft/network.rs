@@ -143,7 +143,7 @@ pub(super) async fn call_member(
 ) -> crate::Result<Bytes> {
     let class = ConnectionClass::Votes;
     match group {
-        GroupId::Shard(_) => peers.call_batched(node, class, path, body).await,
+        GroupId::Shard(_) => peers.call_batched(node, class, None, path, body).await,
         GroupId::Metadata => peers.call(node, class, path, body).await,
     }
 }
@@ -214,7 +214,11 @@ impl MemberNetwork {
     fn call_on_log_link(&self, method: &str, body: Vec<Bytes>) -> crate::Result<LinkCall> {
         let no_peers = || Error::unreachable(self.target, "this node has no peers");
         let peers = self.peers.as_ref().ok_or_else(no_peers)?;
-        let link = peers.link(self.target, ConnectionClass::Log)?;
+        let shard = match self.group {
+            GroupId::Shard(shard) => Some(shard),
+            GroupId::Metadata => None,
+        };
+        let link = peers.link(self.target, ConnectionClass::Log, shard)?;
         Ok(link.call(&self.path(method), body))
     }
 

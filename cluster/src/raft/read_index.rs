@@ -120,7 +120,13 @@ impl LeadershipChecker {
             let path = rpc_path(self.group, "current-vote", replica);
             async move {
                 let response = peers
-                    .call_batched(NodeId(id), ConnectionClass::Votes, &path, Bytes::new())
+                    .call_batched(
+                        NodeId(id),
+                        ConnectionClass::Votes,
+                        None,
+                        &path,
+                        Bytes::new(),
+                    )
                     .await;
                 let vote = response
                     .ok()

@@ -21,7 +21,7 @@ use storage::log_entry::{Entry, MAX_ENTRY_BYTES, ShardWrite, WriteChunk};
 use tokio::sync::oneshot;
 
 use super::Replica;
-use super::batching::{BatchItem, take_batch};
+use super::batching::{BatchItem, PipelineLimit, take_batch};
 use super::chunked_write::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES};
 use crate::raft::group::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
 use crate::replica::write::ApplyResult;
@@ -31,8 +31,8 @@ use crate::{Error, Result, trace};
 /// rejection of small ones.
 const RESERVE_DIVISOR: usize = 32;
 /// Maximum number of groups in flight per shard: one is synced while the other is copied and
-/// applied.
-const MAX_GROUPS_IN_FLIGHT: usize = 2;
+/// applied. A busy node allows fewer; see [`PipelineLimit`].
+pub(crate) const MAX_GROUPS_IN_FLIGHT: usize = 2;
 /// Number of yields before a group is formed. During the first, the ready tasks respond to the
 /// writers of the previous group; by the second, some of those have sent their next write.
 const YIELDS_BEFORE_GROUP: usize = 2;
@@ -183,7 +183,7 @@ impl Replica {
         let group = if queue.is_forming {
             None
         } else {
-            queue.form_group()
+            queue.form_group(&self.parts.pipeline)
         };
         let abandoned_bytes = std::mem::take(&mut queue.abandoned_bytes);
         if abandoned_bytes > 0 {
@@ -320,10 +320,14 @@ impl BatchItem for PendingWrite {
 }
 
 impl WriteQueue {
+    fn has_free_slot(&self, pipeline: &PipelineLimit) -> bool {
+        pipeline.can_start(self.in_flight, self.bytes)
+    }
+
     /// Dequeues the next group, which must be submitted before another is formed. Returns `None`
     /// while too many are in flight.
-    fn form_group(&mut self) -> Option<Vec<PendingWrite>> {
-        if self.in_flight >= MAX_GROUPS_IN_FLIGHT || self.is_proposing {
+    fn form_group(&mut self, pipeline: &PipelineLimit) -> Option<Vec<PendingWrite>> {
+        if !self.has_free_slot(pipeline) || self.is_proposing {
             return None;
         }
         let (group, abandoned_bytes) = take_batch(&mut self.pending, MAX_WRITE_BYTES);
@@ -333,6 +337,7 @@ impl WriteQueue {
             return None;
         }
         self.in_flight += 1;
+        pipeline.record_start();
         self.is_proposing = true;
         Some(group)
     }
@@ -411,6 +416,7 @@ impl Drop for InFlightGroup {
             let mut queue = replica.queue.lock();
             queue.bytes -= self.bytes;
             queue.in_flight -= 1;
+            replica.parts.pipeline.record_end();
             if queue.is_shut_down || replica.stop_reason().is_some() {
                 // These writes were never proposed. Dropping their senders notifies the writers.
                 let dropped: Vec<PendingWrite> = queue.pending.drain(..).collect();
@@ -448,8 +454,9 @@ impl Drop for FormGroupGuard {
 pub(super) async fn form_group_when_ready(guard: Option<FormGroupGuard>) {
     let Some(guard) = guard else { return };
     loop {
-        let slot_freed = guard.replica.slot_freed.notified();
-        if guard.replica.queue.lock().in_flight < MAX_GROUPS_IN_FLIGHT {
+        let replica = &guard.replica;
+        let slot_freed = replica.slot_freed.notified();
+        if replica.queue.lock().has_free_slot(&replica.parts.pipeline) {
             break;
         }
         slot_freed.await;

@@ -28,7 +28,9 @@ use crate::error::Component;
 use crate::maintenance::{JobLimiter, ShardMaintenance};
 use crate::metadata::MetadataClient;
 use crate::raft::group::GroupId;
+use crate::replica::MAX_GROUPS_IN_FLIGHT;
 use crate::replica::Replica;
+use crate::replica::batching::PipelineLimit;
 use crate::replica::throttle::MoveBandwidth;
 use crate::replica::write_buffer_manager::WriteBufferManager;
 use crate::state::{ClusterState, Placement};
@@ -105,6 +107,7 @@ pub(crate) struct ReplicaManager {
     shard_memory: ShardMemory,
     log_cache_budget: SharedBudget,
     job_limiter: Arc<JobLimiter>,
+    group_pipeline: Arc<PipelineLimit>,
     move_bandwidth: Arc<MoveBandwidth>,
     /// `None` without an object store.
     pub(crate) object_store: Option<Arc<ClaimedStore>>,
@@ -118,14 +121,15 @@ pub(crate) struct ReplicaManager {
 }
 
 impl ReplicaManager {
-    /// Creates a registry without replicas.
+    /// Creates a registry without replicas, for a node with `cores` CPU cores.
     pub(crate) fn new(
         context: Arc<NodeContext>,
         metadata: Arc<MetadataClient>,
         groups: Option<Arc<GroupRegistry>>,
         compaction_budget: CompactionBudget,
-        job_limiter: JobLimiter,
+        cores: usize,
     ) -> ReplicaManager {
+        let job_limiter = JobLimiter::new(cores, context.options.memory.maintenance_bytes);
         ReplicaManager {
             write_buffer_manager: WriteBufferManager::new(
                 context.options.memtable_bytes,
@@ -135,7 +139,9 @@ impl ReplicaManager {
             shard_memory: ShardMemory {
                 last_cache: SharedBudget::new(context.options.last_cache_bytes),
                 maintenance_bytes: context.options.memory.maintenance_bytes,
+                cores,
             },
+            group_pipeline: Arc::new(PipelineLimit::new(MAX_GROUPS_IN_FLIGHT, &context.runtime)),
             log_cache_budget: SharedBudget::new(context.options.memory.log_cache_bytes),
             move_bandwidth: Arc::new(MoveBandwidth::new(context.options.moves.bytes_per_second)),
             object_store: ClaimedStore::new(&context, &metadata),

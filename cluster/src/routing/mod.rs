@@ -32,12 +32,13 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use self::retry_queue::{RETRY_INTERVAL, RetryQueues};
-use self::write_batcher::WriteBatcher;
+use self::write_batcher::{MAX_MESSAGES_IN_FLIGHT, WriteBatcher};
 use crate::context::NodeContext;
 use crate::error::Component;
 use crate::metadata::MetadataClient;
 use crate::raft::status::ReplicaStatus;
 use crate::replica::Replica;
+use crate::replica::batching::PipelineLimit;
 use crate::replica::chunked_write::{WRITE_OVERHEAD_BYTES, encoded_size};
 use crate::replica::write::ApplyResult;
 use crate::replica_manager::ReplicaManager;
@@ -61,6 +62,8 @@ pub struct ShardRouter {
     /// The last known leader of each shard without a running local replica.
     leaders: RwLock<HashMap<ShardId, NodeId>>,
     batchers: Mutex<HashMap<(ShardId, NodeId), Arc<WriteBatcher>>>,
+    /// Counts the messages that all batchers have in flight.
+    forward_pipeline: PipelineLimit,
     retry_queues: RetryQueues,
 }
 
@@ -72,6 +75,7 @@ impl ShardRouter {
         probe: Arc<PeerProbe>,
     ) -> ShardRouter {
         ShardRouter {
+            forward_pipeline: PipelineLimit::new(MAX_MESSAGES_IN_FLIGHT, &context.runtime),
             context,
             metadata,
             replicas,

@@ -24,15 +24,16 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::ShardRouter;
-use crate::replica::batching::{BatchItem, take_batch};
+use crate::replica::batching::{BatchItem, PipelineLimit, take_batch};
 use crate::rpc::ConnectionClass;
 use crate::rpc::error_codec::RpcError;
 use crate::{Error, Result, trace};
 
 /// Interval at which the other nodes are polled for a new leader while a message is outstanding.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of write messages in flight to one leader.
-const MAX_MESSAGES_IN_FLIGHT: usize = 4;
+/// Maximum number of write messages in flight to one leader. A busy node allows fewer; see
+/// [`PipelineLimit`].
+pub(super) const MAX_MESSAGES_IN_FLIGHT: usize = 4;
 /// Maximum bytes of writes per message. A single larger write is sent by itself.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
@@ -98,7 +99,7 @@ impl ShardRouter {
                 trace: trace::current(),
                 result_tx,
             });
-            queue.next_message()
+            queue.next_message(&self.forward_pipeline)
         };
 
         if let Some(message) = message {
@@ -128,10 +129,11 @@ impl ShardRouter {
             let mut queue = batcher.queue.lock();
             queue.bytes -= bytes;
             queue.in_flight -= 1;
+            self.forward_pipeline.record_end();
             if let Some(leader) = new_leader {
                 queue.redirect_pending(shard, leader);
             }
-            next = queue.next_message();
+            next = queue.next_message(&self.forward_pipeline);
         }
     }
 
@@ -152,6 +154,7 @@ impl ShardRouter {
         let call = peers.call_batched(
             node,
             ConnectionClass::Requests,
+            Some(shard),
             &path,
             encode_message(message),
         );
@@ -301,8 +304,8 @@ impl BatchItem for PendingForward {
 
 impl ForwardQueue {
     /// Takes the next message off the queue, unless too many are in flight.
-    fn next_message(&mut self) -> Option<Vec<PendingForward>> {
-        if self.in_flight >= MAX_MESSAGES_IN_FLIGHT {
+    fn next_message(&mut self, pipeline: &PipelineLimit) -> Option<Vec<PendingForward>> {
+        if !pipeline.can_start(self.in_flight, self.bytes) {
             return None;
         }
         let (message, abandoned) = take_batch(&mut self.pending, MAX_MESSAGE_BYTES);
@@ -311,6 +314,7 @@ impl ForwardQueue {
             return None;
         }
         self.in_flight += 1;
+        pipeline.record_start();
         Some(message)
     }
 

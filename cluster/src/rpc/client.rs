@@ -25,7 +25,7 @@ use http::{HeaderValue, Request, Response, StatusCode, Uri, header};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use model::NodeId;
+use model::{NodeId, ShardId};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
@@ -60,6 +60,11 @@ const ROWS_CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 pub(crate) const FRAME_BYTES: u32 = 256 << 10;
 /// Maximum size of a response that is read into memory.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
+
+/// Number of Raft threads for each link to a node in one connection class, and the maximum number of
+/// such links. One task serves a link, but calls on different links share no message.
+const THREADS_PER_LINK: usize = 4;
+const MAX_LINKS: usize = 8;
 
 /// Minimum age of a connection before it is replaced because it leads to the wrong process. This
 /// limits the rate of reconnects while an address stays wrong.
@@ -166,7 +171,17 @@ pub struct PeerClient {
     versions: RwLock<[HeaderValue; 2]>,
     addresses: RwLock<HashMap<NodeId, String>>,
     slots: Mutex<HashMap<(Endpoint, ConnectionClass), Arc<ConnectionSlot>>>,
-    links: Mutex<HashMap<(NodeId, ConnectionClass), LinkDriver>>,
+    links: Mutex<HashMap<LinkKey, LinkDriver>>,
+    /// Number of links per node and connection class over which shards are spread.
+    link_count: u32,
+}
+
+/// Identifies a link.
+#[derive(PartialEq, Eq, Hash)]
+struct LinkKey {
+    node: NodeId,
+    class: ConnectionClass,
+    number: u32,
 }
 
 /// The runtimes that drive connections, which must outlive the request that opened them.
@@ -270,6 +285,7 @@ impl PeerClient {
         runtimes: Runtimes,
         timeouts: Arc<Timeouts>,
     ) -> Arc<PeerClient> {
+        let threads = runtimes.raft.metrics().num_workers();
         Arc::new(PeerClient {
             me,
             runtimes,
@@ -285,6 +301,7 @@ impl PeerClient {
             addresses: RwLock::default(),
             slots: Mutex::default(),
             links: Mutex::default(),
+            link_count: (threads / THREADS_PER_LINK).clamp(1, MAX_LINKS) as u32,
         })
     }
 
@@ -488,11 +505,12 @@ impl PeerClient {
 
     /// Like [`call`](Self::call), but shares a message with other calls to the node. Only the paths
     /// of `rpc_server::link` can be called this way. A traced call is sent by itself, with its
-    /// trace.
+    /// trace. `shard` selects the [`link`](Self::link).
     pub(crate) async fn call_batched(
         self: &Arc<Self>,
         node: NodeId,
         class: ConnectionClass,
+        shard: Option<ShardId>,
         path: &str,
         body: impl Into<Bytes>,
     ) -> Result<Bytes> {
@@ -501,29 +519,38 @@ impl PeerClient {
             // Box this cold path to keep the future small.
             return Box::pin(self.call(node, class, path, body)).await;
         }
-        let call = self.link(node, class)?.call(path, vec![body]);
+        let call = self.link(node, class, shard)?.call(path, vec![body]);
         call.await
     }
 
-    /// Returns the link to a node, and starts opening it if there is none.
+    /// Returns a link to a node, and starts opening it if there is none. A `shard` always gets the
+    /// same link, which keeps its calls in order. Calls that are cheap to serve pass `None` and
+    /// share the first.
     pub(crate) fn link(
         self: &Arc<Self>,
         node: NodeId,
         class: ConnectionClass,
+        shard: Option<ShardId>,
     ) -> Result<Arc<Link>> {
         let unknown_address = || Error::unreachable(node, "address is unknown");
         let address = self.address(node).ok_or_else(unknown_address)?;
         let gate = self.gate.get().and_then(Weak::upgrade);
         let is_verified = gate.is_none_or(|gate| gate.is_verified(node));
+        let key = LinkKey {
+            node,
+            class,
+            number: shard.map_or(0, |shard| shard.0 % self.link_count),
+        };
+
         let mut links = self.links.lock();
-        if let Some(driver) = links.get(&(node, class))
+        if let Some(driver) = links.get(&key)
             && driver.is_usable(&address, is_verified)
         {
             return Ok(driver.link().clone());
         }
         let driver = LinkDriver::start(self, node, class, address);
         let link = driver.link().clone();
-        links.insert((node, class), driver);
+        links.insert(key, driver);
         Ok(link)
     }
 

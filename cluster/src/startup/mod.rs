@@ -39,7 +39,6 @@ use crate::data_dir::watchdog::DiskWatchdog;
 use crate::discovery::{Discovery, DiscoveryOutcome};
 use crate::disk_history::DiskHistories;
 use crate::health::Health;
-use crate::maintenance::JobLimiter;
 use crate::metadata::MetadataClient;
 use crate::metrics::Metrics;
 use crate::node_info::{NodeInfo, NodeState, Roles};
@@ -320,7 +319,7 @@ async fn open_replicas(
         metadata.clone(),
         handlers.map(|handlers| handlers.groups.clone()),
         CompactionBudget::new(RESERVE_BYTES),
-        JobLimiter::new(core_count(), context.options.memory.maintenance_bytes),
+        core_count(),
     );
     let services = Arc::new(services::build(context, metadata, Arc::new(replicas)));
     if let Some(handlers) = handlers {

@@ -11,8 +11,9 @@ use parking_lot::Mutex;
 
 use crate::line_protocol::Parser;
 
-/// Maximum number of idle parsers. Additional ones are created on demand and evicted later.
-const MAX_IDLE_PARSERS: usize = 16;
+/// Maximum number of idle parsers per core, each for one database. Additional ones are created on
+/// demand and evicted later.
+const IDLE_PARSERS_PER_CORE: usize = 8;
 
 /// A parser with the database and the thread that last used it.
 struct IdleParser {
@@ -26,14 +27,17 @@ struct IdleParser {
 /// Idle parsers, least recently used first.
 pub(crate) struct ParserPool {
     idle: Mutex<Vec<IdleParser>>,
+    max_parsers: usize,
     max_bytes: usize,
 }
 
 impl ParserPool {
     /// Creates a pool whose parsers cache up to `max_bytes`. The latest one is retained regardless.
     pub(crate) fn new(max_bytes: usize) -> ParserPool {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
         ParserPool {
             idle: Mutex::default(),
+            max_parsers: IDLE_PARSERS_PER_CORE * cores.max(2),
             max_bytes,
         }
     }
@@ -68,7 +72,7 @@ impl ParserPool {
         };
         let is_overfull = |idle: &[IdleParser]| {
             let bytes: usize = idle.iter().map(|entry| entry.bytes).sum();
-            idle.len() > MAX_IDLE_PARSERS || bytes > self.max_bytes
+            idle.len() > self.max_parsers || bytes > self.max_bytes
         };
 
         let mut evicted = Vec::new();
@@ -98,9 +102,9 @@ mod tests {
         parsers.release(DatabaseId(2), Box::default());
         thread::scope(|other| _ = other.spawn(|| parsers.release(DatabaseId(1), Box::default())));
         assert_eq!(&*parsers.acquire(DatabaseId(1)) as *const Parser, last);
-        for n in 0..100 {
+        for n in 0..2 * parsers.max_parsers as u32 {
             parsers.release(DatabaseId(n), Box::default());
         }
-        assert_eq!(parsers.idle.lock().len(), MAX_IDLE_PARSERS);
+        assert_eq!(parsers.idle.lock().len(), parsers.max_parsers);
     }
 }

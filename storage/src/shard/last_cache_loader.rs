@@ -12,7 +12,7 @@ use model::{Catalog, TableId};
 use super::state::SealedMemtable;
 use super::{MAINTENANCE_BATCH_ROWS, Shard, full_scan_request, unexpired_scan_request};
 use crate::Result;
-use crate::last_cache::{MAX_CACHED_SERIES, TableLastCache};
+use crate::last_cache::TableLastCache;
 use crate::manifest::FileMeta;
 use crate::merge::{SeriesRuns, merge};
 use crate::scan::{BatchIter, ReadView, ScanRequest, TagFilter};
@@ -71,7 +71,7 @@ impl Shard {
                 ..full_scan_request(schema)
             };
             let newest = match stored {
-                Some(file) if file.rows > MAX_CACHED_SERIES as u64 => Ok(None),
+                Some(file) if file.rows > self.max_cached_series() as u64 => Ok(None),
                 Some(_) => self.read_stored_latest_rows(&view, &full_request),
                 None => self.read_latest_rows(&view, files, &full_request, MAX_FULL_ROWS),
             };
@@ -99,6 +99,10 @@ impl Shard {
         }
     }
 
+    fn max_cached_series(&self) -> usize {
+        self.options.memory.max_cached_series()
+    }
+
     /// Builds the cache of a table that has a last-value file. Returns `None` if the result exceeds
     /// the cache limit, or if the file is unusable.
     fn read_stored_latest_rows(
@@ -114,7 +118,12 @@ impl Shard {
         let table = &request.table;
         let columns = &request.projection;
         let merged = merge(table, columns, columns, sources, MAINTENANCE_BATCH_ROWS);
-        TableLastCache::from_sorted_rows(table, merged, self.last_cache_share.bytes())
+        TableLastCache::from_sorted_rows(
+            table,
+            merged,
+            self.last_cache_share.bytes(),
+            self.max_cached_series(),
+        )
     }
 
     /// Finds the latest row of each series in a table's files. Returns `None` if the result exceeds
@@ -141,6 +150,7 @@ impl Shard {
                 &full_request.table,
                 merged,
                 self.last_cache_share.bytes(),
+                self.max_cached_series(),
             )
         };
         let Some(mut cached) = build_cache(Vec::new())? else {
@@ -273,7 +283,7 @@ impl Shard {
             let Some((_, schema)) = catalog.table(id) else {
                 continue;
             };
-            if rows.series() > MAX_CACHED_SERIES {
+            if rows.series() > self.max_cached_series() {
                 // Otherwise the flush would be followed by a load that cannot succeed.
                 self.state.lock().exclude_from_cache(id);
                 caches.insert(id, None);
@@ -305,7 +315,12 @@ impl Shard {
                 MAINTENANCE_BATCH_ROWS,
             );
 
-            let newest = TableLastCache::from_sorted_rows(schema, merged, remaining_bytes)?;
+            let newest = TableLastCache::from_sorted_rows(
+                schema,
+                merged,
+                remaining_bytes,
+                self.max_cached_series(),
+            )?;
             remaining_bytes =
                 remaining_bytes.saturating_sub(newest.as_ref().map_or(0, TableLastCache::bytes));
             caches.insert(id, newest.map(Arc::new));

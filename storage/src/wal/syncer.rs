@@ -1,5 +1,5 @@
-//! Per-disk WAL threads: a few that sync all WALs on the disk, and one that preallocates and
-//! recycles segments.
+//! Per-disk WAL threads: a few that sync all WALs on the disk, and half as many that preallocate and
+//! recycle segments. Their number grows with the cores.
 //!
 //! Each WAL is assigned to one sync thread. The thread takes all queued requests and completes them
 //! in one round: it starts the writeback of every WAL, syncs each, and then runs the callbacks. The
@@ -32,11 +32,14 @@ use crate::Error;
 /// The callback invoked when a sync completes.
 pub type SyncCallback = Box<dyn FnOnce(std::result::Result<SyncReceipt, Arc<Error>>) + Send>;
 
-/// Maximum number of concurrent syncs per disk.
-const SYNC_THREADS: usize = 2;
+/// Limits on the number of concurrent syncs per disk.
+const MIN_SYNC_THREADS: usize = 2;
+const MAX_SYNC_THREADS: usize = 16;
+/// Number of cores for each sync thread. Fewer threads have larger rounds, which cost less CPU time.
+const CORES_PER_SYNC_THREAD: usize = 4;
 /// Maximum number of queued requests per sync thread.
 const MAX_QUEUED_REQUESTS: usize = 1024;
-/// Maximum number of queued background jobs.
+/// Maximum number of queued jobs per background thread.
 const MAX_QUEUED_JOBS: usize = 4096;
 /// Idle time of a sync thread before it appends marks to its WALs.
 const IDLE_MARK_DELAY: Duration = Duration::from_millis(100);
@@ -55,14 +58,15 @@ pub struct Syncer {
 #[derive(Clone, Debug)]
 struct SyncerThreads {
     queues: Arc<SyncQueues>,
-    jobs: Sender<SegmentJob>,
+    /// The queue of each background thread. All jobs of a WAL use the same one.
+    jobs: Arc<[Sender<SegmentJob>]>,
     /// Number of WALs so far, for round-robin assignment to threads.
     wal_count: Arc<AtomicUsize>,
 }
 
 /// The queues of the sync threads. Dropping this stops the threads.
 #[derive(Debug)]
-struct SyncQueues([Arc<SyncQueue>; SYNC_THREADS]);
+struct SyncQueues(Vec<Arc<SyncQueue>>);
 
 impl Drop for SyncQueues {
     fn drop(&mut self) {
@@ -148,34 +152,42 @@ impl Syncer {
     /// # Panics
     /// If a thread cannot be spawned.
     pub fn start() -> Syncer {
-        let metrics = WalMetrics::default();
-        let (jobs, job_receiver) = bounded(MAX_QUEUED_JOBS);
-        let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let sync_threads = cores / CORES_PER_SYNC_THREAD;
+        Syncer::with_threads(sync_threads.clamp(MIN_SYNC_THREADS, MAX_SYNC_THREADS))
+    }
+
+    fn with_threads(sync_threads: usize) -> Syncer {
+        let spawn = |name: String, work: Box<dyn FnOnce() + Send>| {
             thread::Builder::new()
-                .name(name.to_owned())
+                .name(name)
                 .spawn(work)
                 .expect("failed to spawn a WAL thread");
         };
 
-        let queues = std::array::from_fn(|number| {
+        let queues = (0..sync_threads).map(|number| {
             let queue = Arc::new(SyncQueue::default());
             let thread_queue = queue.clone();
             spawn(
-                &format!("wal-sync-{number}"),
+                format!("wal-sync-{number}"),
                 Box::new(move || sync_until_closed(&thread_queue)),
             );
             queue
         });
-        spawn(
-            "wal-background",
-            Box::new(move || job_receiver.iter().for_each(SegmentJob::run)),
-        );
+        let jobs = (0..sync_threads / 2).map(|_| {
+            let (jobs, job_receiver) = bounded(MAX_QUEUED_JOBS);
+            spawn(
+                "wal-background".to_owned(),
+                Box::new(move || job_receiver.iter().for_each(SegmentJob::run)),
+            );
+            jobs
+        });
 
         Syncer {
-            metrics,
+            metrics: WalMetrics::default(),
             threads: Some(SyncerThreads {
-                queues: Arc::new(SyncQueues(queues)),
-                jobs,
+                queues: Arc::new(SyncQueues(queues.collect())),
+                jobs: jobs.collect(),
                 wal_count: Arc::default(),
             }),
         }
@@ -198,7 +210,7 @@ impl Syncer {
     /// Assigns a new WAL to a sync queue.
     pub(super) fn assign_queue(&self) -> usize {
         self.threads.as_ref().map_or(0, |threads| {
-            threads.wal_count.fetch_add(1, Ordering::Relaxed) % SYNC_THREADS
+            threads.wal_count.fetch_add(1, Ordering::Relaxed) % threads.queues.0.len()
         })
     }
 
@@ -220,9 +232,11 @@ impl Syncer {
         match &self.threads {
             None => job.run(),
             Some(threads) => {
+                let (SegmentJob::Preallocate(log, _) | SegmentJob::Recycle(log)) = &job;
+                let jobs = &threads.jobs[log.sync_queue % threads.jobs.len()];
                 // Recycle inline: no later job may come, and a full disk needs the space.
                 if let Err(TrySendError::Full(recycle @ SegmentJob::Recycle(_))) =
-                    threads.jobs.try_send(job)
+                    jobs.try_send(job)
                 {
                     recycle.run();
                 }
@@ -337,5 +351,49 @@ fn sync_until_closed(queue: &SyncQueue) {
                 _ => tracing::error!(log = %log.name(), %error, "failed to write WAL mark"),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use model::Term;
+
+    use super::*;
+    use crate::fs::FaultInjectionFileSystem;
+    use crate::wal::{NewRecord, Wal, WalOptions};
+
+    #[test]
+    fn wals_are_spread_over_all_sync_threads() {
+        let syncer = Syncer::with_threads(5);
+        let sync_new_wal = |number: u64| {
+            let options = WalOptions {
+                fs: Arc::new(FaultInjectionFileSystem::new(number)),
+                syncer: syncer.clone(),
+                dir: "log".into(),
+                first_segment_bytes: 8 << 10,
+                max_segment_bytes: 8 << 10,
+            };
+            let (mut wal, _) = Wal::open(options).unwrap();
+            let record = NewRecord {
+                kind: 1,
+                term: Term(1),
+                index: LogIndex(0),
+                // This is enough to request a preallocation.
+                payload: &[1; 5_000],
+            };
+            let receipt = wal.append(&[record]).unwrap();
+
+            let (synced_tx, synced_rx) = bounded(1);
+            let report = move |result: Result<SyncReceipt, Arc<Error>>| {
+                let name = thread::current().name().map(str::to_owned);
+                synced_tx.send(result.map(|_| name)).unwrap();
+            };
+            wal.sync_async(receipt, Box::new(report));
+            synced_rx.recv().unwrap().unwrap()
+        };
+        let threads: BTreeSet<_> = (0..10).map(sync_new_wal).collect();
+        assert_eq!(threads.len(), 5, "{threads:?}");
     }
 }

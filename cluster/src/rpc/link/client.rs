@@ -29,7 +29,7 @@ use crate::{Error, Result};
 /// No further calls are added to a batch of this size.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// The calls to one node on one connection class.
+/// A sequence of calls to one node on one connection class.
 pub(crate) struct Link {
     node: NodeId,
     state: Mutex<LinkState>,

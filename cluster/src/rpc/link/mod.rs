@@ -1,4 +1,5 @@
-//! Links: one long-lived request per node and connection class that carries many calls.
+//! Links: long-lived requests that carry many calls. There is one per node and connection class, or
+//! several on a large machine, where each shard uses one of them.
 //!
 //! An HTTP/2 request costs headers, a task and a system call on each side. A write to 64 shards
 //! would pay that several hundred times. A link instead sends all calls that are ready as one piece
@@ -36,7 +37,7 @@ mod tests {
     use futures::future::join_all;
     use http::{Request, Response};
     use hyper::body::Incoming;
-    use model::NodeId;
+    use model::{NodeId, ShardId};
     use parking_lot::Mutex;
     use tokio::sync::watch;
 
@@ -118,7 +119,7 @@ mod tests {
     async fn calls_start_in_order_and_get_their_own_results() {
         let client = new_client();
         let server = start_server(&client).await;
-        let link = client.link(PEER, CLASS).unwrap();
+        let link = client.link(PEER, CLASS, None).unwrap();
         let _hanging = link.call("/hang", Vec::new());
         let bodies: Vec<Bytes> = (0..500usize)
             .map(|i| vec![i as u8; if i % 100 == 7 { 3 << 20 } else { i }].into())
@@ -137,11 +138,31 @@ mod tests {
         assert!(matches!(failed, Err(Error::ShuttingDown)), "{failed:?}");
     }
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 12)]
+    async fn large_machine_spreads_shards_over_links_and_keeps_their_order() {
+        let client = new_client();
+        let server = start_server(&client).await;
+        let link = |shard: u32| client.link(PEER, CLASS, Some(ShardId(shard))).unwrap();
+        let shares_first = [1, 2, 3].map(|shard| Arc::ptr_eq(&link(0), &link(shard)));
+        assert_eq!(shares_first, [false, false, true]);
+
+        let path = |call: u32| format!("/{}/{call:03}", call % 5);
+        let calls = (0..500).map(|call| link(call % 5).call(&path(call), Vec::new()));
+        let results = tokio::time::timeout(TIMEOUT, join_all(calls)).await;
+        assert!(results.unwrap().iter().all(Result::is_ok));
+        let started = server.started.lock();
+        for shard in 0..5 {
+            let prefix = format!("/{shard}/");
+            let of_shard = started.iter().filter(|path| path.starts_with(&prefix));
+            assert!(of_shard.is_sorted(), "shard {shard}");
+        }
+    }
+
     #[tokio::test]
     async fn dropped_call_is_not_sent_or_is_cancelled() {
         let client = new_client();
         let server = start_server(&client).await;
-        let link = client.link(PEER, CLASS).unwrap();
+        let link = client.link(PEER, CLASS, None).unwrap();
         drop(link.call("/unsent", Vec::new()));
         let hanging = link.call("/hang", Vec::new());
         link.call("/echo", Vec::new()).await.unwrap();
@@ -157,8 +178,14 @@ mod tests {
     async fn broken_link_fails_its_calls_and_is_replaced() {
         let client = new_client();
         let server = start_server(&client).await;
-        let hanging = client.link(PEER, CLASS).unwrap().call("/hang", Vec::new());
-        client.call_batched(PEER, CLASS, "/echo", "").await.unwrap();
+        let hanging = client
+            .link(PEER, CLASS, None)
+            .unwrap()
+            .call("/hang", Vec::new());
+        client
+            .call_batched(PEER, CLASS, None, "/echo", "")
+            .await
+            .unwrap();
         server.closed.send_replace(true);
         let failed = tokio::time::timeout(TIMEOUT, hanging).await.unwrap();
         assert!(
@@ -167,7 +194,9 @@ mod tests {
         );
 
         let _replacement = start_server(&client).await;
-        let echoed = client.call_batched(PEER, CLASS, "/echo", "again").await;
+        let echoed = client
+            .call_batched(PEER, CLASS, None, "/echo", "again")
+            .await;
         assert_eq!(echoed.unwrap(), "again");
     }
 }
