@@ -119,7 +119,7 @@ pub struct SplitOptions {
 impl Default for SplitOptions {
     fn default() -> SplitOptions {
         SplitOptions {
-            bytes: 64 << 30,
+            bytes: 512 << 30,
             rows_per_second: 250_000,
             interval: Duration::from_secs(300),
             max_shards_per_node: 256,

@@ -132,10 +132,11 @@ pub struct Settings {
     )]
     pub node_id: String,
 
-    /// Number of shards in a new data directory; ignored for an existing one [default: number of
-    /// CPU cores]
+    /// Number of shards in a new data directory; ignored for an existing one [default: a quarter
+    /// of the CPU cores, from 2 to 16]
     #[arg(
-        long, env = "ALLUVIUM_SHARDS", value_name = "N", default_value_t = host::cores(), hide_default_value = true,
+        long, env = "ALLUVIUM_SHARDS", value_name = "N", default_value_t = values::default_shard_count(host::cores()),
+        hide_default_value = true,
         value_parser = values::parse_shard_count
     )]
     pub shards: u32,
@@ -455,7 +456,7 @@ pub struct Settings {
         long,
         env = "ALLUVIUM_SPLIT_BYTES",
         value_name = "BYTES",
-        default_value = "64GiB",
+        default_value = "512GiB",
         help_heading = "Storage"
     )]
     pub split_bytes: ByteCount,

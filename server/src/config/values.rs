@@ -49,6 +49,12 @@ pub(super) fn parse_optional_count(text: &str) -> Result<OptionalValue<NonZeroU3
     }
 }
 
+/// Returns the default number of shards for a machine with `cores` cores. A write costs every shard
+/// that it touches a log entry, while parsing and queries use all cores regardless.
+pub(super) fn default_shard_count(cores: u32) -> u32 {
+    (cores / 4).clamp(2, 16)
+}
+
 pub(super) fn parse_shard_count(text: &str) -> Result<u32, String> {
     match parse_count(text)? {
         count if count <= MAX_SHARDS => Ok(count),
@@ -213,6 +219,12 @@ impl fmt::Display for HumanDuration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn default_shard_count_grows_slowly_with_the_cores() {
+        let counts = [1, 8, 16, 64, 192].map(default_shard_count);
+        assert_eq!(counts, [2, 2, 4, 16, 16]);
+    }
 
     #[test]
     fn byte_counts_parse_with_units() {
