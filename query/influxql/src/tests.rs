@@ -114,6 +114,12 @@ fn limit_of_a_raw_query_is_pushed_down() {
         "SELECT time AS \"#0\", \"v\" AS \"#1\" FROM \"m\" WHERE (\"v\" IS NOT NULL) \
          ORDER BY 1 DESC LIMIT 3"
     );
+    assert_eq!(
+        sql("SELECT * FROM m GROUP BY * ORDER BY time DESC LIMIT 1"),
+        "SELECT \"h\" AS \"#0\", time AS \"#1\", \"n\" AS \"#2\", \"v\" AS \"#3\" FROM \"m\" \
+         QUALIFY row_number() OVER (PARTITION BY \"h\" ORDER BY time DESC) <= 1 \
+         ORDER BY 1 DESC NULLS LAST, 2 DESC"
+    );
 }
 
 #[test]

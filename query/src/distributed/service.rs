@@ -61,7 +61,6 @@ use crate::runtime::registry::QueryRegistry;
 use crate::runtime::result_stream::ResultStream;
 use crate::scan::codec::{PlanCodec, ScanSpec};
 use crate::scan::exec::{ScanConfig, ShardScanExec};
-use crate::scan::time_filter::DynamicTimeFilter;
 
 /// Path prefix of datafusion-distributed's gRPC service.
 const WORKER_SERVICE_PREFIX: &str = "/worker.WorkerService/";
@@ -370,7 +369,8 @@ impl PeerService {
         guard: RemoteContextGuard,
         spec: ScanSpec,
     ) -> Result<Response<PeerBody>> {
-        let scan_config = spec.resolve(&guard.query_ctx, DynamicTimeFilter::default())?;
+        let context = self.distributed.sessions.task_context(&guard.query_ctx);
+        let scan_config = spec.resolve(&guard.query_ctx, &context)?;
         let local_node = self.distributed.cluster.node_id();
         if let Some((shard, node)) = scan_config
             .nodes
@@ -390,12 +390,7 @@ impl PeerService {
         let lag_ms = guard.query_ctx.lag_ms();
         let scan = ShardScanExec::new(scan_config, self.distributed.cluster.clone());
         let schema = scan.config().schema.clone();
-        let rows = scan.execute(
-            0,
-            self.distributed
-                .sessions
-                .execution_context(&guard.query_ctx),
-        )?;
+        let rows = scan.execute(0, context)?;
 
         let final_stats = move || stream_stats(&guard.query_ctx);
         let mut response = Response::new(batch_stream::streaming_body(

@@ -292,12 +292,15 @@ fn forward_target(
     let ExecutionMode::Forward(node) = mode else {
         return None;
     };
-    // That node would not know that shards may be skipped, that the token is restricted, or the
-    // statement's dialect.
-    let is_equivalent = query_ctx.partial == PartialResults::Reject
+    let is_equivalent =
+        can_forward(query_ctx) && !plan.has_inlined_subqueries && reads_only_shards(&plan.physical);
+    is_equivalent.then_some(node)
+}
+
+/// Returns whether another node can run the query from its text. That node would not know that
+/// shards may be skipped, that the token is restricted, or the statement's dialect.
+pub(super) fn can_forward(query_ctx: &QueryContext) -> bool {
+    query_ctx.partial == PartialResults::Reject
         && query_ctx.only_database.is_none()
         && query_ctx.dialect == Dialect::Native
-        && !plan.has_inlined_subqueries
-        && reads_only_shards(&plan.physical);
-    is_equivalent.then_some(node)
 }

@@ -19,6 +19,7 @@
 //! | `planner` | takes the plan from the cache, or parses, binds and plans the statement |
 //! | `describe` | returns only the types of a statement, if that is requested |
 //! | `scalar_subqueries` | uncorrelated scalar subqueries, which the planner evaluates first |
+//! | `join_keys` | small inputs of joins, which the planner evaluates first to restrict scans |
 //! | `dispatch` | starts the plan on this node or across the cluster |
 //! | `output` | streams the result from the first rows on |
 //!
@@ -33,6 +34,7 @@ mod dispatch;
 mod erase;
 mod forward;
 mod insert;
+mod join_keys;
 pub(crate) mod outcome;
 mod output;
 mod planner;

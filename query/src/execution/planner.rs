@@ -1,6 +1,7 @@
 //! Turns SQL text into a physical plan, unless the plan cache has one.
 //!
-//! Uncorrelated scalar subqueries are evaluated first and replaced by their values.
+//! Uncorrelated scalar subqueries are evaluated first and replaced by their values. So are small
+//! inputs of joins, where their keys restrict a scan.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,27 +26,34 @@ use sql::session_zone;
 use sql::syntax::dialect::AlluviumDialect;
 use sql::syntax::names::quote_keyword_names;
 use sql::syntax::{column_names, date_formats, fetch, function_aliases, parameters, read_only};
-use sql::walk::WalkPlan;
+use sql::walk::{WalkPlan, WalkTree};
 use sql::workarounds::name_resolution::named_casts;
 use sql::workarounds::name_resolution::natural::NaturalJoinNames;
 use sql::workarounds::name_resolution::{aliases, using};
 use sql::workarounds::numeric::floats;
-use sql::workarounds::subquery::{correlated_limit, not_in};
+use sql::workarounds::subquery::{correlated_limit, not_in, row_in};
 use sql::workarounds::window::named_windows;
 use sql::workarounds::{unsupported_syntax, varchar_length};
 
 use super::QueryExecution;
+use super::attempt::can_forward;
+use super::join_keys::{KeySource, SourceRows, find_key_sources};
+use super::output::PlanOutput;
 use super::scalar_subqueries::{SubqueryResults, find_scalar_subqueries};
 use crate::Result;
 use crate::catalog::compat;
 use crate::distributed::{collect_remote_stats, explain_distributed};
 use crate::error::Error;
 use crate::options::{Dialect, Optimizations};
+use crate::planning::optimizer::last_value::use_latest_rows;
 use crate::planning::plan_cache::{Fingerprint, LiteralValues};
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
-use crate::scan::plan_util::scanned_shards;
+use crate::scan::plan_util::{reads_only_shards, scanned_shards};
+
+/// Maximum number of join inputs that are evaluated for one statement before it runs.
+const MAX_KEY_SOURCES: usize = 4;
 
 /// The key of a statement in the plan cache and the route cache.
 pub(super) type CacheKey = (Fingerprint, LiteralValues);
@@ -178,8 +186,80 @@ impl QueryExecution {
         let (plan, has_inlined) = self
             .inline_scalar_subqueries(query_ctx, session, plan)
             .await?;
-        let physical_plan = session.create_physical_plan(&plan).await?;
-        Ok((plan, physical_plan, has_inlined))
+
+        let optimized = session.optimize(&plan)?;
+        let planner = session.query_planner();
+        let physical = planner.create_physical_plan(&optimized, session).await?;
+
+        // The node that the statement is forwarded to restricts the scans itself.
+        let mode = query_ctx
+            .placement()
+            .execution_mode(&scanned_shards(&physical));
+        let is_forwarded = matches!(mode, ExecutionMode::Forward(_))
+            && can_forward(query_ctx)
+            && !has_inlined
+            && reads_only_shards(&physical);
+        if !is_forwarded
+            && let Some(restricted) =
+                Box::pin(self.inline_key_sources(query_ctx, session, optimized)).await?
+        {
+            let physical = planner.create_physical_plan(&restricted, session).await?;
+            return Ok((plan, physical, true));
+        }
+        Ok((plan, physical, has_inlined))
+    }
+
+    /// Evaluates the small inputs of joins in an optimized plan, and restricts scans to their keys.
+    /// Returns `None` if there are none.
+    async fn inline_key_sources(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        plan: LogicalPlan,
+    ) -> Result<Option<LogicalPlan>> {
+        let has_join = plan.exists_dyn(|node| Ok(matches!(node, LogicalPlan::Join(_))))?;
+        if !has_join || !query_ctx.optimizations.enables("join_keys") {
+            return Ok(None);
+        }
+
+        let mut plan = use_latest_rows(plan, query_ctx.optimizations)?;
+        let mut tried = Vec::new();
+        let mut is_changed = false;
+        while tried.len() < MAX_KEY_SOURCES
+            && let Some(source) =
+                (find_key_sources(&plan).into_iter()).find(|source| !tried.contains(&source.path))
+        {
+            if let Some(rows) = self.evaluate_keys(query_ctx, session, &source).await? {
+                plan = source.inline(plan, rows)?;
+                is_changed = true;
+            }
+            tried.push(source.path);
+        }
+        Ok(is_changed.then_some(plan))
+    }
+
+    /// Executes `source` and returns its rows, unless there are too many.
+    async fn evaluate_keys(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        source: &KeySource,
+    ) -> Result<Option<SourceRows>> {
+        let mut rows = source.new_rows();
+        let plan = LogicalPlanBuilder::from(source.plan.clone());
+        let plan = plan.limit(0, Some(rows.max_rows + 1))?.build()?;
+        let planner = session.query_planner();
+        let physical = planner.create_physical_plan(&plan, session).await?;
+
+        let mut output = self
+            .start_subquery(query_ctx, session, physical, None)
+            .await?;
+        let mut fits = true;
+        while fits && let Some(batch) = output.stream.try_next().await? {
+            fits = rows.append(&batch)?;
+        }
+        finish_subquery(output, query_ctx).await;
+        Ok(fits.then_some(rows))
     }
 
     /// Returns the unoptimized logical plan of `sql`.
@@ -328,29 +408,8 @@ impl QueryExecution {
         // Two rows are enough to detect that there is more than one.
         let plan = LogicalPlanBuilder::from(plan).limit(0, Some(2))?.build()?;
         let physical_plan = session.create_physical_plan(&plan).await?;
-
-        let shards = scanned_shards(&physical_plan);
-        let mode = self.execution_mode(query_ctx, &shards).await?;
-        if mode == ExecutionMode::Distributed {
-            // The subquery's stages end before the main query's stages start, and both must use the
-            // same read views.
-            let placement = query_ctx.placement();
-            let others = placement
-                .nodes_of(&shards)
-                .into_iter()
-                .filter(|node| *node != placement.local_node());
-            try_join_all(others.map(|node| client::pin_context(query_ctx, node))).await?;
-        }
-
         let mut output = self
-            .run_plan(
-                query_ctx,
-                Some(session.clone()),
-                physical_plan,
-                Some(&plan),
-                &shards,
-                mode,
-            )
+            .start_subquery(query_ctx, session, physical_plan, Some(&plan))
             .await?;
 
         let mut value = ScalarValue::try_from(output.stream.schema().field(0).data_type())?;
@@ -368,11 +427,42 @@ impl QueryExecution {
             }
         }
 
-        drop(output.stream);
-        if let Some(plan) = output.distributed_plan {
-            collect_remote_stats(plan, query_ctx).await;
-        }
+        finish_subquery(output, query_ctx).await;
         Ok(value)
+    }
+
+    /// Starts a plan whose result is needed to plan the statement.
+    async fn start_subquery(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        physical: Arc<dyn ExecutionPlan>,
+        logical: Option<&LogicalPlan>,
+    ) -> Result<PlanOutput> {
+        let shards = scanned_shards(&physical);
+        let mode = self.execution_mode(query_ctx, &shards).await?;
+        if mode == ExecutionMode::Distributed {
+            // The subquery's stages end before the main query's stages start, and both must use the
+            // same read views.
+            let placement = query_ctx.placement();
+            let others = placement
+                .nodes_of(&shards)
+                .into_iter()
+                .filter(|node| *node != placement.local_node());
+            try_join_all(others.map(|node| client::pin_context(query_ctx, node))).await?;
+        }
+
+        let session = Some(session.clone());
+        self.run_plan(query_ctx, session, physical, logical, &shards, mode)
+            .await
+    }
+}
+
+/// Ends a subquery, and adds the statistics of other nodes to those of the query.
+async fn finish_subquery(output: PlanOutput, query_ctx: &Arc<QueryContext>) {
+    drop(output.stream);
+    if let Some(plan) = output.distributed_plan {
+        collect_remote_stats(plan, query_ctx).await;
     }
 }
 
@@ -458,6 +548,7 @@ fn parse(
     if let Some(ast) = sql_statement(&mut statement) {
         limits::check_lists(ast)?;
         rewrite(ast)?;
+        row_in::rewrite_row_subqueries(ast);
         function_aliases::resolve(ast);
         date_formats::translate_date_formats(ast)?;
         floats::widen_float_casts(ast);

@@ -5,11 +5,13 @@
 //! | `session` | DataFusion's options, functions and planners |
 //! | `rules` | all analyzer and optimizer rules, in the order in which they run |
 //! | `plan_cache` | cached plans for single-device queries |
+//! | `plan_paths` | paths to the scans of a logical plan |
 //! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
-//! | `optimizer` | time-ordered limits, last values, summaries, and aggregates and sorts by device |
+//! | `optimizer` | time-ordered limits, last values, series filters, summaries, and aggregates and sorts by device |
 
 pub(crate) mod batch_limits;
 pub(crate) mod optimizer;
 pub(crate) mod plan_cache;
+pub(crate) mod plan_paths;
 mod rules;
 pub(crate) mod session;

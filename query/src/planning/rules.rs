@@ -20,9 +20,9 @@ use sql::workarounds::{
 };
 
 use super::optimizer::device_sort::DeviceSort;
-use super::optimizer::last_value::LastValuePushdown;
 use super::optimizer::local_groups::LocalGroups;
 use super::optimizer::run_aggregate::RunAggregation;
+use super::optimizer::series_filter::SeriesFilterPushdown;
 use super::optimizer::summary::SummaryPushdown;
 use super::optimizer::time_ordered_limit::TimeOrderedLimit;
 use crate::catalog::materialized_view::rewrite::UseMaterializedViews;
@@ -105,9 +105,9 @@ pub(super) fn physical(
     // This rule must stay first.
     rules.add(Arc::new(reset_properties::ResetProperties));
 
-    // Later rules insert operators between aggregates and scans.
-    if optimizations == Optimizations::On {
-        rules.add(Arc::new(LastValuePushdown));
+    // Later rules insert operators above scans.
+    if optimizations.enables("series_filters") {
+        rules.add(Arc::new(SeriesFilterPushdown));
     }
     if optimizations.enables("summaries") {
         rules.add(Arc::new(SummaryPushdown));

@@ -38,6 +38,7 @@ use sql::workarounds::table_functions::TableFunctionPlanner;
 use sql::workarounds::temporal::dates::DateArithmeticPlanner;
 use sql::workarounds::temporal::interval_arithmetic::IntervalArithmeticPlanner;
 
+use super::optimizer::last_value::use_latest_rows;
 use super::rules;
 use crate::catalog::CatalogList;
 use crate::catalog::pg_catalog::PgCatalog;
@@ -292,8 +293,10 @@ impl AlluviumQueryPlanner {
         session: &'a dyn Session,
     ) -> BoxFuture<'a, Result<Arc<dyn ExecutionPlan>>> {
         Box::pin(async move {
-            let cancellation = &QueryContext::from_config(session.config())?.cancellation;
-            let logical = short_circuit_predicates(logical)?;
+            let query_ctx = QueryContext::from_config(session.config())?;
+            let cancellation = &query_ctx.cancellation;
+            let logical = use_latest_rows(logical.clone(), query_ctx.optimizations)?;
+            let logical = short_circuit_predicates(&logical)?;
             let logical = limit_regex_operators(logical)?;
             let logical = insert_budget_checks(logical)?;
             let logical = cast_view_arguments(logical)?;

@@ -26,12 +26,13 @@ use model::{ColumnId, ColumnKind, Epoch, NodeId, ShardId, TableId};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use sql::workarounds::reset_properties::ResetPropertiesExec;
-use storage::scan::{BucketScope, ScanDirection, summary_schema};
+use storage::scan::{BucketScope, LatestRows, ScanDirection, summary_schema};
 use storage::{FieldFilter, ScanColumn, ScanRequest, Statistic, TagFilter};
 
 use crate::error::Error;
 use crate::runtime::context::QueryContext;
 use crate::scan::exec::{ScanConfig, ShardScanExec};
+use crate::scan::series_filter::SeriesFilter;
 use crate::scan::table_provider::{ScanKind, projected_schema};
 use crate::scan::time_filter::DynamicTimeFilter;
 
@@ -47,8 +48,10 @@ pub(crate) struct ScanSpec {
     /// The projected columns that are integers in the planner's schema.
     integer_columns: Vec<ColumnId>,
     latest: bool,
-    at_least_latest: bool,
-    latest_if_complete: bool,
+    /// Set if the scan may omit all but these rows.
+    latest_rows: Option<LatestRows>,
+    /// The protobuf form of the series filter.
+    series_filter: Option<Vec<u8>>,
     /// Set for the state table of a materialized view.
     buckets: Option<BucketScope>,
     /// Projected columns; `None` is the time column.
@@ -92,8 +95,9 @@ impl ScanSpec {
                 .map(|column| column.id)
                 .collect(),
             latest: scan_config.kind == ScanKind::Latest,
-            at_least_latest: scan_config.kind == ScanKind::LatestIfCached,
-            latest_if_complete: scan_config.kind == ScanKind::LatestIfComplete,
+            latest_rows: (scan_config.kind == ScanKind::LatestIfCached)
+                .then(|| LatestRows::clone(&scan_config.latest_rows)),
+            series_filter: (scan_config.series_filter.as_ref()).and_then(SeriesFilter::encode),
             buckets: match scan_config.kind {
                 ScanKind::Buckets(scope) => Some(scope),
                 _ => None,
@@ -157,11 +161,11 @@ impl ScanSpec {
         }
     }
 
-    /// Resolves the scan against the local catalog.
+    /// Resolves the scan against the local catalog. `context` provides the functions that it calls.
     pub(crate) fn resolve(
         self,
         query_ctx: &QueryContext,
-        time_filter: DynamicTimeFilter,
+        context: &TaskContext,
     ) -> std::result::Result<ScanConfig, Error> {
         let catalog = query_ctx.cluster.catalog();
         let table = catalog.table(self.table).map(|(_, table)| table);
@@ -235,6 +239,8 @@ impl ScanSpec {
             !statistics.is_empty() && statistics.iter().all(|s| s.is_valid_for(&table))
         };
         if !self.fields.iter().all(|(id, ..)| is_projected_field(id))
+            || !(self.latest_rows.iter().flat_map(LatestRows::fields))
+                .all(|id| is_projected_field(&id))
             || !self.summary.as_deref().is_none_or(is_valid_summary)
         {
             return Err(Error::Internal {
@@ -257,14 +263,16 @@ impl ScanSpec {
 
         Ok(ScanConfig {
             name: self.name,
-            kind: match (self.latest, self.at_least_latest) {
+            kind: match (self.latest, self.latest_rows.is_some()) {
                 (true, _) => ScanKind::Latest,
                 // The latest rows have no order. All rows are correct too.
                 _ if self.ordered => ScanKind::All,
                 (false, true) => ScanKind::LatestIfCached,
-                (false, false) if self.latest_if_complete => ScanKind::LatestIfComplete,
                 (false, false) => self.buckets.map_or(ScanKind::All, ScanKind::Buckets),
             },
+            latest_rows: Arc::new(self.latest_rows.unwrap_or_default()),
+            series_filter: (self.series_filter)
+                .and_then(|bytes| SeriesFilter::decode(&bytes, &table, context)),
             request: ScanRequest {
                 table,
                 projection,
@@ -305,7 +313,7 @@ impl ScanSpec {
                     ScanDirection::Oldest
                 }
             }),
-            time_filter,
+            time_filter: DynamicTimeFilter::default(),
         })
     }
 }
@@ -368,7 +376,7 @@ impl PhysicalExtensionCodec for PlanCodec {
         let proto = ScanProto::decode(bytes).map_err(|e| decode_error(&e))?;
         let spec: ScanSpec = serde_json::from_slice(&proto.spec).map_err(|e| decode_error(&e))?;
         let scan_config = spec
-            .resolve(&self.query_ctx, DynamicTimeFilter::default())
+            .resolve(&self.query_ctx, context)
             .map_err(|e| self.query_ctx.wrap_error(e))?;
 
         let schema: &Schema = &scan_config.schema;

@@ -39,11 +39,12 @@ use datafusion::physical_plan::{DisplayAs, DisplayFormatType, ExecutionPlan, Pla
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, TryStreamExt};
 use model::{Epoch, NodeId, ShardId, TableSchema, Timestamp};
-use storage::scan::{ParallelScan, ScanDirection, summary_schema};
+use storage::scan::{LatestRows, ParallelScan, ScanDirection, summary_schema};
 use storage::{ScanColumn, ScanRequest, Statistic};
 
 use super::local::{LocalScan, ReadOrder};
 use super::resources::ScanResources;
+use super::series_filter::SeriesFilter;
 use crate::error::Error;
 use crate::options::{Optimizations, PartialResults};
 use crate::rpc::client;
@@ -69,7 +70,11 @@ pub(crate) struct ScanConfig {
     /// Qualified table name, for display.
     pub name: String,
     pub kind: ScanKind,
+    /// The rows that [`ScanKind::LatestIfCached`] looks for.
+    pub latest_rows: Arc<LatestRows>,
     pub request: ScanRequest,
+    /// A predicate on tags. The scan may omit the series that fail it.
+    pub series_filter: Option<SeriesFilter>,
     /// The statistics that the scan returns in place of rows, for several parts of each shard. If
     /// set, `schema` has their columns instead of those of the projection.
     pub summary: Option<Arc<[Statistic]>>,
@@ -159,7 +164,9 @@ impl ShardScanExec {
         let config = ScanConfig {
             name,
             kind,
+            latest_rows: Arc::default(),
             request,
+            series_filter: None,
             summary: None,
             schema,
             partitions,
@@ -254,6 +261,41 @@ impl ShardScanExec {
         self
     }
 
+    /// Sets the rows that a scan of kind [`ScanKind::LatestIfCached`] looks for.
+    pub(crate) fn with_latest_rows(mut self, wanted: Arc<LatestRows>) -> ShardScanExec {
+        self.config.latest_rows = wanted;
+        self
+    }
+
+    /// Returns the scan that omits the series which fail `filter`, if it would read their history.
+    pub(crate) fn with_series_filter(&self, filter: SeriesFilter) -> Option<ShardScanExec> {
+        let is_useful = (self.config.kind == ScanKind::All || self.searches_older_rows())
+            && self.config.limit.is_none()
+            && !self.config.request.selects_devices();
+        is_useful.then(|| {
+            let mut scan = self.clone();
+            scan.config.series_filter = Some(filter);
+            scan
+        })
+    }
+
+    /// Returns whether this is a scan for latest rows that the last-value cache may not settle.
+    fn searches_older_rows(&self) -> bool {
+        self.config.kind == ScanKind::LatestIfCached
+            && (*self.config.latest_rows != LatestRows::default()
+                || *self.config.request.times.end() != i64::MAX)
+    }
+
+    /// Returns the kind of scan for a local shard. Searching older rows for every series costs more
+    /// than ending at the first match, which only a scan with a dynamic filter can do.
+    fn local_kind(&self) -> ScanKind {
+        if self.searches_older_rows() && self.time_ordered_params().is_some() {
+            ScanKind::All
+        } else {
+            self.config.kind
+        }
+    }
+
     /// Returns a time-ordered version of the scan, if `column` is its time column.
     ///
     /// That version reads one time range after the other in `direction` and declares no ordering.
@@ -268,16 +310,8 @@ impl ShardScanExec {
         {
             return None;
         }
-        // Searching older rows for every series costs more than ending at the first match.
-        let is_settled_by_cache = self.config.kind == ScanKind::LatestIfCached
-            && *self.config.request.times.end() == i64::MAX;
         Some(ShardScanExec::new(
             ScanConfig {
-                kind: if is_settled_by_cache {
-                    ScanKind::LatestIfCached
-                } else {
-                    ScanKind::All
-                },
                 time_order: Some(direction),
                 ..self.config.clone()
             },
@@ -300,19 +334,6 @@ impl ShardScanExec {
             };
             ShardScanExec::new(config, self.cluster.clone())
         })
-    }
-
-    /// Returns the scan for a consumer whose result depends only on the latest row of each series.
-    /// It declares no ordering.
-    pub(crate) fn with_latest_kind(&self, kind: ScanKind) -> ShardScanExec {
-        ShardScanExec::new(
-            ScanConfig {
-                kind,
-                ordered: false,
-                ..self.config.clone()
-            },
-            self.cluster.clone(),
-        )
     }
 
     /// Returns the scan that outputs partial results of `statistics` in place of its rows, unless it
@@ -421,7 +442,9 @@ impl ShardScanExec {
                     query_ctx,
                     shard,
                     version,
-                    kind: self.config.kind,
+                    kind: self.local_kind(),
+                    latest_rows: self.config.latest_rows.clone(),
+                    series_filter: self.config.series_filter.clone(),
                     order: self.read_order(optimizations, resources.threads),
                     request: ScanRequest {
                         page_cache: page_cache.filter(|_| optimizations.enables("page_cache")),
@@ -731,13 +754,12 @@ impl OutputLimiter {
 
 impl DisplayAs for ShardScanExec {
     fn fmt_as(&self, _t: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = match self.config.kind {
+        let kind = match self.local_kind() {
             ScanKind::All if self.config.summary.is_some() => "summary",
             ScanKind::All => "rows",
             ScanKind::Buckets(_) => "materialized view",
             ScanKind::Latest => "latest row of each series",
             ScanKind::LatestIfCached => "latest row of each series if cached",
-            ScanKind::LatestIfComplete => "latest row of each series if cached and complete",
         };
         let shards: Vec<String> = self.config.shards.iter().map(ToString::to_string).collect();
         let names: Vec<String> = self
@@ -773,6 +795,12 @@ impl DisplayAs for ShardScanExec {
                 ", {}",
                 format_tag_filter(&self.config.request.table, tag)
             )?;
+        }
+        if let Some(filter) = &self.config.series_filter {
+            write!(f, ", series where {}", filter.predicate())?;
+        }
+        if self.local_kind() == ScanKind::LatestIfCached && self.config.latest_rows.count > 1 {
+            write!(f, ", {} rows per series", self.config.latest_rows.count)?;
         }
         for field in &self.config.request.fields {
             let column = self.config.request.table.column_by_id(field.column);

@@ -13,7 +13,7 @@ use datafusion::arrow::compute::{concat_batches, take_record_batch};
 use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
 use datafusion::common::{Result, plan_err};
 use datafusion::logical_expr::Expr;
-use storage::scan::{BatchIter, LatestRow};
+use storage::scan::BatchIter;
 use storage::{ReadView, ScanColumn, ScanRequest};
 
 use crate::error::Error;
@@ -84,20 +84,6 @@ pub(crate) fn latest_rows(
         pending: None,
         finished: false,
     }))
-}
-
-/// Returns the rows of a scan that may omit older ones, or `None` if the scan is of another kind or
-/// neither the last-value cache nor the last-value file can serve it.
-pub(crate) fn cached_rows(
-    view: &ReadView,
-    kind: ScanKind,
-    request: &ScanRequest,
-) -> storage::Result<Option<BatchIter>> {
-    match kind {
-        ScanKind::LatestIfCached => view.scan_latest(request, LatestRow::Any),
-        ScanKind::LatestIfComplete => view.scan_latest(request, LatestRow::Complete),
-        ScanKind::All | ScanKind::Latest | ScanKind::Buckets(_) => Ok(None),
-    }
 }
 
 /// Keeps the last row of each run of equal keys. The final row of a batch is held back until its

@@ -25,7 +25,7 @@ use datafusion::physical_plan::metrics::Gauge;
 use futures::stream::{self, FuturesUnordered, StreamExt};
 use model::{Epoch, ShardId};
 use sql::runtime::accounting::MemoryAccount;
-use storage::scan::{BatchIter, ParallelScan, ScanDirection};
+use storage::scan::{BatchIter, LatestRows, ParallelScan, ScanDirection};
 use storage::{ReadView, ScanRequest, Statistic};
 use tokio::task::JoinHandle;
 
@@ -35,6 +35,7 @@ use crate::options::{BATCH_ROWS, Optimizations};
 use crate::runtime::context::QueryContext;
 use crate::runtime::memory::pool::resize_when_free;
 use crate::scan::latest;
+use crate::scan::series_filter::SeriesFilter;
 use crate::scan::table_provider::ScanKind;
 use crate::scan::time_filter::DynamicTimeFilter;
 
@@ -65,6 +66,8 @@ pub(crate) struct LocalScan {
     /// Range version that the scan was planned with.
     pub(crate) version: Option<Epoch>,
     pub(crate) kind: ScanKind,
+    pub(crate) latest_rows: Arc<LatestRows>,
+    pub(crate) series_filter: Option<SeriesFilter>,
     pub(crate) order: ReadOrder,
     pub(crate) request: ScanRequest,
     /// The statistics to return in place of rows.
@@ -96,22 +99,26 @@ impl LocalScan {
 
         let first_pull = shard_read.as_ref().map(|shard_read| {
             let view = shard_read.view.clone();
-            let kind = self.kind;
-            let order = self.order;
-            let optimizations = self.query_ctx.optimizations;
+            let method = ScanMethod {
+                kind: self.kind,
+                latest_rows: self.latest_rows.clone(),
+                series_filter: self.series_filter.clone(),
+                order: self.order,
+                time_order: self.time_order.clone(),
+                optimizations: self.query_ctx.optimizations,
+            };
             let stopped = stopped.clone();
             let request = ScanRequest {
                 cancelled: stopped.clone(),
                 ..self.request.clone()
             };
-            let time_order = self.time_order.clone();
             let short_batch_rows = self.short_batch_threshold();
             let summary = self.summary.clone();
 
             on_blocking_thread(move || {
                 let opened = match &summary {
                     Some(statistics) => view.summarize(&request, statistics).map(|rows| vec![rows]),
-                    None => open_scan(view, kind, order, time_order, optimizations, request),
+                    None => open_scan(view, method, request),
                 };
                 match opened {
                     Ok(mut streams) => {
@@ -187,28 +194,39 @@ impl LocalScan {
             ScanKind::All => scan_bytes(),
             ScanKind::Buckets(scope) => view.estimate_bucket_scan_bytes(&self.request, scope),
             ScanKind::Latest => view.estimate_latest_bytes(&self.request),
-            ScanKind::LatestIfCached | ScanKind::LatestIfComplete => {
-                view.estimate_latest_bytes(&self.request).max(scan_bytes())
-            }
+            ScanKind::LatestIfCached => view.estimate_latest_bytes(&self.request).max(scan_bytes()),
         }
     }
+}
+
+/// The parameters that determine how the rows of a request are read.
+struct ScanMethod {
+    kind: ScanKind,
+    latest_rows: Arc<LatestRows>,
+    series_filter: Option<SeriesFilter>,
+    order: ReadOrder,
+    time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
+    optimizations: Optimizations,
 }
 
 /// Opens the streams of a scan. There is at least one.
 fn open_scan(
     view: Arc<ReadView>,
-    kind: ScanKind,
-    order: ReadOrder,
-    time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
-    optimizations: Optimizations,
-    request: ScanRequest,
+    method: ScanMethod,
+    mut request: ScanRequest,
 ) -> storage::Result<Vec<BatchIter>> {
-    if let Some(rows) = latest::cached_rows(&view, kind, &request)? {
+    if let Some(filter) = &method.series_filter {
+        filter.narrow(&view, &mut request)?;
+    }
+
+    if method.kind == ScanKind::LatestIfCached
+        && let Some(rows) = view.scan_latest(&request, &method.latest_rows)?
+    {
         return Ok(vec![rows]);
     }
-    let rows = match (kind, time_order, order) {
+    let rows = match (method.kind, method.time_order, method.order) {
         (ScanKind::Buckets(scope), ..) => view.scan_buckets(&request, scope),
-        (ScanKind::Latest, ..) => latest::latest_rows(&view, optimizations, &request),
+        (ScanKind::Latest, ..) => latest::latest_rows(&view, method.optimizations, &request),
         (_, Some((direction, time, time_filter)), _) => {
             scan_time_ranges(view, request, direction, time, time_filter)
         }

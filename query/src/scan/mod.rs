@@ -8,5 +8,6 @@ pub(crate) mod plan_util;
 pub(crate) mod pruning;
 mod pushdown;
 pub(crate) mod resources;
+pub(crate) mod series_filter;
 pub(crate) mod table_provider;
 pub(crate) mod time_filter;

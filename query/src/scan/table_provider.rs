@@ -14,7 +14,7 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::empty::EmptyExec;
 use futures::future::BoxFuture;
 use model::{DatabaseSchema, TableSchema};
-use storage::scan::{BucketScope, arrow_schema};
+use storage::scan::{BucketScope, LatestRows, arrow_schema};
 use storage::{ScanColumn, ScanRequest};
 
 use crate::options::Optimizations;
@@ -31,22 +31,21 @@ pub(crate) enum ScanKind {
     All,
     /// The latest row of each series: `latest(TABLE)`.
     Latest,
-    /// At least the latest row of each series within the time range. For results that older rows
-    /// cannot change (see `optimizer::last_value`).
+    /// At least the wanted [`LatestRows`] of each series within the time range. For results that
+    /// older rows cannot change (see `optimizer::last_value`).
     LatestIfCached,
-    /// Like `LatestIfCached`, but back to the latest row that has all projected fields. For results
-    /// that depend on the latest non-NULL values.
-    LatestIfComplete,
     /// The partial aggregates of a materialized view, whose state table is being scanned.
     Buckets(BucketScope),
 }
 
 /// The provider for one table of one database.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ShardedTable {
     database: Arc<DatabaseSchema>,
     table: Arc<TableSchema>,
     kind: ScanKind,
+    /// The rows that [`ScanKind::LatestIfCached`] looks for.
+    latest_rows: Arc<LatestRows>,
     schema: SchemaRef,
     /// The exact times of the source rows that a scan with [`BucketScope::Rows`] summarizes.
     source_times: RangeInclusive<i64>,
@@ -65,6 +64,7 @@ impl ShardedTable {
             database,
             table,
             kind,
+            latest_rows: Arc::default(),
             schema,
             source_times: i64::MIN..=i64::MAX,
             has_exact_filters: false,
@@ -77,6 +77,20 @@ impl ShardedTable {
             has_exact_filters: optimizations.enables("exact_filters"),
             ..self
         }
+    }
+
+    /// Lets the scan omit all but the `wanted` rows.
+    pub(crate) fn with_latest_rows(self, wanted: LatestRows) -> ShardedTable {
+        ShardedTable {
+            kind: ScanKind::LatestIfCached,
+            latest_rows: Arc::new(wanted),
+            ..self
+        }
+    }
+
+    /// Returns whether the scan reads more of the table's rows than the latest one of each series.
+    pub(crate) fn may_read_history(&self) -> bool {
+        self.kind == ScanKind::All || *self.latest_rows != LatestRows::default()
     }
 
     /// Creates the provider for the state of a view that summarizes exactly the source rows in
@@ -159,8 +173,8 @@ impl ShardedTable {
             }
 
             let projection: Vec<ScanColumn> = projection.iter().map(|&i| columns[i]).collect();
-            let filters_fields =
-                self.kind == ScanKind::All && query_ctx.optimizations.enables("field_filters");
+            let filters_fields = matches!(self.kind, ScanKind::All | ScanKind::LatestIfCached)
+                && query_ctx.optimizations.enables("field_filters");
             let fields = filters
                 .iter()
                 .filter_map(|filter| field_filter(filter, &self.table))
@@ -176,7 +190,6 @@ impl ShardedTable {
                     ScanKind::Buckets(BucketScope::Rows) => self.source_times.clone(),
                     ScanKind::All
                     | ScanKind::LatestIfCached
-                    | ScanKind::LatestIfComplete
                     | ScanKind::Buckets(BucketScope::History | BucketScope::Frozen) => {
                         bounds.times()
                     }
@@ -198,6 +211,7 @@ impl ShardedTable {
             )
             .await?;
             let limit = limit.filter(|_| filters.is_empty());
+            let scan = scan.with_latest_rows(self.latest_rows.clone());
             Ok(Arc::new(scan.with_limit(limit)))
         })
     }

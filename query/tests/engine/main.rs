@@ -7,6 +7,7 @@ mod limits;
 mod nodes;
 mod overlap;
 mod plans;
+mod present;
 mod randomized;
 mod rejections;
 mod scans;

@@ -277,6 +277,12 @@ impl TableRows {
             })
     }
 
+    /// Returns the time range and the number of rows of each chunk, in arrival order.
+    pub(crate) fn chunk_extents(&self) -> impl Iterator<Item = (RangeInclusive<i64>, usize)> {
+        let chunks = self.chunks.iter();
+        chunks.map(|chunk| (chunk.min_time()..=chunk.max_time(), chunk.rows()))
+    }
+
     /// Returns the range from the first to the last timestamp of each UTC day that has rows.
     pub(crate) fn time_range_per_day(&self) -> Vec<RangeInclusive<i64>> {
         let mut days: BTreeMap<i32, (i64, i64)> = BTreeMap::new();

@@ -34,7 +34,7 @@ const MAX_SEARCH_BYTES: usize = 16 << 20;
 /// Bytes that such a series takes in addition to its key.
 const SEARCH_ENTRY_BYTES: usize = 64;
 /// Maximum number of series whose devices are listed in a filter. With more, all devices are read.
-const MAX_FILTERED_SERIES: usize = 1_024;
+const MAX_FILTERED_SERIES: usize = 16_384;
 
 /// The series whose stored row was deleted, each with the latest time found for it so far.
 type PreviousTimes = HashMap<Vec<u8>, Option<i64>>;
@@ -188,7 +188,7 @@ impl ReadView {
             return Ok(Vec::new());
         }
 
-        restrict_to_devices(&mut keys, series.keys());
+        restrict_to_devices(&mut keys, series.keys().map(Vec::as_slice));
         let files = self.matching_files(&keys).filter(|file| file.to <= covered);
         let mut files: Vec<(usize, &Arc<FileMeta>)> = files.enumerate().collect();
         files.sort_by_key(|(_, file)| Reverse(file.max_time));
@@ -224,7 +224,7 @@ impl ReadView {
     }
 }
 
-fn times_of(batch: &RecordBatch) -> &[i64] {
+pub(super) fn times_of(batch: &RecordBatch) -> &[i64] {
     batch
         .column(0)
         .as_primitive::<TimestampNanosecondType>()
@@ -235,7 +235,7 @@ fn times_of(batch: &RecordBatch) -> &[i64] {
 /// must match the request.
 pub(super) fn restrict_to_devices<'a>(
     request: &mut ScanRequest,
-    keys: impl ExactSizeIterator<Item = &'a Vec<u8>>,
+    keys: impl ExactSizeIterator<Item = &'a [u8]>,
 ) {
     let mut columns = request.table.columns().iter();
     let routing_tag = columns.find(|column| column.kind == ColumnKind::Tag { position: 0 });

@@ -27,7 +27,7 @@ mod time_ranges;
 
 pub use self::buckets::BucketScope;
 pub(crate) use self::hash_range_filter::filter_by_hash_range;
-pub use self::latest::LatestRow;
+pub use self::latest::{LatestRows, RequiredFields};
 pub use self::parallel::ParallelScan;
 pub use self::read_view::ReadView;
 pub use self::time_ranges::ScanDirection;

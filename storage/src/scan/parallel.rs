@@ -47,7 +47,7 @@ impl ReadView {
         options: ParallelScan,
     ) -> Result<Vec<BatchIter>> {
         // Merging the rows of a few devices costs less than examining all new rows.
-        if request.selects_devices() {
+        if request.selects_few_devices() {
             return Ok(vec![self.scan_by_time(request)?]);
         }
 

@@ -488,7 +488,7 @@ impl ReadView {
     }
 
     /// Returns all sources that may have matching rows, in write order.
-    fn collect_sources(&self, request: &ScanRequest) -> Vec<ScanSource> {
+    pub(super) fn collect_sources(&self, request: &ScanRequest) -> Vec<ScanSource> {
         if request.times.is_empty() {
             return Vec::new();
         }

@@ -5,10 +5,13 @@
 //! request. Each is scanned and merged separately, so its rows are final
 //! (docs/design/guarantees.md#1).
 //!
-//! Most ranges are one day, matching the partitioning of files. The first is short, because the
-//! newest rows are in memory, where a short range is cheap. Gaps between sources are skipped.
-//! Consecutive days without their own file form one range, because a device with a wrong clock can
-//! make the data span decades.
+//! Ranges end at day boundaries, matching the partitioning of files. Gaps between sources are
+//! skipped. Consecutive days without their own file form one range, because a device with a wrong
+//! clock can make the data span decades.
+//!
+//! The first ranges are shorter. They are sized by the row density of the sources, for a few hundred
+//! rows at first and geometrically more afterwards. A gap has no density, so the rows behind it start
+//! with a short range too.
 
 use std::ops::RangeInclusive;
 
@@ -17,8 +20,16 @@ use model::Timestamp;
 use super::{ReadView, ScanRequest};
 use crate::Result;
 
-/// Maximum length of the first range in nanoseconds.
-const FIRST_RANGE_NS: i64 = 15 * 60 * 1_000_000_000;
+/// Number of rows that the first range is sized for, and the factor by which that number grows.
+const FIRST_RANGE_ROWS: u64 = 512;
+const RANGE_GROWTH: u64 = 4;
+/// The assumed time between two rows of one device, in nanoseconds. Sources have no statistics by
+/// device.
+const DEVICE_INTERVAL_NS: i128 = 2_000_000_000;
+/// The minimum time that the rows of a source are assumed to span, in nanoseconds.
+const MIN_SPAN_NS: i128 = 10_000_000;
+/// Maximum number of ranges that are sized by density.
+const MAX_CUTS: usize = 20;
 /// Number of initial ranges that never extend past their day. Most scans stop within them.
 const SHORT_RANGES: usize = 2;
 /// Maximum number of ranges. The last one covers the remainder.
@@ -55,12 +66,125 @@ impl ReadView {
             .memtable_rows(request.table.id)
             .filter(|rows| rows.may_match(&request))
             .map(|rows| rows.time_range());
-        Ok(split_time_range(
-            &request.times,
-            &files.chain(memtables).collect::<Vec<_>>(),
-            direction,
-        ))
+        let sources: Vec<(i64, i64)> = files.chain(memtables).collect();
+        let days = split_time_range(&request.times, &sources, direction);
+
+        let devices = request.estimate_matching_series(usize::MAX).max(1);
+        let min_interval = DEVICE_INTERVAL_NS / devices as i128;
+        let start = direction.positions(&request.times).0;
+        let cuts = cuts_by_density(&self.extents(&request, direction), start, min_interval);
+        Ok(cut_ranges(days, &cuts, direction))
     }
+
+    /// Returns the extents of the files and memtable chunks that may have rows for `request`.
+    fn extents(&self, request: &ScanRequest, direction: ScanDirection) -> Vec<Extent> {
+        let files = self.matching_files(request);
+        let files = files.map(|file| (file.min_time..=file.max_time, file.rows));
+        let chunks = self
+            .memtable_rows(request.table.id)
+            .flat_map(|rows| rows.chunk_extents())
+            .filter(|(times, _)| request.overlaps_time(*times.start(), *times.end()))
+            .map(|(times, rows)| (times, rows as u64));
+        let extent = |(times, rows)| {
+            let (near, far) = direction.positions(&times);
+            Extent { near, far, rows }
+        };
+
+        let mut extents: Vec<Extent> = files.chain(chunks).map(extent).collect();
+        extents.sort_unstable_by_key(|extent| extent.near);
+        extents
+    }
+}
+
+impl ScanDirection {
+    /// Returns the positions of the first and the last of `times` that the scan reaches. Positions
+    /// increase in the direction of the scan.
+    fn positions(self, times: &RangeInclusive<i64>) -> (i128, i128) {
+        let start = i128::from(*times.start());
+        let end = i128::from(*times.end());
+        match self {
+            ScanDirection::Newest => (-end, -start),
+            ScanDirection::Oldest => (start, end),
+        }
+    }
+
+    /// The inverse of [`positions`](ScanDirection::positions).
+    fn times(self, near: i128, far: i128) -> RangeInclusive<i64> {
+        match self {
+            ScanDirection::Newest => (-far) as i64..=(-near) as i64,
+            ScanDirection::Oldest => near as i64..=far as i64,
+        }
+    }
+}
+
+/// The first and the last [position](ScanDirection::positions) of a source, and its row count.
+#[derive(Clone, Copy, Debug)]
+struct Extent {
+    near: i128,
+    far: i128,
+    rows: u64,
+}
+
+/// Returns the increasing positions after `start` at which a new range begins, such that no source
+/// is expected to have more rows in a range than it is sized for. `extents` are sorted by `near`.
+/// Rows are assumed to be at least `min_interval` apart.
+fn cuts_by_density(extents: &[Extent], start: i128, min_interval: i128) -> Vec<i128> {
+    // One late row stretches a source, so its rows are assumed to end where the next source of a
+    // similar size begins.
+    let span = |extent: &Extent| {
+        let next = extents.get(extents.partition_point(|other| other.near <= extent.near));
+        let next = next.filter(|next| 2 * next.rows >= extent.rows);
+        let far = next.map_or(extent.far, |next| next.near.min(extent.far));
+        (far - extent.near).max(MIN_SPAN_NS)
+    };
+    let spans: Vec<i128> = extents.iter().map(span).collect();
+
+    let mut cuts = Vec::new();
+    let mut position = start;
+    let mut rows = FIRST_RANGE_ROWS;
+    while cuts.len() < MAX_CUTS {
+        let cut = |(extent, span): (&Extent, &i128)| {
+            let length = span * i128::from(rows) / i128::from(extent.rows.max(1));
+            let length = length.max(min_interval * i128::from(rows)).max(1);
+            (position.max(extent.near) + length, extent.rows)
+        };
+        let remaining = extents.iter().zip(&spans);
+        let remaining = remaining.filter(|(extent, _)| extent.far >= position);
+        let Some((next, source_rows)) = remaining.map(cut).min() else {
+            break;
+        };
+
+        cuts.push(next);
+        position = next;
+        // A few stray rows do not show that the consumer needs more.
+        if source_rows >= FIRST_RANGE_ROWS {
+            rows *= RANGE_GROWTH;
+        }
+    }
+
+    // The last cut is beyond all rows, unless the limit was reached.
+    cuts.pop();
+    cuts
+}
+
+/// Divides `ranges` at the positions `cuts`.
+fn cut_ranges(
+    ranges: Vec<RangeInclusive<i64>>,
+    cuts: &[i128],
+    direction: ScanDirection,
+) -> Vec<RangeInclusive<i64>> {
+    let mut parts = Vec::with_capacity(ranges.len() + cuts.len());
+    for range in ranges {
+        let (mut near, far) = direction.positions(&range);
+        for &cut in cuts {
+            if near < cut && cut <= far {
+                parts.push(direction.times(near, cut - 1));
+                near = cut;
+            }
+        }
+        parts.push(direction.times(near, far));
+    }
+    parts
 }
 
 /// Splits `times` so that every timestamp covered by a source is in exactly one range.
@@ -89,12 +213,7 @@ fn split_time_range(
                 let day = end
                     .div_euclid(Timestamp::DAY)
                     .saturating_mul(Timestamp::DAY);
-                let first_range_limit = if ranges.is_empty() {
-                    end.saturating_sub(FIRST_RANGE_NS)
-                } else {
-                    i64::MIN
-                };
-                first.max(day).max(first_range_limit)..=end
+                first.max(day)..=end
             }
             ScanDirection::Oldest => {
                 let Some(start) = overlapping
@@ -109,12 +228,7 @@ fn split_time_range(
                     .div_euclid(Timestamp::DAY)
                     .saturating_mul(Timestamp::DAY)
                     .saturating_add(Timestamp::DAY - 1);
-                let first_range_limit = if ranges.is_empty() {
-                    start.saturating_add(FIRST_RANGE_NS)
-                } else {
-                    i64::MAX
-                };
-                start..=last.min(day).min(first_range_limit)
+                start..=last.min(day)
             }
         };
 
@@ -184,22 +298,45 @@ mod tests {
     fn ranges_cover_sources_day_by_day() {
         let sources = [(H, 5 * H), (3 * H, 30 * H), (100 * H, 100 * H)];
         let newest = split_time_range(&(i64::MIN..=i64::MAX), &sources, ScanDirection::Newest);
-        let expected = [
-            100 * H - FIRST_RANGE_NS..=100 * H,
-            24 * H..=30 * H,
-            0..=24 * H - 1,
-        ];
+        let expected = [96 * H..=100 * H, 24 * H..=30 * H, 0..=24 * H - 1];
         assert_eq!(newest, expected);
         let oldest = split_time_range(&(i64::MIN..=i64::MAX), &sources, ScanDirection::Oldest);
         assert_eq!(
-            oldest[..3],
-            [
-                H..=H + FIRST_RANGE_NS,
-                H + FIRST_RANGE_NS + 1..=24 * H - 1,
-                24 * H..=96 * H - 1
-            ]
+            oldest,
+            [H..=24 * H - 1, 24 * H..=48 * H - 1, 100 * H..=120 * H - 1]
         );
-        assert_eq!(oldest.last().unwrap(), &(100 * H..=120 * H - 1));
+    }
+
+    #[test]
+    fn ranges_grow_with_the_rows_behind_a_gap() {
+        const SECOND: i128 = 1_000_000_000;
+        let stray = Extent {
+            near: -1_000_000 * SECOND,
+            far: -1_000_000 * SECOND,
+            rows: 1,
+        };
+        // Each chunk has a second's rows, and a late one that stretches it over a day.
+        let chunks = (0..100).map(|second| Extent {
+            near: second * SECOND,
+            far: 86_400 * SECOND,
+            rows: FIRST_RANGE_ROWS,
+        });
+        let extents: Vec<Extent> = std::iter::once(stray).chain(chunks).collect();
+
+        let cuts = cuts_by_density(&extents, i64::MIN.into(), 0);
+        assert_eq!(cuts[1..4], [SECOND, 5 * SECOND, 21 * SECOND]);
+    }
+
+    #[test]
+    fn cuts_divide_ranges_in_scan_order() {
+        let newest = cut_ranges(
+            vec![10..=20, 0..=5],
+            &[-20, -15, -7, 0],
+            ScanDirection::Newest,
+        );
+        assert_eq!(newest, [16..=20, 10..=15, 1..=5, 0..=0]);
+        let oldest = cut_ranges(vec![i64::MIN..=i64::MAX], &[3], ScanDirection::Oldest);
+        assert_eq!(oldest, [i64::MIN..=2, 3..=i64::MAX]);
     }
 
     #[test]

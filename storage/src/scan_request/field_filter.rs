@@ -37,6 +37,9 @@ impl FieldFilter {
     pub fn evaluate(&self, column: &dyn Array) -> BooleanBuffer {
         let rows = column.len();
         let passes = match column.data_type() {
+            _ if (self.min, self.max) == (f64::NEG_INFINITY, f64::INFINITY) => {
+                BooleanBuffer::new_set(rows)
+            }
             DataType::Float64 => {
                 let values: &[f64] = column.as_primitive::<Float64Type>().values();
                 select_values(values, |value| self.matches(value))

@@ -77,11 +77,11 @@ impl<'a> KeyFilter<'a> {
         };
         // Keys without the routing tag sort first.
         let matches_absent = prefixes.matches_absent && min.first() != Some(&1);
+        let components = &prefixes.components;
+        let next = components.get(components.partition_point(|c| c.as_slice() < min));
         matches_absent
-            || prefixes
-                .components
-                .iter()
-                .any(|c| max >= c.as_slice() && (min <= c.as_slice() || min.starts_with(c)))
+            || (min.first() == Some(&1) && prefixes.matches(min))
+            || next.is_some_and(|c| c.as_slice() <= max)
     }
 }
 

@@ -113,8 +113,14 @@ impl ScanRequest {
     }
 
     /// Returns whether the request has a filter on the routing tag.
-    pub(crate) fn selects_devices(&self) -> bool {
+    pub fn selects_devices(&self) -> bool {
         self.estimate_matching_series(usize::MAX) < usize::MAX
+    }
+
+    /// Returns whether the request is for so few devices that one thread reads them quickly.
+    pub(crate) fn selects_few_devices(&self) -> bool {
+        const FEW_DEVICES: usize = 64;
+        self.estimate_matching_series(usize::MAX) <= FEW_DEVICES
     }
 
     /// Estimates how many of `series` series match, assuming one series per routing tag value.

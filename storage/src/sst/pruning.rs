@@ -54,7 +54,7 @@ fn may_match(group: &RowGroupMetaData, predicate: &PruningPredicate<'_>) -> bool
             .iter()
             .all(|(leaf, filter)| match group.column(*leaf).statistics() {
                 Some(statistics) => tag_may_match(
-                    filter,
+                    &sorted_values(filter),
                     statistics.min_bytes_opt(),
                     statistics.max_bytes_opt(),
                     statistics.null_count_opt().is_none_or(|n| n > 0),
@@ -95,6 +95,7 @@ fn field_page_may_match(
         ColumnIndexMetaData::BOOLEAN(i) => {
             [i.min_value(page), i.max_value(page)].map(|v| v.map(|v| f64::from(*v)))
         }
+        ColumnIndexMetaData::BYTE_ARRAY(_) => [None, None],
         _ => return true,
     };
     !index.is_null_page(page) && field_may_match(filter, bounds)
@@ -113,18 +114,25 @@ fn to_float(bits: i64, chunk: &ColumnChunkMetaData) -> f64 {
     }
 }
 
-/// `min` and `max` may be truncated. They are still valid lower and upper bounds.
+fn sorted_values(filter: &TagFilter) -> Vec<Option<&[u8]>> {
+    let values = filter.values.iter();
+    let mut values: Vec<_> = values.map(|v| v.as_deref().map(str::as_bytes)).collect();
+    values.sort_unstable();
+    values
+}
+
+/// Returns whether one of the sorted `values` may occur. `min` and `max` may be truncated. They are
+/// still valid lower and upper bounds.
 fn tag_may_match(
-    filter: &TagFilter,
+    values: &[Option<&[u8]>],
     min: Option<&[u8]>,
     max: Option<&[u8]>,
     has_null: bool,
 ) -> bool {
-    filter.values.iter().any(|value| match (value, min, max) {
-        (None, ..) => has_null,
-        (Some(value), Some(min), Some(max)) => min <= value.as_bytes() && value.as_bytes() <= max,
-        (Some(_), ..) => true,
-    })
+    let (min, max) = min.zip(max).unzip();
+    let next = values.get(values.partition_point(|value| value.is_none() || *value < min));
+    (has_null && values.first() == Some(&None))
+        || next.is_some_and(|value| max.is_none() || *value <= max)
 }
 
 /// Returns the rows of a row group that are in pages which may match.
@@ -142,7 +150,7 @@ pub(crate) fn prune_pages(
     let tags = predicate
         .tags
         .iter()
-        .map(|(leaf, tag)| (*leaf, Some(*tag), None));
+        .map(|(leaf, tag)| (*leaf, Some(sorted_values(tag)), None));
     let fields = predicate
         .fields
         .iter()
@@ -165,7 +173,7 @@ pub(crate) fn prune_pages(
         let chunk = meta.row_group(group).column(leaf);
         let matching = (0..starts.len()).filter(|&page| match field {
             Some(field) => field_page_may_match(chunk, index, page, field),
-            None => page_may_match(index, page, predicate, tag),
+            None => page_may_match(index, page, predicate, tag.as_deref()),
         });
         let matching =
             matching.map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
@@ -195,9 +203,9 @@ fn page_may_match(
     index: &ColumnIndexMetaData,
     page: usize,
     predicate: &PruningPredicate<'_>,
-    filter: Option<&TagFilter>,
+    tag_values: Option<&[Option<&[u8]>]>,
 ) -> bool {
-    match (index, filter) {
+    match (index, tag_values) {
         (ColumnIndexMetaData::INT64(index), None) => {
             match (index.min_value(page), index.max_value(page)) {
                 (Some(min), Some(max)) => {
@@ -206,13 +214,13 @@ fn page_may_match(
                 _ => true,
             }
         }
-        (ColumnIndexMetaData::BYTE_ARRAY(index), Some(filter)) => {
+        (ColumnIndexMetaData::BYTE_ARRAY(index), Some(values)) => {
             let has_null = index.null_count(page).is_none_or(|n| n > 0);
             if index.is_null_page(page) {
-                return filter.values.iter().any(Option::is_none);
+                return values.first() == Some(&None);
             }
             tag_may_match(
-                filter,
+                values,
                 index.min_value(page),
                 index.max_value(page),
                 has_null,
@@ -296,7 +304,12 @@ mod tests {
         for (values, min, max, has_null, expected) in cases {
             let bytes = |v: Option<&'static str>| v.map(str::as_bytes);
             assert_eq!(
-                tag_may_match(&filter(values), bytes(min), bytes(max), has_null),
+                tag_may_match(
+                    &sorted_values(&filter(values)),
+                    bytes(min),
+                    bytes(max),
+                    has_null
+                ),
                 expected,
                 "{values:?} in {min:?}..={max:?}"
             );

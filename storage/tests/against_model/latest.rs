@@ -1,13 +1,12 @@
 //! Checks the search for the latest rows within a time range, and the statistic on routing tags.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
-use storage::scan::LatestRow;
+use storage::scan::{LatestRows, RequiredFields};
 
 use super::*;
 
-/// Checks that `scan_latest` returns only current rows, and for each series all from the wanted one
-/// on.
+/// Checks that `scan_latest` returns only current rows, each once, and among them the wanted ones.
 pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &ScanRequest) {
     let rows: Vec<(&(Tags, i64), &Row)> = model
         .matching_rows(request)
@@ -18,35 +17,49 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
         .any(|((tags, _), _)| tags.first().is_none_or(Option::is_none));
     assert!(!lacks_routing_tag || view.may_lack_routing_tag(request.table.id));
 
-    let is_complete = |row: &Row| {
-        request.projection.iter().all(|column| match column {
-            ScanColumn::Time => true,
-            ScanColumn::Column(id) => {
-                position(&request.table, *id).is_some() || row.contains_key(id)
-            }
-        })
-    };
     let to_text = |row: Vec<Option<FieldValue>>| format!("{row:?}");
-    let all: HashSet<String> = model.scan(request).into_iter().map(to_text).collect();
+    let mut occurrences: HashMap<String, usize> = HashMap::new();
+    for row in model.scan(request) {
+        *occurrences.entry(to_text(row)).or_default() += 1;
+    }
 
-    for wanted in [LatestRow::Any, LatestRow::Complete] {
-        let Some(batches) = view.scan_latest(request, wanted).unwrap() else {
+    let fields: Vec<ColumnId> = (request.table.fields())
+        .map(|field| field.id)
+        .filter(|id| request.projection.contains(&ScanColumn::Column(*id)))
+        .collect();
+    let all_fields: RequiredFields = fields.iter().map(|id| vec![*id]).collect();
+    let each_field = fields.iter().map(|id| vec![vec![*id]]).collect();
+    let any_field = vec![fields.chunks(2).map(<[ColumnId]>::to_vec).collect()];
+    for (count, conditions) in [
+        (1, vec![RequiredFields::new()]),
+        (3, vec![RequiredFields::new()]),
+        (1, vec![all_fields]),
+        (1, each_field),
+        (2, any_field),
+    ] {
+        let wanted = LatestRows { count, conditions };
+        let Some(batches) = view.scan_latest(request, &wanted).unwrap() else {
             return;
         };
-        let actual: HashSet<String> = read(batches, request).into_iter().map(to_text).collect();
-        assert!(actual.is_subset(&all), "{wanted:?} {request:?}");
+        let mut actual = HashSet::new();
+        let mut remaining = occurrences.clone();
+        for row in read(batches, request).into_iter().map(to_text) {
+            let left = remaining.get_mut(&row).filter(|left| **left > 0);
+            *left.unwrap_or_else(|| panic!("{wanted:?} has a surplus {row} for {request:?}")) -= 1;
+            actual.insert(row);
+        }
 
-        let mut settled: Option<&Tags> = None;
-        for &(key, row) in rows.iter().rev() {
-            if settled == Some(&key.0) {
-                continue;
-            }
-            assert!(
-                actual.contains(&to_text(project(key, row, request))),
-                "{wanted:?} lacks {key:?} for {request:?}"
-            );
-            if wanted == LatestRow::Any || is_complete(row) {
-                settled = Some(&key.0);
+        for required in &wanted.conditions {
+            let matches =
+                |row: &Row| (required.iter()).all(|any| any.iter().any(|id| row.contains_key(id)));
+            let matching: Vec<_> = rows.iter().rev().filter(|(_, row)| matches(row)).collect();
+            for series in matching.chunk_by(|a, b| a.0.0 == b.0.0) {
+                for (key, row) in series.iter().take(count as usize) {
+                    assert!(
+                        actual.contains(&to_text(project(key, row, request))),
+                        "{wanted:?} lacks {key:?} for {request:?}"
+                    );
+                }
             }
         }
     }

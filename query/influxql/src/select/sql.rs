@@ -74,7 +74,7 @@ pub(crate) fn table_query(
         keys.push("time".to_owned());
 
         // Every row was written with some field, so the filter is needless if all that ever existed
-        // are read. With several fields, it would bypass the last-value cache.
+        // are read.
         let is_covered = |name: &str| {
             let mut indexes = 0..inputs.len();
             indexes.any(|i| *plan.inputs[i].name == *name && inputs[i].is_some() && is_required(i))
@@ -110,6 +110,15 @@ pub(crate) fn table_query(
         columns.join(", "),
         from_where(table, &filters)
     );
+    // `LIMIT` applies to each series.
+    let limit = (plan.calls.is_empty() && plan.rows.limit != Page::ALL.limit)
+        .then(|| i64::try_from(plan.rows.end()).unwrap_or(i64::MAX));
+    if let Some(limit) = limit.filter(|_| tag_count > 0 && plan.timeline.is_descending) {
+        sql += &format!(
+            " QUALIFY row_number() OVER (PARTITION BY {} ORDER BY time DESC) <= {limit}",
+            keys[..tag_count].join(", ")
+        );
+    }
     if !keys.is_empty() {
         if is_aggregated {
             let positions: Vec<String> = (1..=keys.len()).map(|n| n.to_string()).collect();
@@ -117,11 +126,8 @@ pub(crate) fn table_query(
         }
         sql += &order_by(tag_count, keys.len(), plan.timeline.is_descending);
     }
-    if plan.calls.is_empty() && tag_count == 0 && plan.rows.limit != Page::ALL.limit {
-        sql += &format!(
-            " LIMIT {}",
-            i64::try_from(plan.rows.end()).unwrap_or(i64::MAX)
-        );
+    if let Some(limit) = limit.filter(|_| tag_count == 0) {
+        sql += &format!(" LIMIT {limit}");
     }
 
     Ok(Some(TableQuery {

@@ -1,8 +1,8 @@
 //! `system.devices`: every device of the database, with its first and last timestamp and its row
 //! count over all tables.
 //!
-//! The view scans all tables. On a large database, filter by `device_id`, so that only that
-//! device's shard is read.
+//! `device_id` and `last_seen` come from the latest rows. `first_seen` and `rows` scan all tables, so
+//! on a large database filter by `device_id` when selecting them.
 
 use std::sync::Arc;
 

@@ -95,10 +95,7 @@ impl LiteralBinder<'_> {
 
         let mut found = false;
         operator.apply_expressions(&mut |expression| {
-            found |= expression.exists_dyn(|e| {
-                Ok(e.downcast_ref::<Literal>()
-                    .is_some_and(|e| self.position_of(e.value()).is_some()))
-            })?;
+            found |= self.has_changed_literal(expression)?;
             Ok(TreeNodeRecursion::Continue)
         })?;
         if found {
@@ -106,6 +103,13 @@ impl LiteralBinder<'_> {
         } else {
             Ok(Transformed::no(operator))
         }
+    }
+
+    fn has_changed_literal(&self, expression: &Arc<dyn PhysicalExpr>) -> Result<bool> {
+        expression.exists_dyn(|e| {
+            Ok(e.downcast_ref::<Literal>()
+                .is_some_and(|e| self.position_of(e.value()).is_some()))
+        })
     }
 
     /// Returns the position of the changed literal that equals `literal`.
@@ -165,6 +169,12 @@ impl LiteralBinder<'_> {
 
     fn bind_scan(&mut self, scan: &ShardScanExec) -> Result<ShardScanExec> {
         let mut scan_config = scan.config().clone();
+        if let Some(filter) = &scan_config.series_filter
+            && self.has_changed_literal(filter.predicate())?
+        {
+            return Err(bind_error());
+        }
+
         for tag in &mut scan_config.request.tags {
             let positions: Vec<usize> = tag
                 .values

@@ -6,8 +6,10 @@
 //! | `count_bug` | The row that a correlated aggregate produces for empty input |
 //! | `correlated_limit` | `LIMIT` in a correlated subquery is unsupported |
 //! | `distinct_keys` | `IN` and `EXISTS` take quadratic time on duplicate keys |
+//! | `row_in` | `(a, b) IN (SELECT …)` is unsupported |
 
 pub mod correlated_limit;
 pub(crate) mod count_bug;
 pub mod distinct_keys;
 pub mod not_in;
+pub mod row_in;

@@ -1,0 +1,84 @@
+//! Paths to the nodes of a logical plan, for rewrites that change a scan because of a node far above
+//! it.
+
+use std::any::Any;
+
+use datafusion::common::tree_node::Transformed;
+use datafusion::common::{JoinType, Result, internal_err};
+use datafusion::datasource::source_as_provider;
+use datafusion::logical_expr::{Join, LogicalPlan, TableScan};
+use sql::walk::WalkTree;
+
+use crate::scan::table_provider::ShardedTable;
+
+/// The index of the input to take at each node, from the target up to the root.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PlanPath(Vec<usize>);
+
+impl PlanPath {
+    /// Returns the same path as seen from a parent, of which the old root is input `index`.
+    pub(crate) fn below_input(mut self, index: usize) -> PlanPath {
+        self.0.push(index);
+        self
+    }
+
+    /// Replaces the target in `plan` with the result of `edit`.
+    pub(crate) fn edit(
+        &self,
+        plan: LogicalPlan,
+        edit: &mut dyn FnMut(LogicalPlan) -> Result<LogicalPlan>,
+    ) -> Result<LogicalPlan> {
+        edit_at(&self.0, plan, edit)
+    }
+
+    /// Changes the target in `plan`, which must be a scan.
+    pub(crate) fn edit_scan(
+        &self,
+        plan: LogicalPlan,
+        edit: &dyn Fn(&mut TableScan),
+    ) -> Result<LogicalPlan> {
+        self.edit(plan, &mut |target| match target {
+            LogicalPlan::TableScan(mut scan) => {
+                edit(&mut scan);
+                Ok(LogicalPlan::TableScan(scan))
+            }
+            _ => internal_err!("the path does not lead to a scan"),
+        })
+    }
+}
+
+fn edit_at(
+    path: &[usize],
+    plan: LogicalPlan,
+    edit: &mut dyn FnMut(LogicalPlan) -> Result<LogicalPlan>,
+) -> Result<LogicalPlan> {
+    let Some((&wanted, rest)) = path.split_last() else {
+        return edit(plan);
+    };
+    let mut indexes = 0..;
+    let plan = plan.map_children_dyn(|input| {
+        if indexes.next() == Some(wanted) {
+            edit_at(rest, input, edit).map(Transformed::yes)
+        } else {
+            Ok(Transformed::no(input))
+        }
+    })?;
+    Ok(plan.data)
+}
+
+/// Returns the provider of `scan`, if it reads a user table and has no limit.
+pub(crate) fn sharded_table(scan: &TableScan) -> Option<ShardedTable> {
+    let provider = source_as_provider(&scan.source).ok()?;
+    let table = (provider.as_ref() as &dyn Any).downcast_ref::<ShardedTable>()?;
+    scan.fetch.is_none().then(|| table.clone())
+}
+
+/// Returns whether the rows of input `side` that have no match are without effect on the result.
+pub(crate) fn drops_unmatched_rows(join: &Join, side: usize) -> bool {
+    match join.join_type {
+        JoinType::Inner | JoinType::LeftSemi | JoinType::RightSemi => true,
+        JoinType::Left => side == 1,
+        JoinType::Right => side == 0,
+        _ => false,
+    }
+}
