@@ -9,12 +9,12 @@ import { useResource } from "../../state/resource";
 import { linkTo, route, setParams } from "../../state/route";
 import { rangeParams, refreshIntervalMs, selectedRange, setRange } from "../../state/time-range";
 import { Button } from "../../ui/controls";
-import { formatAge, formatCount, formatTime } from "../../ui/format";
+import { formatAge, formatCount, formatDuration, formatTime } from "../../ui/format";
 import { Empty, Loaded, PageHeader, Stat } from "../../ui/layout";
 import { RangePicker, RefreshPicker } from "../../ui/time-controls";
 import { FieldChart } from "./field-chart";
-import { formatSpacing, StatusBadge } from "./fleet";
-import { type Device, deviceSql, seriesTagsSql, type Source } from "./queries";
+import { StatusBadge } from "./fleet";
+import { type DeviceHistory, deviceSql, seriesTagsSql, silenceLimit, type Source } from "./queries";
 
 /** Number of charts of a table that are shown at first, and that "Show more" adds. */
 const CHARTS_PER_STEP = 24;
@@ -32,9 +32,11 @@ interface Membership {
 export function DevicePage({ catalog, device }: { catalog: Catalog; device: string }) {
   const { db } = catalog;
   const hasForecast = route.value.params.forecast === "on";
+  const { silence } = route.value.params;
   const status = useResource(
-    (signal) => select<Device>({ db, sql: deviceSql(device) }, signal),
-    [db, device],
+    (signal) =>
+      select<DeviceHistory>({ db, sql: deviceSql(device, silenceLimit(silence)) }, signal),
+    [db, device, silence],
     refreshIntervalMs(),
   );
   const tables = useResource((signal) => findTables(catalog, device, signal), [catalog, device]);
@@ -45,7 +47,7 @@ export function DevicePage({ catalog, device }: { catalog: Catalog; device: stri
       <PageHeader
         title={
           <>
-            <a class="crumb" href={linkTo("devices")}>
+            <a class="crumb" href={linkTo("devices", { silence })}>
               Devices
             </a>
             <span>{device}</span>
@@ -131,7 +133,12 @@ async function findTables(
   return (await Promise.all(lookups)).flat();
 }
 
-function isInRange(device: Device): boolean {
+/** Formats the average time between the points of a device. */
+function formatSpacing(device: DeviceHistory): string {
+  return Number(device.spacing) > 0 ? formatDuration(Number(device.spacing) * 1e3) : "–";
+}
+
+function isInRange(device: DeviceHistory): boolean {
   const { from, to } = rangeParams(selectedRange());
   return (
     Date.parse(device.last_seen) >= Date.parse(from) &&
@@ -139,7 +146,7 @@ function isInRange(device: Device): boolean {
   );
 }
 
-function OutOfRange({ device }: { device: Device }) {
+function OutOfRange({ device }: { device: DeviceHistory }) {
   const all = { from: Date.parse(device.first_seen) - 1e3, to: Date.parse(device.last_seen) + 1e3 };
   return (
     <div class="card">

@@ -1,14 +1,14 @@
 // The fleet as a searchable, sortable and paged list.
 
-import { ArrowDown, ArrowUp, Cpu, Search } from "lucide";
+import { ArrowDown, ArrowUp, BellOff, Cpu, Search } from "lucide";
 import { useEffect, useState } from "preact/hooks";
 import type { Catalog } from "../../api/catalog";
 import { select } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { linkTo, route, setParams } from "../../state/route";
 import { refreshIntervalMs } from "../../state/time-range";
-import { Button, Icon, Segmented } from "../../ui/controls";
-import { formatAge, formatCount, formatDuration, formatTime, plural } from "../../ui/format";
+import { Button, Icon, Segmented, Select } from "../../ui/controls";
+import { formatAge, formatCount, formatTime, plural } from "../../ui/format";
 import { Badge, Empty, Loaded, PageHeader, Scroller, Stat } from "../../ui/layout";
 import { RefreshPicker } from "../../ui/time-controls";
 import { NoData } from "../no-data";
@@ -18,19 +18,17 @@ import {
   fleetPageSql,
   fleetSummarySql,
   PAGE_SIZE,
-  SILENT_RULE,
+  SILENCE_LIMITS,
+  silenceLimit,
 } from "./queries";
 
 /** Time without typing after which a search starts. */
 const SEARCH_DELAY_MS = 250;
 
-const COLUMNS: { key: keyof Device; title: string; class?: string }[] = [
+const COLUMNS: { key: keyof Device; title: string }[] = [
   { key: "device_id", title: "Device" },
   { key: "silent", title: "Status" },
   { key: "last_seen", title: "Last seen" },
-  { key: "first_seen", title: "First seen (UTC)", class: "wide-only" },
-  { key: "spacing", title: "Average interval", class: "number" },
-  { key: "rows", title: "Points", class: "number" },
 ];
 
 export function FleetPage({ catalog }: { catalog: Catalog }) {
@@ -40,10 +38,17 @@ export function FleetPage({ catalog }: { catalog: Catalog }) {
         title="Devices"
         detail={
           <>
-            Every value of the tag <code>{catalog.routingTag}</code>. {SILENT_RULE}
+            Every value of the tag <code>{catalog.routingTag}</code>.
           </>
         }
       >
+        <Select
+          icon={BellOff}
+          label="Time without data after which a device is silent"
+          options={SILENCE_LIMITS.map(([seconds, name]) => [seconds, `Silent after ${name}`])}
+          value={silenceLimit(route.value.params.silence)}
+          onChange={(silence) => setParams({ silence, page: undefined })}
+        />
         <RefreshPicker />
       </PageHeader>
       {catalog.tables.length === 0 ? (
@@ -59,7 +64,11 @@ export function FleetPage({ catalog }: { catalog: Catalog }) {
 
 function Fleet({ catalog: { db, routingTag } }: { catalog: Catalog }) {
   const { params } = route.value;
-  const filter = { search: params.search ?? "", status: params.status ?? "all" };
+  const filter = {
+    search: params.search ?? "",
+    status: params.status ?? "all",
+    limit: silenceLimit(params.silence),
+  };
   const sort = COLUMNS.find(({ key }) => key === params.sort)?.key ?? "device_id";
   const isDescending = params.order === "desc";
   const page = /^\d{1,9}$/.test(params.page ?? "") ? Number(params.page) : 0;
@@ -104,7 +113,6 @@ function Fleet({ catalog: { db, routingTag } }: { catalog: Catalog }) {
         <Stat label="Silent" tone={Number(totals?.silent) > 0 ? "warning" : undefined}>
           {totals ? formatCount(totals.silent) : "–"}
         </Stat>
-        <Stat label="Points">{totals ? formatCount(totals.points) : "–"}</Stat>
       </dl>
       <section class="card">
         <div class="card-header">
@@ -190,6 +198,7 @@ function DeviceTable({
   sort: string;
   isDescending: boolean;
 }) {
+  const { silence } = route.value.params;
   const sortBy = (key: string) =>
     setParams({
       sort: key,
@@ -203,7 +212,6 @@ function DeviceTable({
           <tr>
             {COLUMNS.map((column) => (
               <th
-                class={column.class}
                 aria-sort={
                   column.key !== sort ? undefined : isDescending ? "descending" : "ascending"
                 }
@@ -220,19 +228,17 @@ function DeviceTable({
           {devices.map((device) => (
             <tr key={device.device_id}>
               <td class="wrap">
-                <a class="link" href={linkTo("devices", { device: device.device_id })}>
+                <a class="link" href={linkTo("devices", { device: device.device_id, silence })}>
                   {device.device_id}
                 </a>
               </td>
               <td>
                 <StatusBadge device={device} />
               </td>
-              <td title={device.last_seen}>{formatAge(Number(device.age))}</td>
-              <td class="muted wide-only" title={device.first_seen}>
-                {formatTime(device.first_seen)}
+              <td title={device.last_seen}>
+                {formatAge(Number(device.age))}{" "}
+                <span class="muted wide-only">· {formatTime(device.last_seen)} UTC</span>
               </td>
-              <td class="number">{formatSpacing(device)}</td>
-              <td class="number">{formatCount(device.rows)}</td>
             </tr>
           ))}
         </tbody>
@@ -247,9 +253,4 @@ export function StatusBadge({ device }: { device: Device }) {
   ) : (
     <Badge tone="good">Active</Badge>
   );
-}
-
-/** Formats the average time between the points of a device. */
-export function formatSpacing(device: Device): string {
-  return Number(device.spacing) > 0 ? formatDuration(Number(device.spacing) * 1e3) : "–";
 }

@@ -10,31 +10,52 @@ const FORECAST_STEPS = 48;
 /** Number of a device's most recent series whose tags are compared. */
 const MAX_COMPARED_SERIES = 1_000;
 
-export const SILENT_RULE =
-  "A device is silent after ten times its average interval without data, and at least five minutes.";
+/** The seconds without data after which a device is silent, and their names. */
+export const SILENCE_LIMITS: [string, string][] = [
+  ["300", "5 minutes"],
+  ["3600", "1 hour"],
+  ["86400", "1 day"],
+  ["604800", "7 days"],
+];
+const DEFAULT_SILENCE_LIMIT = "3600";
 
-/** `system.devices` with the seconds since each device's last point, and {@link SILENT_RULE}. */
-const FLEET = `WITH aged AS (
-  SELECT *, to_unixtime(now()) - to_unixtime(last_seen) AS age,
-    CAST(to_unixtime(last_seen) - to_unixtime(first_seen) AS DOUBLE) / greatest(rows - 1, 1) AS spacing
-  FROM system.devices),
-fleet AS (SELECT *, age > greatest(10 * spacing, 300) AS silent FROM aged)`;
+/** Returns `choice` if it is one of {@link SILENCE_LIMITS}, and otherwise the default. */
+export function silenceLimit(choice: string | undefined): string {
+  return SILENCE_LIMITS.find(([seconds]) => seconds === choice)?.[0] ?? DEFAULT_SILENCE_LIMIT;
+}
 
-/** A row of {@link FLEET}. */
+/**
+ * Defines `fleet`: the `columns` of `system.devices`, the seconds since each device's last point, and
+ * whether those exceed `limit`.
+ */
+function withFleet(columns: string, limit: string): string {
+  return `WITH aged AS (
+  SELECT ${columns}, to_unixtime(now()) - to_unixtime(last_seen) AS age FROM system.devices),
+fleet AS (SELECT *, age > ${limit} AS silent FROM aged)`;
+}
+
+/** The columns that come from the latest rows. The others scan a device's history. */
+const LISTED_COLUMNS = "device_id, last_seen";
+
+/** A row of the list. */
 export interface Device {
   device_id: string;
-  first_seen: string;
   last_seen: string;
-  rows: string;
   age: string;
-  spacing: string;
   silent: "true" | "false";
+}
+
+/** A device with the totals of its history. */
+export interface DeviceHistory extends Device {
+  first_seen: string;
+  rows: string;
+  /** The average number of seconds between two points. */
+  spacing: string;
 }
 
 export interface FleetSummary {
   devices: string;
   silent: string;
-  points: string;
   matching: string;
 }
 
@@ -42,6 +63,8 @@ export interface FleetFilter {
   search: string;
   /** "active", "silent", or anything else for all devices. */
   status: string;
+  /** One of {@link SILENCE_LIMITS}. */
+  limit: string;
 }
 
 function condition({ search, status }: FleetFilter): string {
@@ -53,9 +76,9 @@ function condition({ search, status }: FleetFilter): string {
 
 /** Returns a query for one {@link FleetSummary}. */
 export function fleetSummarySql(filter: FleetFilter): string {
-  return `${FLEET}
+  return `${withFleet(LISTED_COLUMNS, filter.limit)}
 SELECT count(*) AS devices, count(*) FILTER (WHERE silent) AS silent,
-  coalesce(sum(rows), 0) AS points, count(*) FILTER (WHERE ${condition(filter)}) AS matching
+  count(*) FILTER (WHERE ${condition(filter)}) AS matching
 FROM fleet`;
 }
 
@@ -67,13 +90,17 @@ export function fleetPageSql(
   page: number,
 ): string {
   const order = `${sort} ${isDescending ? "DESC" : "ASC"}${sort === "device_id" ? "" : ", device_id"}`;
-  return `${FLEET}
+  return `${withFleet(LISTED_COLUMNS, filter.limit)}
 SELECT * FROM fleet WHERE ${condition(filter)}
 ORDER BY ${order} LIMIT ${PAGE_SIZE} OFFSET ${page * PAGE_SIZE}`;
 }
 
-export function deviceSql(device: string): string {
-  return `${FLEET} SELECT * FROM fleet WHERE device_id = ${quoteText(device)}`;
+/** Returns a query for one {@link DeviceHistory}. */
+export function deviceSql(device: string, limit: string): string {
+  return `${withFleet("*", limit)}
+SELECT *,
+  CAST(to_unixtime(last_seen) - to_unixtime(first_seen) AS DOUBLE) / greatest(rows - 1, 1) AS spacing
+FROM fleet WHERE device_id = ${quoteText(device)}`;
 }
 
 /** The rows of one device in one table. */
