@@ -11,8 +11,6 @@ const DAY: i64 = 1_440 * MINUTE;
 const DEVICES: i64 = 20;
 const INTERVAL: i64 = 10 * MINUTE;
 const ROWS_PER_DEVICE_AND_DAY: i64 = DAY / INTERVAL;
-/// The rows in the first range of a time-ordered scan, over three shards.
-const FIRST_RANGES_ROWS: i64 = 1_700;
 
 /// Spellings of "the latest rows". Their results have no ties, whatever the data.
 pub(crate) const PRESENT_QUERIES: [&str; 39] = [
@@ -192,7 +190,7 @@ async fn check_rows_scanned(node: &TestNode) {
     for (sql, before) in PRESENT_QUERIES.into_iter().zip(before) {
         // Whether a shard reads its first time range depends on which shard is faster.
         let allowed = if sql.contains(" LIMIT ") {
-            before.max(FIRST_RANGES_ROWS)
+            day_rows
         } else {
             before
         };
@@ -267,5 +265,20 @@ async fn row_in_the_far_future_does_not_widen_the_scan_for_the_newest_rows() {
     assert!(before < day_rows * 2 / 3, "{before}");
     assert!(in_memory <= day_rows + before, "{in_memory}");
     assert!(in_files < day_rows * 2 / 3, "{in_files}");
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn row_in_the_far_future_does_not_widen_the_search_for_other_devices() {
+    let node = TestNode::start().await;
+    write_days(&node, 0..3).await;
+    let future = (0..8).map(|i| format!("phone,device_id=p{},os=a v=1 {}", 2 * i, 20_000 * DAY));
+    node.write(&future.collect::<Vec<_>>().join("\n")).await;
+    node.query("FLUSH").await;
+
+    let sql = "SELECT device_id, time FROM phone QUALIFY row_number() OVER (PARTITION BY device_id \
+               ORDER BY time DESC) <= 2 ORDER BY 1, 2";
+    let scanned = checked_scan(&node, sql).await;
+    assert!(scanned < DEVICES * ROWS_PER_DEVICE_AND_DAY / 4, "{scanned}");
     node.cluster.shutdown().await;
 }

@@ -483,3 +483,41 @@ def test_select_runs_as_one_sql_query(node):
         "SELECT sql FROM system.queries WHERE sql LIKE 'SELECT date_bin%252000%ties%'", db="d"
     )
     assert 'avg("v")' in listed["sql"] and "\"host\" = 'b'" in listed["sql"]
+
+
+def test_latest_points_match_influxdb_without_a_full_scan(node, oracle):
+    # The field `rare` ends early, and most devices never have it.
+    lines = "\n".join(
+        f"long,device_id=d{device},site=s{device % 2} v={tick},n={device}i"
+        + (f",rare={tick}" if device == 3 and tick < 5 else "")
+        + f" {START + 60 * tick + device}"
+        for tick in range(1000)
+        for device in range(10)
+    )
+    for server in (node, oracle):
+        assert "error" not in str(query(server, "CREATE DATABASE history", post=True))
+        assert server.request("/write", lines, db="history", precision="s")[0] == 204
+    node.sql("FLUSH", db="history")
+
+    def rows_scanned():
+        metrics = node.request("/metrics")[2].decode()
+        return int(metrics.split("\nalluvium_query_rows_scanned_total ")[1].split()[0])
+
+    for text, max_rows in [
+        ("SELECT * FROM {m} GROUP BY * ORDER BY time DESC LIMIT 1", 10),
+        ("SELECT v, n FROM {m} GROUP BY site ORDER BY time DESC LIMIT 1", 10),
+        ("SELECT v FROM {m} WHERE device_id = 'd1' GROUP BY * ORDER BY time DESC LIMIT 1", 1),
+        ("SELECT v FROM {m} GROUP BY device_id ORDER BY time DESC LIMIT 2 OFFSET 1", 100),
+        ("SELECT rare FROM {m} GROUP BY * ORDER BY time DESC LIMIT 1", 5),
+        ("SELECT * FROM {m} ORDER BY time DESC LIMIT 1", 10),
+        ("SELECT v, rare FROM {m} ORDER BY time DESC LIMIT 1", 2000),
+        ("SELECT last(*) FROM {m} GROUP BY *", 15),
+        ("SELECT last(*) FROM {m}", 15),
+        ("SELECT last(rare), v FROM {m}", 15),
+        ("SELECT count(v) FROM {m} WHERE device_id =~ /^d1/", 1000),
+    ]:
+        before = rows_scanned()
+        assert_same_results(node, oracle, [text.format(m="history..long")])
+        assert rows_scanned() - before <= max_rows, text
+    for server in (node, oracle):
+        query(server, "DROP DATABASE history", post=True)
