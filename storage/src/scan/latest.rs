@@ -27,6 +27,8 @@ use crate::series_keys::KeyColumns;
 /// Length of the first window in nanoseconds, and the factor by which each further one grows.
 const FIRST_WINDOW: i64 = 60_000_000_000;
 const WINDOW_GROWTH: i64 = 8;
+/// Maximum length of the first window of a series that ended earlier than others.
+const MAX_FIRST_WINDOW: i64 = 64 * FIRST_WINDOW;
 /// Maximum number of times that the search skips to a series that ended earlier, and starts with a
 /// short window again.
 const MAX_RESTARTS: usize = 32;
@@ -296,11 +298,23 @@ impl BackwardSearch {
         };
 
         // A window that can grow no further takes the rest.
-        let start = match self.window_length {
+        let mut start = match self.window_length {
             i64::MAX => first,
             length => first.max(end.saturating_sub(length - 1)),
         };
         self.window_length = self.window_length.saturating_mul(WINDOW_GROWTH);
+
+        // One series with few rows must not make the search read the history of the others.
+        let ends = self.unsettled.values().map(|series| series.end);
+        if let Some(earlier) = ends.filter(|&earlier| earlier < end).max()
+            && earlier.saturating_sub(start) > MAX_FIRST_WINDOW
+            && self.restarts < MAX_RESTARTS
+        {
+            start = earlier + 1;
+            self.restarts += 1;
+            self.window_length = FIRST_WINDOW;
+        }
+
         let rows = match self.window_request(start..=end)? {
             Some(request) => self.view.scan_by_time(&request)?,
             None => Box::new(std::iter::empty()),
