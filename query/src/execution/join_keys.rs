@@ -19,9 +19,10 @@ use crate::planning::plan_paths::{PlanPath, drops_unmatched_rows, sharded_table}
 use crate::scan::pruning::{self, ScanBounds};
 use crate::scan::table_provider::ScanKind;
 
-/// Maximum number of rows, of values and of bytes of an input that is replaced.
-const MAX_ROWS: usize = 10_000;
-const MAX_VALUES: usize = 50_000;
+/// Maximum number of rows, of values and of bytes of an input that is replaced. Each value becomes
+/// a literal, whose planning is wasted if the keys turn out to prune nothing.
+const MAX_ROWS: usize = 1_000;
+const MAX_VALUES: usize = 10_000;
 const MAX_BYTES: usize = 8 << 20;
 
 /// An input of a join whose keys can restrict scans in the other input.
