@@ -86,6 +86,9 @@ async fn unmerged_reads_agree_after_late_rows_overwrites_deletes_and_a_split() {
     ))
     .await;
     assert_plans_agree(node, "overwrites").await;
+    // Metadata still answers, and the files are still pruned.
+    assert!(rows_scanned(node, QUERIES[0]).await <= 9);
+    assert!(rows_scanned(node, "SELECT n FROM phone WHERE v > 25").await <= 26);
     for command in [
         "FLUSH",
         "DELETE FROM phone WHERE device_id = 'p10'",

@@ -1,10 +1,17 @@
-//! Randomized writes, flushes and compactions. After every step, optimized and unoptimized plans
-//! must agree, and `latest(TABLE)` must match the equivalent SQL.
+//! Randomized writes, deletes, flushes and compactions. After every step, optimized and unoptimized
+//! plans must agree, and `latest(TABLE)` must match the equivalent SQL.
+//!
+//! `ALLUVIUM_SEED` sets the first seed. With `ALLUVIUM_SECONDS`, further seeds run for that long.
+
+use std::time::{Duration, Instant};
 
 use query::{Optimizations, RunOptions};
 use test_support::TestNode;
 
 use crate::plans::{SINGLE_DEVICE_TEMPLATES, render_query};
+use crate::present::{self, PRESENT_QUERIES};
+
+const HOUR: i64 = 3_600_000_000_000;
 
 /// Deterministic linear congruential generator.
 struct TestRng(u64);
@@ -18,7 +25,14 @@ impl TestRng {
         (self.0 >> 33) % n
     }
 
+    /// Returns a point at one of few times, which cause overwrites and span two days.
     fn point(&mut self) -> String {
+        let time = (self.below(40) as i64 - 1) * HOUR;
+        let field_mask = 1 + self.below(7);
+        format!("{} {} {time}", self.series(), self.fields(field_mask))
+    }
+
+    fn series(&mut self) -> String {
         let mut series = "phone".to_owned();
         if self.below(10) > 0 {
             series += &format!(",device_id=p{}", self.below(6));
@@ -26,22 +40,79 @@ impl TestRng {
         if self.below(3) > 0 {
             series += &format!(",os={}", ["a", "b"][self.below(2) as usize]);
         }
-        // Use few distinct timestamps to cause overwrites, spread over two days to produce several
-        // files.
-        let time = self.below(40) as i64 * 3_600_000_000_000 - 3_600_000_000_000;
+        series
+    }
+
+    fn fields(&mut self, field_mask: u64) -> String {
         let fields = [
             format!("v={}", self.below(100)),
             format!("n={}i", self.below(100)),
             format!("s=\"x{}\"", self.below(9)),
         ];
-        let field_mask = 1 + self.below(7);
         let fields: Vec<String> = fields
             .into_iter()
             .enumerate()
             .filter(|(i, _)| field_mask >> i & 1 == 1)
             .map(|(_, f)| f)
             .collect();
-        format!("{series} {} {time}", fields.join(","))
+        fields.join(",")
+    }
+
+    fn delete(&mut self) -> String {
+        let device = self.below(6);
+        let start = self.below(38);
+        let times = format!(
+            "time >= to_timestamp({}) AND time < to_timestamp({})",
+            start * 3_600,
+            (start + 1 + self.below(4)) * 3_600
+        );
+        match self.below(4) {
+            0 => format!("DELETE FROM phone WHERE device_id = 'p{device}'"),
+            1 => format!("DELETE FROM phone WHERE {times}"),
+            2 => format!("DELETE FROM phone WHERE device_id = 'p{device}' AND {times}"),
+            _ => format!("DELETE FROM phone WHERE v = {}", self.below(100)),
+        }
+    }
+}
+
+/// Devices that report in time order, apart from some rows that arrive late or again.
+#[derive(Default)]
+struct Fleet {
+    now: i64,
+    /// The series and time of each row that was measured, and of those that were not sent yet.
+    measured: Vec<(String, i64)>,
+    delayed: Vec<(String, i64)>,
+}
+
+impl Fleet {
+    /// Returns about `rows` lines for the next six hours. A repeated row has new values, and may
+    /// have only some of the fields.
+    fn report(&mut self, rng: &mut TestRng, rows: u64) -> Vec<String> {
+        const ALL_FIELDS: u64 = 7;
+        let mut sent = Vec::new();
+        for _ in 0..rows {
+            self.now += 6 * HOUR / rows as i64;
+            let row = (rng.series(), self.now);
+            self.measured.push(row.clone());
+            match rng.below(20) {
+                0 => self.delayed.push(row),
+                _ => sent.push((row, ALL_FIELDS)),
+            }
+
+            if rng.below(25) == 0 && !self.delayed.is_empty() {
+                let late = rng.below(self.delayed.len() as u64) as usize;
+                sent.push((self.delayed.swap_remove(late), ALL_FIELDS));
+            }
+            if rng.below(25) == 0 {
+                let measured = self.measured.len() as u64;
+                let max_age = [measured, measured.min(3)][rng.below(2) as usize];
+                let row = self.measured[(measured - 1 - rng.below(max_age)) as usize].clone();
+                sent.push((row, ALL_FIELDS.min(1 + rng.below(12))));
+            }
+        }
+
+        let line = |((series, time), fields)| format!("{series} {} {time}", rng.fields(fields));
+        sent.into_iter().map(line).collect()
     }
 }
 
@@ -92,7 +163,14 @@ const LATEST_IN_SQL: &str = "SELECT time, device_id, os, v, n, s FROM (SELECT *,
 
 #[tokio::test(flavor = "multi_thread")]
 async fn optimized_and_unoptimized_plans_agree_after_every_step() {
-    for seed in [1, 2] {
+    let setting = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
+    let first_seed = setting("ALLUVIUM_SEED").unwrap_or(1);
+    let deadline = Instant::now() + Duration::from_secs(setting("ALLUVIUM_SECONDS").unwrap_or(0));
+    let seeds =
+        (first_seed..).take_while(|seed| *seed < first_seed + 3 || Instant::now() < deadline);
+    for seed in seeds {
+        println!("seed {seed}");
+        let mut fleet = Fleet::default();
         let node = TestNode::start().await;
         let mut rng = TestRng(seed);
         let mut param_rng = TestRng(seed + 2);
@@ -100,11 +178,22 @@ async fn optimized_and_unoptimized_plans_agree_after_every_step() {
             .await;
 
         for step in 0..6 {
-            let points: Vec<String> = (0..1 + rng.below(30)).map(|_| rng.point()).collect();
+            let mut points: Vec<String> = (0..1 + rng.below(30)).map(|_| rng.point()).collect();
+            if seed % 3 > 0 {
+                // A memtable of more than one batch is read in arrival order.
+                let rows = if seed % 6 == 2 && step == seed % 5 {
+                    9_000
+                } else {
+                    200
+                };
+                points.truncate(1);
+                points.extend(fleet.report(&mut rng, rows));
+            }
             node.write(&points.join("\n")).await;
-            match rng.below(8) {
-                0 | 1 => drop(node.query("FLUSH").await),
-                2 => drop(node.query("COMPACT").await),
+            match rng.below(10) {
+                0..=2 => drop(node.query("FLUSH").await),
+                3 => drop(node.query("COMPACT").await),
+                4 | 5 => drop(node.query(&rng.delete()).await),
                 _ => {}
             }
 
@@ -116,8 +205,13 @@ async fn optimized_and_unoptimized_plans_agree_after_every_step() {
                     10 + param_rng.below(30),
                 )
             });
+            // Each step runs a third of these, to keep the test short.
+            let present = PRESENT_QUERIES.map(str::to_owned).into_iter();
+            let present = present.chain(present::device_queries());
+            let present: Vec<String> = present.skip(step as usize % 3).step_by(3).collect();
             for sql in QUERIES
                 .into_iter()
+                .chain(present.iter().map(String::as_str))
                 .chain(device_queries.iter().map(String::as_str))
             {
                 let unoptimized = RunOptions {
