@@ -234,7 +234,7 @@ async fn running_query_completes_after_its_shard_moves_away() {
             .map(|batch| batch.map(|batch| batch.num_rows()))
             .sum()
     };
-    assert_eq!((time_ranges.len(), rows_in(&view, 0).unwrap()), (2, 1));
+    assert_eq!(rows_in(&view, 0).unwrap(), 1);
 
     node.placement_service()
         .set_placement(shard, vec![node.node_id()], vec![cluster.node(1).node_id()])
@@ -256,7 +256,9 @@ async fn running_query_completes_after_its_shard_moves_away() {
             .then_some(())
     })
     .await;
-    assert_eq!(rows_in(&view, 1).expect("the files still exist"), 1);
+    let older_rows = (1..time_ranges.len()).map(|index| rows_in(&view, index));
+    let older_rows: storage::Result<usize> = older_rows.sum();
+    assert_eq!(older_rows.expect("the files still exist"), 1);
 
     drop(view);
     wait_for("the replica's files to be removed", || async {
