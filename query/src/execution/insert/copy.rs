@@ -9,7 +9,7 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{Field, Schema};
 use futures::StreamExt;
 
-use super::sink::{Numbering, Sink};
+use super::sink::{RowOrigin, Sink};
 use super::{find_table, target};
 use crate::Result;
 use crate::commands::columns::ColumnDef;
@@ -25,7 +25,7 @@ use crate::runtime::context::QueryContext;
 /// Rows that are ready to be written.
 struct CheckedRows {
     batches: Vec<RecordBatch>,
-    numbering: Numbering,
+    row_origin: RowOrigin,
 }
 
 impl QueryExecution {
@@ -58,7 +58,7 @@ impl QueryExecution {
 
         let mut next = read_rows(&mut stream, &sink).await;
         while let Some(rows) = next? {
-            let write = sink.write(rows.batches, &rows.numbering);
+            let write = sink.write(rows.batches, &rows.row_origin);
             // An invalid row must not abandon the write, whose rows are reported as stored.
             let read = async { Ok(read_rows(&mut stream, &sink).await) };
             ((), next) = futures::future::try_join(write, read).await?;
@@ -78,10 +78,13 @@ async fn read_rows(stream: &mut InputStream, sink: &Sink<'_>) -> Result<Option<C
     };
     let input = input.map_err(|reason| sink.invalid_input(reason))?;
 
-    let numbering = Numbering::Positions {
+    let row_origin = RowOrigin::Positions {
         unit: input.unit,
         positions: input.positions,
     };
-    let batches = sink.convert(input.rows, &numbering)?;
-    Ok(Some(CheckedRows { batches, numbering }))
+    let batches = sink.convert(input.rows, &row_origin)?;
+    Ok(Some(CheckedRows {
+        batches,
+        row_origin,
+    }))
 }

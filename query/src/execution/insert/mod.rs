@@ -32,7 +32,7 @@ use model::{Catalog, TableSchema};
 use sql::limits;
 use sql::syntax::read_only;
 
-use self::sink::{Numbering, Sink};
+use self::sink::{RowOrigin, Sink};
 use self::source::SourceRows;
 use super::QueryExecution;
 use super::describe::{describe_command, parameter_fields};
@@ -181,10 +181,10 @@ impl QueryExecution {
         }
         let runtime = session.runtime_env().clone();
         let sink = Sink::new(self, database, table, &columns, &runtime.memory_pool)?;
-        let numbering = if insert.is_values {
-            Numbering::Listed
+        let row_origin = if insert.is_values {
+            RowOrigin::Listed
         } else {
-            Numbering::Computed
+            RowOrigin::Computed
         };
 
         let shards = scanned_shards(&physical);
@@ -201,7 +201,7 @@ impl QueryExecution {
             .await?;
 
         let mut source = SourceRows::new(output.stream);
-        let mut batches = sink.convert(source.next_batch().await?, &numbering)?;
+        let mut batches = sink.convert(source.next_batch().await?, &row_origin)?;
         // A scan takes its read view when it starts, which on another node may be after our first
         // write. It would then return the statement's own rows.
         if reads_target {
@@ -217,11 +217,11 @@ impl QueryExecution {
         }
 
         loop {
-            sink.write(batches, &numbering).await?;
+            sink.write(batches, &row_origin).await?;
             if source.is_exhausted() {
                 break;
             }
-            batches = sink.convert(source.next_batch().await?, &numbering)?;
+            batches = sink.convert(source.next_batch().await?, &row_origin)?;
         }
 
         drop(source);

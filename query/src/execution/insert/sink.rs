@@ -28,7 +28,7 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The origin of rows, which decides how an error refers to one.
-pub(super) enum Numbering {
+pub(super) enum RowOrigin {
     /// A query. Its rows have no numbers, and those without a field are skipped.
     Computed,
     /// A `VALUES` list.
@@ -88,19 +88,19 @@ impl<'a> Sink<'a> {
     pub(super) fn convert(
         &self,
         rows: RecordBatch,
-        numbering: &Numbering,
+        row_origin: &RowOrigin,
     ) -> Result<Vec<RecordBatch>> {
         let mut batches = Vec::new();
         let mut earlier_rows = 0;
         for piece in batch_limits::split_batch(rows) {
             let mut batch = convert_batch(&piece, self.columns)
                 .map_err(|e| self.to_query_error(WriteError::Failed(e.kind(), e.to_string())))?;
-            if matches!(numbering, Numbering::Computed) {
+            if matches!(row_origin, RowOrigin::Computed) {
                 batch = remove_empty_rows(&batch, self.columns)?;
             }
 
             if let Some(Overwrite { row, reason }) = self.overwrites.add(&batch, self.columns)? {
-                return Err(self.rejection(numbering, self.rows(), earlier_rows + row, reason));
+                return Err(self.rejection(row_origin, self.rows(), earlier_rows + row, reason));
             }
             earlier_rows += batch.num_rows();
             if batch.num_rows() > 0 {
@@ -114,7 +114,7 @@ impl<'a> Sink<'a> {
     pub(super) async fn write(
         &self,
         mut batches: Vec<RecordBatch>,
-        numbering: &Numbering,
+        row_origin: &RowOrigin,
     ) -> Result<()> {
         let rows_before = self.rows();
         batches.reverse();
@@ -131,11 +131,11 @@ impl<'a> Sink<'a> {
                 }
                 Err(WriteError::RowRejected { row_number, reason }) => {
                     let row = (self.rows() - rows_before + row_number).saturating_sub(1);
-                    return Err(self.rejection(numbering, rows_before, row as usize, reason));
+                    return Err(self.rejection(row_origin, rows_before, row as usize, reason));
                 }
                 Err(WriteError::TooLarge(reason)) => {
                     let row = self.rows() - rows_before;
-                    return Err(self.rejection(numbering, rows_before, row as usize, reason));
+                    return Err(self.rejection(row_origin, rows_before, row as usize, reason));
                 }
                 Err(error) => return Err(self.to_query_error(error)),
             }
@@ -170,15 +170,15 @@ impl<'a> Sink<'a> {
     /// Returns the error for the row at index `row` of a batch that follows `rows_before` rows.
     fn rejection(
         &self,
-        numbering: &Numbering,
+        row_origin: &RowOrigin,
         rows_before: u64,
         row: usize,
         reason: String,
     ) -> Error {
-        let position = match numbering {
-            Numbering::Computed => None,
-            Numbering::Listed => Some(("row", rows_before + row as u64 + 1)),
-            Numbering::Positions { unit, positions } => positions.get(row).map(|at| (*unit, *at)),
+        let position = match row_origin {
+            RowOrigin::Computed => None,
+            RowOrigin::Listed => Some(("row", rows_before + row as u64 + 1)),
+            RowOrigin::Positions { unit, positions } => positions.get(row).map(|at| (*unit, *at)),
         };
         self.invalid_input(match position {
             Some((unit, number)) => format!("{unit} {number}: {reason}"),
