@@ -1,9 +1,11 @@
 //! Parses the values of one column, in PostgreSQL's text or binary format.
 //!
 //! A table does not remember whether a column was declared as `INTEGER`, `REAL` or `NUMERIC`, so a
-//! binary number is recognized by its length.
+//! binary number is recognized by its length. `int4` and `float4` have the same length, and are told
+//! apart by their magnitude.
 
 use std::fmt::Write;
+use std::ops::Range;
 use std::str::FromStr;
 
 use arrow::array::{
@@ -18,6 +20,10 @@ use crate::mapping::TimeError;
 
 /// Microseconds from the Unix epoch to PostgreSQL's, 2000-01-01.
 const EPOCH_MICROS: i64 = 946_684_800_000_000;
+
+/// The magnitudes at which four bytes count as a `float4`. As an `int4`, the same bytes have a
+/// magnitude of 0.73 to 1.42 billion, which excludes small numbers and current Unix times.
+const FLOAT4_MAGNITUDES: Range<f32> = 1e-12..1e12;
 
 /// The decoded values of a column.
 pub(super) enum ColumnBuilder {
@@ -116,6 +122,12 @@ impl ColumnBuilder {
                 let time = time.and_then(|micros| micros.checked_mul(1_000));
                 values.append_value(time.ok_or_else(|| TimeError::OutOfRange.to_string())?);
             }
+            ColumnBuilder::Float(_) if is_float4(bytes) == Some(false) => {
+                return Err("the binary value may be an int4: send the column as float8".to_owned());
+            }
+            ColumnBuilder::Integer(_) if is_float4(bytes) == Some(true) => {
+                return Err("the binary value may be a float4: send the column as int8".to_owned());
+            }
             ColumnBuilder::Float(values) => {
                 values.append_value(binary_float(bytes).ok_or_else(|| invalid("float8"))?);
             }
@@ -170,12 +182,21 @@ fn binary_float(bytes: &[u8]) -> Option<f64> {
     if let Ok(bytes) = bytes.try_into() {
         return Some(f64::from_be_bytes(bytes));
     }
-    match bytes.try_into().map(f32::from_be_bytes) {
-        // These are the bits of a small `int4`.
-        Ok(number) if number.is_subnormal() => None,
-        Ok(number) => Some(number.into()),
+    match bytes.try_into() {
+        Ok(bytes) => Some(f32::from_be_bytes(bytes).into()),
         Err(_) => binary_numeric(bytes)?.parse().ok(),
     }
+}
+
+/// Returns whether a value of four bytes is a `float4` rather than an `int4`. Returns `None` for
+/// zero, which is the same in both, and for other lengths.
+fn is_float4(bytes: &[u8]) -> Option<bool> {
+    let number = f32::from_be_bytes(bytes.try_into().ok()?);
+    let magnitude = number.abs();
+    // Negative integers near zero have the bits of other NaNs.
+    let is_special =
+        magnitude == 0.0 || magnitude.is_infinite() || magnitude.to_bits() == f32::NAN.to_bits();
+    (number.to_bits() != 0).then(|| is_special || FLOAT4_MAGNITUDES.contains(&magnitude))
 }
 
 /// Returns a finite `numeric` as text, which is that of an integer if the number is a small one.

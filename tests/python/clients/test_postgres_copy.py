@@ -95,6 +95,29 @@ def test_psycopg_copies_rows_in_both_directions(postgres, format):
             assert sorted(copy.rows(), key=lambda row: row[1]) == ROWS
 
 
+def test_binary_int4_and_float4_are_not_confused(node):
+    table = new_table(node)
+
+    def copy_number(column, kind, number):
+        sql = f"COPY {table} (time, h, {column}) FROM STDIN BINARY"
+        with node.connect() as connection, connection.cursor().copy(sql) as copy:
+            copy.set_types(["timestamptz", "text", kind])
+            copy.write_row((NOON, "a", number))
+
+    for number in [21.5, -0.001, 3e9, float("nan")]:
+        with pytest.raises(psycopg.DataError, match="line 1: column 'n'.*as int8"):
+            copy_number("n", "float4", number)
+    for number in [7, -7, 50_000_000, 1_790_000_000]:
+        with pytest.raises(psycopg.DataError, match="line 1: column 'v'.*as float8"):
+            copy_number("v", "int4", number)
+    assert stored(node, table) == []
+
+    for number, fraction in [(0, 0), (-7, -0.25), (1_790_000_000, 2.0**30)]:
+        copy_number("n", "int4", number)
+        copy_number("v", "float4", fraction)
+        assert stored(node, table, ["n", "v"]) == [(number, fraction)]
+
+
 OPTIONS = [
     "",
     "WITH DELIMITER AS '|' NULL AS 'nil'",
