@@ -282,6 +282,39 @@ def test_insert_reads_times_in_the_session_zone(postgres, vienna):
     assert vienna.execute("DELETE FROM inserted WHERE time = %s", [time]).rowcount == 1
 
 
+def test_delete_by_a_time_that_was_cut_is_rejected(node):
+    node.create_table("fine", COLUMNS)
+    with connect(node) as connection:
+        connection.execute(
+            """INSERT INTO fine VALUES ('2026-07-01 12:00:00', 'a', 1),
+            ('2026-07-01 12:00:00.000000007', 'a', 2), ('2026-07-01 12:00:00', 'b', 3),
+            ('2026-07-01 12:00:01', 'a', 4)"""
+        )
+        [shown] = values(connection, "SELECT time FROM fine WHERE v = 2")
+
+        for condition in [
+            "time = %(t)s AND h = 'a'",
+            "time = %(t)s AND v = 2",
+            "%(t)s < time",
+            "time BETWEEN '2026-01-01' AND %(t)s",
+            "time IN (%(t)s, '2026-01-01', '2026-01-02', '2026-01-03') OR v = 4",
+            "NOT time = %(t)s",
+        ]:
+            with pytest.raises(psycopg.Error, match=r"10:00:00\.000000007.*nothing was deleted"):
+                connection.execute(f"DELETE FROM fine WHERE {condition}", {"t": shown})
+
+        [digits] = values(connection, "SELECT time::text FROM fine WHERE v = 2")
+        for condition, remaining in [
+            ("time = %(t)s AND h = 'b'", [1, 2, 4]),
+            ("time >= %(t)s AND time < %(digits)s", [2, 4]),
+            ("time = %(digits)s", [4]),
+        ]:
+            connection.execute(
+                f"DELETE FROM fine WHERE {condition}", {"t": shown, "digits": digits}
+            )
+            assert values(connection, "SELECT v FROM fine ORDER BY v") == remaining
+
+
 def test_time_is_described_as_timestamptz(vienna):
     sql = b"SELECT time, time::timestamp FROM days WHERE time > $1 AND time::timestamp < $2"
     vienna.pgconn.prepare(b"described", sql)

@@ -10,11 +10,13 @@
 //! | `condition` | the exact translation of a filter on tags and time |
 //! | `terms` | terms that a list of series or a time range can replace |
 //! | `matches` | the count of the matching rows, and their list for any other filter |
+//! | `microseconds` | times that a PostgreSQL client has cut, and that may thus mean other rows |
 //! | `view` | the frozen buckets that a `DELETE` from a materialized view matches |
 
 mod ambiguity;
 mod condition;
 mod matches;
+mod microseconds;
 mod terms;
 mod view;
 
@@ -26,8 +28,8 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, ident, lit};
 use futures::TryStreamExt;
-use model::TableSchema;
 use model::schema::TIME_COLUMN;
+use model::{TableSchema, Timestamp};
 use sql::limits;
 use sql::syntax::read_only;
 use storage::{Condition, DeletePredicate, DeleteScope};
@@ -138,6 +140,10 @@ impl QueryExecution {
         query_ctx: &Arc<QueryContext>,
         mut selection: Selection<'_>,
     ) -> Result<(u64, Condition)> {
+        // Only a PostgreSQL session has a time zone.
+        if query_ctx.time_zone.is_some() {
+            Box::pin(self.check_cut_times(query_ctx, &selection)).await?;
+        }
         self.resolve_rounded_times(query_ctx, &mut selection)
             .await?;
         let mut matches = self.choose_form(query_ctx, &selection).await?;
@@ -207,6 +213,33 @@ impl QueryExecution {
             scan,
             conjuncts,
         })
+    }
+
+    /// Fails if the result depends on digits of a time that the client does not show.
+    async fn check_cut_times(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        selection: &Selection<'_>,
+    ) -> Result<()> {
+        let Some(rows) = microseconds::ambiguous_rows(selection)? else {
+            return Ok(());
+        };
+        let first = self.aggregate(
+            query_ctx,
+            &selection.session,
+            rows,
+            "min",
+            ident(TIME_COLUMN),
+        );
+        let ScalarValue::TimestampNanosecond(Some(time), _) = first.await? else {
+            return Ok(());
+        };
+        Err(Error::sql(format!(
+            "the row at {} is shown without its nanoseconds, so the condition is ambiguous and \
+             nothing was deleted: read time::text and send all its digits as text, or give a range \
+             with >= and <",
+            Timestamp(time).to_rfc3339()
+        )))
     }
 
     /// Replaces terms such as `time::DATE = '2026-01-31'` by the range from the first to the last
