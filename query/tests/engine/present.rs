@@ -13,7 +13,7 @@ const INTERVAL: i64 = 10 * MINUTE;
 const ROWS_PER_DEVICE_AND_DAY: i64 = DAY / INTERVAL;
 
 /// Spellings of "the latest rows". Their results have no ties, whatever the data.
-pub(crate) const PRESENT_QUERIES: [&str; 39] = [
+pub(crate) const PRESENT_QUERIES: [&str; 41] = [
     "SELECT * FROM (SELECT *, row_number() OVER (PARTITION BY device_id, os ORDER BY time DESC) \
      AS k FROM phone) WHERE k = 1 ORDER BY device_id, os",
     "WITH ranked AS (SELECT device_id, os, time, v, rank() OVER (PARTITION BY device_id ORDER BY \
@@ -56,6 +56,9 @@ pub(crate) const PRESENT_QUERIES: [&str; 39] = [
     "SELECT d.device_id, r.time, r.v FROM (SELECT DISTINCT device_id FROM phone) d, LATERAL \
      (SELECT time, v FROM phone p WHERE p.device_id = d.device_id ORDER BY time DESC, os LIMIT 2) \
      r ORDER BY 1, 2, 3",
+    "SELECT * FROM phone WHERE time = ANY (SELECT max(time) FROM phone) ORDER BY device_id, os",
+    "SELECT device_id, last(round(v * 1.8 + 32, 1), time) AS v, last(-n / 2, time) AS n, \
+     last(abs(v) / 4, time) AS a FROM phone GROUP BY 1 ORDER BY 1",
     "SELECT device_id, max(time) AS t, max(os) AS os FROM phone GROUP BY 1 ORDER BY 1",
     "SELECT device_id, last(v, time), last(n, time), last(s, time) FROM phone GROUP BY 1 ORDER BY 1",
     "SELECT device_id, last(s, time) FROM phone WHERE time <= '1970-01-02T05:00:00Z' GROUP BY 1 \
@@ -89,7 +92,7 @@ pub(crate) const PRESENT_QUERIES: [&str; 39] = [
 ];
 
 /// Conditions that select the device `p2` and perhaps `p3`.
-const DEVICE_CONDITIONS: [&str; 13] = [
+const DEVICE_CONDITIONS: [&str; 14] = [
     "device_id LIKE 'p2%'",
     "device_id LIKE '_2'",
     "device_id ILIKE 'P2%'",
@@ -100,6 +103,7 @@ const DEVICE_CONDITIONS: [&str; 13] = [
     "device_id ~ '^p[23]'",
     "regexp_like(device_id, '^p2.*') OR device_id = 'p3'",
     "device_id IN (SELECT device_id FROM latest(phone) WHERE device_id > 'p19' ORDER BY 1 LIMIT 2)",
+    "device_id = ANY (SELECT device_id FROM latest(phone) WHERE device_id LIKE 'p3%')",
     "device_id IN (SELECT 'p2' UNION SELECT 'p3' UNION SELECT NULL)",
     "EXISTS (SELECT 1 FROM latest(phone) l WHERE l.device_id = phone.device_id AND l.device_id \
      LIKE 'p3%')",
@@ -260,11 +264,12 @@ async fn row_in_the_far_future_does_not_widen_the_scan_for_the_newest_rows() {
     node.query("FLUSH").await;
     let in_files = checked_scan(&node, NEWEST).await;
 
-    // The last chunk of a memtable has both the future rows and the last day.
+    // The faster shard may read one more time range before the other one ends the query. The last
+    // chunk of a memtable has both the future rows and the last day.
     let day_rows = DEVICES * ROWS_PER_DEVICE_AND_DAY;
-    assert!(before < day_rows * 2 / 3, "{before}");
-    assert!(in_memory <= day_rows + before, "{in_memory}");
-    assert!(in_files < day_rows * 2 / 3, "{in_files}");
+    assert!(before < day_rows, "{before}");
+    assert!(in_memory < 2 * day_rows, "{in_memory}");
+    assert!(in_files < day_rows, "{in_files}");
     node.cluster.shutdown().await;
 }
 

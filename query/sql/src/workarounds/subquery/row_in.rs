@@ -11,6 +11,8 @@
 //!
 //! Such a condition becomes an `EXISTS`, which is false where `IN` is NULL. That is the same for a
 //! filter, unless the condition is negated or used as a value. Those uses are left unchanged.
+//!
+//! `= ANY (subquery)` in such a place becomes `IN`, which is planned as one join instead of two.
 
 use std::ops::ControlFlow;
 
@@ -38,6 +40,9 @@ pub fn rewrite_row_subqueries(statement: &mut Statement) {
         fn post_visit_select(&mut self, select: &mut Select) -> ControlFlow<()> {
             let mut pending = Vec::from_iter(&mut select.selection);
             while let Some(condition) = pending.pop() {
+                if let Some(test) = as_in_subquery(condition) {
+                    *condition = test;
+                }
                 if let Some(exists) = as_exists(condition) {
                     *condition = exists;
                     continue;
@@ -57,6 +62,27 @@ pub fn rewrite_row_subqueries(statement: &mut Statement) {
     }
 
     let _ = statement.visit_mut_dyn(&mut Rewriter);
+}
+
+/// Returns the `IN` that replaces `condition`, if that is `= ANY (subquery)`.
+fn as_in_subquery(condition: &Expr) -> Option<Expr> {
+    let Expr::AnyOp {
+        left,
+        compare_op: BinaryOperator::Eq,
+        right,
+        ..
+    } = condition
+    else {
+        return None;
+    };
+    let Expr::Subquery(subquery) = right.as_ref() else {
+        return None;
+    };
+    Some(Expr::InSubquery {
+        expr: left.clone(),
+        subquery: subquery.clone(),
+        negated: false,
+    })
 }
 
 /// Returns the `EXISTS` that replaces `condition`, if that is an `IN` with several columns.

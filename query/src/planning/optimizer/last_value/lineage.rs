@@ -30,6 +30,18 @@ use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// Maximum number of scans that are followed through one join, which limits the planning time.
 const MAX_JOINED_SCANS: usize = 8;
+/// Functions that are NULL exactly if an argument is. The first four are inserted by
+/// `sql::workarounds::numeric`.
+const CONVERSION_FUNCTIONS: [&str; 8] = [
+    "+",
+    "-",
+    "*",
+    "alluvium.nan",
+    "abs",
+    "ceil",
+    "floor",
+    "round",
+];
 
 /// Describes how an expression varies within a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -285,6 +297,9 @@ impl Lineage {
                 _ => {}
             }
         }
+        if let Some(kind @ ExprKind::Field(_)) = converted_value(expr).map(|v| self.classify(v)) {
+            return kind;
+        }
 
         let mut columns = expr.column_refs().into_iter();
         if !expr.is_volatile() && columns.all(|column| self.kind_of(column).is_series_constant()) {
@@ -385,6 +400,29 @@ impl Lineage {
             _ => None,
         })
     }
+}
+
+/// Returns the operand of a step of a unit conversion such as `round(v * 1.8 + 32, 1)`. The step is
+/// NULL exactly if its operand is.
+fn converted_value(expr: &Expr) -> Option<&Expr> {
+    use Operator::{Divide, Minus, Multiply, Plus};
+
+    let operands: Vec<&Expr> = match expr {
+        Expr::Negative(value) => vec![value],
+        Expr::BinaryExpr(BinaryExpr {
+            left,
+            op: Plus | Minus | Multiply | Divide,
+            right,
+        }) => vec![left, right],
+        Expr::ScalarFunction(call) if CONVERSION_FUNCTIONS.contains(&call.name()) => {
+            call.args.iter().collect()
+        }
+        _ => return None,
+    };
+
+    let is_constant = |expr: &Expr| expr.as_literal().is_some_and(|value| !value.is_null());
+    let mut variables = operands.into_iter().filter(|operand| !is_constant(operand));
+    variables.next().filter(|_| variables.next().is_none())
 }
 
 /// Gives each column of `expr` an unqualified new name. Returns `None` if `name_of` does for one.
