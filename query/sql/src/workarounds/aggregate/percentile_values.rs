@@ -19,6 +19,8 @@ use hashbrown::HashMap;
 const MIN_VALUES_TO_COUNT: usize = 4_096;
 /// Maximum number of counts. A larger table would be slower than a list.
 const MAX_COUNTS: usize = 64 << 10;
+/// Width of the range of whole numbers that are counted without hashing.
+const HISTOGRAM_SLOTS: usize = 512;
 
 /// A multiset of floats.
 #[derive(Clone, Debug, Default)]
@@ -43,10 +45,36 @@ impl PercentileValues {
             return;
         }
         let limit = MAX_COUNTS.min(counted + self.values.len() / 8);
+        if counted < MAX_COUNTS {
+            self.count_whole_numbers();
+        }
         while self.counts.len() < limit
             && let Some(value) = self.values.pop()
         {
             *self.counts.entry(value.to_bits()).or_default() += 1;
+        }
+    }
+
+    /// Replaces the whole numbers near the last value with counts, if that is a whole number.
+    fn count_whole_numbers(&mut self) {
+        let to_whole = |value: f64| {
+            let whole = value as i32;
+            (f64::from(whole).to_bits() == value.to_bits()).then_some(i64::from(whole))
+        };
+        let Some(middle) = self.values.last().copied().and_then(to_whole) else {
+            return;
+        };
+        let first = middle - HISTOGRAM_SLOTS as i64 / 2;
+
+        let mut histogram = [0_u64; HISTOGRAM_SLOTS];
+        self.values.retain(|value| {
+            let slot =
+                to_whole(*value).and_then(|whole| histogram.get_mut((whole - first) as usize));
+            slot.map(|count| *count += 1).is_none()
+        });
+
+        for (whole, count) in (first..).zip(histogram).filter(|(_, count)| *count > 0) {
+            *self.counts.entry((whole as f64).to_bits()).or_default() += count;
         }
     }
 

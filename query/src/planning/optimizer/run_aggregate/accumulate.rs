@@ -10,12 +10,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{
-    Array, ArrayRef, AsArray, Int64Array, PrimitiveArray, RecordBatch, UInt32Array, UInt64Array,
+    Array, ArrayRef, AsArray, Int64Array, ListArray, PrimitiveArray, RecordBatch, UInt32Array,
+    UInt64Array,
 };
-use datafusion::arrow::buffer::NullBuffer;
+use datafusion::arrow::buffer::{NullBuffer, OffsetBuffer};
 use datafusion::arrow::compute::take_arrays;
 use datafusion::arrow::datatypes::{
-    ArrowPrimitiveType, DataType, Float64Type, Int64Type, TimestampNanosecondType,
+    ArrowPrimitiveType, DataType, Field, Float64Type, Int64Type, TimestampNanosecondType,
 };
 use datafusion::common::Result;
 use datafusion::logical_expr::GroupsAccumulator;
@@ -59,7 +60,11 @@ impl Runs {
         let evaluate = |expr: &Arc<dyn PhysicalExpr>| -> Result<ArrayRef> {
             expr.evaluate(batch)?.into_array(batch.num_rows())
         };
-        let expressions = call.expressions();
+        let mut expressions = call.expressions();
+        if call.fun().name() == "percentile_cont" {
+            // The accumulator already has the fraction, which is a constant.
+            expressions.truncate(1);
+        }
         let sort_keys = call.order_bys().iter().map(|key| &key.expr);
         let arguments = expressions.iter().chain(sort_keys).map(evaluate);
         let arguments = arguments.collect::<Result<Vec<ArrayRef>>>()?;
@@ -133,6 +138,16 @@ impl Runs {
     /// Returns the partial state of `function` for each run, or `None` if the result would depend
     /// on the order of accumulation.
     fn partial_states(&self, function: &str, values: &ArrayRef) -> Option<Vec<ArrayRef>> {
+        // The state of a percentile is the list of its values.
+        if function == "percentile_cont"
+            && values.data_type() == &DataType::Float64
+            && values.null_count() == 0
+        {
+            let item = Arc::new(Field::new_list_field(DataType::Float64, true));
+            let offsets = OffsetBuffer::from_lengths(self.ranges().map(|run| run.len()));
+            let lists = ListArray::new(item, offsets, values.clone(), None);
+            return Some(vec![Arc::new(lists)]);
+        }
         if !matches!(function, "avg" | "count" | "max" | "min" | "sum") {
             return None;
         }
