@@ -7,7 +7,7 @@ use model::{ErrorKind, NodeId, ShardId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::auth::{MAX_TOKEN_NAME_BYTES, MAX_TOKENS};
+use crate::auth::{IssuerError, MAX_TOKEN_NAME_BYTES, MAX_TOKENS};
 
 /// An error from the cluster layer. [`kind`](Error::kind) classifies it for the caller.
 #[derive(Debug, Error)]
@@ -43,6 +43,14 @@ pub enum Error {
     TokenExists {
         /// The token name.
         name: String,
+    },
+    /// A change to the issuers was refused.
+    #[error("issuer '{name}' {reason}")]
+    Issuer {
+        /// The issuer's name.
+        name: String,
+        /// The reason, with its remedy.
+        reason: IssuerError,
     },
     /// The token name is empty, too long or not printable.
     #[error("invalid token name: use 1 to {MAX_TOKEN_NAME_BYTES} bytes of printable text")]
@@ -416,6 +424,7 @@ impl Error {
             | Error::TableNotFound { .. }
             | Error::DatabaseExists { .. }
             | Error::TokenExists { .. }
+            | Error::Issuer { .. }
             | Error::InvalidTokenName
             | Error::TooManyTokens
             | Error::TokenNotFound { .. }

@@ -26,7 +26,7 @@
 //! | `disk_history` | detection of data directories that were rolled back |
 //! | `raft` | openraft types, log store, network, read index, replica status |
 //! | `state`, `data_dir`, `rpc` | replicated state; identity and disk monitoring; peer transport |
-//! | `shard_map`, `node_info`, `auth` | hash ranges, node records, access tokens |
+//! | `shard_map`, `node_info`, `auth` | hash ranges, node records, tokens, issuers, the audit log |
 //! | `erased_devices` | keyed hashes of the devices of an erasure |
 //! | `version` | the cluster version, for rolling upgrades |
 //! | `health`, `clock`, `trace` | fatal-error state; the clock for retention; trace propagation |
@@ -68,7 +68,7 @@ pub mod trace;
 mod verify;
 mod version;
 
-pub use auth::{Access, AuthorizationError, Permission, Token, TokenHash};
+pub use auth::{Access, AuditEvent, AuthorizationError, Identity, Permission, Token, TokenHash};
 pub use claimed_store::StoreConflict;
 pub use clock::Clock;
 pub use cluster::Cluster;
@@ -99,7 +99,7 @@ pub use service::placement::PlacementService;
 pub use service::replication::{Replication, VoterProblem, VoterStatus};
 pub use service::status::{ClusterHealth, ShardStatus, StatusService};
 pub use service::tasks::{ListedTask, TaskService};
-pub use service::tokens::TokenService;
+pub use service::tokens::{CredentialSnapshot, TokenService};
 pub use shard_map::ShardMap;
 pub use state::operations::{OperationKind, OperationState, ShardOperation};
 pub use state::policies::PolicyRole;

@@ -105,6 +105,7 @@ fn options(schema: Option<&Arc<DatabaseSchema>>) -> ParseOptions<'_> {
         limits: LineLimits::default(),
         map: None,
         permit: None,
+        appender: None,
     }
 }
 

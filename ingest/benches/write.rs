@@ -73,6 +73,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
     let ingest = Ingest::new(cluster.clone(), options);
 
     let request = WriteRequest {
+        access: &cluster::Access::UNRESTRICTED,
         database: "bench",
         decoder: ingest::LineProtocolDecoder::Influx.shared(),
         precision: Precision::Nanosecond,

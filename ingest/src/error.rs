@@ -20,6 +20,12 @@ pub enum Error {
         /// Either `as sent` or `when inflated`.
         stage: &'static str,
     },
+    /// The body exceeds the size limit of the permission `append`.
+    #[error(
+        "the body is larger than 1 MiB when decoded (limit of the permission append, fixed): send \
+         fewer lines at a time"
+    )]
+    AppendTooLarge,
     /// The body and its decoded values exceed the memory that one request may use.
     #[error(
         "the request is too large: with its decoded values, it needs more than {limit} bytes of \
@@ -120,6 +126,7 @@ impl Error {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::BodyTooLarge { .. }
+            | Error::AppendTooLarge
             | Error::RequestTooLarge { .. }
             | Error::RetentionPolicyNotFound { .. }
             | Error::IdempotencyConflict
@@ -142,7 +149,10 @@ impl Error {
     pub fn is_too_large(&self) -> bool {
         matches!(
             self,
-            Error::BodyTooLarge { .. } | Error::RequestTooLarge { .. } | Error::TooSparse
+            Error::BodyTooLarge { .. }
+                | Error::RequestTooLarge { .. }
+                | Error::TooSparse
+                | Error::AppendTooLarge
         )
     }
 

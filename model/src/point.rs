@@ -23,8 +23,20 @@ use crate::ids::DatabaseId;
 pub struct Timestamp(pub i64);
 
 impl Timestamp {
+    /// Nanoseconds in a second.
+    pub const SECOND: i64 = 1_000_000_000;
     /// Nanoseconds in a day.
     pub const DAY: i64 = 86_400_000_000_000;
+
+    /// Returns the timestamp `seconds` after the Unix epoch, or the nearest one that exists.
+    pub fn from_seconds(seconds: i64) -> Timestamp {
+        Timestamp(seconds.saturating_mul(Self::SECOND))
+    }
+
+    /// Returns the whole seconds since the Unix epoch, rounded down.
+    pub fn seconds(self) -> i64 {
+        self.0.div_euclid(Self::SECOND)
+    }
 
     /// Returns the UTC day of this timestamp, as days since 1970-01-01 (negative for earlier days).
     pub fn day(self) -> i32 {

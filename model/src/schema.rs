@@ -38,6 +38,8 @@ pub const MAX_SCHEMA_BYTES: usize = 96 << 20;
 pub const MAX_NAME_BYTES: usize = 255;
 /// Name of the timestamp column. Every table has it, and no tag or field may use the name.
 pub const TIME_COLUMN: &str = "time";
+/// Name of the table in which a database records the states of its alerts.
+pub const ALERT_HISTORY_TABLE: &str = "alert_history";
 
 /// The type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -57,6 +59,17 @@ pub enum ColumnType {
 }
 
 impl ColumnType {
+    /// Returns the name of the type in `CREATE TABLE`.
+    pub fn sql_name(self) -> &'static str {
+        match self {
+            ColumnType::F64 => "DOUBLE",
+            ColumnType::I64 => "BIGINT",
+            ColumnType::U64 => "BIGINT UNSIGNED",
+            ColumnType::Bool => "BOOLEAN",
+            ColumnType::Str => "TEXT",
+        }
+    }
+
     /// Returns InfluxDB's name for the type, as used in error messages and `system.columns`.
     pub fn name(self) -> &'static str {
         match self {
@@ -639,8 +652,13 @@ pub fn sql_name(name: &str) -> String {
     if name.chars().all(is_plain) && !name.starts_with(|c: char| c.is_ascii_digit()) {
         name.to_owned()
     } else {
-        format!("\"{}\"", name.replace('"', "\"\""))
+        quote_identifier(name)
     }
+}
+
+/// Returns `name` as a quoted SQL identifier, which cannot be taken for a keyword.
+pub fn quote_identifier(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 #[cfg(test)]

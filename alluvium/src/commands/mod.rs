@@ -10,6 +10,7 @@ mod connection;
 mod demo;
 mod doctor;
 mod inspect;
+mod issuer;
 mod serve;
 mod simulate;
 mod sql;
@@ -81,6 +82,8 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     /// Create, list, revoke or reset access tokens
     Token(token::TokenArgs),
+    /// Manage the issuers of device tokens, and sign such tokens
+    Issuer(issuer::IssuerArgs),
     /// Show the effective settings, print the defaults or validate a configuration file
     Config(config::ConfigArgs),
     /// Generate a shell completion script
@@ -141,6 +144,7 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
         Command::Inspect(args) => inspect::run(&args),
         Command::Doctor(args) => doctor::run(&args),
         Command::Token(args) => token::run(args),
+        Command::Issuer(args) => client_runtime().and_then(|r| r.block_on(issuer::run(args))),
         Command::Config(args) => config::run(&args, &argv),
         Command::Completions(args) => completions::run(&args),
     };

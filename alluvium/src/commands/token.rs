@@ -60,7 +60,7 @@ struct CreateArgs {
     /// Token name
     name: String,
 
-    /// Permissions to grant: read, write, admin
+    /// Permissions to grant: read, append (to existing tables and columns), write, admin
     #[arg(
         long,
         value_name = "PERMISSION,...",
@@ -72,6 +72,11 @@ struct CreateArgs {
     /// Restrict the token to one database [default: all databases]
     #[arg(long = "db", env = "ALLUVIUM_DB", value_name = "NAME")]
     database: Option<String>,
+
+    /// Time after which the token is rejected and its connections are closed, such as 90d
+    /// [default: never]
+    #[arg(long, value_name = "DURATION")]
+    expires: Option<String>,
 
     #[command(flatten)]
     server: ConnectionArgs,
@@ -122,6 +127,7 @@ struct TokenResponse {
     permissions: Vec<Permission>,
     database: Option<String>,
     created: String,
+    expires: Option<String>,
     token: Option<String>,
 }
 
@@ -143,7 +149,12 @@ pub(crate) fn run(args: TokenArgs) -> anyhow::Result<()> {
 
 async fn create(args: CreateArgs) -> anyhow::Result<()> {
     let client = args.server.client()?;
-    let request = serde_json::json!({"name": args.name, "permissions": args.permissions, "database": args.database});
+    let request = serde_json::json!({
+        "name": args.name,
+        "permissions": args.permissions,
+        "database": args.database,
+        "expires": args.expires,
+    });
     let response = client.post_json(TOKEN_API_PATH, &request).await?;
     let created_token: TokenResponse = serde_json::from_slice(&response)?;
 
@@ -153,10 +164,14 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         .map_or("all databases".to_owned(), |name| {
             format!("database {name}")
         });
+    let expiry = created_token
+        .expires
+        .as_ref()
+        .map_or(String::new(), |time| format!("; expires {time}"));
     let mut err = std::io::stderr();
     writeln!(
         err,
-        "created token {} ({}; {}); its secret is shown only once:",
+        "created token {} ({}; {}{expiry}); its secret is shown only once:",
         escape_control_chars(&created_token.name),
         created_token.format_permissions(),
         escape_control_chars(&scope)
@@ -223,6 +238,7 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
             "permissions": token.format_permissions(),
             "database": token.database,
             "created": token.created,
+            "expires": token.expires,
         })
     };
     let columns = OutputSchema {
@@ -231,6 +247,7 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
             Text("permissions"),
             Text("database"),
             Text("created"),
+            Text("expires"),
         ],
         ..OutputSchema::EMPTY
     };
@@ -284,7 +301,7 @@ fn reset(args: &ResetArgs) -> anyhow::Result<()> {
     let mut err = std::io::stderr();
     if let Some(earlier) = replaced {
         let name = escape_control_chars(&earlier.name);
-        let created_at = tokens::format_created_at(&earlier);
+        let created_at = tokens::format_time(earlier.created);
         writeln!(
             err,
             "replacing the pending reset of token {name} from {created_at}; its secret is no \
@@ -305,7 +322,7 @@ fn reset(args: &ResetArgs) -> anyhow::Result<()> {
     clippy::disallowed_methods,
     reason = "the CLI is allowed to read the wall clock"
 )]
-fn now() -> Timestamp {
+pub(super) fn now() -> Timestamp {
     let since = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();

@@ -5,7 +5,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use server::http::routes::{AuthRequirement, BUCKET_PATH_PREFIX, FLIGHT_PATH_PREFIX, ROUTES};
+use device_token::{Algorithm, Claims, PrivateKey, UnixTime};
+use server::http::routes::{
+    AuthRequirement, BUCKET_PATH_PREFIX, DEVICE_PATH_PREFIX, FLIGHT_PATH_PREFIX, ISSUER_PATH,
+    ROUTES,
+};
 use tempfile::TempDir;
 
 use crate::common::{RunningNode, alluvium, run};
@@ -15,7 +19,16 @@ const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OP
 
 /// One request on the database `home` for each route and method that operates on it, as `(method,
 /// path, query, body, required permission)`.
-const REQUESTS: [(&str, &str, &str, &str, &str); 36] = [
+const REQUESTS: [(&str, &str, &str, &str, &str); 39] = [
+    ("GET", "/api/v1/devices/d/m", "db=home", "", "read"),
+    ("GET", "/api/v3/configure/issuer", "", "", "all"),
+    (
+        "POST",
+        "/sql",
+        "db=home",
+        "ALTER TABLE m ADD COLUMN w DOUBLE",
+        "admin",
+    ),
     ("POST", "/write", "db=home", "m v=1", "write"),
     ("POST", "/api/v2/write", "bucket=home", "m v=1", "write"),
     ("POST", "/api/v3/write_lp", "db=home", "m v=1", "write"),
@@ -354,14 +367,71 @@ fn every_route_requires_a_sufficient_token() {
         "/api/v2/orgs",
         "/api/v2/query",
     ];
-    for (path, needs) in ROUTES
-        .iter()
-        .filter(|(path, needs)| *needs == AuthRequirement::Token && !elsewhere.contains(path))
-    {
+    for (path, needs) in ROUTES.iter().filter(|(path, needs)| {
+        matches!(needs, AuthRequirement::Token | AuthRequirement::AnyToken)
+            && !elsewhere.contains(path)
+    }) {
         assert!(
-            REQUESTS.iter().any(|(_, listed, ..)| listed == path),
+            REQUESTS
+                .iter()
+                .any(|(_, listed, ..)| listed.starts_with(path)),
             "no entry in REQUESTS covers {path} ({needs:?})"
         );
+    }
+}
+
+#[test]
+fn append_and_device_tokens_reach_only_the_listed_routes() {
+    const WRITE_PATHS: [&str; 5] = [
+        "/write",
+        "/api/v2/write",
+        "/api/v3/write_lp",
+        "/api/v1/write/json",
+        "/api/v1/write/arrow",
+    ];
+    let dir = TempDir::new().expect("a temporary directory");
+    let node = start(&dir);
+    let key = PrivateKey::generate(Algorithm::Es256);
+    let issuer = serde_json::json!({
+        "name": "vendor",
+        "database": "home",
+        "tables": ["m"],
+        "public_key": key.public_key().to_pem(),
+        "max_lifetime": "200y",
+    });
+    let created = send_request(
+        &node,
+        "POST",
+        ISSUER_PATH,
+        "",
+        &issuer.to_string(),
+        Some(ROOT),
+    );
+    assert_eq!(created.status, 201, "{}", created.text);
+    let claims = Claims::new("vendor", "d", UnixTime(0), 1 << 32);
+
+    let mut requests = Vec::from(REQUESTS);
+    for (path, needs) in ROUTES {
+        if needs != AuthRequirement::Public && path != DEVICE_PATH_PREFIX {
+            requests.extend(METHODS.map(|method| (method, path, "db=home&bucket=home", "", "")));
+        }
+    }
+
+    for token in [
+        create_token(&node, "one", "append", Some("home")),
+        create_token(&node, "all", "append", None),
+        device_token::sign(&claims, "home", &key),
+    ] {
+        for &(method, path, query, body, _) in &requests {
+            let expected: &[u16] = match method {
+                _ if !WRITE_PATHS.contains(&path) => &[403],
+                "POST" => &[204, 400],
+                _ => &[405],
+            };
+            let HttpResponse { status, text } =
+                send_request(&node, method, path, query, body, Some(&token));
+            assert!(expected.contains(&status), "{method} {path} {body}: {text}");
+        }
     }
 }
 

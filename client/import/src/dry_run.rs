@@ -54,6 +54,7 @@ impl DryRun {
             limits: LineLimits::default(),
             map: None,
             permit: None,
+            appender: None,
         };
         let decoder = decoder(target);
         let parsed = self

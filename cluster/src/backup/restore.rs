@@ -46,6 +46,8 @@ pub struct RestoreSummary {
     pub paused_databases: Vec<Arc<str>>,
     /// Number of restored access tokens.
     pub tokens: usize,
+    /// Number of restored issuers of device tokens.
+    pub issuers: usize,
 }
 
 impl RestoreTarget {
@@ -134,6 +136,7 @@ impl RestoreTarget {
         let summary = RestoreSummary {
             paused_databases: state.paused_databases(),
             tokens: state.tokens.len(),
+            issuers: state.issuers.by_name.len(),
         };
         let replica = initial_replica_id(cluster, GroupId::Metadata, node.id);
         self.create_metadata(state, &node, replica)?;

@@ -1,14 +1,29 @@
-//! Creating, revoking and looking up access tokens. The token types are in `auth`.
+//! Creating, revoking and looking up access tokens and issuers. Their types are in `auth`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::auth::{Token, TokenHash, check_token_name, find};
+use model::Timestamp;
+
+use crate::auth::{
+    DeviceToken, DeviceTokenError, Issuer, IssuerChange, Token, TokenHash, check_token_name, find,
+};
+use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
 use crate::state::command::Command;
+use crate::state::issuers::Issuers;
 use crate::{Error, Result};
 
-/// Manages the access tokens in the cluster metadata.
+/// The metadata that decides which credentials are valid. Comparing two is cheap if they are equal.
+#[derive(PartialEq, Eq)]
+pub struct CredentialSnapshot {
+    tokens: Arc<BTreeMap<Arc<str>, Arc<Token>>>,
+    issuers: Issuers,
+}
+
+/// Manages the access tokens and the issuers in the cluster metadata.
 pub struct TokenService {
+    pub(crate) context: Arc<NodeContext>,
     pub(crate) metadata: Arc<MetadataClient>,
 }
 
@@ -56,6 +71,32 @@ impl TokenService {
             .await
     }
 
+    /// Creates an issuer and waits until all reachable nodes know it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Issuer`] if the name is taken or there are too many issuers.
+    pub async fn create_issuer(&self, issuer: Arc<Issuer>) -> Result<()> {
+        let name = issuer.name.clone();
+        self.commit_token_command(&name, Command::CreateIssuer(issuer))
+            .await
+    }
+
+    /// Changes the issuer `name`. Once this returns, all reachable nodes follow the change.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Issuer`] if the issuer or the key is missing, or a limit is reached.
+    pub async fn change_issuer(&self, name: &str, change: IssuerChange) -> Result<()> {
+        let request_id = self.context.id_generator.lock().next_id();
+        let command = Command::ChangeIssuer {
+            name: name.into(),
+            change,
+            request_id,
+        };
+        self.commit_token_command(name, command).await
+    }
+
     /// Commits a token command and waits for it to propagate, since the client may present the
     /// token to any node next.
     async fn commit_token_command(&self, name: &str, command: Command) -> Result<()> {
@@ -77,12 +118,49 @@ impl TokenService {
         self.metadata.subscribe()
     }
 
-    /// Returns whether any token exists, in which case requests must present one.
-    pub fn has_tokens(&self) -> bool {
-        !self.metadata.state().tokens.is_empty()
+    /// Returns all issuers by name.
+    pub fn issuers(&self) -> Arc<BTreeMap<Arc<str>, Arc<Issuer>>> {
+        self.metadata.state().issuers.by_name.clone()
     }
 
-    /// Returns the token whose secret has this hash, if any.
+    /// Returns the number of entries in the deny list.
+    pub fn denial_count(&self) -> usize {
+        self.metadata.state().issuers.denial_count()
+    }
+
+    /// Returns this node's copy of the tokens, the issuers and the deny list.
+    pub fn snapshot(&self) -> CredentialSnapshot {
+        let state = self.metadata.state();
+        CredentialSnapshot {
+            tokens: state.tokens.clone(),
+            issuers: state.issuers.clone(),
+        }
+    }
+
+    /// Returns the time by which tokens expire.
+    pub fn now(&self) -> Timestamp {
+        (self.context.options.clock)()
+    }
+
+    /// Returns whether any token or issuer exists, in which case requests must present a token.
+    pub fn has_tokens(&self) -> bool {
+        let state = self.metadata.state();
+        !state.tokens.is_empty() || !state.issuers.by_name.is_empty()
+    }
+
+    /// Returns the issuer of `token`, or the reason why the token is not valid now.
+    pub fn authorize_device(
+        &self,
+        token: &DeviceToken,
+    ) -> std::result::Result<Arc<Issuer>, DeviceTokenError> {
+        self.metadata
+            .state()
+            .issuers
+            .validate(token, self.now().seconds())
+            .cloned()
+    }
+
+    /// Returns the token whose secret has this hash, if any. It may have expired.
     pub fn authorize(&self, hash: &TokenHash) -> Option<Arc<Token>> {
         find(self.metadata.state().tokens.values(), hash).cloned()
     }

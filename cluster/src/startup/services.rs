@@ -144,6 +144,7 @@ pub(super) fn build(
             metadata: metadata.clone(),
         },
         tokens: TokenService {
+            context: context.clone(),
             metadata: metadata.clone(),
         },
         context,

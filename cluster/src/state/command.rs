@@ -16,7 +16,7 @@ use model::{
 use serde::{Deserialize, Serialize};
 
 use crate::ClusterVersion;
-use crate::auth::Token;
+use crate::auth::{Issuer, IssuerChange, IssuerError, Token};
 use crate::node_info::{NodeInfo, NodeState};
 use crate::shard_map::ShardMap;
 use crate::state::backups::BackupProgress;
@@ -203,6 +203,14 @@ pub(crate) enum Command {
     ResetToken { token: Token },
     /// Revokes an access token. Succeeds if it does not exist.
     RevokeToken { name: Arc<str> },
+    /// Creates an issuer. Succeeds if an identical one exists.
+    CreateIssuer(Arc<Issuer>),
+    /// Changes or revokes an issuer, or denies one of its devices.
+    ChangeIssuer {
+        name: Arc<str>,
+        change: IssuerChange,
+        request_id: u128,
+    },
 }
 
 /// The result of applying a command; identical on every member.
@@ -235,10 +243,18 @@ pub(crate) enum CommandResult {
     TooManyTokens,
     /// The token is the last admin token for all databases, which is needed to manage tokens.
     LastAdminToken,
+    /// A change to the issuers was refused.
+    Issuer(IssuerError),
     /// The maximum number of tasks has been reached.
     TooManyTasks,
     /// The command was based on stale state, or refers to something that does not exist.
     PreconditionFailed,
+}
+
+impl From<std::result::Result<(), IssuerError>> for CommandResult {
+    fn from(result: std::result::Result<(), IssuerError>) -> CommandResult {
+        result.map_or_else(CommandResult::Issuer, |()| CommandResult::Done)
+    }
 }
 
 impl CommandResult {
@@ -256,6 +272,10 @@ impl CommandResult {
             }),
             CommandResult::TokenExists => Err(Error::TokenExists {
                 name: name.to_owned(),
+            }),
+            CommandResult::Issuer(reason) => Err(Error::Issuer {
+                name: name.to_owned(),
+                reason,
             }),
             CommandResult::TooManyTokens => Err(Error::TooManyTokens),
             CommandResult::TooManyTasks => Err(Error::InvalidRequest(format!(
@@ -313,6 +333,8 @@ impl Command {
             | Command::AcceptClaims { .. }
             | Command::Erasure(_)
             | Command::Task(_)
+            | Command::CreateIssuer(_)
+            | Command::ChangeIssuer { .. }
             | Command::CreateToken { .. }
             | Command::ResetToken { .. }
             | Command::RevokeToken { .. } => ClusterVersion::OLDEST,
@@ -359,6 +381,9 @@ pub(crate) fn estimated_size(command: &Command) -> usize {
                 .sum(),
             Command::Erasure(command) => command.estimated_size(),
             Command::Task(command) => command.estimated_size(),
+            Command::CreateIssuer(_) | Command::ChangeIssuer { .. } => {
+                Command::encode(std::slice::from_ref(command)).len()
+            }
             Command::CreateView { view, .. } => view_size(view),
             Command::AlterColumn { change, .. } => change.table.len() + change.column.len(),
             _ => 0,

@@ -9,6 +9,7 @@ pub(crate) mod claims;
 pub(crate) mod command;
 mod dropped;
 pub(crate) mod erasures;
+pub(crate) mod issuers;
 pub(crate) mod move_slots;
 pub(crate) mod operations;
 pub(crate) mod placement_policy;
@@ -68,6 +69,9 @@ pub(crate) struct ClusterState {
     pub(crate) persisted_time: Option<Timestamp>,
     /// Access tokens by name.
     pub(crate) tokens: Arc<BTreeMap<Arc<str>, Arc<Token>>>,
+    /// The issuers of device tokens, and the denied devices.
+    #[serde(default)]
+    pub(crate) issuers: issuers::Issuers,
     /// All nodes, including dead ones.
     pub(crate) nodes: Arc<BTreeMap<NodeId, NodeInfo>>,
     /// The desired placement of each shard.
@@ -123,6 +127,7 @@ impl Default for ClusterState {
             retention_generation: 0,
             persisted_time: None,
             tokens: Arc::default(),
+            issuers: issuers::Issuers::default(),
             nodes: Arc::default(),
             placements: Arc::default(),
             replication: 1,
@@ -429,6 +434,14 @@ impl ClusterState {
             },
             Command::ResetToken { token } => self.put_token(token),
             Command::RevokeToken { name } => self.revoke_token(name),
+            Command::CreateIssuer(issuer) => self.issuers.create(issuer).into(),
+            Command::ChangeIssuer {
+                name,
+                change,
+                request_id,
+            } => self.apply_once(*request_id, |state| {
+                state.issuers.change(name, change).into()
+            }),
         }
     }
 

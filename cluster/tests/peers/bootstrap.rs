@@ -82,6 +82,7 @@ async fn token_changes_take_effect_on_all_nodes_before_returning() {
         permissions: vec![Permission::Write],
         database: None,
         created: NOW,
+        expires: None,
     };
     let accepting_nodes = |cluster: &TestCluster| {
         (0..4)

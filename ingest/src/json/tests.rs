@@ -156,6 +156,7 @@ fn coalesced_bodies_keep_their_own_constant_tags() {
         (&b, r#"{"time":5,"v":5}"#),
     ];
     let bodies = inputs.map(|(decoder, text)| BodyInput {
+        appender: None,
         text: text.as_bytes(),
         decoder,
         precision: Precision::Nanosecond,

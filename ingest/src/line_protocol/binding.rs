@@ -5,6 +5,7 @@
 use model::schema::{MAX_SCHEMA_BYTES, SchemaError};
 use model::{ColumnKind, TableSchema};
 
+use super::append::omit_unknown_fields;
 use super::conflicts::{ConflictRules, Resolution};
 use super::line_error::{LineError, validate_name};
 use super::{NEW_COLUMN_CELLS, ParseOptions, Parser};
@@ -122,6 +123,11 @@ impl Parser {
         // If a field appears twice, only the type of the last value matters.
         self.record.remove_overridden_fields(source);
         let committed = table.map(|table| self.tables.get(table).schema.clone());
+        if options.appender.is_some() {
+            let table = committed.expect("check_append_target has found the table");
+            return self.resolve_without_changes(source, &table, rules);
+        }
+
         let name = self.record.text(source, self.record.table);
         let current = self.schema_changes.draft(name).or(committed.as_deref());
         let Resolution {
@@ -144,7 +150,30 @@ impl Parser {
             }
         }
 
-        let new_cells = new_columns.len() * NEW_COLUMN_CELLS;
+        self.rename_columns(renames);
+        self.consume_cells(new_columns.len() * NEW_COLUMN_CELLS, options);
+        Ok(())
+    }
+
+    /// Like [`resolve_conflicts`](Parser::resolve_conflicts), but leaves out or rejects what needs a
+    /// change to `table`.
+    fn resolve_without_changes(
+        &mut self,
+        source: &str,
+        table: &TableSchema,
+        rules: ConflictRules,
+    ) -> Result<(), LineError> {
+        let mut resolution = rules.resolve(&self.record, source, Some(table))?;
+        self.omission = omit_unknown_fields(&mut self.record, source, table, &resolution)?;
+        if self.omission.is_some() {
+            resolution = rules.resolve(&self.record, source, Some(table))?;
+        }
+        self.rename_columns(resolution.renames);
+        Ok(())
+    }
+
+    /// Applies [`Resolution::renames`] to the current record.
+    fn rename_columns(&mut self, renames: Vec<(usize, String)>) {
         for (index, generated) in renames {
             let span = self.record.copy(&generated);
             match index.checked_sub(self.record.tags.len()) {
@@ -152,9 +181,6 @@ impl Parser {
                 Some(index) => self.record.fields[index].0 = span,
             }
         }
-
-        self.consume_cells(new_cells, options);
-        Ok(())
     }
 
     /// Checks that `new_columns` columns can be added to the table `name`, whose schema is `None`

@@ -11,7 +11,7 @@ use model::schema::DEFAULT_ROUTING_TAG;
 
 use super::line_error::LineError;
 use super::record::Record;
-use super::{CELL_BYTES, MAX_REPORTED_REJECTIONS, ParseOptions, Parser};
+use super::{CELL_BYTES, MAX_APPEND_BODY_BYTES, MAX_REPORTED_REJECTIONS, ParseOptions, Parser};
 use crate::error::Error;
 
 /// Splits the bodies of one format into records.
@@ -224,6 +224,9 @@ impl<'a> RecordSink<'a> {
     /// Fails if decoded values of `bytes` in total could never be accepted. A decoder calls it
     /// before it expands values that are stored once and used many times.
     pub(crate) fn ensure_can_fit(&self, bytes: u64) -> Result<(), Error> {
+        if self.options.appender.is_some() && bytes > MAX_APPEND_BODY_BYTES {
+            return Err(Error::AppendTooLarge);
+        }
         if let Some(permit) = self.options.permit {
             permit.ensure_can_fit(bytes)?;
         }

@@ -59,6 +59,11 @@ impl Parser {
             }
             series => (series, line.table, line.routing_hash),
         };
+        if let Some(appender) = options.appender
+            && !self.may_append(appender, series, table_index)
+        {
+            return None;
+        }
 
         let table = self.tables.get(table_index);
         let shard_index = options.shard_index(routing_hash);

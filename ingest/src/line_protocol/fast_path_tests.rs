@@ -171,7 +171,7 @@ proptest! {
             database.parse(&mut parser, text);
         }
         let bodies: Vec<BodyInput<'_>> =
-            bodies.iter().zip(0..).map(|((text, precision, _), n)| BodyInput { text, decoder: &LineProtocolDecoder::Influx, precision: *precision, arrival: Timestamp(n * 1_000) }).collect();
+            bodies.iter().zip(0..).map(|((text, precision, _), n)| BodyInput { appender: None, text, decoder: &LineProtocolDecoder::Influx, precision: *precision, arrival: Timestamp(n * 1_000) }).collect();
         let combined = parser.parse_bodies(&bodies, &database.options());
         let mut batches = Vec::new();
         for (body, accepted) in bodies.iter().zip(&combined.accepted) {

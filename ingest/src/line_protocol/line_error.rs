@@ -31,6 +31,10 @@ pub enum RejectionKind {
     Limit,
     /// The point is older than the retention cutoff.
     Retention,
+    /// The sender may not write to the table or for the device.
+    Forbidden,
+    /// The row is valid without some of its fields, for which the sender may not change the schema.
+    OmittedFields,
 }
 
 /// The reason why a line is rejected.

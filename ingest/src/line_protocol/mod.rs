@@ -12,11 +12,13 @@
 //! `odd_values` resolve the names of a record, and `row_builder` appends it. The grammar is
 //! specified in `docs/reference/line-protocol.md`.
 //!
-//! `multi_body` parses several small bodies together, which is cheaper.
+//! `multi_body` parses several small bodies together, which is cheaper. `append` restricts the
+//! senders that are not trusted with the schema.
 //!
 //! The parser reads no clock, performs no I/O and commits no schema changes. Those are left to the
 //! caller.
 
+mod append;
 mod binding;
 mod column_builder;
 #[cfg(test)]
@@ -48,10 +50,11 @@ pub(crate) mod tests;
 use std::ops::Range;
 use std::sync::Arc;
 
-use cluster::ShardMap;
+use cluster::{Access, ShardMap};
 use model::schema::{ColumnChange, NewColumn};
 use model::{Cutoffs, DatabaseSchema, PointBatch, TableSchema, Timestamp};
 
+pub use self::append::MAX_APPEND_BODY_BYTES;
 pub use self::decoder::{Decoder, JoinedMessages, LineProtocolDecoder, RecordSink};
 pub use self::line_error::{LineError, MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
 pub use self::multi_body::{AcceptedBody, BodyInput, ParsedBodies};
@@ -160,6 +163,8 @@ pub struct ParseOptions<'a> {
     pub map: Option<&'a ShardMap>,
     /// The admission permit of the body, if any. Parsed values are charged to it.
     pub permit: Option<&'a AdmissionPermit>,
+    /// The sender, if it has only the permission `append`.
+    pub appender: Option<&'a Access>,
 }
 
 impl ParseOptions<'_> {
@@ -185,13 +190,15 @@ impl ParseOptions<'_> {
         }
     }
 
-    /// Returns whether `time` is further ahead of the arrival than the database allows.
+    /// Returns whether `time` is further ahead of the arrival than the database or the permission
+    /// `append` allows.
     #[inline]
     fn exceeds_future_limit(&self, time: Timestamp) -> bool {
         let limit = self
             .schema
             .and_then(|schema| schema.options.future_limit_ns);
-        limit.is_some_and(|limit| time.0 > self.arrival.0.saturating_add(limit))
+        let exceeds = |limit: i64| time.0 > self.arrival.0.saturating_add(limit);
+        limit.is_some_and(exceeds) || (self.appender.is_some() && exceeds(Timestamp::DAY))
     }
 }
 
@@ -207,6 +214,8 @@ pub struct ParsedBody {
     pub rejected: Vec<RejectedLine>,
     /// Total number of rejected lines.
     pub rejected_count: usize,
+    /// Number of rejected lines that are also rows, without the fields that they may not add.
+    pub incomplete_rows: usize,
     /// Number of fields that were left out because they are null or a placeholder.
     pub absent_values: usize,
     /// Whether any line was rejected because of the schema, so that a newer schema might accept it.
@@ -247,6 +256,8 @@ pub struct Parser {
     schema_changes: SchemaChanges,
     /// The current line or record.
     record: Record,
+    /// The error that names the fields that were left out of the current record, if any were.
+    omission: Option<LineError>,
     /// Incremented for each new set of batches. Distinguishes current series slots from stale ones.
     batch_epoch: u64,
     /// Incremented for each line, across bodies. Used to detect duplicate tags.
@@ -376,7 +387,10 @@ impl Parser {
         }
         self.lookahead.clear();
         self.batch_epoch += 1;
-        let max_cells = MAX_CELLS.min(BASE_CELLS + CELLS_PER_BYTE * body_bytes);
+        let limit = options
+            .appender
+            .map_or(MAX_CELLS, |_| append::MAX_APPEND_CELLS);
+        let max_cells = limit.min(BASE_CELLS + CELLS_PER_BYTE * body_bytes);
         self.set_cell_budget(body_bytes, max_cells);
     }
 
@@ -532,6 +546,7 @@ impl Parser {
 
     fn reject_line(&mut self, raw: &[u8], line_number: usize, error: LineError) {
         self.parsed.rejected_count += 1;
+        self.parsed.incomplete_rows += usize::from(error.kind == RejectionKind::OmittedFields);
         self.parsed.has_schema_rejections |= error.depends_on_schema;
         if self.parsed.rejected.len() < MAX_REPORTED_REJECTIONS {
             self.parsed.rejected.push(RejectedLine {

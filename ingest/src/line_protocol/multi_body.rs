@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 
+use cluster::Access;
 use model::Timestamp;
 
 use super::parser::Syntax;
@@ -33,6 +34,8 @@ pub struct BodyInput<'a> {
     pub precision: Precision,
     /// Its arrival time.
     pub arrival: Timestamp,
+    /// Its sender, if that has only the permission `append`.
+    pub appender: Option<&'a Access>,
 }
 
 /// The result of [`Parser::parse_bodies`].
@@ -87,6 +90,7 @@ impl Parser {
                 let options = ParseOptions {
                     precision: body.precision,
                     arrival: body.arrival,
+                    appender: body.appender,
                     ..*options
                 };
                 let outcome = self.parse_one_body(
@@ -239,8 +243,60 @@ fn concatenate(bodies: &[BodyInput<'_>]) -> (String, Vec<Range<usize>>) {
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroU32;
+
+    use cluster::auth::{DeviceToken, Issuer, device_hash};
+
     use super::*;
     use crate::line_protocol::tests::TestDatabase;
+
+    fn device(id: &str) -> Access {
+        let issuer = Issuer {
+            name: "vendor".into(),
+            database: "d".into(),
+            tables: ["m".to_owned()].into(),
+            keys: Vec::new(),
+            max_lifetime_s: 1,
+            requests_per_second: NonZeroU32::MAX,
+            bytes_per_second: NonZeroU32::MAX,
+            created: Timestamp(0),
+        };
+        let token = DeviceToken {
+            issuer: issuer.name.clone(),
+            database: issuer.database.clone(),
+            key_id: "key".into(),
+            device: id.to_owned(),
+            device_hash: device_hash(&issuer.name, id),
+            key_prefix: model::SeriesKey::new([Some(id)]),
+            issued_s: 0,
+            not_before_s: 0,
+            expires_s: 1,
+            read_from: None,
+        };
+        cluster::Identity::Device(issuer.into(), token.into()).into()
+    }
+
+    #[test]
+    fn cached_series_is_checked_against_the_sender_of_each_body() {
+        let mut database = TestDatabase::default();
+        let mut parser = Parser::new();
+        let text = b"m,device_id=ab v=1 1";
+        database.parse(&mut parser, text);
+
+        let senders = ["ab", "a", "abc", "ab\0", "ab"].map(device);
+        let bodies = senders.each_ref().map(|sender| BodyInput {
+            text,
+            decoder: &LineProtocolDecoder::Influx,
+            precision: Precision::Nanosecond,
+            arrival: Timestamp(0),
+            appender: Some(sender),
+        });
+        let parsed = parser.parse_bodies(&bodies, &database.options());
+
+        let accepted: Vec<bool> = parsed.accepted.iter().map(Option::is_some).collect();
+        assert_eq!(accepted, [true, false, false, false, true]);
+        assert_eq!(parsed.batches[0].batch.rows(), 2);
+    }
 
     #[test]
     fn bodies_exceeding_the_combined_cell_limit_are_not_accepted() {
@@ -251,6 +307,7 @@ mod tests {
             .collect();
         assert_eq!(database.parse(&mut parser, text.as_bytes()).rows, 1_000);
         let body = BodyInput {
+            appender: None,
             text: text.as_bytes(),
             decoder: &LineProtocolDecoder::Influx,
             precision: Precision::Nanosecond,

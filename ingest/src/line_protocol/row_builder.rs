@@ -1,13 +1,14 @@
 //! Converts the current record into a table row: resolves its timestamp, columns and series, and
 //! appends its values.
 //!
-//! A record adds no row unless all of it is valid.
+//! A record adds no row unless all of it is valid, or its error is of the kind `OmittedFields`.
 
 use model::batch::MAX_ROWS;
 use model::point::write_key_component;
 use model::schema::sql_name;
 use model::{TableSchema, Timestamp, keyed_hash, routing_hash};
 
+use super::append::forbidden;
 use super::column_builder::Cell;
 use super::line_error::{LineError, RejectionKind};
 use super::record::Value;
@@ -27,12 +28,29 @@ impl Parser {
         number: usize,
         options: &ParseOptions<'_>,
     ) -> Result<(), LineError> {
+        if let Some(appender) = options.appender {
+            self.omission = None;
+            self.check_append_target(appender, source, options)?;
+        }
         self.check_key(source)?;
         let time = self.resolve_time(source, number, options)?;
         if let Some(table) = self.bind(source, options)? {
             let series = self.resolve_series(source, series_text, table);
+            if let Some(appender) = options.appender
+                && !self.may_append(appender, series, table)
+            {
+                return Err(forbidden(
+                    appender,
+                    "write to a table whose rows have no routing tag",
+                ));
+            }
             if self.charge_row(series, table, options) {
                 self.append(source, series, table, time, options);
+            }
+            if options.appender.is_some()
+                && let Some(omission) = self.omission.take()
+            {
+                return Err(omission);
             }
         }
         Ok(())
@@ -73,8 +91,12 @@ impl Parser {
         }
 
         if self.record.time.is_some() && options.exceeds_future_limit(time) {
+            let limit = match options.appender {
+                Some(_) => "more than a day ahead, or beyond",
+                None => "beyond",
+            };
             let reason = format!(
-                "time {} (ns since the Unix epoch) is beyond the future_limit of its database: \
+                "time {} (ns since the Unix epoch) is {limit} the future_limit of its database: \
                  check the sender's clock and the precision",
                 time.0
             );

@@ -47,6 +47,7 @@ impl TestDatabase {
             limits: self.limits,
             map: self.map.as_ref(),
             permit: None,
+            appender: None,
         }
     }
 

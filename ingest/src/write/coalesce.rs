@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cluster::{ApplyResult, ShardMap};
+use cluster::{Access, ApplyResult, ShardMap};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hashbrown::HashMap;
@@ -53,6 +53,8 @@ struct WriteGroup {
 }
 
 struct PendingBody {
+    /// The sender, if it has only the permission `append`.
+    appender: Option<Access>,
     text: Bytes,
     decoder: Arc<dyn Decoder>,
     precision: Precision,
@@ -121,6 +123,7 @@ impl Ingest {
         self.enqueue(
             request.database,
             PendingBody {
+                appender: request.appender().cloned(),
                 text,
                 decoder: request.decoder.clone(),
                 precision: request.precision,
@@ -245,6 +248,7 @@ impl Ingest {
                 decoder: &*body.decoder,
                 precision: body.precision,
                 arrival: body.arrival,
+                appender: body.appender.as_ref(),
             })
             .collect();
 

@@ -96,6 +96,7 @@ mod tests {
 
     fn tracker(idempotency_key: Option<&str>) -> IdempotencyTracker {
         let request = WriteRequest {
+            access: &cluster::Access::UNRESTRICTED,
             decoder: crate::LineProtocolDecoder::Influx.shared(),
             database: "d",
             precision: Precision::Auto,

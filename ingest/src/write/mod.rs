@@ -42,7 +42,7 @@ use self::target::WriteTarget;
 use crate::admission::AdmissionPermit;
 use crate::arrow_stream::{self, ArrowDecoder};
 use crate::error::Error;
-use crate::line_protocol::{Decoder, Precision};
+use crate::line_protocol::{Decoder, MAX_APPEND_BODY_BYTES, Precision};
 
 /// Delay after a body that was parsed but stored nothing.
 ///
@@ -71,6 +71,10 @@ impl Ingest {
         body: Bytes,
         permit: &mut AdmissionPermit,
     ) -> Result<WriteSummary, Error> {
+        if body.len() as u64 > MAX_APPEND_BODY_BYTES && request.appender().is_some() {
+            return Err(Error::AppendTooLarge);
+        }
+
         self.metrics.bytes.inc_by(body.len() as u64);
         let started = Instant::now();
         let arrived_at = (self.options.clock)();
@@ -92,6 +96,7 @@ impl Ingest {
                 base_timestamp: accepted.base_timestamp,
                 lines: accepted.rows.len() as u64,
                 rejected_count: 0,
+                incomplete_rows: 0,
                 absent_values: accepted.absent_values as u64,
                 rejected: Vec::new(),
                 stored: true,
@@ -143,6 +148,7 @@ impl Ingest {
         permit.reserve(bytes)?;
         let decoder: Arc<dyn Decoder> = Arc::new(decoder);
         let request = WriteRequest {
+            access: &options.access,
             database,
             decoder: &decoder,
             precision: Precision::Nanosecond,

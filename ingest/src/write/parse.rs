@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cluster::ShardMap;
+use cluster::{Access, ShardMap};
 use model::{DatabaseSchema, Timestamp};
 
 use super::request::WriteRequest;
@@ -33,6 +33,15 @@ pub(super) struct Arrival {
     pub(super) base_timestamp: Option<Timestamp>,
 }
 
+/// A body and the settings with which it is parsed.
+struct ParseInput<'a> {
+    body: &'a [u8],
+    decoder: &'a dyn Decoder,
+    precision: Precision,
+    appender: Option<&'a Access>,
+    arrival: Arrival,
+}
+
 impl Ingest {
     /// Parses the body against `database` and partitions its rows by `map`.
     pub(super) async fn parse(
@@ -41,16 +50,15 @@ impl Ingest {
         database: &Arc<DatabaseSchema>,
         map: &Arc<ShardMap>,
     ) -> Result<ParsedBody, Error> {
-        let format = (&**write.request.decoder, write.request.precision);
+        let input = ParseInput {
+            body: write.body,
+            decoder: &**write.request.decoder,
+            precision: write.request.precision,
+            appender: write.request.appender(),
+            arrival: write.arrival,
+        };
         let parsed = match write.body.len() {
-            ..=LARGE_BODY_BYTES => self.parse_inline(
-                format,
-                database,
-                map,
-                write.body,
-                write.arrival,
-                write.permit,
-            )?,
+            ..=LARGE_BODY_BYTES => self.parse_inline(input, database, map, write.permit)?,
             _ => self.parse_blocking(write, database, map).await?,
         };
         write.arrival.base_timestamp = parsed.base_timestamp.or(write.request.base_timestamp);
@@ -71,19 +79,20 @@ impl Ingest {
         let body = write.body.clone();
         let arrival = write.arrival;
         let decoder = write.request.decoder.clone();
+        let appender = write.request.appender().cloned();
 
         // Move the permit into the task, so that it is held until parsing ends even if the request
         // is cancelled.
         let task_permit = write.permit.take();
         let parsing = tokio::task::spawn_blocking(move || {
-            let parsed = ingest.parse_inline(
-                (&*decoder, precision),
-                &database,
-                &map,
-                &body,
+            let input = ParseInput {
+                body: &body,
+                decoder: &*decoder,
+                precision,
+                appender: appender.as_ref(),
                 arrival,
-                &task_permit,
-            );
+            };
+            let parsed = ingest.parse_inline(input, &database, &map, &task_permit);
             (parsed, task_permit)
         });
 
@@ -94,26 +103,26 @@ impl Ingest {
 
     fn parse_inline(
         &self,
-        (decoder, precision): (&dyn Decoder, Precision),
+        input: ParseInput<'_>,
         database: &Arc<DatabaseSchema>,
         map: &ShardMap,
-        body: &[u8],
-        arrival: Arrival,
+
         permit: &AdmissionPermit,
     ) -> Result<ParsedBody, Error> {
         let table_cutoffs = self.cluster.metadata().table_cutoffs(database);
         let options = ParseOptions {
             permit: Some(permit),
             table_cutoffs: table_cutoffs.as_deref(),
-            ..self.parse_options(precision, database, map, arrival)
+            appender: input.appender,
+            ..self.parse_options(input.precision, database, map, input.arrival)
         };
         let mut parser = self.parsers.acquire(database.id);
-        let parsed = parser.decode(decoder, body, &options);
+        let parsed = parser.decode(input.decoder, input.body, &options);
         self.parsers.release(database.id, parser);
         parsed
     }
 
-    /// Returns the options for parsing a body, without an admission permit and table cutoffs.
+    /// Returns the options for parsing a body, without an admission permit, table cutoffs and a sender.
     pub(super) fn parse_options<'a>(
         &'a self,
         precision: Precision,
@@ -136,6 +145,7 @@ impl Ingest {
             },
             map: Some(map),
             permit: None,
+            appender: None,
         }
     }
 }

@@ -56,6 +56,7 @@ impl Ingest {
             table_cutoffs: table_cutoffs.as_deref(),
             map: None,
             permit: Some(permit),
+            appender: request.appender(),
             ..self.parse_options(request.precision, &before, &map, arrival)
         };
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cluster::{Access, Permission};
 use model::Timestamp;
 
 use crate::line_protocol::{Decoder, ParsedBody, Precision, RejectedLine};
@@ -9,6 +10,8 @@ use crate::line_protocol::{Decoder, ParsedBody, Precision, RejectedLine};
 /// The parameters of a write, independent of the protocol that delivered it.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteRequest<'a> {
+    /// The sender. The caller has checked that it has at least the permission `append`.
+    pub access: &'a Access,
     /// The target database. Its name must be valid, but it may not exist.
     pub database: &'a str,
     /// The decoder for the format of the body.
@@ -25,9 +28,19 @@ pub struct WriteRequest<'a> {
     pub may_create_database: bool,
 }
 
+impl<'a> WriteRequest<'a> {
+    /// Returns the sender if it has only the permission `append`.
+    #[inline]
+    pub fn appender(&self) -> Option<&'a Access> {
+        Some(self.access).filter(|access| !access.allows(Permission::Write, Some(self.database)))
+    }
+}
+
 /// The parameters of a [`WriteRequest`] that a batch from this process can choose.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct BatchOptions {
+    /// See [`WriteRequest::access`].
+    pub access: Access,
     /// See [`WriteRequest::accept_partial`].
     pub accept_partial: bool,
     /// See [`WriteRequest::may_create_database`].
@@ -46,6 +59,8 @@ pub struct WriteSummary {
     pub lines: u64,
     /// Number of lines rejected because of their content.
     pub rejected_count: u64,
+    /// Number of rejected lines that are valid without the fields that their sender may not add.
+    pub incomplete_rows: u64,
     /// Number of fields that were left out because they are null or a placeholder.
     pub absent_values: u64,
     /// The first rejected lines, in order.
@@ -60,7 +75,8 @@ impl WriteSummary {
         WriteSummary {
             arrived_at,
             base_timestamp: parsed.base_timestamp,
-            lines: (parsed.rows + parsed.rejected_count) as u64,
+            lines: (parsed.rows + parsed.rejected_count - parsed.incomplete_rows) as u64,
+            incomplete_rows: parsed.incomplete_rows as u64,
             rejected_count: parsed.rejected_count as u64,
             absent_values: parsed.absent_values as u64,
             rejected: parsed.rejected.clone(),
@@ -77,7 +93,7 @@ impl WriteSummary {
     /// Marks the valid lines, if there are any, as stored.
     pub(super) fn into_stored(self) -> WriteSummary {
         WriteSummary {
-            stored: self.lines > self.rejected_count,
+            stored: self.lines + self.incomplete_rows > self.rejected_count,
             ..self
         }
     }

@@ -1,8 +1,9 @@
 //! The schema stage of a direct write: creates the database, and adds and alters columns.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cluster::ShardMap;
+use cluster::{AuditEvent, ShardMap};
 use model::DatabaseSchema;
 use model::policy::{is_default_database, split_policy};
 
@@ -68,13 +69,19 @@ impl Ingest {
 
             // Changes that cannot be made are rejected line by line in the next parse, when the
             // catalog shows the conflict.
-            let committed = match Box::pin(self.commit_schema_changes(name, parsed)).await {
-                Ok(()) => self.cluster.catalog().database(name).cloned(),
-                // The database was dropped in the meantime. Re-create it if allowed, as for writes
-                // to existing columns.
-                Err(cluster::Error::DatabaseNotFound { .. }) => None,
-                Err(error) => return Err(error.into()),
-            };
+            let event = AuditEvent::start(
+                write.request.access,
+                "EXTEND SCHEMA",
+                &changed_tables(name, &parsed),
+            );
+            let committed =
+                match event.finish(Box::pin(self.commit_schema_changes(name, parsed)).await) {
+                    Ok(()) => self.cluster.catalog().database(name).cloned(),
+                    // The database was dropped in the meantime. Re-create it if allowed, as for writes
+                    // to existing columns.
+                    Err(cluster::Error::DatabaseNotFound { .. }) => None,
+                    Err(error) => return Err(error.into()),
+                };
 
             let latest = match committed {
                 Some(database) => database,
@@ -143,18 +150,19 @@ impl Ingest {
         let name = request.database;
         match self.cluster.catalog().database(name) {
             Some(database) => Ok(database.clone()),
-            None if self.can_auto_create(request) => self
-                .cluster
-                .catalog_service()
-                .create_database(name, None, None)
-                .await
-                .map_err(|error| match error {
-                    // The database was dropped again concurrently.
-                    cluster::Error::DatabaseNotFound { name } => {
-                        Error::SchemaChanging { database: name }
-                    }
-                    error => error.into(),
-                }),
+            None if self.can_auto_create(request) => {
+                let event = AuditEvent::start(request.access, "CREATE DATABASE", name);
+                let catalog = self.cluster.catalog_service();
+                event
+                    .finish(catalog.create_database(name, None, None).await)
+                    .map_err(|error| match error {
+                        // The database was dropped again concurrently.
+                        cluster::Error::DatabaseNotFound { name } => {
+                            Error::SchemaChanging { database: name }
+                        }
+                        error => error.into(),
+                    })
+            }
             None => self.refresh_and_get_database(name).await,
         }
     }
@@ -162,8 +170,8 @@ impl Ingest {
     /// Returns whether a write creates the database if it is missing. The default database always
     /// appears to exist for queries, so it must for writes too.
     pub(super) fn can_auto_create(&self, request: &WriteRequest<'_>) -> bool {
-        (self.options.auto_create_databases && request.may_create_database)
-            || is_default_database(request.database)
+        let is_enabled = self.options.auto_create_databases && request.may_create_database;
+        (is_enabled || is_default_database(request.database)) && request.appender().is_none()
     }
 
     /// Refreshes the catalog and looks up a database that is missing locally. Another node may have
@@ -190,6 +198,18 @@ impl Ingest {
             policy: policy.to_owned(),
         })
     }
+}
+
+/// Lists the tables of `database` that `parsed` creates or alters.
+fn changed_tables(database: &str, parsed: &ParsedBody) -> String {
+    let extended = parsed.schema_changes.iter().map(|(table, _)| &**table);
+    let altered = parsed.column_changes.iter().map(|change| &*change.table);
+    let tables: BTreeSet<&str> = extended.chain(altered).collect();
+    let names: Vec<String> = tables
+        .iter()
+        .map(|table| format!("{database}.{table}"))
+        .collect();
+    names.join(", ")
 }
 
 /// The metadata that decides whether a line is rejected for its schema.

@@ -181,6 +181,7 @@ impl Ingest {
             base_timestamp: None,
             lines: 1,
             rejected_count: 1,
+            incomplete_rows: 0,
             absent_values: 0,
             rejected: vec![line],
             stored: false,

@@ -6,6 +6,7 @@
 //! Tags and times are compared in the forms `tag = '…'` and `time >= '…'`, which prune shards
 //! and which the plan cache recognizes.
 
+use model::schema::quote_identifier;
 use model::{TableSchema, Timestamp};
 use query::Result;
 
@@ -70,10 +71,6 @@ pub(crate) fn column(table: &TableSchema, name: &str, kind: Kind) -> Option<Stri
         Kind::Unsigned => Some(format!("CAST({name} AS BIGINT UNSIGNED)")),
         _ => None,
     }
-}
-
-pub(crate) fn quote_identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 fn quote_string(value: &str) -> String {

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use chrono::DateTime;
 use futures::TryStreamExt;
 use model::Catalog;
+use model::schema::quote_identifier;
 use query::{Engine, Error, Result, RunOptions};
 use sql::runtime::cancel::check_current;
 
-use crate::condition::{conjuncts, from_where, quote_identifier};
+use crate::condition::{conjuncts, from_where};
 use crate::context::{Context, Output};
 use crate::delete_checks::{check_condition, check_measurement, check_times};
 use crate::plan::{Scope, Table, TimeEvaluator, TimeRange};

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{Cluster, Permission};
+use cluster::{AuditEvent, Cluster, Permission};
 use model::Catalog;
+use model::policy::policy_database;
 use query::{Engine, Error, Parameter, PartialResults, Result, RunOptions};
 
 use crate::context::{Context, parse_error};
@@ -72,7 +73,13 @@ pub(crate) async fn prepare(
         patterns: request.patterns,
     };
     for statement in &request.statements {
-        authorize(&context, statement)?;
+        let result = authorize(&context, statement);
+        if let Err(Error::Forbidden(_)) = result
+            && let Some(event) = start_audit(&context, statement)
+        {
+            event.deny();
+        }
+        result?;
     }
     Ok((context, request.statements))
 }
@@ -115,6 +122,40 @@ fn authorize(context: &Context, statement: &Statement) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Starts the event of the audit log, if `statement` has one.
+fn start_audit(context: &Context, statement: &Statement) -> Option<AuditEvent> {
+    let (action, object) = match statement {
+        // Clients send this at every start.
+        Statement::CreateDatabase { name, .. }
+            if context.cluster().catalog().database(name).is_some() =>
+        {
+            return None;
+        }
+        Statement::CreateDatabase { name, .. } => ("CREATE DATABASE", name.clone()),
+        Statement::DropDatabase(name) => ("DROP DATABASE", name.clone()),
+        Statement::RetentionPolicy(change) => (
+            change.statement_name(),
+            policy_database(&change.database, &change.name),
+        ),
+        Statement::ContinuousQuery(change) => {
+            let action = match change.definition {
+                Some(_) => "CREATE CONTINUOUS QUERY",
+                None => "DROP CONTINUOUS QUERY",
+            };
+            (action, format!("{}.{}", change.database, change.name))
+        }
+        Statement::Delete(_) => ("DELETE", context.scope.database.clone()),
+        Statement::DropMeasurement(_) => ("DROP TABLE", context.scope.database.clone()),
+        Statement::Select(_)
+        | Statement::SelectInto(_)
+        | Statement::Show(_)
+        | Statement::ShowDatabases
+        | Statement::ShowRetentionPolicies { .. }
+        | Statement::ShowContinuousQueries => return None,
+    };
+    Some(AuditEvent::start(&context.options.access, action, &object))
 }
 
 fn authorize_select(context: &Context, select: &Select) -> Result<()> {
@@ -160,6 +201,28 @@ impl StatementResult {
 
 /// Starts a statement that [`prepare`] returned.
 pub(crate) async fn start(
+    context: &Context,
+    statement: &Statement,
+    shows: &mut ShowExecutor<'_>,
+) -> Result<StatementResult> {
+    // These run as SQL, which has one event for each table.
+    let runs_as_sql = matches!(
+        statement,
+        Statement::Delete(_) | Statement::DropMeasurement(_)
+    );
+    let event = if runs_as_sql {
+        None
+    } else {
+        start_audit(context, statement)
+    };
+    let result = dispatch(context, statement, shows).await;
+    match event {
+        Some(event) => event.finish(result),
+        None => result,
+    }
+}
+
+async fn dispatch(
     context: &Context,
     statement: &Statement,
     shows: &mut ShowExecutor<'_>,

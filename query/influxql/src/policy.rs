@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use cluster::{Permission, PolicyRole, Removal};
 use model::policy::{FIRST_POLICY, policy_database, split_policy};
+use model::schema::quote_identifier;
 use model::schema::{DEFAULT_DATABASE, validate_database_name};
 use model::{Catalog, DatabaseSchema, RetentionPolicy, Timestamp};
 use query::{AccessMode, Error, Result};
 
-use crate::condition::quote_identifier;
 use crate::context::Context;
 use crate::syntax::{FirstPolicy, PolicyAction, PolicySettings, PolicyStatement};
 

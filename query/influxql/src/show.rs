@@ -9,11 +9,12 @@ use std::sync::Arc;
 use model::Catalog;
 use model::policy::split_policy;
 use model::schema::DEFAULT_DATABASE;
+use model::schema::quote_identifier;
 use query::{Error, Result};
 use sql::runtime::cancel::check_current;
 
 use crate::cardinality::Counter;
-use crate::condition::{conjuncts, from_where, quote_identifier};
+use crate::condition::{conjuncts, from_where};
 use crate::context::Context;
 use crate::plan::{Table, TimeEvaluator, TimeRange, qualified_condition, written_name};
 use crate::policy::DEFAULT_SHARD_DURATION_NS;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use model::schema::quote_identifier;
 use query::Result;
 use sql::runtime::cancel::check_current;
 
-use crate::condition::{from_where, quote_identifier};
+use crate::condition::from_where;
 use crate::context::Context;
 use crate::plan::{Table, written_name};
 use crate::select::decode;

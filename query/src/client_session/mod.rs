@@ -137,8 +137,8 @@ impl Session {
     }
 
     /// Replaces the client's permissions, which may change while a connection is open.
-    pub fn set_access(&mut self, access: cluster::Access) {
-        self.options.access = access;
+    pub fn set_identity(&mut self, identity: cluster::Identity) {
+        self.options.access.identity = identity;
     }
 
     /// Sets the number under which `pg_stat_activity` lists the session's queries.

@@ -1,7 +1,8 @@
 //! `ALTER TABLE`: its syntax, and the resolution of its names to ids.
 //!
 //! ```text
-//! ALTER TABLE [IF EXISTS] [d.]t DROP [COLUMN] [IF EXISTS] c
+//! ALTER TABLE [IF EXISTS] [d.]t ADD [COLUMN] [IF NOT EXISTS] c type [, ADD …]
+//!                             | DROP [COLUMN] [IF EXISTS] c
 //!                             | RENAME [COLUMN] a TO b
 //!                             | RENAME TO u
 //!                             | ALTER [COLUMN] c [SET DATA] TYPE DOUBLE
@@ -11,13 +12,13 @@
 
 use cluster::Removal;
 use datafusion::sql::sqlparser::tokenizer::Token;
-use model::schema::TIME_COLUMN;
+use model::schema::{NewColumn, TIME_COLUMN};
 use model::{ColumnId, ColumnType, TableChange, TableRetention, TableSchema};
 
-use super::columns::Role;
+use super::columns::{ColumnDef, Role};
 use super::cursor::{TableName, TokenCursor};
 use super::database_syntax::{consume_name, parse_retention_period};
-use super::table_syntax::role_of_type;
+use super::table_syntax::{parse_added_column, role_of_type};
 use super::undo::parse_removal;
 use crate::Result;
 use crate::error::{Error, SqlErrorCause};
@@ -31,9 +32,17 @@ pub(crate) struct AlterTable {
     pub action: Action,
 }
 
-/// A change of the retention, or a [`TableChange`] whose columns are given by name.
+/// A column of `ADD COLUMN`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct AddedColumn {
+    column: ColumnDef,
+    if_not_exists: bool,
+}
+
+/// New columns, a change of the retention, or a [`TableChange`] whose columns are given by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
+    AddColumns(Vec<AddedColumn>),
     DropColumn { column: String, if_exists: bool },
     RenameColumn { column: String, to: String },
     Rename { to: String },
@@ -52,7 +61,9 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>, is_view: bool) -> Result<Alter
         return Err(cursor.expected_error("RENAME TO or SET"));
     }
 
-    let action = if cursor.consume_keyword("DROP") {
+    let action = if cursor.peek_keyword("ADD") {
+        Action::AddColumns(cursor.parse_list(parse_addition)?)
+    } else if cursor.consume_keyword("DROP") {
         cursor.consume_keyword("COLUMN");
         let if_exists = cursor.consume_keywords(&["IF", "EXISTS"]);
         let column = cursor.parse_identifier("a column name")?;
@@ -75,7 +86,7 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>, is_view: bool) -> Result<Alter
         Action::Retention(parse_retention(cursor)?, parse_removal(cursor))
     } else {
         return Err(cursor.expected_error(
-            "DROP COLUMN, RENAME COLUMN, RENAME TO, ALTER COLUMN or SET (writes add new columns)",
+            "ADD COLUMN, DROP COLUMN, RENAME COLUMN, RENAME TO, ALTER COLUMN or SET",
         ));
     };
 
@@ -84,6 +95,15 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>, is_view: bool) -> Result<Alter
         is_view,
         if_exists,
         action,
+    })
+}
+
+fn parse_addition(cursor: &mut TokenCursor<'_>) -> Result<AddedColumn> {
+    cursor.expect_keyword("ADD")?;
+    cursor.consume_keyword("COLUMN");
+    Ok(AddedColumn {
+        if_not_exists: cursor.consume_keywords(&["IF", "NOT", "EXISTS"]),
+        column: parse_added_column(cursor)?,
     })
 }
 
@@ -127,9 +147,54 @@ impl Action {
             }
             Action::Rename { to } => TableChange::Rename(to.into()),
             Action::Widen { column } => TableChange::Widen(column_id(table, &column)?),
-            Action::Retention(..) => unreachable!("a retention is not a change of the schema"),
+            Action::AddColumns(_) | Action::Retention(..) => {
+                unreachable!("these have their own metadata commands")
+            }
         }))
     }
+}
+
+/// Returns those of `added` that `table` lacks. The routing tag is a tag whatever its declared type.
+pub(super) fn new_columns(
+    table: &TableSchema,
+    routing_tag: &str,
+    added: Vec<AddedColumn>,
+) -> Result<Vec<NewColumn>> {
+    let mut columns = Vec::new();
+    for AddedColumn {
+        column,
+        if_not_exists,
+    } in added
+    {
+        let name = column.name;
+        let exists = name == TIME_COLUMN || table.column(&name).is_some();
+        if exists && if_not_exists {
+            continue;
+        }
+        if exists {
+            return Err(Error::sql(format!(
+                "column '{name}' of table '{}' already exists: use ADD COLUMN IF NOT EXISTS to \
+                 ignore this",
+                table.name
+            )));
+        }
+
+        let field = match column.role {
+            Role::Field(column_type) if name != routing_tag => Some(column_type),
+            Role::Field(_) | Role::Tag => None,
+            Role::Time => {
+                return Err(Error::sql(format!(
+                    "column '{name}' cannot be a timestamp, because a table has only the one named \
+                     time: use BIGINT or TEXT"
+                )));
+            }
+        };
+        columns.push(NewColumn {
+            name: name.into(),
+            field,
+        });
+    }
+    Ok(columns)
 }
 
 fn column_id(table: &TableSchema, name: &str) -> Result<ColumnId> {

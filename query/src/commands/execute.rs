@@ -6,7 +6,7 @@ use cluster::Cluster;
 use model::schema::{DEFAULT_DATABASE, NewColumn};
 use model::{DatabaseSchema, TableId};
 
-use super::alter_table::{Action, AlterTable};
+use super::alter_table::{Action, AlterTable, new_columns};
 use super::columns::{self, ColumnDef, Role};
 use super::cursor::TableName;
 use super::parser::Command;
@@ -261,6 +261,16 @@ async fn alter_table(cluster: &Cluster, database: &str, statement: AlterTable) -
         })
         .await;
         return Ok(with_undo_hint(message, shortening));
+    }
+
+    if let Action::AddColumns(added) = action {
+        let columns = new_columns(&table, &database.routing_tag, added)?;
+        let tables = vec![(table.name.clone(), columns)];
+        let mut result = catalog.add_columns(&database.name, tables).await?;
+        return match result.rejected.pop() {
+            Some(error) => Err(cluster::Error::Schema(error).into()),
+            None => Ok(message),
+        };
     }
 
     let Some(change) = action.resolve(&table)? else {

@@ -193,6 +193,39 @@ impl Command {
         }
     }
 
+    /// Returns the object under which the audit log lists the command, if it does.
+    pub(crate) fn audited_object(&self, database: &str) -> Option<String> {
+        let table = match self {
+            Command::Flush { .. }
+            | Command::Compact { .. }
+            | Command::Insert(Insert {
+                destination: Destination::Existing { .. },
+                ..
+            })
+            | Command::Copy(_)
+            | Command::KillQuery { .. }
+            | Command::Show { .. } => return None,
+            Command::CreateDatabase { name, .. }
+            | Command::DropDatabase { name, .. }
+            | Command::AlterDatabase { database: name, .. } => return Some(name.clone()),
+            Command::Erase(_) => return Some(database.to_owned()),
+            Command::PurgeDropped { id } => return Some(id.to_string()),
+            Command::Undrop(undrop) => match &undrop.target {
+                UndropTarget::Id(id) => return Some(id.to_string()),
+                UndropTarget::Database(name) => return Some(name.clone()),
+                UndropTarget::Table(_, name) => name,
+            },
+            Command::CreateTable { name, .. }
+            | Command::DropTable { name, .. }
+            | Command::AlterTable(AlterTable { name, .. })
+            | Command::CreateView(CreateView { name, .. })
+            | Command::DropView { name, .. } => name,
+            Command::Insert(Insert { table, .. }) | Command::Delete(Delete { table, .. }) => table,
+        };
+        let database = table.database.as_deref().unwrap_or(database);
+        Some(format!("{database}.{}", table.table))
+    }
+
     /// Returns the command's leading keywords, for error messages.
     pub(crate) fn name(&self) -> &'static str {
         match self {

@@ -183,6 +183,17 @@ struct ColumnDeclaration {
     is_not_null: bool,
 }
 
+/// Parses a column of `ALTER TABLE … ADD`. Existing rows lack it, so it can have no constraint.
+pub(super) fn parse_added_column(cursor: &mut TokenCursor<'_>) -> Result<ColumnDef> {
+    let declaration = parse_column(cursor)?;
+    if declaration.is_key || declaration.is_not_null {
+        let message = "unsupported constraint on a new column: remove it, and use the type TAG for \
+                       a column that identifies rows";
+        return Err(Error::sql_at(message, declaration.type_start));
+    }
+    Ok(declaration.column)
+}
+
 fn parse_column(cursor: &mut TokenCursor<'_>) -> Result<ColumnDeclaration> {
     let name = cursor.parse_identifier("a column name")?;
     let Some(type_start) = cursor.tokens.get(cursor.position).map(|t| t.span.start) else {

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cluster::rpc::ConnectionClass;
-use cluster::{Permission, trace};
+use cluster::{AuditEvent, Permission, trace};
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::FutureExt;
 use model::{NodeId, ShardId};
@@ -133,12 +133,25 @@ impl QueryExecution {
         let only_database = access.only_database();
         let (permission, database) =
             command.required_permission(&self.database, only_database.map(|name| &**name));
-        access.check(permission, database)?;
+        let start_audit = || {
+            let object = command.audited_object(&self.database)?;
+            Some(AuditEvent::start(access, command.name(), &object))
+        };
+        if let Err(forbidden) = access.check(permission, database) {
+            if let Some(event) = start_audit() {
+                event.deny();
+            }
+            return Err(forbidden.into());
+        }
 
         if self.options.previews_irreversible
             && let Some(preview) = self.preview(query_ctx, &command).boxed().await?
         {
             return Ok(preview);
+        }
+        if !self.options.describe_only {
+            let mut event = self.audit_event.lock();
+            *event = event.take().or_else(start_audit);
         }
 
         if let Command::Insert(insert) = &command {

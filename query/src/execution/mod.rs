@@ -49,8 +49,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use cluster::{Cluster, trace};
+use cluster::{AuditEvent, Cluster, trace};
 use model::Timestamp;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument;
@@ -189,6 +190,8 @@ struct QueryExecution {
     /// Whether this node has caught up with the metadata group since the statement arrived.
     has_refreshed: AtomicBool,
     side_effects: SideEffects,
+    /// The event of the audit log, which all attempts of a command share.
+    audit_event: Mutex<Option<AuditEvent>>,
 }
 
 /// The context and the error of a failed attempt.
@@ -205,6 +208,7 @@ impl QueryExecution {
             execution_scope: request.scope,
             has_refreshed: AtomicBool::new(false),
             side_effects: SideEffects::default(),
+            audit_event: Mutex::default(),
         }
     }
 
@@ -271,9 +275,14 @@ impl QueryExecution {
     ) -> Result<StartedQuery> {
         let pool = self.executor.sessions.pool();
         let account = MemoryAccount::current_or_new(pool, &permit.cancellation)?;
-        account
+        let started = account
             .charge_future(pin!(self.start_with_retries(previous_failure, permit)))
             .await
-            .map_err(|e| self.side_effects.annotate(e))
+            .map_err(|e| self.side_effects.annotate(e));
+
+        match self.audit_event.lock().take() {
+            Some(event) => event.finish(started),
+            None => started,
+        }
     }
 }

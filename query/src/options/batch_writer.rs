@@ -1,6 +1,7 @@
 //! The interface through which statements store rows. The server implements it with the write path
 //! that all other protocols use, so that this crate does not depend on ingestion.
 
+use cluster::Access;
 use datafusion::arrow::array::RecordBatch;
 use futures::future::BoxFuture;
 use model::ErrorKind;
@@ -8,6 +9,8 @@ use model::ErrorKind;
 /// The table that a [`BatchWriter`] writes to.
 #[derive(Clone, Debug)]
 pub struct TargetTable {
+    /// The sender of the statement, which has the permission `write` on the database.
+    pub access: Access,
     /// Name of the database.
     pub database: String,
     /// Name of the table.

@@ -150,7 +150,7 @@ pub enum Dialect {
     InfluxDb,
 }
 
-/// Per-query options.
+/// Per-query options. The default has no permissions.
 #[derive(Clone, Debug, Default)]
 pub struct RunOptions {
     /// Timeout, instead of the engine's default.
@@ -192,6 +192,17 @@ pub struct RunOptions {
     pub insert_window: Option<Arc<InsertWindow>>,
     /// The rows of `COPY … FROM STDIN`.
     pub row_input: Option<Arc<RowInput>>,
+}
+
+impl RunOptions {
+    /// Returns the default options for a statement that needs no authorization, such as one that
+    /// another node has authorized and forwarded.
+    pub fn unrestricted() -> RunOptions {
+        RunOptions {
+            access: Access::UNRESTRICTED,
+            ..RunOptions::default()
+        }
+    }
 }
 
 /// Consistency level of a query.

@@ -181,7 +181,7 @@ impl QueryHeaders {
             consistency: self.consistency,
             max_lag: Some(self.max_lag),
             access_mode: AccessMode::ReadOnly,
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         }
     }
 

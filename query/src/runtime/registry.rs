@@ -415,7 +415,7 @@ mod tests {
         let request = AdmissionRequest {
             database: "d",
             sql: "SELECT 1",
-            access: &Access::Everything,
+            access: &Access::UNRESTRICTED,
             process_id: None,
             application: "",
             started: Timestamp(0),

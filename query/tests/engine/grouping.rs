@@ -60,7 +60,7 @@ async fn assert_all_match_unoptimized(node: &TestNode, state: &str) {
     for sql in QUERIES {
         let unoptimized = RunOptions {
             optimizations: Optimizations::Off,
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         };
         assert_eq!(
             node.query(sql).await,
@@ -123,7 +123,7 @@ async fn latest_rows_before_an_upper_bound_are_found_without_a_full_scan() {
         let sql = format!(
             "SELECT device_id, last(v, time) FROM phone WHERE time < '1970-01-01T{end}Z' GROUP BY 1"
         );
-        let options = RunOptions::default();
+        let options = RunOptions::unrestricted();
         let mut result = node.engine.run("default", &sql, options).await.unwrap();
         let mut groups = 0;
         while let Some(batch) = result.next().await {

@@ -79,7 +79,7 @@ async fn keyword_works_as_a_name_or_the_error_shows_it_in_quotes() {
             let template = template.replace('#', &table);
             let expected = node.query(&template.replace('@', &quoted)).await;
             let sql = template.replace('@', &keyword);
-            match node.try_query(&sql, RunOptions::default()).await {
+            match node.try_query(&sql, RunOptions::unrestricted()).await {
                 Ok(rows) if rows == expected => {}
                 Err(error) if may_fail && error.to_string().contains(&quoted) => {}
                 result => failures.push(format!("{sql}: {result:?}, expected {expected:?}")),

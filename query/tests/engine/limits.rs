@@ -40,7 +40,7 @@ async fn query_stops_at_its_deadline() {
     let node = TestNode::start().await;
     let options = RunOptions {
         timeout: Some(Duration::from_millis(100)),
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     let started = Instant::now();
     assert!(matches!(
@@ -57,7 +57,7 @@ async fn query_stops_when_the_client_disconnects() {
     let node = std::sync::Arc::new(TestNode::start().await);
     let query_task = tokio::spawn({
         let node = node.clone();
-        async move { node.try_query(ENDLESS, RunOptions::default()).await }
+        async move { node.try_query(ENDLESS, RunOptions::unrestricted()).await }
     });
     wait_for_running(&node, |ids| ids != "query_id\n").await;
     query_task.abort();
@@ -93,7 +93,7 @@ async fn cpu_bound_query_times_out_without_blocking_others() {
             tokio::spawn(async move {
                 let options = RunOptions {
                     timeout: Some(Duration::from_secs(6)),
-                    ..RunOptions::default()
+                    ..RunOptions::unrestricted()
                 };
                 node.try_query(busy, options).await.map(drop)
             })
@@ -136,7 +136,7 @@ async fn cpu_bound_query_can_be_killed_or_dropped() {
     for kill in [true, false] {
         let query_task = tokio::spawn({
             let node = node.clone();
-            async move { node.try_query(BUSY[0], RunOptions::default()).await }
+            async move { node.try_query(BUSY[0], RunOptions::unrestricted()).await }
         });
 
         let started = Instant::now();
@@ -210,7 +210,7 @@ async fn planning_stops_at_the_deadline() {
     );
     let options = RunOptions {
         timeout: Some(Duration::from_millis(500)),
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     let started = Instant::now();
     assert!(matches!(
@@ -255,7 +255,7 @@ async fn oversized_expression_lists_are_rejected() {
         ),
     ] {
         let e = node
-            .try_query(&sql, RunOptions::default())
+            .try_query(&sql, RunOptions::unrestricted())
             .await
             .unwrap_err();
         assert!(
@@ -283,14 +283,14 @@ async fn panic_fails_only_its_own_query() {
         .run(
             "default",
             "SELECT value FROM generate_series(1, 1000000)",
-            RunOptions::default(),
+            RunOptions::unrestricted(),
         )
         .await
         .unwrap();
     let panics =
         "SELECT arrow_cast(9223372036854775807, 'Date64') IS DISTINCT FROM -9223372036854775808";
     assert!(matches!(
-        node.try_query(panics, RunOptions::default()).await,
+        node.try_query(panics, RunOptions::unrestricted()).await,
         Err(Error::Internal { .. })
     ));
     assert_eq!(
@@ -311,7 +311,7 @@ async fn query_over_the_concurrency_limit_is_rejected() {
     let node = std::sync::Arc::new(TestNode::start_with(|o| o.max_concurrent = 2).await);
     let query_task = tokio::spawn({
         let node = node.clone();
-        async move { node.try_query(ENDLESS, RunOptions::default()).await }
+        async move { node.try_query(ENDLESS, RunOptions::unrestricted()).await }
     });
     let id = wait_for_running(&node, |ids| ids != "query_id\n").await;
     let id = id.trim_start_matches("query_id\n").trim();
@@ -321,12 +321,12 @@ async fn query_over_the_concurrency_limit_is_rejected() {
         .run(
             "default",
             "SELECT value FROM generate_series(1, 10000000)",
-            RunOptions::default(),
+            RunOptions::unrestricted(),
         )
         .await
         .unwrap();
     assert!(matches!(
-        node.try_query("SELECT 1", RunOptions::default()).await,
+        node.try_query("SELECT 1", RunOptions::unrestricted()).await,
         Err(Error::TooManyQueries { limit: 2 })
     ));
 
@@ -341,7 +341,7 @@ async fn query_over_the_concurrency_limit_is_rejected() {
     query_task.abort();
     let started = Instant::now();
     while node
-        .try_query("SELECT 1", RunOptions::default())
+        .try_query("SELECT 1", RunOptions::unrestricted())
         .await
         .is_err()
     {
@@ -365,7 +365,7 @@ async fn memory_limit_fails_only_the_offending_query() {
          generate_series(1, 3000) b ORDER BY x DESC",
     ] {
         let e = node
-            .try_query(sql, RunOptions::default())
+            .try_query(sql, RunOptions::unrestricted())
             .await
             .unwrap_err();
         assert!(matches!(e, Error::MemoryLimitExceeded { .. }), "{sql}: {e}");
@@ -444,7 +444,7 @@ async fn oversized_nested_loop_join_exceeds_the_memory_limit() {
             series("b")
         );
         let e = node
-            .try_query(&sql, RunOptions::default())
+            .try_query(&sql, RunOptions::unrestricted())
             .await
             .unwrap_err();
         assert!(
@@ -467,7 +467,7 @@ async fn small_result_is_buffered_until_the_query_ends() {
          3000000) FROM generate_series(1, 3000000)";
     assert!(matches!(
         node.engine
-            .run("default", failing_sql, RunOptions::default())
+            .run("default", failing_sql, RunOptions::unrestricted())
             .await,
         Err(Error::Sql { .. })
     ));
@@ -487,7 +487,7 @@ async fn spilling_aggregate_finishes_or_fails_without_deadlock() {
         match node
             .try_query(
                 "SELECT count(*) AS n FROM (SELECT v, max(time) FROM phone GROUP BY v)",
-                RunOptions::default(),
+                RunOptions::unrestricted(),
             )
             .await
         {
@@ -656,7 +656,7 @@ async fn scan_memory_is_accounted_and_released() {
     node.write(&lines.join("\n")).await;
     for _ in 0..3 {
         let e = node
-            .try_query("SELECT * FROM phone", RunOptions::default())
+            .try_query("SELECT * FROM phone", RunOptions::unrestricted())
             .await
             .unwrap_err();
         assert!(matches!(e, Error::MemoryLimitExceeded { .. }), "{e:?}");
@@ -708,7 +708,7 @@ async fn function_output_size_is_limited() {
         "SELECT string_agg(repeat('x', 1000000), ',') FROM generate_series(1, 5000)",
     ] {
         let e = node
-            .try_query(sql, RunOptions::default())
+            .try_query(sql, RunOptions::unrestricted())
             .await
             .unwrap_err();
         assert!(
@@ -734,7 +734,7 @@ async fn function_output_size_is_limited() {
             ctes.join(", ")
         );
         let e = node
-            .try_query(&sql, RunOptions::default())
+            .try_query(&sql, RunOptions::unrestricted())
             .await
             .unwrap_err();
         assert!(
@@ -751,7 +751,7 @@ async fn function_output_size_is_limited() {
         "SELECT arrays_zip([1], [2])",
     ] {
         let e = node
-            .try_query(sql, RunOptions::default())
+            .try_query(sql, RunOptions::unrestricted())
             .await
             .unwrap_err();
         assert!(matches!(e, Error::Sql { .. }), "{sql}: {e:?}");
@@ -805,7 +805,7 @@ async fn function_output_size_is_limited() {
 
     let expensive = "SELECT levenshtein(repeat(note, 50000), repeat('b', 100000)) FROM phone";
     assert!(matches!(
-        node.try_query(expensive, RunOptions::default()).await,
+        node.try_query(expensive, RunOptions::unrestricted()).await,
         Err(Error::Sql { .. })
     ));
     assert_eq!(
@@ -829,7 +829,7 @@ async fn global_regex_search_limits_string_length() {
              generate_series(1, 1))"
         );
         let e = node
-            .try_query(&sql, RunOptions::default())
+            .try_query(&sql, RunOptions::unrestricted())
             .await
             .unwrap_err();
         assert!(
@@ -890,7 +890,7 @@ async fn repeating_a_large_value_uses_little_memory() {
     };
     let options = || RunOptions {
         timeout: Some(Duration::from_secs(600)),
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
 
     for (sql, expected) in [
@@ -1053,7 +1053,7 @@ async fn running_array_agg_reserves_and_releases_memory() {
     );
     // `ANALYZE` keeps all operators alive until the end.
     let sql = format!("EXPLAIN ANALYZE SELECT max(n + cardinality(y)) FROM ({then})");
-    let plan = node.try_query(&sql, RunOptions::default()).await;
+    let plan = node.try_query(&sql, RunOptions::unrestricted()).await;
     assert!(plan.is_ok(), "{plan:?}");
     node.cluster.shutdown().await;
 }
@@ -1069,7 +1069,7 @@ async fn slow_reader_holds_no_thread() {
     for _ in 0..100 {
         let mut result = node
             .engine
-            .run("default", "SELECT * FROM phone", RunOptions::default())
+            .run("default", "SELECT * FROM phone", RunOptions::unrestricted())
             .await
             .unwrap();
         let first = result.next().await.unwrap().unwrap().num_rows();

@@ -43,7 +43,7 @@ async fn assert_plans_agree(node: &TestNode, step: &str) {
     for sql in QUERIES {
         let unoptimized = RunOptions {
             optimizations: Optimizations::Off,
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         };
         let expected = node.try_query(sql, unoptimized).await.unwrap();
         assert_eq!(node.query(sql).await, expected, "after {step}: {sql}");
@@ -51,7 +51,7 @@ async fn assert_plans_agree(node: &TestNode, step: &str) {
 }
 
 async fn rows_scanned(node: &TestNode, sql: &str) -> u64 {
-    let options = RunOptions::default();
+    let options = RunOptions::unrestricted();
     let mut result = node.engine.run("default", sql, options).await.unwrap();
     while let Some(batch) = result.next().await {
         batch.unwrap();

@@ -44,7 +44,7 @@ async fn explain_shows_shards_nodes_and_pruning() {
 
     let off = RunOptions {
         optimizations: Optimizations::Off,
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     let off = node
         .try_query("EXPLAIN SELECT v FROM phone WHERE device_id = 'p7'", off)
@@ -131,7 +131,7 @@ async fn days_are_merged_only_if_series_order_is_declared() {
     ] {
         let mut result = node
             .engine
-            .run("default", sql, RunOptions::default())
+            .run("default", sql, RunOptions::unrestricted())
             .await
             .unwrap();
         let mut batches = Vec::new();
@@ -385,7 +385,11 @@ async fn cached_plan_reflects_new_rows_new_columns_and_the_clock() {
     );
     assert_eq!(plan_cache_hits(&node), 2);
     node.query("DROP TABLE phone").await;
-    assert!(node.try_query(sql, RunOptions::default()).await.is_err());
+    assert!(
+        node.try_query(sql, RunOptions::unrestricted())
+            .await
+            .is_err()
+    );
     node.cluster.shutdown().await;
 }
 
@@ -476,7 +480,7 @@ async fn latest_rows_are_found_without_a_full_scan() {
     ] {
         let optimized = node
             .engine
-            .run("default", sql, RunOptions::default())
+            .run("default", sql, RunOptions::unrestricted())
             .await
             .unwrap();
         let schema = optimized.schema().clone();
@@ -493,7 +497,7 @@ async fn latest_rows_are_found_without_a_full_scan() {
                 sql,
                 RunOptions {
                     optimizations: Optimizations::Off,
-                    ..RunOptions::default()
+                    ..RunOptions::unrestricted()
                 },
             )
             .await
@@ -689,7 +693,7 @@ pub(crate) fn render_query(template: &str, device: u64, first: u64, last: u64) -
 async fn assert_matches_unoptimized(node: &TestNode, sql: &str) {
     let unoptimized = RunOptions {
         optimizations: Optimizations::Off,
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     assert_eq!(
         node.query(sql).await,
@@ -812,7 +816,7 @@ async fn large_constant_uses_small_batches_on_every_execution() {
         let sql = "SELECT v, repeat('x', 100000) AS x FROM phone WHERE device_id = 'p1'";
         let batches = node
             .engine
-            .run("default", sql, RunOptions::default())
+            .run("default", sql, RunOptions::unrestricted())
             .await
             .unwrap()
             .collect()
@@ -863,7 +867,7 @@ async fn cached_plan_is_reused_only_if_independent_of_the_device() {
 
     let off = || RunOptions {
         optimizations: Optimizations::Off,
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     let devices = ["p1", "p2", "p3", "p29", "o''brien", "p%", "absent", "", "a"];
 

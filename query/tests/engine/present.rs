@@ -153,9 +153,9 @@ async fn run_with(node: &TestNode, sql: &str, options: RunOptions) -> (String, i
 async fn checked_scan(node: &TestNode, sql: &str) -> i64 {
     let unoptimized = RunOptions {
         optimizations: Optimizations::Off,
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
-    let (result, scanned) = run_with(node, sql, RunOptions::default()).await;
+    let (result, scanned) = run_with(node, sql, RunOptions::unrestricted()).await;
     assert_eq!(
         result,
         node.try_query(sql, unoptimized).await.unwrap(),
@@ -198,7 +198,7 @@ async fn check_rows_scanned(node: &TestNode) {
         } else {
             before
         };
-        let (_, after) = run_with(node, sql, RunOptions::default()).await;
+        let (_, after) = run_with(node, sql, RunOptions::unrestricted()).await;
         if before > day_rows || after > allowed {
             failures.push(format!("{before} rows, then {after}: {sql}"));
         }
@@ -240,7 +240,7 @@ async fn remote_scans_omit_older_rows_and_other_devices() {
     ] {
         let options = RunOptions {
             partial: PartialResults::Allow,
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         };
         let (result, scanned) = run_with(node, sql, options).await;
         assert_eq!(result, node.query(sql).await, "{sql}");

@@ -216,7 +216,7 @@ async fn optimized_and_unoptimized_plans_agree_after_every_step() {
             {
                 let unoptimized = RunOptions {
                     optimizations: Optimizations::Off,
-                    ..RunOptions::default()
+                    ..RunOptions::unrestricted()
                 };
                 let optimized = node.query(sql).await;
                 let unoptimized = node.try_query(sql, unoptimized).await.unwrap();

@@ -6,7 +6,7 @@ use query::{AccessMode, Error, RunOptions};
 use test_support::TestNode;
 
 async fn expect_error(node: &TestNode, sql: &str) -> Error {
-    match node.try_query(sql, RunOptions::default()).await {
+    match node.try_query(sql, RunOptions::unrestricted()).await {
         Ok(result) => panic!(
             "{}: expected an error, got {result}",
             &sql[..sql.len().min(100)]
@@ -217,7 +217,7 @@ async fn deep_and_huge_statements_are_rejected_without_a_crash() {
     ));
     let options = RunOptions {
         parameters: [("t".to_owned(), nested)].into(),
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     assert_eq!(
         node.try_query("SELECT arrow_cast(NULL, $t) IS NULL", options)
@@ -317,7 +317,7 @@ async fn read_only_mode_rejects_commands() {
     ] {
         let options = RunOptions {
             access_mode: AccessMode::ReadOnly,
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         };
         assert!(
             matches!(

@@ -41,7 +41,7 @@ async fn check_queries(node: &TestNode, state: &str) {
     for sql in QUERIES {
         let unoptimized = RunOptions {
             optimizations: Optimizations::Off,
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         };
         let expected = node.try_query(sql, unoptimized).await.unwrap();
         assert!(expected.lines().count() > 1, "{state}: {sql}");

@@ -109,7 +109,7 @@ async fn run_script(name: &str, script: &str, state: StorageState) -> Vec<String
             let location = format!("{name}:{line} ({state:?}, shortcuts {optimizations:?})");
             let options = RunOptions {
                 optimizations,
-                ..RunOptions::default()
+                ..RunOptions::unrestricted()
             };
             match &directive {
                 Directive::Write(_) => unreachable!("writes are handled above"),
@@ -280,7 +280,10 @@ async fn reserved_database_names_are_rejected_in_any_case() {
     let node = TestNode::start().await;
     for name in ["system", "System", "INFORMATION_SCHEMA"] {
         let e = node
-            .try_query(&format!("CREATE DATABASE {name}"), RunOptions::default())
+            .try_query(
+                &format!("CREATE DATABASE {name}"),
+                RunOptions::unrestricted(),
+            )
             .await
             .unwrap_err();
         assert!(e.to_string().contains("reserved"), "{name}: {e}");

@@ -326,7 +326,7 @@ async fn reference_context(node: &TestNode) -> SessionContext {
             .run(
                 "default",
                 &format!("SELECT * FROM {table}"),
-                RunOptions::default(),
+                RunOptions::unrestricted(),
             )
             .await
             .unwrap();
@@ -371,7 +371,7 @@ async fn compare(node: &TestNode, context: &SessionContext, location: &str) -> V
                     sql,
                     RunOptions {
                         optimizations,
-                        ..RunOptions::default()
+                        ..RunOptions::unrestricted()
                     },
                 )
                 .await

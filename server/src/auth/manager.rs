@@ -1,18 +1,20 @@
-//! Creates, lists and revokes the cluster's tokens on behalf of an administrator.
+//! Manages the cluster's tokens and issuers on behalf of an administrator.
 
 use std::sync::Arc;
 
-use cluster::{Access, Clock, Cluster, Permission, Token, TokenHash};
+use cluster::auth::{Issuer, IssuerChange};
+use cluster::{Access, AuditEvent, Clock, Cluster, Identity, Permission, Token, TokenHash};
+use model::Timestamp;
 use model::schema::{SchemaError, validate_database_name};
 
 use super::tokens::{LocalToken, generate_secret};
 use super::verifier::{AuthError, find_token};
 
-/// Error creating or revoking a token.
+/// Error changing a token or an issuer.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenError {
     /// The new token would permit nothing.
-    #[error("a token needs at least one permission: read, write or admin")]
+    #[error("a token needs at least one permission: read, append, write or admin")]
     NoPermissions,
     /// The new token is limited to a database with an invalid name.
     #[error(transparent)]
@@ -51,6 +53,21 @@ impl TokenManager {
         self.cluster.token_service().tokens()
     }
 
+    /// Returns the cluster's issuers.
+    pub(crate) fn issuers(&self) -> Vec<Arc<Issuer>> {
+        self.cluster
+            .token_service()
+            .issuers()
+            .values()
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the current time.
+    pub(crate) fn now(&self) -> Timestamp {
+        (self.clock)()
+    }
+
     /// Creates a token, for all databases unless `database` is given. Returns it with its secret,
     /// which is not stored.
     pub(crate) async fn create(
@@ -59,6 +76,7 @@ impl TokenManager {
         name: String,
         mut permissions: Vec<Permission>,
         database: Option<String>,
+        lifetime_ns: Option<i64>,
     ) -> Result<(Token, String), TokenError> {
         permissions.sort();
         permissions.dedup();
@@ -71,34 +89,90 @@ impl TokenManager {
 
         self.reauthorize(caller).await?;
         let secret = generate_secret();
+        let created = self.now();
         let token = Token {
             name: name.into(),
             hash: TokenHash::from_secret(&secret),
             permissions,
             database: database.map(Into::into),
-            created: (self.clock)(),
+            created,
+            expires: lifetime_ns.map(|lifetime| Timestamp(created.0.saturating_add(lifetime))),
         };
 
-        // The first token enables authentication, so an admin token must exist to create further
-        // ones.
-        if !token.is_admin_of_all()
-            && self.local_tokens.is_empty()
-            && !self.list().iter().any(|t| t.is_admin_of_all())
-        {
-            return Err(cluster::Error::AdminTokenRequired.into());
+        if !token.is_admin_of_all() {
+            self.require_admin_token(None)?;
         }
 
-        self.cluster
-            .token_service()
-            .create_token(token.clone())
-            .await?;
+        let event = AuditEvent::start(caller, "CREATE TOKEN", &token.name);
+        event.finish(
+            self.cluster
+                .token_service()
+                .create_token(token.clone())
+                .await,
+        )?;
         Ok((token, secret))
     }
 
     /// Revokes the token called `name`.
     pub(crate) async fn revoke(&self, caller: &Access, name: &str) -> Result<(), TokenError> {
         self.reauthorize(caller).await?;
-        Ok(self.cluster.token_service().revoke_token(name).await?)
+        if caller.name() == name {
+            self.require_admin_token(Some(name))?;
+        }
+
+        let event = AuditEvent::start(caller, "REVOKE TOKEN", name);
+        Ok(event.finish(self.cluster.token_service().revoke_token(name).await)?)
+    }
+
+    /// Creates `issuer`, whose fields have been validated.
+    pub(crate) async fn create_issuer(
+        &self,
+        caller: &Access,
+        issuer: Arc<Issuer>,
+    ) -> Result<(), TokenError> {
+        self.reauthorize(caller).await?;
+        self.require_admin_token(None)?;
+
+        let event = AuditEvent::start(caller, "CREATE ISSUER", &issuer.name);
+        Ok(event.finish(self.cluster.token_service().create_issuer(issuer).await)?)
+    }
+
+    /// Changes the issuer called `name`.
+    pub(crate) async fn change_issuer(
+        &self,
+        caller: &Access,
+        name: &str,
+        change: IssuerChange,
+    ) -> Result<(), TokenError> {
+        self.reauthorize(caller).await?;
+        let action = match change {
+            IssuerChange::Alter { .. } => "ALTER ISSUER",
+            IssuerChange::AddKey(_) => "ADD ISSUER KEY",
+            IssuerChange::RemoveKey(_) => "REMOVE ISSUER KEY",
+            IssuerChange::Deny { .. } => "DENY DEVICE",
+            IssuerChange::Revoke => "REVOKE ISSUER",
+        };
+
+        let event = AuditEvent::start(caller, action, name);
+        Ok(event.finish(
+            self.cluster
+                .token_service()
+                .change_issuer(name, change)
+                .await,
+        )?)
+    }
+
+    /// Fails unless a valid admin token other than `except` exists. Any token or issuer enables
+    /// authentication, after which only such a token can manage them.
+    fn require_admin_token(&self, except: Option<&str>) -> Result<(), cluster::Error> {
+        let now = self.now();
+        let is_usable = |token: &Arc<Token>| {
+            token.is_admin_of_all() && !token.is_expired(now) && Some(&*token.name) != except
+        };
+        if self.local_tokens.is_empty() && !self.list().iter().any(is_usable) {
+            return Err(cluster::Error::AdminTokenRequired);
+        }
+        Ok(())
     }
 
     /// Checks against up-to-date metadata that the caller may still manage tokens.
@@ -107,16 +181,17 @@ impl TokenManager {
     /// arrived. A token that has been revoked since must not be able to create another one.
     async fn reauthorize(&self, caller: &Access) -> Result<(), TokenError> {
         self.cluster.metadata().refresh().await?;
-        let is_admin = |hash: &TokenHash| {
-            find_token(&self.cluster, &self.local_tokens, hash)
-                .is_some_and(|token| token.is_admin_of_all())
-        };
-        match caller {
-            Access::Everything if self.cluster.token_service().has_tokens() => {
-                Err(AuthError::MissingToken.into())
+        let is_admin = match &caller.identity {
+            Identity::Unrestricted => !self.cluster.token_service().has_tokens(),
+            Identity::Token(token) => {
+                find_token(&self.cluster, &self.local_tokens, &token.hash)?.is_admin_of_all()
             }
-            Access::Token(token) if !is_admin(&token.hash) => Err(AuthError::UnknownToken.into()),
-            _ => Ok(()),
+            Identity::Unauthenticated | Identity::Device(..) => false,
+        };
+        if is_admin {
+            Ok(())
+        } else {
+            Err(AuthError::MissingToken.into())
         }
     }
 }

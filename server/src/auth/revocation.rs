@@ -1,18 +1,25 @@
 //! Notification of open connections and running requests when their credential becomes invalid
 //! (decision 0048).
 //!
-//! Whenever this node's copy of the tokens changes, a sweep verifies each credential that has
-//! subscribers, once however many they are. The sweep does not depend on why a credential is
-//! invalid, so it also covers anonymous clients when the first token is created.
+//! Whenever this node's copy of the tokens changes or a token expires, a sweep verifies each
+//! credential that has subscribers, once however many they are. The sweep does not depend on why a
+//! credential is invalid, so it also covers anonymous clients when the first token is created.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
+use super::quota::QuotaError;
 use super::verifier::{AuthError, Credential, TokenVerifier};
+
+/// Interval at which the clock is compared with the earliest expiry.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of connections and running reads of one device token on one port.
+const MAX_DEVICE_SUBSCRIPTIONS: u32 = 64;
 
 type Callback = Box<dyn FnOnce(AuthError) + Send>;
 
@@ -20,6 +27,8 @@ type Callback = Box<dyn FnOnce(AuthError) + Send>;
 #[derive(Default)]
 pub(super) struct Subscribers {
     next_id: AtomicU64,
+    /// No credential that has subscribers expires before this time, in nanoseconds.
+    earliest_expiry: AtomicI64,
     callbacks: Mutex<HashMap<Credential, HashMap<u64, Callback>>>,
 }
 
@@ -74,7 +83,7 @@ impl TokenVerifier {
             credential,
             id,
         };
-        if let Err(error) = self.verify(&subscription.credential)
+        if let Err(error) = self.verify_and_watch_expiry(&subscription.credential)
             && let Some(callback) = subscription.take_callback()
         {
             callback(error);
@@ -89,12 +98,44 @@ impl TokenVerifier {
         receiver.await.unwrap_or(AuthError::UnknownToken)
     }
 
+    /// Fails if `credential` is a device token that may open no further connection. One device
+    /// could otherwise take all connections of the port.
+    pub(crate) fn check_connection_limit(&self, credential: &Credential) -> Result<(), QuotaError> {
+        let count = || {
+            self.subscribers
+                .callbacks
+                .lock()
+                .get(credential)
+                .map_or(0, HashMap::len)
+        };
+        if matches!(credential, Credential::Device(_))
+            && count() >= MAX_DEVICE_SUBSCRIPTIONS as usize
+        {
+            return Err(QuotaError {
+                limit: MAX_DEVICE_SUBSCRIPTIONS,
+                unit: "connections",
+                retry_after: Duration::from_secs(1),
+            });
+        }
+        Ok(())
+    }
+
+    fn verify_and_watch_expiry(&self, credential: &Credential) -> Result<(), AuthError> {
+        if let Some(expires) = self.verify(credential)?.expires() {
+            self.subscribers
+                .earliest_expiry
+                .fetch_min(expires.0, Relaxed);
+        }
+        Ok(())
+    }
+
     /// Calls the callbacks of all invalid credentials, without holding the lock.
     fn sweep(&self) {
+        self.subscribers.earliest_expiry.store(i64::MAX, Relaxed);
         let callbacks = &self.subscribers.callbacks;
         let credentials: Vec<Credential> = callbacks.lock().keys().cloned().collect();
         for credential in credentials {
-            if let Err(error) = self.verify(&credential) {
+            if let Err(error) = self.verify_and_watch_expiry(&credential) {
                 let by_id = callbacks.lock().remove(&credential).unwrap_or_default();
                 for callback in by_id.into_values() {
                     callback(error.clone());
@@ -104,17 +145,24 @@ impl TokenVerifier {
     }
 }
 
-/// Sweeps after each change of the tokens, until the verifier is dropped. `changes` also reports
-/// other changes of the metadata.
+/// Sweeps after each change of the tokens and each expiry, until the verifier is dropped. `changes`
+/// also reports other changes of the metadata.
 pub(super) async fn run_sweeps(verifier: Weak<TokenVerifier>, mut changes: watch::Receiver<u64>) {
-    let mut swept_tokens = None;
-    while changes.changed().await.is_ok()
+    let mut swept = None;
+    while let Ok(Ok(())) | Err(_) =
+        tokio::time::timeout(EXPIRY_CHECK_INTERVAL, changes.changed()).await
         && let Some(verifier) = verifier.upgrade()
     {
-        let tokens = Some(verifier.cluster_tokens());
-        if tokens != swept_tokens {
+        let tokens = verifier.cluster.token_service();
+        let current = Some(tokens.snapshot());
+        if current != swept || tokens.now().0 >= verifier.subscribers.earliest_expiry.load(Relaxed)
+        {
             verifier.sweep();
-            swept_tokens = tokens;
+            verifier
+                .devices
+                .denied_devices
+                .set(tokens.denial_count() as i64);
         }
+        swept = current;
     }
 }

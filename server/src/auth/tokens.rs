@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::{Cluster, Token, TokenHash};
+use model::period::{PeriodError, parse_period};
 use model::{ErrorKind, Timestamp};
 use rand::TryRngCore;
 use rand::rngs::OsRng;
@@ -238,11 +239,22 @@ pub fn read_reset_token(data_dir: &Path) -> Result<Option<Token>, Error> {
     }
 }
 
-/// Formats a token's creation time as RFC 3339 with second precision.
-pub fn format_created_at(token: &Token) -> String {
-    const SECOND: i64 = 1_000_000_000;
-    let Timestamp(at) = token.created;
-    Timestamp(at - at % SECOND).to_rfc3339()
+/// Parses the lifetime of a token, such as `90d`, into nanoseconds. The unit `m` means minutes.
+pub fn parse_lifetime(text: &str) -> Result<i64, String> {
+    match parse_period(text) {
+        Ok(Some(nanos))
+        | Err(PeriodError::Ambiguous {
+            as_minutes_ns: nanos,
+        }) if nanos >= Timestamp::SECOND => Ok(nanos),
+        _ => Err(format!(
+            "invalid lifetime '{text:.64}': use at least a second, such as 15min, 90d or 1y"
+        )),
+    }
+}
+
+/// Formats a time of a token as RFC 3339 with second precision.
+pub fn format_time(time: Timestamp) -> String {
+    Timestamp::from_seconds(time.seconds()).to_rfc3339()
 }
 
 /// Token that this node accepts although it is not in the cluster metadata.

@@ -33,6 +33,10 @@ const BYTES_PER_UNAUTHENTICATED_CONNECTION: u64 = MIB;
 /// With fewer, a burst of new clients would evict each other.
 const MIN_UNAUTHENTICATED_CONNECTIONS: u64 = 256;
 
+/// Memory of the node for each device whose token and quota are kept, which can take a twentieth of
+/// this.
+const BYTES_PER_RECENT_DEVICE: u64 = 32 << 10;
+
 /// The weight of one budget, in percent on a storage node.
 #[derive(Clone, Copy)]
 struct Share {
@@ -155,6 +159,8 @@ pub struct MemoryBudgets {
     pub query_batch_rows: usize,
     /// Number of HTTP connections that may be open without having authenticated.
     pub max_unauthenticated_connections: u32,
+    /// Number of devices whose verified tokens and quotas are kept.
+    pub recent_devices: usize,
 }
 
 impl MemoryBudgets {
@@ -192,6 +198,7 @@ impl MemoryBudgets {
             page_cache: set_or(&settings.page_cache_bytes, derived(PAGE_CACHE)),
             last_caches: set_or(&settings.last_cache_bytes, derived(LAST_CACHES)),
             footers: derived(FOOTERS),
+            recent_devices: (settings.memory_bytes.0 / BYTES_PER_RECENT_DEVICE) as usize,
             max_query_threads: query_threads.max(2),
             query_batch_rows,
             max_unauthenticated_connections: (settings.memory_bytes.0

@@ -23,7 +23,7 @@ pub use self::file::{default_file, toml_value};
 use self::file::{parse_file, setting_specs, settings_command};
 pub use self::memory::{MIN_MEMORY_BYTES, MemoryBudgets, default_memory_bytes};
 pub use self::settings::Settings;
-pub use self::values::{AddressList, ByteCount, HumanDuration, OptionalValue};
+pub use self::values::{AddressList, ByteCount, HumanDuration, OptionalValue, OriginList};
 
 /// Configuration files to try if `--config` is not given. The first one that exists is used.
 pub const DEFAULT_FILES: [&str; 2] = ["alluvium.toml", "/etc/alluvium/alluvium.toml"];

@@ -17,8 +17,8 @@ use cluster::Roles;
 
 use super::memory::{default_memory_bytes, parse_memory_bytes};
 use super::values::{
-    self, AddressList, ByteCount, HumanDuration, OptionalValue, parse_address, parse_body_bytes,
-    parse_line_bytes, parse_log_filter,
+    self, AddressList, ByteCount, HumanDuration, OptionalValue, OriginList, parse_address,
+    parse_body_bytes, parse_line_bytes, parse_log_filter,
 };
 use crate::os::host;
 use crate::telemetry::LogFormat;
@@ -76,6 +76,17 @@ pub struct Settings {
         hide_default_value = true
     )]
     pub mqtt_topic: Vec<TemplateList>,
+
+    /// Origins whose web pages may call the HTTP API with a token, such as
+    /// `https://app.example.com`, or `*` for all
+    #[arg(
+        long,
+        env = "ALLUVIUM_CORS_ORIGINS",
+        value_name = "ORIGIN,...",
+        default_value = "",
+        hide_default_value = true
+    )]
+    pub cors_origins: OriginList,
 
     /// TLS certificate for HTTPS, in PEM format; reloaded when the file changes
     #[arg(

@@ -137,6 +137,37 @@ impl FromStr for AddressList {
     }
 }
 
+/// List of web origins in the form that browsers send. `*` stands for all.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OriginList(pub Vec<String>);
+
+impl FromStr for OriginList {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<OriginList, String> {
+        let normalize = |origin: &str| match url::Url::parse(origin) {
+            _ if origin == "*" => Ok(origin.to_owned()),
+            Ok(url)
+                if url.has_host() && matches!(url.path(), "" | "/") && !origin.contains('*') =>
+            {
+                Ok(url[..url::Position::BeforePath].to_owned())
+            }
+            _ => Err(format!(
+                "invalid origin '{origin}'; expected * or SCHEME://HOST[:PORT], such as \
+                 https://app.example.com"
+            )),
+        };
+        let origins = text
+            .split(',')
+            .map(str::trim)
+            .filter(|origin| !origin.is_empty());
+        origins
+            .map(normalize)
+            .collect::<Result<_, _>>()
+            .map(OriginList)
+    }
+}
+
 /// Size in bytes, written as `1048576`, `64MiB`, `1 GiB` or `500kB`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ByteCount(pub u64);

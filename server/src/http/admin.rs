@@ -52,7 +52,7 @@ pub(super) fn router(cluster: Arc<Cluster>, http: String) -> Router {
 }
 
 /// Status code and message of a failed admin request.
-pub(super) struct AdminError(StatusCode, String);
+pub(super) struct AdminError(pub(super) StatusCode, pub(super) String);
 
 impl From<cluster::Error> for AdminError {
     fn from(error: cluster::Error) -> AdminError {
@@ -61,7 +61,7 @@ impl From<cluster::Error> for AdminError {
 }
 
 impl AdminError {
-    fn bad_request(reason: String) -> AdminError {
+    pub(super) fn bad_request(reason: String) -> AdminError {
         AdminError(StatusCode::BAD_REQUEST, reason)
     }
 

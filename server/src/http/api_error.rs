@@ -13,6 +13,7 @@ use tracing::Level;
 use super::dialect::Dialect;
 use super::error_body::{json_response, request_error_body, set_error_header};
 use super::request_id::RequestId;
+use crate::auth::quota::QuotaError;
 use crate::telemetry::log_limiter::LogLimiter;
 
 /// Rate limiter for warnings. It is global, like the log itself.
@@ -93,6 +94,9 @@ pub(super) enum ApiError {
     /// The client's token does not permit the operation.
     #[error(transparent)]
     Forbidden(#[from] cluster::AuthorizationError),
+    /// The body exceeds the quota of its device.
+    #[error(transparent)]
+    QuotaExceeded(#[from] QuotaError),
     /// An error from the write path or the layers below it.
     #[error(transparent)]
     Ingest(#[from] Error),
@@ -163,6 +167,11 @@ pub(super) fn api_error_response(
     let message = error.to_string();
     let mut response = json_response(status, request_error_body(dialect, code, &message, id));
     set_error_header(response.headers_mut(), dialect, &message);
+    if let ApiError::QuotaExceeded(error) = error {
+        response
+            .headers_mut()
+            .insert(header::RETRY_AFTER, error.retry_after_s().into());
+    }
     if status == StatusCode::SERVICE_UNAVAILABLE {
         let seconds = if matches!(
             error,
@@ -208,7 +217,10 @@ fn status_and_code(error: &ApiError) -> (StatusCode, &'static str) {
     match error {
         ApiError::NonWriteBodyTooLarge { .. }
         | ApiError::Ingest(
-            Error::BodyTooLarge { .. } | Error::RequestTooLarge { .. } | Error::TooSparse,
+            Error::BodyTooLarge { .. }
+            | Error::RequestTooLarge { .. }
+            | Error::TooSparse
+            | Error::AppendTooLarge,
         ) => (StatusCode::PAYLOAD_TOO_LARGE, "request too large"),
         ApiError::LengthRequired => (StatusCode::LENGTH_REQUIRED, "length required"),
         ApiError::UnsupportedEncoding { .. }
@@ -217,6 +229,10 @@ fn status_and_code(error: &ApiError) -> (StatusCode, &'static str) {
             (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported media type")
         }
         ApiError::BucketExists(_) => (StatusCode::UNPROCESSABLE_ENTITY, "conflict"),
+        ApiError::QuotaExceeded(_) => (StatusCode::TOO_MANY_REQUESTS, "too many requests"),
+        ApiError::Forbidden(error) if error.is_wrong_audience => {
+            (StatusCode::UNAUTHORIZED, "unauthorized")
+        }
         ApiError::Forbidden(_) => (StatusCode::FORBIDDEN, "forbidden"),
         ApiError::Ingest(
             Error::Cluster(cluster::Error::DatabaseNotFound { .. })

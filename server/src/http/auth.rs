@@ -9,9 +9,10 @@
 //! [`Access`] in the request's extensions.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use cluster::{Access, AuthorizationError, Cluster, Permission, TokenHash};
+use cluster::{Access, AuditEvent, AuthorizationError, Cluster, Permission};
 use http::{HeaderMap, Request, Version, header};
 use thiserror::Error;
 
@@ -19,6 +20,8 @@ use super::api_error::truncate_for_message;
 use super::host_check::{ForeignOriginError, HostAllowlist};
 use super::revocation::ConnectionLogin;
 use super::routes::{self, AuthRequirement, ROUTES};
+use crate::auth::devices::DeviceRegistry;
+use crate::auth::quota::{DeviceQuota, QuotaError};
 use crate::auth::tokens::LocalToken;
 use crate::auth::verifier::{AuthError, Credential, TokenVerifier, parse_authorization};
 
@@ -46,6 +49,9 @@ pub(super) enum RequestRejection {
         /// Connection limit.
         limit: u32,
     },
+    /// The request exceeds a limit of its device.
+    #[error(transparent)]
+    QuotaExceeded(#[from] QuotaError),
     /// No route matches the path.
     #[error("not found: {path}")]
     NotFound {
@@ -66,34 +72,36 @@ impl Authenticator {
     pub fn new(
         cluster: Arc<Cluster>,
         local_tokens: Vec<LocalToken>,
+        devices: Arc<DeviceRegistry>,
         hosts: HostAllowlist,
         is_loopback: bool,
     ) -> Authenticator {
         Authenticator {
-            tokens: TokenVerifier::new(cluster, local_tokens, is_loopback),
+            tokens: TokenVerifier::new(cluster, local_tokens, devices, is_loopback),
             hosts,
         }
     }
 
     /// Authenticates a request and returns its access rights. `route` is its index in [`ROUTES`].
     /// Unless the route is public, the request also authenticates its connection.
-    pub(super) fn authenticate<B>(
+    pub(super) async fn authenticate<B>(
         &self,
         request: &Request<B>,
         route: Option<usize>,
         login: &ConnectionLogin,
     ) -> Result<Access, RequestRejection> {
-        let access = self.determine_access(request, route)?;
+        let access = self.determine_access(request, route, login.address).await?;
         if routes::is_protected(route) {
             login.record(&self.tokens, &Credential::from_access(&access))?;
         }
         Ok(access)
     }
 
-    fn determine_access<B>(
+    async fn determine_access<B>(
         &self,
         request: &Request<B>,
         route: Option<usize>,
+        address: IpAddr,
     ) -> Result<Access, RequestRejection> {
         let path = request.uri().path();
         let count = request.headers().get_all(header::HOST).iter().count();
@@ -113,8 +121,11 @@ impl Authenticator {
                 path: truncate_for_message(path),
             });
         };
-        if auth_disabled || requirement == AuthRequirement::Public {
-            return Ok(Access::Everything);
+        if requirement == AuthRequirement::Public {
+            return Ok(Access::default());
+        }
+        if auth_disabled {
+            return Ok(Access::UNRESTRICTED.with_address(address));
         }
 
         let secret = extract_token(
@@ -125,11 +136,28 @@ impl Authenticator {
         .ok_or(AuthError::MissingToken)?;
         let access = self
             .tokens
-            .verify(&Credential::Token(TokenHash::from_secret(&secret)))?;
-        if requirement == AuthRequirement::GlobalAdmin {
-            access.check(Permission::Admin, None)?;
+            .authenticate(&secret)
+            .await?
+            .with_address(address);
+        if requirement != AuthRequirement::AnyToken {
+            access.check_trusted()?;
+        }
+        if requirement == AuthRequirement::GlobalAdmin
+            && let Err(forbidden) = access.check(Permission::Admin, None)
+        {
+            if !request.method().is_safe() {
+                AuditEvent::start(&access, "ADMINISTER", path).deny();
+            }
+            return Err(forbidden.into());
         }
         Ok(access)
+    }
+
+    /// Counts a request against the quota of its sender, and returns that quota if there is one.
+    pub(super) fn admit(&self, access: &Access) -> Result<Option<Arc<DeviceQuota>>, QuotaError> {
+        let quota = self.tokens.devices.quota(access);
+        quota.as_deref().map_or(Ok(()), DeviceQuota::admit)?;
+        Ok(quota)
     }
 
     /// Revalidates the credential of an authenticated request and returns its current access

@@ -15,8 +15,8 @@ use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
-use cluster::Cluster;
 use cluster::backup::{BackupFile, BackupProgress};
+use cluster::{Access, AuditEvent, Cluster};
 use http::{StatusCode, header};
 use serde::Deserialize;
 
@@ -65,12 +65,14 @@ async fn progress(
 
 async fn snapshot(
     State(cluster): State<Arc<Cluster>>,
+    Extension(access): Extension<Access>,
     Extension(id): Extension<RequestId>,
     request: Request,
 ) -> Response {
     let operation = async {
         let params: SnapshotRequest = read_json(request).await?;
-        let index = cluster.backup_service().snapshot(&params.id).await?;
+        let event = AuditEvent::start(&access, "BACKUP", &params.id);
+        let index = event.finish(cluster.backup_service().snapshot(&params.id).await)?;
         // The index of a large cluster has many megabytes.
         let json = tokio::task::spawn_blocking(move || index.encode())
             .await
@@ -97,9 +99,11 @@ async fn file(
 
 async fn resume_retention(
     State(cluster): State<Arc<Cluster>>,
+    Extension(access): Extension<Access>,
     Extension(id): Extension<RequestId>,
 ) -> Response {
-    match cluster.catalog_service().resume_retention().await {
+    let event = AuditEvent::start(&access, "RESUME RETENTION", "all databases");
+    match event.finish(cluster.catalog_service().resume_retention().await) {
         Ok(databases) => Json(serde_json::json!({ "databases": databases })).into_response(),
         Err(error) => AdminError::from(error).into_response_with_id(id),
     }

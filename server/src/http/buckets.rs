@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, Request, State};
 use axum::response::Response;
-use cluster::{Access, Permission, Removal};
+use cluster::{Access, AuditEvent, Permission, Removal};
 use http::{Method, StatusCode};
 use influxql::latest_or_cached_catalog;
 use model::DatabaseSchema;
@@ -136,7 +136,8 @@ pub(super) async fn create_bucket(
             return Err(ApiError::BucketExists(name.to_owned()));
         }
         let service = api.cluster.catalog_service();
-        Ok::<_, ApiError>(service.create_database(name, None, retention_ns).await?)
+        let event = AuditEvent::start(&access, "CREATE DATABASE", name);
+        Ok::<_, ApiError>(event.finish(service.create_database(name, None, retention_ns).await)?)
     };
     respond(StatusCode::CREATED, created.await, id)
 }
@@ -173,9 +174,10 @@ pub(super) async fn get_or_update_bucket(
         if bucket.retention_rules.is_some() {
             let service = api.cluster.catalog_service();
             let retention_ns = bucket.retention_ns()?;
-            service
-                .set_retention(&database.name, retention_ns, Removal::AfterUndoWindow)
-                .await?;
+            let event = AuditEvent::start(&access, "ALTER DATABASE", &database.name);
+            let change =
+                service.set_retention(&database.name, retention_ns, Removal::AfterUndoWindow);
+            event.finish(change.await)?;
         }
 
         let catalog = api.cluster.catalog();

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
-use cluster::{Permission, Removal};
+use cluster::{AuditEvent, Permission, Removal};
 use http::StatusCode;
 use influxql::latest_or_cached_catalog;
 use model::period::parse_period;
@@ -83,12 +83,14 @@ pub(super) async fn create_database(
                 name: definition.db,
                 routing_tag: existing.routing_tag.to_string(),
             })?,
-            None => Ok::<_, ApiError>(
-                api.cluster
-                    .catalog_service()
+            None => {
+                let event = AuditEvent::start(&access, "CREATE DATABASE", &definition.db);
+                let service = api.cluster.catalog_service();
+                let created = service
                     .create_database(&definition.db, None, retention_ns)
-                    .await?,
-            ),
+                    .await;
+                Ok::<_, ApiError>(event.finish(created)?)
+            }
         }
     };
 
@@ -144,11 +146,10 @@ pub(super) async fn drop_database(
                 "specify the database to drop",
             ));
         }
-        access.check(Permission::Admin, Some(&name))?;
+        let event = AuditEvent::start(&access, "DROP DATABASE", &name)
+            .authorize(Permission::Admin, Some(&name))?;
         let service = api.cluster.catalog_service();
-        Ok(service
-            .drop_database(&name, Removal::AfterUndoWindow)
-            .await?)
+        Ok(event.finish(service.drop_database(&name, Removal::AfterUndoWindow).await)?)
     };
     match dropped.await {
         Ok(_) => StatusCode::OK.into_response(),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use cluster::Permission;
+use cluster::{AuditEvent, Permission};
 use http::StatusCode;
 use influxql::delete_by_predicate;
 use query::{Engine, RunOptions};
@@ -110,7 +110,8 @@ async fn read_request(
             return Err(ApiError::invalid_parameter("bucket", "", hint));
         }
     };
-    options.access.check(Permission::Admin, Some(&database))?;
+    (options.access.check(Permission::Admin, Some(&database)))
+        .inspect_err(|_| AuditEvent::start(&options.access, "DELETE", &database).deny())?;
 
     let body = read_small(&mut request.into_body(), api.ingest.admission()).await?;
     Ok((database, body, options))

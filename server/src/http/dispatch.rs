@@ -25,7 +25,8 @@ use super::request_body::discard;
 use super::request_id::RequestId;
 use super::revocation::{ConnectionLogin, RevocableBody};
 use super::services::HttpServices;
-use super::{grpc, routes, write};
+use super::{cors, grpc, routes, write};
+use crate::auth::devices::REJECTION_DELAY;
 use crate::auth::verifier::Credential;
 use crate::net::connection_state::RequestGuard;
 
@@ -54,7 +55,8 @@ impl HttpServices {
             .track_request(route, guard.clone(), Instant::now());
         let id = self.request_ids.next();
 
-        let auth_result = self.authenticator.authenticate(&request, route, login);
+        let origin = cors::allowed_origin(&self.cors_origins, &request);
+        let auth_result = self.admit(&mut request, route, login).await;
         if auth_result.is_err() || !routes::is_protected(route) {
             // A sampled trace is logged and exported, which only authenticated clients may cause.
             request.headers_mut().remove(trace::TRACEPARENT);
@@ -83,6 +85,9 @@ impl HttpServices {
             error_response_in_dialect(status, dialect_for_uri(&uri), &message, id)
         });
         add_common_headers(&mut response, id);
+        if let Some(origin) = origin {
+            cors::share(&mut response, origin);
+        }
 
         // If an `Expect` request fails, `100 Continue` may never have been sent. The next bytes
         // could then be either its body or a new request, so close the connection.
@@ -109,6 +114,28 @@ impl HttpServices {
         response.map(|body| TrackedResponseBody::new(body, tracker, is_grpc))
     }
 
+    /// Authenticates a request. That of a device is counted, and gets its quota as an extension.
+    async fn admit(
+        &self,
+        request: &mut Request<Incoming>,
+        route: Option<usize>,
+        login: &ConnectionLogin,
+    ) -> Result<Access, RequestRejection> {
+        let authenticated = self.authenticator.authenticate(request, route, login).await;
+        let admitted = authenticated.and_then(|access| {
+            if let Some(quota) = self.authenticator.admit(&access)? {
+                request.extensions_mut().insert(quota);
+            }
+            Ok(access)
+        });
+
+        if let Err(RequestRejection::QuotaExceeded(_)) = admitted {
+            self.authenticator.tokens.devices.quota_rejections.inc();
+            tokio::time::sleep(REJECTION_DELAY).await;
+        }
+        admitted
+    }
+
     /// Rejects the request if its authentication failed, and otherwise routes it to its handler.
     async fn dispatch(
         &self,
@@ -119,6 +146,12 @@ impl HttpServices {
         guard: RequestGuard,
         id: RequestId,
     ) -> Response<Body> {
+        if let Some(response) = cors::preflight_response(&request)
+            && cors::allowed_origin(&self.cors_origins, &request).is_some()
+        {
+            return response;
+        }
+
         let is_write = write::is_write(request.method(), request.uri().path());
         let is_grpc = grpc::is_grpc(request.headers());
         let uri = request.uri().clone();

@@ -6,6 +6,7 @@ use super::dialect::Dialect;
 use super::error_body::{json_response, request_error_body, set_error_header};
 use super::request_id::RequestId;
 use axum::body::Body;
+use cluster::AuthorizationError;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Uri, header};
 use model::ErrorKind;
 
@@ -21,11 +22,17 @@ pub(super) fn rejection_response(
         RequestRejection::ForeignOrigin(_) | RequestRejection::Forbidden(_) => {
             StatusCode::FORBIDDEN
         }
+        RequestRejection::QuotaExceeded(_) => StatusCode::TOO_MANY_REQUESTS,
         RequestRejection::NotFound { .. } => StatusCode::NOT_FOUND,
         RequestRejection::TooManyConnections { .. } => StatusCode::SERVICE_UNAVAILABLE,
     };
     let mut response =
         error_response_in_dialect(status, dialect_for_uri(uri), &rejection.to_string(), id);
+    if let RequestRejection::QuotaExceeded(error) = rejection {
+        response
+            .headers_mut()
+            .insert(header::RETRY_AFTER, error.retry_after_s().into());
+    }
     if status == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(
             header::WWW_AUTHENTICATE,
@@ -93,6 +100,7 @@ pub(super) fn error_response_in_dialect(
         StatusCode::NOT_FOUND => "not found",
         StatusCode::METHOD_NOT_ALLOWED => "method not allowed",
         StatusCode::REQUEST_TIMEOUT => "timeout",
+        StatusCode::TOO_MANY_REQUESTS => "too many requests",
         StatusCode::CONFLICT => "conflict",
         StatusCode::NOT_IMPLEMENTED => "not implemented",
         StatusCode::SERVICE_UNAVAILABLE => "unavailable",
@@ -108,6 +116,15 @@ pub(super) fn error_response_in_dialect(
             .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
     }
     response
+}
+
+/// Returns the status for a missing permission. A device token is not valid for another database.
+pub(super) fn status_for_forbidden(error: &AuthorizationError) -> StatusCode {
+    if error.is_wrong_audience {
+        StatusCode::UNAUTHORIZED
+    } else {
+        StatusCode::FORBIDDEN
+    }
 }
 
 /// Maps an error kind to its HTTP status code.

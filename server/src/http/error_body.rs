@@ -183,14 +183,26 @@ fn summary_message(accept_partial: bool, summary: &WriteSummary, first: &Rejecte
         (false, true) => "nothing is stored",
         (false, false) => "nothing is stored by this request because of accept_partial=false",
     };
-    let rejected = match summary.rejected_count {
+    let lines = |count| match count {
         1 => "1 line".to_owned(),
         count => format!("{count} lines"),
     };
-    format!(
-        "{rejected} rejected, {stored}; line {}: {}",
-        first.line_number, first.reason
-    )
+
+    let incomplete = if summary.stored {
+        summary.incomplete_rows
+    } else {
+        0
+    };
+    let counts = match (summary.rejected_count - incomplete, incomplete) {
+        (rejected, 0) => format!("{} rejected, {stored}", lines(rejected)),
+        (0, _) => format!("{} stored without some fields", lines(incomplete)),
+        (rejected, _) => format!(
+            "{} rejected, {} stored without some fields, {stored}",
+            lines(rejected),
+            lines(incomplete)
+        ),
+    };
+    format!("{counts}; line {}: {}", first.line_number, first.reason)
 }
 
 /// Formats `error` like InfluxDB 1, which reports `partial write` unless no line could be parsed.
@@ -210,8 +222,10 @@ fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
     let reason = &first.reason;
     let dropped = summary.rejected_count;
     match first.kind {
-        // The reason starts with "field type conflict".
-        RejectionKind::TypeConflict => format!("{prefix}{reason} dropped={dropped}"),
+        // The reason for a conflict starts with "field type conflict".
+        RejectionKind::TypeConflict | RejectionKind::Forbidden | RejectionKind::OmittedFields => {
+            format!("{prefix}{reason} dropped={dropped}")
+        }
         RejectionKind::Parse | RejectionKind::Limit => {
             // If this phrase appears anywhere in the error, Telegraf creates the database and
             // resends the whole batch.

@@ -49,6 +49,7 @@ pub(super) fn rejection_response(rejection: &RequestRejection) -> Response {
             Code::PermissionDenied
         }
         RequestRejection::InvalidHostCount { .. } => Code::InvalidArgument,
+        RequestRejection::QuotaExceeded(_) => Code::ResourceExhausted,
         RequestRejection::NotFound { .. } => Code::Unimplemented,
         RequestRejection::TooManyConnections { .. } => Code::Unavailable,
     };

@@ -78,7 +78,7 @@ pub async fn serve(
     let serve = |accepted: AcceptedConnection| {
         let connection = Connection {
             state: Arc::new(ConnectionState::new(Instant::now())),
-            login: Arc::new(ConnectionLogin::new(accepted.slot)),
+            login: Arc::new(ConnectionLogin::new(accepted.slot, accepted.peer.ip())),
             services: services.clone(),
             limits: limits.clone(),
             limits_when_full: limits_when_full.clone(),

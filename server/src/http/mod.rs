@@ -8,12 +8,12 @@
 //! | `listener`, `socket` | accept loop and connection lifecycle |
 //! | `startup_responder` | 503 responses while the node is starting |
 //! | `dispatch`, `router`, [`routes`] | the path of one request; routes and their access rules |
-//! | `auth`, `host_check` | token extraction; protection against DNS rebinding |
+//! | `auth`, `host_check`, `cors` | token extraction; requests from the pages of other origins |
 //! | `revocation` | the effect of a revoked token on connections and responses |
 //! | `write` | the three write endpoints |
-//! | [`sql`], `influxql` | query endpoints |
+//! | [`sql`], `influxql`, `device_rows` | query endpoints |
 //! | `grpc` | passes gRPC calls to the Flight service |
-//! | `databases`, `tokens`, `admin` | database, token and cluster administration |
+//! | `databases`, `tokens`, `issuers`, `admin` | database, token, issuer and cluster administration |
 //! | `backup` | the snapshots and files that `alluvium backup` copies |
 //! | `buckets`, `delete` | InfluxDB 2's buckets, organizations and delete API |
 //! | `console` | the static files of the web console |
@@ -29,8 +29,10 @@ mod backup;
 mod body_limits;
 mod buckets;
 mod console;
+mod cors;
 mod databases;
 mod delete;
+mod device_rows;
 mod dialect;
 mod dispatch;
 mod error;
@@ -38,6 +40,7 @@ mod error_body;
 mod grpc;
 mod host_check;
 mod influxql;
+mod issuers;
 mod listener;
 mod metrics;
 mod probes;

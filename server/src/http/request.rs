@@ -25,8 +25,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiEr
     }
 }
 
-/// Returns the client's permissions. Requests that did not come through the listener have full
-/// access.
+/// Returns the client's permissions. Requests that did not come through the listener have none.
 pub(super) fn access_of(request: &Request) -> Access {
     request.extensions().get().cloned().unwrap_or_default()
 }

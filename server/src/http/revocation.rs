@@ -3,6 +3,7 @@
 //! A token belongs to a request, and a proxy may send those of many clients on one connection. The
 //! connection therefore stays open, but counts as unauthenticated again.
 
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -21,19 +22,22 @@ use crate::net::slots::{ConnectionSlot, PortFullError};
 /// The slot of a connection, which is authenticated while its latest credential is valid.
 pub(super) struct ConnectionLogin {
     pub(super) slot: Arc<ConnectionSlot>,
+    /// The address of the client or of its proxy.
+    pub(super) address: IpAddr,
     subscription: Mutex<Option<Subscription>>,
 }
 
 impl ConnectionLogin {
-    pub(super) fn new(slot: Arc<ConnectionSlot>) -> ConnectionLogin {
+    pub(super) fn new(slot: Arc<ConnectionSlot>, address: IpAddr) -> ConnectionLogin {
         ConnectionLogin {
             slot,
+            address,
             subscription: Mutex::new(None),
         }
     }
 
     /// Records a request with a valid `credential`. Fails if the connection is not yet
-    /// authenticated and the port is full.
+    /// authenticated and the port is full, or its device has too many connections.
     pub(super) fn record(
         &self,
         verifier: &Arc<TokenVerifier>,
@@ -41,10 +45,16 @@ impl ConnectionLogin {
     ) -> Result<(), RequestRejection> {
         let mut subscription = self.subscription.lock();
         let latest = subscription.as_ref().map(Subscription::credential);
-        if latest == Some(credential) && self.slot.is_authenticated() {
+        // A proxy sends the tokens of many devices. Any one of them vouches for its connection.
+        let is_covered = matches!(
+            (latest, credential),
+            (Some(Credential::Device(_)), Credential::Device(_))
+        ) || latest == Some(credential);
+        if is_covered && self.slot.is_authenticated() {
             return Ok(());
         }
 
+        verifier.check_connection_limit(credential)?;
         *subscription = None;
         self.slot
             .promote()

@@ -1,7 +1,7 @@
 //! Assembles the routers of all endpoints. Every path must also be listed in `routes`.
 //!
 //! The handlers expect a [`RequestId`] in the request extensions. A request without an
-//! [`Access`](cluster::Access) there originates in this process.
+//! [`Access`](cluster::Access) there has no permissions.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -24,7 +24,7 @@ use super::error::{error_response, error_response_in_dialect, method_not_allowed
 use super::influxql::{handle_query, handle_query_influxql};
 use super::request_id::RequestId;
 use super::services::ApiState;
-use super::{admin, console, grpc, probes, sql, tokens, write};
+use super::{admin, console, device_rows, grpc, issuers, probes, sql, tokens, write};
 use crate::auth::manager::TokenManager;
 use crate::auth::tokens::LocalToken;
 use crate::telemetry;
@@ -39,11 +39,13 @@ pub fn router(
     registry: Registry,
     advertised_http: String,
 ) -> Router {
-    let token_manager = TokenManager::new(cluster.clone(), clock, local_tokens);
+    let token_manager = Arc::new(TokenManager::new(cluster.clone(), clock, local_tokens));
     influx_router(ingest, engine.clone(), cluster.clone())
         .merge(grpc::router(engine.clone()))
+        .merge(device_rows::router(engine.clone()))
         .merge(sql::router(engine))
         .merge(telemetry::router(registry))
+        .merge(issuers::router(token_manager.clone()))
         .merge(tokens::router(token_manager))
         .merge(super::backup::router(cluster.clone()))
         .merge(admin::router(cluster, advertised_http))

@@ -8,7 +8,10 @@
 pub enum AuthRequirement {
     /// No token, for example for health probes.
     Public,
-    /// Any valid token. The handler checks its permissions for the database and statement.
+    /// Any valid token, even that of a device. The handler checks its permissions.
+    AnyToken,
+    /// A token that may do more than append. The handler checks its permissions for the database
+    /// and statement.
     Token,
     /// An admin token for all databases.
     GlobalAdmin,
@@ -23,17 +26,25 @@ pub const BUCKET_PATH_PREFIX: &str = "/api/v2/buckets/";
 /// Path of token administration.
 pub(super) const TOKEN_PATH: &str = "/api/v3/configure/token";
 
+/// Path of the administration of issuers.
+pub const ISSUER_PATH: &str = "/api/v3/configure/issuer";
+
+/// Path prefix of the rows of a device, which its id and a table follow.
+pub const DEVICE_PATH_PREFIX: &str = "/api/v1/devices/";
+
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 36] = [
-    ("/write", AuthRequirement::Token),
-    ("/api/v2/write", AuthRequirement::Token),
-    ("/api/v3/write_lp", AuthRequirement::Token),
-    ("/api/v1/write/json", AuthRequirement::Token),
-    ("/api/v1/write/arrow", AuthRequirement::Token),
+pub static ROUTES: [(&str, AuthRequirement); 38] = [
+    ("/write", AuthRequirement::AnyToken),
+    ("/api/v2/write", AuthRequirement::AnyToken),
+    ("/api/v3/write_lp", AuthRequirement::AnyToken),
+    ("/api/v1/write/json", AuthRequirement::AnyToken),
+    ("/api/v1/write/arrow", AuthRequirement::AnyToken),
+    (DEVICE_PATH_PREFIX, AuthRequirement::AnyToken),
     ("/api/v3/query_sql", AuthRequirement::Token),
     ("/api/v3/query_influxql", AuthRequirement::Token),
     ("/api/v3/configure/database", AuthRequirement::Token),
     (TOKEN_PATH, AuthRequirement::GlobalAdmin),
+    (ISSUER_PATH, AuthRequirement::GlobalAdmin),
     ("/api/v2/delete", AuthRequirement::Token),
     ("/api/v2/query", AuthRequirement::Token),
     ("/api/v2/orgs", AuthRequirement::Token),
@@ -72,8 +83,10 @@ pub static ROUTES: [(&str, AuthRequirement); 36] = [
 pub fn find(path: &str) -> Option<usize> {
     ROUTES.iter().position(|(listed, _)| {
         *listed == path
-            || matches!(*listed, FLIGHT_PATH_PREFIX | BUCKET_PATH_PREFIX)
-                && path.starts_with(*listed)
+            || matches!(
+                *listed,
+                FLIGHT_PATH_PREFIX | BUCKET_PATH_PREFIX | DEVICE_PATH_PREFIX
+            ) && path.starts_with(*listed)
     })
 }
 

@@ -13,6 +13,7 @@ use query::Engine;
 use super::auth::Authenticator;
 use super::metrics::HttpMetrics;
 use super::request_id::RequestIdGenerator;
+use crate::config::OriginList;
 use crate::net::tls::ReloadableTls;
 
 /// Request handlers and shared state of the client listener.
@@ -26,6 +27,8 @@ pub struct HttpServices {
     pub admission: AdmissionController,
     /// Request authenticator.
     pub authenticator: Arc<Authenticator>,
+    /// Origins whose pages may call the API.
+    pub cors_origins: OriginList,
     /// TLS configuration, if TLS is enabled.
     pub tls: Option<Arc<ReloadableTls>>,
     /// Request and connection metrics.

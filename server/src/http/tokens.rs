@@ -2,13 +2,15 @@
 //! admin token for all databases.
 //!
 //! ```text
-//! POST   {"name": "gateway", "permissions": ["write"], "database": "home"}
+//! POST   {"name": "gateway", "permissions": ["write"], "database": "home", "expires": "90d"}
 //!                        201, the same object with the secret in "token" (returned only once)
 //! GET                    200, all tokens, without secrets
 //! DELETE ?name=gateway   204
 //! ```
 
 use std::sync::Arc;
+
+use cluster::auth::IssuerError;
 
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Extension, Query, Request, State};
@@ -20,22 +22,23 @@ use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::admin::AdminError;
 use super::error::{error_response, status_for_kind};
 use super::request_id::RequestId;
 use crate::auth::manager::{TokenError, TokenManager};
-use crate::auth::tokens::format_created_at;
+use crate::auth::tokens::{format_time, parse_lifetime};
 
 /// Maximum size of a request body.
 const MAX_BODY_BYTES: usize = 64 << 10;
 
 /// Builds the router.
-pub(super) fn router(manager: TokenManager) -> Router {
+pub(super) fn router(manager: Arc<TokenManager>) -> Router {
     Router::new()
         .route(
             "/api/v3/configure/token",
             get(list).post(create).delete(revoke),
         )
-        .with_state(Arc::new(manager))
+        .with_state(manager)
 }
 
 #[derive(Deserialize)]
@@ -45,6 +48,8 @@ struct CreateTokenRequest {
     permissions: Vec<Permission>,
     #[serde(default)]
     database: Option<String>,
+    /// The lifetime.
+    expires: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -78,13 +83,24 @@ async fn create(
         Err(error) => {
             return bad_request(format!(
                 "invalid request body: expected {{\"name\", \"permissions\": \
-                 [\"read\"|\"write\"|\"admin\"], \"database\"}}: {error}"
+                 [\"read\"|\"append\"|\"write\"|\"admin\"], \"database\", \"expires\"}}: {error}"
             ));
         }
     };
 
+    let lifetime_ns = match params.expires.as_deref().map(parse_lifetime).transpose() {
+        Ok(lifetime_ns) => lifetime_ns,
+        Err(reason) => return bad_request(reason),
+    };
+
     match manager
-        .create(&access, params.name, params.permissions, params.database)
+        .create(
+            &access,
+            params.name,
+            params.permissions,
+            params.database,
+            lifetime_ns,
+        )
         .await
     {
         Ok((token, secret)) => {
@@ -92,7 +108,7 @@ async fn create(
             body["token"] = secret.into();
             (StatusCode::CREATED, Json(body)).into_response()
         }
-        Err(error) => token_error_response(&error, id),
+        Err(error) => AdminError::from(error).into_response_with_id(id),
     }
 }
 
@@ -111,21 +127,33 @@ async fn revoke(
     };
     match manager.revoke(&access, &params.name).await {
         Ok(()) => StatusCode::NO_CONTENT.into_response(),
-        Err(error) => token_error_response(&error, id),
+        Err(error) => AdminError::from(error).into_response_with_id(id),
     }
 }
 
-fn token_error_response(error: &TokenError, id: RequestId) -> Response {
-    let status = match error {
-        TokenError::NoPermissions | TokenError::InvalidDatabaseName(_) => StatusCode::BAD_REQUEST,
-        TokenError::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
-        TokenError::Cluster(cluster::Error::TokenNotFound { .. }) => StatusCode::NOT_FOUND,
-        TokenError::Cluster(
-            cluster::Error::TokenExists { .. } | cluster::Error::AdminTokenRequired,
-        ) => StatusCode::CONFLICT,
-        TokenError::Cluster(other) => status_for_kind(other.kind()),
-    };
-    error_response(status, &error.to_string(), id)
+impl From<TokenError> for AdminError {
+    fn from(error: TokenError) -> AdminError {
+        let status = match &error {
+            TokenError::NoPermissions | TokenError::InvalidDatabaseName(_) => {
+                StatusCode::BAD_REQUEST
+            }
+            TokenError::Unauthenticated(_) => StatusCode::UNAUTHORIZED,
+            TokenError::Cluster(
+                cluster::Error::TokenNotFound { .. }
+                | cluster::Error::Issuer {
+                    reason: IssuerError::NotFound | IssuerError::KeyNotFound,
+                    ..
+                },
+            ) => StatusCode::NOT_FOUND,
+            TokenError::Cluster(
+                cluster::Error::TokenExists { .. }
+                | cluster::Error::AdminTokenRequired
+                | cluster::Error::Issuer { .. },
+            ) => StatusCode::CONFLICT,
+            TokenError::Cluster(other) => status_for_kind(other.kind()),
+        };
+        AdminError(status, error.to_string())
+    }
 }
 
 /// Serializes a token for the API. The hash is not secret, but is omitted because clients have no
@@ -135,6 +163,7 @@ fn token_to_json(token: &Token) -> Value {
         "name": token.name,
         "permissions": token.permissions,
         "database": token.database,
-        "created": format_created_at(token),
+        "created": format_time(token.created),
+        "expires": token.expires.map(format_time),
     })
 }

@@ -37,6 +37,7 @@ pub(super) enum Reason {
     Timeout = 0x8d,
     InvalidTopic = 0x90,
     PacketTooLarge = 0x95,
+    QuotaExceeded = 0x97,
     InvalidPayload = 0x99,
 }
 
@@ -341,7 +342,7 @@ fn to_v3(response: Response, is_accepted: bool) -> Option<v3::Packet> {
             Reason::InvalidClientId => v3::ConnectAckReason::IdentifierRejected,
             Reason::BadCredentials => v3::ConnectAckReason::BadUserNameOrPassword,
             Reason::NotAuthorized => v3::ConnectAckReason::NotAuthorized,
-            Reason::ServerBusy => v3::ConnectAckReason::ServiceUnavailable,
+            Reason::ServerBusy | Reason::QuotaExceeded => v3::ConnectAckReason::ServiceUnavailable,
             _ => return None,
         }),
     })

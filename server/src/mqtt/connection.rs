@@ -1,24 +1,25 @@
 //! The login and the packet loop of a connection.
 //!
-//! The password is the access token, and the user name is ignored. The server keeps no session, so
+//! The password is an access token or a device token, and the user name is ignored. The server keeps no session, so
 //! CONNACK never reports one.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use cluster::{Permission, TokenHash};
+use cluster::{Access, Permission};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::codec::{MqttError, Publish, QoS, Reason, Request, Response};
+use super::overload::{MAX_QUOTA_WAIT, wait_for_quota};
 use super::store::{Activity, MessageWriter, Outcome};
 use super::transport::{Socket, Transport};
 use super::will::PendingWill;
 use super::{Services, log};
-use crate::auth::verifier::Credential;
+use crate::auth::verifier::{AuthError, Credential};
 use crate::net::accept::{AcceptedConnection, Shutdown, wait_for_shutdown};
 use crate::net::slots::{ConnectionSlot, PortFullError};
 
@@ -43,6 +44,9 @@ struct Client<'a> {
     connection_id: u64,
     id: String,
     credential: Credential,
+    address: IpAddr,
+    /// The name under which its QoS 2 receipts are kept. A device cannot use that of another.
+    receipt_owner: String,
     activity: Activity,
 }
 
@@ -98,7 +102,9 @@ async fn log_in<'a>(
     let mut transport = Transport::new(socket, max_packet_bytes);
 
     let accepted = match transport.wait_for_request(&options.ingest).await {
-        Ok(true) => accept_client(services, &mut transport, slot, max_packet_bytes),
+        Ok(true) => {
+            accept_client(services, &mut transport, peer.ip(), slot, max_packet_bytes).await
+        }
         Ok(false) => return None,
         Err(error) => Err(error),
     };
@@ -138,9 +144,10 @@ async fn negotiate_tls(services: &Services, stream: TcpStream) -> io::Result<Box
 }
 
 /// Handles the buffered CONNECT packet. Returns the client and its will.
-fn accept_client<'a>(
+async fn accept_client<'a>(
     services: &'a Services,
     transport: &mut Transport,
+    address: IpAddr,
     slot: &ConnectionSlot,
     max_packet_bytes: usize,
 ) -> Result<(Client<'a>, Option<PendingWill<'a>>), MqttError> {
@@ -155,21 +162,13 @@ fn accept_client<'a>(
         return Err(MqttError::new(Reason::ProtocolError, "expected CONNECT"));
     };
 
-    let credential = match password.filter(|_| !options.verifier.is_auth_disabled()) {
-        Some(secret) => {
-            Credential::Token(TokenHash::from_secret(&String::from_utf8_lossy(&secret)))
-        }
-        None => Credential::Anonymous,
-    };
-    let Ok(access) = options.verifier.verify(&credential) else {
-        let message = "authentication failed: use a valid access token as the password";
-        return Err(MqttError::new(Reason::BadCredentials, message));
-    };
-    let database = access.only_database().map(|name| &**name);
-    if let Err(error) = access.check(Permission::Write, database) {
-        let message = format!("{error}: use a token with the write permission");
-        return Err(MqttError::new(Reason::NotAuthorized, message));
+    let access = authenticate(services, password.as_deref()).await?;
+    if let Some(quota) = options.verifier.devices.quota(&access) {
+        let will_bytes = will.as_ref().map_or(0, |will| will.payload.len());
+        wait_for_quota(&quota, will_bytes, Instant::now() + MAX_QUOTA_WAIT).await?;
     }
+    let credential = Credential::from_access(&access);
+    options.verifier.check_connection_limit(&credential)?;
 
     let will = will.map(|will| services.wills.admit(will, max_packet_bytes));
     let will = will.transpose()?;
@@ -194,15 +193,54 @@ fn accept_client<'a>(
     })?;
 
     options.metrics.connections.inc();
+    let id = assigned.unwrap_or(client_id);
+    let receipt_owner = match access.device() {
+        Some(token) => format!("{:?}", [&*token.issuer, &token.device, &id]),
+        None => format!("{id:?}"),
+    };
     let client = Client {
         services,
         connection_id,
-        id: assigned.unwrap_or(client_id),
+        id,
+        address,
+        receipt_owner,
         credential,
         activity: Activity::default(),
     };
     client.record_packet();
     Ok((client, will))
+}
+
+/// Returns the rights of a client that logs in with `password`, provided that it may write.
+async fn authenticate(services: &Services, password: Option<&[u8]>) -> Result<Access, MqttError> {
+    let verifier = &services.options.verifier;
+    let access = match password.filter(|_| !verifier.is_auth_disabled()) {
+        Some(secret) => {
+            verifier
+                .authenticate(&String::from_utf8_lossy(secret))
+                .await
+        }
+        None => verifier.verify(&Credential::Anonymous),
+    };
+    let access = access.map_err(|error| {
+        let reason = match error {
+            AuthError::MissingToken | AuthError::UnknownToken => {
+                "use a valid access token as the password".to_owned()
+            }
+            other => other.to_string(),
+        };
+        MqttError::new(
+            Reason::BadCredentials,
+            format!("authentication failed: {reason}"),
+        )
+    })?;
+
+    let database = access.only_database().map(|name| &**name);
+    if let Err(error) = access.check(Permission::Append, database) {
+        let message = format!("{error}: use a token with the append or write permission");
+        return Err(MqttError::new(Reason::NotAuthorized, message));
+    }
+    Ok(access)
 }
 
 impl Connection<'_> {
@@ -249,7 +287,10 @@ impl Connection<'_> {
                     continue;
                 }
                 Some(Request::Release(id)) => {
-                    self.client.services.receipts.release(&self.client.id, id);
+                    self.client
+                        .services
+                        .receipts
+                        .release(&self.client.receipt_owner, id);
                     Response::Complete(id)
                 }
                 Some(Request::Subscribe(id, levels)) => Response::Subscribed(id, levels),
@@ -261,13 +302,13 @@ impl Connection<'_> {
     }
 
     /// Writes `batch` and queues the acknowledgements, up to a message that closes the connection.
-    async fn store(&mut self, batch: Vec<Publish>) -> Result<(), MqttError> {
+    async fn store(&mut self, mut batch: Vec<Publish>) -> Result<(), MqttError> {
         if batch.is_empty() {
             return Ok(());
         }
 
         let services = self.client.services;
-        let client_id = self.client.id.as_str();
+        let client_id = self.client.receipt_owner.as_str();
         let id = self.client.connection_id;
         let receipts = &services.receipts;
         let metrics = &services.options.metrics;
@@ -276,6 +317,8 @@ impl Connection<'_> {
         let writer = self.client.message_writer().inspect_err(|_| {
             metrics.rejected_messages.inc_by(batch.len() as u64);
         })?;
+
+        let admitted = self.client.limit_to_quota(&writer.access, &mut batch).await;
 
         let mut new_messages: Vec<&Publish> = Vec::with_capacity(batch.len());
         let mut is_new = Vec::with_capacity(batch.len());
@@ -301,7 +344,7 @@ impl Connection<'_> {
                 result = acknowledge(&mut self.transport, message, outcome);
             }
         }
-        result
+        result.and(admitted)
     }
 
     /// Sends `error`, closes the connection and stores its will, unless the node is shutting down.
@@ -338,11 +381,40 @@ impl Client<'_> {
         Ok(MessageWriter {
             options,
             access: access
-                .map_err(|error| MqttError::new(Reason::NotAuthorized, error.to_string()))?,
+                .map_err(|error| MqttError::new(Reason::NotAuthorized, error.to_string()))?
+                .with_address(self.address),
             client_id: &self.id,
             activity: &self.activity,
             base_timestamp: None,
         })
+    }
+
+    /// Slows a device down to its quota. Removes the messages that would wait too long, and then
+    /// fails, so that the device sends them again on its next connection.
+    async fn limit_to_quota(
+        &self,
+        access: &Access,
+        batch: &mut Vec<Publish>,
+    ) -> Result<(), MqttError> {
+        let devices = &self.services.options.verifier.devices;
+        let Some(quota) = devices.quota(access) else {
+            return Ok(());
+        };
+
+        let deadline = Instant::now() + MAX_QUOTA_WAIT;
+        for (index, message) in batch.iter().enumerate() {
+            let bytes = message.topic.len() + message.payload.len();
+            if let Err(error) = wait_for_quota(&quota, bytes, deadline).await {
+                let error = MqttError::from(error);
+                log::rejected_message(&self.id, &message.topic, &error);
+                devices
+                    .quota_rejections
+                    .inc_by((batch.len() - index) as u64);
+                batch.truncate(index);
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Counts and records `error` if a packet was at fault.

@@ -5,13 +5,18 @@ use std::time::Duration;
 
 use ingest::admission::AdmissionPermit;
 use ingest::{Error, Ingest};
+use tokio::time::Instant;
 
 use super::codec::{MqttError, Reason};
+use crate::auth::quota::{DeviceQuota, QuotaError};
 
 const MIN_DELAY: Duration = Duration::from_millis(5);
 const MAX_DELAY: Duration = Duration::from_millis(500);
 /// Total delay after which the connection is closed. Its client may have left in the meantime.
 const MAX_WAIT: Duration = Duration::from_secs(60);
+
+/// Time for which the messages that arrive together wait for the quota of their device.
+pub(super) const MAX_QUOTA_WAIT: Duration = Duration::from_secs(2);
 
 /// The exponential backoff of one body.
 #[derive(Default)]
@@ -61,4 +66,26 @@ pub(super) fn retryable_error(error: &Error) -> MqttError {
         _ => Reason::Unspecified,
     };
     MqttError::new(reason, error.to_string())
+}
+
+/// Counts a message of `bytes` against `quota`, and waits for it if that ends before `deadline`.
+pub(super) async fn wait_for_quota(
+    quota: &DeviceQuota,
+    bytes: usize,
+    deadline: Instant,
+) -> Result<(), QuotaError> {
+    while let Err(error) = quota.admit() {
+        let retry_at = Instant::now() + error.retry_after;
+        if retry_at > deadline {
+            return Err(error);
+        }
+        tokio::time::sleep_until(retry_at).await;
+    }
+    quota.charge(bytes)
+}
+
+impl From<QuotaError> for MqttError {
+    fn from(error: QuotaError) -> MqttError {
+        MqttError::new(Reason::QuotaExceeded, error.to_string())
+    }
 }

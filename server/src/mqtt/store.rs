@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use bytes::Bytes;
 use cluster::{Access, Permission};
 use futures::future::join_all;
-use ingest::line_protocol::{JoinedMessages, Precision};
+use ingest::line_protocol::{JoinedMessages, Precision, RejectionKind};
 use ingest::mapping::{Mapping, is_senml_content_type};
 use ingest::timestamps::MICROSECOND;
 use ingest::{Decoder, JsonDecoder, LineProtocolDecoder, WriteRequest, WriteSummary};
@@ -110,7 +110,7 @@ impl MessageWriter<'_> {
         let database = route
             .as_ref()
             .map_or(self.default_database(), |route| route.database);
-        if let Err(error) = self.access.check(Permission::Write, Some(database)) {
+        if let Err(error) = self.access.check(Permission::Append, Some(database)) {
             let error = MqttError::new(Reason::NotAuthorized, error.to_string());
             return vec![Outcome::Rejected(error); count];
         }
@@ -154,18 +154,17 @@ impl MessageWriter<'_> {
                 }
                 Ok(summary) => {
                     ingest.record_rejected_lines(route.database, &summary, &self.origin(topic));
-                    describe_rejected_records(&summary)
+                    rejection_of_records(&summary)
                 }
                 Err(error) => {
                     let reason = error.to_string();
                     let origin = self.origin(topic);
                     ingest.record_rejected_body(route.database, &body, &reason, &origin);
-                    reason
+                    MqttError::new(Reason::InvalidPayload, reason)
                 }
             };
 
-            let error = MqttError::new(Reason::InvalidPayload, rejection);
-            outcomes.push(Outcome::Rejected(error));
+            outcomes.push(Outcome::Rejected(rejection));
         }
 
         outcomes
@@ -189,6 +188,7 @@ impl MessageWriter<'_> {
             })
         };
         let request = WriteRequest {
+            access: &self.access,
             database: route.database,
             decoder: &decoder,
             precision: route.precision,
@@ -291,7 +291,7 @@ impl MessageWriter<'_> {
     /// Records input that names no database in `system.rejected_lines`, if the client may write.
     pub(super) fn record_unroutable(&self, topic: &str, payload: &[u8], reason: &str) {
         let database = self.default_database();
-        if self.access.allows(Permission::Write, Some(database)) {
+        if self.access.allows(Permission::Append, Some(database)) {
             let ingest = &self.options.ingest;
             ingest.record_unroutable_body(database, payload, reason, &self.origin(topic));
         }
@@ -316,9 +316,27 @@ fn is_senml(message: &Publish) -> bool {
     content_type.is_some_and(is_senml_content_type)
 }
 
+fn rejection_of_records(summary: &WriteSummary) -> MqttError {
+    let is_forbidden = summary
+        .rejected
+        .iter()
+        .any(|line| line.kind == RejectionKind::Forbidden);
+    let reason = if is_forbidden {
+        Reason::NotAuthorized
+    } else {
+        Reason::InvalidPayload
+    };
+    MqttError::new(reason, describe_rejected_records(summary))
+}
+
 fn describe_rejected_records(summary: &WriteSummary) -> String {
+    let outcome = if summary.incomplete_rows == summary.rejected_count {
+        "stored without some fields"
+    } else {
+        "rejected"
+    };
     let counts = format!(
-        "{} of {} records rejected",
+        "{} of {} records {outcome}",
         summary.rejected_count, summary.lines
     );
     match summary.rejected.first() {

@@ -50,6 +50,7 @@ impl BatchWriter for IngestWriter {
         batch: &RecordBatch,
     ) -> BoxFuture<'static, Result<(), WriteError>> {
         let options = BatchOptions {
+            access: target.access.clone(),
             accept_partial: false,
             may_create_database: true,
         };
@@ -72,6 +73,7 @@ impl BatchWriter for IngestWriter {
         first_field: usize,
     ) -> BoxFuture<'static, Result<Option<RejectedRows>, WriteError>> {
         let options = BatchOptions {
+            access: target.access.clone(),
             accept_partial: true,
             may_create_database: false,
         };

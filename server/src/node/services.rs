@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::batch_writer::IngestWriter;
 use super::{Error, seed};
+use crate::auth::devices::DeviceRegistry;
 use crate::auth::tokens::LocalToken;
 use crate::auth::verifier::TokenVerifier;
 use crate::config::{LoadedConfig, MemoryBudgets};
@@ -126,13 +127,20 @@ pub(super) fn start_services(
     let run_tasks = scheduler::run(engine.clone(), task_metrics, shutdown.clone());
     tokio::spawn(run_tasks);
 
+    let devices = DeviceRegistry::new(budgets.recent_devices);
+    devices.register(&mut registry);
     let verifier_for = |listener: &TcpListener| {
         // Revoking the last token opens this port only if the whole node is on loopback.
         let is_loopback = endpoint.http.ip().is_loopback()
             && listener
                 .local_addr()
                 .is_ok_and(|bound| bound.ip().is_loopback());
-        TokenVerifier::new(cluster.clone(), endpoint.local_tokens.clone(), is_loopback)
+        TokenVerifier::new(
+            cluster.clone(),
+            endpoint.local_tokens.clone(),
+            devices.clone(),
+            is_loopback,
+        )
     };
 
     let serve_mqtt = endpoint.mqtt_listener.map(|listener| {
@@ -191,6 +199,7 @@ pub(super) fn start_services(
     let authenticator = Arc::new(Authenticator::new(
         cluster,
         endpoint.local_tokens,
+        devices,
         hosts,
         endpoint.http.ip().is_loopback(),
     ));
@@ -200,6 +209,7 @@ pub(super) fn start_services(
         router,
         admission,
         authenticator,
+        cors_origins: settings.cors_origins.clone(),
         tls: endpoint.tls,
         metrics: listen_metrics,
         request_ids: RequestIdGenerator::new(seed()),

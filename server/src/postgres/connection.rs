@@ -156,7 +156,7 @@ impl Connection {
     fn refresh_access(&mut self) -> Result<()> {
         let access = self.services.options.verifier.verify(&self.credential);
         let access = access.map_err(|error| revoked_error(&error))?;
-        self.session.set_access(access);
+        self.session.set_identity(access.identity);
         Ok(())
     }
 

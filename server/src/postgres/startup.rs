@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use cluster::TokenHash;
+use cluster::Access;
 use model::schema::DEFAULT_DATABASE;
 use parking_lot::Mutex;
 use pgwire::messages::startup::{
@@ -123,7 +124,7 @@ pub(super) async fn serve_connection(services: Arc<Services>, accepted: Accepted
         stream,
         slot,
         mut shutdown,
-        ..
+        peer,
     } = accepted;
     let deadline = Instant::now() + LOGIN_TIMEOUT;
     let negotiated = tokio::select! {
@@ -148,6 +149,7 @@ pub(super) async fn serve_connection(services: Arc<Services>, accepted: Accepted
         log_in(
             &services,
             &slot,
+            peer.ip(),
             packet?,
             is_encrypted,
             &mut reader,
@@ -237,6 +239,7 @@ async fn read_packet(socket: &mut impl Socket) -> Result<Bytes> {
 async fn log_in<'a>(
     services: &'a Services,
     slot: &ConnectionSlot,
+    address: IpAddr,
     mut packet: Bytes,
     is_encrypted: bool,
     reader: &mut Reader,
@@ -259,20 +262,29 @@ async fn log_in<'a>(
         ));
     }
 
-    let credential = if services.options.verifier.is_auth_disabled() {
-        Credential::Anonymous
+    let verifier = &services.options.verifier;
+    let access = if verifier.is_auth_disabled() {
+        verifier.verify(&Credential::Anonymous)
     } else {
         writer.send(Authentication::CleartextPassword)?;
         writer.flush().await?;
         match reader.next().await? {
-            Request::Password(secret) => Credential::Token(TokenHash::from_secret(&secret)),
+            Request::Password(secret) => verifier.authenticate(&secret).await,
             // psql disconnects to prompt for the password.
             Request::Terminate => return Ok(None),
             _ => return Err(PgError::protocol("expected a password message")),
         }
     };
 
-    let mut session = open_session(services, &credential, &parameters).await?;
+    let access = access.map_err(|error| {
+        let message =
+            format!("password authentication failed: {error}; use an access token as the password");
+        PgError::new("28P01", message)
+    })?;
+    access.check_trusted().map_err(query::Error::from)?;
+
+    let credential = Credential::from_access(&access);
+    let mut session = open_session(services, access.with_address(address), &parameters).await?;
     let registration = Registration::new(services, slot, &session)?;
     let (process_id, secret) = registration.key;
     session.set_process_id(process_id);
@@ -322,22 +334,9 @@ fn read_parameters(
 
 async fn open_session(
     services: &Services,
-    credential: &Credential,
+    access: Access,
     parameters: &BTreeMap<String, String>,
 ) -> Result<Session> {
-    let access = services
-        .options
-        .verifier
-        .verify(credential)
-        .map_err(|error| {
-            PgError::new(
-                "28P01",
-                format!(
-                    "password authentication failed: {error}; use an access token as the password"
-                ),
-            )
-        })?;
-
     let open = |database: &str| {
         Session::new(
             services.options.engine.clone(),

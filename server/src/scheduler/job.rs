@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use cluster::{Access, ListedTask, Permission, Task, TaskKind, Token, TokenHash};
+use cluster::{Access, ListedTask, Permission, Task, TaskKind};
 use influxql::ContinuousQuery;
 use model::Timestamp;
 use query::{Engine, Error, RunOptions};
@@ -103,16 +103,12 @@ impl Schedule for Job {
     }
 }
 
-/// Returns the access of a task: it reads and writes its own database. The token is not stored, so
-/// no client can present it.
+/// Returns the access of a task: it reads and writes its own database.
 fn database_access(listed: &ListedTask) -> Access {
-    Access::Token(Arc::new(Token {
-        permissions: vec![Permission::Read, Permission::Write],
-        database: Some(listed.database.clone()),
-        ..Token::admin(
-            &format!("{} {}", listed.task.kind.name(), listed.task.name),
-            TokenHash::from_secret(""),
-            listed.task.created,
-        )
-    }))
+    let name = format!("{} {}", listed.task.kind.name(), listed.task.name);
+    Access::internal(
+        &name,
+        &listed.database,
+        &[Permission::Read, Permission::Write],
+    )
 }

@@ -11,7 +11,7 @@ mod write;
 use std::path::Path;
 use std::sync::Arc;
 
-use cluster::{Clock, Cluster};
+use cluster::{Access, Clock, Cluster};
 use query::{Engine, QueryOptions, SystemSources};
 
 /// Creates a query engine with empty system tables that spills below `dir`.
@@ -24,4 +24,9 @@ fn start_engine(cluster: &Arc<Cluster>, dir: &Path, clock: Clock) -> Arc<Engine>
     };
     let options = QueryOptions::new(dir.join("spill"), clock);
     Engine::new(cluster.clone(), options, sources).expect("the engine starts")
+}
+
+/// Returns the SQL endpoints for a client that may do everything.
+fn sql_router(engine: Arc<Engine>) -> axum::Router {
+    server::http::sql::router(engine).layer(axum::Extension(Access::UNRESTRICTED))
 }

@@ -78,6 +78,7 @@ fn decode(body: &[u8]) -> (ParsedBody, Arc<DatabaseSchema>) {
         limits: LineLimits::default(),
         map: None,
         permit: None,
+        appender: None,
     };
     let parsed = Parser::new()
         .dry_run(&JsonDecoder::new("m"), body, &mut schema, &options)

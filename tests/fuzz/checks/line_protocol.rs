@@ -68,6 +68,7 @@ impl TestDatabase {
             limits: self.limits,
             map: None,
             permit: None,
+            appender: None,
         }
     }
 
@@ -175,6 +176,7 @@ fn check_coalesced(database: &TestDatabase, parser: &mut Parser, bodies: &[u8]) 
     let bodies: Vec<BodyInput<'_>> = bodies
         .split(|&b| b == 0xfe)
         .map(|text| BodyInput {
+            appender: None,
             text,
             decoder: &ingest::LineProtocolDecoder::Influx,
             precision: options.precision,

@@ -295,7 +295,7 @@ impl TestNode {
 
     /// Runs a query with default options and returns its result as CSV. Panics on error.
     pub async fn query(&self, sql: &str) -> String {
-        self.try_query(sql, RunOptions::default())
+        self.try_query(sql, RunOptions::unrestricted())
             .await
             .unwrap_or_else(|e| panic!("{sql}: {e}"))
     }

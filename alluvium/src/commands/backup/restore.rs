@@ -63,6 +63,13 @@ fn print_next_steps(dir: &Path, summary: &RestoreSummary) {
             format_count(summary.tokens, "access token")
         ));
     }
+    if summary.issuers > 0 {
+        notify(&format!(
+            "warning: restored {}, but denials after the backup are lost; repeat each later \
+             'alluvium issuer deny', 'remove-key' and 'revoke'",
+            format_count(summary.issuers, "issuer")
+        ));
+    }
     if !summary.paused_databases.is_empty() {
         notify(&format!(
             "retention is paused in {}; resume it with: alluvium cluster resume-retention",

@@ -69,6 +69,7 @@ impl<'a> Sink<'a> {
             writer: writer.as_ref(),
             side_effects: &execution.side_effects,
             target: TargetTable {
+                access: execution.options.access.clone(),
                 database: database.to_owned(),
                 table: table.to_owned(),
                 tags: tags.map(|column| column.name.clone()).collect(),

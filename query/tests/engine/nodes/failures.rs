@@ -25,7 +25,7 @@ async fn partially_executed_command_is_not_retried() {
 
     let options = RunOptions {
         timeout: Some(Duration::from_secs(30)),
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     let e = test_cluster
         .node(3)
@@ -63,7 +63,7 @@ async fn lost_leader_causes_a_retry_and_loses_no_rows() {
 
     let result = test_cluster
         .node(3)
-        .try_query(sql, RunOptions::default())
+        .try_query(sql, RunOptions::unrestricted())
         .await
         .unwrap();
     assert!(
@@ -74,7 +74,7 @@ async fn lost_leader_causes_a_retry_and_loses_no_rows() {
 
     let stale = RunOptions {
         consistency: Consistency::Stale,
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     assert_eq!(
         test_cluster.node(3).try_query(sql, stale).await.unwrap(),
@@ -210,7 +210,7 @@ async fn forwarded_statement_times_out_and_retries_like_any_other() {
     for attempt in 0..3 {
         let options = RunOptions {
             timeout: Some(Duration::from_millis(500)),
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         };
         let outcome = test_cluster.node(3).try_query(&endless, options).await;
         assert!(
@@ -278,7 +278,7 @@ async fn node_loss_after_the_first_row_fails_the_result_stream() {
     let mut result = test_cluster
         .node(3)
         .engine
-        .run("default", pairs, RunOptions::default())
+        .run("default", pairs, RunOptions::unrestricted())
         .await
         .unwrap();
     let mut rows = result.next().await.unwrap().unwrap().num_rows();
@@ -400,7 +400,7 @@ async fn unavailable_shard_is_reported_and_never_silently_omitted() {
 
     let allow = RunOptions {
         partial: PartialResults::Allow,
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     let mut result = test_cluster
         .node(3)
@@ -424,7 +424,7 @@ async fn omitted_shard_is_included_again_once_it_has_a_new_leader() {
 
     let allow = RunOptions {
         partial: PartialResults::Allow,
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     let is_complete = async |test_cluster: &TestCluster| {
         test_cluster
@@ -477,7 +477,7 @@ async fn one_replica_of_three_serves_stale_and_partial_queries() {
     let sql = "SELECT count(*) AS n FROM phone";
     let stale = RunOptions {
         consistency: Consistency::Stale,
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     test_cluster
         .wait_until("the surviving replica has all rows", || async {
@@ -544,7 +544,7 @@ async fn one_replica_of_three_serves_stale_and_partial_queries() {
         // Without a quorum, no replica can confirm that its rows are current.
         let allow = RunOptions {
             partial: PartialResults::Allow,
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         };
         let mut result = test_cluster
             .node(i)
@@ -581,7 +581,7 @@ async fn shards_without_a_quorum_are_omitted_if_partial_is_allowed() {
 
     let allow = RunOptions {
         partial: PartialResults::Allow,
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     let mut result = test_cluster
         .node(3)
@@ -622,7 +622,7 @@ async fn cancelled_query_stops_on_all_nodes() {
         let started = Instant::now();
         let options = RunOptions {
             timeout: Some(Duration::from_millis(700)),
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         };
         let outcome = test_cluster.node(2).try_query(sql, options).await;
         if outcome.is_ok() {
@@ -649,7 +649,7 @@ async fn cancelled_query_stops_on_all_nodes() {
         async move {
             test_cluster
                 .node(2)
-                .try_query(endless, RunOptions::default())
+                .try_query(endless, RunOptions::unrestricted())
                 .await
         }
     });
@@ -699,7 +699,7 @@ async fn query_with_slow_batches_stops_after_the_current_batch() {
     );
     let options = RunOptions {
         timeout: Some(Duration::from_secs(2)),
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     };
     let outcome = test_cluster.node(2).try_query(&slow, options).await;
     assert!(
@@ -742,7 +742,10 @@ async fn busy_node_still_lists_and_kills_its_queries() {
         async move {
             test_cluster
                 .node(1)
-                .try_query("SELECT * FROM system.rejected_lines", RunOptions::default())
+                .try_query(
+                    "SELECT * FROM system.rejected_lines",
+                    RunOptions::unrestricted(),
+                )
                 .await
         }
     });
@@ -850,7 +853,7 @@ async fn partitioned_node_does_not_report_names_as_missing() {
     let kind = async |database: &str, sql: &str, consistency| {
         let options = RunOptions {
             consistency,
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         };
         test_cluster
             .node(1)
@@ -894,7 +897,7 @@ async fn plan_rejected_by_a_peer_fails_without_waiting() {
         .node(2)
         .try_query(
             "SELECT count(*) FROM phone JOIN watch USING (device_id)",
-            RunOptions::default(),
+            RunOptions::unrestricted(),
         )
         .await
         .unwrap_err();

@@ -26,7 +26,7 @@ async fn start_two_storage_nodes_and_coordinator() -> TestCluster {
 async fn rows_scanned(node: &TestNode, sql: &str) -> u64 {
     let mut result = node
         .engine
-        .run("default", sql, RunOptions::default())
+        .run("default", sql, RunOptions::unrestricted())
         .await
         .unwrap();
     while let Some(batch) = result.next().await {

@@ -195,7 +195,7 @@ fn metric_value(node: &TestNode, name: &str) -> u64 {
 fn optimization_modes() -> [RunOptions; 2] {
     [Optimizations::On, Optimizations::Off].map(|optimizations| RunOptions {
         optimizations,
-        ..RunOptions::default()
+        ..RunOptions::unrestricted()
     })
 }
 
@@ -327,7 +327,7 @@ async fn invalid_statement_is_a_client_error_on_any_node() {
     ] {
         let e = test_cluster
             .node(2)
-            .try_query(sql, RunOptions::default())
+            .try_query(sql, RunOptions::unrestricted())
             .await
             .unwrap_err();
         assert!(matches!(e, Error::Sql { .. }), "{sql}: {e:?}");
@@ -523,7 +523,7 @@ async fn large_merge_can_drain_one_shard_before_another() {
 
     let mut result = coordinator
         .engine
-        .run("default", sql, RunOptions::default())
+        .run("default", sql, RunOptions::unrestricted())
         .await
         .unwrap();
     while let Some(batch) = result.next().await {
@@ -638,7 +638,7 @@ async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
         .run(
             "default",
             "SELECT os, count(*) FROM phone GROUP BY os",
-            RunOptions::default(),
+            RunOptions::unrestricted(),
         )
         .await
         .unwrap();
@@ -836,7 +836,7 @@ async fn query_planned_with_a_stale_schema_is_replanned() {
         };
 
         let (result, schema_change) = futures::join!(
-            coordinator.try_query(&sql, RunOptions::default()),
+            coordinator.try_query(&sql, RunOptions::unrestricted()),
             schema_change
         );
         schema_change.unwrap();
@@ -868,7 +868,7 @@ async fn system_files_reports_missing_shards() {
     let are_reported = || async {
         let allow = RunOptions {
             partial: PartialResults::Allow,
-            ..RunOptions::default()
+            ..RunOptions::unrestricted()
         };
         test_cluster
             .node(3)
@@ -976,7 +976,7 @@ async fn latest_rows_on_remote_nodes_are_found_without_a_full_scan() {
     ] {
         let mut result = coordinator
             .engine
-            .run("default", sql, RunOptions::default())
+            .run("default", sql, RunOptions::unrestricted())
             .await
             .unwrap();
         while let Some(batch) = result.next().await {

@@ -82,7 +82,11 @@ async fn last_per_device_reads_one_row_per_series() {
     populate(&node).await;
     let mut result = node
         .engine
-        .run("default", LAST_PER_DEVICE, query::RunOptions::default())
+        .run(
+            "default",
+            LAST_PER_DEVICE,
+            query::RunOptions::unrestricted(),
+        )
         .await
         .unwrap();
     while let Some(batch) = result.next().await {

@@ -232,6 +232,7 @@ fn error_response(
     error_id: &str,
 ) -> Response {
     let code = match status {
+        StatusCode::UNAUTHORIZED => "unauthorized",
         StatusCode::FORBIDDEN => "forbidden",
         StatusCode::NOT_FOUND => "not found",
         StatusCode::METHOD_NOT_ALLOWED => "method not allowed",

@@ -27,6 +27,7 @@ use http::{HeaderMap, Method, StatusCode, Version, header};
 use http_body_util::Full;
 use hyper::body::Body as HttpBody;
 use ingest::body::{self, Encoding};
+use ingest::line_protocol::MAX_APPEND_BODY_BYTES;
 use ingest::{Decoder, Ingest, LineProtocolDecoder, WriteRequest, WriteSummary};
 
 use self::content_check::{check_body_format, check_content_type};
@@ -38,6 +39,15 @@ use super::error_body::{json_response, rejected_lines_body, set_error_header};
 use super::request::{access_of, header_str, idempotency_key};
 use super::request_body::{BodyChunks, discard, parse_encoding};
 use super::request_id::RequestId;
+use crate::auth::quota::DeviceQuota;
+
+/// The authenticated sender of a write.
+#[derive(Clone, Copy)]
+pub(super) struct Sender<'a> {
+    access: &'a Access,
+    /// The quota of a device, which has admitted the request.
+    quota: Option<&'a DeviceQuota>,
+}
 
 /// Returns the router for the write endpoints.
 pub(super) fn router(ingest: Arc<Ingest>) -> Router {
@@ -92,7 +102,7 @@ where
         None => return StatusCode::NOT_FOUND.into_response(),
     };
 
-    if let Err(forbidden) = access.check(Permission::Write, Some(&params.database)) {
+    if let Err(forbidden) = access.check(Permission::Append, Some(&params.database)) {
         discard(body, &parts.headers, false);
         return reject(params.dialect, &forbidden.into());
     }
@@ -101,6 +111,10 @@ where
         return reject(params.dialect, &ApiError::LengthRequired);
     }
 
+    let sender = Sender {
+        access: &access,
+        quota: parts.extensions.get::<Arc<DeviceQuota>>().map(Arc::as_ref),
+    };
     let mut started = false;
     let drain_permit = parts
         .extensions
@@ -110,7 +124,16 @@ where
     let result =
         match drain_permit.and_then(|_| WriteHeaders::from_headers(&parts.headers, &params)) {
             Ok(write_headers) => {
-                execute_write(ingest, &params, &write_headers, &mut body, &mut started, id).await
+                execute_write(
+                    ingest,
+                    sender,
+                    &params,
+                    &write_headers,
+                    &mut body,
+                    &mut started,
+                    id,
+                )
+                .await
             }
             Err(error) => Err(error),
         };
@@ -166,13 +189,16 @@ impl PreparedWrite {
         ingest: &Arc<Ingest>,
         _: DrainPermit,
         body: Bytes,
-        access: &Access,
+        sender: Sender<'_>,
         id: RequestId,
     ) -> Response {
         let result = async {
-            access.check(Permission::Write, Some(&self.params.database))?;
+            sender
+                .access
+                .check(Permission::Append, Some(&self.params.database))?;
             execute_write(
                 ingest,
+                sender,
                 &self.params,
                 &self.write_headers,
                 &mut Full::new(body),
@@ -231,6 +257,7 @@ fn write_error_response(
 /// caller needs to know after a failure.
 async fn execute_write<B>(
     ingest: &Arc<Ingest>,
+    sender: Sender<'_>,
     params: &WriteParams<'_>,
     write_headers: &WriteHeaders,
     body: &mut B,
@@ -241,19 +268,40 @@ where
     B: HttpBody<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
+    let is_append = !sender
+        .access
+        .allows(Permission::Write, Some(&params.database));
+    let has_append_limit = is_append && MAX_APPEND_BODY_BYTES < ingest.max_body_bytes();
+    let max_bytes = if has_append_limit {
+        MAX_APPEND_BODY_BYTES
+    } else {
+        ingest.max_body_bytes()
+    };
+    let name_limit = |error| match error {
+        ingest::Error::BodyTooLarge { .. } if has_append_limit => ingest::Error::AppendTooLarge,
+        other => other,
+    };
+
     let mut chunks = BodyChunks(body);
     // Check the size before admission: overload is transient, but an oversized body never succeeds.
-    let declared_len = body::declared_length(&chunks, ingest.max_body_bytes())?;
+    let declared_len = body::declared_length(&chunks, max_bytes).map_err(name_limit)?;
     let mut permit = ingest.admission().admit(declared_len.unwrap_or(0))?;
 
     *started = true;
-    let text = body::read(
-        &mut chunks,
-        write_headers.encoding,
-        ingest.max_body_bytes(),
-        &mut permit,
-    )
-    .await?;
+    let text = body::read(&mut chunks, write_headers.encoding, max_bytes, &mut permit).await;
+    if let Some(quota) = sender.quota {
+        let bytes = match (&text, write_headers.encoding) {
+            (Ok(text), _) => text.len(),
+            // A few bytes may have been inflated up to the limit before the body failed.
+            (
+                Err(ingest::Error::BodyTooLarge { .. } | ingest::Error::InvalidBody { .. }),
+                Encoding::Gzip,
+            ) => max_bytes as usize,
+            (Err(_), _) => 0,
+        };
+        quota.charge(bytes)?;
+    }
+    let text = text.map_err(name_limit)?;
 
     if text.is_empty() && matches!(params.dialect, Dialect::InfluxV2 | Dialect::InfluxV3) {
         // InfluxDB 2 and 3 reject an empty body. InfluxDB 1 and QuestDB accept it.
@@ -269,6 +317,7 @@ where
         (None, _) => LineProtocolDecoder::Influx.shared(),
     };
     let request = WriteRequest {
+        access: sender.access,
         database: &params.database,
         decoder,
         precision: params.precision,
@@ -278,6 +327,7 @@ where
         may_create_database: true,
     };
     if params.is_dry_run {
+        sender.access.check_trusted()?;
         // Box this cold path to keep the write future small.
         let body = Box::pin(dry_run(ingest, &request, &text, &mut permit)).await?;
         return Ok(json_response(StatusCode::OK, body));

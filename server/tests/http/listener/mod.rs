@@ -26,6 +26,7 @@ use ingest::admission::AdmissionController;
 use ingest::{Ingest, IngestOptions};
 use model::Timestamp;
 use rustls::pki_types::ServerName;
+use server::auth::devices::DeviceRegistry;
 use server::http::{
     Authenticator, HostAllowlist, HttpMetrics, HttpServices, RequestIdGenerator, influx_router,
     serve,
@@ -114,6 +115,7 @@ impl TestServer {
         let authenticator = Authenticator::new(
             cluster,
             Vec::new(),
+            DeviceRegistry::new(100),
             HostAllowlist::new(["node.example"]),
             true,
         );
@@ -123,6 +125,7 @@ impl TestServer {
             router,
             admission,
             authenticator: authenticator.into(),
+            cors_origins: Default::default(),
             tls,
             metrics: HttpMetrics::default(),
             request_ids: RequestIdGenerator::new(1),

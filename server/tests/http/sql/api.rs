@@ -56,7 +56,7 @@ async fn start_node() -> (TestNode, Router) {
         "phone,device_id=p1,os=a celsius=71.5,steps=3i 1000\nphone,device_id=p2 celsius=-1 2000",
     )
     .await;
-    let router = server::http::sql::router(node.engine.clone());
+    let router = crate::sql_router(node.engine.clone());
     (node, router)
 }
 
@@ -369,7 +369,7 @@ fn gzip(text: &[u8]) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn gzip_is_the_only_supported_request_encoding() {
     let node = TestNode::start_with(|options| options.max_sql_bytes = 100_000).await;
-    let router = server::http::sql::router(node.engine.clone());
+    let router = crate::sql_router(node.engine.clone());
     let post = |uri: &str, encoding: &str| {
         Request::builder()
             .method("POST")
@@ -488,9 +488,8 @@ async fn partial_accepts_only_known_values() {
 async fn raw_response(node: &TestNode, sql: &str, format: &str) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let server = tokio::spawn(
-        axum::serve(listener, server::http::sql::router(node.engine.clone())).into_future(),
-    );
+    let server =
+        tokio::spawn(axum::serve(listener, crate::sql_router(node.engine.clone())).into_future());
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let request_head = format!(
         "POST /sql?format={format} HTTP/1.1\r\n\

@@ -41,7 +41,7 @@ async fn wait_for_running(node: &TestNode, predicate: impl Fn(&str) -> bool) -> 
 async fn killed_query_stops_and_reports_the_kill() {
     let node = TestNode::start().await;
     let request = Request::post("/sql").body(Body::from(ENDLESS)).unwrap();
-    let query_task = tokio::spawn(server::http::sql::router(node.engine.clone()).oneshot(request));
+    let query_task = tokio::spawn(crate::sql_router(node.engine.clone()).oneshot(request));
     let id = wait_for_running(&node, |ids| ids != "query_id\n").await;
     let id = id.trim_start_matches("query_id\n").trim();
     assert_eq!(
@@ -57,7 +57,7 @@ async fn killed_query_stops_and_reports_the_kill() {
         "{error_body}"
     );
     assert!(matches!(
-        node.try_query(&format!("KILL QUERY {id}"), RunOptions::default())
+        node.try_query(&format!("KILL QUERY {id}"), RunOptions::unrestricted())
             .await,
         Err(Error::QueryNotFound { .. })
     ));
@@ -75,7 +75,7 @@ async fn killed_query_stops_and_reports_the_kill() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_response_releases_files_on_deadline_or_kill() {
     let node = TestNode::start().await;
-    let router = server::http::sql::router(node.engine.clone());
+    let router = crate::sql_router(node.engine.clone());
     let lines = |v: i32| {
         (0..5_000)
             .map(|i| format!("phone,device_id=p{} v={v} {i}", i % 50))

@@ -29,7 +29,7 @@ async fn query_over_http(
     options: &str,
     sql: &str,
 ) -> (http::response::Parts, Vec<u8>) {
-    let router = server::http::sql::router(node.engine.clone());
+    let router = crate::sql_router(node.engine.clone());
     let request = http::Request::post(format!("/sql?{options}"))
         .body(axum::body::Body::from(sql.to_owned()))
         .unwrap();
@@ -74,7 +74,7 @@ async fn corrupt_shard_fails_the_query_unless_partial_is_allowed() {
 
         let sql = "SELECT count(*) AS n, sum(steps) > 0 AS moved FROM phone";
         let e = coordinator
-            .try_query(sql, RunOptions::default())
+            .try_query(sql, RunOptions::unrestricted())
             .await
             .unwrap_err();
         assert!(
@@ -108,7 +108,7 @@ async fn concurrency_limit_applies_on_remote_nodes() {
         .run(
             "default",
             "SELECT a.time FROM phone a, phone b",
-            RunOptions::default(),
+            RunOptions::unrestricted(),
         )
         .await
         .unwrap();
@@ -211,7 +211,7 @@ async fn query_on_an_unreachable_node_is_not_reported_as_finished() {
     for node in test_cluster.running_nodes() {
         let last_id = node
             .engine
-            .run("default", "SELECT 1", RunOptions::default())
+            .run("default", "SELECT 1", RunOptions::unrestricted())
             .await
             .unwrap()
             .id();

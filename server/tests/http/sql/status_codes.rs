@@ -10,7 +10,7 @@ use tower::ServiceExt;
 async fn each_error_maps_to_its_http_status() {
     let node = TestNode::start_with(|o: &mut QueryOptions| o.memory_bytes = 4 << 20).await;
     node.write("phone,device_id=p1 v=1 1000").await;
-    let router = server::http::sql::router(node.engine.clone());
+    let router = crate::sql_router(node.engine.clone());
     let slow = "SELECT count(*) FROM generate_series(1, 1000000000000) WHERE value < 0";
     let memory_hog = "SELECT a.value, array_agg(b.value) FROM generate_series(1, 3000) a, generate_series(1, \
          3000) b GROUP BY a.value";

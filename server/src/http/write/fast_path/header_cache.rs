@@ -3,7 +3,8 @@
 //! Headers qualify if they do not affect the connection and leave the request's length unambiguous
 //! (RFC 9112, sections 6.3 and 11.2): an HTTP/1.1 `POST` to a path, exactly one all-digit
 //! `Content-Length`, CRLF line endings, no `Transfer-Encoding`, `Expect` or `Upgrade`, and no
-//! `Connection` other than `keep-alive`.
+//! `Connection` other than `keep-alive`. A request with an `Origin` needs further response headers,
+//! and does not qualify either.
 //!
 //! They are parsed with `httparse`, as in hyper. Nothing is rejected here; other requests simply do
 //! not match.
@@ -17,11 +18,19 @@ const MAX_HEADERS: usize = 32;
 pub(super) const MAX_BODY_BYTES: usize = 4 << 20;
 const MAX_LENGTH_DIGITS: usize = MAX_BODY_BYTES.ilog10() as usize + 1;
 
-/// Raw request headers, split around the digits of `Content-Length`.
+/// Raw request headers, split around the values that may differ between requests.
 #[derive(Debug)]
 pub(super) struct HeaderTemplate {
-    prefix: Box<[u8]>,
+    /// Each such value, after the bytes that precede it.
+    parts: Vec<(Box<[u8]>, Variable)>,
     suffix: Box<[u8]>,
+}
+
+/// A header whose value may differ between requests.
+#[derive(Clone, Copy, Debug)]
+enum Variable {
+    ContentLength,
+    Authorization,
 }
 
 /// Sizes of a request's headers and body, in bytes.
@@ -62,17 +71,23 @@ impl HeaderTemplate {
             .uri(parsed.path?)
             .body(())
             .ok()?;
-        let mut length = None;
+        let mut variables = Vec::new();
         for &httparse::Header { name, value } in &*parsed.headers {
             let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
+            let is_single_value = !value.is_empty() && !request.headers().contains_key(&name);
             let is_supported = match name {
                 header::CONTENT_LENGTH => {
-                    length.replace(value).is_none()
-                        && !value.is_empty()
-                        && value.iter().all(u8::is_ascii_digit)
+                    variables.push((value, Variable::ContentLength));
+                    is_single_value && value.iter().all(u8::is_ascii_digit)
+                }
+                header::AUTHORIZATION => {
+                    variables.push((value, Variable::Authorization));
+                    is_single_value
                 }
                 header::CONNECTION => value.eq_ignore_ascii_case(b"keep-alive"),
-                header::TRANSFER_ENCODING | header::EXPECT | header::UPGRADE => false,
+                header::TRANSFER_ENCODING | header::EXPECT | header::UPGRADE | header::ORIGIN => {
+                    false
+                }
                 _ => true,
             };
             request.headers_mut().append(
@@ -83,34 +98,51 @@ impl HeaderTemplate {
             );
         }
 
-        let digits = length?;
-        let (prefix, rest) =
-            header_bytes.split_at(digits.as_ptr().addr() - header_bytes.as_ptr().addr());
+        let mut parts = Vec::new();
+        let mut rest = header_bytes;
+        for (value, variable) in variables {
+            let start = value.as_ptr().addr() - rest.as_ptr().addr();
+            parts.push((rest[..start].into(), variable));
+            rest = &rest[start + value.len()..];
+        }
         Some((
             HeaderTemplate {
-                prefix: prefix.into(),
-                suffix: rest[digits.len()..].into(),
+                parts,
+                suffix: rest.into(),
             },
             request,
         ))
     }
 
-    /// Returns the lengths of the request at the start of `bytes` if its headers match this
-    /// template exactly, apart from a `Content-Length` within the limit.
-    pub(super) fn match_request(&self, bytes: &[u8]) -> Option<RequestLengths> {
-        let rest = bytes.strip_prefix(&*self.prefix)?;
-        let (digits, rest) = rest.split_at(
-            rest.iter()
-                .take(MAX_LENGTH_DIGITS)
-                .take_while(|byte| byte.is_ascii_digit())
-                .count(),
-        );
+    /// Returns the lengths and the `Authorization` of the request at the start of `bytes`, if its
+    /// other headers match this template exactly and its `Content-Length` is within the limit.
+    ///
+    /// The caller must check that a new `Authorization` is a valid header value.
+    pub(super) fn match_request<'a>(&self, bytes: &'a [u8]) -> Option<(RequestLengths, &'a [u8])> {
+        let mut rest = bytes;
+        let mut digits = &bytes[..0];
+        let mut authorization = &bytes[..0];
+        for (prefix, variable) in &self.parts {
+            rest = rest.strip_prefix(&**prefix)?;
+            match variable {
+                Variable::ContentLength => {
+                    let limited = rest.iter().take(MAX_LENGTH_DIGITS);
+                    (digits, rest) =
+                        rest.split_at(limited.take_while(|byte| byte.is_ascii_digit()).count());
+                }
+                Variable::Authorization => {
+                    let limited = &rest[..rest.len().min(MAX_HEADER_BYTES)];
+                    (authorization, rest) = rest.split_at(memchr::memchr2(b'\r', b'\n', limited)?);
+                }
+            }
+        }
+
+        let headers = bytes.len() - rest.strip_prefix(&*self.suffix)?.len();
         let body = digits
             .iter()
             .fold(0, |length, digit| length * 10 + usize::from(digit - b'0'));
-        let headers = self.prefix.len() + digits.len() + self.suffix.len();
-        (!digits.is_empty() && body <= MAX_BODY_BYTES && rest.starts_with(&self.suffix))
-            .then_some(RequestLengths { headers, body })
+        (!digits.is_empty() && body <= MAX_BODY_BYTES)
+            .then_some((RequestLengths { headers, body }, authorization))
     }
 }
 
@@ -128,6 +160,7 @@ mod tests {
         HeaderTemplate::parse(text.as_bytes())?
             .0
             .match_request(text.as_bytes())
+            .map(|(lengths, _)| lengths)
     }
 
     #[test]
@@ -153,7 +186,7 @@ mod tests {
             });
             assert_eq!(
                 template.match_request(format!("{headers}12 more").as_bytes()),
-                lengths,
+                lengths.map(|lengths| (lengths, &b""[..])),
                 "{digits}"
             );
         }
@@ -167,6 +200,25 @@ mod tests {
             let mut other = REQUEST_HEADERS.as_bytes().to_vec();
             other[at] ^= 0x40;
             assert_eq!(template.match_request(&other), None, "changed at {at}");
+        }
+    }
+
+    #[test]
+    fn another_token_matches_but_cannot_hide_a_header() {
+        let with = |value: &str| {
+            REQUEST_HEADERS.replace("Host", &format!("Authorization: {value}\r\nHost"))
+        };
+        let (template, _) = HeaderTemplate::parse(with("Bearer a").as_bytes()).unwrap();
+
+        let other = with("Bearer other");
+        let (lengths, authorization) = template.match_request(other.as_bytes()).unwrap();
+        assert_eq!(
+            (lengths.headers, authorization),
+            (other.len(), &b"Bearer other"[..])
+        );
+        for line_break in ["\r\n", "\n", "\r"] {
+            let smuggled = with(&format!("Bearer a{line_break}Transfer-Encoding: chunked"));
+            assert_eq!(template.match_request(smuggled.as_bytes()), None);
         }
     }
 

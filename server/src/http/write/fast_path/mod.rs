@@ -2,7 +2,8 @@
 //! a few lines of body. A larger body is read into one buffer, where hyper's chunks need a copy.
 //!
 //! Headers are parsed once per connection, and a request that repeats them costs one byte
-//! comparison (see `header_cache`). The credential is still revalidated for every request. The
+//! comparison (see `header_cache`). Only the token may differ, as it does behind a proxy. The
+//! credential is still revalidated for every request. The
 //! response is produced by the same handler as on the hyper path and is identical.
 //!
 //! The fast path never rejects headers and does not enforce a minimum body rate. On anything
@@ -17,11 +18,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::{DrainPermit, PreparedWrite};
+use super::{DrainPermit, PreparedWrite, Sender};
 use axum::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
-use cluster::{Access, trace};
-use http::{Request, Response, StatusCode};
+use cluster::trace;
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use ingest::Ingest;
 use ingest::body::buffer_capacity;
 use model::Timestamp;
@@ -107,6 +108,7 @@ where
 
         let Some(((cached, lengths), drain_permit)) = services
             .match_fast_path(&mut last, &received, login)
+            .await
             .zip(DrainPermit::acquire(&services.ingest).ok())
         else {
             return fall_back(received, None);
@@ -123,12 +125,20 @@ where
         else {
             return fall_back(received, Some(drain_permit));
         };
+        let access = access.with_address(login.address);
+        let Ok(quota) = services.authenticator.admit(&access) else {
+            return fall_back(received, Some(drain_permit));
+        };
+        let sender = Sender {
+            access: &access,
+            quota: quota.as_deref(),
+        };
         let body = take_body(&mut received, lengths);
 
         let mut tracker = services.metrics.track_request(cached.route, guard, started);
         let id = services.request_ids.next();
         let response = services
-            .execute_fast_write(cached, drain_permit, body, &access, tracker.guard(), id)
+            .execute_fast_write(cached, drain_permit, body, sender, tracker.guard(), id)
             .await;
         tracker.set_status(response.status().as_u16());
 
@@ -239,27 +249,39 @@ impl HttpServices {
     /// Matches the start of `bytes` against the cached headers in `last`, or else parses,
     /// authenticates and caches new ones. Returns `None` if the request does not qualify for the
     /// fast path.
-    fn match_fast_path<'a>(
+    async fn match_fast_path<'a>(
         &self,
         last: &'a mut Option<CachedRequest>,
         bytes: &[u8],
         login: &ConnectionLogin,
     ) -> Option<(&'a CachedRequest, RequestLengths)> {
-        if let Some(lengths) = last
+        if let Some((lengths, authorization)) = last
             .as_ref()
             .and_then(|last| last.template.match_request(bytes))
         {
-            return Some((last.as_ref()?, lengths));
+            let cached = last.as_mut()?;
+            if let Some(value) = cached.request.headers_mut().get_mut(header::AUTHORIZATION)
+                && value != authorization
+            {
+                *value = HeaderValue::from_bytes(authorization).ok()?;
+                let access = self
+                    .authenticator
+                    .authenticate(&cached.request, cached.route, login)
+                    .await;
+                cached.credential = Credential::from_access(&access.ok()?);
+            }
+            return Some((cached, lengths));
         }
 
         let (template, request) = HeaderTemplate::parse(bytes)?;
-        let lengths = template.match_request(bytes)?;
+        let (lengths, _) = template.match_request(bytes)?;
         let write = PreparedWrite::from_request(&request)?;
         let route = routes::find(request.uri().path());
         let credential = Credential::from_access(
             &self
                 .authenticator
                 .authenticate(&request, route, login)
+                .await
                 .ok()?,
         );
 
@@ -281,7 +303,7 @@ impl HttpServices {
         cached: &CachedRequest,
         drain_permit: DrainPermit,
         body: Bytes,
-        access: &Access,
+        sender: Sender<'_>,
         guard: &RequestGuard,
         id: RequestId,
     ) -> Response<Body> {
@@ -292,7 +314,7 @@ impl HttpServices {
                 traceparent,
                 cached
                     .write
-                    .write(&self.ingest, drain_permit, body, access, id)
+                    .write(&self.ingest, drain_permit, body, sender, id)
             )
             .instrument(span.clone())
         );

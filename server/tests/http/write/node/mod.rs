@@ -26,6 +26,7 @@ pub(crate) const NOW: i64 = 1_700_000_000_000_000_000;
 /// Returns a request that accepts partial writes and has no idempotency key.
 pub(crate) fn write_request(database: &str, precision: Precision) -> WriteRequest<'_> {
     WriteRequest {
+        access: &cluster::Access::UNRESTRICTED,
         database,
         decoder: ingest::LineProtocolDecoder::Influx.shared(),
         precision,
@@ -134,6 +135,9 @@ impl IngestNode {
         let ids = Arc::new(RequestIdGenerator::new(1));
         let assign_id = move |mut request: axum::extract::Request| {
             request.extensions_mut().insert(ids.next());
+            request
+                .extensions_mut()
+                .insert(cluster::Access::UNRESTRICTED);
             std::future::ready(request)
         };
         let router = influx_router(ingest.clone(), engine, cluster.clone())

@@ -4,6 +4,16 @@
 //! bits). The metadata group stores only its SHA-256 hash. No salt is needed, because 2^256 secrets
 //! cannot be searched. Hashes are compared in constant time. Each endpoint determines the
 //! permission that a request needs, and checks it against the [`Access`] attached to the request.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `audit` | the events of the audit log |
+//! | `access` | the identity of a request's sender, and its permissions |
+//! | `issuer` | issuers, and the device tokens that they sign |
+
+mod access;
+mod audit;
+mod issuer;
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,6 +24,13 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
+pub use self::access::{Access, AuthorizationError, Identity};
+pub use self::audit::AuditEvent;
+pub use self::issuer::{
+    DeviceToken, DeviceTokenError, Issuer, IssuerChange, IssuerError, IssuerKey, MAX_CLOCK_SKEW_S,
+    device_hash,
+};
+pub(crate) use self::issuer::{MAX_DENIALS, MAX_ISSUERS, MAX_KEYS};
 use crate::{Error, Result};
 
 /// Maximum number of tokens per cluster. Authenticating a request may compare against all of them.
@@ -22,7 +39,7 @@ pub const MAX_TOKENS: usize = 1_000;
 pub const MAX_TOKEN_NAME_BYTES: usize = 255;
 
 /// The SHA-256 hash of a token's secret.
-#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TokenHash(#[serde(with = "hexadecimal")] [u8; 32]);
 
 impl TokenHash {
@@ -34,6 +51,11 @@ impl TokenHash {
     /// Returns whether both hashes are equal, in constant time.
     pub fn matches(&self, other: &TokenHash) -> bool {
         self.words()[..].ct_eq(&other.words()[..]).into()
+    }
+
+    /// Returns a number below `count` that spreads hashes evenly.
+    pub fn bucket(&self, count: usize) -> usize {
+        self.words()[0] as usize % count
     }
 
     /// Returns the hash as words, because a constant-time comparison costs the same for eight bytes
@@ -60,7 +82,9 @@ impl fmt::Debug for TokenHash {
 pub enum Permission {
     /// Run queries.
     Read,
-    /// Write points, create databases and flush.
+    /// Write points to existing tables and columns, without SQL.
+    Append,
+    /// Write points, create databases, tables and columns, and flush.
     Write,
     /// Read, write, drop and set retention. When granted for all databases, also manage tokens and
     /// the cluster.
@@ -69,12 +93,27 @@ pub enum Permission {
 
 impl Permission {
     /// All permissions, from least to most privileged.
-    pub const ALL: [Permission; 3] = [Permission::Read, Permission::Write, Permission::Admin];
+    pub const ALL: [Permission; 4] = [
+        Permission::Read,
+        Permission::Append,
+        Permission::Write,
+        Permission::Admin,
+    ];
+
+    /// Returns whether this permission allows everything that `other` does.
+    fn implies(self, other: Permission) -> bool {
+        match self {
+            Permission::Read | Permission::Append => other == self,
+            Permission::Write => matches!(other, Permission::Append | Permission::Write),
+            Permission::Admin => true,
+        }
+    }
 
     /// Returns the permission's name.
     pub fn name(self) -> &'static str {
         match self {
             Permission::Read => "read",
+            Permission::Append => "append",
             Permission::Write => "write",
             Permission::Admin => "admin",
         }
@@ -94,7 +133,7 @@ impl FromStr for Permission {
         Permission::ALL
             .into_iter()
             .find(|p| p.name() == text)
-            .ok_or_else(|| format!("unknown permission '{text}': use read, write or admin"))
+            .ok_or_else(|| format!("unknown permission '{text}': use read, append, write or admin"))
     }
 }
 
@@ -111,6 +150,8 @@ pub struct Token {
     pub database: Option<Arc<str>>,
     /// The creation time.
     pub created: Timestamp,
+    /// The time from which the token is rejected, if there is one.
+    pub expires: Option<Timestamp>,
 }
 
 impl Token {
@@ -122,6 +163,7 @@ impl Token {
             permissions: vec![Permission::Admin],
             database: None,
             created,
+            expires: None,
         }
     }
 
@@ -130,9 +172,12 @@ impl Token {
     pub fn allows(&self, permission: Permission, database: Option<&str>) -> bool {
         let is_in_scope = (self.database.as_deref())
             .is_none_or(|scope| database.is_some_and(|name| model::policy::covers(scope, name)));
-        is_in_scope
-            && (self.permissions.contains(&permission)
-                || self.permissions.contains(&Permission::Admin))
+        is_in_scope && self.permissions.iter().any(|own| own.implies(permission))
+    }
+
+    /// Returns whether the token has expired at `now`.
+    pub fn is_expired(&self, now: Timestamp) -> bool {
+        self.expires.is_some_and(|expires| expires <= now)
     }
 
     /// Returns whether the token is an admin of all databases, and may therefore create and revoke
@@ -140,104 +185,6 @@ impl Token {
     pub fn is_admin_of_all(&self) -> bool {
         self.allows(Permission::Admin, None)
     }
-}
-
-/// The permissions of a request's sender.
-#[derive(Clone, Debug, Default)]
-pub enum Access {
-    /// Unrestricted access: no tokens exist, or the request is internal.
-    #[default]
-    Everything,
-    /// The permissions of this token.
-    Token(Arc<Token>),
-}
-
-impl Access {
-    /// Returns whether `permission` is granted on `database`. `None` stands for all databases and
-    /// for cluster-wide operations.
-    pub fn allows(&self, permission: Permission, database: Option<&str>) -> bool {
-        match self {
-            Access::Everything => true,
-            Access::Token(token) => token.allows(permission, database),
-        }
-    }
-
-    /// Like [`allows`](Self::allows), but returns an error that can be sent to the client.
-    pub fn check(
-        &self,
-        permission: Permission,
-        database: Option<&str>,
-    ) -> std::result::Result<(), AuthorizationError> {
-        match self {
-            Access::Token(token) if !token.allows(permission, database) => {
-                Err(AuthorizationError {
-                    token: token.name.clone(),
-                    permission,
-                    database: database.map(Into::into),
-                })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns the name by which the client may refer to `policy`: its name in the catalog, or `D/P`
-    /// if the token is for this policy alone. Returns `None` if it is outside the token's database.
-    pub fn visible_name<'a>(&'a self, policy: &'a model::DatabaseSchema) -> Option<&'a Arc<str>> {
-        match self.only_database() {
-            Some(scope) if policy.is_named(scope) => Some(scope),
-            Some(scope) if !policy.is_within(scope) => None,
-            _ => Some(&policy.name),
-        }
-    }
-
-    /// Returns the only accessible database, or `None` if all are accessible.
-    pub fn only_database(&self) -> Option<&Arc<str>> {
-        match self {
-            Access::Everything => None,
-            Access::Token(token) => token.database.as_ref(),
-        }
-    }
-
-    /// Returns the token's name, or the empty string if there is no token.
-    pub fn name(&self) -> &str {
-        match self {
-            Access::Everything => "",
-            Access::Token(token) => &token.name,
-        }
-    }
-
-    /// Returns the token's creation time, which distinguishes it from other tokens that had the
-    /// same name.
-    pub fn created(&self) -> Option<Timestamp> {
-        match self {
-            Access::Everything => None,
-            Access::Token(token) => Some(token.created),
-        }
-    }
-}
-
-/// The error for a valid token without the required permission.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("token '{token}' may not {} {}", verb(*permission), object(database.as_deref()))]
-pub struct AuthorizationError {
-    token: Arc<str>,
-    permission: Permission,
-    database: Option<Arc<str>>,
-}
-
-fn verb(permission: Permission) -> &'static str {
-    match permission {
-        Permission::Read => "read",
-        Permission::Write => "write to",
-        Permission::Admin => "administer",
-    }
-}
-
-fn object(database: Option<&str>) -> String {
-    database.map_or_else(
-        || "all databases".to_owned(),
-        |name| format!("database '{name}'"),
-    )
 }
 
 /// Returns the token with this hash. Always scans all tokens, so that the timing reveals nothing.
@@ -304,15 +251,20 @@ mod tests {
             permissions: permissions.to_vec(),
             database: database.map(Into::into),
             created: Timestamp(0),
+            expires: None,
         }
     }
 
     #[test]
     fn token_grants_only_its_permissions() {
-        use Permission::{Admin, Read, Write};
+        use Permission::{Admin, Append, Read, Write};
         for (granted, token_database, permission, target, expected) in [
             (Read, None, Read, Some("home"), true),
             (Read, None, Write, Some("home"), false),
+            (Append, None, Append, Some("home"), true),
+            (Append, None, Write, Some("home"), false),
+            (Read, None, Append, Some("home"), false),
+            (Write, None, Append, Some("home"), true),
             (Write, None, Read, Some("home"), false),
             (Write, Some("home"), Write, Some("home"), true),
             (Write, Some("home"), Write, Some("homes"), false),
@@ -364,7 +316,7 @@ mod tests {
 
     #[test]
     fn forbidden_error_names_token_action_and_database() {
-        let access = Access::Token(Arc::new(token(&[Permission::Read], Some("home"))));
+        let access = Access::internal("t", "home", &[Permission::Read]);
         let message =
             |permission, database| access.check(permission, database).unwrap_err().to_string();
         assert_eq!(
@@ -375,6 +327,18 @@ mod tests {
             message(Permission::Admin, None),
             "token 't' may not administer all databases"
         );
-        assert!(Access::Everything.check(Permission::Admin, None).is_ok());
+        assert!(Access::UNRESTRICTED.check(Permission::Admin, None).is_ok());
+    }
+
+    #[test]
+    fn default_access_allows_nothing() {
+        let access = Access::default();
+        let scope = access.only_database().map(|name| &**name);
+        assert!(scope.is_some());
+        for permission in Permission::ALL {
+            for database in [None, Some("default"), scope] {
+                assert!(access.check(permission, database).is_err());
+            }
+        }
     }
 }
