@@ -12,6 +12,7 @@
 //! | [`line`](mod@line) | Line protocol encoding and point hashes |
 //! | [`sender`] | Sends batches over HTTP, with retries |
 //! | `mqtt` | Publishes a batch by MQTT instead |
+//! | `signer` | Gives each device its own token |
 //! | `rate` | Batch size and rate limiting |
 //! | [`report`], [`error`] | Results and errors of a run |
 //! | [`histogram`] | Request latencies |
@@ -30,6 +31,7 @@ mod rate;
 pub mod report;
 mod row_decoder;
 pub mod sender;
+mod signer;
 pub mod verify;
 
 pub use devices::DeviceKind;
@@ -39,7 +41,8 @@ pub use histogram::LatencyHistogram;
 pub use ledger::{Ledger, VerificationResult};
 pub use report::{Progress, Report, RunOutcome};
 pub use sender::{SendOptions, run};
-pub use verify::{count_rows, verify};
+pub use signer::TokenSigner;
+pub use verify::{count_rows, create_tables, verify};
 
 /// Default start time of a simulation: 2026-01-01T00:00:00Z. It is fixed so that the output is
 /// reproducible.

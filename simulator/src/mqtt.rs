@@ -36,6 +36,7 @@ pub(crate) struct Publisher {
 }
 
 struct Connection {
+    token: Option<String>,
     client: AsyncClient,
     events: EventLoop,
     max_payload_bytes: usize,
@@ -50,15 +51,16 @@ impl Publisher {
     }
 
     /// Publishes `body` and waits for its acknowledgement. After a failure, the next call
-    /// reconnects.
+    /// reconnects, as does one with another `token`.
     pub(crate) async fn publish(
         &mut self,
         options: &SendOptions,
+        token: Option<&str>,
         mut body: Bytes,
     ) -> Result<Option<Rejection>, RequestFailure> {
         let mut connection = match self.connection.take() {
-            Some(connection) => connection,
-            None => match Connection::open(&self.url, options).await {
+            Some(connection) if connection.token.as_deref() == token => connection,
+            _ => match Connection::open(&self.url, options, token).await {
                 Ok(connection) => connection,
                 Err(error) => return login_rejection(&error).map(Some),
             },
@@ -107,8 +109,12 @@ fn login_rejection(error: &ConnectionError) -> Result<Rejection, RequestFailure>
 }
 
 impl Connection {
-    async fn open(url: &MqttUrl, options: &SendOptions) -> Result<Connection, ConnectionError> {
-        let (client, mut events) = create_client(url, options);
+    async fn open(
+        url: &MqttUrl,
+        options: &SendOptions,
+        token: Option<&str>,
+    ) -> Result<Connection, ConnectionError> {
+        let (client, mut events) = create_client(url, options, token);
         let properties = match events.poll().await? {
             Event::Incoming(Packet::ConnAck(ack)) => ack.properties,
             _ => None,
@@ -117,6 +123,7 @@ impl Connection {
             .and_then(|properties| properties.max_packet_size)
             .map_or(usize::MAX, |bytes| bytes as usize);
         Ok(Connection {
+            token: token.map(str::to_owned),
             client,
             events,
             max_payload_bytes: max_packet_bytes.saturating_sub(PACKET_OVERHEAD_BYTES),
@@ -162,7 +169,11 @@ impl Connection {
 }
 
 /// Creates a client. Its first poll connects and returns the CONNACK.
-fn create_client(url: &MqttUrl, options: &SendOptions) -> (AsyncClient, EventLoop) {
+fn create_client(
+    url: &MqttUrl,
+    options: &SendOptions,
+    token: Option<&str>,
+) -> (AsyncClient, EventLoop) {
     // The node assigns the client id.
     let mut mqtt = MqttOptions::new("", url.host.as_str(), url.port);
     let mut network = NetworkOptions::new();
@@ -170,8 +181,8 @@ fn create_client(url: &MqttUrl, options: &SendOptions) -> (AsyncClient, EventLoo
     mqtt.set_network_options(network);
     // The default allocates a slot for each of the 65,535 packet ids.
     mqtt.set_outgoing_inflight_upper_limit(16);
-    if let Some(token) = &options.token {
-        mqtt.set_credentials("simulator", token.as_str());
+    if let Some(token) = token {
+        mqtt.set_credentials("simulator", token);
     }
     if let Some(tls) = options.tls.clone().filter(|_| url.uses_tls) {
         mqtt.set_transport(Transport::Tls(TlsConfiguration::Rustls(tls)));
@@ -218,7 +229,7 @@ pub(crate) async fn with_http_urls(options: &SendOptions) -> Result<SendOptions,
     }
 
     for url in mqtt_urls {
-        let (_client, mut events) = create_client(&url, options);
+        let (_client, mut events) = create_client(&url, options, options.token.as_deref());
         let Ok(Event::Incoming(Packet::ConnAck(ack))) = events.poll().await else {
             continue;
         };

@@ -5,7 +5,7 @@
 //! ever reachable, it aborts after one attempt per server. No line is dropped silently: lines
 //! without a response stay *unknown* in the ledger.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -29,6 +29,7 @@ use crate::ledger::{Ledger, WriteOutcome};
 use crate::mqtt::{self, Publisher, Rejection};
 use crate::rate::RateLimiter;
 use crate::report::{Progress, Report, RunOutcome};
+use crate::signer::TokenSigner;
 
 /// Delays between the attempts to send a batch, unless the server specifies `Retry-After`.
 const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
@@ -37,6 +38,9 @@ const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .without_max_times();
 /// Upper limit on the delay that a server can request with `Retry-After`.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(2);
+
+/// Size at which the body of one device is complete: half of the limit for a device token.
+const DEVICE_BODY_BYTES: usize = 512 << 10;
 
 /// Options for sending lines and reading them back.
 #[derive(Clone, Debug)]
@@ -48,6 +52,8 @@ pub struct SendOptions {
     pub database: String,
     /// Token sent as `Authorization: Bearer …`.
     pub token: Option<String>,
+    /// If set, each device sends its lines separately and with its own token instead of `token`.
+    pub signer: Option<Arc<TokenSigner>>,
     /// Trust configuration for `https` and `mqtts` URLs.
     pub tls: Option<Arc<ClientConfig>>,
     /// Maximum lines per request. With a `rate`, batches are also limited to a tenth of a second.
@@ -85,7 +91,15 @@ pub(crate) fn build_uris(
     options.urls.iter().map(build).collect()
 }
 
+/// The lines of a batch, before they are in the ledger.
+#[derive(Default)]
+struct Lines {
+    text: Vec<u8>,
+    points: Vec<PointInfo>,
+}
+
 struct Batch {
+    token: Option<Arc<str>>,
     body: Bytes,
     start: usize,
     end: usize,
@@ -265,15 +279,12 @@ async fn produce_batches(
             }
         }
 
-        let mut body = Vec::with_capacity(limiter.batch_lines * 256);
-        let mut lines: Vec<PointInfo> = Vec::with_capacity(limiter.batch_lines);
-        while lines.len() < limiter.batch_lines {
-            match fleet.next_line(&mut body) {
-                Some(point) => lines.push(point),
-                None => break,
-            }
-        }
-        if lines.is_empty() {
+        let requests = next_requests(
+            &mut fleet,
+            limiter.batch_lines,
+            run.options.signer.is_some(),
+        );
+        if requests.is_empty() {
             return GenerationSummary {
                 lines: generated,
                 has_time_overflowed: fleet.has_time_overflowed(),
@@ -282,34 +293,66 @@ async fn produce_batches(
 
         // Sleep only after filling the batch, so that the run does not wait for an empty one.
         tokio::time::sleep_until(started + due).await;
-        let (start, end) = {
-            let mut ledger = run.ledger.lock().expect("no sender panicked");
-            let start = ledger.len();
-            lines.iter().for_each(|&point| {
-                ledger.record(point);
-            });
-            (start, ledger.len())
-        };
-        generated += lines.len() as u64;
-
-        if batches
-            .send(Batch {
-                body: body.into(),
-                start,
-                end,
-            })
-            .await
-            .is_err()
-        {
-            return GenerationSummary {
-                lines: generated,
-                has_time_overflowed: false,
-            };
+        for lines in requests {
+            generated += lines.points.len() as u64;
+            if batches.send(run.record_batch(lines)).await.is_err() {
+                return GenerationSummary {
+                    lines: generated,
+                    has_time_overflowed: false,
+                };
+            }
         }
     }
 }
 
+/// Takes up to `count` lines from the fleet, as one request or as one for each device.
+fn next_requests(fleet: &mut Fleet, count: usize, is_per_device: bool) -> Vec<Lines> {
+    let mut text = Vec::with_capacity(count * 256);
+    if !is_per_device {
+        let points: Vec<PointInfo> = (0..count)
+            .map_while(|_| fleet.next_line(&mut text))
+            .collect();
+        return Vec::from_iter((!points.is_empty()).then_some(Lines { text, points }));
+    }
+
+    let mut requests = Vec::new();
+    let mut by_device: BTreeMap<u32, Lines> = BTreeMap::new();
+    for _ in 0..count {
+        let Some(point) = fleet.next_line(&mut text) else {
+            break;
+        };
+        let lines = by_device.entry(point.device).or_default();
+        lines.text.append(&mut text);
+        lines.points.push(point);
+        if lines.text.len() >= DEVICE_BODY_BYTES {
+            requests.extend(by_device.remove(&point.device));
+        }
+    }
+    requests.extend(by_device.into_values());
+    requests
+}
+
 impl RunState {
+    /// Adds `lines` to the ledger, and returns their batch.
+    fn record_batch(&self, lines: Lines) -> Batch {
+        let token = match &self.options.signer {
+            Some(signer) => Some(signer.token(&self.options.database, &lines.points[0])),
+            None => self.options.token.as_deref().map(Arc::from),
+        };
+
+        let mut ledger = self.ledger.lock().expect("no sender panicked");
+        let start = ledger.len();
+        for point in lines.points {
+            ledger.record(point);
+        }
+        Batch {
+            token,
+            body: lines.text.into(),
+            start,
+            end: ledger.len(),
+        }
+    }
+
     async fn send_all(
         &self,
         sender_index: usize,
@@ -409,7 +452,7 @@ impl RunState {
             status,
             retry_after,
             body,
-        } = self.post(uri, body).await?;
+        } = self.post(uri, batch.token.as_deref(), body).await?;
         match self.handle_response(status, &body, batch, maybe_stored) {
             ResponseAction::Done => Ok(()),
             ResponseAction::Retry => {
@@ -433,7 +476,9 @@ impl RunState {
         maybe_stored: bool,
     ) -> Result<(), FailedAttempt> {
         let lines = (batch.end - batch.start) as u64;
-        let response = publisher.publish(&self.options, batch.body.clone()).await;
+        let response = publisher
+            .publish(&self.options, batch.token.as_deref(), batch.body.clone())
+            .await;
         match response? {
             None => {
                 self.record_outcome(batch.start, batch.end, WriteOutcome::Acknowledged);
@@ -453,7 +498,12 @@ impl RunState {
         Ok(())
     }
 
-    async fn post(&self, uri: &Uri, body: Bytes) -> Result<WriteResponse, RequestFailure> {
+    async fn post(
+        &self,
+        uri: &Uri,
+        token: Option<&str>,
+        body: Bytes,
+    ) -> Result<WriteResponse, RequestFailure> {
         let mut request = Request::builder()
             .method(Method::POST)
             .uri(uri)
@@ -461,7 +511,7 @@ impl RunState {
         if self.options.gzip {
             request = request.header("content-encoding", "gzip");
         }
-        if let Some(token) = &self.options.token {
+        if let Some(token) = token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
 
@@ -620,6 +670,7 @@ pub(crate) mod tests {
 
     pub(crate) fn options() -> SendOptions {
         SendOptions {
+            signer: None,
             urls: Vec::new(),
             database: String::new(),
             token: None,

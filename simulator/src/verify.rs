@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::devices::DeviceKind;
 use crate::error::{FailureStage, RequestFailure, SendError};
 use crate::ledger::{Ledger, VerificationResult, Verifier};
+use crate::line::FieldKind;
 use crate::mqtt::with_http_urls;
 use crate::report::Progress;
 use crate::row_decoder::check_line;
@@ -60,6 +61,42 @@ pub async fn count_rows(options: &SendOptions, kinds: &[DeviceKind]) -> Result<u
     }
 
     Ok(rows)
+}
+
+/// Creates the database and the fleet's tables, which devices with their own tokens cannot do. It is
+/// not an error if the token may not create them, because they may exist.
+pub async fn create_tables(options: &SendOptions, kinds: &[DeviceKind]) -> Result<(), SendError> {
+    let options = &with_http_urls(options).await?;
+    let mut servers = FailoverClient {
+        was_reachable: false,
+        ..FailoverClient::new(options, IDLE_TIMEOUT)?
+    };
+
+    let database = model::schema::quote_identifier(&options.database);
+    let mut statements = vec![format!("CREATE DATABASE IF NOT EXISTS {database}")];
+    statements.extend(distinct_kinds(kinds).into_iter().map(table_definition));
+    for statement in statements {
+        match servers.query(&statement).await {
+            Ok(_) => {}
+            Err(SendError::ReadBack(reason)) => tracing::debug!(reason, "cannot create a table"),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+fn table_definition(kind: DeviceKind) -> String {
+    let mut columns = "time TIMESTAMP, device_id TAG, model TAG, os TAG, region TAG".to_owned();
+    for field in kind.fields() {
+        let sql_type = match field.kind {
+            FieldKind::Fixed(_) => "DOUBLE",
+            FieldKind::Int => "BIGINT",
+            FieldKind::Bool => "BOOLEAN",
+            FieldKind::Text => "TEXT",
+        };
+        columns += &format!(", \"{}\" {sql_type}", field.name);
+    }
+    format!("CREATE TABLE IF NOT EXISTS {kind} ({columns})")
 }
 
 fn distinct_kinds(kinds: &[DeviceKind]) -> BTreeSet<DeviceKind> {

@@ -54,6 +54,7 @@ async fn send(url: String, points: u64, batch_lines: usize) -> RunOutcome {
         offline_pct: 0.0,
     };
     let options = SendOptions {
+        signer: None,
         urls: vec![url],
         database: "d".to_owned(),
         token: None,

@@ -15,10 +15,11 @@ use flate2::write::GzEncoder;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use simulator::{
     DeviceKind, Fleet, FleetOptions, Ledger, Progress, Report, RunOutcome, SendError, SendOptions,
-    VerificationResult,
+    TokenSigner, VerificationResult,
 };
 
 use super::connection::{UNREACHABLE_HINT, certificate_hint, parse_token};
+use super::issuer::keys::read_private_key;
 use super::print_line;
 use crate::exit::ExitError;
 use crate::output::table::format_thousands;
@@ -111,6 +112,20 @@ pub(crate) struct SimulateArgs {
     /// Access token, if the server requires one
     #[arg(long, env = "ALLUVIUM_TOKEN", value_name = "TOKEN", hide_env_values = true, value_parser = parse_token)]
     token: Option<String>,
+
+    /// Give each device its own token of this issuer, and its own requests. --token then only
+    /// creates the tables and reads for --verify
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "issuer_key",
+        conflicts_with = "out"
+    )]
+    issuer: Option<String>,
+
+    /// Private key of --issuer in PEM format
+    #[arg(long, value_name = "FILE", requires = "issuer")]
+    issuer_key: Option<PathBuf>,
 
     /// CA certificates for verifying HTTPS servers, in PEM format [default: system trust store]
     #[arg(long, env = "ALLUVIUM_CA_FILE", value_name = "FILE")]
@@ -231,7 +246,16 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
         return Err(ExitError::Usage(reason).into());
     }
 
+    let signer = match (&args.issuer, &args.issuer_key) {
+        (Some(issuer), Some(path)) => Some(Arc::new(TokenSigner::new(
+            issuer,
+            read_private_key(path)?,
+            super::token::now,
+        ))),
+        _ => None,
+    };
     let send_options = SendOptions {
+        signer,
         urls: args.url.clone(),
         database: args.db.clone(),
         token: args.token.clone(),
@@ -246,6 +270,11 @@ async fn simulate(args: SimulateArgs, progress: Arc<Progress>) -> anyhow::Result
 
     // A run may take hours, so check up front that the report file is writable.
     let file = args.report.map(ReportFile::open).transpose()?;
+    if send_options.signer.is_some() && send_options.token.is_some() {
+        simulator::create_tables(&send_options, &args.kinds)
+            .await
+            .map_err(map_send_error)?;
+    }
     let rows_before = if args.verify {
         count_existing_rows(&send_options, &args.kinds).await
     } else {

@@ -53,6 +53,11 @@ impl DeviceKind {
         }
     }
 
+    /// Returns the id of the device at `index` in the fleet, which is of this kind.
+    pub fn device_id(self, index: u32) -> String {
+        format!("{self}-{index:06}")
+    }
+
     /// Returns the fields of this kind, in the order in which they are written.
     pub fn fields(self) -> &'static [FieldSpec] {
         match self {
@@ -156,7 +161,7 @@ impl Device {
             SmallRng::seed_from_u64(seed ^ u64::from(index).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let (model, os) = kind.models()[rng.random_range(0..kind.models().len())];
         let (region, offset_hours) = REGIONS[rng.random_range(0..REGIONS.len())];
-        let id = format!("{}-{index:06}", kind.table());
+        let id = kind.device_id(index);
         let line_prefix = format!(
             "{},device_id={id},model={model},os={os},region={region}",
             kind.table()

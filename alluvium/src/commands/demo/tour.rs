@@ -61,6 +61,7 @@ pub(super) async fn run(server: &ServerArgs) -> anyhow::Result<()> {
     };
 
     let send_options = SendOptions {
+        signer: None,
         urls: vec![server.connection.url.clone()],
         database: server.db.clone(),
         token: server.connection.token.clone(),
