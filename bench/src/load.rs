@@ -14,6 +14,8 @@ use simulator::LatencyHistogram;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::tokens::Tokens;
+
 /// CONNECT with a clean session, no keep-alive and no client id.
 const MQTT_CONNECT: &[u8] = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00";
 const MQTT_CONNACK: [u8; 4] = [0x20, 2, 0, 0];
@@ -24,20 +26,24 @@ const MQTT_PUBACK: [u8; 4] = [0x40, 2, 0, 1];
 /// The protocol that carries the bodies.
 pub(crate) enum Protocol {
     /// POST requests to `target`, which is a path with a query string.
-    Http { target: String },
+    Http { target: String, tokens: Tokens },
     /// QoS 1 messages.
     Mqtt,
 }
 
 impl Protocol {
-    /// Appends the bytes that precede a body of `body_len` bytes.
-    fn write_header(&self, body_len: usize, out: &mut Vec<u8>) {
+    /// Appends the bytes that precede `body`.
+    fn write_header(&mut self, body: &[u8], out: &mut Vec<u8>) {
+        let body_len = body.len();
         match self {
-            Protocol::Http { target } => {
+            Protocol::Http { target, tokens } => {
+                let authorization = tokens.token_for(body).map_or(String::new(), |token| {
+                    format!("Authorization: Bearer {token}\r\n")
+                });
                 let header = format!(
                     "POST {target} HTTP/1.1\r\n\
                      Host: 127.0.0.1\r\n\
-                     Content-Length: {body_len}\r\n\
+                     {authorization}Content-Length: {body_len}\r\n\
                      \r\n"
                 );
                 out.extend_from_slice(header.as_bytes());
@@ -97,9 +103,7 @@ impl Requests {
             }
 
             let start = requests.bytes.len();
-            requests
-                .protocol
-                .write_header(body.len(), &mut requests.bytes);
+            requests.protocol.write_header(&body, &mut requests.bytes);
             requests.bytes.extend_from_slice(&body);
             requests.ranges.push(start..requests.bytes.len());
             requests.lines += lines;

@@ -6,6 +6,7 @@
 
 mod load;
 mod null_server;
+mod tokens;
 
 use std::fs::File;
 use std::io::BufReader;
@@ -16,10 +17,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use device_token::PrivateKey;
 use serde_json::json;
 
 use crate::load::{Protocol, Requests};
 use crate::null_server::NullServer;
+use crate::tokens::Tokens;
 
 /// The directories of the package `suite`, and of the package `harness` that it imports.
 const PYTHON_PATH: &str = concat!(
@@ -44,6 +47,12 @@ struct LoadArguments {
     /// Send QoS 1 messages instead of HTTP requests
     #[arg(long, requires = "address")]
     mqtt: bool,
+    /// Access token of all HTTP requests
+    #[arg(long, conflicts_with = "mqtt")]
+    token: Option<String>,
+    /// Private key of the issuer `bench`, which signs a token for the device of each HTTP request
+    #[arg(long, conflicts_with_all = ["mqtt", "token"])]
+    issuer_key: Option<PathBuf>,
     /// Lines per request
     #[arg(long)]
     lines: NonZeroUsize,
@@ -81,8 +90,16 @@ fn load_file(arguments: LoadArguments) -> Result<()> {
     let protocol = if arguments.mqtt {
         Protocol::Mqtt
     } else {
+        let tokens = match &arguments.issuer_key {
+            Some(path) => Tokens::PerDevice {
+                key: PrivateKey::from_pem(&std::fs::read_to_string(path)?)?,
+                signed: Default::default(),
+            },
+            None => Tokens::Shared(arguments.token),
+        };
         Protocol::Http {
             target: arguments.target,
+            tokens,
         }
     };
     let requests = File::open(&arguments.file)

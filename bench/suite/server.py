@@ -40,6 +40,7 @@ class Client:
         self.url = f"http://{address}"
         self.timeout_s = timeout_s or REQUEST_TIMEOUT_S
         self.connection = http.client.HTTPConnection(address, timeout=self.timeout_s)
+        self.headers = {}
 
     def request(self, method, path, body=None, **parameters):
         """Returns the seconds that a request took, and the body of its response."""
@@ -50,7 +51,7 @@ class Client:
 
         try:
             started = time.perf_counter()
-            self.connection.request(method, target, body)
+            self.connection.request(method, target, body, self.headers)
             response = self.connection.getresponse()
             body = response.read()
             seconds = time.perf_counter() - started
