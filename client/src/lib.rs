@@ -26,5 +26,5 @@ pub use self::error::{CertificateProblem, Error, ErrorResponse, root_cause};
 pub use self::http::{Body, Client, next_frame, read_body};
 pub use self::mqtt_url::MqttUrl;
 pub use self::rejected_lines::{RejectedLine, RejectedLines};
-pub use self::tls::load_tls_config;
+pub use self::tls::{config_without_trust, load_tls_config};
 pub use self::url::build_uri;

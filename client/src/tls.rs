@@ -45,7 +45,7 @@ pub fn load_tls_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, Erro
 }
 
 /// Returns a configuration that rejects every server, for clients that use only plain HTTP.
-pub(crate) fn config_without_trust() -> ClientConfig {
+pub fn config_without_trust() -> ClientConfig {
     config_trusting(RootCertStore::empty())
 }
 

@@ -8,6 +8,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | [`alerts`] | the evaluation of alerts, and their history |
 //! | [`client_session`] | sessions and prepared statements for the PostgreSQL and Flight protocols |
 //! | [`output`] | results as JSON, CSV, Arrow, Parquet, line protocol or a table |
 //! | `engine` | entry point: owns the query runtime and wires the parts together |
@@ -23,6 +24,7 @@
 //! | [`options`] | engine and query options, and the interfaces that the server provides |
 //! | `names` | names of the catalog and the system tables |
 
+pub mod alerts;
 pub mod client_session;
 pub mod error;
 pub mod options;

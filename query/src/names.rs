@@ -5,7 +5,7 @@ pub(crate) const CATALOG: &str = "alluvium";
 /// Name of the schema that contains the system tables.
 pub(crate) const SYSTEM: &str = "system";
 /// Names of all system tables.
-pub(crate) const SYSTEM_TABLES: [&str; 17] = [
+pub(crate) const SYSTEM_TABLES: [&str; 18] = [
     "nodes",
     "shards",
     "files",
@@ -23,4 +23,5 @@ pub(crate) const SYSTEM_TABLES: [&str; 17] = [
     "materialized_views",
     "dropped",
     "tasks",
+    "alerts",
 ];

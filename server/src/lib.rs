@@ -12,7 +12,8 @@
 //! | `mqtt` | the MQTT port |
 //! | `flight_sql` | Arrow Flight and Flight SQL, which `http` serves |
 //! | `result_cast` | casts of results to the types that a protocol sends |
-//! | `scheduler` | runs continuous queries while this node leads the metadata group |
+//! | `scheduler` | runs continuous queries and alerts while this node leads the metadata group |
+//! | `alerts` | sends the notifications of alerts |
 //! | `peer` | the peer port |
 //! | [`admin`] | cluster status and the planning of admin operations |
 //! | [`auth`] | access tokens, independent of the protocol |
@@ -29,6 +30,7 @@
 #![recursion_limit = "256"]
 
 pub mod admin;
+mod alerts;
 pub mod auth;
 pub mod config;
 mod flight_sql;

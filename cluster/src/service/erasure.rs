@@ -42,6 +42,13 @@ pub struct ErasureStatus {
     pub pending_nodes: Vec<String>,
 }
 
+/// The latest erasure of a database. It changes with each request and with the end of its delete.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ErasureEpoch {
+    id: u64,
+    is_deleting: bool,
+}
+
 /// Erases devices from the cluster.
 pub struct ErasureService {
     pub(crate) context: Arc<NodeContext>,
@@ -111,6 +118,30 @@ impl ErasureService {
             },
         };
         state.erasures.all().map(status).collect()
+    }
+
+    /// Returns the epoch of the database `D`, from the local copy of the metadata.
+    pub fn epoch(&self, database: &str) -> ErasureEpoch {
+        let state = self.metadata.state();
+        let jobs = (state.erasures.all())
+            .filter(|job| model::policy::covers(database, &job.request.database_name));
+        jobs.last()
+            .map_or_else(ErasureEpoch::default, |job| ErasureEpoch {
+                id: job.id,
+                is_deleting: !job.is_deleted,
+            })
+    }
+
+    /// Lets the metadata leader write rows that it derived from reads which began in `epoch`. Later
+    /// erasures wait for the guard. Returns `None` if the rows could bring an erased device back.
+    pub async fn hold_erasures(
+        &self,
+        database: &str,
+        epoch: ErasureEpoch,
+    ) -> Option<tokio::sync::RwLockReadGuard<'_, ()>> {
+        let guard = self.controller.delete_lock.read().await;
+        let is_unchanged = !epoch.is_deleting && self.epoch(database) == epoch;
+        (is_unchanged && self.metadata.is_leader()).then_some(guard)
     }
 
     /// Registers a component of this node that takes part in every later erasure.

@@ -63,8 +63,7 @@ impl TaskService {
             created: now,
             progress: TaskProgress {
                 next_run: now,
-                skipped_until: None,
-                last_run: None,
+                ..TaskProgress::default()
             },
         };
         let command = Command::Task(TaskCommand::Create(database.into(), Box::new(task)));
@@ -77,12 +76,24 @@ impl TaskService {
         }
     }
 
+    /// Returns the task with this kind and name, from up-to-date metadata.
+    pub async fn find(
+        &self,
+        database: &str,
+        kind: TaskKind,
+        name: &str,
+    ) -> Result<Option<Arc<Task>>> {
+        self.metadata.refresh().await?;
+        let state = self.metadata.state();
+        let owner = state.task_owner(database);
+        Ok(owner
+            .and_then(|owner| state.find_task(owner, kind, name))
+            .cloned())
+    }
+
     /// Drops a task. Succeeds if it or its database does not exist.
     pub async fn remove(&self, database: &str, kind: TaskKind, name: &str) -> Result<()> {
-        self.metadata.refresh().await?;
-        let state = self.metadata.state().clone();
-        let owner = state.task_owner(database);
-        let Some(task) = owner.and_then(|owner| state.find_task(owner, kind, name)) else {
+        let Some(task) = self.find(database, kind, name).await? else {
             return Ok(());
         };
 

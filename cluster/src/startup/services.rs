@@ -83,6 +83,7 @@ pub(super) fn build(
         router: router.clone(),
         sweeper: sweeper.clone(),
         listeners: Default::default(),
+        delete_lock: Default::default(),
         cleared_through: Default::default(),
         purged: Default::default(),
     });

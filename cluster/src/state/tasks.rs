@@ -24,11 +24,19 @@ pub(crate) type Tasks = BTreeMap<TaskId, Arc<Task>>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TaskId(pub(crate) u64);
 
+impl std::fmt::Display for TaskId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
 /// The kind of statement that a task runs. Each kind has its own names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskKind {
     /// An InfluxQL continuous query.
     ContinuousQuery,
+    /// A SQL query whose rows are alerts.
+    Alert,
 }
 
 impl TaskKind {
@@ -36,6 +44,7 @@ impl TaskKind {
     pub fn name(self) -> &'static str {
         match self {
             TaskKind::ContinuousQuery => "continuous query",
+            TaskKind::Alert => "alert",
         }
     }
 }
@@ -60,7 +69,7 @@ pub struct Task {
 }
 
 /// The progress of a task.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskProgress {
     /// The earliest scheduled time whose run has not completed.
     pub next_run: Timestamp,
@@ -68,6 +77,23 @@ pub struct TaskProgress {
     pub skipped_until: Option<Timestamp>,
     /// The latest attempt, whether or not it succeeded.
     pub last_run: Option<TaskRun>,
+    /// The start of the first run since which all runs have had an error.
+    pub failing_since: Option<Timestamp>,
+    /// The progress of the notifications, if the task is an alert with a target.
+    pub delivery: Option<DeliveryProgress>,
+}
+
+/// The notifications that the target of an alert has received. It names no device.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeliveryProgress {
+    /// All changes in the alert's history up to this time have been delivered.
+    pub delivered_until: Timestamp,
+    /// The start of the failure of the alert's query that the target was last told about.
+    pub failure_since: Option<Timestamp>,
+    /// The time since which the target has been told that the notifications are capped.
+    pub overflow_since: Option<Timestamp>,
+    /// The reason why the latest delivery failed.
+    pub error: Option<Arc<str>>,
 }
 
 /// One attempt to run a task.
@@ -109,7 +135,7 @@ impl TaskCommand {
                 run.node.len() + run.error.as_deref().map_or(0, str::len)
             }),
         };
-        text_bytes + 3 * OVERHEAD_BYTES
+        text_bytes + 8 * OVERHEAD_BYTES
     }
 }
 
@@ -220,8 +246,7 @@ mod tests {
     fn progress(next_run: i64) -> TaskProgress {
         TaskProgress {
             next_run: Timestamp(next_run),
-            skipped_until: None,
-            last_run: None,
+            ..TaskProgress::default()
         }
     }
 

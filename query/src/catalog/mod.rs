@@ -4,6 +4,7 @@
 //! schemas are reachable from every database. Names are case-sensitive. Clients of other systems
 //! also see their database under the name that they expect (see `crate::catalog::compat`).
 
+pub(crate) mod alert;
 pub(crate) mod compat;
 pub(crate) mod materialized_view;
 pub(crate) mod pg_catalog;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster::Cluster;
+use cluster::{Cluster, TaskKind};
 use model::schema::{DEFAULT_DATABASE, NewColumn};
 use model::{DatabaseSchema, TableId};
 
@@ -197,6 +197,19 @@ pub(crate) async fn execute_command(
             let message = format!("dropped materialized view {}", name.table);
             Ok(with_undo_hint(message, dropped))
         }
+        Command::DropAlert { name, if_exists } => {
+            let tasks = cluster.task_service();
+            match tasks.find(database, TaskKind::Alert, &name).await? {
+                Some(_) => tasks.remove(database, TaskKind::Alert, &name).await?,
+                None if if_exists => return Ok(format!("alert {name} does not exist")),
+                None => {
+                    return Err(Error::sql(format!(
+                        "alert {name} does not exist in database {database}: see system.tasks"
+                    )));
+                }
+            }
+            Ok(format!("dropped alert {name}"))
+        }
         Command::Undrop(statement) => {
             undo::undrop(cluster, database, only_database, statement).await
         }
@@ -210,6 +223,7 @@ pub(crate) async fn execute_command(
         }
         Command::Show { .. }
         | Command::CreateView(_)
+        | Command::CreateAlert(_)
         | Command::Delete(_)
         | Command::Erase(_)
         | Command::Insert(_)
@@ -311,7 +325,10 @@ pub(crate) async fn create_table(
 }
 
 /// Looks up the database of a new table.
-async fn find_target_database(cluster: &Cluster, name: &str) -> Result<Arc<DatabaseSchema>> {
+pub(crate) async fn find_target_database(
+    cluster: &Cluster,
+    name: &str,
+) -> Result<Arc<DatabaseSchema>> {
     match find_database(cluster, name).await {
         // The default database appears to exist before a new node has created it.
         Err(Error::DatabaseNotFound { .. }) if name == DEFAULT_DATABASE => {

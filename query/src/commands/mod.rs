@@ -8,12 +8,13 @@
 //! | `alter_table`, `delete_syntax` | `ALTER TABLE`; `DELETE` |
 //! | `erase` | `ERASE DEVICE` |
 //! | `undo` | `UNDROP`, `PURGE DROPPED` and the `PURGE` clause |
-//! | `view_syntax` | `CREATE MATERIALIZED VIEW` |
+//! | `view_syntax`, `alert_syntax` | `CREATE MATERIALIZED VIEW`; `CREATE ALERT` |
 //! | `transfer_syntax`, `copy_syntax` | the statements of PostgreSQL's cursors; `COPY` |
 //! | `unsupported` | the errors for statements of other systems |
 //! | `columns` | the columns that a statement declares or writes |
 //! | `cursor` | a cursor over tokens |
 
+pub(crate) mod alert_syntax;
 pub(crate) mod alter_table;
 pub(crate) mod columns;
 pub(crate) mod copy_syntax;

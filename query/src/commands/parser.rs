@@ -16,6 +16,8 @@
 //! CREATE MATERIALIZED VIEW [IF NOT EXISTS] [d.]v [WITH (retention = '5y')] AS query
 //! DROP MATERIALIZED VIEW [IF EXISTS] [d.]v [PURGE]
 //! ALTER MATERIALIZED VIEW [IF EXISTS] [d.]v action
+//! CREATE ALERT [IF NOT EXISTS] a EVERY '30s' [FOR '5m'] [BY (column, …)] [NOTIFY target] AS query
+//! DROP ALERT [IF EXISTS] a
 //! KILL QUERY n
 //! SHOW DATABASES | TABLES [FROM d] | COLUMNS FROM [d.]t | QUERIES
 //! ```
@@ -29,6 +31,7 @@ use model::policy::system_table_filter;
 use model::schema::DEFAULT_DATABASE;
 use model::{Catalog, DatabaseOption};
 
+use super::alert_syntax::{CreateAlert, parse_create_alert};
 use super::alter_table::{self, AlterTable};
 use super::columns::TableDefinition;
 use super::copy_syntax::{self, CopySubject, CopyTable};
@@ -99,6 +102,11 @@ pub(crate) enum Command {
         name: TableName,
         if_exists: bool,
         removal: Removal,
+    },
+    CreateAlert(CreateAlert),
+    DropAlert {
+        name: String,
+        if_exists: bool,
     },
     KillQuery {
         id: u64,
@@ -177,7 +185,9 @@ impl Command {
             Command::AlterDatabase { database, .. } => (Permission::Admin, Some(database)),
             Command::AlterTable(alter) => (Permission::Admin, Some(database_of(&alter.name))),
             Command::Delete(delete) => (Permission::Admin, Some(database_of(&delete.table))),
-            Command::Erase(_) => (Permission::Admin, Some(database)),
+            Command::Erase(_) | Command::CreateAlert(_) | Command::DropAlert { .. } => {
+                (Permission::Admin, Some(database))
+            }
             Command::CreateView(CreateView { name, .. }) | Command::DropView { name, .. } => {
                 (Permission::Admin, Some(database_of(name)))
             }
@@ -209,6 +219,9 @@ impl Command {
             | Command::DropDatabase { name, .. }
             | Command::AlterDatabase { database: name, .. } => return Some(name.clone()),
             Command::Erase(_) => return Some(database.to_owned()),
+            Command::CreateAlert(CreateAlert { name, .. }) | Command::DropAlert { name, .. } => {
+                return Some(format!("{database}.{name}"));
+            }
             Command::PurgeDropped { id } => return Some(id.to_string()),
             Command::Undrop(undrop) => match &undrop.target {
                 UndropTarget::Id(id) => return Some(id.to_string()),
@@ -249,6 +262,8 @@ impl Command {
             Command::Erase(_) => "ERASE DEVICE",
             Command::CreateView(_) => "CREATE MATERIALIZED VIEW",
             Command::DropView { .. } => "DROP MATERIALIZED VIEW",
+            Command::CreateAlert(_) => "CREATE ALERT",
+            Command::DropAlert { .. } => "DROP ALERT",
             Command::KillQuery { .. } => "KILL QUERY",
             Command::Show { .. } => "SHOW",
         }
@@ -383,6 +398,13 @@ pub(crate) fn parse(
                 removal: parse_removal(&mut cursor),
             }
         }
+        "CREATE" if cursor.consume_keyword("ALERT") => {
+            Command::CreateAlert(parse_create_alert(&mut cursor)?)
+        }
+        "DROP" if cursor.consume_keyword("ALERT") => Command::DropAlert {
+            if_exists: cursor.consume_keywords(&["IF", "EXISTS"]),
+            name: cursor.parse_identifier("an alert name")?,
+        },
         "DROP" if cursor.peek_keyword("VIEW") => {
             return Err(Error::NotAllowed {
                 statement: "DROP VIEW".to_owned(),

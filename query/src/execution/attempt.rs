@@ -163,6 +163,9 @@ impl QueryExecution {
         if let Command::CreateView(create) = &command {
             return self.create_view(query_ctx, create).boxed().await;
         }
+        if let Command::CreateAlert(create) = &command {
+            return self.create_alert(query_ctx, create).boxed().await;
+        }
         if let Command::Delete(delete) = &command {
             return self.run_delete(query_ctx, delete).boxed().await;
         }

@@ -13,7 +13,7 @@
 //! | `delete` | deletes the rows that match a condition |
 //! | `erase` | starts an erasure of devices |
 //! | `preview` | reports what an irreversible statement would remove, if that is requested |
-//! | `create_view` | creates a materialized view |
+//! | `create_view`, `create_alert` | create a materialized view or an alert |
 //! | `side_effects` | records what a statement has changed, which ends its retries |
 //! | `write_only` | restricts the queries of a token without `read` |
 //! | `planner` | takes the plan from the cache, or parses, binds and plans the statement |
@@ -27,6 +27,7 @@
 //! several times.
 
 mod attempt;
+mod create_alert;
 mod create_view;
 mod delete;
 mod describe;

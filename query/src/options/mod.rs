@@ -69,6 +69,8 @@ pub struct QueryOptions {
     pub clock: Clock,
     /// The write path of `INSERT`. Without one, statements cannot store rows.
     pub writer: Option<Arc<dyn BatchWriter>>,
+    /// The names of the targets that an alert may notify.
+    pub alert_targets: Vec<String>,
 }
 
 impl QueryOptions {
@@ -93,6 +95,7 @@ impl QueryOptions {
             threads: std::thread::available_parallelism().map_or(2, usize::from),
             clock,
             writer: None,
+            alert_targets: Vec::new(),
         }
     }
 }

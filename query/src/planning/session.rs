@@ -11,7 +11,7 @@ use datafusion::catalog::Session;
 use datafusion::common::Result;
 use datafusion::execution::config::SessionConfig;
 use datafusion::execution::context::QueryPlanner;
-use datafusion::execution::memory_pool::MemoryPool;
+use datafusion::execution::memory_pool::{MemoryConsumer, MemoryPool, MemoryReservation};
 use datafusion::execution::runtime_env::RuntimeEnv;
 use datafusion::execution::session_state::SessionState;
 use datafusion::execution::{SessionStateBuilder, TaskContext};
@@ -105,6 +105,11 @@ impl SessionCache {
             functions: OnceLock::new(),
             cache: Mutex::default(),
         }
+    }
+
+    /// Returns an empty reservation in the memory pool, for work outside a query.
+    pub(crate) fn reserve(&self, name: &str) -> MemoryReservation {
+        MemoryConsumer::new(name).register(&self.env.memory_pool)
     }
 
     /// Returns the memory pool shared by all queries.

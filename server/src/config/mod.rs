@@ -5,6 +5,7 @@
 //! parser as flags. An unknown key is always an error, because silently ignoring a misspelled
 //! setting could, for example, put the data directory on the wrong disk.
 
+mod alert_target;
 mod file;
 mod memory;
 mod settings;
@@ -19,6 +20,7 @@ use clap::builder::Resettable;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, FromArgMatches};
 
+pub use self::alert_target::{AlertTarget, TargetKind, TargetList};
 pub use self::file::{default_file, toml_value};
 use self::file::{parse_file, setting_specs, settings_command};
 pub use self::memory::{MIN_MEMORY_BYTES, MemoryBudgets, default_memory_bytes};
@@ -29,7 +31,7 @@ pub use self::values::{AddressList, ByteCount, HumanDuration, OptionalValue, Ori
 pub const DEFAULT_FILES: [&str; 2] = ["alluvium.toml", "/etc/alluvium/alluvium.toml"];
 
 /// Settings whose values are always redacted.
-const SECRET_KEYS: [&str; 1] = ["admin_token"];
+const SECRET_KEYS: [&str; 2] = ["admin_token", "alert_target"];
 
 /// Returns whether the value of the setting `key` must be redacted.
 pub fn is_secret(key: &str) -> bool {
@@ -233,6 +235,13 @@ fn merge_sources(
 
     let settings = Settings::from_arg_matches(&matches).map_err(|e| Error(first_error_line(&e)))?;
     settings.validate().map_err(Error)?;
+    if let Some(setting) = effective.iter_mut().find(|s| s.key == "alert_target") {
+        let redacted: Vec<String> = settings
+            .alert_targets()
+            .map(|target| format!("{target:?}"))
+            .collect();
+        setting.value = redacted.join(",");
+    }
     let budgets = MemoryBudgets::new(&settings);
     for setting in effective.iter_mut().filter(|s| s.value.is_empty()) {
         if let Some(bytes) = budgets.setting(&setting.key) {

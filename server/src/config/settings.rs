@@ -15,6 +15,7 @@ use cluster::ClusterVersion;
 use cluster::ObjectStoreUrl;
 use cluster::Roles;
 
+use super::alert_target::{AlertTarget, TargetList};
 use super::memory::{default_memory_bytes, parse_memory_bytes};
 use super::values::{
     self, AddressList, ByteCount, HumanDuration, OptionalValue, OriginList, parse_address,
@@ -76,6 +77,18 @@ pub struct Settings {
         hide_default_value = true
     )]
     pub mqtt_topic: Vec<TemplateList>,
+
+    /// A receiver that alerts can name in NOTIFY: `NAME=webhook:URL` or `NAME=alertmanager:URL`.
+    /// Can be repeated; all nodes need the same targets
+    #[arg(
+        long,
+        env = "ALLUVIUM_ALERT_TARGET",
+        value_name = "NAME=KIND:URL,...",
+        default_value = "",
+        hide_default_value = true,
+        hide_env_values = true
+    )]
+    pub alert_target: Vec<TargetList>,
 
     /// Origins whose web pages may call the HTTP API with a token, such as
     /// `https://app.example.com`, or `*` for all
@@ -673,8 +686,24 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the targets of all occurrences of `alert_target`.
+    pub fn alert_targets(&self) -> impl Iterator<Item = &AlertTarget> {
+        self.alert_target.iter().flat_map(|list| &list.0)
+    }
+
     /// Validates the constraints that the parsers of the single settings do not check.
     pub(super) fn validate(&self) -> Result<(), String> {
+        let mut names = std::collections::BTreeSet::new();
+        if let Some(target) = self
+            .alert_targets()
+            .find(|target| !names.insert(&target.name))
+        {
+            return Err(format!(
+                "alert target '{}' is defined twice: give each its own name",
+                target.name
+            ));
+        }
+
         let pairs = [
             (
                 "tls_cert",

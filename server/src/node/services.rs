@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::batch_writer::IngestWriter;
 use super::{Error, seed};
+use crate::alerts::Targets;
 use crate::auth::devices::DeviceRegistry;
 use crate::auth::tokens::LocalToken;
 use crate::auth::verifier::TokenVerifier;
@@ -89,6 +90,10 @@ pub(super) fn start_services(
         max_sql_bytes: settings.query_max_sql_bytes.0 as usize,
         max_gap_fill_buckets: settings.query_max_gap_fill_buckets as usize,
         max_delete_rows: settings.query_max_delete_rows as usize,
+        alert_targets: settings
+            .alert_targets()
+            .map(|target| target.name.clone())
+            .collect(),
         writer: Some(Arc::new(IngestWriter {
             ingest: ingest.clone(),
             runtime: tokio::runtime::Handle::current(),
@@ -124,7 +129,9 @@ pub(super) fn start_services(
 
     let task_metrics = TaskMetrics::default();
     task_metrics.register(&mut registry);
-    let run_tasks = scheduler::run(engine.clone(), task_metrics, shutdown.clone());
+    let targets = Arc::new(Targets::new(settings.alert_targets()));
+    targets.register(&mut registry);
+    let run_tasks = scheduler::run(engine.clone(), targets, task_metrics, shutdown.clone());
     tokio::spawn(run_tasks);
 
     let devices = DeviceRegistry::new(budgets.recent_devices);

@@ -3,17 +3,20 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use cluster::{Access, ListedTask, Permission, Task, TaskKind};
+use cluster::{Access, DeliveryProgress, ListedTask, Permission, TaskKind};
 use influxql::ContinuousQuery;
 use model::Timestamp;
+use query::alerts::Evaluation;
 use query::{Engine, Error, RunOptions};
 
 use super::policy::Schedule;
+use crate::alerts::{RunningAlert, Targets};
 
 /// The parsed definition of a task.
 #[derive(Clone)]
 pub(super) enum Job {
     ContinuousQuery(ContinuousQuery),
+    Alert(Arc<RunningAlert>),
 }
 
 /// The result of one run.
@@ -39,12 +42,45 @@ impl Outcome {
     }
 }
 
+impl From<Evaluation> for Outcome {
+    fn from(evaluation: Evaluation) -> Outcome {
+        match &evaluation.error {
+            Some(error) => Outcome::failed(error),
+            None => Outcome {
+                rows: evaluation.changes as u64,
+                error: None,
+                is_complete: evaluation.time.is_some(),
+            },
+        }
+    }
+}
+
 impl Job {
-    pub(super) fn load(task: &Task) -> Result<Job, Error> {
-        match task.kind {
+    pub(super) fn load(
+        engine: &Arc<Engine>,
+        targets: &Arc<Targets>,
+        listed: &ListedTask,
+    ) -> Result<Job, Error> {
+        match listed.task.kind {
+            TaskKind::Alert => Ok(Job::Alert(Arc::new(RunningAlert::start(
+                engine, targets, listed,
+            )?))),
             TaskKind::ContinuousQuery => {
-                ContinuousQuery::load(&task.definition).map(Job::ContinuousQuery)
+                ContinuousQuery::load(&listed.task.definition).map(Job::ContinuousQuery)
             }
+        }
+    }
+
+    /// Returns whether missed runs are made up for. An alert can only examine the present.
+    pub(super) fn catches_up(&self) -> bool {
+        matches!(self, Job::ContinuousQuery(_))
+    }
+
+    /// Returns the progress of the job's notifications, if it sends any.
+    pub(super) fn delivery(&self) -> Option<DeliveryProgress> {
+        match self {
+            Job::ContinuousQuery(_) => None,
+            Job::Alert(alert) => alert.delivery(),
         }
     }
 
@@ -52,6 +88,7 @@ impl Job {
     pub(super) fn can_merge_runs(&self) -> bool {
         match self {
             Job::ContinuousQuery(query) => query.can_merge_runs(),
+            Job::Alert(_) => false,
         }
     }
 
@@ -61,6 +98,8 @@ impl Job {
             (Job::ContinuousQuery(query), Job::ContinuousQuery(other)) => {
                 query.may_read_from(other)
             }
+            // A continuous query that fails must not hold up an alert.
+            (Job::Alert(_), _) | (_, Job::Alert(_)) => false,
         }
     }
 
@@ -70,11 +109,16 @@ impl Job {
         listed: &ListedTask,
         scheduled: RangeInclusive<Timestamp>,
     ) -> Outcome {
+        let query = match self {
+            Job::ContinuousQuery(query) => query,
+            Job::Alert(alert) => return alert.run().await.into(),
+        };
+
         let options = RunOptions {
             access: database_access(listed),
             ..RunOptions::default()
         };
-        let Job::ContinuousQuery(query) = self;
+
         match query
             .run(engine, options, &listed.database, scheduled)
             .await
@@ -93,12 +137,22 @@ impl Schedule for Job {
     fn latest_run(&self, time: Timestamp) -> Timestamp {
         match self {
             Job::ContinuousQuery(query) => query.latest_run(time),
+            // Counting from the creation spreads the runs of different alerts.
+            Job::Alert(running) => {
+                let age = time.0 - running.alert.listed.task.created.0;
+                Timestamp(time.0 - age.rem_euclid(running.alert.definition.every_ns))
+            }
         }
     }
 
     fn next_run(&self, time: Timestamp) -> Timestamp {
         match self {
             Job::ContinuousQuery(query) => query.next_run(time),
+            Job::Alert(running) => Timestamp(
+                self.latest_run(time)
+                    .0
+                    .saturating_add(running.alert.definition.every_ns),
+            ),
         }
     }
 }

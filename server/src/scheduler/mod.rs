@@ -2,7 +2,7 @@
 //!
 //! Every node has a scheduler, and that of the metadata leader is active. It keeps the progress of
 //! each task in memory and records it in the metadata, from where the next leader continues. A run
-//! that was not recorded is repeated, so tasks run at least once for each scheduled time.
+//! that was not recorded is repeated, so continuous queries run at least once for each scheduled time.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -29,7 +29,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use self::job::{Job, Outcome};
-use self::policy::{RunPlan, Schedule, plan_run, prerequisites};
+use self::policy::{RunPlan, START_DELAY, Schedule, plan_run, prerequisites};
+use crate::alerts::Targets;
 
 /// Interval at which the active scheduler looks for due tasks.
 const TICK: Duration = Duration::from_millis(250);
@@ -78,6 +79,7 @@ impl TaskMetrics {
 /// Runs the cluster's tasks whenever this node leads the metadata group, until it shuts down.
 pub(crate) async fn run(
     engine: Arc<Engine>,
+    targets: Arc<Targets>,
     metrics: TaskMetrics,
     mut shutdown: watch::Receiver<Option<Instant>>,
 ) {
@@ -87,7 +89,9 @@ pub(crate) async fn run(
             tokio::time::sleep(STANDBY_INTERVAL).await;
             // A new leader may not have applied the last records of its predecessor yet.
             if is_needed(&engine) && cluster.metadata().refresh().await.is_ok() {
-                Scheduler::new(engine.clone(), metrics.clone()).run().await;
+                Scheduler::new(engine.clone(), targets.clone(), metrics.clone())
+                    .run()
+                    .await;
             }
         }
     };
@@ -130,6 +134,7 @@ struct FinishedRun {
 /// The state of one period in which this node runs the tasks. Dropping it cancels their runs.
 struct Scheduler {
     engine: Arc<Engine>,
+    targets: Arc<Targets>,
     metrics: TaskMetrics,
     entries: BTreeMap<TaskId, Entry>,
     running: FuturesUnordered<Abortable<BoxFuture<'static, FinishedRun>>>,
@@ -139,9 +144,10 @@ struct Scheduler {
 }
 
 impl Scheduler {
-    fn new(engine: Arc<Engine>, metrics: TaskMetrics) -> Scheduler {
+    fn new(engine: Arc<Engine>, targets: Arc<Targets>, metrics: TaskMetrics) -> Scheduler {
         Scheduler {
             engine,
+            targets,
             metrics,
             entries: BTreeMap::new(),
             running: FuturesUnordered::new(),
@@ -174,10 +180,15 @@ impl Scheduler {
         let count_before = earlier.len();
         for listed in self.engine.cluster().task_service().list() {
             let id = listed.task.id;
-            let entry = match earlier.remove(&id) {
+            // A job is bound to the name of its database, which an `UNDROP` can change.
+            let is_known = earlier
+                .get(&id)
+                .is_some_and(|entry| entry.listed.database == listed.database);
+            let known = if is_known { earlier.remove(&id) } else { None };
+            let mut entry = match known {
                 Some(entry) => Entry { listed, ..entry },
                 None => Entry {
-                    job: Job::load(&listed.task),
+                    job: Job::load(&self.engine, &self.targets, &listed),
                     progress: listed.task.progress.clone(),
                     listed,
                     inputs: Vec::new(),
@@ -186,6 +197,7 @@ impl Scheduler {
                     running: None,
                 },
             };
+            entry.progress.delivery = entry.job.as_ref().ok().and_then(Job::delivery);
             self.entries.insert(id, entry);
         }
 
@@ -315,6 +327,12 @@ impl Entry {
                 is_catching_up: false,
             });
         };
+        let next_run = if job.catches_up() {
+            next_run
+        } else {
+            next_run.max(job.latest_run(Timestamp(now.0 - START_DELAY)))
+        };
+
         // A merged run may have failed because of its size.
         let may_merge = job.can_merge_runs() && self.retry_delay.is_none();
         plan_run(job, next_run, inputs_next_run, now, may_merge)
@@ -326,6 +344,8 @@ impl Entry {
         let (first, last) = plan.scheduled.into_inner();
         let truncate = |error: String| format!("{error:.MAX_ERROR_CHARS$}").into();
         self.running = None;
+        let failing_since = self.progress.failing_since.unwrap_or(run.started);
+        self.progress.failing_since = outcome.error.is_some().then_some(failing_since);
         self.progress.last_run = Some(TaskRun {
             started: run.started,
             elapsed_us: run.started_at.elapsed().as_micros() as u64,
@@ -348,7 +368,13 @@ impl Entry {
                 run.started_at + MIN_RUN_INTERVAL
             };
         } else {
-            let delay = (self.retry_delay).map_or(MIN_RETRY_DELAY, |d| MAX_RETRY_DELAY.min(2 * d));
+            let mut delay =
+                (self.retry_delay).map_or(MIN_RETRY_DELAY, |d| MAX_RETRY_DELAY.min(2 * d));
+            if let Ok(Job::Alert(running)) = &self.job {
+                delay = delay.min(Duration::from_nanos(
+                    running.alert.definition.every_ns as u64,
+                ));
+            }
             self.progress.next_run = first;
             self.retry_delay = Some(delay);
             self.not_before = Instant::now() + delay;

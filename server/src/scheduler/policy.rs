@@ -6,7 +6,7 @@ use model::Timestamp;
 
 const SECOND: i64 = 1_000_000_000;
 /// Delay of a run after its scheduled time, in which the last writes of its interval can finish.
-const START_DELAY: i64 = SECOND;
+pub(super) const START_DELAY: i64 = SECOND;
 /// Age beyond which an overdue run is skipped, unless it is the latest one.
 const MAX_CATCH_UP: i64 = 7 * Timestamp::DAY;
 /// Maximum distance between the first and the last scheduled time of one run.

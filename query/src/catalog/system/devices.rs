@@ -15,7 +15,7 @@ use datafusion::functions_aggregate::expr_fn::{count, max, min, sum};
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, TableType, Union, lit};
 use datafusion::physical_plan::ExecutionPlan;
 use futures::future::BoxFuture;
-use model::schema::TIME_COLUMN;
+use model::schema::{ALERT_HISTORY_TABLE, TIME_COLUMN};
 use sql::boxed_future::ready;
 
 use crate::runtime::context::QueryContext;
@@ -38,9 +38,11 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
     let column = |name: &str| Expr::Column(Column::new_unqualified(name));
     let mut inputs = Vec::new();
     for (i, table) in database.tables.values().enumerate() {
-        if !table
-            .column(&database.routing_tag)
-            .is_some_and(|c| matches!(c.kind, model::ColumnKind::Tag { .. }))
+        // An alert about a silent device is not a sign of its life.
+        if &*table.name == ALERT_HISTORY_TABLE
+            || !table
+                .column(&database.routing_tag)
+                .is_some_and(|c| matches!(c.kind, model::ColumnKind::Tag { .. }))
         {
             continue;
         }

@@ -3,13 +3,14 @@
 //! Rows are computed when a query references the table. A client that is restricted to one database
 //! sees nothing about the others. `devices` is a view over the database's own tables.
 
+mod alerts;
 mod devices;
 mod schemas;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cluster::{Cluster, NodeInfo, NodeState};
+use cluster::{Cluster, ListedTask, NodeInfo, NodeState, TaskKind};
 use datafusion::arrow::array::{ArrayRef, RecordBatch};
 use datafusion::arrow::datatypes::{Field, Schema};
 use datafusion::catalog::{MemTable, TableProvider};
@@ -24,7 +25,8 @@ use crate::runtime::context::QueryContext;
 use crate::runtime::registry::{QueryInfo, QueryRegistry};
 
 /// The system tables whose rows are derived from the catalog.
-pub(crate) const CATALOG_TABLES: [&str; 5] = [
+pub(crate) const CATALOG_TABLES: [&str; 6] = [
+    "alerts",
     "databases",
     "tables",
     "columns",
@@ -160,13 +162,12 @@ impl SystemTables {
                 }
                 schemas::dropped(&self.cluster.catalog(), query_ctx.only_database.as_deref())
             }
-            "tasks" => {
-                if self.cluster.metadata().refresh().await.is_err() {
-                    tracing::info!("metadata group has no leader; listing cached tasks");
-                }
-                let mut tasks = self.cluster.task_service().list();
-                tasks.retain(|listed| query_ctx.can_see(&listed.database));
-                schemas::tasks(&tasks)
+            "tasks" => schemas::tasks(&self.tasks(query_ctx).await),
+            "alerts" => {
+                let mut tasks = self.tasks(query_ctx).await;
+                tasks.retain(|listed| listed.task.kind == TaskKind::Alert);
+                let errors = to_mem_table(schemas::alert_errors(&tasks))?;
+                return alerts::view(&query_ctx.catalog, &tasks, errors).map(Some);
             }
             "rejected_lines" => {
                 let mut lines = (self.sources.rejected_lines)();
@@ -196,6 +197,16 @@ impl SystemTables {
         };
 
         to_mem_table(columns).map(|t| Some(Arc::new(t) as Arc<dyn TableProvider>))
+    }
+
+    /// Returns the tasks that the client may see.
+    async fn tasks(&self, query_ctx: &QueryContext) -> Vec<ListedTask> {
+        if self.cluster.metadata().refresh().await.is_err() {
+            tracing::info!("metadata group has no leader; listing cached tasks");
+        }
+        let mut tasks = self.cluster.task_service().list();
+        tasks.retain(|listed| query_ctx.can_see(&listed.database));
+        tasks
     }
 
     /// Returns the running and recent queries that the client may see, by the name of their node.

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use cluster::backup::{BackupRecord, BackupState};
-use cluster::{ErasureStatus, ListedTask, Replication, ShardOperation, ShardStatus, VoterStatus};
+use cluster::{
+    ErasureStatus, ListedTask, Replication, ShardOperation, ShardStatus, Task, VoterStatus,
+};
 use datafusion::arrow::array::{
     ArrayRef, BooleanArray, Date32Array, Float64Array, Int64Array, StringBuilder,
     TimestampNanosecondArray, UInt64Array,
@@ -13,6 +15,7 @@ use model::schema::TIME_COLUMN;
 use model::{Catalog, ColumnKind, NodeId, ShardId};
 use storage::manifest::FileMeta;
 
+use crate::catalog::alert::AlertDefinition;
 use crate::catalog::materialized_view::definition::view_query;
 use crate::options::system_sources::{IngestSampleRow, NodeRow, RejectedLineRow, SettingRow};
 use crate::runtime::registry::QueryInfo;
@@ -341,6 +344,9 @@ pub(crate) fn dropped(catalog: &Catalog, scope: Option<&str>) -> Columns {
 pub(crate) fn tasks(listed: &[ListedTask]) -> Columns {
     let tasks = || listed.iter().map(|listed| &listed.task);
     let runs = || tasks().map(|task| task.progress.last_run.as_ref());
+    let definition = |task: &Arc<Task>| {
+        AlertDefinition::load(task).map_or_else(|_| task.definition.to_string(), |alert| alert.text)
+    };
 
     vec![
         ("database", strings(listed.iter().map(|l| &l.database))),
@@ -350,7 +356,14 @@ pub(crate) fn tasks(listed: &[ListedTask]) -> Columns {
             "last_run",
             nullable_timestamps(runs().map(|r| Some(r?.started.0))),
         ),
-        ("error", nullable_strings(runs().map(|r| r?.error.as_ref()))),
+        (
+            "error",
+            nullable_strings(
+                tasks().map(|t| {
+                    run_error(t).or_else(|| t.progress.delivery.as_ref()?.error.as_deref())
+                }),
+            ),
+        ),
         ("rows", nullable_counts(runs().map(|r| Some(r?.rows)))),
         (
             "elapsed_us",
@@ -365,7 +378,35 @@ pub(crate) fn tasks(listed: &[ListedTask]) -> Columns {
             "skipped_until",
             nullable_timestamps(tasks().map(|t| Some(t.progress.skipped_until?.0))),
         ),
-        ("definition", strings(tasks().map(|t| &t.definition))),
+        ("definition", strings(tasks().map(definition))),
+    ]
+}
+
+fn run_error(task: &Task) -> Option<&str> {
+    task.progress.last_run.as_ref()?.error.as_deref()
+}
+
+/// Returns the rows of `system.alerts` for those of `alerts` whose last run failed.
+pub(crate) fn alert_errors(alerts: &[ListedTask]) -> Columns {
+    let failed = || {
+        alerts
+            .iter()
+            .filter(|alert| run_error(&alert.task).is_some())
+    };
+    let annotations =
+        |alert: &ListedTask| serde_json::json!({"error": run_error(&alert.task)}).to_string();
+
+    vec![
+        ("database", strings(failed().map(|alert| &alert.database))),
+        ("name", strings(failed().map(|alert| &alert.task.name))),
+        ("labels", strings(failed().map(|_| "{}"))),
+        ("state", strings(failed().map(|_| "error"))),
+        (
+            "since",
+            nullable_timestamps(failed().map(|alert| Some(alert.task.progress.failing_since?.0))),
+        ),
+        ("device", nullable_strings(failed().map(|_| None::<&str>))),
+        ("annotations", strings(failed().map(annotations))),
     ]
 }
 

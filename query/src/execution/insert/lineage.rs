@@ -42,12 +42,38 @@ pub(in crate::execution) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool
 
 /// Returns for each column of `plan` whether it is a tag or is computed from tags alone. The result
 /// of an aggregate or a window function is not.
-pub(super) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
+pub(in crate::execution) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
+    trace_tags(plan, &|_| true, &|_| true)
+}
+
+/// Returns for each column of `plan` whether it has the unchanged values of the routing tag.
+pub(in crate::execution) fn device_columns(plan: &LogicalPlan) -> Vec<bool> {
+    fn keeps_value(expr: &Expr) -> bool {
+        match expr {
+            Expr::Column(_) => true,
+            Expr::Alias(alias) => keeps_value(&alias.expr),
+            Expr::Cast(cast) => keeps_value(&cast.expr),
+            Expr::ScalarFunction(call) => {
+                call.name() == "coalesce" && call.args.iter().all(keeps_value)
+            }
+            _ => false,
+        }
+    }
+    trace_tags(plan, &|position| position == 0, &keeps_value)
+}
+
+/// Returns for each column of `plan` whether it comes only from the tags whose positions are
+/// selected, through expressions that are followed.
+fn trace_tags(
+    plan: &LogicalPlan,
+    is_selected: &dyn Fn(u16) -> bool,
+    is_followed: &dyn Fn(&Expr) -> bool,
+) -> Vec<bool> {
     let columns = plan.schema().columns();
     let scanned: Option<Vec<bool>> = with_table(plan, |table| {
         let kinds = columns.iter().map(|c| Some(table.column(&c.name)?.kind));
         kinds
-            .map(|kind| matches!(kind, Some(ColumnKind::Tag { .. })))
+            .map(|kind| matches!(kind, Some(ColumnKind::Tag { position }) if is_selected(position)))
             .collect()
     });
     if let Some(flags) = scanned {
@@ -57,7 +83,7 @@ pub(super) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
     let inputs: Vec<(&LogicalPlan, Vec<bool>)> = plan
         .inputs()
         .into_iter()
-        .map(|input| (input, tag_columns(input)))
+        .map(|input| (input, trace_tags(input, is_selected, is_followed)))
         .collect();
     let is_tag = |column: &Column| {
         inputs.iter().any(|(input, flags)| {
@@ -86,7 +112,11 @@ pub(super) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
                 .any(|(_, flags)| flags.get(index) == Some(&true));
         }
         match computed.get(index).map(Expr::column_refs) {
-            Some(sources) => !sources.is_empty() && sources.into_iter().all(is_tag),
+            Some(sources) => {
+                is_followed(&computed[index])
+                    && !sources.is_empty()
+                    && sources.into_iter().all(is_tag)
+            }
             None => is_tag(column),
         }
     });

@@ -1,0 +1,237 @@
+//! Reads and writes the rows of one alert in `alert_history`.
+
+use std::iter::once;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::ListedTask;
+use datafusion::arrow::array::{
+    Array, ArrayRef, AsArray, BooleanArray, Int64Array, RecordBatch, StringArray,
+    TimestampNanosecondArray,
+};
+use datafusion::arrow::datatypes::{Int64Type, TimestampNanosecondType};
+use datafusion::execution::memory_pool::MemoryReservation;
+use model::schema::{ALERT_HISTORY_TABLE, TIME_COLUMN, quote_identifier};
+use model::{DatabaseSchema, Timestamp};
+
+use super::transitions::{Instance, MAX_NOTIFIED};
+use crate::catalog::alert::{AlertState, HISTORY_COLUMNS, alert_access, history_column};
+use crate::options::batch_writer::{TargetTable, WriteError};
+use crate::{Engine, Error, Result, RunOptions};
+
+/// Number of notifications that are read at a time. One run causes at most two for each slot.
+const PAGE_ROWS: usize = 4 * MAX_NOTIFIED;
+/// Number of rows that are written at a time, unless that is too large a body.
+const WRITE_ROWS: usize = 4_096;
+/// The delay and the number of the retries of a run's writes while the node is overloaded.
+const OVERLOAD_DELAY: Duration = Duration::from_millis(100);
+const MAX_OVERLOAD_RETRIES: usize = 100;
+
+/// The history of one alert.
+pub(super) struct History<'a> {
+    engine: &'a Engine,
+    alert: &'a ListedTask,
+    database: Arc<DatabaseSchema>,
+    /// The share of the query memory for the rows that have been read.
+    pub memory: MemoryReservation,
+}
+
+impl<'a> History<'a> {
+    pub(super) fn new(
+        engine: &'a Engine,
+        alert: &'a ListedTask,
+        database: Arc<DatabaseSchema>,
+    ) -> History<'a> {
+        let memory = engine.executor().sessions.reserve("alert instances");
+        History {
+            engine,
+            alert,
+            database,
+            memory,
+        }
+    }
+
+    /// Returns the pending and the firing instances.
+    pub(super) async fn active_instances(&self) -> Result<Vec<Instance>> {
+        let condition = format!("{} IN ('pending', 'firing')", self.quoted("state"));
+        self.select(&format!("latest({ALERT_HISTORY_TABLE})"), &condition)
+            .await
+    }
+
+    /// See [`Alert::notifications`](super::Alert::notifications).
+    pub(super) async fn notifications(
+        &self,
+        after: Timestamp,
+        until: Timestamp,
+    ) -> Result<Vec<Instance>> {
+        let clauses = format!(
+            "{} AND time > '{}' AND time <= '{}' ORDER BY time LIMIT {PAGE_ROWS}",
+            self.quoted("notify"),
+            after.to_rfc3339(),
+            until.to_rfc3339()
+        );
+        let mut rows = self.select(ALERT_HISTORY_TABLE, &clauses).await?;
+        if let Some(last) = rows.get(PAGE_ROWS - 1).map(|row| row.time)
+            && rows[0].time < last
+        {
+            rows.retain(|row| row.time < last);
+        }
+        Ok(rows)
+    }
+
+    fn quoted(&self, column: &str) -> String {
+        quote_identifier(&history_column(&self.database, column))
+    }
+
+    /// Returns the rows of this alert in `source`. `clauses` starts with a further condition.
+    async fn select(&self, source: &str, clauses: &str) -> Result<Vec<Instance>> {
+        let ListedTask { database, task } = self.alert;
+        let columns = [
+            "device",
+            "labels",
+            "annotations",
+            "state",
+            "since_us",
+            "notify",
+        ]
+        .map(|name| self.quoted(name));
+        let sql = format!(
+            "SELECT time, {} FROM {source} WHERE {} = '{}' AND {} = '{}' AND {clauses}",
+            columns.join(", "),
+            self.quoted("name"),
+            task.name.replace('\'', "''"),
+            self.quoted("alert_id"),
+            task.id
+        );
+        let options = RunOptions {
+            access: alert_access(&task.name, database),
+            ..RunOptions::default()
+        };
+
+        let mut results = self.engine.run(database, &sql, options).await?;
+        let mut rows = Vec::new();
+        while let Some(batch) = results.next().await.transpose()? {
+            let decoded = decode(&batch).ok_or_else(|| {
+                Error::sql(format!("table {ALERT_HISTORY_TABLE} was altered: rename it, so that it is created again"))
+            })?;
+            let size = |row: &Instance| {
+                size_of::<Instance>()
+                    + row.labels.len()
+                    + row.annotations.len()
+                    + row.device.as_ref().map_or(0, String::len)
+            };
+            self.memory.try_grow(decoded.iter().map(size).sum())?;
+            rows.extend(decoded);
+        }
+        Ok(rows)
+    }
+
+    /// Appends `rows` durably. After a failure, some of them may be stored.
+    pub(super) async fn append(&self, mut rows: &[Instance]) -> Result<()> {
+        let failed = |reason: &str| Error::Unavailable {
+            reason: format!("could not write {ALERT_HISTORY_TABLE}: {reason}"),
+        };
+        let writer = self
+            .engine
+            .options()
+            .writer
+            .as_ref()
+            .ok_or_else(|| failed("this engine has no write path"))?;
+        let tags = HISTORY_COLUMNS.iter().filter(|(_, field)| field.is_none());
+        let target = TargetTable {
+            access: alert_access(&self.alert.task.name, &self.alert.database),
+            database: self.alert.database.to_string(),
+            table: ALERT_HISTORY_TABLE.to_owned(),
+            tags: tags
+                .map(|(name, _)| history_column(&self.database, name))
+                .collect(),
+        };
+
+        let mut count = WRITE_ROWS;
+        let mut retries = 0;
+        let mut rejection = None;
+        while !rows.is_empty() {
+            count = count.min(rows.len());
+            let batch = self.encode(&rows[..count]);
+            match writer
+                .write_valid_rows(&target, &batch, 1 + target.tags.len())
+                .await
+            {
+                Ok(rejected) => {
+                    rejection = rejection.or(rejected);
+                    rows = &rows[count..];
+                }
+                Err(WriteError::TooLarge(_)) if count > 1 => count /= 2,
+                Err(WriteError::Overloaded(_)) if retries < MAX_OVERLOAD_RETRIES => {
+                    retries += 1;
+                    tokio::time::sleep(OVERLOAD_DELAY).await;
+                }
+                Err(
+                    WriteError::TooLarge(reason)
+                    | WriteError::Overloaded(reason)
+                    | WriteError::Failed(_, reason)
+                    | WriteError::RowRejected { reason, .. },
+                ) => return Err(failed(&reason)),
+            }
+        }
+        rejection.map_or(Ok(()), |rejected| Err(failed(&rejected.reason)))
+    }
+
+    /// Returns `time` and the [`HISTORY_COLUMNS`] of `rows`.
+    fn encode(&self, rows: &[Instance]) -> RecordBatch {
+        let id = self.alert.task.id.to_string();
+        let strings = |value: fn(&Instance) -> Option<&str>| {
+            Arc::new(rows.iter().map(value).collect::<StringArray>())
+        };
+        let constant = |value: &str| Arc::new(StringArray::from(vec![value; rows.len()]));
+        let arrays: [ArrayRef; 1 + HISTORY_COLUMNS.len()] = [
+            Arc::new(TimestampNanosecondArray::from_iter_values(
+                rows.iter().map(|row| row.time.0),
+            )),
+            strings(|row| row.device.as_deref()),
+            constant(&self.alert.task.name),
+            strings(|row| Some(&row.labels)),
+            strings(|row| Some(row.state.name())),
+            strings(|row| Some(&row.annotations)),
+            Arc::new(Int64Array::from_iter_values(
+                rows.iter().map(|row| row.since.0 / 1_000),
+            )),
+            Arc::new(
+                rows.iter()
+                    .map(|row| Some(row.notify))
+                    .collect::<BooleanArray>(),
+            ),
+            constant(&id),
+        ];
+
+        let names = HISTORY_COLUMNS.map(|(name, _)| history_column(&self.database, name));
+        let names = once(TIME_COLUMN.to_owned()).chain(names);
+        RecordBatch::try_from_iter(names.zip(arrays)).expect("the columns have one length")
+    }
+}
+
+/// Decodes the result of [`History::select`]. Returns `None` if a type or a state is unexpected.
+fn decode(batch: &RecordBatch) -> Option<Vec<Instance>> {
+    let time = batch
+        .column(0)
+        .as_primitive_opt::<TimestampNanosecondType>()?;
+    let device = batch.column(1).as_string_view_opt()?;
+    let labels = batch.column(2).as_string_view_opt()?;
+    let annotations = batch.column(3).as_string_view_opt()?;
+    let state = batch.column(4).as_string_view_opt()?;
+    let since_us = batch.column(5).as_primitive_opt::<Int64Type>()?;
+    let notify = batch.column(6).as_boolean_opt()?;
+
+    let instance = |row| {
+        Some(Instance {
+            time: Timestamp(time.value(row)),
+            device: device.is_valid(row).then(|| device.value(row).to_owned()),
+            labels: labels.value(row).to_owned(),
+            annotations: annotations.value(row).to_owned(),
+            state: AlertState::from_name(state.value(row))?,
+            since: Timestamp(since_us.value(row).saturating_mul(1_000)),
+            notify: notify.value(row),
+        })
+    };
+    (0..batch.num_rows()).map(instance).collect()
+}

@@ -1,0 +1,164 @@
+//! The evaluation of alerts (decision 0059). The server schedules it and sends the notifications.
+//!
+//! The table `alert_history` is the only state. A run reads the latest row of each instance, runs the
+//! query, and appends a row for each instance whose state changes. Any node can therefore continue
+//! after a failure, and `ERASE` needs to reach nothing else.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `history` | reads and writes the table |
+//! | `matches` | turns the rows of the query into labels and annotations |
+//! | `transitions` | decides which instances change their state; pure |
+
+mod history;
+mod matches;
+mod transitions;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::{ErasureEpoch, ListedTask};
+use futures::future::BoxFuture;
+use model::Timestamp;
+use sql::runtime::cancel::AbortOnDrop;
+
+use self::history::History;
+use self::matches::read_matches;
+pub use self::transitions::{Firing, Instance, MAX_NOTIFIED};
+use crate::catalog::alert::ensure_history;
+pub use crate::catalog::alert::{AlertDefinition, AlertState};
+use crate::{Engine, Error, Result};
+
+/// A run waits this long for the end of `FOR`. Runs do not start exactly on time, and the instance
+/// would otherwise be pending for a whole further interval.
+const MAX_WAIT_NS: i64 = Timestamp::SECOND / 2;
+/// The times in the history are whole microseconds, which every client can show.
+const MICROSECOND: i64 = 1_000;
+
+/// An alert, and the engine that evaluates it.
+#[derive(Clone)]
+pub struct Alert {
+    /// The engine of this node.
+    pub engine: Arc<Engine>,
+    /// The alert's task and database.
+    pub listed: ListedTask,
+    /// The definition in that task.
+    pub definition: Arc<AlertDefinition>,
+}
+
+/// The outcome of one run of an alert.
+#[derive(Debug, Default)]
+pub struct Evaluation {
+    /// The time of the run's changes. It is `None` if the query failed or an erasure intervened.
+    pub time: Option<Timestamp>,
+    /// Number of rows that it added to the history, or tried to add if it has an error.
+    pub changes: usize,
+    /// The instances that fire, unless the history could not be read.
+    pub firing: Option<Firing>,
+    /// The erasures that preceded the run. After another one, `firing` may name an erased device.
+    pub erasures: ErasureEpoch,
+    /// The reason why the run failed. A query that fails changes no instance.
+    pub error: Option<Error>,
+}
+
+impl Alert {
+    /// Runs the alert once on the query runtime. Its changes get a time later than `after`.
+    pub fn evaluate(&self, after: Timestamp) -> BoxFuture<'static, Evaluation> {
+        let alert = self.clone();
+        let mut task = AbortOnDrop(self.engine.handle().spawn(async move {
+            let erasures = alert
+                .engine
+                .cluster()
+                .erasure_service()
+                .epoch(&alert.listed.database);
+            let mut evaluation = Evaluation {
+                erasures,
+                ..Evaluation::default()
+            };
+            evaluation.error = alert.run(after, &mut evaluation).await.err();
+            evaluation
+        }));
+
+        Box::pin(async move {
+            let task = &mut task;
+            (&mut task.0).await.unwrap_or_else(|error| Evaluation {
+                error: Some(Error::Internal {
+                    message: format!("the alert ended unexpectedly: {error}"),
+                }),
+                ..Evaluation::default()
+            })
+        })
+    }
+
+    /// Returns the oldest changes after `after` and up to `until` that the target must receive, in
+    /// order. It returns either all changes of one time or none of them.
+    pub fn notifications(
+        &self,
+        after: Timestamp,
+        until: Timestamp,
+    ) -> BoxFuture<'_, Result<Vec<Instance>>> {
+        Box::pin(async move { self.history().await?.notifications(after, until).await })
+    }
+
+    /// Returns the instances that fire according to the history.
+    pub fn firing(&self) -> BoxFuture<'_, Result<Firing>> {
+        Box::pin(async { Ok(Firing::of(&self.history().await?.active_instances().await?)) })
+    }
+
+    async fn run(&self, after: Timestamp, evaluation: &mut Evaluation) -> Result<()> {
+        let database = &self.listed.database;
+        let history = self.history().await?;
+        let active = history.active_instances().await?;
+        evaluation.firing = Some(Firing::of(&active));
+
+        self.wait_for_pending(&active).await;
+        // The clock of the node that ran the alert before may have been ahead.
+        let latest = active
+            .iter()
+            .map(|instance| instance.time)
+            .fold(after, Timestamp::max);
+        let now = self.now().0.max(latest.0.saturating_add(MICROSECOND));
+        let now = Timestamp(now - now % MICROSECOND);
+        let options = self
+            .definition
+            .run_options(&self.listed.task.name, database);
+        let rows = self
+            .engine
+            .run(database, &self.definition.query, options)
+            .await?;
+        let matches = read_matches(rows, &self.definition, &history.memory).await?;
+
+        let (changes, firing) = transitions::advance(active, matches, now, self.definition.for_ns);
+        let erasures = self.engine.cluster().erasure_service();
+        let Some(_guard) = erasures.hold_erasures(database, evaluation.erasures).await else {
+            return Ok(());
+        };
+
+        evaluation.time = Some(now);
+        evaluation.changes = changes.len();
+        evaluation.firing = Some(firing);
+        history.append(&changes).await
+    }
+
+    async fn history(&self) -> Result<History<'_>> {
+        let database = ensure_history(self.engine.cluster(), &self.listed.database).await?;
+        Ok(History::new(&self.engine, &self.listed, database))
+    }
+
+    /// Waits for the instances that are about to fire.
+    async fn wait_for_pending(&self, active: &[Instance]) {
+        let overdue_since = self.now().0 - self.definition.for_ns;
+        let pending = active
+            .iter()
+            .filter(|instance| instance.state == AlertState::Pending);
+        let waits = pending.map(|instance| instance.since.0.saturating_sub(overdue_since));
+        if let Some(wait_ns) = waits.filter(|wait| (0..MAX_WAIT_NS).contains(wait)).max() {
+            tokio::time::sleep(Duration::from_nanos(wait_ns as u64)).await;
+        }
+    }
+
+    /// Returns the current time.
+    pub fn now(&self) -> Timestamp {
+        (self.engine.options().clock)()
+    }
+}

@@ -1,0 +1,175 @@
+//! `CREATE ALERT`: checks the query as the alert would run it, finds its labels and commits the task.
+
+use std::sync::Arc;
+
+use cluster::TaskKind;
+use futures::future::BoxFuture;
+use tokio::runtime::Handle;
+
+use super::describe::describe_command;
+use super::insert::lineage::{device_columns, tag_columns};
+use super::outcome::CommandOutcome;
+use super::output::PlanOutput;
+use super::side_effects::Progress;
+use super::{ExecutionScope, QueryExecution, QueryRequest};
+use crate::Result;
+use crate::catalog::alert::{AlertDefinition, ensure_history};
+use crate::commands::alert_syntax::CreateAlert;
+use crate::commands::execute::find_target_database;
+use crate::commands::table_syntax::text_from;
+use crate::error::Error;
+use crate::options::RunOptions;
+use crate::runtime::context::QueryContext;
+
+impl QueryExecution {
+    /// Runs or describes `create`, whose permission has been checked.
+    pub(super) async fn create_alert(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        create: &CreateAlert,
+    ) -> Result<PlanOutput> {
+        if self.options.describe_only {
+            let outcome = CommandOutcome::Message(String::new());
+            return Ok(describe_command(&outcome, Vec::new()));
+        }
+
+        let name = &create.name;
+        let cluster = &self.executor.cluster;
+        let tasks = cluster.task_service();
+        if tasks
+            .find(&self.database, TaskKind::Alert, name)
+            .await?
+            .is_some()
+        {
+            let message = format!("alert {name} already exists");
+            return if create.if_not_exists {
+                Ok(CommandOutcome::Message(message).into())
+            } else {
+                Err(Error::sql(format!(
+                    "{message}: drop it, or use CREATE ALERT IF NOT EXISTS"
+                )))
+            };
+        }
+
+        self.check_alert_scope(create)?;
+        self.ensure_fresh_catalog(query_ctx).await?;
+        let database = find_target_database(cluster, &self.database).await?;
+        let definition = self
+            .define_alert(query_ctx, create, &database.routing_tag)
+            .await?;
+
+        self.side_effects.set(Progress::Started);
+        ensure_history(cluster, &self.database).await?;
+        let stored = serde_json::to_string(&definition).expect("a definition serializes to JSON");
+        tasks
+            .create(&self.database, TaskKind::Alert, name, &stored)
+            .await?;
+
+        let message = format!("created alert {name} BY ({})", definition.labels.join(", "));
+        Ok(CommandOutcome::Message(message).into())
+    }
+
+    /// Checks the database and the target of a new alert.
+    fn check_alert_scope(&self, create: &CreateAlert) -> Result<()> {
+        if let Some((database, _)) = self.database.split_once('/') {
+            return Err(Error::sql(format!(
+                "an alert belongs to a whole database: create it in {database}, and select from \
+                 \"{}\".TABLE",
+                self.database
+            )));
+        }
+
+        let known = &self.executor.options.alert_targets;
+        match &create.target {
+            Some(target) if !known.contains(target) => Err(Error::sql(format!(
+                "unknown alert target '{target}' (known: {}): start all nodes with --alert-target \
+                 NAME=webhook:URL or NAME=alertmanager:URL",
+                if known.is_empty() {
+                    "none".to_owned()
+                } else {
+                    known.join(", ")
+                }
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    async fn define_alert(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        create: &CreateAlert,
+        routing_tag: &str,
+    ) -> Result<AlertDefinition> {
+        let sql = text_from(&self.sql, create.query_start);
+        let time_zone = self
+            .options
+            .time_zone
+            .as_ref()
+            .filter(|zone| !zone.is_utc());
+        let mut definition = AlertDefinition {
+            text: text_from(&self.sql, create.clauses_start).trim().to_owned(),
+            every_ns: create.every_ns,
+            for_ns: create.for_ns,
+            target: create.target.clone(),
+            query: sql.trim().to_owned(),
+            time_zone: time_zone.map(|zone| zone.name().to_owned()),
+            ..AlertDefinition::default()
+        };
+
+        let columns = self
+            .column_names(&sql, definition.run_options(&create.name, &self.database))
+            .await?;
+        let plan = self
+            .logical_plan(&self.new_session(query_ctx), &sql)
+            .await?;
+        // A system table or an aggregate has no lineage, but can still name the device.
+        let select = |flags: Vec<bool>| -> Vec<String> {
+            let selected = columns
+                .iter()
+                .zip(flags)
+                .filter(|(name, flag)| *flag || *name == routing_tag);
+            selected.map(|(name, _)| name.clone()).collect()
+        };
+        definition.labels = create
+            .labels
+            .clone()
+            .unwrap_or_else(|| select(tag_columns(&plan)));
+        definition.device_column = select(device_columns(&plan)).into_iter().next();
+
+        for name in definition.labels.iter().chain(&columns) {
+            if columns.iter().filter(|column| *column == name).count() != 1 {
+                return Err(Error::sql(format!(
+                    "the query of the alert needs exactly one column '{name}', and has ({}): name \
+                     its columns with AS",
+                    columns.join(", ")
+                )));
+            }
+        }
+        Ok(definition)
+    }
+
+    /// Returns the names of the columns that `sql` has when it runs with `options`.
+    fn column_names<'a>(
+        &'a self,
+        sql: &'a str,
+        options: RunOptions,
+    ) -> BoxFuture<'a, Result<Vec<String>>> {
+        let request = QueryRequest {
+            database: &self.database,
+            sql,
+            options: RunOptions {
+                describe_only: true,
+                ..options
+            },
+            now: self.now,
+            scope: ExecutionScope::Cluster,
+        };
+        Box::pin(async move {
+            let described = self.executor.run(request, &Handle::current()).await?;
+            let fields = described.schema().fields().iter();
+            let names = fields.map(|field| field.name().clone()).collect();
+            described.collect().await?;
+            Ok(names)
+        })
+    }
+}

@@ -1,0 +1,124 @@
+//! Running alerts and their notifications (decision 0059).
+//!
+//! Each alert with a target has a notifier, which runs beside its evaluations. A slow target
+//! therefore delays no evaluation, and the history is its only queue.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `notifier` | decides what a target has yet to receive, and retries |
+//! | `targets` | the HTTP requests |
+//! | `message` | the JSON of Alertmanager's API and of its webhooks |
+
+mod message;
+mod notifier;
+mod targets;
+
+use std::sync::Arc;
+
+use cluster::{DeliveryProgress, ListedTask};
+use model::Timestamp;
+use parking_lot::Mutex;
+use query::Engine;
+use query::alerts::{Alert, AlertDefinition, Evaluation};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use self::notifier::{Failure, Notifier, Status};
+pub(crate) use self::targets::Targets;
+
+/// A recorded time that is further ahead than this comes from a wrong clock, and is not waited for.
+const MAX_CLOCK_SKEW_NS: i64 = 60 * Timestamp::SECOND;
+
+/// An alert while this node runs it. Dropping it stops its notifier.
+pub(crate) struct RunningAlert {
+    pub(crate) alert: Alert,
+    status: watch::Sender<Status>,
+    delivery: Arc<Mutex<DeliveryProgress>>,
+    _notifier: JoinSet<()>,
+}
+
+impl RunningAlert {
+    /// Continues the alert from the progress in its task.
+    pub(crate) fn start(
+        engine: &Arc<Engine>,
+        targets: &Arc<Targets>,
+        listed: &ListedTask,
+    ) -> Result<RunningAlert, query::Error> {
+        let alert = Alert {
+            engine: engine.clone(),
+            listed: listed.clone(),
+            definition: Arc::new(AlertDefinition::load(&listed.task)?),
+        };
+
+        let progress = &listed.task.progress;
+        let delivery = progress.delivery.clone().unwrap_or_default();
+        let status = watch::Sender::new(Status {
+            written_until: delivery.delivered_until,
+            failure: progress.failing_since.map(|since| Failure {
+                since,
+                reason: String::new(),
+            }),
+            ..Status::default()
+        });
+        let delivery = Arc::new(Mutex::new(delivery));
+
+        let mut notifier = JoinSet::new();
+        if let Some(target) = &alert.definition.target {
+            let task = Notifier::new(
+                alert.clone(),
+                targets.clone(),
+                target.clone(),
+                delivery.clone(),
+            );
+            notifier.spawn(task.run(status.subscribe()));
+        }
+        Ok(RunningAlert {
+            alert,
+            status,
+            delivery,
+            _notifier: notifier,
+        })
+    }
+
+    /// Evaluates the alert, and passes the outcome to its notifier.
+    pub(crate) async fn run(&self) -> Evaluation {
+        let now = self.alert.now();
+        let mut written_until = self.status.borrow().written_until;
+        if written_until.0 > now.0.saturating_add(MAX_CLOCK_SKEW_NS) {
+            written_until = now;
+            let mut delivery = self.delivery.lock();
+            delivery.delivered_until = delivery.delivered_until.min(now);
+        }
+
+        let mut evaluation = self.alert.evaluate(written_until).await;
+        self.status.send_modify(|status| {
+            // The first run also covers what an earlier scheduler wrote and did not deliver.
+            let is_first = status.firing.is_none() && evaluation.firing.is_some();
+            status.written_until = if is_first || evaluation.changes > 0 {
+                evaluation.time.unwrap_or(now.max(written_until))
+            } else {
+                written_until
+            };
+
+            if let Some(firing) = evaluation.firing.take() {
+                status.firing = Some(Arc::new(firing));
+                status.erasures = evaluation.erasures;
+            }
+            let since = status.failure.as_ref().map_or(now, |failure| failure.since);
+            status.failure = evaluation.error.as_ref().map(|error| Failure {
+                since,
+                reason: error.to_string(),
+            });
+        });
+        evaluation
+    }
+
+    /// Returns the progress of the notifications, if the alert has a target.
+    pub(crate) fn delivery(&self) -> Option<DeliveryProgress> {
+        self.alert
+            .definition
+            .target
+            .as_ref()
+            .map(|_| self.delivery.lock().clone())
+    }
+}

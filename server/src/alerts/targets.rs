@@ -1,0 +1,125 @@
+//! The HTTP requests to the configured targets.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cluster::ListedTask;
+use http::header::CONTENT_TYPE;
+use model::Timestamp;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use tokio::sync::Semaphore;
+
+use super::message::{Notification, alertmanager_body, webhook_body};
+use crate::config::{AlertTarget, TargetKind};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of alerts in a request. Many web frameworks accept only 100 kB by default.
+const MAX_REQUEST_ALERTS: usize = 200;
+/// Maximum number of concurrent requests to one target.
+const MAX_CONCURRENT_REQUESTS: usize = 8;
+
+/// The targets of this node by name.
+pub(crate) struct Targets {
+    by_name: BTreeMap<String, Target>,
+    delivered: Counter,
+    failures: Counter,
+}
+
+struct Target {
+    config: AlertTarget,
+    /// The client, or the reason why there is none. It need not keep the node from starting.
+    client: Result<reqwest::Client, String>,
+    permits: Semaphore,
+}
+
+impl Targets {
+    pub(crate) fn new<'a>(configured: impl Iterator<Item = &'a AlertTarget>) -> Targets {
+        let connect = |config: &AlertTarget| Target {
+            config: config.clone(),
+            client: build_client(config),
+            permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
+        };
+        Targets {
+            by_name: configured
+                .map(|config| (config.name.clone(), connect(config)))
+                .collect(),
+            delivered: Counter::default(),
+            failures: Counter::default(),
+        }
+    }
+
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.register(
+            "alluvium_alert_notifications",
+            "Firing and resolved alerts that a target has accepted",
+            self.delivered.clone(),
+        );
+        registry.register(
+            "alluvium_alert_notification_failures",
+            "Failed requests to the targets of alerts; system.tasks shows the error",
+            self.failures.clone(),
+        );
+    }
+
+    /// Returns whether the target resolves an alert by itself unless it receives it again.
+    pub(super) fn needs_resends(&self, name: &str) -> bool {
+        self.by_name
+            .get(name)
+            .is_some_and(|target| target.config.kind == TargetKind::Alertmanager)
+    }
+
+    /// Sends the `notifications` of `alert`. An error never contains the URL. A target that this
+    /// node cannot use is an error even without notifications, so that it shows before it matters.
+    pub(super) async fn send(
+        &self,
+        name: &str,
+        alert: &ListedTask,
+        notifications: &[Notification],
+        now: Timestamp,
+    ) -> Result<(), String> {
+        let sending = async {
+            let target = self
+                .by_name
+                .get(name)
+                .ok_or("the node that runs the alert lacks this --alert-target")?;
+            let client = target.client.as_ref()?;
+            for chunk in notifications.chunks(MAX_REQUEST_ALERTS) {
+                let _permit = target.permits.acquire().await;
+                let body = match target.config.kind {
+                    TargetKind::Webhook => webhook_body(name, alert, chunk),
+                    TargetKind::Alertmanager => alertmanager_body(chunk, now),
+                };
+
+                let request = client
+                    .post(target.config.url.clone())
+                    .header(CONTENT_TYPE, "application/json");
+                let response = request.body(body.to_string()).send().await;
+                let status = response
+                    .map_err(|error| client::root_cause(&error.without_url()))?
+                    .status();
+                if !status.is_success() {
+                    return Err(format!("the response was {status}"));
+                }
+                self.delivered.inc_by(chunk.len() as u64);
+            }
+            Ok(())
+        };
+        sending.await.inspect_err(|_| _ = self.failures.inc())
+    }
+}
+
+/// Builds a client that contacts only the configured URL.
+fn build_client(target: &AlertTarget) -> Result<reqwest::Client, String> {
+    let tls = match target.url.scheme() {
+        "https" => (*client::load_tls_config(None).map_err(|error| error.to_string())?).clone(),
+        _ => client::config_without_trust(),
+    };
+    let builder = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .user_agent(concat!("alluvium/", env!("CARGO_PKG_VERSION")))
+        .timeout(REQUEST_TIMEOUT)
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none());
+    builder.build().map_err(|error| client::root_cause(&error))
+}
