@@ -115,6 +115,17 @@ impl Fleet {
     /// Minimum memory use per device in bytes, before any point is generated.
     pub const DEVICE_BYTES: u64 = 400;
 
+    /// Makes the first device of `kind` malfunction, and returns its id if there is one. Only a
+    /// fridge shows a fault: it stops cooling.
+    pub fn fail_first(&mut self, kind: DeviceKind) -> Option<String> {
+        let index = self
+            .devices
+            .iter()
+            .position(|state| state.device.kind == kind)?;
+        self.devices[index].device.behavior.fail();
+        Some(kind.device_id(index as u32))
+    }
+
     /// Creates a fleet at its start time.
     ///
     /// # Panics

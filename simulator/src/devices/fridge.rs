@@ -46,6 +46,8 @@ pub(super) struct Fridge {
     compressor: bool,
     is_open: bool,
     open_count: i64,
+    /// Whether it has lost its refrigerant, so that the compressor runs without cooling.
+    has_failed: bool,
 }
 
 impl Fridge {
@@ -56,6 +58,7 @@ impl Fridge {
             compressor: false,
             is_open: false,
             open_count: 0,
+            has_failed: false,
         }
     }
 }
@@ -70,6 +73,10 @@ impl DeviceBehavior for Fridge {
         self.inside += if self.is_open { 0.9 } else { 0.04 } * minutes
             - if self.compressor { 0.12 * minutes } else { 0.0 };
         self.freezer += 0.02 * minutes - if self.compressor { 0.06 * minutes } else { 0.0 };
+        if self.has_failed {
+            self.inside += 0.14 * minutes;
+            self.freezer += 0.15 * minutes;
+        }
         self.inside = self.inside.clamp(1.0, 22.0);
         self.freezer = self.freezer.clamp(-24.0, 0.0);
 
@@ -92,6 +99,10 @@ impl DeviceBehavior for Fridge {
             Value::Int(self.open_count),
             Value::Fixed(power),
         ]);
+    }
+
+    fn fail(&mut self) {
+        self.has_failed = true;
     }
 
     fn interval_factor(&self, _rng: &mut SmallRng) -> f64 {

@@ -122,6 +122,9 @@ pub(crate) trait DeviceBehavior: Send {
     /// Advances the state to `now` and writes one value per field.
     fn report(&mut self, now: ReportTime, rng: &mut SmallRng, values: &mut [Value]);
 
+    /// Makes the device malfunction from now on, if its kind has a fault.
+    fn fail(&mut self) {}
+
     /// Returns the time until the next report, as a multiple of the fleet's interval.
     fn interval_factor(&self, rng: &mut SmallRng) -> f64 {
         let _ = rng;
@@ -152,7 +155,7 @@ pub(crate) struct Device {
     pub(crate) skew_ns: i64,
     pub(crate) rng: SmallRng,
     offset_hours: f64,
-    behavior: Box<dyn DeviceBehavior>,
+    pub(crate) behavior: Box<dyn DeviceBehavior>,
 }
 
 impl Device {

@@ -21,6 +21,11 @@ const HISTORY_INTERVAL_NS: i64 = 120 * SECOND_NS;
 const LIVE_INTERVAL_NS: i64 = 10 * SECOND_NS;
 /// Limits the disk space of a demo that is left running.
 const RETENTION: &str = "7d";
+/// Time for which one fridge has not been cooling when the demo starts.
+const FAILURE_AGE_NS: i64 = 3 * 3_600 * SECOND_NS;
+const CREATE_ALERT: &str = "CREATE ALERT warm_freezer EVERY '5s' FOR '15s' AS \
+    SELECT device_id, last(freezer_temp, time) AS freezer_temp FROM fridge \
+    GROUP BY device_id HAVING last(freezer_temp, time) > -10";
 const MAX_BATCH_LINES: u64 = 5_000;
 /// Time between two live writes, and between two attempts of one write.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,7 +60,8 @@ impl LiveFleet {
         }
     }
 
-    /// Writes all points up to the present, sets the retention period, and flushes to Parquet files.
+    /// Writes all points up to the present, sets the retention period, flushes to Parquet files, and
+    /// creates the alert.
     pub(super) async fn load_history(&mut self) -> anyhow::Result<()> {
         let mut out = std::io::stdout();
         writeln!(
@@ -64,14 +70,28 @@ impl LiveFleet {
              and TVs..."
         )?;
         let started = Instant::now();
-        let lines = self.catch_up(HISTORY_RETRY_TIMEOUT).await?;
+        let mut lines = self
+            .catch_up(now_ns() - FAILURE_AGE_NS, HISTORY_RETRY_TIMEOUT)
+            .await?;
+        let fridge = self
+            .fleet
+            .fail_first(DeviceKind::Fridge)
+            .expect("the fleet has all kinds");
+        lines += self.catch_up(now_ns(), HISTORY_RETRY_TIMEOUT).await?;
+
         let client = &self.clients[0];
         let alter = format!("ALTER DATABASE {} SET retention = '{RETENTION}'", client.db);
         client.sql(&alter, "csv").await?;
         client.sql("FLUSH", "csv").await?;
+        client.sql(CREATE_ALERT, "csv").await?;
+
         let lines = format_thousands(lines);
         let seconds = started.elapsed().as_secs_f64();
         writeln!(out, "Wrote {lines} points in {seconds:.1} s.")?;
+        writeln!(
+            out,
+            "{fridge} has stopped cooling, and an alert is about to fire."
+        )?;
         self.fleet.set_interval(LIVE_INTERVAL_NS);
         Ok(())
     }
@@ -81,7 +101,7 @@ impl LiveFleet {
     pub(super) async fn write_forever(&mut self) {
         let error = loop {
             tokio::time::sleep(WRITE_INTERVAL).await;
-            if let Err(error) = self.catch_up(Duration::MAX).await {
+            if let Err(error) = self.catch_up(now_ns(), Duration::MAX).await {
                 break error;
             }
         };
@@ -90,9 +110,8 @@ impl LiveFleet {
         std::future::pending().await
     }
 
-    /// Writes the lines that are due by now, and returns their number.
-    async fn catch_up(&mut self, retry_timeout: Duration) -> Result<u64, client::Error> {
-        let now = now_ns();
+    /// Writes the lines that are due by `now`, in nanoseconds, and returns their number.
+    async fn catch_up(&mut self, now: i64, retry_timeout: Duration) -> Result<u64, client::Error> {
         let mut total = 0;
         loop {
             let mut body = Vec::new();
