@@ -1,6 +1,7 @@
 """The registry of all cases. Each module defines its flags, and its docstring is its help."""
 
 from suite.cases import (
+    alerts,
     asof,
     backup,
     busy,
@@ -34,6 +35,7 @@ CASES = {
     "backup": backup.CASE,
     "delete": delete.CASE,
     "views": views.CASE,
+    "alerts": alerts.CASE,
     "tier": tier.CASE,
     "asof": asof.CASE,
     "protocols": protocols.CASE,
