@@ -1,17 +1,26 @@
-"""Tests that the scheduler of continuous queries survives the loss of its node."""
+"""Tests that the scheduler of continuous queries and alerts survives the loss of its node."""
 
 import time
 import urllib.parse
 
 import pytest
 
+from harness.alert_targets import Webhook
 from harness.dev_cluster import DevCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 
 @pytest.fixture
-def cluster(tmp_path):
+def webhook():
+    with Webhook() as webhook:
+        yield webhook
+
+
+@pytest.fixture
+def cluster(tmp_path, webhook):
+    (tmp_path / "c").mkdir()
+    (tmp_path / "c/alluvium.toml").write_text(f'alert_target = ["ops=webhook:{webhook.url}"]')
     cluster = DevCluster(tmp_path / "c", "--ingest", 1, "--query", 1)
     yield cluster
     cluster.terminate()
@@ -58,4 +67,40 @@ def test_continuous_query_leaves_no_gap_when_its_node_is_killed(cluster):
     for node in storage[:2]:
         cluster.restart(node)
     assert_no_gap()
+    assert not cluster.find_errors()
+
+
+def test_alert_keeps_its_wait_and_its_notifications_when_its_node_is_killed(cluster, webhook):
+    devices = [f"d{n}" for n in range(10)]
+
+    def report(value):
+        lines = "\n".join(f"m,device_id={device} v={value}" for device in devices)
+        cluster.request_until(lambda a: a[0] == 204, "ingest-1", "/write", lines)
+
+    def runner():
+        return cluster.sql("SELECT node_id FROM system.tasks")[0]["node_id"]
+
+    report(1)
+    webhook.status = 503
+    query = "SELECT device_id FROM latest(m) WHERE v > 0"
+    cluster.sql(f"CREATE ALERT IF NOT EXISTS a EVERY '1s' FOR '15s' NOTIFY ops AS {query}")
+    for state in ("pending", "firing"):
+        sql = f"SELECT count(*) AS n FROM system.alerts WHERE state = '{state}'"
+        cluster.wait(
+            f"all are {state}", lambda sql=sql: cluster.sql(sql) == [{"n": 10}] and runner()
+        )
+        victim = runner()
+        cluster.kill_all([victim])
+        cluster.wait("another node runs it", lambda victim=victim: runner() != victim)
+        cluster.restart(victim)
+
+    report(0)
+    webhook.status = 200
+    for device in devices:
+        webhook.wait_for(device, "firing")
+        webhook.wait_for(device, "resolved")
+    history = cluster.sql(
+        "SELECT state, count(*) AS n FROM alert_history GROUP BY 1 ORDER BY min(time)"
+    )
+    assert history == [{"state": state, "n": 10} for state in ("pending", "firing", "resolved")]
     assert not cluster.find_errors()

@@ -1,7 +1,7 @@
 """Tests the documentation: links resolve, examples run, and generated pages are current.
 
 The examples of a page run in order against one fresh server, and exported variables carry over.
-The server has every `--mqtt-topic '…'` of the page.
+The server has every `--mqtt-topic '…'` of the page, and a stand-in for each `--alert-target '…'`.
 
 - In a `console` block, a command starts with `$ ` and is followed by its output.
 - A `sql` block is one statement. A `text` block directly after it is its result.
@@ -24,6 +24,7 @@ import pytest
 
 import generate_reference
 from harness import BINARY, ROOT, TIMEOUT_S
+from harness.alert_targets import Webhook
 from harness.server import Server
 
 # Matches inline links, [text](page#heading), and link definitions, [text]: page#heading.
@@ -42,6 +43,7 @@ DOCUMENTED_FLIGHT_URL = "grpc://127.0.0.1:2558"
 DOCUMENTED_PG_ADDRESS = "127.0.0.1:2560"
 DOCUMENTED_MQTT_PORT = re.compile(r"(?<=-p )1883|(?<=127.0.0.1:)1883")
 MQTT_TOPIC = re.compile(r"--mqtt-topic '([^']+)'")
+ALERT_TARGET = re.compile(r"--alert-target '(\w+=\w+):")
 EXAMPLE_PAGES = [
     str(page.relative_to(ROOT))
     for pattern in ("README.md", "docs/tutorial.md", "docs/guides/*.md", "docs/reference/*.md")
@@ -139,9 +141,12 @@ def server(tmp_path, page):
     mqtt = ["--mqtt-listen", "127.0.0.1:0"]
     mqtt += [f"--mqtt-topic={topic}" for topic in MQTT_TOPIC.findall((ROOT / page).read_text())]
     tier = ["--object-store", (tmp_path / "history").as_uri()]
-    server = Server(tmp_path / "data", "--shards", 2, "--pg-listen", "127.0.0.1:0", *mqtt, *tier)
-    yield server
-    assert server.stop() == 0, "".join(server.output)
+    with Webhook() as webhook:
+        names = ALERT_TARGET.findall((ROOT / page).read_text())
+        flags = [*mqtt, *tier, *(f"--alert-target={name}:{webhook.url}" for name in names)]
+        server = Server(tmp_path / "data", "--shards", 2, "--pg-listen", "127.0.0.1:0", *flags)
+        yield server
+        assert server.stop() == 0, "".join(server.output)
 
 
 @pytest.mark.parametrize("page", EXAMPLE_PAGES)

@@ -1,0 +1,295 @@
+"""Tests CREATE ALERT, its states and history, and its notifications on good and bad days."""
+
+import datetime
+import json
+import time
+
+import pytest
+
+from harness import wait_until
+from harness.alert_targets import Webhook, active_alerts, alertmanager
+from harness.protocol_node import Node, failure
+
+WARM = "SELECT device_id, last(c, time) AS c FROM freezer GROUP BY 1 HAVING last(c, time) > -10"
+SILENT = "SELECT device_id FROM freezer GROUP BY 1 HAVING max(time) < now() - INTERVAL '1 hour'"
+
+
+class Shop(Node):
+    """A node whose default database has the table `freezer`, and whose target is `ops`."""
+
+    def __init__(self, directory, target):
+        super().__init__(directory / "data", "--alert-target", f"ops={target}")
+        self.report(cold=-20)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        code, output = self.stop(), "".join(self.output)
+        assert code == 0 and "panicked" not in output and "key=secret" not in output, output
+
+    def report(self, **temperatures):
+        self.write(
+            "default", "\n".join(f"freezer,device_id={d} c={c}" for d, c in temperatures.items())
+        )
+
+    def create(self, query=WARM, clauses=""):
+        self.sql(f"CREATE ALERT warm EVERY '1s' {clauses} NOTIFY ops AS {query}")
+
+    def wait_for_states(self, *expected):
+        sql = "SELECT device, state FROM system.alerts ORDER BY 1"
+        wait_until(f"the states are {expected}", lambda: self.tuples(sql) == list(expected))
+
+    def wait_for_runs(self):
+        goal = self.metric("alluvium_task_runs_total") + 3
+        wait_until("the alert has run", lambda: self.metric("alluvium_task_runs_total") >= goal)
+
+    def tuples(self, sql, db="default"):
+        return [tuple(row.values()) for row in self.sql(sql, db)]
+
+    def task_error(self):
+        return self.sql("SELECT error FROM system.tasks")[0]["error"] or ""
+
+
+@pytest.fixture
+def webhook():
+    with Webhook() as webhook:
+        yield webhook
+
+
+@pytest.fixture
+def shop(tmp_path, webhook):
+    with Shop(tmp_path, f"webhook:{webhook.url}") as shop:
+        yield shop
+
+
+def test_alert_is_pending_then_fires_then_resolves(shop, webhook):
+    shop.create(clauses="FOR '2s'")
+    shop.report(f1=-4.5)
+    webhook.wait_for("f1", "firing")
+    assert shop.tuples("SELECT name, labels, state FROM system.alerts") == [
+        ("warm", '{"device_id":"f1"}', "firing")
+    ]
+    shop.report(f1=-18)
+    webhook.wait_for("f1", "resolved")
+    shop.wait_for_states()
+
+    times, states = zip(
+        *shop.tuples("SELECT time, state FROM alert_history ORDER BY time"), strict=True
+    )
+    assert states == ("pending", "firing", "resolved")
+    pending, fired, ended = map(datetime.datetime.fromisoformat, times)
+    assert (fired - pending).total_seconds() >= 2
+
+    firing, resolved = webhook.alerts()
+    assert firing["labels"] == {"alertname": "warm", "database": "default", "device_id": "f1"}
+    assert firing["annotations"] == {"c": "-4.5"}
+    assert resolved == firing | {"status": "resolved", "endsAt": resolved["endsAt"]}
+    assert [datetime.datetime.fromisoformat(resolved[key]) for key in ("startsAt", "endsAt")] == [
+        fired,
+        ended,
+    ]
+
+
+def test_query_that_fails_resolves_nothing_and_shows_as_error(shop, webhook):
+    shop.report(f1=0)
+    shop.create()
+    webhook.wait_for("f1", "firing")
+
+    shop.sql("ALTER TABLE freezer RENAME TO moved")
+    shop.wait_for_states(("f1", "firing"), (None, "error"))
+    assert "freezer" in shop.task_error()
+    shop.sql("ALTER TABLE moved RENAME TO freezer")
+    shop.wait_for_states(("f1", "firing"))
+    assert webhook.events() == [("f1", "firing")]
+
+
+@pytest.mark.slow
+def test_query_that_keeps_failing_is_itself_an_alert(shop, webhook):
+    shop.create()
+    shop.sql("DROP TABLE freezer")
+    wait_until("half a minute has passed", lambda: shop.metric("alluvium_task_failures_total") > 25)
+    assert not webhook.alerts()
+    wait_until("the failure is announced", webhook.alerts)
+
+    shop.report(cold=-20)
+    wait_until("its end is announced", lambda: webhook.alerts("resolved"))
+    assert webhook.events("alertname") == [
+        ("AlertQueryFailed", "firing"),
+        ("AlertQueryFailed", "resolved"),
+    ]
+
+
+def test_rows_with_equal_labels_are_an_error(shop):
+    shop.report(cold=-21)
+    shop.create("SELECT device_id, c FROM freezer")
+    shop.wait_for_states((None, "error"))
+    assert "BY" in shop.task_error() and "cold" not in shop.task_error()
+
+    shop.sql("DROP ALERT warm")
+    shop.create("SELECT device_id, c FROM freezer", "BY (c)")
+    shop.wait_for_states(("cold", "firing"), ("cold", "firing"))
+    shop.sql("DROP ALERT warm")
+    assert shop.sql("SELECT * FROM system.alerts") == []
+
+
+def test_warm_freezer_that_goes_silent_keeps_firing(shop, webhook):
+    week_ago = int(time.time()) - 7 * 86_400
+    shop.write("default", f"freezer,device_id=f1 c=0 {week_ago}")
+    shop.create()
+    webhook.wait_for("f1", "firing")
+
+    shop.write("default", f"freezer,device_id=f1,firmware=2 battery=0 {week_ago + 1}")
+    shop.wait_for_runs()
+    assert webhook.events() == [("f1", "firing")]
+    # The rows of the history are no activity of the device.
+    silent = "SELECT device_id FROM system.devices WHERE last_seen < now() - INTERVAL '1 day'"
+    assert shop.tuples(silent) == [("f1",)]
+
+
+def test_target_that_is_down_gets_every_change_later_and_delays_nothing(shop, webhook):
+    webhook.status = 503
+    webhook.is_awake.clear()
+    shop.report(f1=0)
+    shop.create()
+    wait_until("a request hangs", lambda: webhook.attempts)
+
+    shop.report(f1=-20)
+    shop.wait_for_states()
+    webhook.is_awake.set()
+    wait_until("the failure shows", lambda: "503" in shop.task_error())
+    assert "secret" not in json.dumps(shop.sql("SELECT value FROM system.settings"))
+
+    shop.kill()
+    webhook.status = 200
+    shop.start()
+    webhook.wait_for("f1", "resolved")
+    assert webhook.events() == [("f1", "firing"), ("f1", "resolved")]
+
+
+@pytest.mark.parametrize("devices", [1_500, pytest.param(100_000, marks=pytest.mark.slow)])
+def test_notifications_are_capped_and_state_the_total(shop, webhook, devices):
+    def totals():
+        return [
+            (a["annotations"]["total"], a["status"])
+            for a in webhook.alerts()
+            if "alert_overflow" in a["labels"]
+        ]
+
+    shop.write("default", "\n".join(f"freezer,device_id=f{n} c=-20 1" for n in range(devices)))
+    shop.create(SILENT)
+    wait_until("the total is sent", totals)
+    assert shop.tuples("SELECT count(*) FROM system.alerts") == [(devices,)]
+
+    # A device that sorts first displaces none.
+    shop.write("default", "freezer,device_id=a c=-20 1")
+    wait_until("the new total is sent", lambda: len(totals()) == 2)
+    assert totals() == [(str(devices), "firing"), (str(devices + 1), "firing")]
+    assert len(webhook.alerts()) == len(webhook.alerts("firing")) == 1_002
+
+    shop.sql("DELETE FROM freezer")
+    wait_until("the total is resolved", lambda: totals()[-1][1] == "resolved")
+    firing, resolved = (
+        {a["fingerprint"] for a in webhook.alerts(s)} for s in ("firing", "resolved")
+    )
+    assert firing == resolved
+
+
+def test_erase_reaches_state_and_history_under_an_alias(shop):
+    shop.report(forgotten=0, kept=0)
+    shop.create(
+        WARM.replace("device_id", "upper(device_id) AS title, device_id AS unit").replace(
+            "BY 1", "BY 1, 2"
+        )
+    )
+    shop.wait_for_states(("forgotten", "firing"), ("kept", "firing"))
+
+    shop.sql("ERASE DEVICE 'forgotten' WAIT")
+    shop.wait_for_runs()
+    assert shop.tuples("SELECT device_id, state FROM alert_history") == [("kept", "firing")]
+    shop.wait_for_states(("kept", "firing"))
+
+
+def test_erase_during_a_run_leaves_no_row(shop):
+    shop.report(forgotten=0, kept=0)
+    slow = "(SELECT max(value % 7) FROM generate_series(1, 20000000))"
+    shop.create(f"SELECT * FROM ({WARM}) CROSS JOIN {slow}")
+    running = "SELECT 1 FROM system.queries WHERE state = 'running' AND sql LIKE 'SELECT * FROM (%'"
+    wait_until("the query runs", lambda: shop.sql(running))
+
+    shop.sql("ERASE DEVICE 'forgotten'")
+    shop.wait_for_states(("kept", "firing"))
+    assert shop.tuples("SELECT device_id FROM alert_history") == [("kept",)]
+
+
+def test_alert_needs_admin_and_reads_only_its_database(shop):
+    create = "CREATE ALERT a EVERY '1s'"
+    for sql, reason in [
+        (f"{create} AS SELECT v FROM other.secret", "not found"),
+        (f"{create} AS SELECT (SELECT max(v) FROM latest(other.secret))", "not found"),
+        (f"{create} NOTIFY 'http://127.0.0.1:1' AS SELECT 1", "--alert-target"),
+        (f"{create} BY (site) AS {WARM}", "'site'"),
+        (f"{create} AS DELETE FROM freezer", "expected SELECT"),
+        ("CREATE ALERT a EVERY '0s' AS SELECT 1", "duration"),
+        ("DROP ALERT a", "does not exist"),
+    ]:
+        assert reason in failure(shop, sql, "default")[1], sql
+
+    shop.sql(f"{create} BY (database) AS SELECT database FROM system.databases")
+    shop.wait_for_states((None, "firing"))
+    assert shop.tuples("SELECT labels FROM system.alerts") == [('{"database":"default"}',)]
+
+    def request(permissions, db, path, body):
+        token = shop.create_token(permissions, permissions, db)
+        return shop.request(path, body, {"Authorization": f"Bearer {token}"}, db=db)[::2]
+
+    assert request("read,write", "default", "/sql", "DROP ALERT a")[0] == 403
+    assert request("admin", "other", "/sql", "SELECT * FROM system.alerts") == (200, b"[]")
+    assert request("append", "default", "/write", 'alert_history,name=a state="resolved"')[0] == 400
+
+
+def test_routing_tag_may_have_the_name_of_a_history_column(shop):
+    shop.sql("CREATE DATABASE d WITH (routing_tag = 'name', retention = '1h')")
+    shop.write("d", "m,name=x v=1")
+    with shop.connect("d") as session:
+        session.execute("SET TIME ZONE 'Asia/Tokyo'")
+        session.execute(
+            """CREATE ALERT "it's" EVERY '1h' AS
+            SELECT name, extract(hour FROM to_timestamp(0)) AS h FROM m"""
+        )
+    shop.wait_for_states(("x", "firing"))
+    [(name, annotations)] = shop.tuples("SELECT alert_name, annotations FROM alert_history", "d")
+    assert (name, float(json.loads(annotations)["h"])) == ("it's", 9)
+    assert shop.tuples(
+        """SELECT retention_ns FROM system.tables WHERE "table" = 'alert_history'"""
+    ) == [(None,)]
+
+
+@pytest.mark.slow
+def test_alertmanager_receives_keeps_and_resolves_alerts(tmp_path, webhook):
+    with alertmanager(tmp_path, webhook) as url, Shop(tmp_path, f"alertmanager:{url}") as shop:
+        shop.write("default", "freezer,device_id=f1,2nd-floor=yes,alertname=own c=0")
+        shop.create(
+            'SELECT device_id, "2nd-floor", alertname, max(c) FROM latest(freezer) '
+            "WHERE c > -10 GROUP BY ALL"
+        )
+        webhook.wait_for("f1", "firing")
+        [first] = active_alerts(url)
+        assert first["labels"].keys() == {
+            "alertname",
+            "database",
+            "device_id",
+            "_2nd_floor",
+            "exported_alertname",
+        }
+
+        # It is sent again even while its query fails.
+        shop.sql("ALTER TABLE freezer RENAME TO moved")
+        shop.wait_for_states(("f1", "firing"), (None, "error"))
+        ends_at = active_alerts(url)[0]["endsAt"]
+        wait_until("it is sent again", lambda: active_alerts(url)[0]["endsAt"] > ends_at)
+
+        shop.sql("DELETE FROM moved")
+        shop.sql("ALTER TABLE moved RENAME TO freezer")
+        webhook.wait_for("f1", "resolved")
+        assert active_alerts(url) == []
