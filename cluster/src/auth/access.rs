@@ -131,7 +131,9 @@ impl Access {
                 "a request without a token".to_owned()
             }
             Identity::Token(token) => format!("token '{}'", token.name),
-            Identity::Device(issuer, _) => format!("a device token of issuer '{}'", issuer.name),
+            Identity::Device(issuer, token) => {
+                format!("device '{}' of issuer '{}'", token.device, issuer.name)
+            }
         };
         AuthorizationError {
             message: format!("{sender} may not {action}"),

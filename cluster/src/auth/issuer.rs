@@ -152,7 +152,7 @@ pub enum DeviceTokenError {
     #[error("its issuer or its key was revoked; get a new token")]
     Revoked,
     /// The device is on the deny list.
-    #[error("its device was denied; get a new token")]
+    #[error("its device was denied; only a token that is signed later can be valid")]
     Denied,
     /// `exp` has passed.
     #[error("it has expired; get a new token")]

@@ -10,8 +10,10 @@ use model::{ColumnType, TableSchema};
 
 use super::conflicts::Resolution;
 use super::line_error::{LineError, RejectionKind};
-use super::record::{Record, Span};
+use super::record::{Record, Span, Value};
 use super::{ParseOptions, Parser};
+use crate::error::Error;
+use crate::json::FALLBACK_TIME_KEY;
 
 /// Maximum size in bytes of the decoded body of such a sender.
 pub const MAX_APPEND_BODY_BYTES: u64 = 1 << 20;
@@ -30,6 +32,20 @@ impl Parser {
         is_own && appender.may_append_to(&self.tables.get(table).schema.name)
     }
 
+    /// Fails the body once its strings exceed the size limit. One that occurs once in a message can be
+    /// stored in each of its rows.
+    #[inline(never)]
+    pub(super) fn limit_appended_text(&mut self) {
+        for (_, value) in &self.record.fields {
+            if let Value::Str(text) = value {
+                self.appended_text_bytes += text.bytes() as u64;
+            }
+        }
+        if self.appended_text_bytes > MAX_APPEND_BODY_BYTES {
+            self.body_error.get_or_insert(Error::AppendTooLarge);
+        }
+    }
+
     /// Checks the table and the device of the current record, before any error can show the schema.
     #[inline(never)]
     pub(super) fn check_append_target(
@@ -41,10 +57,10 @@ impl Parser {
         let text = |span: Span| self.record.text(source, span);
         let name = text(self.record.table);
         if !appender.may_append_to(name) {
-            return Err(forbidden(
-                appender,
-                &format!("write to table '{name:.255}'"),
+            let error = appender.refuse(&format!(
+                "write to table '{name:.255}': see the tables in 'alluvium issuer list'"
             ));
+            return Err(LineError::limit(error.to_string()));
         }
         let found = options
             .schema
@@ -71,7 +87,7 @@ impl Parser {
         if has_own_tag && !names_other_device {
             Ok(())
         } else {
-            Err(forbidden(
+            Err(wrong_device(
                 appender,
                 &format!("write the rows of another device: set the tag {tag} to the token's sub"),
             ))
@@ -79,10 +95,10 @@ impl Parser {
     }
 }
 
-/// Returns the error for a row that `appender` may not write.
-pub(super) fn forbidden(appender: &Access, action: &str) -> LineError {
+/// Returns the error for a row that is not of the device `appender`.
+pub(super) fn wrong_device(appender: &Access, action: &str) -> LineError {
     LineError {
-        kind: RejectionKind::Forbidden,
+        kind: RejectionKind::WrongDevice,
         reason: appender.refuse(action).to_string(),
         depends_on_schema: false,
     }
@@ -177,7 +193,8 @@ fn required_changes(resolution: &Resolution) -> Vec<RequiredChange<'_>> {
 
 /// Names the columns of `changes`, and the remedy for the first.
 fn describe(table: &str, changes: &[RequiredChange<'_>]) -> String {
-    let mut names = format!("'{}'", changes[0].column);
+    let first = &changes[0];
+    let mut names = format!("'{}'", first.column);
     for (index, change) in changes.iter().enumerate().skip(1) {
         if names.len() > MAX_LISTED_BYTES {
             names += &format!(" and {} more", changes.len() - index);
@@ -185,8 +202,16 @@ fn describe(table: &str, changes: &[RequiredChange<'_>]) -> String {
         }
         names += &format!(", '{}'", change.column);
     }
+    if changes
+        .iter()
+        .any(|change| change.column == FALLBACK_TIME_KEY)
+    {
+        names += " (in JSON, timestamp is the time only between 2000 and tomorrow, and no longer for \
+                  any device once it is a column)";
+    }
 
-    let remedy = match &changes[0].action {
+    let remedy = match &first.action {
+        _ if first.column == FALLBACK_TIME_KEY => "check the device's clock".to_owned(),
         Some(action) => format!("run ALTER TABLE {} {action}", sql_name(table)),
         None => "write the column's first integer beyond 2^53 with the permission write".to_owned(),
     };

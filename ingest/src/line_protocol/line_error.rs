@@ -31,8 +31,8 @@ pub enum RejectionKind {
     Limit,
     /// The point is older than the retention cutoff.
     Retention,
-    /// The sender may not write to the table or for the device.
-    Forbidden,
+    /// The sender is a device, and the row is not its own.
+    WrongDevice,
     /// The row is valid without some of its fields, for which the sender may not change the schema.
     OmittedFields,
 }

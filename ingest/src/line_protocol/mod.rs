@@ -258,6 +258,8 @@ pub struct Parser {
     record: Record,
     /// The error that names the fields that were left out of the current record, if any were.
     omission: Option<LineError>,
+    /// Bytes of the string fields so far, of senders that have only the permission `append`.
+    appended_text_bytes: u64,
     /// Incremented for each new set of batches. Distinguishes current series slots from stale ones.
     batch_epoch: u64,
     /// Incremented for each line, across bodies. Used to detect duplicate tags.
@@ -386,6 +388,7 @@ impl Parser {
             self.series.clear();
         }
         self.lookahead.clear();
+        self.appended_text_bytes = 0;
         self.batch_epoch += 1;
         let limit = options
             .appender

@@ -8,7 +8,7 @@ use model::point::write_key_component;
 use model::schema::sql_name;
 use model::{TableSchema, Timestamp, keyed_hash, routing_hash};
 
-use super::append::forbidden;
+use super::append::wrong_device;
 use super::column_builder::Cell;
 use super::line_error::{LineError, RejectionKind};
 use super::record::Value;
@@ -31,6 +31,7 @@ impl Parser {
         if let Some(appender) = options.appender {
             self.omission = None;
             self.check_append_target(appender, source, options)?;
+            self.limit_appended_text();
         }
         self.check_key(source)?;
         let time = self.resolve_time(source, number, options)?;
@@ -39,7 +40,7 @@ impl Parser {
             if let Some(appender) = options.appender
                 && !self.may_append(appender, series, table)
             {
-                return Err(forbidden(
+                return Err(wrong_device(
                     appender,
                     "write to a table whose rows have no routing tag",
                 ));

@@ -170,8 +170,8 @@ fn authorize(
         Err(access.refuse("read another device"))
     } else if !access.may_append_to(&target.table) {
         Err(access.refuse("read a table that its issuer does not list"))
-    } else if token.read_from.is_none() {
-        Err(access.refuse("read without the claim read_from"))
+    } else if token.read_from.is_none_or(|time| time.0 == i64::MAX) {
+        Err(access.refuse("read without the claim read_from, in Unix seconds"))
     } else {
         Ok(token.read_from)
     }

@@ -223,7 +223,7 @@ fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
     let dropped = summary.rejected_count;
     match first.kind {
         // The reason for a conflict starts with "field type conflict".
-        RejectionKind::TypeConflict | RejectionKind::Forbidden | RejectionKind::OmittedFields => {
+        RejectionKind::TypeConflict | RejectionKind::WrongDevice | RejectionKind::OmittedFields => {
             format!("{prefix}{reason} dropped={dropped}")
         }
         RejectionKind::Parse | RejectionKind::Limit => {

@@ -35,7 +35,8 @@ use crate::auth::manager::TokenManager;
 use crate::auth::quota::MAX_RATE;
 use crate::auth::tokens::{format_time, parse_lifetime};
 
-const DEFAULT_MAX_LIFETIME: &str = "365d";
+/// This is "1y" in the JWT libraries for JavaScript.
+const DEFAULT_MAX_LIFETIME: &str = "365d6h";
 /// The default quotas let a device send its backlog after an outage.
 const DEFAULT_REQUESTS_PER_SECOND: NonZeroU32 = NonZeroU32::new(1_000).unwrap();
 const DEFAULT_BYTES_PER_SECOND: NonZeroU32 = NonZeroU32::new(4 << 20).unwrap();

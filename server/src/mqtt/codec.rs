@@ -215,6 +215,7 @@ impl Codec {
             let version = VersionCodec.decode(&mut BytesMut::from(&input[..size]))?;
             if version.ok_or(DecodeError::InvalidLength)? == ProtocolVersion::MQTT5 {
                 self.inner = VersionedCodec::V5(v5::Codec::default());
+                set_clean_start(&mut input[..size]);
             }
         }
 
@@ -258,6 +259,22 @@ impl Codec {
                 codec.encode(packet, output)
             }
         }
+    }
+}
+
+/// Sets the flag Clean Start in a CONNECT of MQTT 5. It has no effect without sessions, but the
+/// library requires it of a client without an id, and paho-mqtt clears it when it reconnects.
+fn set_clean_start(packet: &mut [u8]) {
+    const CLEAN_START: u8 = 0x02;
+    /// The type, the last byte of the length, and the name and version of the protocol.
+    const FLAGS_OFFSET: usize = 9;
+
+    let further_length_bytes = packet[1..]
+        .iter()
+        .take_while(|byte| *byte & 0x80 != 0)
+        .count();
+    if let Some(flags) = packet.get_mut(FLAGS_OFFSET + further_length_bytes) {
+        *flags |= CLEAN_START;
     }
 }
 

@@ -320,8 +320,9 @@ fn rejection_of_records(summary: &WriteSummary) -> MqttError {
     let is_forbidden = summary
         .rejected
         .iter()
-        .any(|line| line.kind == RejectionKind::Forbidden);
-    let reason = if is_forbidden {
+        .any(|line| line.kind == RejectionKind::WrongDevice);
+    // `NotAuthorized` closes a connection of MQTT 3.1.1, whose client then sends the message again.
+    let reason = if is_forbidden && !summary.stored {
         Reason::NotAuthorized
     } else {
         Reason::InvalidPayload

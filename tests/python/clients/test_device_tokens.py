@@ -193,6 +193,19 @@ def test_device_cannot_write_the_rows_of_another(fleet):
     assert fleet.rows() == [("vic", 1), ("vic", 2), ("victim", 60)]
 
 
+def test_mqtt_client_is_not_trapped_by_a_message_or_by_its_reconnect(fleet):
+    token, topic = fleet.sign("w1", exp=int(time.time()) + 31_557_600), f"alluvium/{fleet.db}"
+    with Publisher(fleet.node.mqtt_port, V3, token) as client:
+        mixed = "watch,device_id=w1 hr=1\nwatch,device_id=victim hr=0"
+        assert None not in client.publish([(f"{topic}/sleep/w1", '{"a": 1}'), (topic, mixed)])
+    assert fleet.rows() == [("victim", 60), ("w1", 1)]
+    reasons = f"SELECT error_message FROM system.rejected_lines WHERE database = '{fleet.db}'"
+    assert [reason[:11] for (reason,) in fleet.sql(reasons)] == ["device 'w1'"] * 2
+
+    # paho-mqtt reconnects without a client id and without Clean Start.
+    assert exchange(fleet.node.mqtt_port, connect_packet("", level=5, password=token))[3] == 0
+
+
 def test_coalesced_requests_on_shared_connections_keep_their_own_senders(fleet):
     tokens = {204: fleet.sign("victim"), 400: fleet.sign("w1")}
 
@@ -265,6 +278,10 @@ def test_append_is_limited_in_size_and_time(fleet, appender):
         fleet.write(appender, arrow_stream(device_id=repeated, hr=[1.0] * 1_000), ARROW)[0] == 413
     )
 
+    fleet.sql("ALTER TABLE watch ADD note TEXT")
+    shared = json.dumps({"device_id": "w1", "note": "x" * 20_000, "rows": [{"hr": 1}] * 100})
+    assert fleet.write(appender, shared, JSON, records="rows")[0] == 413
+
     for hours, status in [(23, 204), (25, 400)]:
         line = f"watch,device_id=w1 hr={hours} {int(time.time()) + hours * 3_600}"
         assert fleet.write(appender, line, precision="s")[0] == status
@@ -291,6 +308,10 @@ def test_unknown_json_keys_are_left_out_and_reported_until_they_are_added(fleet,
     assert "already exists" in failure(fleet.node, "ALTER TABLE watch ADD hr INT", fleet.db)[1]
     assert fleet.write(appender, row, JSON)[0] == 204
     assert fleet.sql('SELECT max(spo2), max("Skin_c") FROM watch') == [(97, 33)]
+
+    # Such a column would give the rows of all other devices their arrival time.
+    message = fleet.write(appender, '{"device_id": "w1", "timestamp": 12, "hr": 1}', JSON)[1]
+    assert "clock" in message and "ALTER" not in message
 
 
 def test_denial_closes_one_device_out_and_outlasts_its_issuer(fleet):

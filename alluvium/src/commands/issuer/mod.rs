@@ -113,7 +113,7 @@ struct CreateArgs {
     #[arg(long, value_name = "FILE")]
     public_key: PathBuf,
 
-    /// Longest accepted time from iat to exp [default: 365d]
+    /// Longest accepted time from iat to exp [default: a year]
     #[arg(long, value_name = "DURATION")]
     max_lifetime: Option<String>,
 
