@@ -45,13 +45,7 @@ impl TaskService {
         definition: &str,
     ) -> Result<()> {
         validate_name(kind.name(), name).map_err(Error::Schema)?;
-        if definition.len() > MAX_DEFINITION_BYTES {
-            return Err(Error::InvalidRequest(format!(
-                "{} '{name}' is longer than {MAX_DEFINITION_BYTES} bytes (limit max_task_bytes, \
-                 fixed): split it",
-                kind.name()
-            )));
-        }
+        check_size(kind, name, definition)?;
 
         let now = (self.context.options.clock)();
         let task = Task {
@@ -74,6 +68,16 @@ impl TaskService {
             ))),
             result => result.into_result(database, None),
         }
+    }
+
+    /// Replaces the definition of `task`. Fails if it is too long, or the task has been dropped.
+    pub async fn redefine(&self, task: &Task, definition: &str) -> Result<()> {
+        check_size(task.kind, &task.name, definition)?;
+        let command = Command::Task(TaskCommand::Redefine(task.id, definition.into()));
+        self.metadata
+            .propose(command)
+            .await?
+            .into_result("the task was dropped", None)
     }
 
     /// Returns the task with this kind and name, from up-to-date metadata.
@@ -131,4 +135,15 @@ impl TaskService {
         });
         try_join_all(proposals).await.map(drop)
     }
+}
+
+fn check_size(kind: TaskKind, name: &str, definition: &str) -> Result<()> {
+    if definition.len() > MAX_DEFINITION_BYTES {
+        return Err(Error::InvalidRequest(format!(
+            "{} '{name}' is longer than {MAX_DEFINITION_BYTES} bytes (limit max_task_bytes, \
+             fixed): split it",
+            kind.name()
+        )));
+    }
+    Ok(())
 }

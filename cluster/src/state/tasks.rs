@@ -117,6 +117,8 @@ pub(crate) enum TaskCommand {
     /// Creates a task in the named database, which sets [`Task::database`]. The precondition fails
     /// if the task's name is taken by another definition.
     Create(Arc<str>, Box<Task>),
+    /// Replaces the definition of a task, which keeps its progress. The precondition is that it exists.
+    Redefine(TaskId, Arc<str>),
     /// Drops a task. Succeeds if it does not exist.
     Drop(TaskId),
     /// Replaces the progress of a task, if it still exists.
@@ -130,6 +132,7 @@ impl TaskCommand {
             TaskCommand::Create(database, task) => {
                 database.len() + task.name.len() + task.definition.len()
             }
+            TaskCommand::Redefine(_, definition) => definition.len(),
             TaskCommand::Drop(_) => 0,
             TaskCommand::Record(_, progress) => progress.last_run.as_ref().map_or(0, |run| {
                 run.node.len() + run.error.as_deref().map_or(0, str::len)
@@ -143,6 +146,12 @@ impl ClusterState {
     pub(super) fn apply_task_command(&mut self, command: &TaskCommand) -> CommandResult {
         match command {
             TaskCommand::Create(database, task) => return self.create_task(database, task),
+            TaskCommand::Redefine(id, definition) => {
+                match Arc::make_mut(&mut self.tasks).get_mut(id) {
+                    Some(task) => Arc::make_mut(task).definition = definition.clone(),
+                    None => return CommandResult::PreconditionFailed,
+                }
+            }
             TaskCommand::Drop(id) => {
                 Arc::make_mut(&mut self.tasks).remove(id);
             }

@@ -19,6 +19,8 @@ use crate::catalog::alert::{AlertState, HISTORY_COLUMNS, alert_access, history_c
 use crate::options::batch_writer::{TargetTable, WriteError};
 use crate::{Engine, Error, Result, RunOptions};
 
+/// A recorded time that is further ahead than this many nanoseconds comes from a wrong clock.
+pub const MAX_CLOCK_SKEW_NS: i64 = 60 * Timestamp::SECOND;
 /// Number of notifications that are read at a time. One run causes at most two for each slot.
 const PAGE_ROWS: usize = 4 * MAX_NOTIFIED;
 /// Number of rows that are written at a time, unless that is too large a body.
@@ -51,11 +53,31 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Returns the pending and the firing instances.
+    /// Returns the pending and the firing instances. Fails if a row is from the future, because it
+    /// would hide all changes of its instance until then.
     pub(super) async fn active_instances(&self) -> Result<Vec<Instance>> {
-        let condition = format!("{} IN ('pending', 'firing')", self.quoted("state"));
-        self.select(&format!("latest({ALERT_HISTORY_TABLE})"), &condition)
-            .await
+        let horizon = Timestamp(
+            (self.engine.options().clock)()
+                .0
+                .saturating_add(MAX_CLOCK_SKEW_NS),
+        );
+        let condition = format!(
+            "({} AND {} IN ('pending', 'firing') OR time > '{}')",
+            self.is_own(),
+            self.quoted("state"),
+            horizon.to_rfc3339()
+        );
+        let rows = self
+            .select(&format!("latest({ALERT_HISTORY_TABLE})"), &condition)
+            .await?;
+
+        if rows.iter().any(|row| row.time > horizon) {
+            return Err(Error::sql(format!(
+                "{ALERT_HISTORY_TABLE} has rows from the future: check the clocks of the nodes, and \
+                 run DELETE FROM {ALERT_HISTORY_TABLE} WHERE time > now()"
+            )));
+        }
+        Ok(rows)
     }
 
     /// See [`Alert::notifications`](super::Alert::notifications).
@@ -65,7 +87,8 @@ impl<'a> History<'a> {
         until: Timestamp,
     ) -> Result<Vec<Instance>> {
         let clauses = format!(
-            "{} AND time > '{}' AND time <= '{}' ORDER BY time LIMIT {PAGE_ROWS}",
+            "{} AND {} AND time > '{}' AND time <= '{}' ORDER BY time LIMIT {PAGE_ROWS}",
+            self.is_own(),
             self.quoted("notify"),
             after.to_rfc3339(),
             until.to_rfc3339()
@@ -79,11 +102,16 @@ impl<'a> History<'a> {
         Ok(rows)
     }
 
+    /// Returns the condition that excludes the rows of earlier alerts with the same name.
+    fn is_own(&self) -> String {
+        format!("{} = '{}'", self.quoted("alert_id"), self.alert.task.id)
+    }
+
     fn quoted(&self, column: &str) -> String {
         quote_identifier(&history_column(&self.database, column))
     }
 
-    /// Returns the rows of this alert in `source`. `clauses` starts with a further condition.
+    /// Returns the rows with this alert's name in `source`. `clauses` starts with a further condition.
     async fn select(&self, source: &str, clauses: &str) -> Result<Vec<Instance>> {
         let ListedTask { database, task } = self.alert;
         let columns = [
@@ -96,12 +124,10 @@ impl<'a> History<'a> {
         ]
         .map(|name| self.quoted(name));
         let sql = format!(
-            "SELECT time, {} FROM {source} WHERE {} = '{}' AND {} = '{}' AND {clauses}",
+            "SELECT time, {} FROM {source} WHERE {} = '{}' AND {clauses}",
             columns.join(", "),
             self.quoted("name"),
             task.name.replace('\'', "''"),
-            self.quoted("alert_id"),
-            task.id
         );
         let options = RunOptions {
             access: alert_access(&task.name, database),

@@ -40,8 +40,8 @@ pub(super) async fn read_matches(
             if matches.insert(labels, row).is_some() {
                 // The values could name a device, and an error is stored in the metadata.
                 return Err(Error::sql(format!(
-                    "two rows have the same labels ({}): use GROUP BY, or name the columns that \
-                     tell them apart in BY (…)",
+                    "two rows have the same labels ({}): name the columns that tell them apart in \
+                     BY (…) before AS, or aggregate them",
                     definition.labels.join(", ")
                 )));
             }
@@ -57,7 +57,12 @@ fn convert(
     batch: &RecordBatch,
     definition: &AlertDefinition,
 ) -> std::result::Result<Vec<(String, Match)>, DataFusionError> {
-    let options = FormatOptions::new().with_timestamp_format(Some("%Y-%m-%dT%H:%M:%S%.fZ"));
+    // In a session with a time zone, a timestamp without one is a local time.
+    let utc_format = definition
+        .time_zone
+        .is_none()
+        .then_some("%Y-%m-%dT%H:%M:%S%.fZ");
+    let options = FormatOptions::new().with_timestamp_format(utc_format);
     let mut columns = Vec::new();
     for (field, array) in batch.schema_ref().fields().iter().zip(batch.columns()) {
         columns.push((

@@ -23,6 +23,7 @@ use model::Timestamp;
 use sql::runtime::cancel::AbortOnDrop;
 
 use self::history::History;
+pub use self::history::MAX_CLOCK_SKEW_NS;
 use self::matches::read_matches;
 pub use self::transitions::{Firing, Instance, MAX_NOTIFIED};
 use crate::catalog::alert::ensure_history;
@@ -128,16 +129,17 @@ impl Alert {
             .await?;
         let matches = read_matches(rows, &self.definition, &history.memory).await?;
 
-        let (changes, firing) = transitions::advance(active, matches, now, self.definition.for_ns);
+        let step = transitions::advance(active, matches, now, self.definition.for_ns);
         let erasures = self.engine.cluster().erasure_service();
         let Some(_guard) = erasures.hold_erasures(database, evaluation.erasures).await else {
             return Ok(());
         };
 
         evaluation.time = Some(now);
-        evaluation.changes = changes.len();
-        evaluation.firing = Some(firing);
-        history.append(&changes).await
+        evaluation.changes = step.changes.len();
+        evaluation.firing = Some(step.firing);
+        history.append(&step.changes).await?;
+        history.append(&step.superseded).await
     }
 
     async fn history(&self) -> Result<History<'_>> {

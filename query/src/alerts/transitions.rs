@@ -58,19 +58,49 @@ impl Firing {
     }
 }
 
+/// The effect of one run.
+pub(super) struct Step {
+    /// The rows to append to the history.
+    pub changes: Vec<Instance>,
+    /// The rows that end an instance under its former device. They are appended after `changes`,
+    /// because the devices may be in different shards.
+    pub superseded: Vec<Instance>,
+    pub firing: Firing,
+}
+
 /// Applies the `matches` of a run at `now` to the pending and firing instances, whose rows are all
-/// older. Returns the rows to append to the history, and the instances that fire afterwards.
+/// older.
 pub(super) fn advance(
-    active: Vec<Instance>,
+    mut active: Vec<Instance>,
     mut matches: Matches,
     now: Timestamp,
     for_ns: i64,
-) -> (Vec<Instance>, Firing) {
+) -> Step {
     let record = |instance: &Instance, state| Instance {
         time: now,
         state,
         ..instance.clone()
     };
+
+    let supersede = |instance: &Instance| Instance {
+        notify: false,
+        ..record(instance, Inactive)
+    };
+
+    // An earlier run may have failed between its two writes.
+    let mut superseded = Vec::new();
+    active.sort_by(|a, b| a.labels.cmp(&b.labels).then(b.time.cmp(&a.time)));
+    active.dedup_by(|older, newer| {
+        let is_superseded = older.labels == newer.labels;
+        // A change at `now` replaces the row of a device to which the instance returns.
+        let returns = || {
+            matches
+                .get(&older.labels)
+                .is_some_and(|row| row.device == older.device)
+        };
+        superseded.extend((is_superseded && !returns()).then(|| supersede(older)));
+        is_superseded
+    });
 
     let mut changes = Vec::new();
     let mut current = Vec::with_capacity(matches.len());
@@ -86,10 +116,14 @@ pub(super) fn advance(
             ));
             continue;
         };
-        // The annotations of another device would be out of reach of that device's erasure.
-        if row.device == instance.device {
-            instance.annotations = row.annotations;
+
+        // The annotations must be stored under the device that they describe, for `ERASE`.
+        if row.device != instance.device {
+            superseded.push(supersede(&instance));
+            instance.device = row.device;
+            instance.time = now;
         }
+        instance.annotations = row.annotations;
         current.push(instance);
     }
 
@@ -98,7 +132,7 @@ pub(super) fn advance(
         device: row.device,
         labels,
         annotations: row.annotations,
-        state: Inactive,
+        state: Pending,
         since: now,
         notify: false,
     }));
@@ -109,19 +143,21 @@ pub(super) fn advance(
         if before != AlertState::Firing && now.0.saturating_sub(instance.since.0) >= for_ns {
             instance.state = AlertState::Firing;
             instance.since = now;
-        } else if before == Inactive {
-            instance.state = Pending;
         }
 
         let gets_slot =
             instance.state == AlertState::Firing && !instance.notify && notified < MAX_NOTIFIED;
         instance.notify |= gets_slot;
         notified += usize::from(gets_slot);
-        if instance.state != before || gets_slot {
+        if instance.time == now || instance.state != before || gets_slot {
             changes.push(record(instance, instance.state));
         }
     }
-    (changes, Firing::of(&current))
+    Step {
+        changes,
+        superseded,
+        firing: Firing::of(&current),
+    }
 }
 
 #[cfg(test)]
@@ -144,7 +180,7 @@ mod tests {
                 .map(|device| (format!("{device:06}"), row()))
                 .collect();
             let active = self.0.values().cloned().collect();
-            let (changes, _) = advance(
+            let Step { changes, .. } = advance(
                 active,
                 matches,
                 Timestamp::from_seconds(second),

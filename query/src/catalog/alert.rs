@@ -10,7 +10,7 @@ use sql::session_zone::TimeZone;
 
 use crate::Result;
 use crate::error::Error;
-use crate::options::{AccessMode, RunOptions};
+use crate::options::{AccessMode, Dialect, RunOptions};
 
 /// The definition of an alert. Its task holds it as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,9 @@ pub struct AlertDefinition {
     pub(crate) labels: Vec<String>,
     /// The result column with the value of the routing tag.
     pub(crate) device_column: Option<String>,
-    /// The time zone of the session that created the alert, unless it was UTC.
+    /// The dialect of the session that created the alert.
+    pub(crate) dialect: Dialect,
+    /// The time zone of that session, if it had one.
     pub(crate) time_zone: Option<String>,
 }
 
@@ -49,6 +51,7 @@ impl AlertDefinition {
         RunOptions {
             access: alert_access(name, database),
             access_mode: AccessMode::ReadOnly,
+            dialect: self.dialect,
             time_zone: self.time_zone.as_deref().and_then(TimeZone::from_name),
             ..RunOptions::default()
         }

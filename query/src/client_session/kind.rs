@@ -90,7 +90,10 @@ fn leading_words(tokens: &[TokenWithSpan]) -> Vec<String> {
 
 pub(super) fn classify(tokens: &[TokenWithSpan]) -> StatementKind {
     let words = leading_words(tokens);
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    let mut words: Vec<&str> = words.iter().map(String::as_str).collect();
+    if words.starts_with(&["create", "or", "replace"]) {
+        words.drain(1..3);
+    }
     if let Some(control) = parse_control(&words) {
         return StatementKind::Control(control);
     }

@@ -17,6 +17,7 @@ const MAX_DURATION_NS: i64 = 366 * Timestamp::DAY;
 pub(crate) struct CreateAlert {
     pub name: String,
     pub if_not_exists: bool,
+    pub or_replace: bool,
     pub every_ns: i64,
     pub for_ns: i64,
     /// The columns of `BY`, if it is given.
@@ -28,9 +29,12 @@ pub(crate) struct CreateAlert {
     pub query_start: Location,
 }
 
-/// Parses what follows the keywords `CREATE ALERT`.
-pub(super) fn parse_create_alert(cursor: &mut TokenCursor<'_>) -> Result<CreateAlert> {
-    let if_not_exists = cursor.parse_if_not_exists()?;
+/// Parses what follows the keywords `CREATE [OR REPLACE] ALERT`.
+pub(super) fn parse_create_alert(
+    cursor: &mut TokenCursor<'_>,
+    or_replace: bool,
+) -> Result<CreateAlert> {
+    let if_not_exists = !or_replace && cursor.parse_if_not_exists()?;
     let name = cursor.parse_identifier("an alert name")?;
 
     cursor.expect_keyword("EVERY")?;
@@ -73,6 +77,7 @@ pub(super) fn parse_create_alert(cursor: &mut TokenCursor<'_>) -> Result<CreateA
     Ok(CreateAlert {
         name,
         if_not_exists,
+        or_replace,
         every_ns,
         for_ns,
         labels,

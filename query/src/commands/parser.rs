@@ -16,7 +16,8 @@
 //! CREATE MATERIALIZED VIEW [IF NOT EXISTS] [d.]v [WITH (retention = '5y')] AS query
 //! DROP MATERIALIZED VIEW [IF EXISTS] [d.]v [PURGE]
 //! ALTER MATERIALIZED VIEW [IF EXISTS] [d.]v action
-//! CREATE ALERT [IF NOT EXISTS] a EVERY '30s' [FOR '5m'] [BY (column, …)] [NOTIFY target] AS query
+//! CREATE [OR REPLACE] ALERT [IF NOT EXISTS] a EVERY '30s' [FOR '5m'] [BY (column, …)]
+//!     [NOTIFY target] AS query
 //! DROP ALERT [IF EXISTS] a
 //! KILL QUERY n
 //! SHOW DATABASES | TABLES [FROM d] | COLUMNS FROM [d.]t | QUERIES
@@ -399,7 +400,16 @@ pub(crate) fn parse(
             }
         }
         "CREATE" if cursor.consume_keyword("ALERT") => {
-            Command::CreateAlert(parse_create_alert(&mut cursor)?)
+            Command::CreateAlert(parse_create_alert(&mut cursor, false)?)
+        }
+        "CREATE" if cursor.consume_keywords(&["OR", "REPLACE", "ALERT"]) => {
+            Command::CreateAlert(parse_create_alert(&mut cursor, true)?)
+        }
+        "ALTER" if cursor.peek_keyword("ALERT") => {
+            return Err(Error::NotAllowed {
+                statement: "ALTER ALERT".to_owned(),
+                hint: "use CREATE OR REPLACE ALERT, which keeps its state".to_owned(),
+            });
         }
         "DROP" if cursor.consume_keyword("ALERT") => Command::DropAlert {
             if_exists: cursor.consume_keywords(&["IF", "EXISTS"]),

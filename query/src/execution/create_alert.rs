@@ -6,8 +6,8 @@ use cluster::TaskKind;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
+use super::alert_columns::AlertColumns;
 use super::describe::describe_command;
-use super::insert::lineage::{device_columns, tag_columns};
 use super::outcome::CommandOutcome;
 use super::output::PlanOutput;
 use super::side_effects::Progress;
@@ -36,36 +36,55 @@ impl QueryExecution {
         let name = &create.name;
         let cluster = &self.executor.cluster;
         let tasks = cluster.task_service();
-        if tasks
-            .find(&self.database, TaskKind::Alert, name)
-            .await?
-            .is_some()
-        {
+        let existing = tasks.find(&self.database, TaskKind::Alert, name).await?;
+        if existing.is_some() && !create.or_replace {
             let message = format!("alert {name} already exists");
             return if create.if_not_exists {
                 Ok(CommandOutcome::Message(message).into())
             } else {
                 Err(Error::sql(format!(
-                    "{message}: drop it, or use CREATE ALERT IF NOT EXISTS"
+                    "{message}: use CREATE OR REPLACE ALERT to change it"
                 )))
             };
         }
 
+        if let Some(task) = &existing
+            && AlertDefinition::load(task)?.target != create.target
+        {
+            // The new target would not know the instances that already fire.
+            return Err(Error::sql(format!(
+                "cannot change NOTIFY of alert {name}: drop it and create it again"
+            )));
+        }
         self.check_alert_scope(create)?;
         self.ensure_fresh_catalog(query_ctx).await?;
         let database = find_target_database(cluster, &self.database).await?;
-        let definition = self
+        let (definition, beyond_erasure) = self
             .define_alert(query_ctx, create, &database.routing_tag)
             .await?;
 
         self.side_effects.set(Progress::Started);
         ensure_history(cluster, &self.database).await?;
         let stored = serde_json::to_string(&definition).expect("a definition serializes to JSON");
-        tasks
-            .create(&self.database, TaskKind::Alert, name, &stored)
-            .await?;
+        match &existing {
+            Some(task) => tasks.redefine(task, &stored).await?,
+            None => {
+                tasks
+                    .create(&self.database, TaskKind::Alert, name, &stored)
+                    .await?
+            }
+        }
 
-        let message = format!("created alert {name} BY ({})", definition.labels.join(", "));
+        let verb = existing.map_or("created", |_| "replaced");
+        let mut message = format!("{verb} alert {name} BY ({})", definition.labels.join(", "));
+        if !beyond_erasure.is_empty() {
+            message += &format!(
+                "; ERASE will not find the device ids in ({}): return one device per row, with its \
+                 {} unchanged",
+                beyond_erasure.join(", "),
+                database.routing_tag
+            );
+        }
         Ok(CommandOutcome::Message(message).into())
     }
 
@@ -94,24 +113,22 @@ impl QueryExecution {
         }
     }
 
+    /// Returns the definition, and [`AlertColumns::beyond_erasure`].
     async fn define_alert(
         &self,
         query_ctx: &Arc<QueryContext>,
         create: &CreateAlert,
         routing_tag: &str,
-    ) -> Result<AlertDefinition> {
+    ) -> Result<(AlertDefinition, Vec<String>)> {
         let sql = text_from(&self.sql, create.query_start);
-        let time_zone = self
-            .options
-            .time_zone
-            .as_ref()
-            .filter(|zone| !zone.is_utc());
+        let time_zone = self.options.time_zone.as_ref();
         let mut definition = AlertDefinition {
             text: text_from(&self.sql, create.clauses_start).trim().to_owned(),
             every_ns: create.every_ns,
             for_ns: create.for_ns,
             target: create.target.clone(),
             query: sql.trim().to_owned(),
+            dialect: self.options.dialect,
             time_zone: time_zone.map(|zone| zone.name().to_owned()),
             ..AlertDefinition::default()
         };
@@ -122,19 +139,9 @@ impl QueryExecution {
         let plan = self
             .logical_plan(&self.new_session(query_ctx), &sql)
             .await?;
-        // A system table or an aggregate has no lineage, but can still name the device.
-        let select = |flags: Vec<bool>| -> Vec<String> {
-            let selected = columns
-                .iter()
-                .zip(flags)
-                .filter(|(name, flag)| *flag || *name == routing_tag);
-            selected.map(|(name, _)| name.clone()).collect()
-        };
-        definition.labels = create
-            .labels
-            .clone()
-            .unwrap_or_else(|| select(tag_columns(&plan)));
-        definition.device_column = select(device_columns(&plan)).into_iter().next();
+        let roles = AlertColumns::of(&plan, &columns, routing_tag);
+        definition.labels = create.labels.clone().unwrap_or(roles.labels);
+        definition.device_column = roles.device;
 
         for name in definition.labels.iter().chain(&columns) {
             if columns.iter().filter(|column| *column == name).count() != 1 {
@@ -145,7 +152,7 @@ impl QueryExecution {
                 )));
             }
         }
-        Ok(definition)
+        Ok((definition, roles.beyond_erasure))
     }
 
     /// Returns the names of the columns that `sql` has when it runs with `options`.

@@ -14,6 +14,7 @@
 //! | `erase` | starts an erasure of devices |
 //! | `preview` | reports what an irreversible statement would remove, if that is requested |
 //! | `create_view`, `create_alert` | create a materialized view or an alert |
+//! | `alert_columns` | finds the labels and the device among the columns of an alert |
 //! | `side_effects` | records what a statement has changed, which ends its retries |
 //! | `write_only` | restricts the queries of a token without `read` |
 //! | `planner` | takes the plan from the cache, or parses, binds and plans the statement |
@@ -26,6 +27,7 @@
 //! Rarely needed futures are boxed throughout, because they would enlarge the task, which is moved
 //! several times.
 
+mod alert_columns;
 mod attempt;
 mod create_alert;
 mod create_view;

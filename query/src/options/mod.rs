@@ -11,6 +11,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use cluster::{Access, Clock};
+use serde::{Deserialize, Serialize};
 use sql::session_zone::TimeZone;
 pub use sql::syntax::parameters::Parameter;
 
@@ -142,7 +143,7 @@ pub enum AccessMode {
 }
 
 /// The system that a statement was written for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Dialect {
     /// alluvium.
     #[default]

@@ -16,18 +16,14 @@ mod targets;
 use std::sync::Arc;
 
 use cluster::{DeliveryProgress, ListedTask};
-use model::Timestamp;
 use parking_lot::Mutex;
 use query::Engine;
-use query::alerts::{Alert, AlertDefinition, Evaluation};
+use query::alerts::{Alert, AlertDefinition, Evaluation, MAX_CLOCK_SKEW_NS};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use self::notifier::{Failure, Notifier, Status};
 pub(crate) use self::targets::Targets;
-
-/// A recorded time that is further ahead than this comes from a wrong clock, and is not waited for.
-const MAX_CLOCK_SKEW_NS: i64 = 60 * Timestamp::SECOND;
 
 /// An alert while this node runs it. Dropping it stops its notifier.
 pub(crate) struct RunningAlert {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cluster::ListedTask;
+use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use model::Timestamp;
 use prometheus_client::metrics::counter::Counter;
@@ -14,8 +15,10 @@ use super::message::{Notification, alertmanager_body, webhook_body};
 use crate::config::{AlertTarget, TargetKind};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of alerts in a request. Many web frameworks accept only 100 kB by default.
+/// Maximum number of alerts in a request.
 const MAX_REQUEST_ALERTS: usize = 200;
+/// Size beyond which a request is split. Many web frameworks accept no more by default.
+const MAX_REQUEST_BYTES: usize = 100_000;
 /// Maximum number of concurrent requests to one target.
 const MAX_CONCURRENT_REQUESTS: usize = 8;
 
@@ -31,6 +34,19 @@ struct Target {
     /// The client, or the reason why there is none. It need not keep the node from starting.
     client: Result<reqwest::Client, String>,
     permits: Semaphore,
+}
+
+impl Target {
+    async fn post(&self, client: &reqwest::Client, json: String) -> Result<StatusCode, String> {
+        let _permit = self.permits.acquire().await;
+        let request = client
+            .post(self.config.url.clone())
+            .header(CONTENT_TYPE, "application/json");
+        match request.body(json).send().await {
+            Ok(response) => Ok(response.status()),
+            Err(error) => Err(client::root_cause(&error.without_url())),
+        }
+    }
 }
 
 impl Targets {
@@ -84,24 +100,29 @@ impl Targets {
                 .get(name)
                 .ok_or("the node that runs the alert lacks this --alert-target")?;
             let client = target.client.as_ref()?;
-            for chunk in notifications.chunks(MAX_REQUEST_ALERTS) {
-                let _permit = target.permits.acquire().await;
+
+            let mut rest = notifications;
+            let mut count = MAX_REQUEST_ALERTS;
+            while !rest.is_empty() {
+                count = count.min(rest.len());
                 let body = match target.config.kind {
-                    TargetKind::Webhook => webhook_body(name, alert, chunk),
-                    TargetKind::Alertmanager => alertmanager_body(chunk, now),
+                    TargetKind::Webhook => webhook_body(name, alert, &rest[..count]).to_string(),
+                    TargetKind::Alertmanager => alertmanager_body(&rest[..count], now).to_string(),
+                };
+                let status = if body.len() > MAX_REQUEST_BYTES && count > 1 {
+                    StatusCode::PAYLOAD_TOO_LARGE
+                } else {
+                    target.post(client, body).await?
                 };
 
-                let request = client
-                    .post(target.config.url.clone())
-                    .header(CONTENT_TYPE, "application/json");
-                let response = request.body(body.to_string()).send().await;
-                let status = response
-                    .map_err(|error| client::root_cause(&error.without_url()))?
-                    .status();
-                if !status.is_success() {
+                if status.is_success() {
+                    self.delivered.inc_by(count as u64);
+                    rest = &rest[count..];
+                } else if status == StatusCode::PAYLOAD_TOO_LARGE && count > 1 {
+                    count /= 2;
+                } else {
                     return Err(format!("the response was {status}"));
                 }
-                self.delivered.inc_by(chunk.len() as u64);
             }
             Ok(())
         };

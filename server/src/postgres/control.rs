@@ -57,10 +57,13 @@ impl Connection {
                 match self.session.execute_command(bound).await {
                     Ok(outcome) => {
                         // The message says how the change can be undone, what a view is missing, or
-                        // which columns have become tags.
+                        // which columns have become tags or labels.
                         if let CommandOutcome::Message(message) = &outcome
                             && (*is_destructive
-                                || matches!(&**tag, "CREATE TABLE" | "CREATE MATERIALIZED VIEW"))
+                                || matches!(
+                                    &**tag,
+                                    "CREATE TABLE" | "CREATE MATERIALIZED VIEW" | "CREATE ALERT"
+                                ))
                         {
                             let fields = response_fields("NOTICE", "00000", message);
                             self.writer.send(NoticeResponse::new(fields))?;

@@ -180,10 +180,11 @@ impl Scheduler {
         let count_before = earlier.len();
         for listed in self.engine.cluster().task_service().list() {
             let id = listed.task.id;
-            // A job is bound to the name of its database, which an `UNDROP` can change.
-            let is_known = earlier
-                .get(&id)
-                .is_some_and(|entry| entry.listed.database == listed.database);
+            // A job is bound to its definition and to the name of its database. Both can change.
+            let is_known = earlier.get(&id).is_some_and(|entry| {
+                entry.listed.database == listed.database
+                    && entry.listed.task.definition == listed.task.definition
+            });
             let known = if is_known { earlier.remove(&id) } else { None };
             let mut entry = match known {
                 Some(entry) => Entry { listed, ..entry },
@@ -330,7 +331,10 @@ impl Entry {
         let next_run = if job.catches_up() {
             next_run
         } else {
-            next_run.max(job.latest_run(Timestamp(now.0 - START_DELAY)))
+            next_run.clamp(
+                job.latest_run(Timestamp(now.0 - START_DELAY)),
+                job.next_run(now),
+            )
         };
 
         // A merged run may have failed because of its size.

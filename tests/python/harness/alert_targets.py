@@ -21,6 +21,7 @@ class Webhook(http.server.ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self.server_port}/hook?key=secret"
         self.status, self.attempts, self.bodies = 200, 0, []
+        self.max_alerts = 150
         self.is_awake = threading.Event()
         self.is_awake.set()
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -46,7 +47,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         self.server.attempts += 1
         self.server.is_awake.wait()
-        status = self.server.status
+        status = self.server.status if len(body["alerts"]) <= self.server.max_alerts else 413
         if status == 200:
             self.server.bodies.append(body)
         with contextlib.suppress(OSError):

@@ -133,6 +133,50 @@ def test_rows_with_equal_labels_are_an_error(shop):
     assert shop.sql("SELECT * FROM system.alerts") == []
 
 
+def test_history_from_the_future_is_an_error_with_its_remedy(shop):
+    shop.create()
+    shop.write("default", 'alert_history,name=warm,labels={} state="resolved" 4000000000')
+    shop.wait_for_states((None, "error"))
+    shop.sql(shop.task_error().partition(" run ")[2])
+    shop.wait_for_states()
+
+
+def test_replaced_alert_keeps_its_state(shop, webhook):
+    shop.report(f1=-8, f2=0)
+    shop.create()
+    webhook.wait_for("f2", "firing")
+
+    query = WARM.replace("-10", "-5")
+    shop.sql(f"CREATE OR REPLACE ALERT warm EVERY '2s' NOTIFY ops AS {query}")
+    webhook.wait_for("f1", "resolved")
+    assert shop.tuples("SELECT state FROM alert_history WHERE device_id = 'f2'") == [("firing",)]
+
+
+def test_default_labels_are_tags_that_do_not_change_between_runs(shop):
+    shop.write("default", "freezer,device_id=f1,site=a c=0")
+    for columns, expected in [
+        ("device_id, upper(site) AS s, device_id || ' at ' || site AS text, c", "(device_id, s)"),
+        ("site, site || now()::text AS text", "(site)"),
+        ("site, count(device_id) AS n", "(site)"),
+        ("upper(device_id) AS d", "(d); ERASE will not find the device ids in (d)"),
+        ("string_agg(device_id, ',') AS ids", "(); ERASE will not find the device ids in (ids)"),
+    ]:
+        query = f"SELECT {columns} FROM freezer GROUP BY ALL"
+        [(message,)] = shop.tuples(f"CREATE OR REPLACE ALERT a EVERY '1h' AS {query}")
+        assert message.partition(" BY ")[2].partition(":")[0] == expected
+
+
+def test_instance_follows_the_device_that_it_describes(shop, webhook):
+    shop.create("SELECT first_value(device_id ORDER BY c DESC) AS worst FROM latest(freezer)")
+    shop.wait_for_states(("cold", "firing"))
+    shop.report(f1=5)
+    shop.wait_for_states(("f1", "firing"))
+
+    wait_until("the change is sent", lambda: len(webhook.alerts()) == 2)
+    before, after = webhook.alerts()
+    assert after == before | {"annotations": {"worst": "f1"}}
+
+
 def test_warm_freezer_that_goes_silent_keeps_firing(shop, webhook):
     week_ago = int(time.time()) - 7 * 86_400
     shop.write("default", f"freezer,device_id=f1 c=0 {week_ago}")
@@ -255,7 +299,7 @@ def test_routing_tag_may_have_the_name_of_a_history_column(shop):
         session.execute("SET TIME ZONE 'Asia/Tokyo'")
         session.execute(
             """CREATE ALERT "it's" EVERY '1h' AS
-            SELECT name, extract(hour FROM to_timestamp(0)) AS h FROM m"""
+            SELECT name, extract(hour FROM to_timestamp(0)) AS h FROM public.m"""
         )
     shop.wait_for_states(("x", "firing"))
     [(name, annotations)] = shop.tuples("SELECT alert_name, annotations FROM alert_history", "d")

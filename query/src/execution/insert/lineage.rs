@@ -1,6 +1,7 @@
 //! Traces the result of a query back to the tables that it reads.
 
 use std::any::Any;
+use std::ops::RangeInclusive;
 
 use datafusion::common::Column;
 use datafusion::common::tree_node::TreeNodeRecursion;
@@ -42,38 +43,31 @@ pub(in crate::execution) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool
 
 /// Returns for each column of `plan` whether it is a tag or is computed from tags alone. The result
 /// of an aggregate or a window function is not.
-pub(in crate::execution) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
-    trace_tags(plan, &|_| true, &|_| true)
+pub(super) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
+    trace_tags(plan, 0..=u16::MAX, computed_from)
 }
 
-/// Returns for each column of `plan` whether it has the unchanged values of the routing tag.
-pub(in crate::execution) fn device_columns(plan: &LogicalPlan) -> Vec<bool> {
-    fn keeps_value(expr: &Expr) -> bool {
-        match expr {
-            Expr::Column(_) => true,
-            Expr::Alias(alias) => keeps_value(&alias.expr),
-            Expr::Cast(cast) => keeps_value(&cast.expr),
-            Expr::ScalarFunction(call) => {
-                call.name() == "coalesce" && call.args.iter().all(keeps_value)
-            }
-            _ => false,
-        }
+/// Returns the columns from which `expr` is computed within one row. An aggregate has none.
+pub(in crate::execution) fn computed_from(expr: &Expr) -> Vec<&Column> {
+    match expr {
+        Expr::Alias(alias) => computed_from(&alias.expr),
+        Expr::AggregateFunction(_) => Vec::new(),
+        _ => expr.column_refs().into_iter().collect(),
     }
-    trace_tags(plan, &|position| position == 0, &keeps_value)
 }
 
-/// Returns for each column of `plan` whether it comes only from the tags whose positions are
-/// selected, through expressions that are followed.
-fn trace_tags(
+/// Returns for each column of `plan` whether it comes only from tags with these `positions` in the
+/// series key. An expression is followed to its `sources`, unless it has none.
+pub(in crate::execution) fn trace_tags(
     plan: &LogicalPlan,
-    is_selected: &dyn Fn(u16) -> bool,
-    is_followed: &dyn Fn(&Expr) -> bool,
+    positions: RangeInclusive<u16>,
+    sources: fn(&Expr) -> Vec<&Column>,
 ) -> Vec<bool> {
     let columns = plan.schema().columns();
     let scanned: Option<Vec<bool>> = with_table(plan, |table| {
         let kinds = columns.iter().map(|c| Some(table.column(&c.name)?.kind));
         kinds
-            .map(|kind| matches!(kind, Some(ColumnKind::Tag { position }) if is_selected(position)))
+            .map(|kind| matches!(kind, Some(ColumnKind::Tag { position }) if positions.contains(&position)))
             .collect()
     });
     if let Some(flags) = scanned {
@@ -83,7 +77,7 @@ fn trace_tags(
     let inputs: Vec<(&LogicalPlan, Vec<bool>)> = plan
         .inputs()
         .into_iter()
-        .map(|input| (input, trace_tags(input, is_selected, is_followed)))
+        .map(|input| (input, trace_tags(input, positions.clone(), sources)))
         .collect();
     let is_tag = |column: &Column| {
         inputs.iter().any(|(input, flags)| {
@@ -92,16 +86,20 @@ fn trace_tags(
         })
     };
 
-    let computed: &[Expr] = match plan {
-        LogicalPlan::Projection(projection) => &projection.expr,
-        LogicalPlan::Distinct(Distinct::On(distinct)) => &distinct.select_expr,
+    let computed: Vec<&Expr> = match plan {
+        LogicalPlan::Projection(projection) => projection.expr.iter().collect(),
+        LogicalPlan::Distinct(Distinct::On(distinct)) => distinct.select_expr.iter().collect(),
         // The keys of a grouping set are matched by name instead.
         LogicalPlan::Aggregate(aggregate)
             if !matches!(aggregate.group_expr[..], [Expr::GroupingSet(_)]) =>
         {
-            &aggregate.group_expr
+            aggregate
+                .group_expr
+                .iter()
+                .chain(&aggregate.aggr_expr)
+                .collect()
         }
-        _ => &[],
+        _ => Vec::new(),
     };
 
     let is_positional = matches!(plan, LogicalPlan::SubqueryAlias(_) | LogicalPlan::Union(_));
@@ -111,12 +109,8 @@ fn trace_tags(
                 .iter()
                 .any(|(_, flags)| flags.get(index) == Some(&true));
         }
-        match computed.get(index).map(Expr::column_refs) {
-            Some(sources) => {
-                is_followed(&computed[index])
-                    && !sources.is_empty()
-                    && sources.into_iter().all(is_tag)
-            }
+        match computed.get(index).copied().map(sources) {
+            Some(sources) => !sources.is_empty() && sources.into_iter().all(is_tag),
             None => is_tag(column),
         }
     });
