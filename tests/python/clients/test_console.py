@@ -16,19 +16,12 @@ from playwright.sync_api import expect
 
 from harness import ROOT
 from harness import browser as chromium
-from harness.browser import Console
+from harness.browser import HOSTILE, Console, sensor_lines, slow, write
 from harness.dev_cluster import DevCluster
 
 CONSOLE = ROOT / "server/console"
 SERVED_FILES = ["index.html", "console.js", "console.css", "icon.svg"]
-HOSTILE = "<img src=x onerror=alert(1)>'\""
 ENDLESS_SQL = "SELECT max(value % 7) FROM range(1000000000000)"
-
-
-def slow(test):
-    """Marks a test of the slow suite, which also needs axe-core."""
-    reason = "axe-core is missing; run npm ci in server/console/"
-    return pytest.mark.slow(pytest.mark.skipif(not chromium.AXE.exists(), reason=reason)(test))
 
 
 @pytest.fixture(scope="module")
@@ -44,22 +37,6 @@ def console(browser, server):
     console = Console(browser, server.url)
     yield console
     console.close()
-
-
-def write(server, lines, **parameters):
-    status, _, body = server.request("/write", "\n".join(lines), precision="s", **parameters)
-    assert status == 204, body
-
-
-def sensor_lines(device, minutes=120, ago_s=0, spike_at=None):
-    """Returns one line per minute of a repeating pattern, with an optional outlier."""
-    start = int(time.time()) - ago_s - 60 * minutes
-    tag = re.sub(r"([ ,=])", r"\\\1", device)
-    return [
-        f"sensor,device_id={tag} celsius={90 if i == spike_at else 20 + i % 5},count={i}i "
-        f"{start + 60 * i}"
-        for i in range(minutes)
-    ]
 
 
 def drag_across(page, locator):

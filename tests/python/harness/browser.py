@@ -1,4 +1,4 @@
-"""Headless Chromium for the console's tests and screenshots, driven by Playwright.
+"""Headless Chromium for the console's tests and screenshots, driven by Playwright, and sample data.
 
 The browser is the system's own, found on PATH or in the environment variable CHROMIUM.
 """
@@ -8,16 +8,41 @@ import os
 import re
 import shutil
 import subprocess
+import time
 import urllib.parse
 
+import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from harness import BINARY, ROOT, TIMEOUT_S
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium")
 AXE = ROOT / "server/console/node_modules/axe-core/axe.min.js"
+HOSTILE = "<img src=x onerror=alert(1)>'\""
 
 expect.set_options(timeout=TIMEOUT_S * 1000)
+
+
+def slow(test):
+    """Marks a test of the slow suite, which also needs axe-core."""
+    reason = "axe-core is missing; run npm ci in server/console/"
+    return pytest.mark.slow(pytest.mark.skipif(not AXE.exists(), reason=reason)(test))
+
+
+def write(server, lines, **parameters):
+    status, _, body = server.request("/write", "\n".join(lines), precision="s", **parameters)
+    assert status == 204, body
+
+
+def sensor_lines(device, minutes=120, ago_s=0, spike_at=None):
+    """Returns one line per minute of a repeating pattern, with an optional outlier."""
+    start = int(time.time()) - ago_s - 60 * minutes
+    tag = re.sub(r"([ ,=])", r"\\\1", device)
+    return [
+        f"sensor,device_id={tag} celsius={90 if i == spike_at else 20 + i % 5},count={i}i "
+        f"{start + 60 * i}"
+        for i in range(minutes)
+    ]
 
 
 @contextlib.contextmanager
