@@ -2,6 +2,7 @@
 
 import uPlot from "uplot";
 import { formatCompact, formatValue } from "./format";
+import { splitAtOutages } from "./outages";
 
 /** Number of series colors in styles/tokens.css. */
 const PALETTE_SIZE = 8;
@@ -87,10 +88,34 @@ function seriesOptions({ style }: Series, color: string, isOnlyLine: boolean): u
     default:
       return {
         ...line,
-        points: { size: 4, space: 12, fill: color },
+        spanGaps: false,
+        gaps: findGaps,
+        points: {
+          size: 4,
+          space: 12,
+          fill: color,
+          filter: (plot, index, showsAll) => (showsAll ? null : findIsolatedPoints(plot, index)),
+        },
         ...(isOnlyLine && { fill: `${color}14`, fillTo: (plot) => plot.scales.y.min! }),
       };
   }
+}
+
+/** Returns the outages of a series as ranges of canvas pixels. */
+function findGaps(plot: uPlot, seriesIndex: number): uPlot.Series.Gaps {
+  const segments = splitAtOutages(plot.data[0], plot.data[seriesIndex]);
+  const toPixel = (index: number) => Math.round(plot.valToPos(plot.data[0][index], "x", true));
+  return segments
+    .slice(1)
+    .map(({ first }, previous) => [toPixel(segments[previous].last), toPixel(first)]);
+}
+
+/** Returns the indexes of the values whose part of the line is too short to be seen. */
+function findIsolatedPoints(plot: uPlot, seriesIndex: number): number[] {
+  const toPixel = (index: number) => plot.valToPos(plot.data[0][index], "x");
+  return splitAtOutages(plot.data[0], plot.data[seriesIndex])
+    .filter(({ first, last }) => toPixel(last) - toPixel(first) < 2)
+    .map(({ last }) => last);
 }
 
 /** Labels a tick of the time axis. `stepMs` is the distance between ticks. */
