@@ -122,6 +122,11 @@ WHERE ${sqlName(routingTag)} = ${quoteText(device)} ORDER BY time DESC LIMIT ${M
  *
  * A value is an anomaly if it is far from the recent median and is reached by an unusually large
  * jump. The second condition keeps trends and the steps of counters from being marked.
+ *
+ * The reset of a counter is no anomaly. A counter is a series that rises far more often than it
+ * falls, and a reset is a lasting fall to less than half. Both use the minimum of each bucket,
+ * because a reset within a bucket lowers the average in two steps. Steady growth during an outage
+ * is no anomaly either.
  */
 export function fieldSql(
   { table, routingTag, device }: Source,
@@ -133,17 +138,27 @@ export function fieldSql(
   const label = `concat_ws(' · ', ${splitTags.map((tag) => `coalesce(${sqlName(tag)}, 'NULL')`).join(", ")})`;
   const [series, partition] = [ifSplit("series, "), ifSplit("PARTITION BY series ")];
   const history = `WITH buckets AS (
-  SELECT time_bucket($bucket, time) AS time, ${ifSplit(`${label} AS series, `)}avg(${sqlName(field)}) AS value
+  SELECT time_bucket($bucket, time) AS time, ${ifSplit(`${label} AS series, `)}avg(${sqlName(field)}) AS value,
+    CAST(min(${sqlName(field)}) AS DOUBLE) AS low
   FROM ${sqlName(table)}
   WHERE ${sqlName(routingTag)} = ${quoteText(device)} AND time BETWEEN $from AND $to
   GROUP BY 1${ifSplit(", 2")} HAVING count(${sqlName(field)}) > 0),
 scored AS (
   SELECT *, anomaly_score(value) OVER (${partition}ORDER BY time ROWS 30 PRECEDING) AS score,
-    value - lag(value) OVER (${partition}ORDER BY time) AS jump
-  FROM buckets)
+    value - lag(value) OVER w AS jump, lag(low) OVER w AS previous, lead(low) OVER w AS following,
+    to_unixtime(time) - to_unixtime(lag(time) OVER w) AS seconds
+  FROM buckets WINDOW w AS (${partition}ORDER BY time)),
+classified AS (
+  SELECT *, score > 5 AND abs(jump) > 4 * stddev(jump) OVER w AS is_unusual,
+    sum(CASE WHEN low > previous THEN 1 WHEN low < previous THEN -5 END) OVER w > 0 AS is_counter,
+    low >= 0 AND low < previous / 2 AND coalesce(following, low) < previous AS is_reset,
+    jump / seconds BETWEEN 0 AND 2 * avg(abs(jump) / seconds) OVER w AS is_steady
+  FROM scored WINDOW w AS (${partition.trim()}))
 SELECT time, ${series}value AS average,
-  CASE WHEN score > 5 AND abs(jump) > 4 * stddev(jump) OVER (${partition.trim()}) THEN value END AS anomaly
-FROM scored`;
+  CASE WHEN is_counter AND jump < 0 AND (is_reset OR lag(is_reset) OVER (${partition}ORDER BY time)) THEN NULL
+    WHEN is_counter AND is_steady THEN NULL
+    WHEN is_unusual THEN value END AS anomaly
+FROM classified`;
   const predictions = `unnest(forecast(value, time, ${FORECAST_STEPS})) AS p FROM buckets`;
   // Several lines get no bands, and a series that has ended is not continued across the others.
   const forecast =
