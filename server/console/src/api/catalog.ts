@@ -23,6 +23,9 @@ export interface Catalog {
   tables: Table[];
 }
 
+/** The table in which the server records each change of an alert's state. */
+export const ALERT_HISTORY = "alert_history";
+
 /** Selects the rows of `$db` in a system table, which lists a default policy `D/P` as `D`. */
 export const IN_DATABASE =
   "database IN (SELECT database FROM system.databases WHERE $db IN (database, qualified_name))";
@@ -38,7 +41,7 @@ export async function listDatabases(signal?: AbortSignal): Promise<string[]> {
   return databases.map((database) => database["iox::database"]);
 }
 
-/** Loads the schema of `db`. */
+/** Loads the schema of `db`. The alert history is the last table. */
 export async function loadCatalog(db: string, signal: AbortSignal): Promise<Catalog> {
   const read = <Row>(sql: string) =>
     select<Row>({ db, sql, params: { db }, isStale: true }, signal);
@@ -48,7 +51,7 @@ export async function loadCatalog(db: string, signal: AbortSignal): Promise<Cata
     ),
     read<Column & { table: string }>(
       `SELECT "table", "column" AS name, kind, type FROM system.columns
-       WHERE ${IN_DATABASE} ORDER BY "table", position`,
+       WHERE ${IN_DATABASE} ORDER BY "table" = '${ALERT_HISTORY}', "table", position`,
     ),
   ]);
   const tables: Table[] = [];
@@ -62,6 +65,11 @@ export async function loadCatalog(db: string, signal: AbortSignal): Promise<Cata
     retentionMs: database?.retention_ns ? Number(database.retention_ns) / 1e6 : null,
     tables,
   };
+}
+
+/** Returns the tables that devices write to. */
+export function telemetryTables({ tables }: Catalog): Table[] {
+  return tables.filter(({ name }) => name !== ALERT_HISTORY);
 }
 
 /** Returns the fields of `table` that can be charted. */

@@ -2,7 +2,7 @@
 
 import { Clock, Cpu, TrendingUp } from "lucide";
 import { useState } from "preact/hooks";
-import { type Catalog, numericFields, type Table } from "../../api/catalog";
+import { type Catalog, numericFields, type Table, telemetryTables } from "../../api/catalog";
 import type { Cell } from "../../api/csv";
 import { select, selectQueued } from "../../api/sql";
 import { useResource } from "../../state/resource";
@@ -109,11 +109,12 @@ export function DevicePage({ catalog, device }: { catalog: Catalog; device: stri
 }
 
 async function findTables(
-  { db, routingTag, tables }: Catalog,
+  catalog: Catalog,
   device: string,
   signal: AbortSignal,
 ): Promise<Membership[]> {
-  const lookups = tables
+  const { db, routingTag } = catalog;
+  const lookups = telemetryTables(catalog)
     .filter(({ columns }) =>
       columns.some(({ name, kind }) => name === routingTag && kind === "tag"),
     )

@@ -1,6 +1,6 @@
 // Statements that the console writes for the user, as starting points.
 
-import { type Catalog, numericFields, type Table } from "../../api/catalog";
+import { type Catalog, numericFields, type Table, telemetryTables } from "../../api/catalog";
 import { sqlName } from "./language";
 
 const IDENTIFIER_TAG = /(^|_)(id|serial|uuid)$/;
@@ -25,7 +25,7 @@ GROUP BY ${tag ? "1, 2" : "1"} ORDER BY 1`;
 
 /** Returns a few titled examples for a database. */
 export function examples(catalog: Catalog): { title: string; sql: string; view?: string }[] {
-  const table = catalog.tables.find((table) => numericFields(table).length > 0);
+  const table = telemetryTables(catalog).find((table) => numericFields(table).length > 0);
   if (!table) return [];
   const field = numericFields(table)[0].name;
   return [
