@@ -3,8 +3,10 @@
 import {
   Activity,
   Archive,
+  Bell,
   Cpu,
   Database,
+  LayoutDashboard,
   LogOut,
   Moon,
   PencilLine,
@@ -13,13 +15,16 @@ import {
   WifiOff,
 } from "lucide";
 import { useEffect } from "preact/hooks";
-import { listDatabases, loadCatalog } from "./api/catalog";
+import { listDatabases, loadCatalog, telemetryTables } from "./api/catalog";
 import { isOffline, needsToken, setToken, token } from "./api/http";
+import { AlertsPage } from "./pages/alerts/page";
 import { ClusterPage } from "./pages/cluster/page";
 import { DevicePage } from "./pages/devices/device";
 import { FleetPage } from "./pages/devices/fleet";
 import { LifecyclePage } from "./pages/lifecycle";
 import { LoginPage } from "./pages/login";
+import { FirstPoint } from "./pages/overview/first-point";
+import { OverviewPage } from "./pages/overview/page";
 import { QueryPage } from "./pages/query/page";
 import { WritePage } from "./pages/write/page";
 import { useResource } from "./state/resource";
@@ -29,8 +34,10 @@ import { Button, Icon, Select } from "./ui/controls";
 import { Loaded, Loading } from "./ui/layout";
 
 const PAGES = [
-  { id: "query", title: "Query", icon: Activity },
+  { id: "overview", title: "Overview", icon: LayoutDashboard },
   { id: "devices", title: "Devices", icon: Cpu },
+  { id: "alerts", title: "Alerts", icon: Bell },
+  { id: "query", title: "Query", icon: Activity },
   { id: "cluster", title: "Cluster", icon: Server },
   { id: "lifecycle", title: "Lifecycle", icon: Archive },
   { id: "write", title: "Write", icon: PencilLine },
@@ -70,7 +77,7 @@ function TopBar({ db, databases }: { db: string; databases: string[] }) {
   const isDark = theme.value === "dark";
   return (
     <header class="top-bar">
-      <a class="brand" href={linkTo("")}>
+      <a class="brand" href={linkTo("overview")}>
         <img src="icon.svg" alt="" />
         alluvium
       </a>
@@ -117,15 +124,32 @@ function Page({ db, onSchemaChange }: { db: string; onSchemaChange: () => void }
     document.title = title ? `${title} · alluvium` : "alluvium";
     // A redirect must not undo a click that came after this render.
     if (!isCurrentPage(page)) return;
-    // The start page depends on whether there is anything to query.
-    if (!title && (catalog.data || catalog.error)) {
-      navigate(linkTo(catalog.data?.tables.length ? "query" : "write", params), "replace");
+    if (!title) {
+      navigate(linkTo("overview", params), "replace");
     } else if (!params.db && catalog.data?.tables.length) {
       setParams({ db }, "replace");
     }
-  }, [page, params.db, catalog.data, catalog.error]);
+  }, [page, params.db, catalog.data]);
 
   switch (page) {
+    case "overview":
+      return (
+        <Loaded resource={catalog}>
+          {(data) =>
+            telemetryTables(data).length > 0 ? (
+              <OverviewPage db={db} />
+            ) : (
+              <FirstPoint catalog={data} reloadCatalog={reload} />
+            )
+          }
+        </Loaded>
+      );
+    case "alerts":
+      return (
+        <Loaded resource={catalog}>
+          {(data) => <AlertsPage catalog={data} onSchemaChange={reload} />}
+        </Loaded>
+      );
     case "query":
       return (
         <Loaded resource={catalog}>

@@ -67,6 +67,7 @@ def test_bundle_is_current_and_small():
 
 def test_empty_database_leads_from_a_write_to_a_chart(console):
     page = console.open()
+    console.link("Write from the browser").click()
     expect(page.get_by_role("heading", name="Write your first points")).to_be_visible()
     console.button("Insert example").click()
     console.button("Write to default").click()
@@ -537,7 +538,7 @@ def test_pages_fit_768_pixels_and_work_from_the_keyboard(server, console):
     write(server, sensor_lines("a"))
     page = console.page
     page.set_viewport_size({"width": 768, "height": 1024})
-    for name in ("query", "cluster", "lifecycle", "write", "devices"):
+    for name in ("overview", "alerts", "query", "cluster", "lifecycle", "write", "devices"):
         console.open(name)
         console.wait_until_loaded()
         assert page.locator("main").evaluate("(main) => main.scrollWidth") == 768

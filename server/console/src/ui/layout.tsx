@@ -70,10 +70,10 @@ export function Badge({ tone, children }: { tone: Tone; children: ComponentChild
   return <span class={`badge ${tone}`}>{children}</span>;
 }
 
-/** A link that opens the query of a chart on the Query page. */
-export function OpenAsSql({ sql }: { sql: string }) {
+/** A link that opens the query of a chart or table on the Query page. */
+export function OpenAsSql({ sql, view = "chart" }: { sql: string; view?: "chart" | "table" }) {
   return (
-    <a class="button quiet" href={linkTo("query", { q: sql, view: "chart" })}>
+    <a class="button quiet" title="Open as SQL" href={linkTo("query", { q: sql, view })}>
       <Icon of={Code} />
       Open as SQL
     </a>

@@ -11,9 +11,11 @@ import { Card, Empty, Loaded, OpenAsSql } from "../../ui/layout";
 import { pivotRecords } from "../../ui/series";
 import { useSystemRows } from "./topology";
 
+export const INGEST_RATE = { lines: "sum(lines_per_second)" };
+
 /** The charts, each with the names and SQL expressions of its series. */
 const CHARTS: { title: string; unit: string; series: Record<string, string> }[] = [
-  { title: "Ingest rate", unit: "per second", series: { lines: "sum(lines_per_second)" } },
+  { title: "Ingest rate", unit: "per second", series: INGEST_RATE },
   {
     title: "Write latency",
     unit: "ms, slowest node",
@@ -32,7 +34,8 @@ const CHARTS: { title: string; unit: string; series: Record<string, string> }[] 
 /** The periods that the charts can show, in minutes. Nodes keep the longest one. */
 const PERIODS = ["1", "5", "15"];
 
-function historySql(series: Record<string, string>, minutes: string): string {
+/** Returns a query for `series` over the last `minutes`. */
+export function historySql(series: Record<string, string>, minutes: string): string {
   const columns = Object.entries(series).map(([name, value]) => `round(${value}, 2) AS "${name}"`);
   // Some nodes may not have taken the newest sample yet.
   return `SELECT time, ${columns.join(", ")}
@@ -75,7 +78,7 @@ export function WriteActivity({ db }: { db: string }) {
   );
 }
 
-function ActivityChart({
+export function ActivityChart({
   title,
   rows,
   names,

@@ -1,8 +1,8 @@
 // The fleet as a searchable, sortable and paged list.
 
-import { ArrowDown, ArrowUp, BellOff, Cpu, Search } from "lucide";
+import { ArrowDown, ArrowUp, Cpu, Search, WifiOff } from "lucide";
 import { useEffect, useState } from "preact/hooks";
-import type { Catalog } from "../../api/catalog";
+import { type Catalog, telemetryTables } from "../../api/catalog";
 import { select } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { linkTo, route, setParams } from "../../state/route";
@@ -42,16 +42,10 @@ export function FleetPage({ catalog }: { catalog: Catalog }) {
           </>
         }
       >
-        <Select
-          icon={BellOff}
-          label="Time without data after which a device is silent"
-          options={SILENCE_LIMITS.map(([seconds, name]) => [seconds, `Silent after ${name}`])}
-          value={silenceLimit(route.value.params.silence)}
-          onChange={(silence) => setParams({ silence, page: undefined })}
-        />
+        <SilencePicker />
         <RefreshPicker />
       </PageHeader>
-      {catalog.tables.length === 0 ? (
+      {telemetryTables(catalog).length === 0 ? (
         <div class="card">
           <NoData db={catalog.db} />
         </div>
@@ -59,6 +53,18 @@ export function FleetPage({ catalog }: { catalog: Catalog }) {
         <Fleet catalog={catalog} />
       )}
     </div>
+  );
+}
+
+export function SilencePicker() {
+  return (
+    <Select
+      icon={WifiOff}
+      label="Time without data after which a device is silent"
+      options={SILENCE_LIMITS.map(([seconds, name]) => [seconds, `Silent after ${name}`])}
+      value={silenceLimit(route.value.params.silence)}
+      onChange={(silence) => setParams({ silence, page: undefined })}
+    />
   );
 }
 

@@ -6,25 +6,31 @@ import type { Statement } from "../../api/sql";
 import { Button } from "../../ui/controls";
 
 interface ConfirmationProps {
+  title?: string;
   statement: Statement;
-  /** The server's description of what the statement removes. */
+  /** A description of what the statement removes. */
   effect: string;
   onAnswer: (isConfirmed: boolean) => void;
 }
 
 /** A modal dialog. Cancel comes first and so has the focus: Enter must not confirm by accident. */
-export function Confirmation({ statement, effect, onAnswer }: ConfirmationProps) {
+export function Confirmation({
+  title = "Remove data permanently?",
+  statement,
+  effect,
+  onAnswer,
+}: ConfirmationProps) {
   const dialog = useRef<HTMLDialogElement>(null);
   useLayoutEffect(() => dialog.current!.showModal(), []);
   return (
     <dialog
       ref={dialog}
       class="confirmation"
-      aria-label="Remove data permanently?"
+      aria-label={title}
       onClose={() => onAnswer(dialog.current!.returnValue === "confirmed")}
     >
       <div class="form">
-        <h2>Remove data permanently?</h2>
+        <h2>{title}</h2>
         <p>{effect}</p>
         <pre>{statement.sql}</pre>
         <p class="muted">Database: {statement.db}</p>

@@ -8,8 +8,8 @@ import { Card, Empty, Loaded, Scroller } from "../../ui/layout";
 
 const MAX_LINES = 100;
 const POLL_INTERVAL_MS = 5_000;
-const REJECTED_SQL = `SELECT time, original_line, error_message FROM system.rejected_lines
-WHERE database = $db OR ${IN_DATABASE} ORDER BY time DESC, line_number LIMIT ${MAX_LINES}`;
+/** The clauses that select the rejected lines of `$db`, which may not exist yet. */
+export const FROM_REJECTED_LINES = `FROM system.rejected_lines WHERE (database = $db OR ${IN_DATABASE})`;
 
 interface RejectedLine {
   time: string;
@@ -18,21 +18,31 @@ interface RejectedLine {
 }
 
 /** A change of `version` reloads the list at once. */
-export function RejectedLines({ db, version }: { db: string; version: unknown }) {
+export function RejectedLines({
+  db,
+  limit = MAX_LINES,
+  version,
+}: {
+  db: string;
+  limit?: number;
+  version?: unknown;
+}) {
+  const sql = `SELECT time, original_line, error_message ${FROM_REJECTED_LINES}
+ORDER BY time DESC, line_number LIMIT ${limit}`;
   const lines = useResource(
-    (signal) => select<RejectedLine>({ db, sql: REJECTED_SQL, params: { db } }, signal),
-    [db, version],
+    (signal) => select<RejectedLine>({ db, sql, params: { db } }, signal),
+    [db, sql, version],
     POLL_INTERVAL_MS,
   );
   return (
-    <Card title="Recently rejected lines" detail={`the last ${MAX_LINES}, from any client`}>
+    <Card title="Recently rejected lines" detail={`the last ${limit}, from any client`}>
       <Loaded resource={lines}>
         {(rows) =>
           rows.length === 0 ? (
             <Empty title="No rejected lines" detail="Invalid lines appear here with the reason." />
           ) : (
             <Scroller label="Recently rejected lines">
-              <table class="list">
+              <table class="list stacked">
                 <thead>
                   <tr>
                     <th class="narrow">Time (UTC)</th>
@@ -45,7 +55,7 @@ export function RejectedLines({ db, version }: { db: string; version: unknown })
                       <td class="muted" title={line.time}>
                         {formatTime(line.time)}
                       </td>
-                      <td class="wrap">
+                      <td class="wrap full-line">
                         <code>{line.original_line}</code>
                         <small class="reason">{line.error_message}</small>
                       </td>

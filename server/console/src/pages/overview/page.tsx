@@ -1,0 +1,89 @@
+// The Overview page, on which the console opens: devices, alerts, ingest and rejected lines.
+
+import { linkTo, route } from "../../state/route";
+import { formatCompact, formatCount } from "../../ui/format";
+import { PageHeader, Stat, type Tone } from "../../ui/layout";
+import { countInstances, useAlertStatus } from "../alerts/queries";
+import { SilencePicker } from "../devices/fleet";
+import { silenceLimit } from "../devices/queries";
+import { RejectedLines } from "../write/rejected";
+import { AlertsCard, IngestCard, SilentCard } from "./cards";
+import { currentRate, LISTED_ROWS, useFleet, useIngest, useRejectedCount } from "./queries";
+
+/** A node keeps this many rejected lines, so a count that reaches it is a lower bound. */
+const MAX_RETAINED_LINES = 1_000;
+
+export function OverviewPage({ db }: { db: string }) {
+  const { silence } = route.value.params;
+  const fleet = useFleet(db, silenceLimit(silence));
+  const status = useAlertStatus(db, LISTED_ROWS);
+  const ingest = useIngest(db);
+  const rejected = useRejectedCount(db);
+  const linkToDevices = (status: string) => linkTo("devices", { status, silence });
+
+  return (
+    <div class="page overview">
+      <PageHeader title="Overview" detail={`The current state of the database “${db}”.`}>
+        <SilencePicker />
+      </PageHeader>
+      <dl class="card stats">
+        <Figure label="Active devices" value={fleet.data?.active} href={linkToDevices("active")} />
+        <Figure
+          label="Silent devices"
+          value={fleet.data?.silent}
+          tone="warning"
+          href={linkToDevices("silent")}
+        />
+        <Figure
+          label="Firing alerts"
+          value={status.data && countInstances(status.data.alerts, ["firing"])}
+          tone="bad"
+          href={linkTo("alerts")}
+        />
+        <Figure
+          label="Lines per second"
+          value={ingest.data?.length ? currentRate(ingest.data) : undefined}
+          format={formatCompact}
+          href={linkTo("cluster")}
+        />
+        <Figure
+          label="Rejected lines, last hour"
+          value={rejected.data}
+          format={(count) => formatCount(count) + (count < MAX_RETAINED_LINES ? "" : "+")}
+          tone="warning"
+          href={linkTo("write")}
+        />
+      </dl>
+      <AlertsCard status={status} />
+      <div class="columns">
+        <IngestCard ingest={ingest} />
+        <SilentCard fleet={fleet} />
+      </div>
+      <RejectedLines db={db} limit={LISTED_ROWS} />
+    </div>
+  );
+}
+
+interface FigureProps {
+  label: string;
+  value?: number;
+  format?: (value: number) => string;
+  /** The tone of a value other than zero. */
+  tone?: Tone;
+  href: string;
+}
+
+/** A key figure that links to the page with its details. */
+function Figure({ label, value, format = formatCount, tone, href }: FigureProps) {
+  return (
+    <Stat label={label} tone={value ? tone : undefined}>
+      {value === undefined ? (
+        "–"
+      ) : (
+        <a href={href} aria-label={`${label}: ${format(value)}`}>
+          {format(value)}
+        </a>
+      )}
+    </Stat>
+  );
+}
