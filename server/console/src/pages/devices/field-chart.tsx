@@ -1,11 +1,15 @@
 // The chart of one field of one device, with its anomalies and optionally a forecast.
 
+import { BellPlus } from "lucide";
+import { useState } from "preact/hooks";
 import { selectQueued } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { rangeParams, refreshIntervalMs, selectedRange, setRange } from "../../state/time-range";
 import { Chart } from "../../ui/chart";
+import { Button } from "../../ui/controls";
 import { Badge, Card, Empty, Loaded, Notice, OpenAsSql } from "../../ui/layout";
 import { MAX_SERIES, pivotRecords } from "../../ui/series";
+import { AlertDialog } from "./alert-dialog";
 import { fieldSql, type Source } from "./queries";
 
 interface FieldChartProps {
@@ -17,6 +21,7 @@ interface FieldChartProps {
 }
 
 export function FieldChart({ db, source, splitTags, field, hasForecast }: FieldChartProps) {
+  const [isDialogOpen, setDialogOpen] = useState(false);
   const range = selectedRange();
   const sql = fieldSql(source, splitTags, field, hasForecast);
   const chart = useResource(
@@ -46,7 +51,17 @@ export function FieldChart({ db, source, splitTags, field, hasForecast }: FieldC
           </Badge>
         )
       }
-      actions={<OpenAsSql sql={sql} />}
+      actions={
+        <>
+          <Button
+            variant="quiet"
+            icon={BellPlus}
+            title={`Create an alert on ${field}`}
+            onClick={() => setDialogOpen(true)}
+          />
+          <OpenAsSql sql={sql} />
+        </>
+      }
     >
       {chart.data?.data.hasMoreSeries && (
         <Notice>Showing the first {MAX_SERIES} series. Open the SQL to choose others.</Notice>
@@ -66,6 +81,13 @@ export function FieldChart({ db, source, splitTags, field, hasForecast }: FieldC
           )
         }
       </Loaded>
+      {isDialogOpen && (
+        <AlertDialog
+          db={db}
+          subject={{ source, field, splitTags }}
+          onClose={() => setDialogOpen(false)}
+        />
+      )}
     </Card>
   );
 }
