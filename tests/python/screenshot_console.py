@@ -16,6 +16,8 @@ from harness.browser import Console, demo, launch
 DIRECTORY = ROOT / "docs/images"
 # Time for the charts of the Cluster page to fill.
 WARM_UP_S = 70
+# Time after which the load of the demo's history has left the overview's chart.
+OVERVIEW_WARM_UP_S = 310
 SQL = """SELECT time_bucket($bucket, time) AS time, model, avg(heart_rate) AS heart_rate
 FROM watch
 WHERE time BETWEEN $from AND $to
@@ -41,6 +43,8 @@ def main():
             device = {"device": "watch-000001", "range": "2d", "forecast": "on"}
             take(browser, url, "device", "dark", "devices", **device)
             take(browser, url, "query", "light", "query", q=SQL, view="chart", range="2d")
+            time.sleep(OVERVIEW_WARM_UP_S)
+            take(browser, url, "overview", "light", "overview", silence=300)
         with demo("--cluster") as url:
             time.sleep(WARM_UP_S)
             take(browser, url, "cluster", "light", "cluster", minutes=1)
