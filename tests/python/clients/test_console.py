@@ -617,4 +617,8 @@ def test_tutorial_goes_from_the_demo_to_a_chart_without_sql(browser, arguments, 
         later = time.strftime("%FT%TZ", time.gmtime(time.time() + 3))
         console.open("query", db="demo", q=sql.format(later), refresh="2s")
         expect(page.get_by_role("cell", name="true")).to_have_count(2)
+
+        console.open()
+        expect(console.link("Firing alerts: 1")).to_be_visible(timeout=60_000)
+        expect(page.get_by_role("row").filter(has_text="Firing")).to_contain_text("fridge-000003")
         console.close()
