@@ -741,7 +741,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
     let list = token(&node, &["list", "--token", secret]).expect_success();
     assert!(list.contains("\nmeter,write,cellar,20"), "{list}");
     assert!(
-        list.starts_with("name,permissions,database,created\ngate,write,home,20"),
+        list.starts_with("name,permissions,database,created,expires\ngate,write,home,20"),
         "{list}"
     );
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const COMMANDS: [&str; 14] = [
+const COMMANDS: [&str; 15] = [
     "serve",
     "demo",
     "sql",
@@ -15,6 +15,7 @@ const COMMANDS: [&str; 14] = [
     "inspect",
     "doctor",
     "token",
+    "issuer",
     "config",
     "completions",
 ];

@@ -33,7 +33,7 @@ pub(super) struct KeygenArgs {
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  alluvium issuer sign vendor watch-17 --db fleet --private-key vendor.key --read-from now")]
+  alluvium issuer sign vendor watch-17 --private-key vendor.key --read-from now")]
 pub(super) struct SignArgs {
     /// Issuer name
     name: String,

@@ -22,8 +22,8 @@ use crate::output::table::escape_control_chars;
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   alluvium issuer keygen --private-key vendor.key --public-key vendor.pub
-  alluvium issuer create vendor --db fleet --tables watch,phone --public-key vendor.pub
-  alluvium issuer sign vendor watch-17 --db fleet --private-key vendor.key
+  alluvium issuer create vendor --tables watch,phone --public-key vendor.pub
+  alluvium issuer sign vendor watch-17 --private-key vendor.key
   alluvium issuer deny vendor watch-17")]
 pub(crate) struct IssuerArgs {
     #[command(subcommand)]
@@ -100,7 +100,7 @@ enum IssuerCommand {
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  alluvium issuer create vendor --db fleet --tables watch,phone --public-key vendor.pub")]
+  alluvium issuer create vendor --tables watch,phone --public-key vendor.pub")]
 struct CreateArgs {
     /// Issuer name, which its tokens have in the claim iss
     name: String,
