@@ -67,12 +67,27 @@ export async function loadCatalog(db: string, signal: AbortSignal): Promise<Cata
   };
 }
 
-/** Returns the tables that devices write to. */
-export function telemetryTables({ tables }: Catalog): Table[] {
-  return tables.filter(({ name }) => name !== ALERT_HISTORY);
+/** Returns whether `table` is an attribute table, which has no time. */
+export function isAttributeTable(table: Table): boolean {
+  return !table.columns.some(({ kind }) => kind === "time");
 }
 
-/** Returns the fields of `table` that can be charted. */
+/** Returns whether the rows of `table` belong to devices. */
+export function hasRoutingTag({ routingTag }: Catalog, table: Table): boolean {
+  return table.columns.some(({ name, kind }) => name === routingTag && kind === "tag");
+}
+
+/** Returns the attribute tables that describe devices. */
+export function deviceAttributeTables(catalog: Catalog): Table[] {
+  return catalog.tables.filter((table) => isAttributeTable(table) && hasRoutingTag(catalog, table));
+}
+
+/** Returns the tables that devices write to. */
+export function telemetryTables({ tables }: Catalog): Table[] {
+  return tables.filter((table) => table.name !== ALERT_HISTORY && !isAttributeTable(table));
+}
+
+/** Returns the fields of `table` that hold numbers. */
 export function numericFields(table: Table): Column[] {
   return table.columns.filter(
     ({ kind, type }) => kind === "field" && type !== "string" && type !== "boolean",

@@ -1,4 +1,4 @@
-// The state of a page whose database has no tables. It leads to the Write page.
+// The state of a page whose database has no telemetry. It leads to the Write page.
 
 import { Database } from "lucide";
 import { linkTo } from "../state/route";
@@ -8,7 +8,7 @@ export function NoData({ db }: { db: string }) {
   return (
     <Empty
       icon={Database}
-      title={`The database “${db}” is empty`}
+      title={`The database “${db}” has no points`}
       detail="Tables and devices appear as soon as the first point arrives."
     >
       <a class="button primary" href={linkTo("write")}>

@@ -2,7 +2,13 @@
 
 import { Clock, Cpu, TrendingUp } from "lucide";
 import { useState } from "preact/hooks";
-import { type Catalog, numericFields, type Table, telemetryTables } from "../../api/catalog";
+import {
+  type Catalog,
+  hasRoutingTag,
+  numericFields,
+  type Table,
+  telemetryTables,
+} from "../../api/catalog";
 import type { Cell } from "../../api/csv";
 import { select, selectQueued } from "../../api/sql";
 import { useResource } from "../../state/resource";
@@ -115,9 +121,7 @@ async function findTables(
 ): Promise<Membership[]> {
   const { db, routingTag } = catalog;
   const lookups = telemetryTables(catalog)
-    .filter(({ columns }) =>
-      columns.some(({ name, kind }) => name === routingTag && kind === "tag"),
-    )
+    .filter((table) => hasRoutingTag(catalog, table))
     .map(async (table) => {
       const source = { table: table.name, routingTag, device };
       const tags = table.columns

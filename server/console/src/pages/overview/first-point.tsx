@@ -34,8 +34,8 @@ export function FirstPoint({
         title="Send your first point"
         detail={
           <>
-            The database “{db}” is empty. Run the code below, and the device appears here. For a
-            simulated fleet, run <code>alluvium demo</code>.
+            The database “{db}” has no points. Run the code below, and the device appears here. For
+            a simulated fleet, run <code>alluvium demo</code>.
           </>
         }
       >

@@ -12,7 +12,7 @@ const KEYWORDS =
   "current row qualify window filter asc desc nulls cast interval exists values explain analyze " +
   "show describe create alter drop database table set if flush compact kill query user default " +
   "true false null top into fetch lateral unnest array current_date current_time current_timestamp " +
-  "struct trim";
+  "struct trim insert update delete attribute";
 
 const dialect = SQLDialect.define({
   keywords: KEYWORDS,

@@ -6,6 +6,7 @@ import {
   type Catalog,
   type Column,
   IN_DATABASE,
+  isAttributeTable,
   numericFields,
   type Table,
 } from "../../api/catalog";
@@ -73,17 +74,19 @@ interface TableNodeProps {
 
 function TableNode({ catalog, table, index, size }: TableNodeProps) {
   const [isOpen, setOpen] = useState(index === 0);
+  const hasTime = !isAttributeTable(table);
   const isCounted = isOpen || index < EAGERLY_COUNTED_TABLES;
   const { data: stats, error } = useResource(
     async (signal) => {
       if (!isCounted) return undefined;
-      const sql = `SELECT count(*) AS rows, min(time) AS first, max(time) AS last FROM ${quoteName(table.name)}`;
-      type Stats = { rows: string; first: string | null; last: string | null };
+      const span = hasTime ? ", min(time) AS first, max(time) AS last" : "";
+      const sql = `SELECT count(*) AS rows${span} FROM ${quoteName(table.name)}`;
+      type Stats = { rows: string; first?: string | null; last?: string | null };
       return (await selectQueued<Stats>({ db: catalog.db, sql }, signal))[0];
     },
-    [catalog.db, table.name, isCounted],
+    [catalog.db, table.name, hasTime, isCounted],
   );
-  const chartable = numericFields(table);
+  const chartable = hasTime ? numericFields(table) : [];
 
   return (
     <details open={isOpen} onToggle={(event) => setOpen(event.currentTarget.open)}>
@@ -101,16 +104,25 @@ function TableNode({ catalog, table, index, size }: TableNodeProps) {
             <dd title={error?.message}>
               {stats ? formatCount(stats.rows) : error ? "unavailable" : "…"}
             </dd>
-            <dt>From</dt>
-            <dd title={stats?.first ?? ""}>{stats?.first ? formatTime(stats.first) : "–"}</dd>
-            <dt>To</dt>
-            <dd title={stats?.last ?? ""}>{stats?.last ? formatTime(stats.last) : "–"}</dd>
+            {hasTime ? (
+              <>
+                <dt>From</dt>
+                <dd title={stats?.first ?? ""}>{stats?.first ? formatTime(stats.first) : "–"}</dd>
+                <dt>To</dt>
+                <dd title={stats?.last ?? ""}>{stats?.last ? formatTime(stats.last) : "–"}</dd>
+              </>
+            ) : (
+              <>
+                <dt>Kind</dt>
+                <dd>attribute table</dd>
+              </>
+            )}
             <dt>Size</dt>
             <dd>{size}</dd>
           </dl>
           <a class="tree-row link" href={linkTo("query", { q: recentRows(table) })}>
             <Icon of={Table2} />
-            Show recent rows
+            {hasTime ? "Show recent rows" : "Show rows"}
           </a>
           {table.columns.map((column) =>
             chartable.includes(column) ? (

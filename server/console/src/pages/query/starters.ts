@@ -1,13 +1,20 @@
 // Statements that the console writes for the user, as starting points.
 
-import { type Catalog, numericFields, type Table, telemetryTables } from "../../api/catalog";
+import {
+  type Catalog,
+  isAttributeTable,
+  numericFields,
+  type Table,
+  telemetryTables,
+} from "../../api/catalog";
 import { sqlName } from "./language";
 
 const IDENTIFIER_TAG = /(^|_)(id|serial|uuid)$/;
 
-/** Returns a query for the most recent rows of `table`. */
+/** Returns a query for the most recent rows of `table`, or for any rows if it has no time. */
 export function recentRows(table: Table): string {
-  return `SELECT * FROM ${sqlName(table.name)} ORDER BY time DESC LIMIT 1000`;
+  const order = isAttributeTable(table) ? "" : " ORDER BY time DESC";
+  return `SELECT * FROM ${sqlName(table.name)}${order} LIMIT 1000`;
 }
 
 /** Returns a query for the average of `field` over the time range, with a line per value of a tag. */
