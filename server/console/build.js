@@ -9,9 +9,25 @@ import { build } from "esbuild";
 
 rmSync("dist", { recursive: true, force: true });
 cpSync("static", "dist", { recursive: true });
+
+// Leaflet detects a browser feature by assigning markup, which Trusted Types forbid. Nothing reads
+// the result.
+const MARKUP_PROBE = "div.innerHTML = '<svg/>';";
+const leafletWithoutProbe = {
+  name: "leaflet-without-probe",
+  setup(build) {
+    build.onLoad({ filter: /leaflet-src\.esm\.js$/ }, ({ path }) => {
+      const source = readFileSync(path, "utf8");
+      if (!source.includes(MARKUP_PROBE)) throw new Error("Leaflet has changed: review the probe");
+      return { contents: source.replace(MARKUP_PROBE, "") };
+    });
+  },
+};
+
 const { metafile } = await build({
   entryPoints: [
     { in: "src/main.tsx", out: "console" },
+    { in: "src/map/index.ts", out: "map" },
     { in: "src/styles/index.css", out: "console" },
   ],
   outdir: "dist",
@@ -20,6 +36,10 @@ const { metafile } = await build({
   format: "esm",
   target: ["chrome120", "firefox124", "safari17.4"],
   metafile: true,
+  alias: { leaflet: "./node_modules/leaflet/dist/leaflet-src.esm.js" },
+  // Only the controls and markers of Leaflet that the console replaces have images.
+  loader: { ".png": "empty" },
+  plugins: [leafletWithoutProbe],
 });
 
 const packages = Object.keys(metafile.inputs).flatMap(

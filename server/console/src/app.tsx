@@ -137,7 +137,7 @@ function Page({ db, onSchemaChange }: { db: string; onSchemaChange: () => void }
         <Loaded resource={catalog}>
           {(data) =>
             telemetryTables(data).length > 0 ? (
-              <OverviewPage db={db} />
+              <OverviewPage catalog={data} />
             ) : (
               <FirstPoint catalog={data} reloadCatalog={reload} />
             )

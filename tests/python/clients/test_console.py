@@ -20,7 +20,7 @@ from harness.browser import HOSTILE, Console, sensor_lines, slow, write
 from harness.dev_cluster import DevCluster
 
 CONSOLE = ROOT / "server/console"
-SERVED_FILES = ["index.html", "console.js", "console.css", "icon.svg"]
+SERVED_FILES = ["index.html", "console.js", "console.css", "icon.svg", "map.js"]
 ENDLESS_SQL = "SELECT max(value % 7) FROM range(1000000000000)"
 
 
@@ -61,8 +61,10 @@ def test_bundle_is_current_and_small():
     assert actual == recorded, (
         "console/dist is stale; run in server/console/: npm ci && npm run build"
     )
-    sizes = [len(gzip.compress((CONSOLE / "dist" / name).read_bytes())) for name in SERVED_FILES]
-    assert sum(sizes) <= 300_000
+    sizes = {n: len(gzip.compress((CONSOLE / "dist" / n).read_bytes())) for n in SERVED_FILES}
+    # The map is loaded on demand.
+    assert sizes.pop("map.js") <= 300_000
+    assert sum(sizes.values()) <= 300_000
 
 
 def test_empty_database_leads_from_a_write_to_a_chart(console):

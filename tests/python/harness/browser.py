@@ -116,12 +116,13 @@ class Console:
         """Forgets the errors that match. Chromium logs one for every response that is not 2xx."""
         self.errors[:] = [error for error in self.errors if not re.search(pattern, error)]
 
-    def close(self):
+    def close(self, allowed_origin=None):
         """Fails if the page logged an error, such as a CSP violation, or used another host."""
         errors, requests = list(self.errors), list(self.requests)
         self.context.close()
         assert not errors, errors
-        foreign = [url for url in requests if not url.removeprefix("blob:").startswith(self.url)]
+        origins = (self.url, allowed_origin or self.url)
+        foreign = [url for url in requests if not url.removeprefix("blob:").startswith(origins)]
         assert not foreign, foreign
 
 

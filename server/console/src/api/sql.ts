@@ -7,11 +7,14 @@ import { request } from "./http";
 const PAGE_ROWS = 100_000;
 const PAGE_CHARACTERS = 64_000_000;
 
-export interface Statement {
-  db: string;
+export interface Query {
   sql: string;
   /** Values of the `$name` placeholders. */
-  params?: Record<string, string>;
+  params?: Record<string, string | number>;
+}
+
+export interface Statement extends Query {
+  db: string;
   /** Whether the statement may change data. Otherwise it is sent with GET, which allows only reads. */
   mayWrite?: boolean;
   /** Whether a statement that cannot be undone fails with {@link ConfirmationRequest} instead of running. */

@@ -73,3 +73,10 @@ export function useResource<T>(
     cancel: () => abort.current(),
   };
 }
+
+/** Returns `data`, or while it is loaded for a new key, the data of the previous key. */
+export function useLastLoaded<T>(data: T | undefined): T | undefined {
+  const last = useRef(data);
+  if (data !== undefined) last.current = data;
+  return last.current;
+}

@@ -1,4 +1,4 @@
-// The page of one device: its tags and a chart of each of its numeric fields.
+// The page of one device: its attributes, its track, its tags and a chart of each of its numeric fields.
 
 import { Clock, Cpu, TrendingUp } from "lucide";
 import { useState } from "preact/hooks";
@@ -18,8 +18,11 @@ import { Button } from "../../ui/controls";
 import { formatAge, formatCount, formatDuration, formatTime } from "../../ui/format";
 import { Empty, Loaded, PageHeader, Stat } from "../../ui/layout";
 import { RangePicker, RefreshPicker } from "../../ui/time-controls";
+import { findPositionSources } from "../positions/sources";
+import { TrackCard } from "../positions/track";
+import { AttributeCards } from "./attributes";
+import { StatusBadge } from "./device-table";
 import { FieldChart } from "./field-chart";
-import { StatusBadge } from "./fleet";
 import { type DeviceHistory, deviceSql, seriesTagsSql, silenceLimit, type Source } from "./queries";
 
 /** Number of charts of a table that are shown at first, and that "Show more" adds. */
@@ -47,6 +50,18 @@ export function DevicePage({ catalog, device }: { catalog: Catalog; device: stri
   );
   const tables = useResource((signal) => findTables(catalog, device, signal), [catalog, device]);
   const row = status.data?.[0];
+  // A device can have attributes and a fixed position before its first point.
+  const description = (
+    <>
+      <AttributeCards catalog={catalog} device={device} />
+      <TrackCard
+        key={`${db} ${device}`}
+        db={db}
+        sources={findPositionSources(catalog)}
+        device={device}
+      />
+    </>
+  );
 
   return (
     <div class="page">
@@ -75,13 +90,16 @@ export function DevicePage({ catalog, device }: { catalog: Catalog; device: stri
       <Loaded resource={status}>
         {([row]) =>
           !row ? (
-            <div class="card">
-              <Empty
-                icon={Cpu}
-                title="Device not found"
-                detail={`The database “${db}” has no points from it.`}
-              />
-            </div>
+            <>
+              {description}
+              <div class="card">
+                <Empty
+                  icon={Cpu}
+                  title="Device not found"
+                  detail={`The database “${db}” has no points from it.`}
+                />
+              </div>
+            </>
           ) : (
             <>
               <dl class="card stats">
@@ -90,6 +108,7 @@ export function DevicePage({ catalog, device }: { catalog: Catalog; device: stri
                 <Stat label="Average interval">{formatSpacing(row)}</Stat>
                 <Stat label="Points">{formatCount(row.rows)}</Stat>
               </dl>
+              {description}
               {isInRange(row) ? (
                 <Loaded resource={tables}>
                   {(all) =>

@@ -1,35 +1,30 @@
-// The fleet as a searchable, sortable and paged list.
+// The fleet as a paged list that can be searched, filtered and sorted.
 
-import { ArrowDown, ArrowUp, Cpu, Search, WifiOff } from "lucide";
+import { Cpu, Search, WifiOff } from "lucide";
 import { useEffect, useState } from "preact/hooks";
 import { type Catalog, telemetryTables } from "../../api/catalog";
 import { select } from "../../api/sql";
+import { SEARCH_DELAY_MS } from "../../state/debounce";
 import { useResource } from "../../state/resource";
-import { linkTo, route, setParams } from "../../state/route";
+import { route, setParams } from "../../state/route";
 import { refreshIntervalMs } from "../../state/time-range";
 import { Button, Icon, Segmented, Select } from "../../ui/controls";
-import { formatAge, formatCount, formatTime, plural } from "../../ui/format";
-import { Badge, Empty, Loaded, PageHeader, Scroller, Stat } from "../../ui/layout";
+import { formatCount, plural } from "../../ui/format";
+import { Empty, Loaded, PageHeader, Stat } from "../../ui/layout";
 import { RefreshPicker } from "../../ui/time-controls";
 import { NoData } from "../no-data";
+import { COLUMNS, DeviceTable } from "./device-table";
+import { LabelFilters, selectedFilters } from "./label-filter";
+import { findLabels, matchingDevicesQuery } from "./labels";
 import {
   type Device,
   type FleetSummary,
-  fleetPageSql,
-  fleetSummarySql,
+  fleetPageQuery,
+  fleetSummaryQuery,
   PAGE_SIZE,
   SILENCE_LIMITS,
   silenceLimit,
 } from "./queries";
-
-/** Time without typing after which a search starts. */
-const SEARCH_DELAY_MS = 250;
-
-const COLUMNS: { key: keyof Device; title: string }[] = [
-  { key: "device_id", title: "Device" },
-  { key: "silent", title: "Status" },
-  { key: "last_seen", title: "Last seen" },
-];
 
 export function FleetPage({ catalog }: { catalog: Catalog }) {
   return (
@@ -68,29 +63,32 @@ export function SilencePicker() {
   );
 }
 
-function Fleet({ catalog: { db, routingTag } }: { catalog: Catalog }) {
+function Fleet({ catalog }: { catalog: Catalog }) {
+  const { db, routingTag } = catalog;
   const { params } = route.value;
+  const limit = silenceLimit(params.silence);
+  const labels = findLabels(catalog, limit);
+  const labelFilters = selectedFilters();
   const filter = {
     search: params.search ?? "",
     status: params.status ?? "all",
-    limit: silenceLimit(params.silence),
+    limit,
+    labeled: labelFilters.length > 0 ? matchingDevicesQuery(labels, labelFilters) : undefined,
   };
   const sort = COLUMNS.find(({ key }) => key === params.sort)?.key ?? "device_id";
   const isDescending = params.order === "desc";
   const page = /^\d{1,9}$/.test(params.page ?? "") ? Number(params.page) : 0;
 
-  const [summarySql, pageSql] = [
-    fleetSummarySql(filter),
-    fleetPageSql(filter, sort, isDescending, page),
-  ];
+  const summaryQuery = fleetSummaryQuery(filter);
+  const pageQuery = fleetPageQuery(filter, sort, isDescending, page);
   const summary = useResource(
-    (signal) => select<FleetSummary>({ db, sql: summarySql }, signal),
-    [db, summarySql],
+    (signal) => select<FleetSummary>({ db, ...summaryQuery }, signal),
+    [db, summaryQuery],
     refreshIntervalMs(),
   );
   const devices = useResource(
-    (signal) => select<Device>({ db, sql: pageSql }, signal),
-    [db, pageSql],
+    (signal) => select<Device>({ db, ...pageQuery }, signal),
+    [db, pageQuery],
     refreshIntervalMs(),
   );
   const totals = summary.data?.[0];
@@ -103,11 +101,7 @@ function Fleet({ catalog: { db, routingTag } }: { catalog: Catalog }) {
         detail={`No point in this database has the tag ${routingTag}. If another tag identifies your devices, such as Telegraf's host, write to a database made with CREATE DATABASE name WITH (routing_tag = 'host').`}
       />
     ) : (
-      <Empty
-        icon={Search}
-        title="No matching devices"
-        detail="Change the search or the status filter."
-      />
+      <Empty icon={Search} title="No matching devices" detail="Change the search or the filters." />
     );
   return (
     <>
@@ -137,12 +131,19 @@ function Fleet({ catalog: { db, routingTag } }: { catalog: Catalog }) {
             <Pager page={page} total={Number(totals.matching)} />
           )}
         </div>
+        <LabelFilters db={db} labels={labels} />
         <Loaded resource={devices}>
           {(rows) =>
             rows.length === 0 ? (
               noMatch
             ) : (
-              <DeviceTable devices={rows} sort={sort} isDescending={isDescending} />
+              <DeviceTable
+                db={db}
+                labels={labels}
+                devices={rows}
+                sort={sort}
+                isDescending={isDescending}
+              />
             )
           }
         </Loaded>
@@ -192,71 +193,5 @@ function Pager({ page, total }: { page: number; total: number }) {
         Next
       </Button>
     </div>
-  );
-}
-
-function DeviceTable({
-  devices,
-  sort,
-  isDescending,
-}: {
-  devices: Device[];
-  sort: string;
-  isDescending: boolean;
-}) {
-  const { silence } = route.value.params;
-  const sortBy = (key: string) =>
-    setParams({
-      sort: key,
-      order: key === sort && !isDescending ? "desc" : undefined,
-      page: undefined,
-    });
-  return (
-    <Scroller label="Devices">
-      <table class="list">
-        <thead>
-          <tr>
-            {COLUMNS.map((column) => (
-              <th
-                aria-sort={
-                  column.key !== sort ? undefined : isDescending ? "descending" : "ascending"
-                }
-              >
-                <button type="button" onClick={() => sortBy(column.key)}>
-                  {column.title}
-                  {column.key === sort && <Icon of={isDescending ? ArrowDown : ArrowUp} />}
-                </button>
-              </th>
-            ))}
-          </tr>
-        </thead>
-        <tbody>
-          {devices.map((device) => (
-            <tr key={device.device_id}>
-              <td class="wrap">
-                <a class="link" href={linkTo("devices", { device: device.device_id, silence })}>
-                  {device.device_id}
-                </a>
-              </td>
-              <td>
-                <StatusBadge device={device} />
-              </td>
-              <td title={device.last_seen}>
-                {formatAge(Number(device.age))}{" "}
-                <span class="muted wide-only">· {formatTime(device.last_seen)} UTC</span>
-              </td>
-            </tr>
-          ))}
-        </tbody>
-      </table>
-    </Scroller>
-  );
-}
-
-export function StatusBadge({ device }: { device: Device }) {
-  return device.silent === "true" ? (
-    <Badge tone="warning">Silent</Badge>
-  ) : (
-    <Badge tone="good">Active</Badge>
   );
 }

@@ -1,7 +1,7 @@
 // The SQL behind the Devices pages. Searching, sorting and paging happen on the server, so the size
 // of the fleet does not matter to the browser.
 
-import { quoteText } from "../../api/sql";
+import { type Query, quoteText } from "../../api/sql";
 import { sqlName } from "../query/language";
 
 export const PAGE_SIZE = 50;
@@ -28,8 +28,8 @@ export function silenceLimit(choice: string | undefined): string {
  * Defines `fleet`: the `columns` of `system.devices`, the seconds since each device's last point, and
  * whether those exceed `limit`.
  */
-function withFleet(columns: string, limit: string): string {
-  return `WITH aged AS (
+function defineFleet(columns: string, limit: string): string {
+  return `aged AS (
   SELECT ${columns}, to_unixtime(now()) - to_unixtime(last_seen) AS age FROM system.devices),
 fleet AS (SELECT *, age > ${limit} AS silent FROM aged)`;
 }
@@ -65,39 +65,55 @@ export interface FleetFilter {
   status: string;
   /** One of {@link SILENCE_LIMITS}. */
   limit: string;
+  /** A query for each `device` that has the requested tags and attributes. */
+  labeled?: Query;
 }
 
-function condition({ search, status }: FleetFilter): string {
-  const byName = `strpos(lower(device_id), lower(${quoteText(search)})) > 0`;
-  return (
-    byName + (status === "silent" ? " AND silent" : status === "active" ? " AND NOT silent" : "")
-  );
+/** Returns the parts of a query of the filtered fleet. */
+function filterFleet({ search, status, limit, labeled }: FleetFilter) {
+  const conditions = ["strpos(lower(device_id), lower($search)) > 0"];
+  if (status === "silent") conditions.push("silent");
+  if (status === "active") conditions.push("NOT silent");
+  if (labeled) conditions.push("labeled.device IS NOT NULL");
+
+  // `labeled` comes first, where the other definitions cannot hide a table such as "fleet".
+  const first = labeled ? `labeled AS (${labeled.sql}),\n` : "";
+  return {
+    definitions: `WITH ${first}${defineFleet(LISTED_COLUMNS, limit)}`,
+    from: labeled ? "fleet LEFT JOIN labeled ON device_id = labeled.device" : "fleet",
+    condition: conditions.join(" AND "),
+    params: { search, ...labeled?.params },
+  };
 }
 
 /** Returns a query for one {@link FleetSummary}. */
-export function fleetSummarySql(filter: FleetFilter): string {
-  return `${withFleet(LISTED_COLUMNS, filter.limit)}
+export function fleetSummaryQuery(filter: FleetFilter): Query {
+  const { definitions, from, condition, params } = filterFleet(filter);
+  const sql = `${definitions}
 SELECT count(*) AS devices, count(*) FILTER (WHERE silent) AS silent,
-  count(*) FILTER (WHERE ${condition(filter)}) AS matching
-FROM fleet`;
+  count(*) FILTER (WHERE ${condition}) AS matching
+FROM ${from}`;
+  return { sql, params };
 }
 
 /** Returns a query for one page of devices. `page` counts from 0. */
-export function fleetPageSql(
+export function fleetPageQuery(
   filter: FleetFilter,
   sort: keyof Device,
   isDescending: boolean,
   page: number,
-): string {
+): Query {
+  const { definitions, from, condition, params } = filterFleet(filter);
   const order = `${sort} ${isDescending ? "DESC" : "ASC"}${sort === "device_id" ? "" : ", device_id"}`;
-  return `${withFleet(LISTED_COLUMNS, filter.limit)}
-SELECT * FROM fleet WHERE ${condition(filter)}
+  const sql = `${definitions}
+SELECT fleet.* FROM ${from} WHERE ${condition}
 ORDER BY ${order} LIMIT ${PAGE_SIZE} OFFSET ${page * PAGE_SIZE}`;
+  return { sql, params };
 }
 
 /** Returns a query for one {@link DeviceHistory}. */
 export function deviceSql(device: string, limit: string): string {
-  return `${withFleet("*", limit)}
+  return `WITH ${defineFleet("*", limit)}
 SELECT *,
   CAST(to_unixtime(last_seen) - to_unixtime(first_seen) AS DOUBLE) / greatest(rows - 1, 1) AS spacing
 FROM fleet WHERE device_id = ${quoteText(device)}`;

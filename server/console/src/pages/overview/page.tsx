@@ -1,24 +1,36 @@
-// The Overview page, on which the console opens: devices, alerts, ingest and rejected lines.
+// The Overview page, on which the console opens: devices, alerts, a map, ingest and rejected lines.
 
+import type { Catalog } from "../../api/catalog";
 import { linkTo, route } from "../../state/route";
 import { formatCompact, formatCount } from "../../ui/format";
 import { PageHeader, Stat, type Tone } from "../../ui/layout";
 import { countInstances, useAlertStatus } from "../alerts/queries";
 import { SilencePicker } from "../devices/fleet";
 import { silenceLimit } from "../devices/queries";
+import { FleetMap } from "../positions/fleet-map";
+import { findPositionSources } from "../positions/sources";
 import { RejectedLines } from "../write/rejected";
 import { AlertsCard, IngestCard, SilentCard } from "./cards";
-import { currentRate, LISTED_ROWS, useFleet, useIngest, useRejectedCount } from "./queries";
+import {
+  currentRate,
+  LISTED_ROWS,
+  mapIntervalMs,
+  useFleet,
+  useIngest,
+  useRejectedCount,
+} from "./queries";
 
 /** A node keeps this many rejected lines, so a count that reaches it is a lower bound. */
 const MAX_RETAINED_LINES = 1_000;
 
-export function OverviewPage({ db }: { db: string }) {
+export function OverviewPage({ catalog }: { catalog: Catalog }) {
+  const { db } = catalog;
   const { silence } = route.value.params;
   const fleet = useFleet(db, silenceLimit(silence));
   const status = useAlertStatus(db, LISTED_ROWS);
   const ingest = useIngest(db);
   const rejected = useRejectedCount(db);
+  const sources = findPositionSources(catalog);
   const linkToDevices = (status: string) => linkTo("devices", { status, silence });
 
   return (
@@ -55,6 +67,9 @@ export function OverviewPage({ db }: { db: string }) {
         />
       </dl>
       <AlertsCard status={status} />
+      {sources.length > 0 && (
+        <FleetMap key={db} db={db} sources={sources} intervalMs={mapIntervalMs(fleet.data)} />
+      )}
       <div class="columns">
         <IngestCard ingest={ingest} />
         <SilentCard fleet={fleet} />

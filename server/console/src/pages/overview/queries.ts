@@ -4,7 +4,12 @@ import { select } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { historySql, INGEST_RATE } from "../cluster/activity";
 import { useSystemRows } from "../cluster/topology";
-import { type Device, fleetPageSql, type FleetSummary, fleetSummarySql } from "../devices/queries";
+import {
+  type Device,
+  fleetPageQuery,
+  type FleetSummary,
+  fleetSummaryQuery,
+} from "../devices/queries";
 import { FROM_REJECTED_LINES } from "../write/rejected";
 
 /** Number of rows in each list. */
@@ -13,6 +18,8 @@ export const INGEST_SQL = historySql(INGEST_RATE, "5");
 /** The fleet is polled less often, because its queries read the latest row of every series. */
 const FLEET_INTERVAL_MS = 30_000;
 const POLL_INTERVAL_MS = 5_000;
+/** The map of a fleet up to this size is polled as often as the other cards. */
+const MAX_SMALL_FLEET = 1_000;
 /** Number of two-second samples that the current ingest rate is the average of. */
 const AVERAGED_SAMPLES = 5;
 
@@ -29,10 +36,10 @@ export type IngestSample = { time: string; lines: string };
 export function useFleet(db: string, limit: string) {
   const filter = { search: "", status: "silent", limit };
   const load = async (signal: AbortSignal): Promise<Fleet> => {
-    const [totals] = await select<FleetSummary>({ db, sql: fleetSummarySql(filter) }, signal);
+    const [totals] = await select<FleetSummary>({ db, ...fleetSummaryQuery(filter) }, signal);
     const silent = Number(totals.silent);
-    const sql = fleetPageSql(filter, "last_seen", true, 0);
-    const devices = silent > 0 ? await select<Device>({ db, sql }, signal) : [];
+    const query = fleetPageQuery(filter, "last_seen", true, 0);
+    const devices = silent > 0 ? await select<Device>({ db, ...query }, signal) : [];
     return {
       active: Number(totals.devices) - silent,
       silent,
@@ -40,6 +47,12 @@ export function useFleet(db: string, limit: string) {
     };
   };
   return useResource(load, [db, limit], FLEET_INTERVAL_MS);
+}
+
+/** Returns the time between two loads of the map. */
+export function mapIntervalMs(fleet?: Fleet): number {
+  const isSmall = fleet && fleet.active + fleet.silent <= MAX_SMALL_FLEET;
+  return isSmall ? POLL_INTERVAL_MS : FLEET_INTERVAL_MS;
 }
 
 /** Polls the ingest rate of the cluster. A token for one database receives no samples. */

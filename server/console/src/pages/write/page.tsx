@@ -2,7 +2,7 @@
 
 import { Clock, Send } from "lucide";
 import { useState } from "preact/hooks";
-import type { Catalog } from "../../api/catalog";
+import { type Catalog, telemetryTables } from "../../api/catalog";
 import { linkTo } from "../../state/route";
 import { Button, Select } from "../../ui/controls";
 import { formatCount, plural } from "../../ui/format";
@@ -48,7 +48,7 @@ export function WritePage({
     error?: Error;
   }>({});
   const routingTag = catalog?.routingTag ?? "device_id";
-  const isEmpty = catalog?.tables.length === 0;
+  const isEmpty = catalog && telemetryTables(catalog).length === 0;
   const canWrite = text.trim() !== "" && !state.isWriting;
 
   const write = async () => {
@@ -68,8 +68,8 @@ export function WritePage({
         title={isEmpty ? "Write your first points" : "Write"}
         detail={
           <>
-            {isEmpty && `The database “${db}” is empty. `}Tables and columns are created on first
-            write. For a simulated fleet, run <code>alluvium demo</code>.
+            {isEmpty && `The database “${db}” has no points. `}Tables and columns are created on
+            first write. For a simulated fleet, run <code>alluvium demo</code>.
           </>
         }
       />

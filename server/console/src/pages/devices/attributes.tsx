@@ -1,0 +1,93 @@
+// The attributes of one device: a card for each attribute table that has rows of it.
+
+import { type Catalog, deviceAttributeTables, type Table } from "../../api/catalog";
+import type { Cell } from "../../api/csv";
+import { selectQueued } from "../../api/sql";
+import { useResource } from "../../state/resource";
+import { refreshIntervalMs } from "../../state/time-range";
+import { Card, Loaded, Scroller } from "../../ui/layout";
+import { sqlName } from "../query/language";
+
+const MAX_ROWS = 100;
+
+interface Attributes {
+  table: string;
+  columns: string[];
+  /** One row more than {@link MAX_ROWS} shows that there are others. */
+  rows: Record<string, Cell>[];
+}
+
+export function AttributeCards({ catalog, device }: { catalog: Catalog; device: string }) {
+  const tables = deviceAttributeTables(catalog);
+  const attributes = useResource(
+    (signal) => Promise.all(tables.map((table) => loadAttributes(catalog, table, device, signal))),
+    [catalog.db, tables, device],
+    refreshIntervalMs(),
+  );
+  if (!attributes.data && !attributes.error) return null;
+
+  return (
+    <Loaded resource={attributes}>
+      {(all) =>
+        all
+          .filter(({ rows }) => rows.length > 0)
+          .map((found) => <AttributeCard key={found.table} {...found} />)
+      }
+    </Loaded>
+  );
+}
+
+async function loadAttributes(
+  { db, routingTag }: Catalog,
+  table: Table,
+  device: string,
+  signal: AbortSignal,
+): Promise<Attributes> {
+  const tags = table.columns.filter(({ kind }) => kind === "tag").map(({ name }) => sqlName(name));
+  const sql = `SELECT * FROM ${sqlName(table.name)} WHERE ${sqlName(routingTag)} = $device
+ORDER BY ${tags.join(", ")} LIMIT ${MAX_ROWS + 1}`;
+  return {
+    table: table.name,
+    columns: table.columns.map(({ name }) => name).filter((name) => name !== routingTag),
+    rows: await selectQueued({ db, sql, params: { device } }, signal),
+  };
+}
+
+function AttributeCard({ table, columns, rows }: Attributes) {
+  const detail = rows.length > MAX_ROWS ? `attributes, first ${MAX_ROWS} rows` : "attributes";
+  return (
+    <Card title={table} detail={detail}>
+      {rows.length === 1 ? (
+        <dl class="attributes">
+          {columns.map((name) => (
+            <div key={name}>
+              <dt>{name}</dt>
+              <dd>{rows[0][name] ?? "–"}</dd>
+            </div>
+          ))}
+        </dl>
+      ) : (
+        <Scroller label={table}>
+          <table class="list">
+            <thead>
+              <tr>
+                {columns.map((name) => (
+                  <th key={name}>{name}</th>
+                ))}
+              </tr>
+            </thead>
+            <tbody>
+              {rows.slice(0, MAX_ROWS).map((row, index) => (
+                <tr key={index}>
+                  {columns.map((name) => (
+                    <td key={name}>{row[name] ?? "–"}</td>
+                  ))}
+                </tr>
+              ))}
+            </tbody>
+          </table>
+        </Scroller>
+      )}
+    </Card>
+  );
+}
