@@ -9,18 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::future::{AbortHandle, Abortable};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use crate::os::fd_limit;
 
 /// Time for which a new connection cannot be evicted, so that a flood does not remove it before its
-/// first bytes are read.
+/// first bytes arrive.
 const EVICTION_GRACE: Duration = Duration::from_millis(100);
 
 /// The slots of one port.
@@ -45,15 +43,15 @@ struct SlotTable {
 
 struct EvictionCandidate {
     since: Instant,
-    abort: AbortHandle,
+    eviction: Arc<Notify>,
 }
 
 impl SlotTable {
     /// Adds an unauthenticated connection and returns its position.
-    fn push(&mut self, abort: AbortHandle) -> u64 {
+    fn push(&mut self, eviction: Arc<Notify>) -> u64 {
         let since = Instant::now();
         self.next_position += 1;
-        let candidate = EvictionCandidate { since, abort };
+        let candidate = EvictionCandidate { since, eviction };
         self.unauthenticated.insert(self.next_position, candidate);
         self.next_position
     }
@@ -112,7 +110,7 @@ impl ConnectionSlots {
             if now < grace_end {
                 return grace_end;
             }
-            oldest.remove().abort.abort();
+            oldest.remove().eviction.notify_one();
             self.evictions.inc();
         }
         now + EVICTION_GRACE
@@ -120,32 +118,51 @@ impl ConnectionSlots {
 
     /// Spawns the task of a new connection. It runs `serve` until that ends or the connection is
     /// evicted, and then releases the slot.
+    ///
+    /// An evicted task is polled once more, and stays if it authenticates. On a busy node, a request
+    /// may have waited in its socket for the whole grace period.
     pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
         self: &Arc<Self>,
         tasks: &mut JoinSet<()>,
         permit: OwnedSemaphorePermit,
         serve: impl FnOnce(Arc<ConnectionSlot>) -> F,
     ) {
-        let (abort, registration) = AbortHandle::new_pair();
-        let position = self.table.lock().push(abort.clone());
+        let eviction = Arc::new(Notify::new());
+        let position = self.table.lock().push(eviction.clone());
         let slot = Arc::new(ConnectionSlot {
             slots: self.clone(),
             state: Mutex::new(SlotState::Unauthenticated { position }),
             is_authenticated: AtomicBool::new(false),
-            abort,
+            eviction,
         });
 
         let guard = SlotGuard {
             slot: slot.clone(),
             _permit: permit,
         };
-        tasks.spawn(Abortable::new(serve(slot), registration).map(move |_| drop(guard)));
+        // On the heap, because the task would otherwise hold the large future twice.
+        let mut serving = Box::pin(serve(slot));
+        tasks.spawn(async move {
+            let guard = guard;
+            loop {
+                tokio::select! {
+                    biased;
+                    () = &mut serving => break,
+                    () = guard.slot.eviction.notified() => {}
+                }
+                if !guard.slot.is_authenticated() {
+                    break;
+                }
+            }
+            // The socket must be closed before its permit is released.
+            drop(serving);
+        });
     }
 }
 
 #[derive(Clone, Copy)]
 enum SlotState {
-    /// The connection has been evicted if the table no longer contains `position`.
+    /// The connection is being evicted if the table no longer contains `position`.
     Unauthenticated {
         position: u64,
     },
@@ -160,7 +177,7 @@ pub(crate) struct ConnectionSlot {
     state: Mutex<SlotState>,
     /// A copy of the state that each read of a socket can check without a lock.
     is_authenticated: AtomicBool,
-    abort: AbortHandle,
+    eviction: Arc<Notify>,
 }
 
 impl ConnectionSlot {
@@ -185,9 +202,10 @@ impl ConnectionSlot {
         };
 
         let mut table = self.slots.table.lock();
-        if table.authenticated >= limit || table.unauthenticated.remove(&position).is_none() {
+        if table.authenticated >= limit {
             return Err(PortFullError { limit });
         }
+        table.unauthenticated.remove(&position);
         table.authenticated += 1;
         *state = SlotState::Authenticated;
         self.is_authenticated.store(true, Relaxed);
@@ -200,7 +218,7 @@ impl ConnectionSlot {
         if matches!(*state, SlotState::Authenticated) {
             let mut table = self.slots.table.lock();
             table.authenticated -= 1;
-            let position = table.push(self.abort.clone());
+            let position = table.push(self.eviction.clone());
             *state = SlotState::Unauthenticated { position };
             self.is_authenticated.store(false, Relaxed);
         }
@@ -259,11 +277,28 @@ mod tests {
         }
 
         assert_eq!(slots.evictions.get(), 1);
-        assert!(silent[0].promote().is_err());
+        assert!(silent[0].promote().is_err(), "its task has ended");
         silent[1].promote().unwrap();
         assert!(slots.is_full() && silent[2].promote().is_err());
 
         client.demote();
         silent[2].promote().unwrap();
+    }
+
+    #[tokio::test]
+    async fn evicted_connection_stays_if_its_request_has_arrived() {
+        let slots = ConnectionSlots::new(2, u32::MAX, Counter::default());
+        let (reply, replied) = tokio::sync::oneshot::channel();
+        let mut tasks = JoinSet::new();
+        slots.spawn(&mut tasks, slots.acquire().await, |slot| async move {
+            slot.promote().unwrap();
+            tokio::task::yield_now().await;
+            reply.send(()).unwrap();
+        });
+
+        // The task has not run yet.
+        slots.evict_oldest(Instant::now() + EVICTION_GRACE);
+        assert_eq!(slots.evictions.get(), 1);
+        replied.await.unwrap();
     }
 }
