@@ -52,10 +52,16 @@ struct Target {
     table: String,
 }
 
-/// The query string. An empty value counts as absent.
+/// The query string. An empty value counts as absent. A misspelled name would widen the result, so it
+/// is an error.
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 struct Params {
+    /// The credentials of InfluxDB 1, which authentication has read.
+    #[serde(rename = "u")]
+    _user: String,
+    #[serde(rename = "p")]
+    _password: String,
     db: String,
     from: String,
     to: String,
@@ -119,6 +125,7 @@ async fn read(
         let table = schema.tables.get(target.table.as_str())?;
         Some((table, table.column(&schema.routing_tag)?))
     });
+    let found = found.filter(|(table, _)| !table.is_attribute_table);
     let Some((table, routing_tag)) = found else {
         let message = format!(
             "table '{:.255}' not found among the tables of devices in database '{database:.255}'",

@@ -425,6 +425,8 @@ def test_app_reads_its_own_device_from_read_from(fleet):
     assert fleet.read(token, "o'/1", "planned")[0] == 404
     for invalid in [{"fields": 'hr" FROM billing --'}, {"every": "0s"}, {"to": "now() OR true"}]:
         assert fleet.read(token, "o'/1", **invalid)[0] == 400
+    status, error = fleet.read(token, "o'/1", form=T0)
+    assert status == 400 and "form" in error["message"]
 
 
 def test_large_read_is_refused_rather_than_shortened(fleet):
