@@ -93,7 +93,7 @@ pub use routing::probe::PeerProbe;
 pub use service::catalog::{AddColumnsResult, CatalogService};
 pub use service::delete::DeleteService;
 pub use service::dropped::Removal;
-pub use service::erasure::{ErasureEpoch, ErasureService, ErasureStatus};
+pub use service::erasure::{ErasureEpoch, ErasureGuard, ErasureService, ErasureStatus};
 pub use service::maintenance::MaintenanceService;
 pub use service::placement::PlacementService;
 pub use service::replication::{Replication, VoterProblem, VoterStatus};

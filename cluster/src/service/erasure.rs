@@ -25,6 +25,9 @@ const MAX_HASHES_PER_DELETE: usize = 40_000;
 /// Time for which a request waits until every shard has deleted the rows.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Number of times, a second apart, that [`ErasureService::was_bypassed`] tries to read the metadata.
+const MAX_REFRESH_ATTEMPTS: usize = 600;
+
 /// One row of `system.erasures`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ErasureStatus {
@@ -47,6 +50,12 @@ pub struct ErasureStatus {
 pub struct ErasureEpoch {
     id: u64,
     is_deleting: bool,
+}
+
+/// Delays the erasures that this node leads.
+pub struct ErasureGuard {
+    _lock: tokio::sync::OwnedRwLockReadGuard<()>,
+    epoch: ErasureEpoch,
 }
 
 /// Erases devices from the cluster.
@@ -134,14 +143,26 @@ impl ErasureService {
 
     /// Lets the metadata leader write rows that it derived from reads which began in `epoch`. Later
     /// erasures wait for the guard. Returns `None` if the rows could bring an erased device back.
-    pub async fn hold_erasures(
-        &self,
-        database: &str,
-        epoch: ErasureEpoch,
-    ) -> Option<tokio::sync::RwLockReadGuard<'_, ()>> {
-        let guard = self.controller.delete_lock.read().await;
+    pub async fn hold_erasures(&self, database: &str, epoch: ErasureEpoch) -> Option<ErasureGuard> {
+        let lock = self.controller.delete_lock.clone().read_owned().await;
+        let guard = ErasureGuard { _lock: lock, epoch };
         let is_unchanged = !epoch.is_deleting && self.epoch(database) == epoch;
         (is_unchanged && self.metadata.is_leader()).then_some(guard)
+    }
+
+    /// Releases `guard` after the writes. Returns whether an erasure may have preceded them, because
+    /// another node has become the leader meanwhile. Waits until the metadata can be read.
+    pub async fn was_bypassed(&self, database: &str, guard: ErasureGuard) -> bool {
+        for _ in 0..MAX_REFRESH_ATTEMPTS {
+            if self.metadata.refresh().await.is_ok() {
+                break;
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+
+        let epoch = self.epoch(database);
+        let waits_for_guard = epoch.is_deleting && self.metadata.is_leader();
+        epoch != guard.epoch && !waits_for_guard
     }
 
     /// Registers a component of this node that takes part in every later erasure.

@@ -1,10 +1,11 @@
 //! Reads and writes the rows of one alert in `alert_history`.
 
+use std::collections::BTreeSet;
 use std::iter::once;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::ListedTask;
+use cluster::{Access, ListedTask, Permission};
 use datafusion::arrow::array::{
     Array, ArrayRef, AsArray, BooleanArray, Int64Array, RecordBatch, StringArray,
     TimestampNanosecondArray,
@@ -165,6 +166,7 @@ impl<'a> History<'a> {
             .ok_or_else(|| failed("this engine has no write path"))?;
         let tags = HISTORY_COLUMNS.iter().filter(|(_, field)| field.is_none());
         let target = TargetTable {
+            is_attribute_table: false,
             access: alert_access(&self.alert.task.name, &self.alert.database),
             database: self.alert.database.to_string(),
             table: ALERT_HISTORY_TABLE.to_owned(),
@@ -201,6 +203,27 @@ impl<'a> History<'a> {
             }
         }
         rejection.map_or(Ok(()), |rejected| Err(failed(&rejected.reason)))
+    }
+
+    /// Deletes `rows`, which are all the rows of one run.
+    pub(super) async fn delete(&self, rows: impl Iterator<Item = &Instance>) -> Result<()> {
+        let ListedTask { database, task } = self.alert;
+        let times: BTreeSet<Timestamp> = rows.map(|row| row.time).collect();
+        let times = times.iter().map(|time| format!("'{}'", time.to_rfc3339()));
+        let sql = format!(
+            "DELETE FROM {ALERT_HISTORY_TABLE} WHERE {} = '{}' AND time IN ({})",
+            self.quoted("name"),
+            task.name.replace('\'', "''"),
+            times.collect::<Vec<_>>().join(", ")
+        );
+
+        let permissions = [Permission::Read, Permission::Admin];
+        let options = RunOptions {
+            access: Access::internal(&format!("alert {}", task.name), database, &permissions),
+            ..RunOptions::default()
+        };
+        let results = self.engine.run(database, &sql, options).await?;
+        results.collect().await.map(drop)
     }
 
     /// Returns `time` and the [`HISTORY_COLUMNS`] of `rows`.

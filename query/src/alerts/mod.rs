@@ -17,15 +17,16 @@ mod transitions;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{ErasureEpoch, ListedTask};
+use cluster::{ErasureEpoch, ErasureGuard, ListedTask};
 use futures::future::BoxFuture;
 use model::Timestamp;
 use sql::runtime::cancel::AbortOnDrop;
+use tokio::task::JoinError;
 
 use self::history::History;
 pub use self::history::MAX_CLOCK_SKEW_NS;
 use self::matches::read_matches;
-pub use self::transitions::{Firing, Instance, MAX_NOTIFIED};
+pub use self::transitions::{FiringInstances, Instance, MAX_NOTIFIED};
 use crate::catalog::alert::ensure_history;
 pub use crate::catalog::alert::{AlertDefinition, AlertState};
 use crate::{Engine, Error, Result};
@@ -55,7 +56,7 @@ pub struct Evaluation {
     /// Number of rows that it added to the history, or tried to add if it has an error.
     pub changes: usize,
     /// The instances that fire, unless the history could not be read.
-    pub firing: Option<Firing>,
+    pub firing: Option<FiringInstances>,
     /// The erasures that preceded the run. After another one, `firing` may name an erased device.
     pub erasures: ErasureEpoch,
     /// The reason why the run failed. A query that fails changes no instance.
@@ -83,9 +84,7 @@ impl Alert {
         Box::pin(async move {
             let task = &mut task;
             (&mut task.0).await.unwrap_or_else(|error| Evaluation {
-                error: Some(Error::Internal {
-                    message: format!("the alert ended unexpectedly: {error}"),
-                }),
+                error: Some(ended_unexpectedly(error)),
                 ..Evaluation::default()
             })
         })
@@ -102,15 +101,19 @@ impl Alert {
     }
 
     /// Returns the instances that fire according to the history.
-    pub fn firing(&self) -> BoxFuture<'_, Result<Firing>> {
-        Box::pin(async { Ok(Firing::of(&self.history().await?.active_instances().await?)) })
+    pub fn firing(&self) -> BoxFuture<'_, Result<FiringInstances>> {
+        Box::pin(async {
+            Ok(FiringInstances::of(
+                &self.history().await?.active_instances().await?,
+            ))
+        })
     }
 
     async fn run(&self, after: Timestamp, evaluation: &mut Evaluation) -> Result<()> {
         let database = &self.listed.database;
         let history = self.history().await?;
         let active = history.active_instances().await?;
-        evaluation.firing = Some(Firing::of(&active));
+        evaluation.firing = Some(FiringInstances::of(&active));
 
         self.wait_for_pending(&active).await;
         // The clock of the node that ran the alert before may have been ahead.
@@ -131,15 +134,38 @@ impl Alert {
 
         let step = transitions::advance(active, matches, now, self.definition.for_ns);
         let erasures = self.engine.cluster().erasure_service();
-        let Some(_guard) = erasures.hold_erasures(database, evaluation.erasures).await else {
+        let Some(guard) = erasures.hold_erasures(database, evaluation.erasures).await else {
             return Ok(());
         };
 
         evaluation.time = Some(now);
         evaluation.changes = step.changes.len();
         evaluation.firing = Some(step.firing);
-        history.append(&step.changes).await?;
-        history.append(&step.superseded).await
+        if step.changes.is_empty() && step.superseded.is_empty() {
+            return Ok(());
+        }
+
+        // The run is aborted when this node loses the leadership, but its writes may still arrive.
+        let rows = [step.changes, step.superseded];
+        let recording = self.engine.handle().spawn(self.clone().record(rows, guard));
+        recording.await.map_err(ended_unexpectedly)?
+    }
+
+    /// Appends each list of `rows` to the history. Deletes them again if they may have arrived after
+    /// the erasure of another leader.
+    async fn record(self, rows: [Vec<Instance>; 2], guard: ErasureGuard) -> Result<()> {
+        let history = self.history().await?;
+        let appended = async {
+            history.append(&rows[0]).await?;
+            history.append(&rows[1]).await
+        };
+        let appended = appended.await;
+
+        let erasures = self.engine.cluster().erasure_service();
+        if erasures.was_bypassed(&self.listed.database, guard).await {
+            history.delete(rows.iter().flatten()).await?;
+        }
+        appended
     }
 
     async fn history(&self) -> Result<History<'_>> {
@@ -162,5 +188,11 @@ impl Alert {
     /// Returns the current time.
     pub fn now(&self) -> Timestamp {
         (self.engine.options().clock)()
+    }
+}
+
+fn ended_unexpectedly(error: JoinError) -> Error {
+    Error::Internal {
+        message: format!("the alert ended unexpectedly: {error}"),
     }
 }

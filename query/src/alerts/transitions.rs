@@ -39,19 +39,19 @@ pub(super) type Matches = BTreeMap<String, Match>;
 
 /// The firing instances of an alert.
 #[derive(Clone, Debug, Default)]
-pub struct Firing {
+pub struct FiringInstances {
     /// Those that the target is told about.
     pub notified: Vec<Instance>,
     /// The number of all.
     pub total: usize,
 }
 
-impl Firing {
-    pub(super) fn of(instances: &[Instance]) -> Firing {
+impl FiringInstances {
+    pub(super) fn of(instances: &[Instance]) -> FiringInstances {
         let firing = instances
             .iter()
             .filter(|instance| instance.state == AlertState::Firing);
-        Firing {
+        FiringInstances {
             total: firing.clone().count(),
             notified: firing.filter(|instance| instance.notify).cloned().collect(),
         }
@@ -65,7 +65,7 @@ pub(super) struct Step {
     /// The rows that end an instance under its former device. They are appended after `changes`,
     /// because the devices may be in different shards.
     pub superseded: Vec<Instance>,
-    pub firing: Firing,
+    pub firing: FiringInstances,
 }
 
 /// Applies the `matches` of a run at `now` to the pending and firing instances, whose rows are all
@@ -156,7 +156,7 @@ pub(super) fn advance(
     Step {
         changes,
         superseded,
-        firing: Firing::of(&current),
+        firing: FiringInstances::of(&current),
     }
 }
 

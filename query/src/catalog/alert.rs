@@ -151,7 +151,7 @@ pub(crate) async fn ensure_history(cluster: &Cluster, name: &str) -> Result<Arc<
         field,
     });
     let is_new = service
-        .create_table(name, ALERT_HISTORY_TABLE, columns.into(), 0)
+        .create_table(name, ALERT_HISTORY_TABLE, columns.into(), Some(0))
         .await?;
 
     let database = find()?;

@@ -42,7 +42,16 @@ impl AlertColumns {
         let device = (!devices.is_empty()).then(|| devices.remove(0));
         let beyond_erasure = match device {
             Some(_) => devices,
-            None => select(trace_tags(plan, 0..=0, text_sources)),
+            None => {
+                let fields = plan.schema().fields().iter();
+                let derived = trace_tags(plan, 0..=0, text_sources)
+                    .into_iter()
+                    .zip(fields);
+                // A test or a length shows no id.
+                select(Vec::from_iter(derived.map(|(is_derived, field)| {
+                    is_derived && (field.data_type().is_string() || field.data_type().is_nested())
+                })))
+            }
         };
         AlertColumns {
             labels,

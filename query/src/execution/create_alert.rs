@@ -59,7 +59,7 @@ impl QueryExecution {
         self.check_alert_scope(create)?;
         self.ensure_fresh_catalog(query_ctx).await?;
         let database = find_target_database(cluster, &self.database).await?;
-        let (definition, beyond_erasure) = self
+        let definition = self
             .define_alert(query_ctx, create, &database.routing_tag)
             .await?;
 
@@ -76,15 +76,7 @@ impl QueryExecution {
         }
 
         let verb = existing.map_or("created", |_| "replaced");
-        let mut message = format!("{verb} alert {name} BY ({})", definition.labels.join(", "));
-        if !beyond_erasure.is_empty() {
-            message += &format!(
-                "; ERASE will not find the device ids in ({}): return one device per row, with its \
-                 {} unchanged",
-                beyond_erasure.join(", "),
-                database.routing_tag
-            );
-        }
+        let message = format!("{verb} alert {name} BY ({})", definition.labels.join(", "));
         Ok(CommandOutcome::Message(message).into())
     }
 
@@ -113,13 +105,13 @@ impl QueryExecution {
         }
     }
 
-    /// Returns the definition, and [`AlertColumns::beyond_erasure`].
+    /// Checks the query, and returns the definition.
     async fn define_alert(
         &self,
         query_ctx: &Arc<QueryContext>,
         create: &CreateAlert,
         routing_tag: &str,
-    ) -> Result<(AlertDefinition, Vec<String>)> {
+    ) -> Result<AlertDefinition> {
         let sql = text_from(&self.sql, create.query_start);
         let time_zone = self.options.time_zone.as_ref();
         let mut definition = AlertDefinition {
@@ -140,6 +132,13 @@ impl QueryExecution {
             .logical_plan(&self.new_session(query_ctx), &sql)
             .await?;
         let roles = AlertColumns::of(&plan, &columns, routing_tag);
+        if let Some(column) = roles.beyond_erasure.first() {
+            return Err(Error::sql(format!(
+                "column '{column}' would put device ids into the alert history where ERASE cannot \
+                 find them: return one device per row, with its {routing_tag} unchanged, or group \
+                 by another tag or an attribute"
+            )));
+        }
         definition.labels = create.labels.clone().unwrap_or(roles.labels);
         definition.device_column = roles.device;
 
@@ -152,7 +151,7 @@ impl QueryExecution {
                 )));
             }
         }
-        Ok((definition, roles.beyond_erasure))
+        Ok(definition)
     }
 
     /// Returns the names of the columns that `sql` has when it runs with `options`.

@@ -7,7 +7,7 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 use cluster::{DeliveryProgress, ErasureEpoch};
 use model::Timestamp;
 use parking_lot::Mutex;
-use query::alerts::{Alert, Firing};
+use query::alerts::{Alert, FiringInstances};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ pub(super) struct Status {
     /// The history gets no further rows up to this time.
     pub written_until: Timestamp,
     /// The instances that fired when the history was last readable.
-    pub firing: Option<Arc<Firing>>,
+    pub firing: Option<Arc<FiringInstances>>,
     /// The erasures that `firing` reflects.
     pub erasures: ErasureEpoch,
     pub failure: Option<Failure>,

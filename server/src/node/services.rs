@@ -183,11 +183,14 @@ pub(super) fn start_services(
     let router = router(
         ingest.clone(),
         engine,
-        cluster.clone(),
         clock,
         endpoint.local_tokens.clone(),
         registry,
         endpoint.advertised_http.clone(),
+        crate::http::console::router(
+            settings.map_tile_url.0.as_ref(),
+            settings.map_attribution.0.as_deref(),
+        ),
     );
 
     let hosts = HostAllowlist::new(

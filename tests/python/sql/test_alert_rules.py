@@ -158,12 +158,22 @@ def test_default_labels_are_tags_that_do_not_change_between_runs(shop):
         ("device_id, upper(site) AS s, device_id || ' at ' || site AS text, c", "(device_id, s)"),
         ("site, site || now()::text AS text", "(site)"),
         ("site, count(device_id) AS n", "(site)"),
-        ("upper(device_id) AS d", "(d); ERASE will not find the device ids in (d)"),
-        ("string_agg(device_id, ',') AS ids", "(); ERASE will not find the device ids in (ids)"),
     ]:
         query = f"SELECT {columns} FROM freezer GROUP BY ALL"
         [(message,)] = shop.tuples(f"CREATE OR REPLACE ALERT a EVERY '1h' AS {query}")
-        assert message.partition(" BY ")[2].partition(":")[0] == expected
+        assert message.partition(" BY ")[2] == expected
+
+
+def test_alert_is_refused_if_erase_could_not_reach_its_history(shop):
+    shop.report(f1=0)
+    for query in [
+        "SELECT upper(device_id) AS d FROM freezer GROUP BY 1",
+        "SELECT string_agg(device_id, ',') AS d FROM freezer",
+        "SELECT array_agg(device_id) AS d FROM freezer",
+        "SELECT a.device_id, b.device_id AS d FROM latest(freezer) a, latest(freezer) b",
+    ]:
+        with pytest.raises(Exception, match="column 'd' .* ERASE cannot find them"):
+            shop.sql(f"CREATE ALERT a EVERY '1h' AS {query}")
 
 
 def test_instance_follows_the_device_that_it_describes(shop, webhook):
