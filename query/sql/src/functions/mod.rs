@@ -14,6 +14,7 @@
 //! |---|---|
 //! | `time_bucket`, `buckets` | The `time_bucket` function, intervals and bucket boundaries |
 //! | `time_series` | Aggregate and window functions for time series |
+//! | `geo` | Distances, polygons and geohashes |
 //! | `operators` | Limits for `\|\|`, `~` and `[a, b]` |
 //! | `pattern_checks` | Limits on the patterns of `~` and `LIKE` |
 //! | `regex`, `percentiles`, `casts` | Limits on regular expressions, centroids and cast types |
@@ -25,6 +26,7 @@ pub mod buckets;
 pub mod call_budget;
 pub(crate) mod cancellable_window;
 pub mod casts;
+mod geo;
 pub(crate) mod identity;
 pub mod operators;
 pub mod pattern_checks;
@@ -90,6 +92,7 @@ const REMOVED_FUNCTIONS: [&str; 5] = [
 pub fn register(session: &mut SessionState) {
     time_bucket::register(session);
     time_series::register(session);
+    geo::register(session);
     casts::register(session);
     operators::register(session);
     pattern_checks::register(session);
