@@ -97,6 +97,7 @@ impl DatabaseSchema {
     pub fn retention_of(&self, table: &TableSchema) -> Option<i64> {
         match (table.as_view(), table.retention) {
             (Some((_, view)), _) => view.definition.retention_ns,
+            _ if table.is_attribute_table => None,
             (None, Some(own)) => own.period_ns(),
             (None, None) => self.retention_ns,
         }

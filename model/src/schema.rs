@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{ColumnId, DatabaseId, TableId};
+use crate::point::Timestamp;
 use crate::policy::split_policy;
 use crate::table_change::TableRetention;
 use crate::view::MaterializedView;
@@ -40,6 +41,10 @@ pub const MAX_NAME_BYTES: usize = 255;
 pub const TIME_COLUMN: &str = "time";
 /// Name of the table in which a database records the states of its alerts.
 pub const ALERT_HISTORY_TABLE: &str = "alert_history";
+
+/// The hidden timestamp of every row of an attribute table: 2200-01-01. No retention and no tier
+/// reaches it (decision 0060).
+pub const ATTRIBUTE_TIME: Timestamp = Timestamp(7_258_118_400_000_000_000);
 
 /// The type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -149,6 +154,9 @@ pub struct Column {
     /// the name of a column of the other kind.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_generated_name: bool,
+    /// Whether an `UPDATE` may have set the field to NULL in some row.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_cleared: bool,
 }
 
 /// The reason why widening an integer column could round a stored value.
@@ -177,6 +185,7 @@ impl Column {
         match alteration {
             Alteration::WidenToFloat | Alteration::RecordLargeValue(_) => self.can_widen(),
             Alteration::RecordGeneratedName => !self.has_generated_name,
+            Alteration::RecordClearing => !self.was_cleared,
         }
     }
 }
@@ -191,6 +200,8 @@ pub enum Alteration {
     RecordLargeValue(i128),
     /// Sets [`Column::has_generated_name`].
     RecordGeneratedName,
+    /// Sets [`Column::was_cleared`].
+    RecordClearing,
 }
 
 /// A request to alter an existing column.
@@ -331,6 +342,9 @@ pub struct TableSchema {
     /// For a table from `CREATE TABLE`, the number of columns that were declared before `time`. The
     /// others were declared in the order of [`columns`](TableSchema::columns).
     pub declared_time_position: Option<u16>,
+    /// Whether the table has one row per set of tags and no `time`. A write then replaces the whole
+    /// row, instead of the fields that it has.
+    pub is_attribute_table: bool,
     /// The version in which a name or a type last changed through `ALTER TABLE`, or 0. Shards reject
     /// requests that use an older one.
     pub min_version: u32,
@@ -355,6 +369,8 @@ struct SerializedTableSchema {
     version: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     declared_time_position: Option<u16>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_attribute_table: bool,
     #[serde(default, skip_serializing_if = "is_zero")]
     min_version: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -379,6 +395,7 @@ impl From<SerializedTableSchema> for TableSchema {
             name: p.name,
             version: p.version,
             declared_time_position: p.declared_time_position,
+            is_attribute_table: p.is_attribute_table,
             min_version: p.min_version,
             retention: p.retention,
             views: p.views,
@@ -404,6 +421,7 @@ impl From<TableSchema> for SerializedTableSchema {
             name: t.name,
             version: t.version,
             declared_time_position: t.declared_time_position,
+            is_attribute_table: t.is_attribute_table,
             min_version: t.min_version,
             retention: t.retention,
             views: t.views,
@@ -423,6 +441,7 @@ impl TableSchema {
             name,
             version: 1,
             declared_time_position: None,
+            is_attribute_table: false,
             min_version: 0,
             retention: None,
             views: Vec::new(),
@@ -470,10 +489,11 @@ impl TableSchema {
             .filter(|c| matches!(c.kind, ColumnKind::Field(_)))
     }
 
-    /// Returns whether a column may have been dropped. Only then can a row be null in every field.
-    pub fn has_dropped_columns(&self) -> bool {
+    /// Returns whether a row may be null in every field, because one was dropped or cleared.
+    pub fn may_have_empty_rows(&self) -> bool {
         // Ids start at 1 and are never reused.
         usize::from(self.next_column) > self.columns.len() + 1
+            || self.columns.iter().any(|column| column.was_cleared)
     }
 
     /// Returns a copy of the schema with all tags but only the fields selected by `keep`, for rows
@@ -539,6 +559,7 @@ impl TableSchema {
             kind,
             large_value: None,
             has_generated_name: false,
+            was_cleared: false,
         });
         self.version += 1;
         Ok(true)
@@ -560,6 +581,7 @@ impl TableSchema {
                 column.large_value = Some(LargeValue::Recorded(value))
             }
             Alteration::RecordGeneratedName => column.has_generated_name = true,
+            Alteration::RecordClearing => column.was_cleared = true,
         }
         self.version += 1;
         true

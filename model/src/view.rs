@@ -207,6 +207,7 @@ impl MaterializedView {
                 kind,
                 large_value: None,
                 has_generated_name: false,
+                was_cleared: false,
             });
         }
 

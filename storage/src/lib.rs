@@ -20,7 +20,7 @@
 //! | [`overlap`] | The record of which sources may share rows |
 //! | `shared_rows`, `row_set` | The versions of repeated rows, and which of them a scan reads |
 //! | [`compaction`] | Merging files into fewer files |
-//! | [`tombstone`] | Deletes, and the hiding of their rows until compaction removes them |
+//! | [`tombstone`] | Deletes and updates, which reads apply until compaction has rewritten their rows |
 //! | [`materialized`] | The stored state of materialized views |
 //! | [`snapshot`] | The state at the flushed index, for replica catch-up |
 //! | [`scan`], [`merge`] | Consistent, sorted and merged reads of memtables and files |
@@ -79,7 +79,7 @@ pub use shard::{
 };
 pub use snapshot::Snapshot;
 pub use sst::is_catching_decode_panics;
-pub use tombstone::{Condition, Delete, DeletePredicate, DeleteScope};
+pub use tombstone::{Condition, Delete, DeletePredicate, DeleteScope, FieldUpdate};
 
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;

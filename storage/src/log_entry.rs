@@ -60,8 +60,8 @@ pub enum Entry {
     /// Rejects later writes to these tables, and reads of them, that use a schema version below the
     /// given one. [`Entry::schema_fences`] limits the number of tables per entry.
     SchemaFences(Vec<(TableId, u32)>),
-    /// Deletes the matching rows that were written before this entry. Seals the active memtable on
-    /// every replica.
+    /// Deletes or updates the matching rows that were written before this entry. Seals the active
+    /// memtable on every replica.
     Delete(Delete),
     /// Drops all rows of these tables written before this entry. [`Entry::drop_tables`] limits the
     /// number of tables per entry.
@@ -671,6 +671,7 @@ mod tests {
                     database: DatabaseId(1),
                     table: Some(TableId(2)),
                     condition: crate::Condition::Time(i64::MIN..=5),
+                    update: None,
                 }],
             }),
         ]

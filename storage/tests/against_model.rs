@@ -1,6 +1,6 @@
 //! Model-based test of a shard against a `BTreeMap`. After any sequence of writes, seals, flushes,
-//! compactions, deletes, erasures, schema changes, drops, splits, replays and queries, both must
-//! return the same rows.
+//! compactions, deletes, updates, erasures, schema changes, drops, splits, replays and queries, both
+//! must return the same rows. One of the tables is an attribute table.
 //!
 //! A failure prints its seed. `ALLUVIUM_SEED=… cargo test -p storage --test against_model` runs
 //! only that case. With `ALLUVIUM_SECONDS=600`, consecutive seeds run for ten minutes.
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{DataType, Float64Type, Int64Type, TimestampNanosecondType, UInt64Type};
-use model::schema::NewColumn;
+use model::schema::{ATTRIBUTE_TIME, NewColumn};
 use model::{
     Bitmap, Catalog, ColumnId, ColumnKind, ColumnType, DatabaseId, DatabaseSchema, Epoch,
     FieldColumn, FieldValue, LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId, TableId,
@@ -120,8 +120,9 @@ fn initial_catalog() -> Catalog {
     };
 
     // One table begins without the routing tag.
-    for (id, name, first) in [(1, "phone", 0), (2, "watch", 1)] {
+    for (id, name, first) in [(1, "phone", 0), (2, "watch", 1), (3, "owners", 0)] {
         let mut table = TableSchema::new(TableId(id), DATABASE, name.into());
+        table.is_attribute_table = name == "owners";
         let columns = [
             ("device_id", None),
             ("os", None),
@@ -170,7 +171,7 @@ impl Harness {
             range: HashRange::default(),
             splits: 0,
             sequence: 0,
-            next_table: 3,
+            next_table: 4,
             last_cache_bytes,
             times_per_hour: [1, 300][seed as usize % 2],
             scattered_hours: [4_000, 600, 900][seed as usize % 3],
@@ -282,8 +283,10 @@ impl Harness {
                     row.insert(id, value);
                 }
             }
-            if !row.is_empty() {
-                let tags = series.choose(&mut self.rng).unwrap().clone();
+            let tags = series.choose(&mut self.rng).unwrap().clone();
+            if table.is_attribute_table {
+                rows.push((tags, ATTRIBUTE_TIME.0, row));
+            } else if !row.is_empty() {
                 rows.push((tags, self.any_time(), row));
             }
         }
@@ -321,13 +324,12 @@ impl Harness {
         }
 
         for (table, (tags, time, row)) in all {
-            self.model
-                .rows
-                .entry(table)
-                .or_default()
-                .entry((tags, time))
-                .or_default()
-                .extend(row);
+            let rows = self.model.rows.entry(table).or_default();
+            let stored = rows.entry((tags, time)).or_default();
+            if self.catalog.table(table).unwrap().1.is_attribute_table {
+                stored.clear();
+            }
+            stored.extend(row);
         }
 
         let outcomes = self.propose(Entry::Write(parts.clone()));
@@ -377,7 +379,7 @@ impl Harness {
             match self.rng.random_range(0..10) {
                 0 => self.write(),
                 1 => self.drop_table(),
-                2 => self.delete(),
+                2 => self.delete_or_update(),
                 _ => {}
             }
             assert_eq!(
@@ -417,7 +419,7 @@ impl Harness {
             assert!(inputs.iter().all(|i| live.contains(i)));
             match self.rng.random_range(0..10) {
                 0 => self.drop_table(),
-                1 => self.delete(),
+                1 => self.delete_or_update(),
                 _ => {}
             }
 
@@ -594,7 +596,7 @@ impl Harness {
             2 => {
                 self.propose(Entry::Seal);
             }
-            3 => self.delete(),
+            3 => self.delete_or_update(),
             4 => self.erase(),
             _ => self.query(),
         }
@@ -625,6 +627,7 @@ impl Harness {
             .unwrap()
             .clone();
         let mut new = TableSchema::new(TableId(self.next_table), DATABASE, dropped.name.clone());
+        new.is_attribute_table = dropped.is_attribute_table;
         self.next_table += 1;
 
         for column in dropped.columns() {
@@ -812,7 +815,7 @@ impl Harness {
             67 => self.split(),
             68 => self.add_column(),
             69..72 => self.query_open_view(),
-            72..76 => self.delete(),
+            72..76 | 83..87 => self.delete_or_update(),
             76..78 => self.retry_delete(),
             78 => self.erase(),
             79..82 => self.alter_table(),

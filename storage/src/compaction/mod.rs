@@ -30,7 +30,7 @@ use crate::merge;
 use crate::overlap::Overlap;
 use crate::scan::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
 use crate::sst::{EncodingProfile, FileSpec, ParquetFiles};
-use crate::tombstone::{Tombstone, TombstoneFilter};
+use crate::tombstone::{FieldUpdate, Tombstone, TombstoneFilter, updates_of};
 
 /// Rows per merged batch: large enough to amortize per-column overhead, small enough to fit in the
 /// CPU cache.
@@ -139,7 +139,9 @@ fn write_outputs(
     } else {
         &plan.inputs[..]
     };
-    let table = &file_schema_for(table, &files.columns(inputs_to_read)?);
+    let mut columns = files.columns(inputs_to_read)?;
+    columns.extend(updates_of(criteria.tombstones, table.id).flat_map(FieldUpdate::fields));
+    let table = &file_schema_for(table, &columns);
 
     let (from, to) = plan.log_range();
     let range_version = criteria.range.version;

@@ -405,6 +405,7 @@ mod tests {
             database: SPEC.database,
             table: Some(SPEC.source),
             condition: Condition::Time(0..=9),
+            update: None,
         };
         views.record_delete(&Tombstone::new(LogIndex(7), 1, vec![predicate]));
         assert!(!views.record_refresh(&refresh, None));
@@ -425,6 +426,7 @@ mod tests {
             database: SPEC.database,
             table: Some(SPEC.id),
             condition: Condition::Time(0..=3 * HOUR - 1),
+            update: None,
         };
         views.record_delete(&Tombstone::new(LogIndex(7), 1, vec![predicate]));
         assert_eq!(dirty(&views), TimeSet::from_iter([2 * HOUR..=3 * HOUR - 1]));

@@ -29,9 +29,9 @@ pub(super) struct MergeBatchBuilder {
     schema: SchemaRef,
     /// Index in the source batches of each output column.
     column_indices: Vec<usize>,
-    /// Index of the first field column in the sources. Earlier columns are the row's key and are
-    /// equal in all its versions.
-    first_field: usize,
+    /// Index of the first column in the sources that an older version can supply. The newest version
+    /// supplies the earlier ones.
+    first_merged_column: usize,
     batch_rows: usize,
     batches: Vec<Arc<RecordBatch>>,
     /// Bytes of source batches that only this builder keeps alive.
@@ -47,14 +47,14 @@ impl MergeBatchBuilder {
     pub(super) fn new(
         schema: SchemaRef,
         column_indices: Vec<usize>,
-        first_field: usize,
+        first_merged_column: usize,
         batch_rows: usize,
         max_retained_bytes: usize,
     ) -> MergeBatchBuilder {
         MergeBatchBuilder {
             schema,
             column_indices,
-            first_field,
+            first_merged_column,
             batch_rows,
             batches: Vec::new(),
             retained_bytes: 0,
@@ -218,7 +218,7 @@ impl MergeBatchBuilder {
                     .map(|b| b.column(column).as_ref())
                     .collect();
                 let has_nulls =
-                    column >= self.first_field && arrays.iter().any(|a| a.null_count() > 0);
+                    column >= self.first_merged_column && arrays.iter().any(|a| a.null_count() > 0);
                 for &(position, range) in &merged {
                     let (batch_index, row) = if has_nulls {
                         self.winning_version(range, column)
@@ -235,7 +235,7 @@ impl MergeBatchBuilder {
     /// Returns the version of a range that supplies `column`: the newest one that is non-null.
     fn winning_version(&self, range: &SourceRange, column: usize) -> (u32, u32) {
         let newest = (range.batch_index, range.start);
-        if range.older.is_empty() || column < self.first_field {
+        if range.older.is_empty() || column < self.first_merged_column {
             return newest;
         }
         let has_value = |&(batch_index, row): &(u32, u32)| {

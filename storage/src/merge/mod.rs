@@ -3,6 +3,7 @@
 //!
 //! If several sources contain the same row, its fields are merged: for each field, the latest
 //! source in write order that has a value wins (guarantees 1 and 2 of docs/design/guarantees.md).
+//! In an attribute table, the latest source supplies the whole row.
 //! Where possible the merge works on runs instead of rows: a range of rows that is in only one
 //! source is located by its boundaries and copied in bulk. This module knows nothing of filters or
 //! files. Scans and compaction both use it, so they resolve duplicates identically.
@@ -64,7 +65,7 @@ pub fn merge(
         _ => Box::new(MergeIterator::new(
             projected_schema(table, projection),
             column_indices,
-            KeyColumns::for_table(table),
+            table,
             sources,
             batch_rows.max(1),
         )),
@@ -152,10 +153,17 @@ impl MergeIterator {
     fn new(
         schema: SchemaRef,
         column_indices: Vec<usize>,
-        tags: KeyColumns,
+        table: &TableSchema,
         sources: Vec<BatchIter>,
         batch_rows: usize,
     ) -> MergeIterator {
+        let tags = KeyColumns::for_table(table);
+        let first_merged_column = if table.is_attribute_table {
+            usize::MAX
+        } else {
+            1 + tags.count()
+        };
+
         // The output may retain as many bytes again as the current batches of all sources.
         let max_retained_bytes = sources.len() * BATCH_BYTES;
         MergeIterator {
@@ -171,7 +179,7 @@ impl MergeIterator {
             output: MergeBatchBuilder::new(
                 schema,
                 column_indices,
-                1 + tags.count(),
+                first_merged_column,
                 batch_rows,
                 max_retained_bytes,
             ),

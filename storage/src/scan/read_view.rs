@@ -29,7 +29,7 @@ use crate::scan_request::{KeyFilter, chain_streams};
 use crate::schema_fence::SchemaFences;
 use crate::shared_rows::SourceId;
 use crate::sst::{FilePart, ParquetFiles};
-use crate::tombstone::{Tombstone, TombstoneFilter};
+use crate::tombstone::{Tombstone, TombstoneFilter, updates_of};
 use crate::{Error, Result};
 
 /// Maximum number of day files that a scan by time merges at once, unless a single day has more.
@@ -102,12 +102,12 @@ impl ReadView {
         self.range.is_narrower_than(version).then_some(self.range)
     }
 
-    /// Returns the deletes that may hide rows of `request` in `file`.
+    /// Returns the deletes and updates that may change rows of `request` in `file`.
     fn file_tombstones(&self, file: &FileMeta, request: &ScanRequest) -> TombstoneFilter {
-        TombstoneFilter::for_file(&self.tombstones, file).if_hiding(&request.times)
+        TombstoneFilter::for_file(&self.tombstones, file).restrict_to(request)
     }
 
-    /// Returns the deletes that may hide rows of `request` in the memtable sealed at `sealed_at`.
+    /// Returns the deletes and updates that may change rows of `request` in the memtable sealed at `sealed_at`.
     pub(crate) fn memtable_tombstones(
         &self,
         sealed_at: Option<LogIndex>,
@@ -115,7 +115,7 @@ impl ReadView {
     ) -> TombstoneFilter {
         sealed_at.map_or_else(TombstoneFilter::default, |sealed_at| {
             TombstoneFilter::for_memtable(&self.tombstones, &request.table, sealed_at)
-                .if_hiding(&request.times)
+                .restrict_to(request)
         })
     }
 
@@ -432,7 +432,8 @@ impl ReadView {
             .memtable_rows(table.id)
             .map(|rows| rows.schema_version());
         let fence = self.schema_fences.min_version(table.id);
-        let newest = in_files.chain(in_memory).fold(fence, u32::max);
+        let updates = updates_of(&self.tombstones, table.id).map(|update| update.schema_version);
+        let newest = (in_files.chain(in_memory).chain(updates)).fold(fence, u32::max);
 
         let is_dropped = self.dropped_tables.contains_key(&table.id.0);
         if is_dropped || newest > table.version {

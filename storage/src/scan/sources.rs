@@ -1,5 +1,6 @@
 //! Scan sources: grouping by overlap, and reading the groups as one stream.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use arrow::compute::concat_batches;
@@ -27,7 +28,7 @@ pub(super) struct ScanSource {
     pub(super) data: SourceData,
     /// Set if the source predates a split. Only rows in this range belong to the shard.
     pub(super) hash_filter: Option<HashRange>,
-    /// The deletes that may hide rows of the request.
+    /// The deletes and updates that may change rows of the request.
     pub(super) tombstones: TombstoneFilter,
 }
 
@@ -62,6 +63,7 @@ impl ScanSource {
     /// Returns whether the source is filtered by series key after it is decoded.
     fn needs_merge_layout(&self, request: &ScanRequest) -> bool {
         self.hash_filter.is_some()
+            || self.tombstones.has_updates()
             || !(self.tombstones.is_empty() || self.uses_deletion_vector(request))
     }
 
@@ -89,11 +91,20 @@ impl ScanSource {
             return Ok(Box::new(std::iter::empty()));
         }
 
-        let (by_position, by_key) = if self.uses_deletion_vector(request) {
-            (self.tombstones, TombstoneFilter::default())
+        let uses_deletion_vector = self.uses_deletion_vector(request);
+        let mut by_key = self.tombstones;
+        let by_position = if uses_deletion_vector {
+            by_key.take_deletes()
         } else {
-            (TombstoneFilter::default(), self.tombstones)
+            TombstoneFilter::default()
         };
+
+        let mut request = Cow::Borrowed(request);
+        if by_key.has_updates() {
+            request.to_mut().fields.clear();
+        }
+        let request = &*request;
+
         let rows: BatchIter = match self.data {
             SourceData::File(file, skipped) => {
                 let rows = parquet.scan_except(&file, request, part, &by_position, skipped)?;

@@ -294,9 +294,11 @@ impl Shard {
             // Drop expired series. With high device churn they would soon fill the cache.
             let request = unexpired_scan_request(view, schema);
             let (oldest, newest) = rows.time_range();
-            let tombstones = view
-                .memtable_tombstones(Some(sealed.end.1), &request)
-                .if_hiding(&(oldest..=newest));
+            let flushed_rows = ScanRequest {
+                times: oldest.max(*request.times.start())..=newest,
+                ..request.clone()
+            };
+            let tombstones = view.memtable_tombstones(Some(sealed.end.1), &flushed_rows);
             if has_foreign_series || !tombstones.is_empty() || !view.has_cached_latest(id) {
                 caches.insert(id, None);
                 continue;

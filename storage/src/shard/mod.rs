@@ -65,7 +65,7 @@ use crate::schema_fence::SchemaFences;
 use crate::snapshot::Snapshot;
 use crate::sst::{ParquetFiles, TilingPolicy};
 use crate::tier::Tier;
-use crate::tombstone::Tombstone;
+use crate::tombstone::{Tombstone, updates_of};
 use crate::{Error, Result};
 
 /// Rows per batch for flushes and compactions.
@@ -390,10 +390,12 @@ impl Shard {
                 }));
             }
 
-            let schema = flush::file_schema_for(schema, &rows.fields());
+            let deleted = sealed.flush_filter(schema);
+            let mut fields = rows.fields();
+            fields.extend(deleted.updates().flat_map(|(update, _)| update.fields()));
+            let schema = flush::file_schema_for(schema, &fields);
             let request = unexpired_scan_request(&view, &schema);
             let sorted = rows.sorted(&request);
-            let deleted = sealed.flush_filter(&schema);
             (sorted.len() > 0).then(|| {
                 Ok(FlushTable {
                     database: database.storage_name(),
@@ -468,13 +470,14 @@ impl Shard {
             self.capture_files(&state)
         };
 
-        // Skip tables whose files have a newer schema than the catalog.
+        // Skip tables whose files or updates have a newer schema than the catalog.
         let is_schema_current = |files: &&TableFiles| {
             let table_entry = files.first().and_then(|file| catalog.table(file.table));
             table_entry.is_some_and(|(_, schema)| {
-                files
-                    .iter()
-                    .all(|file| file.schema_version <= schema.version)
+                let updates = updates_of(&view.tombstones, schema.id);
+                (files.iter().map(|file| file.schema_version))
+                    .chain(updates.map(|update| update.schema_version))
+                    .all(|version| version <= schema.version)
             })
         };
 

@@ -220,10 +220,11 @@ impl Shard {
             .collect()
     }
 
-    /// Returns the times of the lost files of which `predicate` matches every row.
+    /// Returns the times of the lost files of which `predicate` deletes every row.
     pub(super) fn lost_times_deleted_by(&self, predicate: &DeletePredicate) -> TimeSet {
         let deleted = (predicate.condition.times_in_all_series()).unwrap_or_default();
         (self.lost_files().into_iter())
+            .filter(|_| predicate.update.is_none())
             .filter(|lost| predicate.targets(lost.file.database, lost.file.table))
             .map(|lost| lost.file.time_ranges())
             .filter(|ranges| ranges.iter().all(|times| deleted.covers(times)))

@@ -1,5 +1,5 @@
-//! Finds and removes the deleted rows of one memtable or file. This happens before the merge, so
-//! that a row that is written again does not inherit the fields of its deleted version.
+//! Removes the deleted rows of one memtable or file, and sets its updated fields. This happens before
+//! the merge, so that a row that is written again does not inherit the fields of its deleted version.
 
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -10,28 +10,34 @@ use arrow::record_batch::RecordBatch;
 use model::{LogIndex, TableSchema};
 
 use super::condition::SeriesTags;
-use super::{Condition, TimeSet, Tombstone};
+use super::update::apply_updates;
+use super::{Condition, FieldUpdate, TimeSet, Tombstone};
+use crate::Error;
 use crate::flush::filter_rows;
 use crate::manifest::FileMeta;
 use crate::merge::SeriesRuns;
-use crate::scan_request::BatchIter;
+use crate::scan_request::{BatchIter, ScanColumn, ScanRequest};
 use crate::series_keys::KeyColumns;
 
-/// The predicates that may hide rows of one memtable or file.
+/// Number of series that a condition can rule out together by their key range.
+const BLOCK_SERIES: usize = 128;
+
+/// The predicates that may hide or update rows of one memtable or file.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TombstoneFilter {
-    /// Each predicate as its tombstone and its position in it.
+    /// Each predicate that hides rows, as its tombstone and its position in it.
     predicates: Vec<(Arc<Tombstone>, usize)>,
+    /// Likewise those that update rows, oldest first.
+    updates: Vec<(Arc<Tombstone>, usize)>,
 }
 
 impl TombstoneFilter {
     pub(crate) fn for_file(tombstones: &[Arc<Tombstone>], file: &FileMeta) -> TombstoneFilter {
-        let mut predicates = Vec::new();
+        let mut filter = TombstoneFilter::default();
         for tombstone in tombstones {
-            let positions = tombstone.predicates_for(file);
-            predicates.extend(positions.map(|position| (tombstone.clone(), position)));
+            filter.extend(tombstone, tombstone.predicates_for(file));
         }
-        TombstoneFilter { predicates }
+        filter
     }
 
     /// Returns the filter for the rows of `table` in the memtable that was sealed at `sealed_at`.
@@ -40,28 +46,72 @@ impl TombstoneFilter {
         table: &TableSchema,
         sealed_at: LogIndex,
     ) -> TombstoneFilter {
-        let mut predicates = Vec::new();
+        let mut filter = TombstoneFilter::default();
         for tombstone in tombstones.iter().filter(|t| sealed_at <= t.index) {
             let positions = (0..tombstone.predicates.len())
                 .filter(|&i| tombstone.predicates[i].targets(table.database, table.id));
-            predicates.extend(positions.map(|position| (tombstone.clone(), position)));
+            filter.extend(tombstone, positions);
         }
-        TombstoneFilter { predicates }
+        filter
     }
 
-    /// Returns whether no row is hidden.
+    fn extend(&mut self, tombstone: &Arc<Tombstone>, positions: impl Iterator<Item = usize>) {
+        for position in positions {
+            let list = match tombstone.predicates[position].update {
+                Some(_) => &mut self.updates,
+                None => &mut self.predicates,
+            };
+            list.push((tombstone.clone(), position));
+        }
+    }
+
+    /// Returns whether no row is hidden or updated.
     pub(crate) fn is_empty(&self) -> bool {
-        self.predicates.is_empty()
+        self.predicates.is_empty() && self.updates.is_empty()
     }
 
-    /// Returns the empty filter if no row in `times` can be hidden. Otherwise the filter stays
-    /// whole, so that scans of different time ranges share one deletion vector.
-    pub(crate) fn if_hiding(mut self, times: &RangeInclusive<i64>) -> TombstoneFilter {
-        let may_hide = (self.predicates.iter())
-            .any(|(tombstone, i)| tombstone.bounds[*i].possible.overlaps(times));
-        if !may_hide {
+    /// Returns whether rows may be updated. The stored values then do not tell which rows pass a
+    /// filter on fields.
+    pub(crate) fn has_updates(&self) -> bool {
+        !self.updates.is_empty()
+    }
+
+    /// Returns the updates with their conditions, oldest first.
+    pub(crate) fn updates(&self) -> impl Iterator<Item = (&FieldUpdate, &Condition)> {
+        self.updates.iter().filter_map(|(tombstone, position)| {
+            let predicate = &tombstone.predicates[*position];
+            Some((predicate.update.as_ref()?, &predicate.condition))
+        })
+    }
+
+    /// Moves the predicates that hide rows to a filter of their own.
+    pub(crate) fn take_deletes(&mut self) -> TombstoneFilter {
+        TombstoneFilter {
+            predicates: std::mem::take(&mut self.predicates),
+            updates: Vec::new(),
+        }
+    }
+
+    /// Drops what cannot change the result of `request`. The deletes are dropped all or none, so
+    /// that scans of different time ranges share one deletion vector.
+    pub(crate) fn restrict_to(mut self, request: &ScanRequest) -> TombstoneFilter {
+        let is_in_range = |(tombstone, i): &(Arc<Tombstone>, usize)| {
+            tombstone.bounds[*i].possible.overlaps(&request.times)
+        };
+        if !self.predicates.iter().any(is_in_range) {
             self.predicates.clear();
         }
+
+        // An older schema may lack an updated field, which `apply` reports.
+        let is_read = |update: &FieldUpdate| {
+            let mut fields = update.fields().map(ScanColumn::Column);
+            update.schema_version > request.table.version
+                || fields.any(|field| request.projection.contains(&field))
+        };
+        self.updates.retain(|entry| {
+            let (tombstone, i) = entry;
+            is_in_range(entry) && tombstone.predicates[*i].update.iter().any(is_read)
+        });
         self
     }
 
@@ -95,6 +145,9 @@ impl TombstoneFilter {
     /// Returns the sorted, disjoint ranges of deleted rows in `batch`, which must be laid out by
     /// [`crate::scan::layout`]. Consecutive rows of one series must be in time order.
     pub(crate) fn deleted_rows(&self, batch: &RecordBatch, tags: KeyColumns) -> Vec<Range<usize>> {
+        if self.predicates.is_empty() {
+            return Vec::new();
+        }
         let runs = SeriesRuns::with_keys(batch, tags);
         let keys = (0..runs.len()).map(|run| runs.key(run));
         let Some((min_key, max_key)) = keys.clone().min().zip(keys.max()) else {
@@ -112,36 +165,77 @@ impl TombstoneFilter {
             return Vec::new();
         }
 
-        let times: &[i64] = batch
-            .column(0)
-            .as_primitive::<TimestampNanosecondType>()
-            .values();
         let mut deleted = Vec::new();
         for run in 0..runs.len() {
             let series = SeriesTags::new(runs.key(run));
             let matching = TimeSet::union(conditions.iter().map(|c| c.evaluate(&series)));
-            let offset = runs.start(run);
-            let times = &times[runs.start(run)..runs.end(run)];
-            for range in matching.ranges() {
-                let start = times.partition_point(|time| time < range.start());
-                let end = times.partition_point(|time| time <= range.end());
-                if start < end {
-                    deleted.push(offset + start..offset + end);
-                }
-            }
+            push_rows_within(
+                &matching,
+                batch,
+                runs.start(run)..runs.end(run),
+                &mut deleted,
+            );
         }
 
         deleted
     }
 
-    /// Removes the deleted rows from `rows`. Unless the filter is empty, they must suit
+    /// Returns the rows of `batch` that each update matches. The batch is as for
     /// [`deleted_rows`](TombstoneFilter::deleted_rows).
-    pub(crate) fn apply(self, table: &TableSchema, rows: BatchIter) -> BatchIter {
+    fn updated_rows(&self, batch: &RecordBatch, tags: KeyColumns) -> Vec<Vec<Range<usize>>> {
+        let runs = SeriesRuns::with_keys(batch, tags);
+        let mut updated = vec![Vec::new(); self.updates.len()];
+        for start in (0..runs.len()).step_by(BLOCK_SERIES) {
+            let block = start..runs.len().min(start + BLOCK_SERIES);
+            let keys = block.clone().map(|run| runs.key(run));
+            let min_key = keys.clone().min().unwrap_or_default();
+            let max_key = keys.max().unwrap_or_default();
+
+            let mut series = Vec::new();
+            for ((_, condition), ranges) in self.updates().zip(&mut updated) {
+                if !condition.may_match_keys(min_key, max_key) {
+                    continue;
+                }
+                if series.is_empty() {
+                    series.extend(block.clone().map(|run| SeriesTags::new(runs.key(run))));
+                }
+                for (run, series) in block.clone().zip(&series) {
+                    let rows = runs.start(run)..runs.end(run);
+                    push_rows_within(&condition.evaluate(series), batch, rows, ranges);
+                }
+            }
+        }
+        updated
+    }
+
+    /// Removes the deleted rows from `rows`, and sets the updated fields. Unless the filter is empty,
+    /// they must suit [`deleted_rows`](TombstoneFilter::deleted_rows). The result is
+    /// [`Error::StaleSchema`] if an update is newer than `table`.
+    pub(crate) fn apply(self, table: &Arc<TableSchema>, rows: BatchIter) -> BatchIter {
         if self.is_empty() {
             return rows;
         }
-        let tags = KeyColumns::for_table(table);
-        let remove_deleted = move |batch: RecordBatch| {
+        let newest = self
+            .updates()
+            .map(|(update, _)| update.schema_version)
+            .max();
+        if newest > Some(table.version) {
+            return Box::new(std::iter::once(Err(Error::StaleSchema {
+                table: table.name.clone(),
+                planned: table.version,
+                newest,
+            })));
+        }
+
+        let table = table.clone();
+        let tags = KeyColumns::for_table(&table);
+        let apply = move |mut batch: RecordBatch| {
+            if self.has_updates() {
+                let matches = self.updated_rows(&batch, tags);
+                let updates = self.updates().map(|(update, _)| update);
+                batch = apply_updates(batch, &table, updates.zip(matches));
+            }
+
             let deleted = self.deleted_rows(&batch, tags);
             if deleted.is_empty() {
                 return batch;
@@ -150,7 +244,25 @@ impl TombstoneFilter {
             deleted.into_iter().for_each(|rows| keep[rows].fill(false));
             filter_rows(&batch, |row| keep[row])
         };
-        let rows = rows.map(move |batch| batch.map(&remove_deleted));
+        let rows = rows.map(move |batch| batch.map(&apply));
         Box::new(rows.filter(|batch| !matches!(batch, Ok(batch) if batch.num_rows() == 0)))
+    }
+}
+
+/// Appends the ranges of those `rows` of `batch` whose time is in `set`. They are in time order.
+fn push_rows_within(
+    set: &TimeSet,
+    batch: &RecordBatch,
+    rows: Range<usize>,
+    ranges: &mut Vec<Range<usize>>,
+) {
+    let times = batch.column(0).as_primitive::<TimestampNanosecondType>();
+    let times = &times.values()[rows.clone()];
+    for range in set.ranges() {
+        let start = times.partition_point(|time| time < range.start());
+        let end = times.partition_point(|time| time <= range.end());
+        if start < end {
+            ranges.push(rows.start + start..rows.start + end);
+        }
     }
 }

@@ -6,10 +6,14 @@
 //! a range tombstone in RocksDB. The flush of the sealed memtable omits those rows and moves the
 //! tombstone into the manifest. Compaction removes the rows from older files and records that in
 //! [`FileMeta::deletes_applied`]. A tombstone is discarded once no file needs it.
+//!
+//! An `UPDATE` is a delete whose predicate has a [`FieldUpdate`]. It sets fields in the matching rows
+//! of the earlier sources instead of hiding those rows, and is otherwise treated alike (decision 0060).
 
 mod condition;
 mod filter;
 mod time_set;
+mod update;
 
 use std::sync::Arc;
 
@@ -20,6 +24,7 @@ use self::condition::TimeBounds;
 pub use self::condition::{Condition, TagPattern, device_hash};
 pub(crate) use self::filter::TombstoneFilter;
 pub use self::time_set::TimeSet;
+pub use self::update::FieldUpdate;
 use crate::hash_range::HashRange;
 use crate::manifest::FileMeta;
 
@@ -41,6 +46,9 @@ pub struct DeletePredicate {
     pub table: Option<TableId>,
     /// The condition that the rows meet.
     pub condition: Condition,
+    /// If set, the rows remain and these fields are set in them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub update: Option<FieldUpdate>,
 }
 
 impl DeletePredicate {
@@ -61,6 +69,7 @@ impl DeletePredicate {
             database: self.database,
             table: self.table,
             condition: self.condition.restrict(self.database, range)?,
+            update: self.update.clone(),
         })
     }
 }
@@ -102,15 +111,15 @@ impl Delete {
         let mut depths = self.predicates.iter().map(|p| p.condition.depth());
         if depths.any(|depth| depth > MAX_CONDITION_DEPTH) {
             return Err(format!(
-                "delete condition is nested more than {MAX_CONDITION_DEPTH} levels deep; simplify it"
+                "the condition is nested more than {MAX_CONDITION_DEPTH} levels deep; simplify it"
             ));
         }
         match encoded_bytes(&self.predicates) {
             ..=MAX_DELETE_BYTES => Ok(()),
             bytes => Err(format!(
-                "delete is too large: its list of series and rows takes {bytes} bytes on one shard \
-                 (limit {MAX_DELETE_BYTES}); delete fewer rows at once, or select them by tags and \
-                 time"
+                "the statement is too large: its list of series and rows takes {bytes} bytes on one \
+                 shard (limit {MAX_DELETE_BYTES}); change fewer rows at once, or select them by tags \
+                 and time"
             )),
         }
     }
@@ -141,6 +150,19 @@ pub struct Tombstone {
 /// Returns whether `tombstones` together are known to hide every row of `file` from `cutoff` on.
 pub fn is_file_deleted(tombstones: &[Arc<Tombstone>], file: &FileMeta, cutoff: Timestamp) -> bool {
     TombstoneFilter::for_file(tombstones, file).hides_all(file, &(cutoff.0..=i64::MAX))
+}
+
+/// Returns the updates of `table` among `tombstones`, oldest first.
+pub(crate) fn updates_of(
+    tombstones: &[Arc<Tombstone>],
+    table: TableId,
+) -> impl Iterator<Item = &FieldUpdate> {
+    let predicates = tombstones
+        .iter()
+        .flat_map(|tombstone| &tombstone.predicates);
+    predicates
+        .filter(move |predicate| predicate.table == Some(table))
+        .filter_map(|predicate| predicate.update.as_ref())
 }
 
 /// The fields of a [`Tombstone`] that are not derived from others.
@@ -179,7 +201,7 @@ impl Tombstone {
         self.predicates.iter().any(DeletePredicate::is_erasure)
     }
 
-    /// Returns whether `file` may contain rows that this tombstone hides.
+    /// Returns whether `file` may contain rows that this tombstone hides or updates.
     pub fn applies_to(&self, file: &FileMeta) -> bool {
         self.predicates_for(file).next().is_some()
     }

@@ -70,7 +70,7 @@ impl Harness {
     pub(super) fn propose_last_values(&mut self, edit: ManifestEdit) {
         match self.rng.random_range(0..10) {
             0 => self.drop_table(),
-            1 => self.delete(),
+            1 => self.delete_or_update(),
             2 => self.write(),
             _ => {}
         }

@@ -1,11 +1,11 @@
-//! The steps that delete rows, erase devices and alter tables.
+//! The steps that delete and update rows, erase devices and alter tables.
 
 use std::ops::Bound;
 
 use model::{Expiries, Expiry, TableChange};
 use storage::sst::ParquetFiles;
 use storage::tombstone::{TagPattern, device_hash};
-use storage::{Condition, Delete, DeletePredicate};
+use storage::{Condition, Delete, DeletePredicate, FieldUpdate};
 
 use super::*;
 
@@ -13,22 +13,48 @@ use super::*;
 const PATTERN_PREFIX: &str = "d1";
 
 impl Harness {
-    pub(super) fn delete(&mut self) {
+    pub(super) fn delete_or_update(&mut self) {
         let mut predicates = Vec::new();
         for _ in 0..self.rng.random_range(1..3) {
             let table = self.any_table();
             let condition = self.any_condition(&table, 2);
-            if let Some(rows) = self.model.rows.get_mut(&table.id) {
+            let mut update = None;
+            if self.rng.random_bool(0.6) {
+                update = Some(self.update_model(&table, &condition));
+            } else if let Some(rows) = self.model.rows.get_mut(&table.id) {
                 rows.retain(|(tags, time), _| !is_match(&condition, tags, *time));
             }
             let predicate = DeletePredicate {
                 database: DATABASE,
                 table: Some(table.id),
                 condition,
+                update,
             };
             predicates.extend(predicate.for_range(self.range));
         }
         self.propose_delete(predicates);
+    }
+
+    /// Sets or clears random fields in the matching rows of the model, and returns that update.
+    fn update_model(&mut self, table: &TableSchema, condition: &Condition) -> FieldUpdate {
+        let fields: Vec<_> = table.fields().collect();
+        let mut values = BTreeMap::new();
+        for _ in 0..self.rng.random_range(1..3) {
+            let field = *fields.choose(&mut self.rng).unwrap();
+            let value = self.any_value(field_type(field.kind));
+            values.insert(field.id, self.rng.random_bool(0.5).then_some(value));
+        }
+
+        let rows = self.model.rows.entry(table.id).or_default().iter_mut();
+        for (_, row) in rows.filter(|((tags, time), _)| is_match(condition, tags, *time)) {
+            for (field, value) in &values {
+                match value {
+                    Some(value) => row.insert(*field, value.clone()),
+                    None => row.remove(field),
+                };
+            }
+        }
+        FieldUpdate::new(table, values)
     }
 
     fn propose_delete(&mut self, predicates: Vec<DeletePredicate>) -> u128 {
@@ -50,7 +76,7 @@ impl Harness {
         self.sequence.into()
     }
 
-    /// Retries an earlier delete, possibly after newer writes to its rows. Nothing may change.
+    /// Retries an earlier delete or update, possibly after newer writes to its rows. Nothing may change.
     pub(super) fn retry_delete(&mut self) {
         let Some(mut delete) = self.deletes.choose(&mut self.rng).cloned() else {
             return;
@@ -85,6 +111,7 @@ impl Harness {
                 key,
                 hashes,
             },
+            update: None,
         }]);
         assert!(self.shard.has_tombstone(id));
         if self.shard.is_splitting() || self.rng.random_bool(0.5) {

@@ -32,6 +32,7 @@ fn delete_from(id: u64, hour: i64) -> Entry {
             database: DATABASE,
             table: Some(TableId(1)),
             condition: Condition::Time(START + hour * HOUR..=i64::MAX),
+            update: None,
         }],
     })
 }

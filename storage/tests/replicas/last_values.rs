@@ -87,6 +87,7 @@ impl Group {
                 database: DATABASE,
                 table: Some(TableId(1)),
                 condition: Condition::Time(START + hour * HOUR..=i64::MAX),
+                update: None,
             }],
         }));
     }

@@ -25,6 +25,7 @@ pub(crate) async fn delete_until_acknowledged(node: &Cluster, id: u128, deletion
         database: table.database,
         table: Some(table.id),
         condition: Condition::And(vec![device, Condition::Time(deletion.times.clone())]),
+        update: None,
     }];
     let service = node.delete_service();
     while service

@@ -79,6 +79,7 @@ impl SortedRows {
             schema,
             columns,
             tags,
+            merges_fields: !request.table.is_attribute_table,
             batch_rows,
             window_rows: window_rows / batch_rows * batch_rows,
             window: Vec::new(),
@@ -127,6 +128,8 @@ struct SortedBatchIter {
     columns: Vec<ColumnSource>,
     /// Key positions of the projected tags, sorted.
     tags: Vec<u16>,
+    /// Whether an older version of a row supplies the fields that the latest one lacks.
+    merges_fields: bool,
     batch_rows: usize,
     /// A multiple of `batch_rows`, or 0 if every batch gathers its own values.
     window_rows: usize,
@@ -280,7 +283,8 @@ impl SortedBatchIter {
         };
 
         let field_selection;
-        let selection = if has_no_nulls || self.sorted.version_ends.is_none() {
+        let has_versions = self.merges_fields && self.sorted.version_ends.is_some();
+        let selection = if has_no_nulls || !has_versions {
             latest.get_or_init(|| {
                 RowSelection::new(range.map(latest_version).collect(), chunks.len())
             })

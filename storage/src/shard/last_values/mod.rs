@@ -22,6 +22,7 @@ use crate::manifest::{FileMeta, ManifestEdit};
 use crate::merge::merge;
 use crate::scan::{BatchIter, ReadView, ScanRequest};
 use crate::sst::{EncodingProfile, FileSpec};
+use crate::tombstone::{FieldUpdate, updates_of};
 use crate::{Error, Result};
 
 /// Number of data files after which a refresh ends, so that a long history is covered in steps.
@@ -248,7 +249,10 @@ impl Shard {
                 };
                 files.extend_from_slice(refresh.later);
                 let entries: Vec<FileMeta> = files.iter().map(|f| FileMeta::clone(f)).collect();
-                spec.table = file_schema_for(&spec.table, &self.parquet.columns(&entries)?);
+                let mut columns = self.parquet.columns(&entries)?;
+                let updates = updates_of(&view.tombstones, spec.table.id);
+                columns.extend(updates.flat_map(FieldUpdate::fields));
+                spec.table = file_schema_for(&spec.table, &columns);
                 request = request_for(&spec.table);
                 self.merge_in_passes(view, &spec, &request, &files)?
             }

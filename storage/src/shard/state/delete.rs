@@ -76,8 +76,8 @@ impl ShardState {
         (!is_view && removal.of(database, table) < hidden_before).then_some(hidden_before.0)
     }
 
-    /// Evicts the series that `tombstone` deletes entirely. If it hides the latest row of any other,
-    /// removes the table from the cache and schedules its load.
+    /// Evicts the series that `tombstone` deletes entirely. If it hides or updates the latest row of
+    /// any other, removes the table from the cache and schedules its load.
     ///
     /// Loads and flushes that are in progress no longer update the cache.
     fn invalidate_last_cache(&mut self, tombstone: &Tombstone) {
@@ -92,7 +92,9 @@ impl ShardState {
             else {
                 continue;
             };
-            if let Some(remaining) = cached.without_deleted(&predicate.condition) {
+            if predicate.update.is_none()
+                && let Some(remaining) = cached.without_deleted(&predicate.condition)
+            {
                 self.last_cache.insert(table, Arc::new(remaining));
             } else {
                 self.last_cache.remove(table);
