@@ -145,6 +145,7 @@ impl RetentionController {
                 database,
                 table: Some(table),
                 condition: Condition::Time(i64::MIN..=removed_before.0 - 1),
+                update: None,
             })
             .collect();
         // All nodes use the same id, so a late repeat cannot remove the points that follow.

@@ -34,7 +34,12 @@ impl Replica {
     fn ensure_room_for_tombstone(&self) -> Result<()> {
         let pending = self.store().pending_tombstones();
         let bytes: usize = pending.iter().map(|tombstone| tombstone.bytes()).sum();
-        let resource = || format!("the list of deletes awaiting compaction in {}", self.name());
+        let resource = || {
+            format!(
+                "the list of deletes and updates awaiting compaction in {}",
+                self.name()
+            )
+        };
         if pending.len() >= MAX_PENDING_TOMBSTONES {
             return Err(Error::Busy {
                 resource: resource(),

@@ -121,7 +121,8 @@ impl CatalogService {
 
     /// Creates a table. Returns `false`, and changes nothing, if a table of that name exists.
     ///
-    /// `columns` excludes `time`, which was declared after `time_position` of them.
+    /// `columns` excludes `time`, which was declared after `time_position` of them. Without a
+    /// position, the table is an attribute table.
     ///
     /// # Errors
     ///
@@ -132,7 +133,7 @@ impl CatalogService {
         database: &str,
         table: &str,
         columns: Vec<NewColumn>,
-        time_position: u16,
+        time_position: Option<u16>,
     ) -> Result<bool> {
         self.metadata.refresh().await?;
         let catalog = self.metadata.catalog();
@@ -159,6 +160,9 @@ impl CatalogService {
                 .map_err(Error::Schema)?;
         }
 
+        let Some(time_position) = time_position else {
+            return self.create_attribute_table(database, table, columns).await;
+        };
         let added = self
             .add_columns(database, vec![(table.into(), columns)])
             .await?;
@@ -177,6 +181,28 @@ impl CatalogService {
         // A node without the order would assign the values of an `INSERT` to other columns.
         self.metadata.wait_for_propagation().await;
         Ok(true)
+    }
+
+    /// Creates an attribute table in one command, so that it never holds a point. Returns `false` if
+    /// a write has just created a table of that name.
+    async fn create_attribute_table(
+        &self,
+        database: &str,
+        table: &str,
+        columns: Vec<NewColumn>,
+    ) -> Result<bool> {
+        let command = Command::CreateAttributeTable {
+            database: database.into(),
+            table: table.into(),
+            columns,
+        };
+        let result = self.metadata.propose(command).await?;
+        result.into_result(database, None)?;
+
+        self.metadata.wait_for_propagation().await;
+        let catalog = self.metadata.catalog();
+        let created = catalog.database(database).and_then(|d| d.tables.get(table));
+        Ok(created.is_some_and(|table| table.is_attribute_table))
     }
 
     /// Returns the maximum number of columns per table.

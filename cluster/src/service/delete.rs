@@ -15,7 +15,7 @@ pub struct DeleteService {
 }
 
 impl DeleteService {
-    /// Deletes the rows that match any of `predicates`. Returns once the delete is durable on a
+    /// Deletes or updates the rows that match `predicates`. Returns once that is durable on a
     /// quorum and applied on every shard that may have such rows. Later writes are unaffected.
     ///
     /// `id` identifies the request, and defaults to a random one. A shard ignores an id that it has

@@ -132,6 +132,13 @@ pub(crate) enum Command {
         table: Arc<str>,
         time_position: u16,
     },
+    /// Creates an attribute table. Has no effect if there is one of that name.
+    CreateAttributeTable {
+        database: Arc<str>,
+        table: Arc<str>,
+        /// The proposer has checked that they form a valid table.
+        columns: Vec<NewColumn>,
+    },
     /// Sets options of a database.
     SetDatabaseOptions {
         database: Arc<str>,
@@ -317,6 +324,7 @@ impl Command {
             | Command::AddColumns { .. }
             | Command::AlterColumn { .. }
             | Command::DeclareColumnOrder { .. }
+            | Command::CreateAttributeTable { .. }
             | Command::SetDatabaseOptions { .. }
             | Command::DropDatabase { .. }
             | Command::DropTable { .. }

@@ -112,6 +112,7 @@ impl ErasureRequest {
                 key: devices.key,
                 hashes,
             },
+            update: None,
         };
 
         let mut predicates: Vec<DeletePredicate> = (self.targets.iter())

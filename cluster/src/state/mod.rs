@@ -376,6 +376,11 @@ impl ClusterState {
                 table,
                 time_position,
             } => self.declare_column_order(database, table, *time_position),
+            Command::CreateAttributeTable {
+                database,
+                table,
+                columns,
+            } => self.create_attribute_table(database, table, columns),
             Command::SetDatabaseOptions { database, options } => {
                 self.set_database_options(database, options)
             }

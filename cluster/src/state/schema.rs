@@ -170,6 +170,30 @@ impl ClusterState {
         CommandResult::Done
     }
 
+    pub(super) fn create_attribute_table(
+        &mut self,
+        database: &Arc<str>,
+        name: &Arc<str>,
+        columns: &[NewColumn],
+    ) -> CommandResult {
+        let current = self.catalog.database(database);
+        if current.is_some_and(|current| current.tables.contains_key(name)) {
+            return CommandResult::Done;
+        }
+
+        match self.add_columns(database, &[(name.clone(), columns.to_vec())], usize::MAX) {
+            CommandResult::ColumnsAdded { mut rejected } => {
+                if let Some(table) = self.database_mut(database).tables.get_mut(name) {
+                    Arc::make_mut(table).is_attribute_table = true;
+                }
+                rejected
+                    .pop()
+                    .map_or(CommandResult::Done, CommandResult::Schema)
+            }
+            failure => failure,
+        }
+    }
+
     pub(super) fn set_database_options(
         &mut self,
         database: &str,

@@ -56,7 +56,7 @@ pub(crate) struct ErasureController {
     pub(crate) sweeper: Arc<ObjectSweeper>,
     pub(crate) listeners: Mutex<Vec<Weak<dyn ErasureListener>>>,
     /// Shared by tasks while they write rows that name devices. A delete waits for them.
-    pub(crate) delete_lock: tokio::sync::RwLock<()>,
+    pub(crate) delete_lock: Arc<tokio::sync::RwLock<()>>,
     /// The last erasure that was passed to the listeners.
     pub(crate) cleared_through: AtomicU64,
     /// The local replicas that have purged the erasures up to an id, until that is confirmed.
