@@ -33,6 +33,6 @@ pub mod write;
 pub use crate::arrow_stream::ArrowDecoder;
 pub use crate::error::Error;
 pub use crate::json::JsonDecoder;
-pub use crate::line_protocol::{Decoder, LineProtocolDecoder};
+pub use crate::line_protocol::{AttributeRows, Decoder, LineProtocolDecoder};
 pub use crate::metrics::Metrics;
 pub use crate::write::{BatchOptions, Ingest, IngestOptions, WriteRequest, WriteSummary};

@@ -183,8 +183,8 @@ fn required_changes(resolution: &Resolution) -> Vec<RequiredChange<'_>> {
                     Some(format!("ALTER COLUMN {} TYPE DOUBLE", sql_name(column)))
                 }
                 Alteration::RecordLargeValue(_) => None,
-                // This only changes how InfluxQL names the column.
-                Alteration::RecordGeneratedName => return None,
+                // These only change how InfluxQL reads the column.
+                Alteration::RecordGeneratedName | Alteration::RecordClearing => return None,
             };
             Some(RequiredChange { column, action })
         });

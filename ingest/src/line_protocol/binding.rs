@@ -28,13 +28,18 @@ impl Parser {
         let table = self
             .tables
             .find(self.record.text(source, self.record.table));
+        if self.has_attribute_rows
+            || table.is_some_and(|table| self.tables.get(table).schema.is_attribute_table)
+        {
+            self.check_attribute_row(source, table, options)?;
+        }
         if let Some(bound) = table.and_then(|table| self.bind_existing(source, table, rules)) {
             return Ok(Some(bound));
         }
 
         if rules.is_untyped {
             self.adapt_odd_values(source, table, rules);
-            if self.record.fields.is_empty() {
+            if self.record.fields.is_empty() && !self.has_attribute_rows {
                 return Ok(None);
             }
             if let Some(bound) = table.and_then(|table| self.bind_existing(source, table, rules)) {

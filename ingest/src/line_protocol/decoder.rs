@@ -36,6 +36,11 @@ pub trait Decoder: Debug + Send + Sync + 'static {
     fn message_lengths(&self) -> &[usize] {
         &[]
     }
+
+    /// Returns whether the records are [rows of attribute tables](super::AttributeRows).
+    fn has_attribute_rows(&self) -> bool {
+        false
+    }
 }
 
 /// The decoder for one body that consists of several messages, separated by newlines. Each is decoded
@@ -197,8 +202,8 @@ impl<'a> RecordSink<'a> {
     /// in the body. The decoder passes an error on to [`reject`](Self::reject).
     #[inline]
     pub(crate) fn append(&mut self, source: &str, number: usize) -> Result<(), LineError> {
-        let has_fields = !self.parser.record.fields.is_empty();
-        if !has_fields && self.parser.record.absent_values == 0 {
+        let is_row = !self.parser.record.fields.is_empty() || self.parser.has_attribute_rows;
+        if !is_row && self.parser.record.absent_values == 0 {
             return Err(LineError::parse(
                 "no field: a record needs a value that is not a tag, the time or null".to_owned(),
             ));
@@ -207,7 +212,7 @@ impl<'a> RecordSink<'a> {
         // A dictionary or a repeated prefix expands to much more text than it takes in the body.
         let cells = self.parser.record.copied_bytes() / CELL_BYTES;
         self.parser.last_shard_index = None;
-        if self.parser.consume_cells(cells, self.options) && has_fields {
+        if self.parser.consume_cells(cells, self.options) && is_row {
             self.parser
                 .append_record(source, None, number, self.options)?;
         }

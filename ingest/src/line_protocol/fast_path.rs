@@ -92,7 +92,7 @@ impl Parser {
             self.raw_cells.len(),
         )?;
         let cutoff = options.cutoff_of(Some(&table.schema));
-        if end - start > options.limits.line_bytes {
+        if end - start > options.limits.line_bytes || table.schema.is_attribute_table {
             return None;
         }
 

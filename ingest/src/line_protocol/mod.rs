@@ -13,12 +13,13 @@
 //! specified in `docs/reference/line-protocol.md`.
 //!
 //! `multi_body` parses several small bodies together, which is cheaper. `append` restricts the
-//! senders that are not trusted with the schema.
+//! senders that are not trusted with the schema, and `attributes` the rows of attribute tables.
 //!
 //! The parser reads no clock, performs no I/O and commits no schema changes. Those are left to the
 //! caller.
 
 mod append;
+mod attributes;
 mod binding;
 mod column_builder;
 #[cfg(test)]
@@ -55,6 +56,7 @@ use model::schema::{ColumnChange, NewColumn};
 use model::{Cutoffs, DatabaseSchema, PointBatch, TableSchema, Timestamp};
 
 pub use self::append::MAX_APPEND_BODY_BYTES;
+pub use self::attributes::AttributeRows;
 pub use self::decoder::{Decoder, JoinedMessages, LineProtocolDecoder, RecordSink};
 pub use self::line_error::{LineError, MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
 pub use self::multi_body::{AcceptedBody, BodyInput, ParsedBodies};
@@ -279,9 +281,10 @@ pub struct Parser {
     max_cells: usize,
     /// The error that fails the whole body, once one has occurred.
     body_error: Option<Error>,
-    /// Size of the current body in bytes.
     /// Number of nanoseconds that the current body can assign to its lines.
     span_ns: usize,
+    /// Whether the current body has rows of attribute tables, instead of points.
+    has_attribute_rows: bool,
     /// Whether the current body consists of several messages.
     is_joined: bool,
     /// The distance from the body's base timestamp to that of its current message, in nanoseconds.
@@ -343,6 +346,7 @@ impl Parser {
             body.len()
         );
         self.begin(body.len(), options);
+        self.has_attribute_rows = decoder.has_attribute_rows();
         let decoded = self.for_each_message(decoder, 0..body.len(), |parser, range| {
             let message = &body[range];
             let message = message.strip_prefix(BYTE_ORDER_MARK).unwrap_or(message);
@@ -359,9 +363,11 @@ impl Parser {
         dialect: LineProtocolDecoder,
         options: &ParseOptions<'_>,
     ) {
-        let syntax = Syntax::new(dialect, body);
+        let mut syntax = Syntax::new(dialect, body);
+        syntax.requires_field = !self.has_attribute_rows;
         let text = std::str::from_utf8(body).ok();
-        let fast_path_text = text.filter(|_| !self.general_only && !syntax.has_questdb_escapes);
+        let is_general = self.general_only || syntax.has_questdb_escapes || self.has_attribute_rows;
+        let fast_path_text = text.filter(|_| !is_general);
         let mut at = 0;
         let mut line_number = 1;
         while at < body.len() && self.body_error.is_none() {
@@ -389,6 +395,7 @@ impl Parser {
         }
         self.lookahead.clear();
         self.appended_text_bytes = 0;
+        self.has_attribute_rows = false;
         self.batch_epoch += 1;
         let limit = options
             .appender
@@ -543,7 +550,8 @@ impl Parser {
             .map_err(|f| {
                 LineError::parse(format!("{} at column {}", f.reason, column + f.offset + 1))
             })?;
-        let series_text = (!syntax.has_questdb_escapes).then(|| &line.as_bytes()[..=series_len]);
+        let series_text = line.as_bytes().get(..=series_len);
+        let series_text = series_text.filter(|_| !syntax.has_questdb_escapes);
         self.append_record(line, series_text, line_number, options)
     }
 

@@ -25,6 +25,8 @@ use super::{LineProtocolDecoder, Precision};
 #[derive(Clone, Copy)]
 pub(super) struct Syntax {
     has_timestamp_fields: bool,
+    /// Whether a line must have a field. The row of an attribute table need not.
+    pub(super) requires_field: bool,
     /// Whether the body has an escape that only QuestDB defines. The same series text then means
     /// something else than in other bodies, so it must not be cached or looked up.
     pub(super) has_questdb_escapes: bool,
@@ -36,6 +38,7 @@ impl Syntax {
         let is_escape = |at: usize| matches!(body.get(at + 1), Some(b'\\' | b'\n' | b'\r' | b'='));
         Syntax {
             has_timestamp_fields: is_questdb,
+            requires_field: true,
             has_questdb_escapes: is_questdb && memchr::memchr_iter(b'\\', body).any(is_escape),
         }
     }
@@ -224,7 +227,11 @@ impl Record {
 
         at = skip_spaces(bytes, at);
         if at == bytes.len() {
-            return syntax_error(at, "no field: expected ' field=value'");
+            return if syntax.requires_field {
+                syntax_error(at, "no field: expected ' field=value'")
+            } else {
+                Ok(series_len)
+            };
         }
 
         loop {

@@ -5,7 +5,7 @@
 
 use model::batch::MAX_ROWS;
 use model::point::write_key_component;
-use model::schema::sql_name;
+use model::schema::{ATTRIBUTE_TIME, sql_name};
 use model::{TableSchema, Timestamp, keyed_hash, routing_hash};
 
 use super::append::wrong_device;
@@ -34,7 +34,11 @@ impl Parser {
             self.limit_appended_text();
         }
         self.check_key(source)?;
-        let time = self.resolve_time(source, number, options)?;
+        let time = if self.has_attribute_rows {
+            ATTRIBUTE_TIME
+        } else {
+            self.resolve_time(source, number, options)?
+        };
         if let Some(table) = self.bind(source, options)? {
             let series = self.resolve_series(source, series_text, table);
             if let Some(appender) = options.appender

@@ -40,7 +40,7 @@ pub use self::request::{BatchOptions, WriteRequest, WriteSummary};
 pub use self::service::{Ingest, IngestOptions};
 use self::target::WriteTarget;
 use crate::admission::AdmissionPermit;
-use crate::arrow_stream::{self, ArrowDecoder};
+use crate::arrow_stream;
 use crate::error::Error;
 use crate::line_protocol::{Decoder, MAX_APPEND_BODY_BYTES, Precision};
 
@@ -121,8 +121,8 @@ impl Ingest {
         Ok(summary)
     }
 
-    /// Admits and writes a batch that was produced in this process. Integer timestamps are
-    /// nanoseconds.
+    /// Admits and writes a batch that was produced in this process. `decoder` must read Arrow.
+    /// Integer timestamps are nanoseconds.
     ///
     /// # Errors
     ///
@@ -130,7 +130,7 @@ impl Ingest {
     pub async fn write_batch(
         self: &Arc<Self>,
         database: &str,
-        decoder: ArrowDecoder,
+        decoder: Arc<dyn Decoder>,
         batch: &RecordBatch,
         options: BatchOptions,
     ) -> Result<WriteSummary, Error> {
@@ -146,7 +146,6 @@ impl Ingest {
         }
         let mut permit = self.admission.admit(bytes)?;
         permit.reserve(bytes)?;
-        let decoder: Arc<dyn Decoder> = Arc::new(decoder);
         let request = WriteRequest {
             access: &options.access,
             database,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arrow::array::RecordBatch;
 use futures::future::BoxFuture;
-use ingest::{ArrowDecoder, BatchOptions, Ingest, WriteSummary};
+use ingest::{ArrowDecoder, AttributeRows, BatchOptions, Decoder, Ingest, WriteSummary};
 use model::ErrorKind;
 use query::options::batch_writer::{BatchWriter, RejectedRows, TargetTable, WriteError};
 use tokio::runtime::Handle;
@@ -32,6 +32,11 @@ impl IngestWriter {
             first_field,
             ..ArrowDecoder::new(&target.table)
         };
+        let mut decoder: Arc<dyn Decoder> = Arc::new(decoder);
+        if target.is_attribute_table {
+            decoder = Arc::new(AttributeRows(decoder));
+        }
+
         let ingest = self.ingest.clone();
         let database = target.database.clone();
         let write = write_batch(ingest, database, decoder, batch.clone(), options);
@@ -91,7 +96,7 @@ impl BatchWriter for IngestWriter {
 async fn write_batch(
     ingest: Arc<Ingest>,
     database: String,
-    decoder: ArrowDecoder,
+    decoder: Arc<dyn Decoder>,
     batch: RecordBatch,
     options: BatchOptions,
 ) -> Result<WriteSummary, WriteError> {

@@ -311,11 +311,17 @@ where
         check_body_format(&text)?;
     }
 
-    let decoder = match (&write_headers.decoder, params.dialect) {
+    let mut decoder = match (&write_headers.decoder, params.dialect) {
         (Some(decoder), _) => decoder,
         (None, Dialect::QuestDb) => LineProtocolDecoder::QuestDb.shared(),
         (None, _) => LineProtocolDecoder::Influx.shared(),
     };
+    let attribute_rows: Arc<dyn Decoder>;
+    if params.has_attribute_rows {
+        attribute_rows = Arc::new(ingest::AttributeRows(decoder.clone()));
+        decoder = &attribute_rows;
+    }
+
     let request = WriteRequest {
         access: sender.access,
         database: &params.database,

@@ -34,6 +34,8 @@ pub(super) struct WriteParams<'a> {
     pub(super) accept_partial: bool,
     /// Whether the response lists the rows, and nothing is stored.
     pub(super) is_dry_run: bool,
+    /// Whether the body has rows of attribute tables, instead of points.
+    pub(super) has_attribute_rows: bool,
 }
 
 /// The decoder of a format whose records do not name their table and tags.
@@ -87,6 +89,7 @@ impl<'a> WriteParams<'a> {
                 "table" => raw.table = Some(value),
                 "tag" => raw.constant_tags.push(value),
                 "dry_run" => raw.dry_run = Some(value),
+                "attributes" => raw.attributes = Some(value),
                 "accept_partial" if dialect == Dialect::InfluxV3 => {
                     raw.accept_partial = Some(value)
                 }
@@ -110,6 +113,7 @@ struct RawWriteParams<'a> {
     accept_partial: Option<Cow<'a, str>>,
     table: Option<Cow<'a, str>>,
     dry_run: Option<Cow<'a, str>>,
+    attributes: Option<Cow<'a, str>>,
     /// Each is `NAME=VALUE`.
     constant_tags: Vec<Cow<'a, str>>,
     /// The parameters that may be mapping options, as (name, value).
@@ -195,12 +199,8 @@ impl<'a> RawWriteParams<'a> {
             Some(name) => Precision::from_name(name)
                 .ok_or_else(|| ApiError::invalid_parameter("precision", name, PRECISION_HINT))?,
         };
-        let accept_partial = match self.accept_partial.as_deref() {
-            None => true,
-            Some(value) => parse_bool(value).ok_or_else(|| {
-                ApiError::invalid_parameter("accept_partial", value, "use true or false")
-            })?,
-        };
+        let accept_partial = parse_flag("accept_partial", self.accept_partial.as_deref(), true)?;
+        let has_attribute_rows = parse_flag("attributes", self.attributes.as_deref(), false)?;
 
         let mut database = self.database.unwrap_or(Cow::Borrowed(DEFAULT_DATABASE));
         if let Some(policy) = self.retention_policy.filter(|policy| !policy.is_empty()) {
@@ -215,8 +215,16 @@ impl<'a> RawWriteParams<'a> {
             precision,
             accept_partial,
             is_dry_run,
+            has_attribute_rows,
         })
     }
+}
+
+fn parse_flag(name: &'static str, value: Option<&str>, default: bool) -> Result<bool, ApiError> {
+    value.map_or(Ok(default), |value| {
+        parse_bool(value)
+            .ok_or_else(|| ApiError::invalid_parameter(name, value, "use true or false"))
+    })
 }
 
 /// Returns the mapping option that `name` is, or is a misspelling of. Ignoring `timezone` like the
