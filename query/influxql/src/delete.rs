@@ -40,9 +40,12 @@ pub(crate) async fn delete(context: &Context, delete: &Delete) -> Result<()> {
     };
     let (condition, range) = times.split(delete.condition.as_ref())?;
 
-    let tables = find_tables(context, &delete.sources).await?;
+    let mut tables = find_tables(context, &delete.sources).await?;
     for name in delete.sources.iter().flat_map(|source| &source.name.listed) {
         check_measurement(&tables, name)?;
+    }
+    if range != TimeRange::ALL {
+        tables.retain(|table| !table.schema.is_attribute_table);
     }
     delete_rows(context, &tables, condition.as_ref(), range).await
 }

@@ -309,6 +309,7 @@ impl<'a> Sink<'a> {
         columns.extend(fields);
         Ok(Batch {
             target: TargetTable {
+                is_attribute_table: false,
                 access: self.context.options.access.clone(),
                 database: self.context.scope.database_of(target_of(self.select)),
                 table: self.table.clone(),

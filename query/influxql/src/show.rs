@@ -229,7 +229,11 @@ impl<'a> ShowExecutor<'a> {
         if names_policy && matches!(show.kind, ShowKind::FieldKeys | ShowKind::Cardinality(_)) {
             return scope.tables(catalog, &show.sources);
         }
-        scope.tables_in_all_policies(catalog, &self.context.options.access, &show.sources)
+
+        let access = &self.context.options.access;
+        let mut tables = scope.tables_in_all_policies(catalog, access, &show.sources)?;
+        tables.retain(|table| !table.schema.is_attribute_table);
+        Ok(tables)
     }
 
     async fn measurements(&mut self, selection: &Selection, page: Page) -> Result<Listing> {

@@ -94,6 +94,9 @@ pub(super) fn classify(tokens: &[TokenWithSpan]) -> StatementKind {
     if words.starts_with(&["create", "or", "replace"]) {
         words.drain(1..3);
     }
+    if words.starts_with(&["create", "attribute"]) {
+        words.remove(1);
+    }
     if let Some(control) = parse_control(&words) {
         return StatementKind::Control(control);
     }
@@ -104,7 +107,7 @@ pub(super) fn classify(tokens: &[TokenWithSpan]) -> StatementKind {
         ["create", "materialized", _, ..] => (3, true, false),
         ["drop" | "alter", "materialized", _, ..] => (3, true, true),
         ["create", _, ..] => (2, true, false),
-        ["delete" | "erase" | "purge", ..] => (1, true, true),
+        ["update" | "delete" | "erase" | "purge", ..] => (1, true, true),
         ["drop" | "alter", _, ..] => (2, true, true),
         _ => return StatementKind::Query,
     };

@@ -30,7 +30,6 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use storage::scan::arrow_schema;
 use tokio::sync::{Notify, mpsc};
 
 pub use self::bind::{Bound, Value};
@@ -51,6 +50,7 @@ use crate::execution::outcome::CommandOutcome;
 use crate::options::{Dialect, RunOptions};
 use crate::planning::batch_limits;
 use crate::runtime::result_stream::ResultStream;
+use crate::scan::table_provider::sql_schema;
 use sql::runtime::cancel::AbortOnDrop;
 use sql::session_zone::{self, TimeZone};
 
@@ -208,7 +208,7 @@ impl Session {
                 listings.push(SchemaListing {
                     name: name.to_owned(),
                     tables: tables
-                        .map(|table| (table.name.to_string(), arrow_schema(table)))
+                        .map(|table| (table.name.to_string(), sql_schema(table)))
                         .collect(),
                 });
             }

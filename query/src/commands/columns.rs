@@ -1,7 +1,6 @@
 //! The columns that a statement declares or writes.
 
 use std::collections::{BTreeSet, HashSet};
-use std::iter::once;
 
 use datafusion::arrow::datatypes::{DataType, Field, TimeUnit};
 use model::schema::TIME_COLUMN;
@@ -101,7 +100,8 @@ impl From<&Column> for ColumnDef {
 /// Returns the columns of `table` in the order of `SELECT *`.
 pub(crate) fn wildcard_order(table: &TableSchema) -> Vec<ColumnDef> {
     let stored = table.tags().into_iter().chain(table.fields());
-    once(ColumnDef::time())
+    let time = (!table.is_attribute_table).then(ColumnDef::time);
+    time.into_iter()
         .chain(stored.map(ColumnDef::from))
         .collect()
 }
@@ -109,11 +109,14 @@ pub(crate) fn wildcard_order(table: &TableSchema) -> Vec<ColumnDef> {
 /// Returns the columns of `table` in the order of `CREATE TABLE`, or of `SELECT *` for a table that
 /// a write created.
 pub(crate) fn declared_order(table: &TableSchema) -> Vec<ColumnDef> {
-    let Some(position) = table.declared_time_position else {
-        return wildcard_order(table);
-    };
     let mut columns: Vec<_> = table.columns().iter().map(ColumnDef::from).collect();
-    columns.insert(usize::from(position).min(columns.len()), ColumnDef::time());
+    match table.declared_time_position {
+        Some(position) => {
+            columns.insert(usize::from(position).min(columns.len()), ColumnDef::time())
+        }
+        None if table.is_attribute_table => {}
+        None => return wildcard_order(table),
+    }
     columns
 }
 
@@ -123,6 +126,7 @@ pub(crate) struct TableDefinition {
     pub columns: Vec<ColumnDef>,
     /// The names of some of `columns`; empty if the statement has no key.
     pub primary_key: BTreeSet<String>,
+    pub is_attribute_table: bool,
 }
 
 impl TableDefinition {
@@ -141,7 +145,9 @@ impl TableDefinition {
             .iter()
             .any(|column| is_tag(column) || is_key(column));
         let first_measurement = self.columns.iter().position(is_measurement);
-        let leading_columns = first_measurement.filter(|_| !has_tags).unwrap_or(0);
+        let leading_columns = first_measurement
+            .filter(|_| !has_tags && !self.is_attribute_table)
+            .unwrap_or(0);
 
         let mut inferred = Vec::new();
         for (position, column) in self.columns.iter_mut().enumerate() {
@@ -174,18 +180,59 @@ pub(crate) fn declare(mut columns: Vec<ColumnDef>, routing_tag: &str) -> Result<
     Ok(columns)
 }
 
-/// Checks that `columns` are distinct and can hold a point.
-pub(crate) fn validate(columns: &[ColumnDef]) -> Result<()> {
+/// Like [`declare`], for an attribute table.
+pub(crate) fn declare_attributes(
+    mut columns: Vec<ColumnDef>,
+    routing_tag: &str,
+) -> Result<Vec<ColumnDef>> {
+    for column in &mut columns {
+        if column.name == TIME_COLUMN || column.role == Role::Time {
+            return Err(Error::sql(format!(
+                "column '{}' is a time, which an attribute table cannot have: store a date as TEXT \
+                 under another name than time, or use CREATE TABLE to keep a history",
+                column.name
+            )));
+        }
+        if column.name == routing_tag {
+            column.role = Role::Tag;
+        }
+    }
+    validate_attributes(&columns)?;
+    Ok(columns)
+}
+
+/// Checks that `columns` are distinct and can hold a row of an attribute table.
+pub(crate) fn validate_attributes(columns: &[ColumnDef]) -> Result<()> {
+    ensure_distinct(columns)?;
+    if columns.iter().any(|column| column.role == Role::Tag) {
+        Ok(())
+    } else {
+        Err(Error::sql(
+            "missing tag: the rows of an attribute table are identified by their columns of type \
+             TAG, such as device_id, so include one",
+        ))
+    }
+}
+
+/// Checks that no two of `columns` have the same name.
+pub(crate) fn ensure_distinct(columns: &[ColumnDef]) -> Result<()> {
     let mut names = HashSet::new();
-    if let Some(repeated) = columns.iter().find(|column| !names.insert(&column.name)) {
-        return Err(Error::sql(format!(
+    match columns.iter().find(|column| !names.insert(&column.name)) {
+        Some(repeated) => Err(Error::sql(format!(
             "column '{}' is specified more than once",
             repeated.name
-        )));
+        ))),
+        None => Ok(()),
     }
+}
+
+/// Checks that `columns` are distinct and can hold a point.
+pub(crate) fn validate(columns: &[ColumnDef]) -> Result<()> {
+    ensure_distinct(columns)?;
     if !columns.iter().any(|column| column.role == Role::Time) {
         return Err(Error::sql(
-            "missing column 'time': every row needs a timestamp of that name, such as now()",
+            "missing column 'time': every row needs a timestamp of that name, such as now(); only \
+             a table from CREATE ATTRIBUTE TABLE has none",
         ));
     }
     if columns.iter().any(ColumnDef::is_field) {

@@ -41,7 +41,7 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<Delete> {
         ahead.position += 1;
     }
     if ahead.peek_keyword("WHERE") {
-        check_intervals(ahead)?;
+        check_intervals(ahead, "deleted")?;
         cursor.position = cursor.tokens.len();
     } else if cursor.clone().expect_end().is_err() {
         return Err(cursor.expected_error("WHERE or the end of the statement"));
@@ -50,8 +50,9 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<Delete> {
 }
 
 /// Rejects `INTERVAL '6m'` and `INTERVAL '30'`. A query reads them as minutes and seconds, but a
-/// statement that removes old rows more likely means months and days.
-fn check_intervals(mut cursor: TokenCursor<'_>) -> Result<()> {
+/// statement that removes old rows more likely means months and days. `outcome` is what the
+/// statement does to rows, such as `deleted`.
+pub(super) fn check_intervals(mut cursor: TokenCursor<'_>, outcome: &str) -> Result<()> {
     while let Some(token) = cursor.tokens.get(cursor.position) {
         let has_prefix = cursor.consume_keyword("INTERVAL");
         let Some(text) = cursor.parse_literal() else {
@@ -68,7 +69,7 @@ fn check_intervals(mut cursor: TokenCursor<'_>) -> Result<()> {
         let is_ambiguous = unit.eq_ignore_ascii_case("m") || (unit.is_empty() && !has_unit_keyword);
         if (has_prefix || has_cast) && is_ambiguous {
             let message = format!(
-                "ambiguous interval '{text:.40}', so nothing was deleted: write out the unit, such \
+                "ambiguous interval '{text:.40}', so nothing was {outcome}: write out the unit, such \
                  as minutes, days or months"
             );
             return Err(Error::sql_at(message, token.span.start));

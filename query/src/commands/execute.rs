@@ -7,7 +7,7 @@ use model::schema::{DEFAULT_DATABASE, NewColumn};
 use model::{DatabaseSchema, TableId};
 
 use super::alter_table::{Action, AlterTable, new_columns};
-use super::columns::{self, ColumnDef, Role};
+use super::columns::{self, Role, TableDefinition};
 use super::cursor::TableName;
 use super::parser::Command;
 use super::undo::{self, with_undo_hint};
@@ -86,7 +86,7 @@ pub(crate) async fn execute_command(
             let database = name.database.as_deref().unwrap_or(database);
             let schema = find_target_database(cluster, database).await?;
             let tags = definition.infer_tags(&schema.routing_tag);
-            if create_table(cluster, database, &name.table, definition.columns).await? {
+            if create_table(cluster, database, &name.table, definition).await? {
                 let created = format!("created table {}", name.table);
                 Ok(match &tags[..] {
                     [] => created,
@@ -225,6 +225,7 @@ pub(crate) async fn execute_command(
         | Command::CreateView(_)
         | Command::CreateAlert(_)
         | Command::Delete(_)
+        | Command::Update(_)
         | Command::Erase(_)
         | Command::Insert(_)
         | Command::Copy(_) => {
@@ -267,6 +268,11 @@ async fn alter_table(cluster: &Cluster, database: &str, statement: AlterTable) -
     let catalog = cluster.catalog_service();
     let message = format!("altered {kind} {name}");
     if let Action::Retention(retention, removal) = action {
+        if table.is_attribute_table {
+            return Err(Error::sql(format!(
+                "{name} is an attribute table, whose rows never expire: remove them with DELETE"
+            )));
+        }
         let shortening = catalog
             .set_table_retention(&table, retention, removal)
             .await?;
@@ -299,17 +305,23 @@ pub(crate) async fn create_table(
     cluster: &Cluster,
     database: &str,
     table: &str,
-    columns: Vec<ColumnDef>,
+    definition: TableDefinition,
 ) -> Result<bool> {
     let catalog = cluster.catalog_service();
     let schema = find_target_database(cluster, database).await?;
 
+    let declared = if definition.is_attribute_table {
+        columns::declare_attributes(definition.columns, &schema.routing_tag)?
+    } else {
+        columns::declare(definition.columns, &schema.routing_tag)?
+    };
+
     let mut stored = Vec::new();
-    let mut time_position = 0;
-    for column in columns::declare(columns, &schema.routing_tag)? {
+    let mut time_position = None;
+    for column in declared {
         let field = match column.role {
             Role::Time => {
-                time_position = u16::try_from(stored.len()).unwrap_or(u16::MAX);
+                time_position = Some(u16::try_from(stored.len()).unwrap_or(u16::MAX));
                 continue;
             }
             Role::Tag => None,

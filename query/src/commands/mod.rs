@@ -28,4 +28,5 @@ pub(crate) mod table_syntax;
 pub(crate) mod transfer_syntax;
 pub(crate) mod undo;
 mod unsupported;
+pub(crate) mod update_syntax;
 pub(crate) mod view_syntax;

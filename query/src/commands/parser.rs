@@ -8,10 +8,12 @@
 //! UNDROP object [AS name]                  PURGE DROPPED id
 //! ALTER DATABASE d SET option = value, … [PURGE]
 //! CREATE TABLE [IF NOT EXISTS] [d.]t (column type, … [, PRIMARY KEY (column, …)]) | AS query
+//! CREATE ATTRIBUTE TABLE [IF NOT EXISTS] [d.]t (column type, … [, PRIMARY KEY (column, …)])
 //! INSERT INTO [d.]t [(column, …)] query
 //! COPY [d.]t [(column, …)] FROM STDIN
 //! ALTER TABLE [IF EXISTS] [d.]t action
 //! DELETE FROM [d.]t [WHERE condition]
+//! UPDATE [d.]t SET field = constant, … [WHERE condition]
 //! ERASE DEVICE 'id' [, …] [WAIT]
 //! CREATE MATERIALIZED VIEW [IF NOT EXISTS] [d.]v [WITH (retention = '5y')] AS query
 //! DROP MATERIALIZED VIEW [IF EXISTS] [d.]v [PURGE]
@@ -43,6 +45,7 @@ use super::erase::{Erase, parse_erase};
 use super::table_syntax::{self, Destination, Insert};
 use super::undo::{Undrop, UndropTarget, parse_purge, parse_removal, parse_undrop};
 use super::unsupported;
+use super::update_syntax::{self, Update};
 use super::view_syntax::{CreateView, parse_create_view};
 use crate::Result;
 use crate::catalog::is_readable;
@@ -97,6 +100,7 @@ pub(crate) enum Command {
     },
     AlterTable(AlterTable),
     Delete(Delete),
+    Update(Update),
     Erase(Erase),
     CreateView(CreateView),
     DropView {
@@ -185,7 +189,9 @@ impl Command {
             Command::DropTable { name, .. } => (Permission::Admin, Some(database_of(name))),
             Command::AlterDatabase { database, .. } => (Permission::Admin, Some(database)),
             Command::AlterTable(alter) => (Permission::Admin, Some(database_of(&alter.name))),
-            Command::Delete(delete) => (Permission::Admin, Some(database_of(&delete.table))),
+            Command::Delete(Delete { table, .. }) | Command::Update(Update { table, .. }) => {
+                (Permission::Admin, Some(database_of(table)))
+            }
             Command::Erase(_) | Command::CreateAlert(_) | Command::DropAlert { .. } => {
                 (Permission::Admin, Some(database))
             }
@@ -234,7 +240,9 @@ impl Command {
             | Command::AlterTable(AlterTable { name, .. })
             | Command::CreateView(CreateView { name, .. })
             | Command::DropView { name, .. } => name,
-            Command::Insert(Insert { table, .. }) | Command::Delete(Delete { table, .. }) => table,
+            Command::Insert(Insert { table, .. })
+            | Command::Delete(Delete { table, .. })
+            | Command::Update(Update { table, .. }) => table,
         };
         let database = table.database.as_deref().unwrap_or(database);
         Some(format!("{database}.{}", table.table))
@@ -260,6 +268,7 @@ impl Command {
             Command::AlterTable(AlterTable { is_view: true, .. }) => "ALTER MATERIALIZED VIEW",
             Command::AlterTable(_) => "ALTER TABLE",
             Command::Delete(_) => "DELETE",
+            Command::Update(_) => "UPDATE",
             Command::Erase(_) => "ERASE DEVICE",
             Command::CreateView(_) => "CREATE MATERIALIZED VIEW",
             Command::DropView { .. } => "DROP MATERIALIZED VIEW",
@@ -271,17 +280,19 @@ impl Command {
     }
 }
 
-/// Returns whether `sql` starts with `FLUSH`, `COMPACT`, `DELETE`, `ERASE`, `ALTER` or `COPY`,
-/// whose duration can depend on the amount of data.
+/// Returns whether `sql` starts with `FLUSH`, `COMPACT`, `DELETE`, `UPDATE`, `ERASE`, `ALTER` or
+/// `COPY`, whose duration can depend on the amount of data.
 pub(crate) fn is_maintenance(sql: &str) -> bool {
     let word = sql
         .trim_start()
         .split(|c: char| !c.is_ascii_alphabetic())
         .next()
         .unwrap_or_default();
-    ["FLUSH", "COMPACT", "DELETE", "ERASE", "ALTER", "COPY"]
-        .iter()
-        .any(|name| word.eq_ignore_ascii_case(name))
+    [
+        "FLUSH", "COMPACT", "DELETE", "UPDATE", "ERASE", "ALTER", "COPY",
+    ]
+    .iter()
+    .any(|name| word.eq_ignore_ascii_case(name))
 }
 
 /// Returns whether `sql` starts with `SHOW QUERIES` or `KILL QUERY`. Administrators need both when
@@ -350,9 +361,17 @@ pub(crate) fn parse(
                 Command::CreateTable {
                     name,
                     if_not_exists,
-                    definition: table_syntax::parse_definition(&mut cursor)?,
+                    definition: table_syntax::parse_definition(&mut cursor, false)?,
                 }
             }
+        }
+        "CREATE" if cursor.consume_keywords(&["ATTRIBUTE", "TABLE"]) => Command::CreateTable {
+            if_not_exists: cursor.parse_if_not_exists()?,
+            name: cursor.parse_table_name()?,
+            definition: table_syntax::parse_definition(&mut cursor, true)?,
+        },
+        "DROP" | "ALTER" if cursor.peek_keyword("ATTRIBUTE") => {
+            return Err(cursor.expected_error("TABLE, which also covers attribute tables"));
         }
         "INSERT" => Command::Insert(table_syntax::parse_insert(&mut cursor)?),
         "DROP" if cursor.consume_keyword("DATABASE") => {
@@ -503,9 +522,11 @@ pub(crate) fn parse(
             let _ = cursor.consume_keyword("ANALYZE");
             let _ = cursor.consume_keyword("VERBOSE");
             // DataFusion's error would list the objects that MySQL can flush.
-            return match ["FLUSH", "COMPACT", "DELETE", "ERASE", "KILL", "INSERT"]
-                .into_iter()
-                .find(|command| cursor.peek_keyword(command))
+            return match [
+                "FLUSH", "COMPACT", "DELETE", "UPDATE", "ERASE", "KILL", "INSERT",
+            ]
+            .into_iter()
+            .find(|command| cursor.peek_keyword(command))
             {
                 Some(command) => {
                     Err(cursor.expected_error(&format!("a query ({command} has no plan)")))
@@ -514,6 +535,7 @@ pub(crate) fn parse(
             };
         }
         "DELETE" => Command::Delete(delete_syntax::parse(&mut cursor)?),
+        "UPDATE" => Command::Update(update_syntax::parse(&mut cursor)?),
         "ERASE" => Command::Erase(parse_erase(&mut cursor)?),
         "ALTER" if cursor.consume_keyword("TABLE") => {
             Command::AlterTable(alter_table::parse(&mut cursor, false)?)
@@ -783,12 +805,36 @@ mod tests {
     }
 
     #[test]
+    fn update_becomes_a_query_of_its_values() {
+        for (sql, query) in [
+            ("UPDATE t SET a = 'ä,';", r#"SELECT('ä,')FROM "t" "#),
+            (
+                "UPDATE d.t x SET x.a = f(1, 2),\nb=NULL where x.c",
+                "SELECT(f(1, 2)),(NULL)FROM \"d\".\"t\" \"x\"\n       where x.c",
+            ),
+        ] {
+            let Some(Command::Update(update)) = parse_sql(sql).unwrap() else {
+                panic!("{sql}");
+            };
+            assert_eq!(update.query_text(sql), query);
+        }
+        for sql in [
+            "UPDATE t",
+            "UPDATE t SET a = ",
+            "UPDATE t SET a = 1) OR (1",
+            "UPDATE t SET a = 1 LIMIT 1",
+        ] {
+            assert!(matches!(parse_sql(sql), Err(Error::Sql { .. })), "{sql}");
+        }
+    }
+
+    #[test]
     fn other_changes_are_not_allowed() {
         for sql in [
             "COPY t TO '/tmp/x'",
             "CREATE EXTERNAL TABLE t STORED AS CSV LOCATION '/etc/passwd'",
             "CREATE VIEW v AS SELECT 1",
-            "UPDATE t SET x = 1",
+            "UPDATE t SET x = u.x FROM u",
             "SET datafusion.execution.batch_size = 1",
             "PREPARE p AS SELECT 1",
             "TRUNCATE TABLE t",

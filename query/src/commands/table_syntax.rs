@@ -105,11 +105,21 @@ pub(super) fn is_at_query(cursor: &TokenCursor<'_>) -> bool {
 }
 
 /// Parses the parenthesized columns and primary key of `CREATE TABLE`.
-pub(super) fn parse_definition(cursor: &mut TokenCursor<'_>) -> Result<TableDefinition> {
+pub(super) fn parse_definition(
+    cursor: &mut TokenCursor<'_>,
+    is_attribute_table: bool,
+) -> Result<TableDefinition> {
     if !cursor.consume_token(&Token::LParen) {
-        return Err(cursor.expected_error("column definitions in parentheses, or AS"));
+        return Err(cursor.expected_error(if is_attribute_table {
+            "column definitions in parentheses (then fill the table with INSERT … SELECT)"
+        } else {
+            "column definitions in parentheses, or AS"
+        }));
     }
-    let mut table = TableDefinition::default();
+    let mut table = TableDefinition {
+        is_attribute_table,
+        ..TableDefinition::default()
+    };
     let mut declarations = Vec::new();
     cursor.parse_list(|cursor| {
         if let Some(key) = parse_primary_key(cursor)? {
@@ -150,7 +160,10 @@ pub(super) fn parse_definition(cursor: &mut TokenCursor<'_>) -> Result<TableDefi
         .iter()
         .filter(|column| column.is_field())
         .peekable();
-    if fields.peek().is_some() && fields.all(|field| table.primary_key.contains(&field.name)) {
+    if !is_attribute_table
+        && fields.peek().is_some()
+        && fields.all(|field| table.primary_key.contains(&field.name))
+    {
         return Err(Error::sql(
             "missing field: PRIMARY KEY constraints turn their columns into tags, so leave the \
              measurements out of the key",

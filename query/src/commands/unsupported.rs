@@ -70,8 +70,8 @@ fn hint(verb: &str, object: &str) -> Option<&'static str> {
         ) => "it needs a session of the PostgreSQL protocol, and PostgreSQL's syntax",
         ("COMMENT" | "REASSIGN" | "SECURITY", _) => "objects have no comments, owners or labels",
         (
-            "CREATE" | "DROP" | "ALTER" | "UPDATE" | "MERGE" | "REPLACE" | "LOAD" | "ATTACH"
-            | "IMPORT" | "EXPORT" | "UNLOAD",
+            "CREATE" | "DROP" | "ALTER" | "MERGE" | "REPLACE" | "LOAD" | "ATTACH" | "IMPORT"
+            | "EXPORT" | "UNLOAD",
             _,
         ) => {
             "store rows with CREATE TABLE and INSERT, or send line protocol to /write; a row with \

@@ -169,6 +169,9 @@ impl QueryExecution {
         if let Command::Delete(delete) = &command {
             return self.run_delete(query_ctx, delete).boxed().await;
         }
+        if let Command::Update(update) = &command {
+            return self.run_update(query_ctx, update).boxed().await;
+        }
         if let Command::Erase(erase) = &command {
             return self.run_erase(erase).boxed().await;
         }

@@ -10,7 +10,7 @@
 //! | `retry` | runs attempts until one produces its first rows |
 //! | `attempt` | one attempt: runs a command, or plans and starts a query |
 //! | `insert` | stores the rows of a query in a table |
-//! | `delete` | deletes the rows that match a condition |
+//! | `delete` | deletes or updates the rows that match a condition |
 //! | `erase` | starts an erasure of devices |
 //! | `preview` | reports what an irreversible statement would remove, if that is requested |
 //! | `create_view`, `create_alert` | create a materialized view or an alert |

@@ -1,7 +1,7 @@
 //! Reports what a statement that cannot be undone would remove, instead of running it.
 //!
 //! Interactive clients request this for every statement, so they need not parse SQL to know when to
-//! ask for confirmation. `DELETE` counts its rows anyway, and calls [`preview_of`] itself.
+//! ask for confirmation. `DELETE` and `UPDATE` count their rows anyway, and call [`preview_of`].
 
 use std::collections::HashMap;
 use std::sync::Arc;

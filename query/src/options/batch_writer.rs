@@ -17,6 +17,8 @@ pub struct TargetTable {
     pub table: String,
     /// The columns of the batches that are tags. All others but `time` are fields.
     pub tags: Vec<String>,
+    /// Whether it is an attribute table. The batches then have no `time`.
+    pub is_attribute_table: bool,
 }
 
 /// The reason why a batch was not acknowledged.
@@ -49,7 +51,7 @@ pub struct RejectedRows {
 /// Stores batches of rows.
 pub trait BatchWriter: Send + Sync {
     /// Resolves once all rows of `batch` are durable and visible. It never waits for admission.
-    /// Every row has a `time`, so writing a batch again is harmless.
+    /// No row gets its arrival time, so writing a batch again is harmless.
     fn write(
         &self,
         target: &TargetTable,

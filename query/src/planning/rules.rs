@@ -19,6 +19,7 @@ use sql::workarounds::{
     subquery, temporal, window,
 };
 
+use super::optimizer::attribute_join::AggregateBeforeAttributeJoin;
 use super::optimizer::device_sort::DeviceSort;
 use super::optimizer::local_groups::LocalGroups;
 use super::optimizer::run_aggregate::RunAggregation;
@@ -88,6 +89,9 @@ pub(super) fn logical(optimizations: Optimizations) -> Vec<Arc<dyn OptimizerRule
     rules.add(Arc::new(PushFilterBelowAsOfJoin));
     rules.add_remaining_builtin();
 
+    if optimizations.enables("attribute_joins") {
+        rules.add(Arc::new(AggregateBeforeAttributeJoin));
+    }
     rules.add(Arc::new(subquery::distinct_keys::DeduplicateSubqueryKeys));
     rules.add(Arc::new(ordering::ordering_barrier::HideManyToOne));
     rules.add(Arc::new(numeric::negative_zero::ExpandInListZeros));

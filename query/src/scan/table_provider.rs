@@ -6,7 +6,7 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::arrow::datatypes::{Schema, SchemaRef};
 use datafusion::catalog::{Session, TableProvider};
 use datafusion::common::Result;
 use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
@@ -14,7 +14,7 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::empty::EmptyExec;
 use futures::future::BoxFuture;
 use model::{DatabaseSchema, TableSchema};
-use storage::scan::{BucketScope, LatestRows, arrow_schema};
+use storage::scan::{BucketScope, LatestRows, arrow_schema, full_layout};
 use storage::{ScanColumn, ScanRequest};
 
 use crate::options::Optimizations;
@@ -59,7 +59,7 @@ impl ShardedTable {
         table: Arc<TableSchema>,
         kind: ScanKind,
     ) -> ShardedTable {
-        let schema = arrow_schema(&table);
+        let schema = sql_schema(&table);
         ShardedTable {
             database,
             table,
@@ -163,7 +163,7 @@ impl ShardedTable {
                 all_shards,
             );
 
-            let columns = all_columns(&self.table);
+            let columns = sql_columns(&self.table);
             let projection: Vec<usize> = projection
                 .cloned()
                 .unwrap_or_else(|| (0..columns.len()).collect());
@@ -217,9 +217,21 @@ impl ShardedTable {
     }
 }
 
-/// Returns all columns of a table, in the order of [`arrow_schema`].
-fn all_columns(table: &TableSchema) -> Vec<ScanColumn> {
-    storage::scan::full_layout(table)
+/// Returns the columns of a table that SQL shows. The time of an attribute table is hidden.
+fn sql_columns(table: &TableSchema) -> Vec<ScanColumn> {
+    let mut columns = full_layout(table);
+    columns.retain(|column| *column != ScanColumn::Time || !table.is_attribute_table);
+    columns
+}
+
+/// Returns the Arrow schema of [`sql_columns`].
+pub(crate) fn sql_schema(table: &TableSchema) -> SchemaRef {
+    let schema = arrow_schema(table);
+    if table.is_attribute_table {
+        Arc::new(Schema::new(schema.fields()[1..].to_vec()))
+    } else {
+        schema
+    }
 }
 
 /// Returns the Arrow schema of `projection`, or `None` if the table does not have one of its
@@ -228,7 +240,7 @@ pub(crate) fn projected_schema(
     table: &TableSchema,
     projection: &[ScanColumn],
 ) -> Option<SchemaRef> {
-    let columns = all_columns(table);
+    let columns = full_layout(table);
     let indices: Option<Vec<usize>> = projection
         .iter()
         .map(|requested| columns.iter().position(|c| c == requested))

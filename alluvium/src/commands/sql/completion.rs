@@ -15,12 +15,13 @@ use reedline::{Completer, CompletionResult, Span, Suggestion};
 
 use super::execute::fetch_rows;
 
-const KEYWORDS: [&str; 60] = [
+const KEYWORDS: [&str; 62] = [
     "ALTER",
     "ANALYZE",
     "AND",
     "AS",
     "ASC",
+    "ATTRIBUTE",
     "BETWEEN",
     "BY",
     "CASE",
@@ -74,11 +75,12 @@ const KEYWORDS: [&str; 60] = [
     "TRUE",
     "UNDROP",
     "UNION",
+    "UPDATE",
     "WHEN",
     "WHERE",
 ];
 
-const FUNCTIONS: [&str; 50] = [
+const FUNCTIONS: [&str; 53] = [
     "abs",
     "anomaly_score",
     "approx_distinct",
@@ -96,6 +98,9 @@ const FUNCTIONS: [&str; 50] = [
     "first_value",
     "floor",
     "forecast",
+    "geo_distance",
+    "geo_within",
+    "geohash",
     "greatest",
     "increase",
     "integral",

@@ -73,11 +73,11 @@ impl Scope {
     }
 
     /// Returns the existing tables among `measurements`. They are sorted by name, which the tables
-    /// of several retention policies may share.
+    /// of several retention policies may share. No pattern matches an attribute table.
     ///
     /// # Errors
     ///
-    /// Fails if a database or a retention policy does not exist.
+    /// Fails if a database or a retention policy does not exist, or an attribute table is named.
     pub(crate) fn tables(
         &self,
         catalog: &Catalog,
@@ -95,6 +95,15 @@ impl Scope {
 
             let name: Arc<str> = name.into();
             for schema in matching_tables(policy, measurement) {
+                if schema.is_attribute_table && measurement.name.is_list() {
+                    return Err(Error::sql(format!(
+                        "{} is an attribute table, which has no time: use SQL",
+                        schema.name
+                    )));
+                }
+                if schema.is_attribute_table {
+                    continue;
+                }
                 let table = Table {
                     database: name.clone(),
                     schema: schema.clone(),

@@ -73,13 +73,13 @@ pub(crate) fn table_query(
     } else {
         keys.push("time".to_owned());
 
-        // Every row was written with some field, so the filter is needless if all that ever existed
-        // are read.
+        // Every row was written with some field, so the filter is needless if all are read and none
+        // was dropped or cleared.
         let is_covered = |name: &str| {
             let mut indexes = 0..inputs.len();
             indexes.any(|i| *plan.inputs[i].name == *name && inputs[i].is_some() && is_required(i))
         };
-        let reads_all_fields = !table.has_dropped_columns()
+        let reads_all_fields = !table.may_have_empty_rows()
             && table
                 .fields()
                 .all(|field| is_covered(written_name(table, field)));

@@ -28,6 +28,11 @@ pub(super) fn call(name: &str, arguments: Vec<Expr>) -> Result<Expr> {
     Ok(FUNCTIONS.udf(name)?.call(arguments))
 }
 
+/// Returns a call of the aggregate function `name`.
+pub(crate) fn aggregate_call(name: &str, arguments: Vec<Expr>) -> Result<Expr> {
+    Ok(FUNCTIONS.udaf(name)?.call(arguments))
+}
+
 /// Returns a reference to the column `name`, which is not parsed as SQL.
 pub(super) fn column(name: &str) -> Expr {
     Expr::Column(Column::new_unqualified(name))
@@ -151,7 +156,7 @@ impl<'a> StateMerge<'a> {
 
     /// Adds an aggregate call, unless it exists, and returns the column with its result.
     fn add_call(&mut self, function: &str, arguments: Vec<Expr>) -> Result<Expr> {
-        let call = FUNCTIONS.udaf(function)?.call(arguments);
+        let call = aggregate_call(function, arguments)?;
         let index = self.calls.iter().position(|other| *other == call);
         let index = index.unwrap_or_else(|| {
             self.calls.push(call);

@@ -13,8 +13,8 @@
 //! | `patterns` | recognizes tables, buckets and aggregates in plans |
 
 pub(crate) mod definition;
-mod merge;
-mod patterns;
+pub(crate) mod merge;
+pub(crate) mod patterns;
 pub(crate) mod provider;
 pub(crate) mod rewrite;
 

@@ -22,7 +22,7 @@ pub(super) const SECOND: i64 = 1_000_000_000;
 const ZONE_STEP: i64 = 15 * 60 * SECOND;
 
 /// Returns the database and the table, if `scan` reads all rows of a user table.
-pub(super) fn scanned_table(scan: &TableScan) -> Option<(Arc<DatabaseSchema>, Arc<TableSchema>)> {
+pub(crate) fn scanned_table(scan: &TableScan) -> Option<(Arc<DatabaseSchema>, Arc<TableSchema>)> {
     let provider = source_as_provider(&scan.source).ok()?;
     let table = (provider.as_ref() as &dyn Any).downcast_ref::<ShardedTable>()?;
     let (database, schema, kind) = table.parts();
@@ -31,12 +31,12 @@ pub(super) fn scanned_table(scan: &TableScan) -> Option<(Arc<DatabaseSchema>, Ar
 
 /// Returns whether the columns of `aggregate` are exactly its keys and then its calls. Repeated keys
 /// and grouping sets change that.
-pub(super) fn has_column_per_expression(aggregate: &Aggregate) -> bool {
+pub(crate) fn has_column_per_expression(aggregate: &Aggregate) -> bool {
     aggregate.schema.fields().len() == aggregate.group_expr.len() + aggregate.aggr_expr.len()
 }
 
 /// Returns `expr` without its aliases.
-pub(super) fn unaliased(mut expr: &Expr) -> &Expr {
+pub(crate) fn unaliased(mut expr: &Expr) -> &Expr {
     while let Expr::Alias(alias) = expr {
         expr = &alias.expr;
     }
@@ -44,13 +44,13 @@ pub(super) fn unaliased(mut expr: &Expr) -> &Expr {
 }
 
 /// Returns the tag or field that `expr` is.
-pub(super) fn as_column<'a>(expr: &Expr, table: &'a TableSchema) -> Option<&'a Column> {
+pub(crate) fn as_column<'a>(expr: &Expr, table: &'a TableSchema) -> Option<&'a Column> {
     table.column(&expr.try_as_col()?.name)
 }
 
 /// If `expr` maps the time column to buckets, returns the largest divisor of a day, in nanoseconds,
 /// that also divides the start of every bucket.
-pub(super) fn bucket_step(expr: &Expr) -> Option<i64> {
+pub(crate) fn bucket_step(expr: &Expr) -> Option<i64> {
     let Expr::ScalarFunction(call) = expr else {
         return None;
     };
@@ -102,7 +102,7 @@ fn gcd(a: i64, b: i64) -> i64 {
 }
 
 /// Returns the aggregate that `expr` is, if a view could store it.
-pub(super) fn as_aggregate(expr: &Expr, table: &TableSchema) -> Option<FieldAggregate> {
+pub(crate) fn as_aggregate(expr: &Expr, table: &TableSchema) -> Option<FieldAggregate> {
     let Expr::AggregateFunction(call) = unaliased(expr) else {
         return None;
     };

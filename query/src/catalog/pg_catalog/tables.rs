@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use datafusion::common::Result;
 use model::{DatabaseSchema, TableSchema};
-use storage::scan::arrow_schema;
 
 use super::rows::Rows;
 use super::{OWNER_OID, PUBLIC_OID};
@@ -14,6 +13,7 @@ use crate::catalog::compat::postgres::{OWNER, PG_CATALOG, PUBLIC};
 use crate::catalog::materialized_view::definition::view_query;
 use crate::catalog::materialized_view::provider::view_provider;
 use crate::runtime::context::QueryContext;
+use crate::scan::table_provider::sql_schema;
 
 /// A table or a materialized view.
 struct Class<'a> {
@@ -49,7 +49,7 @@ fn classes(query_ctx: &QueryContext) -> Result<Vec<Class<'_>>> {
 
     let mut schemas = Vec::new();
     for table in database.tables.values() {
-        schemas.push((table.id, &*table.name, arrow_schema(table)));
+        schemas.push((table.id, &*table.name, sql_schema(table)));
     }
     for (source, view) in database.views() {
         let schema = view_provider(database, source, view)?.schema();

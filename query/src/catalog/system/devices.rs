@@ -38,8 +38,9 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
     let column = |name: &str| Expr::Column(Column::new_unqualified(name));
     let mut inputs = Vec::new();
     for (i, table) in database.tables.values().enumerate() {
-        // An alert about a silent device is not a sign of its life.
+        // Neither an alert about a silent device nor its description is a sign of its life.
         if &*table.name == ALERT_HISTORY_TABLE
+            || table.is_attribute_table
             || !table
                 .column(&database.routing_tag)
                 .is_some_and(|c| matches!(c.kind, model::ColumnKind::Tag { .. }))

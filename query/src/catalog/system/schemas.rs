@@ -423,7 +423,7 @@ pub(crate) fn columns(catalog: &Catalog) -> Columns {
     let mut rows = Vec::new();
     for database in catalog.databases.values() {
         for table in database.tables.values() {
-            let time = (TIME_COLUMN, "time", "timestamp");
+            let time = (!table.is_attribute_table).then_some((TIME_COLUMN, "time", "timestamp"));
             let tags = table
                 .tags()
                 .into_iter()
@@ -434,7 +434,7 @@ pub(crate) fn columns(catalog: &Catalog) -> Columns {
             });
 
             for (position, (column, kind, data_type)) in
-                std::iter::once(time).chain(tags).chain(fields).enumerate()
+                time.into_iter().chain(tags).chain(fields).enumerate()
             {
                 rows.push(ColumnRow {
                     database: &database.name,

@@ -13,17 +13,18 @@ use crate::error::Error;
 /// The name of DataFusion's analyzer rule that inserts implicit casts.
 const COERCION_RULE: &str = "type_coercion";
 
-/// Checks `rows`, the unoptimized plan of the rows that a `DELETE` selects.
-pub(super) fn check(rows: &LogicalPlan, session: &SessionState) -> Result<()> {
+/// Checks `rows`, the unoptimized plan of the rows that a statement selects. `outcome` is what it
+/// does to them, such as `deleted`.
+pub(super) fn check(rows: &LogicalPlan, session: &SessionState, outcome: &str) -> Result<()> {
     if let Some(name) = name_in_single_quotes(rows)? {
         return Err(Error::sql(format!(
-            "'{name}' is a string, not the column, so nothing was deleted: put names in double \
+            "'{name}' is a string, not the column, so nothing was {outcome}: put names in double \
              quotes, as in \"{name}\""
         )));
     }
     if let Some(text) = text_used_as_number(rows, session)? {
         return Err(Error::sql(format!(
-            "{text:.100} is text, and as numbers '007' and '7' are equal, so nothing was deleted: \
+            "{text:.100} is text, and as numbers '007' and '7' are equal, so nothing was {outcome}: \
              put the value in single quotes, or compare numbers with CAST"
         )));
     }

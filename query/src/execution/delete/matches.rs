@@ -1,4 +1,4 @@
-//! Finds the rows that a `DELETE` matches, and lists them if its condition cannot be stored.
+//! Finds the rows that a `DELETE` or an `UPDATE` matches, and lists them if its condition cannot be stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +12,7 @@ use model::schema::TIME_COLUMN;
 use model::{ColumnKind, SeriesKey, TableSchema};
 use storage::Condition;
 
+use super::Change;
 use crate::Result;
 use crate::error::Error;
 
@@ -69,8 +70,14 @@ impl Matches {
     }
 
     /// Fails if more than `limit` series or rows are listed. `rows` is the number of matching rows.
-    pub(super) fn check_limit(&self, rows: u64, limit: usize) -> Result<()> {
+    pub(super) fn check_limit(&self, rows: u64, limit: usize, change: Change) -> Result<()> {
         let (unit, cause) = match self {
+            _ if change == Change::Update && rows > limit as u64 => {
+                return Err(Error::sql(format!(
+                    "UPDATE matches more than {limit} rows (setting query_max_delete_rows), so \
+                     nothing was updated: narrow the condition, for example by time"
+                )));
+            }
             Matches::Series(_, series) if series.len() > limit => {
                 ("series", "a function of tags or a subquery")
             }

@@ -1,5 +1,5 @@
-//! `DELETE`: turns the statement into a condition on tags and time, and sends it to the shards
-//! (decision 0032).
+//! `DELETE` and `UPDATE`: turns the statement into a condition on tags and time, and sends it to the
+//! shards (decisions 0032 and 0060).
 //!
 //! The statement is planned as the query for its rows, so its condition means what it means in a
 //! `SELECT`. Until the delete is sent, it is retried like any query, and never afterwards.
@@ -11,6 +11,7 @@
 //! | `terms` | terms that a list of series or a time range can replace |
 //! | `matches` | the count of the matching rows, and their list for any other filter |
 //! | `microseconds` | times that a PostgreSQL client has cut, and that may thus mean other rows |
+//! | `update` | the values that an `UPDATE` sets |
 //! | `view` | the frozen buckets that a `DELETE` from a materialized view matches |
 
 mod ambiguity;
@@ -18,6 +19,7 @@ mod condition;
 mod matches;
 mod microseconds;
 mod terms;
+mod update;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +34,7 @@ use model::schema::TIME_COLUMN;
 use model::{TableSchema, Timestamp};
 use sql::limits;
 use sql::syntax::read_only;
-use storage::{Condition, DeletePredicate, DeleteScope};
+use storage::{Condition, DeletePredicate, DeleteScope, FieldUpdate};
 use xxhash_rust::xxh3::xxh3_128;
 
 use self::matches::Matches;
@@ -43,6 +45,7 @@ use super::output::PlanOutput;
 use super::preview::{format_rows, preview_of};
 use super::side_effects::Progress;
 use crate::Result;
+use crate::commands::cursor::TableName;
 use crate::commands::delete_syntax::Delete;
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
@@ -51,9 +54,34 @@ use crate::options::{Consistency, PartialResults};
 use crate::runtime::context::QueryContext;
 use crate::scan::plan_util::scanned_shards;
 
-/// The rows that a `DELETE` selects.
+/// The kind of a statement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Delete,
+    Update,
+}
+
+impl Change {
+    fn keyword(self) -> &'static str {
+        match self {
+            Change::Delete => "DELETE",
+            Change::Update => "UPDATE",
+        }
+    }
+
+    /// Returns what the statement does to rows, for the words "nothing was …".
+    fn outcome(self) -> &'static str {
+        match self {
+            Change::Delete => "deleted",
+            Change::Update => "updated",
+        }
+    }
+}
+
+/// The rows that a statement selects.
 #[derive(Clone)]
 struct Selection<'a> {
+    change: Change,
     /// The table, or the state table of the view.
     table: &'a TableSchema,
     session: SessionState,
@@ -82,20 +110,18 @@ impl QueryExecution {
         query_ctx: &Arc<QueryContext>,
         delete: &Delete,
     ) -> Result<PlanOutput> {
-        if query_ctx.consistency == Consistency::Stale || query_ctx.partial == PartialResults::Allow
-        {
-            return Err(Error::sql(
-                "DELETE must see every row: remove consistency=stale and partial=allow",
-            ));
-        }
-        self.ensure_fresh_catalog(query_ctx).await?;
-        let selection = self.plan_selection(query_ctx, delete).await?;
+        self.ensure_complete_view(query_ctx, Change::Delete).await?;
+        let session = self.new_session(query_ctx);
+        let sql = delete.query_text(&self.sql);
+        let plan = self.logical_plan(&session, &sql).await?;
+        let selection =
+            self.selection_of(query_ctx, Change::Delete, &delete.table, session, &plan)?;
         if self.options.describe_only {
             let parameters = parameter_fields(&selection.filtered(&selection.conjuncts)?)?;
             return Ok(describe_command(&CommandOutcome::Rows(0), parameters));
         }
         let selected = selection.filtered(&selection.conjuncts)?;
-        ambiguity::check(&selected, &selection.session)?;
+        ambiguity::check(&selected, &selection.session, Change::Delete.outcome())?;
 
         let table = selection.table;
         let mut matched = if table.as_view().is_some() {
@@ -117,6 +143,29 @@ impl QueryExecution {
             )));
         }
 
+        self.send_to_shards(table, rows, condition, None).await
+    }
+
+    /// Fails unless the statement would see every row and column.
+    async fn ensure_complete_view(&self, query_ctx: &QueryContext, change: Change) -> Result<()> {
+        if query_ctx.consistency == Consistency::Stale || query_ctx.partial == PartialResults::Allow
+        {
+            return Err(Error::sql(format!(
+                "{} must see every row: remove consistency=stale and partial=allow",
+                change.keyword()
+            )));
+        }
+        self.ensure_fresh_catalog(query_ctx).await
+    }
+
+    /// Deletes the `rows` rows that meet `condition`, or applies `update` to them.
+    async fn send_to_shards(
+        &self,
+        table: &TableSchema,
+        rows: u64,
+        condition: Condition,
+        update: Option<FieldUpdate>,
+    ) -> Result<PlanOutput> {
         let id = self.delete_id(table);
         // A delete flushes the memtables, so skip one that can have no effect, even on a retry.
         if rows > 0 || id.is_some() {
@@ -124,6 +173,7 @@ impl QueryExecution {
                 database: table.database,
                 table: Some(table.id),
                 condition,
+                update,
             };
             self.side_effects.set(Progress::Started);
             let service = self.executor.cluster.delete_service();
@@ -181,21 +231,25 @@ impl QueryExecution {
         Ok(rows.zip(condition))
     }
 
-    async fn plan_selection<'a>(
+    /// Returns the rows that `plan`, the query of the statement, selects from `table`.
+    fn selection_of<'a>(
         &self,
-        query_ctx: &'a Arc<QueryContext>,
-        delete: &Delete,
+        query_ctx: &'a QueryContext,
+        change: Change,
+        table: &TableName,
+        session: SessionState,
+        plan: &LogicalPlan,
     ) -> Result<Selection<'a>> {
-        let name = delete.table.table.as_str();
-        let database = delete.table.database.as_deref().unwrap_or(&self.database);
-        let session = self.new_session(query_ctx);
-        let sql = delete.query_text(&self.sql);
-        let plan = self.logical_plan(&session, &sql).await?;
-        limits::check_plan(&plan)?;
-        read_only::ensure_read_only(&plan)?;
+        let name = table.table.as_str();
+        let database = table.database.as_deref().unwrap_or(&self.database);
+        limits::check_plan(plan)?;
+        read_only::ensure_read_only(plan)?;
 
-        let (scan, conjuncts) = split_query(&plan).ok_or_else(|| {
-            Error::sql("DELETE takes only a WHERE clause: move anything else into a subquery")
+        let (scan, conjuncts) = split_query(plan).ok_or_else(|| {
+            Error::sql(format!(
+                "{} takes only a WHERE clause: move anything else into a subquery",
+                change.keyword()
+            ))
         })?;
         let catalog = &query_ctx.catalog;
         let table = (catalog.database(database))
@@ -208,6 +262,7 @@ impl QueryExecution {
                 hint: "it is a system table; delete from the table that holds the rows".to_owned(),
             })?;
         Ok(Selection {
+            change,
             table,
             session,
             scan,
@@ -236,9 +291,10 @@ impl QueryExecution {
         };
         Err(Error::sql(format!(
             "the row at {} is shown without its nanoseconds, so the condition is ambiguous and \
-             nothing was deleted: read time::text and send all its digits as text, or give a range \
+             nothing was {}: read time::text and send all its digits as text, or give a range \
              with >= and <",
-            Timestamp(time).to_rfc3339()
+            Timestamp(time).to_rfc3339(),
+            selection.change.outcome()
         )))
     }
 
@@ -306,6 +362,11 @@ impl QueryExecution {
         if let Some(condition) = self.translate(query_ctx, selection, all).await? {
             return Ok(Matches::Condition(condition));
         }
+        if selection.table.is_attribute_table {
+            // Each row is a series.
+            return Ok(Matches::Series(Condition::And(Vec::new()), BTreeSet::new()));
+        }
+
         // A list of series can replace the terms on tags.
         let mut others = all.clone();
         others.retain(|conjunct| !terms::depends_only_on_tags(conjunct, selection.table));
@@ -356,7 +417,7 @@ impl QueryExecution {
         let mut rows = 0;
         while let Some(batch) = output.stream.try_next().await? {
             rows += matches.add(&batch, table)?;
-            matches.check_limit(rows, limit)?;
+            matches.check_limit(rows, limit, selection.change)?;
         }
 
         drop(output.stream);

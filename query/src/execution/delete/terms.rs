@@ -62,7 +62,8 @@ fn is_rounded_time(expr: &Expr) -> bool {
     }
 }
 
-fn is_constant(expr: &Expr) -> bool {
+/// Returns whether `expr` has one value for the whole statement.
+pub(super) fn is_constant(expr: &Expr) -> bool {
     is_plain(expr) && !expr.any_column_refs()
 }
 

@@ -13,13 +13,13 @@
 //! | `overwrites` | the check that no row overwrites another |
 //! | `sink` | writes, with backpressure |
 
-mod convert;
+pub(super) mod convert;
 mod copy;
 pub(super) mod lineage;
 mod overwrites;
 mod sink;
 mod source;
-mod target;
+pub(super) mod target;
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ use super::output::PlanOutput;
 use super::planner::StatementRewrite;
 use super::side_effects::Progress;
 use crate::Result;
-use crate::commands::columns::{self, ColumnDef};
+use crate::commands::columns::{self, ColumnDef, TableDefinition};
 use crate::commands::execute::create_table;
 use crate::commands::table_syntax::{Destination, Insert};
 use crate::distributed::collect_remote_stats;
@@ -210,7 +210,11 @@ impl QueryExecution {
 
         if let Destination::New { if_not_exists } = insert.destination {
             self.side_effects.set(Progress::Started);
-            if !create_table(&self.executor.cluster, database, table, columns.clone()).await? {
+            let definition = TableDefinition {
+                columns: columns.clone(),
+                ..TableDefinition::default()
+            };
+            if !create_table(&self.executor.cluster, database, table, definition).await? {
                 return already_exists(if_not_exists);
             }
             self.side_effects.set(Progress::Rows(0));

@@ -11,6 +11,7 @@ use datafusion::common::DataFusionError;
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryPool, MemoryReservation};
 use model::Timestamp;
 use model::duplicates::{Conflict, DuplicateCheck, suggest_tag};
+use model::schema::ATTRIBUTE_TIME;
 
 use crate::Result;
 use crate::commands::columns::{ColumnDef, Role};
@@ -57,9 +58,18 @@ impl OverwriteCheck {
         let mut check = self.window.lock();
         for row in 0..batch.num_rows() {
             let time = add_values(&mut check, &arrays, columns, row);
-            if let Err(conflict) = check.finish_row(time) {
+            if time.is_none() {
+                add_nulls(&mut check, &arrays, columns, row);
+            }
+            if let Err(conflict) = check.finish_row(time.unwrap_or(ATTRIBUTE_TIME)) {
                 let identity = describe_identity(&arrays, columns, row, time);
-                let reason = describe_conflict(&identity, &conflict, columns);
+                let reason = match time {
+                    Some(_) => describe_conflict(&identity, &conflict, columns),
+                    None => format!(
+                        "two rows have the same tags ({identity}) but different values, so one would \
+                         replace the other: remove one, or add the tag that distinguishes them"
+                    ),
+                };
                 return Ok(Some(Overwrite { row, reason }));
             }
         }
@@ -80,14 +90,14 @@ fn widen_numbers(values: &ArrayRef) -> Result<ArrayRef> {
     Ok(cast(values, target).map_err(DataFusionError::from)?)
 }
 
-/// Passes the tags and fields of `row` to `check`, and returns its time.
+/// Passes the tags and fields of `row` to `check`, and returns its time if the table has one.
 fn add_values(
     check: &mut DuplicateCheck,
     arrays: &[ArrayRef],
     columns: &[ColumnDef],
     row: usize,
-) -> Timestamp {
-    let mut time = Timestamp::default();
+) -> Option<Timestamp> {
+    let mut time = None;
     for (index, (values, column)) in (0..).zip(arrays.iter().zip(columns)) {
         if values.is_null(row) {
             continue;
@@ -95,13 +105,29 @@ fn add_values(
 
         let text = || values.as_string::<i32>().value(row).as_bytes();
         match (column.role, values.data_type()) {
-            (Role::Time, _) => time.0 = values.as_primitive::<TimestampNanosecondType>().value(row),
+            (Role::Time, _) => {
+                time = Some(Timestamp(
+                    values.as_primitive::<TimestampNanosecondType>().value(row),
+                ))
+            }
             (Role::Tag, _) => check.tag(index, text()),
             (Role::Field(_), DataType::Utf8) => check.field(index, text()),
             (Role::Field(_), _) => check.field(index, &canonical_number(values, row).to_le_bytes()),
         }
     }
     time
+}
+
+/// Passes the NULL fields of `row` to `check`. In an attribute table they replace values.
+fn add_nulls(check: &mut DuplicateCheck, arrays: &[ArrayRef], columns: &[ColumnDef], row: usize) {
+    /// Neither text nor a number has these bytes.
+    const NULL: &[u8] = &[0xff];
+
+    for (index, (values, column)) in (0..).zip(arrays.iter().zip(columns)) {
+        if column.is_field() && values.is_null(row) {
+            check.field(index, NULL);
+        }
+    }
 }
 
 /// Returns an integer that is equal for equal values of a column, whose type may differ between
@@ -128,11 +154,11 @@ fn describe_identity(
     arrays: &[ArrayRef],
     columns: &[ColumnDef],
     row: usize,
-    time: Timestamp,
+    time: Option<Timestamp>,
 ) -> String {
     let tags = (arrays.iter().zip(columns))
         .filter(|(values, column)| column.role == Role::Tag && values.is_valid(row));
-    let mut parts = vec![time.to_rfc3339()];
+    let mut parts = Vec::from_iter(time.map(|time| time.to_rfc3339()));
     for (values, column) in tags.take(MAX_LISTED_COLUMNS) {
         let value = values.as_string::<i32>().value(row);
         parts.push(format!("{}={value:.64}", column.name));

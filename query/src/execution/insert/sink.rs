@@ -73,6 +73,7 @@ impl<'a> Sink<'a> {
                 database: database.to_owned(),
                 table: table.to_owned(),
                 tags: tags.map(|column| column.name.clone()).collect(),
+                is_attribute_table: columns.iter().all(|column| column.role != Role::Time),
             },
             columns,
             overwrites: OverwriteCheck::new(execution.options.insert_window.clone(), pool),
@@ -96,7 +97,7 @@ impl<'a> Sink<'a> {
         for piece in batch_limits::split_batch(rows) {
             let mut batch = convert_batch(&piece, self.columns)
                 .map_err(|e| self.to_query_error(WriteError::Failed(e.kind(), e.to_string())))?;
-            if matches!(row_origin, RowOrigin::Computed) {
+            if matches!(row_origin, RowOrigin::Computed) && !self.target.is_attribute_table {
                 batch = remove_empty_rows(&batch, self.columns)?;
             }
 

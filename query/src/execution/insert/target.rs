@@ -23,6 +23,7 @@ pub(super) struct Candidates {
     columns: Vec<ColumnDef>,
     /// The columns of `SELECT *`; `None` if the statement lists its columns.
     wildcard: Option<Vec<ColumnDef>>,
+    is_attribute_table: bool,
 }
 
 impl Candidates {
@@ -33,18 +34,20 @@ impl Candidates {
             return Ok(Candidates {
                 columns: columns.collect::<Result<_>>()?,
                 wildcard: None,
+                is_attribute_table: table.is_attribute_table,
             });
         }
 
         Ok(Candidates {
             columns: columns::declared_order(table),
             wildcard: Some(columns::wildcard_order(table)),
+            is_attribute_table: table.is_attribute_table,
         })
     }
 
     /// Returns the columns for rows that have a value for each.
     pub(super) fn into_all(self) -> Result<Vec<ColumnDef>> {
-        columns::validate(&self.columns)?;
+        validate(&self.columns, self.is_attribute_table)?;
         Ok(self.columns)
     }
 
@@ -66,7 +69,7 @@ impl Candidates {
         });
         let mut columns = wildcard.unwrap_or(self.columns);
         columns.truncate(given);
-        columns::validate(&columns)?;
+        validate(&columns, self.is_attribute_table)?;
         Ok(columns)
     }
 }
@@ -92,8 +95,16 @@ impl StatementRewrite for Candidates {
     }
 }
 
+fn validate(columns: &[ColumnDef], is_attribute_table: bool) -> Result<()> {
+    if is_attribute_table {
+        columns::validate_attributes(columns)
+    } else {
+        columns::validate(columns)
+    }
+}
+
 fn find_column(table: &TableSchema, name: &str) -> Result<ColumnDef> {
-    if name == TIME_COLUMN {
+    if name == TIME_COLUMN && !table.is_attribute_table {
         return Ok(ColumnDef::time());
     }
     let column = table.column(name).map(ColumnDef::from);
@@ -123,7 +134,7 @@ fn name_repeated_items(items: &mut [SelectItem]) {
 }
 
 /// Gives a string or number literal the type of its column, so that it fits with the other rows.
-fn assign_literal_type(value: &mut ast::Expr, role: Role) {
+pub(in crate::execution) fn assign_literal_type(value: &mut ast::Expr, role: Role) {
     let literal = match value {
         ast::Expr::Value(literal) => literal,
         // Otherwise the instants in other rows would become wall-clock times, which may be ambiguous.
@@ -196,7 +207,10 @@ pub(super) fn with_instants(query: LogicalPlan, columns: &[ColumnDef]) -> Result
 }
 
 /// Returns the parameters that are whole values of `query`, with the types of their `columns`.
-pub(super) fn assigned_parameters(query: &LogicalPlan, columns: &[ColumnDef]) -> Vec<FieldRef> {
+pub(in crate::execution) fn assigned_parameters(
+    query: &LogicalPlan,
+    columns: &[ColumnDef],
+) -> Vec<FieldRef> {
     let rows = match query {
         LogicalPlan::Values(values) => values.values.as_slice(),
         LogicalPlan::Projection(projection) => std::slice::from_ref(&projection.expr),

@@ -1,0 +1,249 @@
+//! `UPDATE`: selects rows like `DELETE`, and sends the shards constants for some of their fields.
+
+use std::sync::Arc;
+
+use datafusion::arrow::array::{Array, AsArray, RecordBatch};
+use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type, UInt64Type};
+use datafusion::common::DataFusionError;
+use datafusion::execution::session_state::SessionState;
+use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
+use datafusion::sql::sqlparser::ast::{self, Ident, SelectItem, SetExpr};
+use model::schema::{Alteration, ColumnChange, MAX_EXACT_INTEGER, TIME_COLUMN, sql_name};
+use model::{Catalog, Column, FieldValue, TableSchema};
+use storage::FieldUpdate;
+
+use super::{Change, ambiguity, terms};
+use crate::Result;
+use crate::commands::columns::{self, ColumnDef};
+use crate::commands::update_syntax::Update;
+use crate::error::{Error, SqlErrorCause};
+use crate::execution::QueryExecution;
+use crate::execution::describe::{describe_command, parameter_fields};
+use crate::execution::insert::convert::convert_batch;
+use crate::execution::insert::target::{assign_literal_type, assigned_parameters};
+use crate::execution::outcome::CommandOutcome;
+use crate::execution::output::PlanOutput;
+use crate::execution::planner::StatementRewrite;
+use crate::execution::preview::{format_rows, preview_of};
+use crate::runtime::context::QueryContext;
+
+/// A field and its new value, where `None` is NULL.
+struct Assignment<'a> {
+    field: &'a Column,
+    value: Option<FieldValue>,
+}
+
+impl QueryExecution {
+    /// Runs or describes `update`, whose permission has been checked. The result is the number of
+    /// matching rows.
+    pub(in crate::execution) async fn run_update(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        update: &Update,
+    ) -> Result<PlanOutput> {
+        self.ensure_complete_view(query_ctx, Change::Update).await?;
+        let database = update.table.database.as_deref().unwrap_or(&self.database);
+        let table = find_table(&query_ctx.catalog, database, &update.table.table)?;
+        let fields = update.fields.iter().map(|name| find_field(table, name));
+        let fields: Vec<&Column> = fields.collect::<Result<_>>()?;
+        let targets = Targets(fields.iter().copied().map(ColumnDef::from).collect());
+        columns::ensure_distinct(&targets.0)?;
+
+        let session = self.new_session(query_ctx);
+        let sql = update.query_text(&self.sql);
+        let plan = (self.rewritten_logical_plan(&session, &sql, Some(&targets))).await?;
+        let constants = constants_of(&plan, &fields)?;
+        let selection =
+            self.selection_of(query_ctx, Change::Update, &update.table, session, &plan)?;
+        if self.options.describe_only {
+            let mut parameters = parameter_fields(&plan)?;
+            parameters.extend(assigned_parameters(&plan, &targets.0));
+            return Ok(describe_command(&CommandOutcome::Rows(0), parameters));
+        }
+
+        let session = &selection.session;
+        let selected = selection.filtered(&selection.conjuncts)?;
+        ambiguity::check(&selected, session, Change::Update.outcome())?;
+        let mut assignments = Vec::new();
+        for (field, constant) in fields.into_iter().zip(constants) {
+            let value = self.evaluate(query_ctx, session, constant, field).await?;
+            assignments.push(Assignment { field, value });
+        }
+
+        let (rows, condition) = self.match_rows(query_ctx, selection).await?;
+        if self.options.previews_irreversible {
+            let rows = format_rows(Some(rows));
+            return Ok(preview_of(&format!("UPDATE changes {rows}")));
+        }
+        if rows > 0 {
+            self.record_in_schema(database, table, &assignments).await?;
+        }
+
+        let values = assignments.into_iter().map(|a| (a.field.id, a.value));
+        let update = FieldUpdate::new(table, values);
+        self.send_to_shards(table, rows, condition, Some(update))
+            .await
+    }
+
+    /// Returns the value of `constant` in the type of `field`.
+    async fn evaluate(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: &SessionState,
+        constant: Expr,
+        field: &Column,
+    ) -> Result<Option<FieldValue>> {
+        let plan = LogicalPlanBuilder::empty(true)
+            .project([constant])?
+            .build()?;
+        let value = Box::pin(self.evaluate_scalar(query_ctx, session, plan)).await?;
+        let batch = RecordBatch::try_from_iter([("value", value.to_array()?)]);
+
+        let target = ColumnDef::from(field);
+        let batch = batch.map_err(DataFusionError::from)?;
+        let converted = convert_batch(&batch, std::slice::from_ref(&target))?;
+        let array = converted.column(0);
+        let invalid = |remedy: String| {
+            Err(Error::sql(format!(
+                "invalid value {value} for column '{}' of type {}: {remedy}",
+                field.name,
+                target.role.name()
+            )))
+        };
+
+        Ok(Some(match array.data_type() {
+            _ if array.is_null(0) => return Ok(None),
+            other if *other != target.role.data_type() => {
+                return invalid(format!(
+                    "it would be rounded; cast it, or run ALTER TABLE … ALTER COLUMN {} TYPE DOUBLE",
+                    sql_name(&field.name)
+                ));
+            }
+            DataType::Float64 => match array.as_primitive::<Float64Type>().value(0) {
+                number if number.is_finite() => FieldValue::F64(number),
+                _ => return invalid("only finite numbers are stored; use NULL".to_owned()),
+            },
+            DataType::Int64 => FieldValue::I64(array.as_primitive::<Int64Type>().value(0)),
+            DataType::UInt64 => FieldValue::U64(array.as_primitive::<UInt64Type>().value(0)),
+            DataType::Boolean => FieldValue::Bool(array.as_boolean().value(0)),
+            _ => FieldValue::Str(array.as_string::<i32>().value(0).to_owned()),
+        }))
+    }
+
+    /// Commits what the schema must know before the values are stored: a NULL, and an integer that
+    /// widening would round.
+    async fn record_in_schema(
+        &self,
+        database: &str,
+        table: &TableSchema,
+        assignments: &[Assignment<'_>],
+    ) -> Result<()> {
+        let mut changes = Vec::new();
+        for Assignment { field, value } in assignments {
+            let alteration = match *value {
+                None => Alteration::RecordClearing,
+                Some(FieldValue::I64(n)) if n.unsigned_abs() > MAX_EXACT_INTEGER => {
+                    Alteration::RecordLargeValue(n.into())
+                }
+                Some(FieldValue::U64(n)) if n > MAX_EXACT_INTEGER => {
+                    Alteration::RecordLargeValue(n.into())
+                }
+                Some(_) => continue,
+            };
+            changes.push(ColumnChange {
+                table: table.name.clone(),
+                column: field.name.clone(),
+                alteration,
+            });
+        }
+        let cluster = &self.executor.cluster;
+        (cluster.catalog_service().alter_columns(database, &changes)).await?;
+
+        // A write may have widened a column first.
+        let catalog = cluster.catalog();
+        let is_unchanged = |Assignment { field, .. }: &Assignment| {
+            let current = catalog.table(table.id).map(|(_, table)| table);
+            let column = current.and_then(|table| table.column_by_id(field.id));
+            column.is_some_and(|column| column.kind == field.kind)
+        };
+        if assignments.iter().all(is_unchanged) {
+            Ok(())
+        } else {
+            Err(Error::StaleSchema {
+                message: format!("table {} was altered during the UPDATE", table.name),
+            })
+        }
+    }
+}
+
+fn find_table<'a>(catalog: &'a Catalog, database: &str, name: &str) -> Result<&'a TableSchema> {
+    let schema = catalog.database(database);
+    if let Some((source, _)) = schema.and_then(|schema| schema.view(name)) {
+        return Err(Error::sql(format!(
+            "{name} is a materialized view, which follows its table: update {}",
+            source.name
+        )));
+    }
+    let table = schema.and_then(|schema| schema.tables.get(name));
+    (table.map(Arc::as_ref)).ok_or_else(|| Error::table_not_found(database, name))
+}
+
+fn find_field<'a>(table: &'a TableSchema, name: &str) -> Result<&'a Column> {
+    match table.column(name) {
+        Some(column) if !column.is_tag() => Ok(column),
+        None if name != TIME_COLUMN || table.is_attribute_table => Err(Error::Sql {
+            message: format!(
+                "column '{name}' not found in table '{}': add it with ALTER TABLE … ADD COLUMN",
+                table.name
+            ),
+            position: None,
+            cause: SqlErrorCause::ColumnNotFound(name.to_owned()),
+        }),
+        _ => Err(Error::sql(format!(
+            "UPDATE sets only fields, and the time and the tags, such as '{name}', identify a row: \
+             copy the rows with INSERT … SELECT, then DELETE the old ones"
+        ))),
+    }
+}
+
+/// Returns the columns of the statement's query, which must be the same for all rows.
+fn constants_of(plan: &LogicalPlan, fields: &[&Column]) -> Result<Vec<Expr>> {
+    let LogicalPlan::Projection(projection) = plan else {
+        // The check of the selection reports this.
+        return Ok(Vec::new());
+    };
+    for (value, field) in projection.expr.iter().zip(fields) {
+        if !terms::is_constant(value) {
+            return Err(Error::sql(format!(
+                "UPDATE sets only constants and NULL, but the value of '{}' is an expression: \
+                 overwrite the rows with INSERT … SELECT",
+                field.name
+            )));
+        }
+    }
+    Ok(projection.expr.clone())
+}
+
+/// The fields that the columns of the statement's query are assigned to.
+struct Targets(Vec<ColumnDef>);
+
+impl StatementRewrite for Targets {
+    /// Names each value after its position, and gives a literal the type of its field.
+    fn rewrite(&self, statement: &mut ast::Statement) {
+        let ast::Statement::Query(query) = statement else {
+            return;
+        };
+        let SetExpr::Select(select) = &mut *query.body else {
+            return;
+        };
+
+        for (position, (item, field)) in select.projection.iter_mut().zip(&self.0).enumerate() {
+            if let SelectItem::UnnamedExpr(ast::Expr::Nested(value)) = item {
+                let mut expr = (**value).clone();
+                assign_literal_type(&mut expr, field.role);
+                let alias = Ident::with_quote('"', format!("value {}", position + 1));
+                *item = SelectItem::ExprWithAlias { expr, alias };
+            }
+        }
+    }
+}

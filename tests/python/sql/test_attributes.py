@@ -1,0 +1,250 @@
+"""Attribute tables: how they are filled, joined, and left alone by everything about time."""
+
+import datetime
+import json
+
+import duckdb
+import pyarrow
+import pyarrow.parquet
+import pytest
+
+from harness.protocol_node import ADMIN, adbc, failure, kinds, select
+
+OWNERS = "SELECT * FROM owners ORDER BY h"
+
+
+@pytest.fixture(autouse=True)
+def owners(node):
+    node.sql("DROP TABLE IF EXISTS owners PURGE", "home")
+    node.sql("CREATE ATTRIBUTE TABLE owners (h TAG, owner TEXT, floor BIGINT)", "home")
+    node.sql("INSERT INTO owners VALUES ('a', 'Ann', 1), ('b', 'Bob', 2)", "home")
+
+
+def write_file(node, path, *flags):
+    target = ["--url", node.url, "--token", ADMIN, "--db", "home", "--table", "owners"]
+    return node.run("write", *target, *flags, path)
+
+
+def test_table_has_no_time_in_any_catalog(node):
+    assert kinds(node, "owners") == {"h": "tag", "owner": "field", "floor": "field"}
+    listing = "SELECT column_name FROM information_schema.columns WHERE table_name = 'owners'"
+    assert {name for (name,) in select(node, listing)} == {"h", "owner", "floor"}
+    attributes = "SELECT attname FROM pg_attribute WHERE attrelid = 'owners'::regclass"
+    assert {name for (name,) in select(node, attributes)} == {"h", "owner", "floor"}
+    with adbc(node) as connection:
+        assert connection.adbc_get_table_schema("owners").names == ["h", "owner", "floor"]
+
+    assert failure(node, "SELECT time FROM owners")[0] == 400
+    assert select(node, "SELECT * FROM latest(owners) ORDER BY h") == select(node, OWNERS)
+
+
+@pytest.mark.parametrize("maintenance", ["SELECT 1", "FLUSH", "COMPACT"])
+def test_insert_and_copy_replace_whole_rows(node, maintenance):
+    node.sql(maintenance, "home")
+    node.sql("INSERT INTO owners (h, floor) VALUES ('a', 7)", "home")
+    with node.connect() as connection, connection.cursor().copy("COPY owners FROM STDIN") as copy:
+        copy.write_row(("b", None, None))
+        copy.write_row(("c", "", 3))
+
+    for statement in ["SELECT 1", "FLUSH", "COMPACT"]:
+        node.sql(statement, "home")
+        assert select(node, OWNERS) == [("a", None, 7), ("b", None, None), ("c", "", 3)]
+        assert select(node, "SELECT count(*), count(owner), max(floor) FROM owners") == [(3, 1, 7)]
+        assert select(node, "SELECT h FROM owners WHERE floor < 3") == []
+
+
+@pytest.mark.parametrize("suffix", ["csv", "ndjson", "parquet"])
+def test_file_replaces_whole_rows(node, tmp_path, suffix):
+    rows = [
+        {"h": "a", "owner": None, "floor": None},
+        {"h": "007", "owner": "2026-01-31", "floor": 3},
+    ]
+    path = tmp_path / f"owners.{suffix}"
+    if suffix == "parquet":
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
+    elif suffix == "csv":
+        path.write_text("h,owner,floor\na,,\n007,2026-01-31,3\n")
+    else:
+        path.write_text("\n".join(map(json.dumps, rows)))
+
+    before = select(node, OWNERS)
+    dry_run = write_file(node, path, "--dry-run")
+    assert dry_run.returncode == 0 and "timestamp" not in dry_run.stdout, dry_run.stderr
+    assert select(node, OWNERS) == before
+
+    result = write_file(node, path)
+    assert result.returncode == 0, result.stderr
+    assert select(node, OWNERS) == [("007", "2026-01-31", 3), ("a", None, None), ("b", "Bob", 2)]
+
+
+@pytest.mark.parametrize(
+    "text, remedy",
+    [
+        ("id,owner,floor\na,Eve,1\n", "no column 'h'"),
+        ("h,Owner,floor\na,Eve,1\n", "'Owner' and lacks 'owner'"),
+        ("h,owner,floor\na,Eve,\na,,5\n", "--overwrite"),
+        ("h,owner,floor\n,Eve,1\n", "missing tag 'h'"),
+    ],
+)
+def test_file_that_would_lose_values_is_refused(node, tmp_path, text, remedy):
+    before = select(node, OWNERS)
+    (tmp_path / "owners.csv").write_text(text)
+
+    result = write_file(node, tmp_path / "owners.csv")
+    assert result.returncode != 0 and remedy in result.stderr, result.stderr
+    assert select(node, OWNERS) == before
+
+
+@pytest.mark.parametrize(
+    "sql, remedy",
+    [
+        ("INSERT INTO owners VALUES ('a', 'Eve', NULL), ('a', NULL, 5)", "would replace"),
+        ("INSERT INTO owners VALUES (NULL, 'Eve', 1)", "missing tag 'h'"),
+        ("INSERT INTO owners (owner) VALUES ('Eve')", "missing tag"),
+        ("INSERT INTO owners (time, h) VALUES (now(), 'a')", "'time' not found"),
+        ("ALTER TABLE owners SET retention = '1d'", "never expire"),
+        ("CREATE ATTRIBUTE TABLE x (name TEXT, floor BIGINT)", "missing tag"),
+        ("CREATE ATTRIBUTE TABLE x (h TAG, since TIMESTAMP)", "store a date as TEXT"),
+        ("CREATE ATTRIBUTE TABLE m (h TAG)", "already exists"),
+        ("CREATE TABLE x (h TAG, owner TEXT)", "CREATE ATTRIBUTE TABLE"),
+    ],
+)
+def test_invalid_statement_names_the_remedy(node, sql, remedy):
+    before = select(node, OWNERS)
+    assert remedy in failure(node, sql)[1]
+    assert select(node, OWNERS) == before
+
+
+def test_telemetry_and_append_tokens_are_rejected(node, tmp_path):
+    # The import makes the parser cache the series.
+    (tmp_path / "owners.csv").write_text("h,owner,floor\na,Ann,1\n")
+    assert write_file(node, tmp_path / "owners.csv").returncode == 0
+    before = select(node, OWNERS)
+    token = {"Authorization": "Bearer " + node.create_token("sensor", "append", "home")}
+
+    for path, body, headers, parameters in [
+        ("/write", "owners,h=a floor=5i", {}, {}),
+        ("/write", "owners,h=a floor=5i,new=1 1", {}, {}),
+        ("/api/v1/write/json", '{"h": "a", "floor": 5}', {}, {"table": "owners"}),
+        ("/write", "owners,h=a floor=5i", token, {}),
+        ("/write", "owners,h=a floor=5i", token, {"attributes": "true"}),
+        ("/write", "owners,h=a floor=5i 1", {}, {"attributes": "true"}),
+        ("/write", "m,h=a v=5", {}, {"attributes": "true"}),
+    ]:
+        status, _, error = node.request(path, body, headers, db="home", **parameters)
+        assert status == 400 and b"attribute table" in error, (body, error)
+    assert select(node, OWNERS) == before
+    assert node.request("/api/v1/devices/a/owners", db="home")[0] == 404
+
+
+def test_time_does_not_reach_it_but_erase_does(server):
+    server.sql("CREATE DATABASE d WITH (retention = '1h', future_limit = '1min')")
+    server.sql("CREATE ATTRIBUTE TABLE owners (device_id TEXT, owner TEXT)", "d")
+    server.sql("INSERT INTO owners VALUES ('w1', 'Ann Secret'), ('w2', 'Bob'), ('w3', 'Cy')", "d")
+    server.request("/write", "watch,device_id=w2 v=1", db="d")
+    server.sql("FLUSH")
+    assert [row["device_id"] for row in server.sql("SELECT * FROM system.devices", "d")] == ["w2"]
+
+    def influxql(statement):
+        return json.loads(server.request("/query", b"", q=statement, db="d")[2])["results"][0]
+
+    assert influxql("SHOW MEASUREMENTS")["series"][0]["values"] == [["watch"]]
+    assert "use SQL" in influxql("SELECT * FROM owners")["error"]
+    assert "error" not in influxql("DELETE WHERE time > 0")
+    everything = json.dumps({"start": "1970-01-01T00:00:00Z", "stop": "2262-01-01T00:00:00Z"})
+    assert server.request("/api/v2/delete", everything, bucket="d")[0] == 204
+    server.sql("ALTER DATABASE d SET retention = '1min' PURGE")
+    server.sql("COMPACT")
+    assert len(server.sql("SELECT * FROM owners", "d")) == 3
+
+    server.sql("UPDATE owners SET owner = 'Ann Private' WHERE device_id = 'w1'", "d")
+    server.sql("ERASE DEVICE 'w1' WAIT", "d")
+    assert "error" not in influxql("DROP SERIES WHERE device_id = 'w3'")
+    assert server.sql("SELECT * FROM owners", "d") == [{"device_id": "w2", "owner": "Bob"}]
+    files = [path for path in server.data_dir.rglob("*") if path.is_file()]
+    assert not [path for path in files if b"Ann Private" in path.read_bytes()]
+
+
+def test_rows_can_be_updated_and_deleted_by_any_column(node):
+    node.sql("INSERT INTO owners SELECT DISTINCT 'c', 'Bob', 3 FROM m", "home")
+    node.sql("ALTER TABLE owners ADD COLUMN active BOOLEAN", "home")
+    assert node.sql("UPDATE owners SET active = true WHERE owner = 'Bob'", "home") == [{"count": 2}]
+    assert node.sql("DELETE FROM owners WHERE floor = 2", "home") == [{"count": 1}]
+    node.sql("DROP TABLE owners", "home")
+    node.sql("UNDROP TABLE owners", "home")
+
+    assert select(node, OWNERS) == [("a", "Ann", 1, None), ("c", "Bob", 3, True)]
+
+
+JOINS = [
+    "owner, date_trunc('hour', time), avg(v), count(*) FROM t JOIN o USING (device_id)",
+    "owner, min(v), max(n), sum(n), count(v), avg(n) FROM t LEFT JOIN o USING (device_id)",
+    "upper(owner), os, sum(v) FROM o JOIN t ON o.device_id = t.device_id WHERE v > 3",
+    "owner, count(*) FROM o RIGHT JOIN t ON o.device_id = t.device_id AND os = 'x'",
+    "owner, count(*) FROM t LEFT JOIN o USING (device_id) WHERE owner IS NULL OR os = 'x'",
+    "city, count(v), avg(v) FROM t JOIN o USING (device_id) JOIN s USING (owner)",
+    "label, t.device_id, sum(n) FROM t JOIN labels l ON l.device_id = t.device_id",
+]
+# These cannot be aggregated before the join.
+OTHER_JOINS = [
+    "owner, count(*) FROM o LEFT JOIN t USING (device_id)",
+    "owner, count(*) FROM t JOIN o ON t.device_id = o.device_id AND v > floor",
+    "owner, n % 2, avg(v), sum(floor) FROM t JOIN o USING (device_id)",
+    "owner, count(DISTINCT os), median(v) FROM t JOIN o USING (device_id)",
+    "owner, date_trunc('minute', time), avg(v) FROM t JOIN o USING (device_id)",
+]
+
+
+@pytest.mark.parametrize("devices", [20, 1_500])
+def test_joins_agree_with_duckdb(node, devices):
+    start = datetime.datetime(2026, 1, 1)
+    tables = {
+        "t": [
+            {
+                "time": start + datetime.timedelta(minutes=25 * step),
+                "device_id": f"d{n}",
+                "os": "xy"[n % 2],
+                "v": None if n % 5 == 0 else (n * step) % 13 / 2,
+                "n": n + step,
+            }
+            for n in range(devices)
+            for step in range(6)
+        ],
+        "o": [
+            {"device_id": f"d{n}", "owner": f"o{n % 5}" if n % 7 else None, "floor": n % 4}
+            for n in range(3, devices + 9)
+        ],
+        "s": [{"owner": f"o{n}", "city": "AB"[n % 2]} for n in range(4)],
+        "labels": [{"device_id": f"d{n // 2}", "label": f"l{n % 3}"} for n in range(12)],
+    }
+    db = f"joins{devices}"
+    oracle = duckdb.connect()
+    node.sql(f"CREATE DATABASE {db}")
+    with node.connect(db) as connection:
+        for statement in [
+            "TABLE t (time TIMESTAMP, device_id TAG, os TAG, v DOUBLE, n BIGINT)",
+            "ATTRIBUTE TABLE o (device_id TAG, owner TEXT, floor BIGINT)",
+            "ATTRIBUTE TABLE s (owner TEXT PRIMARY KEY, city TEXT)",
+            "ATTRIBUTE TABLE labels (device_id TAG, label TAG)",
+        ]:
+            connection.execute(f"CREATE {statement}")
+        for name, rows in tables.items():
+            oracle.register(name, pyarrow.Table.from_pylist(rows))
+            with connection.cursor().copy(f"COPY {name} FROM STDIN") as copy:
+                for row in rows:
+                    copy.write_row(list(row.values()))
+
+    for query in JOINS + OTHER_JOINS:
+        sql = f"SELECT {query} GROUP BY ALL"
+        status, _, body = node.request("/sql", sql, db=db, format="arrow")
+        assert status == 200, body
+        actual = pyarrow.ipc.open_stream(body).read_all()
+        columns = (column.to_pylist() for column in actual.columns)
+        actual = sorted(zip(*columns, strict=True), key=repr)
+        expected = sorted(oracle.execute(sql).fetchall(), key=repr)
+        assert len(actual) == len(expected), sql
+        for ours, theirs in zip(actual, expected, strict=True):
+            assert ours == tuple(pytest.approx(v) if type(v) is float else v for v in theirs), sql
+
+        plan = str(node.sql(f"EXPLAIN {sql}", db))
+        assert ("alluvium.partial" in plan) == (query in JOINS), plan
