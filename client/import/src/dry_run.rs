@@ -36,7 +36,12 @@ impl DryRun {
         });
         let columns: Vec<NewColumn> = columns.collect();
         let schema = get_or_create(&mut self.databases, database, &existing.routing_tag);
-        add_columns(schema, table, &columns)
+        add_columns(schema, table, &columns)?;
+
+        if let Some(table) = Arc::make_mut(schema).tables.get_mut(table) {
+            Arc::make_mut(table).is_attribute_table = existing.is_attribute_table;
+        }
+        Ok(())
     }
 
     /// Decodes a batch, reports its invalid records and applies its schema changes.
@@ -56,7 +61,10 @@ impl DryRun {
             permit: None,
             appender: None,
         };
-        let decoder = decoder(target);
+        let mut decoder = decoder(target);
+        if target.has_attribute_rows {
+            decoder = Box::new(ingest::AttributeRows(decoder.into()));
+        }
         let parsed = self
             .parser
             .dry_run(&*decoder, &batch.body, schema, &options)?;

@@ -31,7 +31,11 @@ pub(crate) async fn fetch_table(client: &Client, table: &str) -> Result<Existing
         rows.retain(|row| row.kind == "routing");
     }
 
-    let mut existing = ExistingTable::default();
+    let has_kind = |kind: &str| rows.iter().any(|row| row.kind == kind);
+    let mut existing = ExistingTable {
+        is_attribute_table: has_kind("tag") && !has_kind("time"),
+        ..ExistingTable::default()
+    };
     for row in rows {
         let mut types = (1..).map_while(ColumnType::from_u8);
         let field = types.find(|field| row.kind == "field" && field.name() == row.type_name);

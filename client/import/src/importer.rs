@@ -89,11 +89,14 @@ impl Importer {
             dry_run.assume(&self.client.db, table, &existing)?;
         }
 
+        let mut options = self.options.clone();
+        options.allows_arrival_time |= existing.is_attribute_table;
+
         let regular_file = input.path().filter(|path| path.is_file());
         let (sender, mut items) = mpsc::channel(1);
         let context = ReadContext {
             database: self.client.db.clone(),
-            options: self.options.clone(),
+            options,
             existing,
             regular_file: regular_file.map(ToOwned::to_owned),
             bytes_read: self.bytes_read.clone(),

@@ -74,6 +74,8 @@ pub(crate) struct Target {
     pub(crate) precision: String,
     pub(crate) table: String,
     pub(crate) mapping: Mapping,
+    /// Whether the body has rows of an attribute table. [`ReadContext::emit`] sets it.
+    pub(crate) has_attribute_rows: bool,
 }
 
 impl Target {
@@ -84,6 +86,7 @@ impl Target {
             precision: precision.to_owned(),
             table: String::new(),
             mapping: Mapping::default(),
+            has_attribute_rows: false,
         }
     }
 }
@@ -113,6 +116,7 @@ pub(crate) struct ExistingTable {
     pub(crate) routing_tag: String,
     /// The type of each field, and `None` for each tag. Empty for a new table.
     pub(crate) columns: BTreeMap<String, Option<ColumnType>>,
+    pub(crate) is_attribute_table: bool,
 }
 
 impl Default for ExistingTable {
@@ -120,6 +124,7 @@ impl Default for ExistingTable {
         ExistingTable {
             routing_tag: DEFAULT_ROUTING_TAG.to_owned(),
             columns: BTreeMap::new(),
+            is_attribute_table: false,
         }
     }
 }
@@ -176,8 +181,9 @@ pub(crate) struct ReadContext {
 
 impl ReadContext {
     /// Passes an item to the sender, and blocks while that is busy. Fails if it has stopped.
-    pub(crate) fn emit(&self, item: Item) -> Result<()> {
-        if let Item::Batch(batch) = &item {
+    pub(crate) fn emit(&self, mut item: Item) -> Result<()> {
+        if let Item::Batch(batch) = &mut item {
+            batch.target.has_attribute_rows = self.existing.is_attribute_table;
             self.queued.fetch_add(batch.records, Relaxed);
         }
         let sent = self.items.blocking_send(item);

@@ -15,6 +15,7 @@ use crate::batcher::MAX_BATCH_BYTES;
 use crate::error::{Error, Result};
 use crate::grammar::Grammar;
 use crate::item::{Batch, BodyFormat, DEFAULT_BATCH_LINES, Item, Positions, ReadContext, Target};
+use crate::layout::check_attribute_columns;
 use crate::rows::{ColumnId, RowCheck, shell_word};
 use crate::text::Stream;
 use crate::times::{TimeKind, Times};
@@ -152,7 +153,8 @@ impl<'a> Reader<'a> {
             .context
             .existing
             .columns
-            .contains_key(FALLBACK_TIME_KEY);
+            .contains_key(FALLBACK_TIME_KEY)
+            && !self.context.existing.is_attribute_table;
         let mut has_fallback = false;
         let mut refusal = None;
         let mut rows = self.rows(text);
@@ -315,7 +317,10 @@ impl<'a> Reader<'a> {
             }
         }
         self.check.summary.absent_values += absent;
-        if fields.is_empty() && absent > 0 {
+        if self.context.existing.is_attribute_table {
+            let names: Vec<String> = row.values().map(|value| value.name.to_owned()).collect();
+            check_attribute_columns(&names, self.context)?;
+        } else if fields.is_empty() && absent > 0 {
             self.check.summary.empty_rows += 1;
             return Ok(false);
         }

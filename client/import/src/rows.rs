@@ -7,6 +7,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use chrono::NaiveDateTime;
 use model::duplicates::{Conflict, DuplicateCheck, suggest_tag};
+use model::schema::ATTRIBUTE_TIME;
 use model::{ColumnType, Timestamp};
 
 use crate::error::{Error, Result};
@@ -44,6 +45,8 @@ pub(crate) struct RowCheck<'a> {
     time: Option<Timestamp>,
     /// Whether the time may be a local one that occurs twice, so that equal values conflict too.
     may_be_repeated_hour: bool,
+    /// For an attribute table, the sum of the hashes of the row's fields.
+    row_hash: Option<u64>,
 }
 
 impl<'a> RowCheck<'a> {
@@ -56,6 +59,7 @@ impl<'a> RowCheck<'a> {
             position: 0,
             time: None,
             may_be_repeated_hour: false,
+            row_hash: context.existing.is_attribute_table.then_some(0),
         }
     }
 
@@ -65,6 +69,7 @@ impl<'a> RowCheck<'a> {
         self.position = position;
         self.time = None;
         self.may_be_repeated_hour = false;
+        self.row_hash = self.row_hash.and(Some(0));
     }
 
     #[inline]
@@ -99,7 +104,10 @@ impl<'a> RowCheck<'a> {
     /// Adds a field that is not absent. Equal values must have equal bytes.
     #[inline]
     pub(crate) fn field(&mut self, column: ColumnId, value: &[u8]) {
-        if self.may_be_repeated_hour {
+        if let Some(sum) = &mut self.row_hash {
+            let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((column.0, value));
+            *sum = sum.wrapping_add(hash);
+        } else if self.may_be_repeated_hour {
             let unique = self.position.to_le_bytes();
             self.duplicates.field(column.0, &unique);
         } else {
@@ -117,6 +125,9 @@ impl<'a> RowCheck<'a> {
         &mut self,
         fields: impl FnOnce() -> Vec<(String, ColumnType)>,
     ) -> Result<()> {
+        if let Some(hash) = self.row_hash {
+            return self.finish_attribute_row(hash);
+        }
         let Some(time) = self.time else { return Ok(()) };
         self.summary.add_time(time);
         if self.context.options.allows_overwrite {
@@ -125,6 +136,25 @@ impl<'a> RowCheck<'a> {
 
         let result = self.duplicates.finish_row(time);
         result.map_err(|conflict| self.conflict_error(time, &conflict, &fields()))
+    }
+
+    /// Ends a row that replaces an earlier one with its tags, so that even an absent field conflicts.
+    fn finish_attribute_row(&mut self, hash: u64) -> Result<()> {
+        if self.context.options.allows_overwrite {
+            return Ok(());
+        }
+
+        self.duplicates.field(0, &hash.to_le_bytes());
+        let result = self.duplicates.finish_row(ATTRIBUTE_TIME);
+        result.map_err(|_| {
+            Error::refused(format!(
+                "record {} would replace an earlier one with the same {} and other values: list \
+                 further columns that identify a row with --tags; to keep the later row, specify \
+                 --overwrite",
+                self.position,
+                self.summary.tags.join(" and ")
+            ))
+        })
     }
 
     /// Emits the summary at the end of the file.

@@ -100,6 +100,9 @@ impl Sender {
             ("tags", tags.as_str()),
         ];
         parameters.extend(target.mapping.options().filter(|(name, _)| *name != "tags"));
+        if target.has_attribute_rows {
+            parameters.push(("attributes", "true"));
+        }
         parameters.retain(|(_, value)| !value.is_empty());
 
         let key = format!("{:032x}-{}", self.options.run_id, self.batch_sequence);

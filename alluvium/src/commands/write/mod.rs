@@ -184,7 +184,8 @@ fn print_schemas(databases: &[&DatabaseSchema]) -> std::io::Result<()> {
         for table in database.tables.values() {
             let columns = table.tags().into_iter().chain(table.fields());
             let columns = columns.map(|column| (&*column.name, column.kind.name()));
-            for (name, kind) in std::iter::once((TIME_COLUMN, "timestamp")).chain(columns) {
+            let time = (!table.is_attribute_table).then_some((TIME_COLUMN, "timestamp"));
+            for (name, kind) in time.into_iter().chain(columns) {
                 let row = [&*database.name, &*table.name, name, kind];
                 rows.push(row.map(escape_control_chars).to_vec());
             }

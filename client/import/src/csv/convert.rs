@@ -398,7 +398,7 @@ impl LineBuffer {
             "" => None,
             text => Some(check.text_time(text)?),
         };
-        if !format.push_fields(out, row, check)? {
+        if !format.push_fields(out, row, check)? && !context.existing.is_attribute_table {
             return Ok(false);
         }
 

@@ -73,7 +73,8 @@ struct Shape {
 
 impl Header {
     /// Finds the header in the first lines of a file. Returns `None` if they are only comments.
-    pub(super) fn find(text: &str, times: &Times<'_>) -> Result<Option<Header>> {
+    /// Unless the rows have times, it is the first line.
+    pub(super) fn find(text: &str, times: &Times<'_>, has_times: bool) -> Result<Option<Header>> {
         let end = text.match_indices('\n').nth(MAX_LINES);
         let text = &text[..end.map_or(text.len(), |(end, _)| end)];
 
@@ -91,7 +92,7 @@ impl Header {
         for delimiter in delimiters {
             let records = Records::split(text, 1, delimiter);
             let lines = classify(&records, times, usize::from(declared.is_some()));
-            if let Some(shape) = most_common_shape(&lines) {
+            if let Some(shape) = most_common_shape(&lines).filter(|_| has_times) {
                 match find_above_rows(&lines, shape, delimiter) {
                     Some(header) => return Ok(Some(header)),
                     None => lacks_header = true,

@@ -69,7 +69,8 @@ impl<'a> Reader<'a> {
             let start = batches.peek(START_BYTES)?;
             let text = text::decode(&start.lines);
             let check = RowCheck::new(context);
-            if let Some(header) = Header::find(&text, &check.times)? {
+            let has_times = !context.existing.is_attribute_table;
+            if let Some(header) = Header::find(&text, &check.times, has_times)? {
                 let mut reader = Reader::new(&header, check, context)?;
                 let rows = &text[line_offset(text.as_bytes(), header.first_row)..];
                 let records = Records::split(rows, header.first_row, header.delimiter);

@@ -69,6 +69,34 @@ pub(crate) fn stored_name(name: &str) -> &str {
     }
 }
 
+/// Fails unless a file with the columns `names` can replace rows of the attribute table. A misspelled
+/// name would clear its column in every row.
+pub(crate) fn check_attribute_columns(names: &[String], context: &ReadContext) -> Result<()> {
+    let columns = &context.existing.columns;
+    if context.options.mapping.time_key.is_some() {
+        return Err(Error::refused(
+            "an attribute table has no time: remove --time-column",
+        ));
+    }
+
+    let stored = || names.iter().map(|name| stored_name(name));
+    let missing = || (columns.iter()).filter(|(column, _)| stored().all(|name| name != *column));
+    let unknown = stored().find(|name| !name.is_empty() && !columns.contains_key(*name));
+    if let Some((tag, _)) = missing().find(|(_, field)| field.is_none()) {
+        return Err(Error::refused(format!(
+            "the file has no column '{tag}', which identifies the rows of the attribute table: \
+             give one that name"
+        )));
+    }
+    match (missing().next(), unknown) {
+        (Some((field, _)), Some(unknown)) => Err(Error::refused(format!(
+            "the file has the new column '{unknown}' and lacks '{field}', which would become NULL \
+             because rows are replaced whole: rename the column, or run ALTER TABLE … ADD COLUMN first"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 impl Sample<'_> {
     /// Chooses the layout, adds it to the summary, and emits a note about inferred tags.
     pub(crate) fn layout(&self, check: &mut RowCheck<'_>, context: &ReadContext) -> Result<Layout> {
@@ -76,7 +104,12 @@ impl Sample<'_> {
             self.column(tag)?;
         }
         let time_columns = TimeColumns::new(self, &check.times);
-        let time = time_columns.choose(context)?;
+        let time = if context.existing.is_attribute_table {
+            check_attribute_columns(self.names, context)?;
+            Vec::new()
+        } else {
+            time_columns.choose(context)?
+        };
 
         // The end of an interval is as unique as its start, so as a tag it would hide conflicts.
         let is_time_text = |column: usize| {

@@ -230,7 +230,7 @@ fn check_row(
             has_value = true;
         }
     }
-    if !has_value {
+    if !has_value && !context.existing.is_attribute_table {
         return Ok(Outcome::Empty);
     }
     if time.is_none() && !context.options.allows_arrival_time {

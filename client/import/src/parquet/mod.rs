@@ -152,13 +152,12 @@ fn target(table: &str, check: &RowCheck<'_>, context: &ReadContext) -> Target {
     let tags = check.summary.tags.iter();
     Target {
         format: BodyFormat::Arrow,
-        database: context.database.clone(),
-        precision: String::new(),
         table: table.to_owned(),
         mapping: Mapping {
             tags: tags.map(|tag| stored_name(tag).to_owned()).collect(),
             ..Mapping::default()
         },
+        ..Target::line_protocol(&context.database, "")
     }
 }
 
