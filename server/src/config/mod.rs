@@ -9,6 +9,7 @@ mod alert_target;
 mod file;
 mod memory;
 mod settings;
+mod tile_url;
 mod values;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ pub use self::file::{default_file, toml_value};
 use self::file::{parse_file, setting_specs, settings_command};
 pub use self::memory::{MIN_MEMORY_BYTES, MemoryBudgets, default_memory_bytes};
 pub use self::settings::Settings;
+pub use self::tile_url::TileUrl;
 pub use self::values::{AddressList, ByteCount, HumanDuration, OptionalValue, OriginList};
 
 /// Configuration files to try if `--config` is not given. The first one that exists is used.

@@ -17,6 +17,7 @@ use cluster::Roles;
 
 use super::alert_target::{AlertTarget, TargetList};
 use super::memory::{default_memory_bytes, parse_memory_bytes};
+use super::tile_url::TileUrl;
 use super::values::{
     self, AddressList, ByteCount, HumanDuration, OptionalValue, OriginList, parse_address,
     parse_body_bytes, parse_line_bytes, parse_log_filter,
@@ -100,6 +101,27 @@ pub struct Settings {
         hide_default_value = true
     )]
     pub cors_origins: OriginList,
+
+    /// Tiles for the maps of the console, such as `https://tile.example.com/{z}/{x}/{y}.png`. Every
+    /// visitor can read the URL. Without it, maps show only the outlines of countries
+    #[arg(
+        long,
+        env = "ALLUVIUM_MAP_TILE_URL",
+        value_name = "URL",
+        default_value = "",
+        hide_default_value = true
+    )]
+    pub map_tile_url: OptionalValue<TileUrl>,
+
+    /// Credit for the tiles, which the maps show as plain text
+    #[arg(
+        long,
+        env = "ALLUVIUM_MAP_ATTRIBUTION",
+        value_name = "TEXT",
+        default_value = "",
+        hide_default_value = true
+    )]
+    pub map_attribution: OptionalValue<String>,
 
     /// TLS certificate for HTTPS, in PEM format; reloaded when the file changes
     #[arg(

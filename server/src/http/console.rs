@@ -15,14 +15,15 @@ use flate2::write::GzEncoder;
 use http::{HeaderMap, StatusCode, header};
 
 use super::request::header_str;
+use crate::config::TileUrl;
 
 /// Allows only this node's own files and API. There are no inline scripts or styles, and Trusted
-/// Types forbid turning a string into markup.
+/// Types forbid turning a string into markup. The origin of map tiles is appended to the last directive.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
-     frame-ancestors 'none'; require-trusted-types-for 'script'";
+     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+     require-trusted-types-for 'script'; img-src 'self'";
 
-static FILES: [StaticFile; 4] = [
+static FILES: [StaticFile; 5] = [
     StaticFile::new(
         "/",
         "text/html; charset=utf-8",
@@ -32,6 +33,11 @@ static FILES: [StaticFile; 4] = [
         "/console.js",
         "text/javascript; charset=utf-8",
         include_bytes!("../../console/dist/console.js"),
+    ),
+    StaticFile::new(
+        "/map.js",
+        "text/javascript; charset=utf-8",
+        include_bytes!("../../console/dist/map.js"),
     ),
     StaticFile::new(
         "/console.css",
@@ -45,12 +51,28 @@ static FILES: [StaticFile; 4] = [
     ),
 ];
 
-/// Builds the router for the console's files.
-pub(super) fn router() -> Router {
-    FILES.iter().fold(Router::new(), |router, file| {
-        let handler = move |headers: HeaderMap| async move { file.respond(&headers) };
+/// Builds the router for the console's files, and for the settings of its maps.
+pub fn router(tile_url: Option<&TileUrl>, attribution: Option<&str>) -> Router {
+    let policy = match tile_url {
+        Some(url) => format!("{CONTENT_SECURITY_POLICY} {}", url.origin),
+        None => CONTENT_SECURITY_POLICY.to_owned(),
+    };
+    let files = FILES.iter().fold(Router::new(), |router, file| {
+        let policy = policy.clone();
+        let handler = move |headers: HeaderMap| async move { file.respond(&headers, &policy) };
         router.route(file.path, get(handler))
-    })
+    });
+
+    let settings = serde_json::json!({
+        "map_tile_url": tile_url.map(|url| &url.template),
+        "map_attribution": attribution,
+    });
+    let headers = [
+        (header::CONTENT_TYPE, "application/json"),
+        (header::CACHE_CONTROL, "no-cache"),
+    ];
+    let response = (headers, settings.to_string());
+    files.route("/console.json", get(move || async move { response }))
 }
 
 /// An embedded file. Its entity tag and compressed form are computed on first use.
@@ -77,11 +99,11 @@ impl StaticFile {
         }
     }
 
-    fn respond(&'static self, request: &HeaderMap) -> Response {
+    fn respond(&'static self, request: &HeaderMap, policy: &str) -> Response {
         let etag = self.etag.get_or_init(|| weak_etag(self.bytes)).as_str();
         let headers = [
             (header::CONTENT_TYPE, self.content_type),
-            (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+            (header::CONTENT_SECURITY_POLICY, policy),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (header::REFERRER_POLICY, "same-origin"),
             // Browsers revalidate on every load, so an upgrade takes effect at once.

@@ -28,7 +28,7 @@ mod auth;
 mod backup;
 mod body_limits;
 mod buckets;
-mod console;
+pub mod console;
 mod cors;
 mod databases;
 mod delete;

@@ -24,21 +24,23 @@ use super::error::{error_response, error_response_in_dialect, method_not_allowed
 use super::influxql::{handle_query, handle_query_influxql};
 use super::request_id::RequestId;
 use super::services::ApiState;
-use super::{admin, console, device_rows, grpc, issuers, probes, sql, tokens, write};
+use super::{admin, device_rows, grpc, issuers, probes, sql, tokens, write};
 use crate::auth::manager::TokenManager;
 use crate::auth::tokens::LocalToken;
 use crate::telemetry;
 
-/// Builds the router for all endpoints. `advertised_http` is this node's address.
+/// Builds the router for all endpoints. `advertised_http` is this node's address, and `console` serves
+/// the files of the console.
 pub fn router(
     ingest: Arc<Ingest>,
     engine: Arc<Engine>,
-    cluster: Arc<Cluster>,
     clock: Clock,
     local_tokens: Vec<LocalToken>,
     registry: Registry,
     advertised_http: String,
+    console: Router,
 ) -> Router {
+    let cluster = engine.cluster().clone();
     let token_manager = Arc::new(TokenManager::new(cluster.clone(), clock, local_tokens));
     influx_router(ingest, engine.clone(), cluster.clone())
         .merge(grpc::router(engine.clone()))
@@ -49,7 +51,7 @@ pub fn router(
         .merge(tokens::router(token_manager))
         .merge(super::backup::router(cluster.clone()))
         .merge(admin::router(cluster, advertised_http))
-        .merge(console::router())
+        .merge(console)
         .method_not_allowed_fallback(method_not_allowed)
         .fallback(not_found)
 }

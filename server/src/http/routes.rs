@@ -33,7 +33,7 @@ pub const ISSUER_PATH: &str = "/api/v3/configure/issuer";
 pub const DEVICE_PATH_PREFIX: &str = "/api/v1/devices/";
 
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 38] = [
+pub static ROUTES: [(&str, AuthRequirement); 40] = [
     ("/write", AuthRequirement::AnyToken),
     ("/api/v2/write", AuthRequirement::AnyToken),
     ("/api/v3/write_lp", AuthRequirement::AnyToken),
@@ -75,6 +75,8 @@ pub static ROUTES: [(&str, AuthRequirement); 38] = [
     ("/", AuthRequirement::Public),
     ("/console.js", AuthRequirement::Public),
     ("/console.css", AuthRequirement::Public),
+    ("/console.json", AuthRequirement::Public),
+    ("/map.js", AuthRequirement::Public),
     ("/icon.svg", AuthRequirement::Public),
     (FLIGHT_PATH_PREFIX, AuthRequirement::Token),
 ];

@@ -36,11 +36,11 @@ async fn every_route_has_an_access_rule() {
     let router = server::http::router(
         ingest,
         engine,
-        cluster,
         clock,
         Vec::new(),
         server::telemetry::registry(),
         String::new(),
+        server::http::console::router(None, None),
     );
 
     let debug_output = format!("{router:?}");
