@@ -126,6 +126,11 @@ impl Fleet {
         Some(kind.device_id(index as u32))
     }
 
+    /// Returns the ids of all devices.
+    pub fn device_ids(&self) -> impl Iterator<Item = String> {
+        (self.devices.iter().zip(0..)).map(|(state, index)| state.device.kind.device_id(index))
+    }
+
     /// Creates a fleet at its start time.
     ///
     /// # Panics

@@ -4,7 +4,7 @@
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{DeviceBehavior, ReportTime, random_walk};
+use super::{DeviceBehavior, Position, ReportTime, random_walk};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 9] = [
@@ -60,11 +60,16 @@ const FAULTS: [&str; 4] = [
     "camera blocked",
 ];
 
+/// One degree in the unit of positions.
+const DEGREE: i64 = 100_000;
+
 pub(super) struct Car {
     speed: i64,
     heading: i64,
     lat: i64,
     lon: i64,
+    /// The latitude and longitude of its city.
+    home: [i64; 2],
     charge: i64,
     temp: i64,
     odometer: i64,
@@ -73,16 +78,28 @@ pub(super) struct Car {
 }
 
 impl Car {
-    pub(super) fn new(rng: &mut SmallRng) -> Car {
+    /// Creates a car within a degree of `city`.
+    pub(super) fn new(city: Position, rng: &mut SmallRng) -> Car {
+        let home = city.map(|degrees| (degrees * DEGREE as f64) as i64);
         Car {
             speed: 0,
             heading: rng.random_range(0..360),
-            lat: rng.random_range(-5_500_000..=6_500_000),
-            lon: rng.random_range(-12_000_000..=15_000_000),
+            lat: home[0] + rng.random_range(-DEGREE..=DEGREE),
+            lon: home[1] + rng.random_range(-DEGREE..=DEGREE),
+            home,
             charge: rng.random_range(200..=1_000),
             temp: 200,
             odometer: rng.random_range(0..=200_000_000),
             trip_reports_left: 0,
+        }
+    }
+
+    fn turn_home_if_far(&mut self) {
+        let north = self.home[0] - self.lat;
+        let east = self.home[1] - self.lon;
+        if north.abs().max(east.abs()) > DEGREE {
+            let bearing = (east as f64).atan2(north as f64).to_degrees();
+            self.heading = (bearing as i64).rem_euclid(360);
         }
     }
 }
@@ -112,6 +129,7 @@ impl DeviceBehavior for Car {
             if !now.is_night() && rng.random_bool(if is_rush_hour { 0.25 } else { 0.05 }) {
                 self.trip_reports_left = rng.random_range(20..=600);
                 self.speed = 150;
+                self.turn_home_if_far();
             }
         }
 

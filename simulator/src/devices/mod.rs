@@ -80,11 +80,11 @@ impl DeviceKind {
         }
     }
 
-    fn build(self, rng: &mut SmallRng) -> Box<dyn DeviceBehavior> {
+    fn build(self, city: Position, rng: &mut SmallRng) -> Box<dyn DeviceBehavior> {
         match self {
             DeviceKind::Phone => Box::new(phone::Phone::new(rng)),
             DeviceKind::Watch => Box::new(watch::Watch::new(rng)),
-            DeviceKind::Car => Box::new(car::Car::new(rng)),
+            DeviceKind::Car => Box::new(car::Car::new(city, rng)),
             DeviceKind::Fridge => Box::new(fridge::Fridge::new(rng)),
             DeviceKind::Tv => Box::new(tv::Tv::new(rng)),
         }
@@ -132,16 +132,19 @@ pub(crate) trait DeviceBehavior: Send {
     }
 }
 
-/// Regions and their UTC offsets in hours.
-const REGIONS: [(&str, f64); 8] = [
-    ("eu-north", 1.0),
-    ("eu-south", 2.0),
-    ("us-east", -5.0),
-    ("us-west", -8.0),
-    ("sa-east", -3.0),
-    ("ap-south", 5.5),
-    ("ap-east", 8.0),
-    ("af-south", 2.0),
+/// A latitude and a longitude in degrees.
+type Position = [f64; 2];
+
+/// Regions, their UTC offsets in hours, and an inland city in each.
+const REGIONS: [(&str, f64, Position); 8] = [
+    ("eu-north", 1.0, [52.52, 13.40]),
+    ("eu-south", 2.0, [42.70, 23.32]),
+    ("us-east", -5.0, [33.75, -84.39]),
+    ("us-west", -8.0, [36.17, -115.14]),
+    ("sa-east", -3.0, [-15.79, -47.88]),
+    ("ap-south", 5.5, [17.39, 78.49]),
+    ("ap-east", 8.0, [30.59, 114.31]),
+    ("af-south", 2.0, [-26.20, 28.05]),
 ];
 
 /// A simulated device: its tags and its state.
@@ -163,7 +166,7 @@ impl Device {
         let mut rng =
             SmallRng::seed_from_u64(seed ^ u64::from(index).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let (model, os) = kind.models()[rng.random_range(0..kind.models().len())];
-        let (region, offset_hours) = REGIONS[rng.random_range(0..REGIONS.len())];
+        let (region, offset_hours, city) = REGIONS[rng.random_range(0..REGIONS.len())];
         let id = kind.device_id(index);
         let line_prefix = format!(
             "{},device_id={id},model={model},os={os},region={region}",
@@ -187,7 +190,7 @@ impl Device {
         } else {
             0
         };
-        let behavior = kind.build(&mut rng);
+        let behavior = kind.build(city, &mut rng);
         Device {
             kind,
             line_prefix,

@@ -26,6 +26,17 @@ const FAILURE_AGE_NS: i64 = 3 * 3_600 * SECOND_NS;
 const CREATE_ALERT: &str = "CREATE ALERT warm_freezer EVERY '5s' FOR '15s' AS \
     SELECT device_id, last(freezer_temp, time) AS freezer_temp FROM fridge \
     GROUP BY device_id HAVING last(freezer_temp, time) > -10";
+const CREATE_OWNERS: &str = "CREATE ATTRIBUTE TABLE owners (device_id TAG, owner TEXT, plan TEXT)";
+/// The customers and their plans. The devices are dealt out among them.
+const OWNERS: [(&str, &str); 7] = [
+    ("Alder Logistics", "business"),
+    ("Birch Grocers", "business"),
+    ("Cedar Clinic", "enterprise"),
+    ("Hazel Rentals", "business"),
+    ("Juniper Hotels", "enterprise"),
+    ("Maple School", "basic"),
+    ("Willow Bakery", "basic"),
+];
 const MAX_BATCH_LINES: u64 = 5_000;
 /// Time between two live writes, and between two attempts of one write.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,8 +71,8 @@ impl LiveFleet {
         }
     }
 
-    /// Writes all points up to the present, sets the retention period, flushes to Parquet files, and
-    /// creates the alert.
+    /// Writes all points up to the present, sets the retention period, adds the owners, flushes to
+    /// Parquet files, and creates the alert.
     pub(super) async fn load_history(&mut self) -> anyhow::Result<()> {
         let mut out = std::io::stdout();
         writeln!(
@@ -82,6 +93,8 @@ impl LiveFleet {
         let client = &self.clients[0];
         let alter = format!("ALTER DATABASE {} SET retention = '{RETENTION}'", client.db);
         client.sql(&alter, "csv").await?;
+        client.sql(CREATE_OWNERS, "csv").await?;
+        client.sql(&self.insert_owners(), "csv").await?;
         client.sql("FLUSH", "csv").await?;
         client.sql(CREATE_ALERT, "csv").await?;
 
@@ -94,6 +107,17 @@ impl LiveFleet {
         )?;
         self.fleet.set_interval(LIVE_INTERVAL_NS);
         Ok(())
+    }
+
+    /// Returns the statement that gives every device an owner.
+    fn insert_owners(&self) -> String {
+        let owned = self.fleet.device_ids().zip(OWNERS.iter().cycle());
+        let rows =
+            owned.map(|(device, (owner, plan))| format!("('{device}', '{owner}', '{plan}')"));
+        format!(
+            "INSERT INTO owners VALUES {}",
+            rows.collect::<Vec<_>>().join(", ")
+        )
     }
 
     /// Writes points in real time until the future is dropped. It waits out failures of nodes. If a
