@@ -3,6 +3,7 @@
 from suite.cases import (
     alerts,
     asof,
+    attributes,
     backup,
     busy,
     capacity,
@@ -36,6 +37,7 @@ CASES = {
     "delete": delete.CASE,
     "views": views.CASE,
     "alerts": alerts.CASE,
+    "attributes": attributes.CASE,
     "tier": tier.CASE,
     "asof": asof.CASE,
     "protocols": protocols.CASE,
