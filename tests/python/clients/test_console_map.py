@@ -141,7 +141,7 @@ def test_map_leads_to_the_track_and_attributes_of_a_device_with_markup(server, c
     marker.click()
 
     expect(page.get_by_role("heading", level=1)).to_contain_text(HOSTILE)
-    expect(card(page, "owners").get_by_role("definition")).to_have_text([HOSTILE + "!"])
+    expect(card(page, "owners").locator(".chip")).to_have_text([f"owner {HOSTILE}!"])
     expect(card(page, "Track")).to_contain_text("ends at 52.52000, 13.40500")
     expect(card(page, "Track").get_by_role("img", name=HOSTILE)).to_be_visible()
     (start_x, start_y), (end_x, end_y) = track_pixels(page)
@@ -366,20 +366,22 @@ def test_track_is_bounded_and_follows_the_time_range(server, console):
 
 @slow
 def test_tiles_come_from_the_configured_server(browser, tile_server, tmp_path):
-    tiles = ("--map-tile-url", tile_server.url + "/t/{z}/{x}/{y}.png")
+    tiles = ("--map-tile-url", tile_server.url + "/t/{z}/{x}/{y}/{-y}{r}.png")
     server = Server(tmp_path / "data", "--shards", 2, *tiles, "--map-attribution", HOSTILE)
     try:
         write(server, [line("a", BERLIN)])
         console = Console(browser, server.url)
         page = console.open(map="10/52.52/13.405")
-        expect(page.locator("img.leaflet-tile-loaded[src$='/t/10/550/335.png']")).to_be_visible()
+        expect(
+            page.locator("img.leaflet-tile-loaded[src$='/t/10/550/335/688.png']")
+        ).to_be_visible()
         expect(card(page, "Last positions")).to_contain_text(HOSTILE)
         # Zooming discards tiles, some of them while they load.
         console.button("Zoom out").click(click_count=3)
         expect(page.locator("img.leaflet-tile-loaded[src*='/t/7/']").first).to_be_visible()
 
         for path, headers in tile_server.requests:
-            assert re.fullmatch(r"/t/\d+/\d+/\d+\.png", path)
+            assert re.fullmatch(r"/t(/\d+){4}\.png", path)
             assert headers["Referer"] == server.url + "/"
         console.close(allowed_origin=tile_server.url)
     finally:

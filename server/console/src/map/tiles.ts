@@ -18,7 +18,9 @@ export function createTileLayer(template: string): L.GridLayer {
       image.src = template
         .replaceAll("{z}", String(z))
         .replaceAll("{x}", String(x))
-        .replaceAll("{y}", String(y));
+        .replaceAll("{y}", String(y))
+        .replaceAll("{-y}", String(2 ** z - 1 - y))
+        .replaceAll("{r}", L.Browser.retina ? "@2x" : "");
       return image;
     }
   }

@@ -37,7 +37,7 @@ export interface Marker extends Position {
 }
 
 export interface MapOptions {
-  /** URL with the placeholders `{z}`, `{x}` and `{y}`. Without it, the map makes no request. */
+  /** URL with placeholders such as `{z}`. Without it, the map makes no request. */
   tileUrl: string | null;
   onMove: (viewport: Viewport) => void;
 }

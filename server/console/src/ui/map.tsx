@@ -16,7 +16,7 @@ import { Loaded } from "./layout";
 /** The closest zoom levels at which a map opens. Outlines alone show nothing in a town. */
 const MAX_FIT_ZOOM = 15;
 const MAX_POINT_ZOOM_WITHOUT_TILES = 6;
-const MAX_SCALE_PIXELS = 100;
+const MAX_SCALE_PIXELS = 170;
 
 interface MapProps {
   /** Accessible name. */

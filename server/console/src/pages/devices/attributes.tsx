@@ -1,4 +1,4 @@
-// The attributes of one device: a card for each attribute table that has rows of it.
+// The attributes of one device: its rows in each attribute table.
 
 import { type Catalog, deviceAttributeTables, type Table } from "../../api/catalog";
 import type { Cell } from "../../api/csv";
@@ -17,7 +17,7 @@ interface Attributes {
   rows: Record<string, Cell>[];
 }
 
-export function AttributeCards({ catalog, device }: { catalog: Catalog; device: string }) {
+export function DeviceAttributes({ catalog, device }: { catalog: Catalog; device: string }) {
   const tables = deviceAttributeTables(catalog);
   const attributes = useResource(
     (signal) => Promise.all(tables.map((table) => loadAttributes(catalog, table, device, signal))),
@@ -31,7 +31,13 @@ export function AttributeCards({ catalog, device }: { catalog: Catalog; device: 
       {(all) =>
         all
           .filter(({ rows }) => rows.length > 0)
-          .map((found) => <AttributeCard key={found.table} {...found} />)
+          .map((found) =>
+            found.rows.length === 1 ? (
+              <AttributeChips key={found.table} {...found} />
+            ) : (
+              <AttributeCard key={found.table} {...found} />
+            ),
+          )
       }
     </Loaded>
   );
@@ -53,41 +59,43 @@ ORDER BY ${tags.join(", ")} LIMIT ${MAX_ROWS + 1}`;
   };
 }
 
+function AttributeChips({ table, columns, rows: [row] }: Attributes) {
+  return (
+    <section class="section-header">
+      <h2>{table}</h2>
+      {columns.map((name) => (
+        <span key={name} class="chip">
+          <span class="muted">{name}</span> {row[name] ?? "–"}
+        </span>
+      ))}
+    </section>
+  );
+}
+
 function AttributeCard({ table, columns, rows }: Attributes) {
   const detail = rows.length > MAX_ROWS ? `attributes, first ${MAX_ROWS} rows` : "attributes";
   return (
     <Card title={table} detail={detail}>
-      {rows.length === 1 ? (
-        <dl class="attributes">
-          {columns.map((name) => (
-            <div key={name}>
-              <dt>{name}</dt>
-              <dd>{rows[0][name] ?? "–"}</dd>
-            </div>
-          ))}
-        </dl>
-      ) : (
-        <Scroller label={table}>
-          <table class="list">
-            <thead>
-              <tr>
+      <Scroller label={table}>
+        <table class="list">
+          <thead>
+            <tr>
+              {columns.map((name) => (
+                <th key={name}>{name}</th>
+              ))}
+            </tr>
+          </thead>
+          <tbody>
+            {rows.slice(0, MAX_ROWS).map((row, index) => (
+              <tr key={index}>
                 {columns.map((name) => (
-                  <th key={name}>{name}</th>
+                  <td key={name}>{row[name] ?? "–"}</td>
                 ))}
               </tr>
-            </thead>
-            <tbody>
-              {rows.slice(0, MAX_ROWS).map((row, index) => (
-                <tr key={index}>
-                  {columns.map((name) => (
-                    <td key={name}>{row[name] ?? "–"}</td>
-                  ))}
-                </tr>
-              ))}
-            </tbody>
-          </table>
-        </Scroller>
-      )}
+            ))}
+          </tbody>
+        </table>
+      </Scroller>
     </Card>
   );
 }

@@ -78,6 +78,11 @@ export function DeviceTable({ db, labels, devices, sort, isDescending }: DeviceT
                   </button>
                 </th>
               ))}
+              {!values && !error && labels.labels.length > 0 && (
+                <td class="narrow">
+                  <div class="spinner" role="status" aria-label="Loading tags and attributes" />
+                </td>
+              )}
               {names.map((name) => (
                 <th key={name} class="label">
                   {name}

@@ -20,7 +20,7 @@ import { Empty, Loaded, PageHeader, Stat } from "../../ui/layout";
 import { RangePicker, RefreshPicker } from "../../ui/time-controls";
 import { findPositionSources } from "../positions/sources";
 import { TrackCard } from "../positions/track";
-import { AttributeCards } from "./attributes";
+import { DeviceAttributes } from "./attributes";
 import { StatusBadge } from "./device-table";
 import { FieldChart } from "./field-chart";
 import { type DeviceHistory, deviceSql, seriesTagsSql, silenceLimit, type Source } from "./queries";
@@ -53,7 +53,7 @@ export function DevicePage({ catalog, device }: { catalog: Catalog; device: stri
   // A device can have attributes and a fixed position before its first point.
   const description = (
     <>
-      <AttributeCards catalog={catalog} device={device} />
+      <DeviceAttributes catalog={catalog} device={device} />
       <TrackCard
         key={`${db} ${device}`}
         db={db}
