@@ -16,18 +16,20 @@ from harness.browser import Console, demo, launch
 DIRECTORY = ROOT / "docs/images"
 # Time for the charts of the Cluster page to fill.
 WARM_UP_S = 70
-# Time after which the load of the demo's history has left the overview's chart.
-OVERVIEW_WARM_UP_S = 310
+# Time for the demo's alert to fire.
+OVERVIEW_WARM_UP_S = 30
+# The element that a picture waits for, if it is not a chart.
+LAST_DRAWN = {"overview": ".map-marker", "track": ".map-marker", "devices": "td.label"}
 SQL = """SELECT time_bucket($bucket, time) AS time, model, avg(heart_rate) AS heart_rate
 FROM watch
 WHERE time BETWEEN $from AND $to
 GROUP BY 1, 2 ORDER BY 1"""
 
 
-def take(browser, url, name, theme, page, **parameters):
-    console = Console(browser, url, color_scheme=theme)
+def take(browser, url, name, theme, page, height=900, **parameters):
+    console = Console(browser, url, height=height, color_scheme=theme)
     console.open(page, **parameters)
-    expect(console.page.locator("canvas").first).to_be_visible()
+    expect(console.page.locator(LAST_DRAWN.get(name, "canvas")).first).to_be_visible()
     console.wait_until_loaded()
     expect(console.page.locator(".health:not(.good)")).to_have_count(0)
     # The schema tree fills in its figures last.
@@ -43,8 +45,18 @@ def main():
             device = {"device": "watch-000001", "range": "2d", "forecast": "on"}
             take(browser, url, "device", "dark", "devices", **device)
             take(browser, url, "query", "light", "query", q=SQL, view="chart", range="2d")
+            take(
+                browser,
+                url,
+                "devices",
+                "light",
+                "devices",
+                height=640,
+                **{"where.plan": "business"},
+            )
+            take(browser, url, "track", "dark", "devices", height=1000, device="car-000017")
             time.sleep(OVERVIEW_WARM_UP_S)
-            take(browser, url, "overview", "light", "overview", silence=300)
+            take(browser, url, "overview", "light", "overview", height=930)
         with demo("--cluster") as url:
             time.sleep(WARM_UP_S)
             take(browser, url, "cluster", "light", "cluster", minutes=1)
