@@ -82,7 +82,7 @@ impl DeviceKind {
 
     fn build(self, city: Position, rng: &mut SmallRng) -> Box<dyn DeviceBehavior> {
         match self {
-            DeviceKind::Phone => Box::new(phone::Phone::new(rng)),
+            DeviceKind::Phone => Box::new(phone::Phone::new(city, rng)),
             DeviceKind::Watch => Box::new(watch::Watch::new(rng)),
             DeviceKind::Car => Box::new(car::Car::new(city, rng)),
             DeviceKind::Fridge => Box::new(fridge::Fridge::new(rng)),

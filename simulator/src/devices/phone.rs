@@ -4,7 +4,7 @@
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{DeviceBehavior, ReportTime, random_walk};
+use super::{DeviceBehavior, Position, ReportTime, random_walk};
 use crate::line::{FieldKind, FieldSpec, Value};
 
 pub(super) const FIELDS: [FieldSpec; 10] = [
@@ -59,6 +59,9 @@ pub(super) const MODELS: [(&str, &str); 6] = [
     ("fairphone-7", "android-16"),
 ];
 
+/// One degree in the unit of positions.
+const DEGREE: i64 = 10_000;
+
 pub(super) struct Phone {
     /// Stored as a float, because the change within a short interval is less than one unit.
     battery: f64,
@@ -76,7 +79,9 @@ pub(super) struct Phone {
 }
 
 impl Phone {
-    pub(super) fn new(rng: &mut SmallRng) -> Phone {
+    /// Creates a phone within a degree of `city`.
+    pub(super) fn new(city: Position, rng: &mut SmallRng) -> Phone {
+        let [lat, lon] = city.map(|degrees| (degrees * DEGREE as f64) as i64);
         Phone {
             battery: rng.random_range(2_000..=10_000_i64) as f64,
             charging: false,
@@ -85,8 +90,8 @@ impl Phone {
             memory: rng.random_range(600..=6_000),
             signal: rng.random_range(-105..=-65),
             steps: 0,
-            lat: rng.random_range(-550_000..=650_000),
-            lon: rng.random_range(-1_200_000..=1_500_000),
+            lat: lat + rng.random_range(-DEGREE..=DEGREE),
+            lon: lon + rng.random_range(-DEGREE..=DEGREE),
             screen: false,
             walk_reports_left: 0,
         }
