@@ -4,13 +4,16 @@
 //! around the Earth. A ring is therefore unwrapped to longitudes beyond 180°, and a position is
 //! tested at each of its equivalent longitudes.
 
+use datafusion::common::{Result, plan_err};
 use geo::coordinate_position::{CoordPos, coord_pos_relative_to_ring};
-use geo::{BoundingRect, Coord, LineString, Rect};
+use geo::{BoundingRect, Coord, LineString, Rect, Winding};
 
-use super::wkt::PolygonRings;
+use super::wkt::{self, PolygonRings};
 
 /// One turn in degrees.
 const TURN: f64 = 360.0;
+/// Maximum width and height in degrees of a ring that takes the shorter way in either direction.
+const MAX_GEOFENCE_DEGREES: f64 = 30.0;
 
 /// The union of some polygons.
 pub(super) struct Area {
@@ -20,11 +23,30 @@ pub(super) struct Area {
 }
 
 impl Area {
-    pub(super) fn new(polygons: Vec<PolygonRings>) -> Area {
+    /// Returns the area of well-known text.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text is malformed, or may mean the other side of the Earth.
+    pub(super) fn parse(text: &str) -> Result<Area> {
+        let polygons = wkt::parse(text)?;
         let to_rings = |rings: &PolygonRings| rings.iter().map(|ring| Ring::new(ring)).collect();
-        Area {
+        let area = Area {
             edges: polygons.iter().flatten().map(Vec::len).sum(),
             polygons: polygons.iter().map(to_rings).collect(),
+        };
+
+        match area
+            .polygons
+            .iter()
+            .find_map(|rings| rings[0].ambiguous_edge())
+        {
+            Some((from, to)) => plan_err!(
+                "ambiguous polygon: the edge from longitude {from} to {to} may go either way around \
+                 the Earth. Add a point in between to each edge that is longer than 180°, or list \
+                 the points counterclockwise to cross the antimeridian"
+            ),
+            None => Ok(area),
         }
     }
 
@@ -49,6 +71,8 @@ struct Ring {
     bounds: Rect,
     /// Whether it goes around a pole.
     is_cap: bool,
+    /// The longitudes of the first edge that crosses the antimeridian without a point on it.
+    crossing: Option<(f64, f64)>,
 }
 
 impl Ring {
@@ -58,6 +82,7 @@ impl Ring {
         let step = |edge: usize| points[edge % edges + 1].x - points[edge % edges].x;
 
         let mut turns = 0.0;
+        let mut crossing = None;
         let mut line = vec![points[0]];
         for edge in 0..edges {
             // An edge from -180 to 180 spans the map, as in a box, unless the ring passes through it.
@@ -68,6 +93,9 @@ impl Ring {
             };
             if is_crossing {
                 turns -= step(edge).signum();
+                if step(edge).abs() < TURN {
+                    crossing.get_or_insert((points[edge].x, points[edge + 1].x));
+                }
             }
 
             let Coord { x, y } = points[edge + 1];
@@ -91,7 +119,17 @@ impl Ring {
             bounds: line.bounding_rect().expect("a ring has points"),
             line,
             is_cap,
+            crossing,
         }
+    }
+
+    /// Returns the longitudes of an edge of an outer ring that may be meant to take the longer way, as
+    /// in the box of a map that is zoomed out. Such a ring is counterclockwise on the map, as the
+    /// standards ask, and so clockwise the shorter way.
+    fn ambiguous_edge(&self) -> Option<(f64, f64)> {
+        let is_large = self.bounds.width().max(self.bounds.height()) > MAX_GEOFENCE_DEGREES;
+        self.crossing
+            .filter(|_| is_large && !self.is_cap && self.line.is_cw())
     }
 
     fn locate(&self, position: Coord) -> CoordPos {

@@ -113,7 +113,7 @@ impl ScalarUDFImpl for GeoFunction {
     /// Checks a constant polygon or length, so that an error does not depend on the rows.
     fn simplify(&self, args: Vec<Expr>, _context: &SimplifyContext) -> Result<ExprSimplifyResult> {
         match (self.kind, args.last().and_then(Expr::as_literal)) {
-            (Kind::Within, Some(ScalarValue::Utf8View(Some(text)))) => drop(wkt::parse(text)?),
+            (Kind::Within, Some(ScalarValue::Utf8View(Some(text)))) => drop(Area::parse(text)?),
             (Kind::Geohash, Some(ScalarValue::Int64(Some(length)))) => check_length(*length)?,
             _ => {}
         }
@@ -173,8 +173,8 @@ fn are_within(positions: &[Option<Coord>], polygons: &ColumnarValue) -> Result<A
             area = match text.map(|text| parsed.entry(text)) {
                 Some(Entry::Occupied(known)) => Some(known.get().clone()),
                 Some(Entry::Vacant(new)) => {
-                    let rings = wkt::parse(new.key())?;
-                    Some(new.insert(Arc::new(Area::new(rings))).clone())
+                    let area = Area::parse(new.key())?;
+                    Some(new.insert(Arc::new(area)).clone())
                 }
                 None => None,
             };
