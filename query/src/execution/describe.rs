@@ -36,13 +36,17 @@ impl QueryExecution {
         let plan = self.logical_plan(&session, sql).await?;
         limits::check_plan(&plan)?;
         read_only::ensure_read_only(&plan)?;
-        let parameters = parameter_fields(&plan)?;
+        let inferred = parameter_fields(&plan)?;
         // Some rules need the values of parameters. Execution reports any other failure.
         let analyzed =
             session
                 .analyzer()
                 .execute_and_check(plan.clone(), session.config_options(), |_, _| {});
         let plan = analyzed.unwrap_or(plan);
+
+        let mut parameters = numeric_arguments(&plan)?;
+        parameters.retain(|field| inferred.iter().all(|other| other.name() != field.name()));
+        parameters.extend(inferred);
         Ok(description(plan.schema().as_arrow(), parameters))
     }
 }
@@ -61,16 +65,44 @@ fn description(columns: &Schema, parameters: Vec<FieldRef>) -> PlanOutput {
 
 /// Returns the parameters whose types DataFusion has inferred.
 pub(super) fn parameter_fields(plan: &LogicalPlan) -> Result<Vec<FieldRef>> {
+    collect_parameters(plan, |expr, types| {
+        if let Expr::Placeholder(placeholder) = expr
+            && let Some(field) = &placeholder.field
+            && !field.data_type().is_null()
+        {
+            types.insert(placeholder.id.clone(), field.data_type().clone());
+        }
+    })
+}
+
+/// Returns the parameters that the analyzer has cast to a number because a function takes one, as in
+/// `geo_distance(lat, lon, $1, $2)`. DataFusion infers no type for them.
+fn numeric_arguments(analyzed: &LogicalPlan) -> Result<Vec<FieldRef>> {
+    collect_parameters(analyzed, |expr, types| {
+        let Expr::ScalarFunction(call) = expr else {
+            return;
+        };
+        for argument in &call.args {
+            if let Expr::Cast(cast) = argument
+                && let Expr::Placeholder(placeholder) = &*cast.expr
+                && matches!(cast.field.data_type(), DataType::Float64 | DataType::Int64)
+            {
+                types.insert(placeholder.id.clone(), cast.field.data_type().clone());
+            }
+        }
+    })
+}
+
+/// Returns the parameters whose types `visit` finds in the expressions of `plan`.
+fn collect_parameters(
+    plan: &LogicalPlan,
+    visit: impl Fn(&Expr, &mut BTreeMap<String, DataType>),
+) -> Result<Vec<FieldRef>> {
     let mut types = BTreeMap::new();
     plan.apply_with_subqueries_dyn(|node| {
         node.apply_expressions_dyn(|expr| {
             expr.apply_dyn(|part| {
-                if let Expr::Placeholder(placeholder) = part
-                    && let Some(field) = &placeholder.field
-                    && !field.data_type().is_null()
-                {
-                    types.insert(placeholder.id.clone(), field.data_type().clone());
-                }
+                visit(part, &mut types);
                 Ok(TreeNodeRecursion::Continue)
             })
         })

@@ -1,9 +1,11 @@
 """Compares the geo functions with GeographicLib, Shapely and pygeohash."""
 
+import asyncio
 import itertools
 import math
 import random
 
+import asyncpg
 import pygeohash
 import pytest
 import shapely
@@ -144,3 +146,24 @@ def test_malformed_polygon_is_an_error_with_its_position(node, polygon, position
     # The error does not depend on whether there is a row.
     status, error = failure(node, f"SELECT geo_within(v, v, '{polygon}') FROM m WHERE h = 'none'")
     assert status == 400 and f"at position {position} " in error and problem in error, error
+
+
+def test_box_of_a_zoomed_out_map_is_refused_until_its_edges_are_split(node, select):
+    box = shapely.box(-130, 20, 60, 70)
+    status, error = failure(node, f"SELECT geo_within(48, 16, '{box.wkt}')")
+    assert status == 400 and "Add a point in between" in error
+    assert select(f"geo_within(lat, lon, '{box.segmentize(100).wkt}')") == covered(box)
+
+    clockwise_geofence = "POLYGON((179 -1, 179 1, -179 1, -179 -1, 179 -1))"
+    assert node.sql(f"SELECT geo_within(0, 180, '{clockwise_geofence}') AS v") == [{"v": True}]
+
+
+def test_parameters_are_numbers(node):
+    async def fetch():
+        connection = await asyncpg.connect(node.pg_url())
+        query = "SELECT geohash(0, 0, $4) WHERE geo_distance(48, 16, $1, $2) < $3"
+        cell = await connection.fetchval(query, 48.2, 16.3, 1e5, 2)
+        await connection.close()
+        return cell
+
+    assert asyncio.run(fetch()) == "s0"
