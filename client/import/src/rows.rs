@@ -148,9 +148,8 @@ impl<'a> RowCheck<'a> {
         let result = self.duplicates.finish_row(ATTRIBUTE_TIME);
         result.map_err(|_| {
             Error::refused(format!(
-                "record {} would replace an earlier one with the same {} and other values: list \
-                 further columns that identify a row with --tags; to keep the later row, specify \
-                 --overwrite",
+                "record {} would replace an earlier one with the same {} and other values: \
+                 remove one of them, or specify --overwrite to keep the later one",
                 self.position,
                 self.summary.tags.join(" and ")
             ))

@@ -70,6 +70,16 @@ impl Parser {
             ));
         }
 
+        // With another tag, the row would be stored beside the one that it is meant to replace.
+        let is_known = |tag: &str| table.column(tag).is_some_and(|column| column.is_tag());
+        let mut given = record.tags.iter().map(|(tag, _)| record.text(source, *tag));
+        if let Some(tag) = given.find(|tag| !is_known(tag)) {
+            return reject(format!(
+                "'{tag:.255}' is not a tag of the attribute table '{name}', and a write adds none: \
+                 send it as a field, or create a table that has it"
+            ));
+        }
+
         let tags = table.tags();
         let key = tags.first().expect("an attribute table has a tag");
         let has_key = match key.kind {

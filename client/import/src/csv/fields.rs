@@ -7,7 +7,7 @@ use model::ColumnType;
 
 use super::convert::{Column, Role};
 use super::records::{Cell, trimmed};
-use super::survey::Survey;
+use super::survey::{Fractions, Survey};
 use crate::error::{Error, Result};
 use crate::item::{Decimal, ReadContext};
 
@@ -32,15 +32,19 @@ struct Field {
 }
 
 impl Fields {
-    pub(super) fn new(columns: &[Column], requested: Option<Decimal>) -> Fields {
-        let fields = columns.iter().map(|column| Field {
-            survey: Survey::default(),
-            is_new: column.role == Role::Field(None),
-            applied: None,
+    pub(super) fn new(columns: &[Column], context: &ReadContext) -> Fields {
+        let fields = columns.iter().map(|column| {
+            let mut survey = Survey::default();
+            survey.fractions = context.existing.is_attribute_table.then(Fractions::default);
+            Field {
+                survey,
+                is_new: column.role == Role::Field(None),
+                applied: None,
+            }
         });
         Fields {
             fields: fields.collect(),
-            requested,
+            requested: context.options.decimal,
             assumes_point: false,
         }
     }

@@ -119,7 +119,7 @@ impl<'a> Reader<'a> {
             context,
             delimiter: header.delimiter,
             names: header.names.clone(),
-            fields: Fields::new(&columns, context.options.decimal),
+            fields: Fields::new(&columns, context),
             format: RowFormat {
                 width: columns.len(),
                 columns,

@@ -23,6 +23,9 @@ pub(super) struct Survey {
     /// The first number like `1,234`.
     pub(super) ambiguous_comma: Option<String>,
 
+    /// Set for a column that may hold version numbers.
+    pub(super) fractions: Option<Fractions>,
+
     booleans: u64,
     first_word: String,
     has_several_words: bool,
@@ -30,6 +33,29 @@ pub(super) struct Survey {
     has_negative: bool,
     has_identifier: bool,
     exceeds_signed: bool,
+}
+
+/// How the numbers of a column write their fractions.
+#[derive(Debug, Default)]
+pub(super) struct Fractions {
+    first_length: Option<usize>,
+    has_several_lengths: bool,
+    has_trailing_zero: bool,
+}
+
+impl Fractions {
+    fn add(&mut self, number: &str) {
+        if let Some((_, digits)) = number.split_once('.') {
+            self.has_several_lengths |=
+                *self.first_length.get_or_insert(digits.len()) != digits.len();
+            self.has_trailing_zero |= digits.len() > 1 && digits.ends_with('0');
+        }
+    }
+
+    /// Returns whether they are like `1.9` beside `1.10`. A program that pads numbers pads them all.
+    fn are_versions(&self) -> bool {
+        self.has_several_lengths && self.has_trailing_zero
+    }
 }
 
 impl Survey {
@@ -64,12 +90,11 @@ impl Survey {
         })
     }
 
-    /// Returns whether the numbers are digits that no integer reproduces, such as `007` or `+4930`.
+    /// Returns whether the numbers are digits that no number reproduces, such as `007` or `+4930`.
     pub(super) fn has_identifiers(&self) -> bool {
-        self.has_identifier
-            && !self.has_fraction
-            && !self.has_negative
-            && self.ambiguous().is_none()
+        let are_codes = self.has_identifier && !self.has_fraction && self.ambiguous().is_none();
+        let are_versions = self.fractions.as_ref().is_some_and(Fractions::are_versions);
+        (are_codes || are_versions) && !self.has_negative
     }
 
     /// Returns a number whose value depends on the decimal separator.
@@ -84,6 +109,9 @@ impl Survey {
         self.has_negative |= number.is_negative;
         self.has_fraction |=
             number.has_fraction(Decimal::Point) && number.has_fraction(Decimal::Comma);
+        if let Some(fractions) = &mut self.fractions {
+            fractions.add(text);
+        }
         if self.unit.is_empty() {
             self.unit.push_str(number.unit);
         }
@@ -113,14 +141,22 @@ impl Survey {
             self.first_word = text.to_owned();
         }
         self.words += 1;
-        self.booleans += u64::from(parse_bool(text).is_some());
+        self.booleans += u64::from(is_one_of(text, &["true", "false"]));
         self.has_several_words |= text != self.first_word;
     }
 }
 
+/// Parses a value of a boolean column. The spellings are those of PostgreSQL.
 pub(super) fn parse_bool(text: &str) -> Option<bool> {
-    let is = |word: &str| text.eq_ignore_ascii_case(word);
-    (is("true") || is("false")).then(|| is("true"))
+    if is_one_of(text, &["true", "t", "yes", "y", "on", "1"]) {
+        Some(true)
+    } else {
+        is_one_of(text, &["false", "f", "no", "n", "off", "0"]).then_some(false)
+    }
+}
+
+fn is_one_of(text: &str, words: &[&str]) -> bool {
+    words.iter().any(|word| text.eq_ignore_ascii_case(word))
 }
 
 #[cfg(test)]

@@ -70,13 +70,24 @@ pub(crate) fn stored_name(name: &str) -> &str {
 }
 
 /// Fails unless a file with the columns `names` can replace rows of the attribute table. A misspelled
-/// name would clear its column in every row.
-pub(crate) fn check_attribute_columns(names: &[String], context: &ReadContext) -> Result<()> {
+/// name would clear its column in every row. Returns the fields that the file lacks.
+pub(crate) fn check_attribute_columns<'a>(
+    names: &[String],
+    context: &'a ReadContext,
+) -> Result<Vec<&'a str>> {
     let columns = &context.existing.columns;
     if context.options.mapping.time_key.is_some() {
         return Err(Error::refused(
             "an attribute table has no time: remove --time-column",
         ));
+    }
+
+    let mut tags = context.options.mapping.tags.iter();
+    if let Some(tag) = tags.find(|tag| columns.get(stored_name(tag)) != Some(&None)) {
+        return Err(Error::refused(format!(
+            "'{tag}' is not a tag of the attribute table, whose rows would no longer be replaced if \
+             it became one: remove it from --tags"
+        )));
     }
 
     let stored = || names.iter().map(|name| stored_name(name));
@@ -93,7 +104,7 @@ pub(crate) fn check_attribute_columns(names: &[String], context: &ReadContext) -
             "the file has the new column '{unknown}' and lacks '{field}', which would become NULL \
              because rows are replaced whole: rename the column, or run ALTER TABLE … ADD COLUMN first"
         ))),
-        _ => Ok(()),
+        _ => Ok(missing().map(|(field, _)| field.as_str()).collect()),
     }
 }
 
@@ -105,7 +116,12 @@ impl Sample<'_> {
         }
         let time_columns = TimeColumns::new(self, &check.times);
         let time = if context.existing.is_attribute_table {
-            check_attribute_columns(self.names, context)?;
+            let missing = check_attribute_columns(self.names, context)?.join(", ");
+            if !missing.is_empty() {
+                context.note(format!(
+                    "rows are replaced whole, so the columns that the file lacks become NULL: {missing}"
+                ))?;
+            }
             Vec::new()
         } else {
             time_columns.choose(context)?
