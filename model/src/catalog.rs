@@ -55,6 +55,12 @@ impl DatabaseSchema {
         self.tables.values().chain(self.hidden_tables.values())
     }
 
+    /// Returns the table called `name`, or else the newest dropped one that can still be restored.
+    pub fn latest_table(&self, name: &str) -> Option<&Arc<TableSchema>> {
+        let mut dropped = self.hidden_tables.values().rev();
+        (self.tables.get(name)).or_else(|| dropped.find(|table| &*table.name == name))
+    }
+
     /// Returns the visible materialized views, each with its source table.
     pub fn views(&self) -> impl Iterator<Item = (&Arc<TableSchema>, &Arc<MaterializedView>)> {
         let tables = self.tables.values();

@@ -11,7 +11,7 @@ use sql::syntax::source_table::find_source_table;
 use super::{Bound, Session};
 use crate::Result;
 use crate::catalog::compat;
-use crate::commands::columns::{self, ColumnDef, Role};
+use crate::commands::columns::{self, ColumnDef, Role, TableDefinition};
 use crate::commands::copy_syntax::{CopyStatement, CopySubject, CopyTable};
 use crate::commands::cursor::TableName;
 use crate::options::row_input::{InputStream, RowInput};
@@ -104,7 +104,7 @@ impl Session {
         };
         if should_create {
             // The definition is checked first, so that an invalid one drops nothing.
-            let definition = self.definition_text(&name, schema)?;
+            let (kind, definition) = self.definition_text(&name, schema)?;
             if exists && target.if_exists == IfExists::Replace {
                 let drop = self.bind_text(&format!("DROP TABLE IF EXISTS {table}"))?;
                 self.execute_command(&drop).await?;
@@ -113,7 +113,7 @@ impl Session {
                 IfExists::Append => "IF NOT EXISTS ",
                 IfExists::Fail | IfExists::Replace => "",
             };
-            let create = format!("CREATE TABLE {condition}{table} ({definition})");
+            let create = format!("CREATE {kind} {condition}{table} ({definition})");
             self.execute_command(&self.bind_text(&create)?).await?;
         }
 
@@ -164,17 +164,28 @@ impl Session {
         Ok(database.and_then(|database| database.tables.get(&*name.table).cloned()))
     }
 
-    /// Returns the column definitions of a new table for rows with `schema`.
-    fn definition_text(&self, name: &TableName, schema: &Schema) -> Result<String> {
-        let mut definitions = Vec::new();
+    /// Returns the kind and the column definitions of a new table for rows with `schema`.
+    fn definition_text(&self, name: &TableName, schema: &Schema) -> Result<(&'static str, String)> {
+        let mut table = TableDefinition::default();
         for field in schema.fields() {
-            definitions.push(ColumnDef::for_field(field, is_marked_as_tag(field))?);
+            let column = ColumnDef::for_field(field, is_marked_as_tag(field))?;
+            table.columns.push(column);
         }
         let catalog = self.engine.catalog();
         let database = catalog.database(name.database.as_deref().unwrap_or(&self.database));
         let routing_tag = database.map_or(DEFAULT_ROUTING_TAG, |database| &*database.routing_tag);
+        if let Some(earlier) = database.and_then(|database| database.latest_table(&name.table)) {
+            table.inherit_attribute_key(earlier);
+        }
 
-        let definitions = columns::declare(definitions, routing_tag)?;
+        let (kind, definitions) = if table.is_attribute_table {
+            (
+                "ATTRIBUTE TABLE",
+                columns::declare_attributes(table.columns, routing_tag)?,
+            )
+        } else {
+            ("TABLE", columns::declare(table.columns, routing_tag)?)
+        };
         let texts = definitions.iter().map(|column| {
             let sql_type = match column.role {
                 Role::Time => "TIMESTAMP",
@@ -187,7 +198,7 @@ impl Session {
             };
             format!("{} {sql_type}", quote(&column.name))
         });
-        Ok(texts.collect::<Vec<_>>().join(", "))
+        Ok((kind, texts.collect::<Vec<_>>().join(", ")))
     }
 }
 

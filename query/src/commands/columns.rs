@@ -130,6 +130,22 @@ pub(crate) struct TableDefinition {
 }
 
 impl TableDefinition {
+    /// Makes a definition without `time` that of an attribute table with the tags of `earlier`, if that
+    /// is one. Tools such as pandas replace a table with `DROP TABLE` and a plain `CREATE TABLE`.
+    pub(crate) fn inherit_attribute_key(&mut self, earlier: &TableSchema) {
+        let has_time = self.columns.iter().any(|column| column.role == Role::Time);
+        if has_time || self.is_attribute_table || !earlier.is_attribute_table {
+            return;
+        }
+
+        self.is_attribute_table = true;
+        for column in &mut self.columns {
+            if earlier.column(&column.name).is_some_and(Column::is_tag) {
+                column.role = Role::Tag;
+            }
+        }
+    }
+
     /// Turns the fields that identify a series into tags, and returns their names. They are the
     /// columns of the primary key or, in a table without any tag, the text columns before the first
     /// number or boolean. Tools such as pandas cannot declare a tag.

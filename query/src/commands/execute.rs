@@ -85,9 +85,17 @@ pub(crate) async fn execute_command(
         } => {
             let database = name.database.as_deref().unwrap_or(database);
             let schema = find_target_database(cluster, database).await?;
+            if let Some(earlier) = schema.latest_table(&name.table) {
+                definition.inherit_attribute_key(earlier);
+            }
+            let kind = if definition.is_attribute_table {
+                "attribute table"
+            } else {
+                "table"
+            };
             let tags = definition.infer_tags(&schema.routing_tag);
             if create_table(cluster, database, &name.table, definition).await? {
-                let created = format!("created table {}", name.table);
+                let created = format!("created {kind} {}", name.table);
                 Ok(match &tags[..] {
                     [] => created,
                     [tag] => format!("{created} with {tag} as a tag"),

@@ -4,9 +4,11 @@ import datetime
 import json
 
 import duckdb
+import pandas
 import pyarrow
 import pyarrow.parquet
 import pytest
+import sqlalchemy
 
 from harness.protocol_node import ADMIN, adbc, failure, kinds, select
 
@@ -102,6 +104,7 @@ def test_file_that_would_lose_values_is_refused(node, tmp_path, text, remedy):
         ("INSERT INTO owners VALUES (NULL, 'Eve', 1)", "missing tag 'h'"),
         ("INSERT INTO owners (owner) VALUES ('Eve')", "missing tag"),
         ("INSERT INTO owners (time, h) VALUES (now(), 'a')", "'time' not found"),
+        ("UPDATE owners SET owner = upper(owner)", "list every column"),
         ("ALTER TABLE owners SET retention = '1d'", "never expire"),
         ("CREATE ATTRIBUTE TABLE x (name TEXT, floor BIGINT)", "missing tag"),
         ("CREATE ATTRIBUTE TABLE x (h TAG, since TIMESTAMP)", "store a date as TEXT"),
@@ -113,6 +116,48 @@ def test_invalid_statement_names_the_remedy(node, sql, remedy):
     before = select(node, OWNERS)
     assert remedy in failure(node, sql)[1]
     assert select(node, OWNERS) == before
+
+
+def test_file_cannot_add_a_tag_and_names_the_columns_that_it_clears(node, tmp_path):
+    path = tmp_path / "owners.csv"
+    path.write_text("h,owner\na,Eve\n")
+    assert "remove it from --tags" in write_file(node, path, "--tags", "owner").stderr
+    assert "become NULL: floor" in write_file(node, path).stderr
+    assert select(node, OWNERS) == [("a", "Eve", None), ("b", "Bob", 2)]
+
+
+def test_inventory_keeps_versions_prices_and_booleans(node, tmp_path):
+    node.sql("ALTER TABLE owners ADD COLUMN active BOOLEAN", "home")
+    path = tmp_path / "owners.csv"
+    path.write_text(
+        "h,owner,floor,active,fw,price\na,,,Yes,1.10,9.90\nb,,,f,1.9,12.25\nc,,,1,2,3\n"
+    )
+
+    result = write_file(node, path)
+    assert result.returncode == 0, result.stderr
+    assert select(node, "SELECT active, fw, price FROM owners ORDER BY h") == [
+        (True, "1.10", 9.9),
+        (False, "1.9", 12.25),
+        (True, "2", 3.0),
+    ]
+
+
+def test_tools_replace_it_and_append_to_it(node):
+    url = node.pg_url().replace("postgresql://", "postgresql+psycopg://")
+    engine = sqlalchemy.create_engine(url, isolation_level="AUTOCOMMIT")
+    frame = pandas.DataFrame({"h": ["c"], "owner": ["Cy"]})
+    frame.to_sql("owners", engine, if_exists="replace", index=False)
+    engine.dispose()
+    assert select(node, OWNERS) == [("c", "Cy")]
+
+    with adbc(node) as connection, connection.cursor() as cursor:
+        cursor.adbc_ingest("owners", pyarrow.table({"h": ["d"], "owner": ["Di"]}), mode="replace")
+    node.sql("CREATE TABLE IF NOT EXISTS owners (h TEXT, owner TEXT)", "home")
+    assert select(node, OWNERS) == [("d", "Di")]
+    assert kinds(node, "owners") == {"h": "tag", "owner": "field"}
+
+    for dropped in node.sql("SELECT id FROM system.dropped"):
+        node.sql(f"PURGE DROPPED {dropped['id']}")
 
 
 def test_telemetry_and_append_tokens_are_rejected(node, tmp_path):
@@ -129,6 +174,7 @@ def test_telemetry_and_append_tokens_are_rejected(node, tmp_path):
         ("/write", "owners,h=a floor=5i", token, {}),
         ("/write", "owners,h=a floor=5i", token, {"attributes": "true"}),
         ("/write", "owners,h=a floor=5i 1", {}, {"attributes": "true"}),
+        ("/write", "owners,h=a,site=x floor=5i", {}, {"attributes": "true"}),
         ("/write", "m,h=a v=5", {}, {"attributes": "true"}),
     ]:
         status, _, error = node.request(path, body, headers, db="home", **parameters)

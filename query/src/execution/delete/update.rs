@@ -52,7 +52,7 @@ impl QueryExecution {
         let session = self.new_session(query_ctx);
         let sql = update.query_text(&self.sql);
         let plan = (self.rewritten_logical_plan(&session, &sql, Some(&targets))).await?;
-        let constants = constants_of(&plan, &fields)?;
+        let constants = constants_of(&plan, table, &fields)?;
         let selection =
             self.selection_of(query_ctx, Change::Update, &update.table, session, &plan)?;
         if self.options.describe_only {
@@ -114,10 +114,12 @@ impl QueryExecution {
         Ok(Some(match array.data_type() {
             _ if array.is_null(0) => return Ok(None),
             other if *other != target.role.data_type() => {
-                return invalid(format!(
-                    "it would be rounded; cast it, or run ALTER TABLE … ALTER COLUMN {} TYPE DOUBLE",
-                    sql_name(&field.name)
-                ));
+                let mut remedy = "the type cannot hold it exactly; cast it".to_owned();
+                if target.role.data_type().is_integer() {
+                    let name = sql_name(&field.name);
+                    remedy += &format!(", or run ALTER TABLE … ALTER COLUMN {name} TYPE DOUBLE");
+                }
+                return invalid(remedy);
             }
             DataType::Float64 => match array.as_primitive::<Float64Type>().value(0) {
                 number if number.is_finite() => FieldValue::F64(number),
@@ -207,16 +209,21 @@ fn find_field<'a>(table: &'a TableSchema, name: &str) -> Result<&'a Column> {
 }
 
 /// Returns the columns of the statement's query, which must be the same for all rows.
-fn constants_of(plan: &LogicalPlan, fields: &[&Column]) -> Result<Vec<Expr>> {
+fn constants_of(plan: &LogicalPlan, table: &TableSchema, fields: &[&Column]) -> Result<Vec<Expr>> {
     let LogicalPlan::Projection(projection) = plan else {
         // The check of the selection reports this.
         return Ok(Vec::new());
+    };
+    let caveat = if table.is_attribute_table {
+        ", and list every column, because the rows of an attribute table are replaced whole"
+    } else {
+        ""
     };
     for (value, field) in projection.expr.iter().zip(fields) {
         if !terms::is_constant(value) {
             return Err(Error::sql(format!(
                 "UPDATE sets only constants and NULL, but the value of '{}' is an expression: \
-                 overwrite the rows with INSERT … SELECT",
+                 overwrite the rows with INSERT … SELECT{caveat}",
                 field.name
             )));
         }
