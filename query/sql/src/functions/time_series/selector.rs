@@ -11,6 +11,7 @@ use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, TimestampNanosecondType};
 use datafusion::arrow::row::{RowConverter, SortField};
 use datafusion::common::Result;
+use smallvec::SmallVec;
 
 use super::accumulator::{Aggregation, GroupState, Groups};
 
@@ -19,12 +20,17 @@ use super::accumulator::{Aggregation, GroupState, Groups};
 pub(super) struct SelectedRow {
     /// `None` until the group has a value.
     time: Option<i64>,
-    value: Vec<u8>,
+    /// A number fits inline, which saves an allocation for each device of a fleet.
+    value: SmallVec<[u8; 16]>,
 }
 
 impl GroupState for SelectedRow {
     fn heap_bytes(&self) -> usize {
-        self.value.capacity()
+        if self.value.spilled() {
+            self.value.capacity()
+        } else {
+            0
+        }
     }
 }
 
@@ -81,7 +87,8 @@ impl Aggregation for Selector {
                 });
                 if is_preferred {
                     selected.time = Some(time);
-                    value.clone_into(&mut selected.value);
+                    selected.value.clear();
+                    selected.value.extend_from_slice(value);
                 }
             });
         }
