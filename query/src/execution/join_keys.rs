@@ -278,6 +278,9 @@ fn benefits_from_keys(scan: &TableScan, column: &str) -> bool {
         return false;
     };
     let (database, table, kind) = provider.parts();
+    if table.is_attribute_table {
+        return false;
+    }
     if column == TIME_COLUMN {
         return kind == ScanKind::All;
     }

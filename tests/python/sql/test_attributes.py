@@ -294,3 +294,9 @@ def test_joins_agree_with_duckdb(node, devices):
 
         plan = str(node.sql(f"EXPLAIN {sql}", db))
         assert ("alluvium.partial" in plan) == (query in JOINS), plan
+
+    sql = "SELECT owner, avg(v) FROM t JOIN o USING (device_id) GROUP BY 1"
+    node.sql(sql, db)
+    scans = f"SELECT rows_scanned FROM system.queries WHERE sql = '{sql}' AND database = '{db}'"
+    [scanned] = node.sql(scans, db)
+    assert scanned["rows_scanned"] <= len(tables["t"]) + 2 * len(tables["o"])
