@@ -2,7 +2,8 @@
 
 Each device has the same group in a tag and in an attribute table, so both averages are equal. The
 map's query is that of the console for the whole world. It is compared with a query that returns the
-latest position of every device as Arrow, which is the cheapest format.
+latest position of every device as Arrow, which is the cheapest format, and as JSON, which a browser
+would have to fetch.
 
     attribute_to_tag    goal: at most 2
     map_to_latest       goal: at most 2
@@ -76,10 +77,11 @@ def measure_map(context):
         expect("the devices on the map", sum(cell["devices"] for cell in cells), cars)
 
         def run(name, _):
-            parameters = {"db": DATABASE, "format": "arrow", "q": POSITIONS[name]}
+            query, _, encoding = name.partition("_")
+            parameters = {"db": DATABASE, "format": encoding or "arrow", "q": POSITIONS[query]}
             return node.request("POST", "/sql", **parameters)[0], None
 
-        seconds = take_turns(POSITIONS, run, context.arguments.rounds, warm_up=1)
+        seconds = take_turns([*POSITIONS, "latest_json"], run, context.arguments.rounds, warm_up=1)
     ms = {name: 1000 * median for name, median in medians(seconds).items()}
     return {"positions_ms": ms, "cells": len(cells), "map_to_latest": ms["map"] / ms["latest"]}
 
