@@ -107,7 +107,9 @@ def fleet_map(page):
 
 
 def expect_in_view(page, count):
-    expect(card(page, "Last positions").get_by_text(re.compile(f"^{count:,} dev"))).to_be_visible()
+    expect(
+        card(page, "Last positions").get_by_text(re.compile(f"^{count:,} devices? in view"))
+    ).to_be_visible()
 
 
 def add_filter(console, name, value):
@@ -128,6 +130,17 @@ def repeat(server, url, prefix=""):
     parameters = dict(urllib.parse.parse_qsl(urllib.parse.urlsplit(url).query), format="json")
     parameters["q"] = prefix + parameters["q"]
     return json.loads(server.request("/sql", **parameters)[2])
+
+
+def test_devices_without_a_valid_position_are_listed_below_the_map(server, console):
+    lines = [line("lost", PARIS, 120), line("lost", (0, 0)), line("beyond", (91, 5))]
+    write(server, [*lines, line("a", BERLIN), line("b", ROME)])
+
+    page = console.open()
+    expect_in_view(page, 2)
+    page.get_by_text("2 devices not on the map").click()
+    expect(page.locator(".map-unlocated a")).to_have_text(["beyond", "lost"])
+    console.assert_accessible()
 
 
 def test_map_leads_to_the_track_and_attributes_of_a_device_with_markup(server, console):

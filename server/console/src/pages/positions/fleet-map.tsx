@@ -13,7 +13,13 @@ import { includePoles, narrowestUnionOf, WORLD } from "../../ui/geo";
 import { Card, Empty, ErrorNotice, Loaded } from "../../ui/layout";
 import { MapView } from "../../ui/map";
 import { type Group, mergeCells, parseCell } from "./groups";
-import { type CellRow, cellsQuery, devicesQuery, MAX_LISTED_DEVICES } from "./queries";
+import {
+  type CellRow,
+  cellsQuery,
+  devicesQuery,
+  MAX_LISTED_DEVICES,
+  unlocatedQuery,
+} from "./queries";
 import type { PositionSource } from "./sources";
 
 /** Time without movement after which the devices in the viewport are loaded. */
@@ -79,7 +85,39 @@ export function FleetMap({ db, sources, intervalMs }: FleetMapProps) {
           )
         }
       </Loaded>
+      {!error && !extent.error && (
+        <UnlocatedDevices db={db} sources={sources} intervalMs={intervalMs} />
+      )}
     </Card>
+  );
+}
+
+/** Counts and lists the devices that the map cannot show. */
+function UnlocatedDevices({ db, sources, intervalMs }: FleetMapProps) {
+  const query = unlocatedQuery(sources);
+  const { data, error, reload } = useResource(
+    (signal) => select<Record<"device" | "total", string>>({ db, ...query }, signal),
+    [db, query],
+    intervalMs,
+  );
+  if (error && !isOffline.value) return <ErrorNotice error={error} onRetry={reload} />;
+  if (!data?.length) return null;
+
+  const total = Number(data[0].total);
+  return (
+    <details class="map-unlocated">
+      <summary>
+        {plural(total, "device")} not on the map: last position is (0, 0) or out of range
+      </summary>
+      <p>
+        {data.map(({ device }) => (
+          <a key={device} class="link" href={linkToDevice(device)}>
+            {device}
+          </a>
+        ))}
+        {total > data.length && `and ${formatCount(total - data.length)} more`}
+      </p>
+    </details>
   );
 }
 

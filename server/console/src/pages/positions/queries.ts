@@ -15,6 +15,7 @@ const MAX_TRACK_POINTS = 5_000;
 export const MAX_LISTED_DEVICES = 100;
 /** A GPS module without a fix reports (0, 0). */
 const HAS_FIX = "(lat <> 0 OR lon <> 0)";
+const IS_VALID = `lat BETWEEN -90 AND 90 AND lon BETWEEN -180 AND 180 AND ${HAS_FIX}`;
 
 /** The devices in one geohash cell. */
 export type CellRow = Record<"devices" | "device" | "lat" | "lon" | keyof Bounds, string>;
@@ -36,18 +37,30 @@ export function devicesQuery(sources: PositionSource[], bounds: Bounds): Query {
   return { sql: `SELECT device ${from} ORDER BY device LIMIT ${MAX_LISTED_DEVICES}`, params };
 }
 
+/** Returns a query for the first devices whose last position is invalid, each with their `total`. */
+export function unlocatedQuery(sources: PositionSource[]): Query {
+  const sql = `SELECT device, count(*) OVER () AS total FROM ${lastPositionsSql(sources)}
+WHERE NOT (${IS_VALID}) ORDER BY device LIMIT ${MAX_LISTED_DEVICES}`;
+  return { sql, params: {} };
+}
+
 /**
- * Returns the clauses that select each device whose last position is within `bounds`.
+ * Returns the relation `p`, which has the last position of each device.
  *
  * The last-value cache serves the aggregate only if its input is filtered by nothing but
  * `IS NOT NULL`, so all conditions on values come after it.
  */
-function fromLastPositions(sources: PositionSource[], bounds: Bounds): Query {
-  const sql = `FROM (
+function lastPositionsSql(sources: PositionSource[]): string {
+  return `(
   SELECT device, last(lat, time) AS lat, last(lon, time) AS lon
   FROM (${sources.map(rowsSql).join("\n    UNION ALL ")})
   WHERE device IS NOT NULL AND lat IS NOT NULL AND lon IS NOT NULL
-  GROUP BY device) p
+  GROUP BY device) p`;
+}
+
+/** Returns the clauses that select each device whose last position is within `bounds`. */
+function fromLastPositions(sources: PositionSource[], bounds: Bounds): Query {
+  const sql = `FROM ${lastPositionsSql(sources)}
 WHERE lat BETWEEN $south AND $north AND ${HAS_FIX}
   AND (lon BETWEEN $west AND $east OR lon BETWEEN -180 AND $wrapped_east)`;
 
@@ -85,7 +98,7 @@ GROUP BY time_bucket($step, p.time) ORDER BY 1`;
 
 function fromValidPositions(source: PositionSource): string {
   return `FROM (${rowsSql(source)}) p
-WHERE device = $device AND lat BETWEEN -90 AND 90 AND lon BETWEEN -180 AND 180 AND ${HAS_FIX}`;
+WHERE device = $device AND ${IS_VALID}`;
 }
 
 /** Returns the rows of a source, with the columns `device`, `time`, `lat` and `lon`. */
