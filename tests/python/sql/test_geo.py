@@ -73,18 +73,18 @@ def covered(area):
         ("POLYGON((-180 -90, 180 -90, 180 90, -180 90, -180 -90))", None),
         ("POLYGON((-180 80, 180 80, 180 90, -180 90, -180 80))", None),
         (
-            "POLYGON((150 -50, -150 -50, -150 50, 150 50, 150 -50))",
+            "POLYGON((150 -50, 180 -50, -180 -50, -150 -50, -150 50, -180 50, 180 50, 150 50, "
+            "150 -50))",
             "POLYGON((150 -50, 210 -50, 210 50, 150 50, 150 -50))",
         ),
         (
-            "POLYGON((-150 0, -150 50, -180 50, 180 50, 150 50, 150 0, -150 0))",
+            "POLYGON((-150 0, -150 50, -180 50, 180 50, 150 50, 150 0, 180 0, -180 0, -150 0))",
             "POLYGON((150 0, 210 0, 210 50, 150 50, 150 0))",
         ),
         (
-            "POLYGON((120 -60, -120 -60, -120 60, 120 60, 120 -60), "
-            "(-170 -9, 160 -9, 160 30, -170 -9))",
-            "POLYGON((120 -60, 240 -60, 240 60, 120 60, 120 -60), "
-            "(190 -9, 160 -9, 160 30, 190 -9))",
+            "POLYGON((120 -60, 180 -60, -180 -60, -120 0, -180 60, 180 60, 120 -60), "
+            "(-170 -9, 160 -9, 160 20, -170 -9))",
+            "POLYGON((120 -60, 180 -60, 240 0, 180 60, 120 -60), (190 -9, 160 -9, 160 20, 190 -9))",
         ),
         (
             "POLYGON((0 70, 120 70, -120 70, 0 70))",
@@ -107,7 +107,7 @@ def test_random_polygons_agree_with_shapely_wherever_they_lie(select):
     rng = random.Random(SEED)
     for center in range(-180, 180, 20):
         angles = sorted(rng.uniform(0, math.tau) for _ in range(12))
-        radii = [rng.uniform(10, 80) for _ in angles]
+        radii = [rng.uniform(5, 80 if abs(center) < 100 else 15) for _ in angles]
         ring = [
             (center + r * math.cos(a), r * math.sin(a)) for a, r in zip(angles, radii, strict=True)
         ]
@@ -148,14 +148,34 @@ def test_malformed_polygon_is_an_error_with_its_position(node, polygon, position
     assert status == 400 and f"at position {position} " in error and problem in error, error
 
 
-def test_box_of_a_zoomed_out_map_is_refused_until_its_edges_are_split(node, select):
-    box = shapely.box(-130, 20, 60, 70)
+@pytest.mark.parametrize("ccw", [True, False])
+@pytest.mark.parametrize(
+    "bounds", [(-130, 20, 60, 70), (-179, -85, 179, 85), (-179, 35, 179, 60), (-180, 0, 60, 9)]
+)
+def test_box_of_a_zoomed_out_map_is_refused_until_its_edges_are_split(node, select, bounds, ccw):
+    box = shapely.box(*bounds, ccw=ccw)
     status, error = failure(node, f"SELECT geo_within(48, 16, '{box.wkt}')")
     assert status == 400 and "Add a point in between" in error
     assert select(f"geo_within(lat, lon, '{box.segmentize(100).wkt}')") == covered(box)
 
-    clockwise_geofence = "POLYGON((179 -1, 179 1, -179 1, -179 -1, 179 -1))"
-    assert node.sql(f"SELECT geo_within(0, 180, '{clockwise_geofence}') AS v") == [{"v": True}]
+
+@pytest.mark.parametrize(
+    "rings",
+    [
+        "(-100 0, 100 0, 0 60, -100 0)",
+        "(-180 -80, 180 -80, 180 80, -180 80, -180 -80), (-99 0, 99 0, 99 9, -99 9, -99 0)",
+    ],
+)
+def test_wide_triangle_or_hole_is_refused(node, rings):
+    assert "ambiguous" in failure(node, f"SELECT geo_within(0, 0, 'POLYGON({rings})')")[1]
+
+
+@pytest.mark.parametrize("ccw", [True, False])
+@pytest.mark.parametrize("west", [170, 179])
+def test_geofence_crosses_the_antimeridian_in_either_direction(select, west, ccw):
+    fence = shapely.box(west, -10, -west, 10, ccw=ccw)
+    expected = covered(shapely.box(west, -10, 360 - west, 10))
+    assert select(f"geo_within(lat, lon, '{fence.wkt}')") == expected
 
 
 def test_parameters_are_numbers(node):

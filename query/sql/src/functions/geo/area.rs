@@ -6,14 +6,16 @@
 
 use datafusion::common::{Result, plan_err};
 use geo::coordinate_position::{CoordPos, coord_pos_relative_to_ring};
-use geo::{BoundingRect, Coord, LineString, Rect, Winding};
+use geo::{BoundingRect, Coord, LineString, Rect};
 
 use super::wkt::{self, PolygonRings};
 
 /// One turn in degrees.
 const TURN: f64 = 360.0;
-/// Maximum width and height in degrees of a ring that takes the shorter way in either direction.
+/// Maximum width and height in degrees of a ring that crosses the antimeridian without points on it.
 const MAX_GEOFENCE_DEGREES: f64 = 30.0;
+/// Maximum ratio of height to width of such a ring. A sliver is the gap of a band around the Earth.
+const MAX_GEOFENCE_ASPECT: f64 = 10.0;
 
 /// The union of some polygons.
 pub(super) struct Area {
@@ -36,15 +38,12 @@ impl Area {
             polygons: polygons.iter().map(to_rings).collect(),
         };
 
-        match area
-            .polygons
-            .iter()
-            .find_map(|rings| rings[0].ambiguous_edge())
-        {
+        let mut rings = area.polygons.iter().flatten();
+        match rings.find_map(Ring::ambiguous_edge) {
             Some((from, to)) => plan_err!(
                 "ambiguous polygon: the edge from longitude {from} to {to} may go either way around \
-                 the Earth. Add a point in between to each edge that is longer than 180°, or list \
-                 the points counterclockwise to cross the antimeridian"
+                 the Earth. Add a point in between to each edge that is longer than 180°: at \
+                 longitude 0 to cross the map, or at both 180 and -180 to cross the antimeridian"
             ),
             None => Ok(area),
         }
@@ -123,13 +122,13 @@ impl Ring {
         }
     }
 
-    /// Returns the longitudes of an edge of an outer ring that may be meant to take the longer way, as
-    /// in the box of a map that is zoomed out. Such a ring is counterclockwise on the map, as the
-    /// standards ask, and so clockwise the shorter way.
+    /// Returns the longitudes of an edge that may be meant to take the longer way, as in the box of a
+    /// map that is zoomed out. The direction of the ring is no evidence, because tools write both.
     fn ambiguous_edge(&self) -> Option<(f64, f64)> {
-        let is_large = self.bounds.width().max(self.bounds.height()) > MAX_GEOFENCE_DEGREES;
-        self.crossing
-            .filter(|_| is_large && !self.is_cap && self.line.is_cw())
+        let width = self.bounds.width();
+        let is_geofence = (self.is_cap || width <= MAX_GEOFENCE_DEGREES)
+            && self.bounds.height() <= MAX_GEOFENCE_DEGREES.min(width * MAX_GEOFENCE_ASPECT);
+        self.crossing.filter(|_| !is_geofence)
     }
 
     fn locate(&self, position: Coord) -> CoordPos {
