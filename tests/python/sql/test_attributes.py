@@ -85,6 +85,15 @@ def test_file_replaces_whole_rows(node, tmp_path, suffix):
         ("id,owner,floor\na,Eve,1\n", "no column 'h'"),
         ("h,Owner,floor\na,Eve,1\n", "'Owner' and lacks 'owner'"),
         ("h,owner,floor\na,Eve,\na,,5\n", "--overwrite"),
+        ("h,owner,floor,fw\na,,,1.10\nb,,,1.20\n", 'ADD COLUMN "fw" TEXT'),
+        ("h,owner,floor,code\na,,,12E3\n", "'12E3'"),
+        pytest.param(
+            "h,owner,floor,fw\n"
+            + "".join(f"d{n},{'x' * 400},,1.9\n" for n in range(20_000))
+            + "z,,,1.10\n",
+            "'1.10'",
+            id="late version",
+        ),
         ("h,owner,floor\n,Eve,1\n", "missing tag 'h'"),
     ],
 )
@@ -132,6 +141,10 @@ def test_inventory_keeps_versions_prices_and_booleans(node, tmp_path):
     path.write_text(
         "h,owner,floor,active,fw,price\na,,,Yes,1.10,9.90\nb,,,f,1.9,12.25\nc,,,1,2,3\n"
     )
+    for name, kind in [("fw", "TEXT"), ("price", "DOUBLE")]:
+        remedy = f'ALTER TABLE "owners" ADD COLUMN "{name}"'
+        assert remedy in write_file(node, path).stderr
+        node.sql(f"{remedy} {kind}", "home")
 
     result = write_file(node, path)
     assert result.returncode == 0, result.stderr
@@ -140,6 +153,13 @@ def test_inventory_keeps_versions_prices_and_booleans(node, tmp_path):
         (False, "1.9", 12.25),
         (True, "2", 3.0),
     ]
+
+
+def test_new_column_that_keeps_its_text_needs_no_declaration(node, tmp_path):
+    path = tmp_path / "owners.csv"
+    path.write_text("h,owner,floor,kw,zip\na,,,2.0,007\nb,,,-1.25,12\n")
+    assert write_file(node, path).returncode == 0
+    assert select(node, "SELECT kw, zip FROM owners ORDER BY h") == [(2.0, "007"), (-1.25, "12")]
 
 
 def test_tools_replace_it_and_append_to_it(node):

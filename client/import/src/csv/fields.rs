@@ -6,8 +6,9 @@
 use model::ColumnType;
 
 use super::convert::{Column, Role};
+use super::numbers::is_respelled;
 use super::records::{Cell, trimmed};
-use super::survey::{Fractions, Survey};
+use super::survey::Survey;
 use crate::error::{Error, Result};
 use crate::item::{Decimal, ReadContext};
 
@@ -27,6 +28,10 @@ pub(super) struct Fields {
 struct Field {
     survey: Survey,
     is_new: bool,
+    /// Whether it is a new attribute, whose digits may be a version or a code as well as a quantity.
+    must_round_trip: bool,
+    /// The first value of such a field that a number does not reproduce.
+    respelled: Option<String>,
     /// The separator with which an ambiguous number has been read.
     applied: Option<Decimal>,
 }
@@ -34,11 +39,12 @@ struct Field {
 impl Fields {
     pub(super) fn new(columns: &[Column], context: &ReadContext) -> Fields {
         let fields = columns.iter().map(|column| {
-            let mut survey = Survey::default();
-            survey.fractions = context.existing.is_attribute_table.then(Fractions::default);
+            let is_new = column.role == Role::Field(None);
             Field {
-                survey,
-                is_new: column.role == Role::Field(None),
+                survey: Survey::default(),
+                is_new,
+                must_round_trip: is_new && context.existing.is_attribute_table,
+                respelled: None,
                 applied: None,
             }
         });
@@ -57,9 +63,15 @@ impl Fields {
     pub(super) fn observe(&mut self, columns: &[Column], row: &[Cell<'_>]) {
         for (index, (field, column)) in self.fields.iter_mut().zip(columns).enumerate() {
             if matches!(column.role, Role::Field(_)) {
-                field.survey.add(trimmed(row, index));
+                field.observe(trimmed(row, index));
             }
         }
+    }
+
+    /// Returns whether the file adds a column to an attribute table.
+    pub(super) fn has_new_attribute(&self, columns: &[Column]) -> bool {
+        let mut fields = self.fields.iter().zip(columns);
+        fields.any(|(field, column)| field.must_round_trip && column.role != Role::Tag)
     }
 
     /// Returns whether a column has a number that only later rows can decide.
@@ -83,6 +95,9 @@ impl Fields {
             let mut decimal = Decimal::Point;
             if field.is_numeric(column) {
                 decimal = self.decimal(field, &shown, &column.name)?;
+                if decimal == Decimal::Point {
+                    field.check_round_trip(&column.name, context)?;
+                }
                 column.decimal = Some(decimal);
                 if column.unit != field.survey.unit {
                     column.unit.clone_from(&field.survey.unit);
@@ -183,6 +198,14 @@ impl Fields {
 }
 
 impl Field {
+    #[inline]
+    fn observe(&mut self, text: &str) {
+        self.survey.add(text);
+        if self.must_round_trip && self.respelled.is_none() && is_respelled(text) {
+            self.respelled = Some(format!("{text:.64}"));
+        }
+    }
+
     fn is_numeric(&self, column: &Column) -> bool {
         let Role::Field(known_type) = column.role else {
             return false;
@@ -196,6 +219,19 @@ impl Field {
         let point = self.survey.with_point.as_ref().map(|_| Decimal::Point);
         let comma = self.survey.with_comma.as_ref().map(|_| Decimal::Comma);
         point.into_iter().chain(comma).collect()
+    }
+
+    /// Fails if storing a new attribute as numbers would change the text of a value.
+    fn check_round_trip(&self, name: &str, context: &ReadContext) -> Result<()> {
+        let Some(text) = &self.respelled else {
+            return Ok(());
+        };
+        let table = context.options.table.as_deref().unwrap_or_default();
+        Err(Error::refused(format!(
+            "ambiguous type of the new column '{name}': a number would not keep '{text}' as it is \
+             written. Declare it with ALTER TABLE \"{table}\" ADD COLUMN \"{name}\" TEXT, or DOUBLE \
+             for a quantity"
+        )))
     }
 
     /// Fails if a column that started as text has turned out to be numeric.

@@ -210,6 +210,15 @@ pub(super) fn is_absent(text: &str) -> bool {
     is_placeholder(text) || text.chars().all(is_dash) || ["#N/A", "#NV", "?"].contains(&text)
 }
 
+/// Returns whether `text` is a plain number that reads back as another text, such as `1.10` or `1E3`.
+pub(super) fn is_respelled(text: &str) -> bool {
+    if let Ok(integer) = text.parse::<i128>() {
+        return integer.to_string() != text;
+    }
+    let differs = |float: f64| float.to_string() != text && format!("{float:?}") != text;
+    text.parse().is_ok_and(differs) && !is_absent(text)
+}
+
 #[inline]
 fn is_first_group(digits: &[u8]) -> bool {
     matches!(digits, [b'1'..=b'9', rest @ ..] if rest.len() < 3)

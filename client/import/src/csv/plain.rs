@@ -36,12 +36,23 @@ pub(crate) fn read_plain(input: Stream, context: &ReadContext) -> Result<()> {
         return context.note("the CSV has no rows below its header");
     };
 
+    // The first write fixes the type of a column, after which a refusal would come too late.
+    if reader.fields.has_new_attribute(&reader.format.columns) {
+        batches.look_ahead(|batch| {
+            reader.observe_ahead(batch);
+            false
+        })?;
+    }
+
     while let Some(batch) = batches.next_batch()? {
         let text = text::decode(&batch.text);
         let records = Records::split(&text, batch.first_line, reader.delimiter);
         reader.observe(&records);
         if reader.is_ambiguous() {
-            batches.look_ahead(|batch| reader.is_decided_by(batch))?;
+            batches.look_ahead(|batch| {
+                reader.observe_ahead(batch);
+                !reader.is_ambiguous()
+            })?;
         }
         reader.convert(&records)?;
     }
@@ -290,11 +301,10 @@ impl<'a> Reader<'a> {
         self.check.times.is_ambiguous() || self.fields.is_ambiguous(&self.format.columns)
     }
 
-    /// Observes a later batch, and returns whether nothing is ambiguous any more.
-    fn is_decided_by(&mut self, batch: &TextBatch) -> bool {
+    /// Observes a later batch.
+    fn observe_ahead(&mut self, batch: &TextBatch) {
         let text = text::decode(&batch.text);
         self.observe(&Records::split(&text, batch.first_line, self.delimiter));
-        !self.is_ambiguous()
     }
 
     /// Converts and emits records that have been observed.

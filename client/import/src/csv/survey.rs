@@ -23,9 +23,6 @@ pub(super) struct Survey {
     /// The first number like `1,234`.
     pub(super) ambiguous_comma: Option<String>,
 
-    /// Set for a column that may hold version numbers.
-    pub(super) fractions: Option<Fractions>,
-
     booleans: u64,
     first_word: String,
     has_several_words: bool,
@@ -33,29 +30,6 @@ pub(super) struct Survey {
     has_negative: bool,
     has_identifier: bool,
     exceeds_signed: bool,
-}
-
-/// How the numbers of a column write their fractions.
-#[derive(Debug, Default)]
-pub(super) struct Fractions {
-    first_length: Option<usize>,
-    has_several_lengths: bool,
-    has_trailing_zero: bool,
-}
-
-impl Fractions {
-    fn add(&mut self, number: &str) {
-        if let Some((_, digits)) = number.split_once('.') {
-            self.has_several_lengths |=
-                *self.first_length.get_or_insert(digits.len()) != digits.len();
-            self.has_trailing_zero |= digits.len() > 1 && digits.ends_with('0');
-        }
-    }
-
-    /// Returns whether they are like `1.9` beside `1.10`. A program that pads numbers pads them all.
-    fn are_versions(&self) -> bool {
-        self.has_several_lengths && self.has_trailing_zero
-    }
 }
 
 impl Survey {
@@ -92,9 +66,10 @@ impl Survey {
 
     /// Returns whether the numbers are digits that no number reproduces, such as `007` or `+4930`.
     pub(super) fn has_identifiers(&self) -> bool {
-        let are_codes = self.has_identifier && !self.has_fraction && self.ambiguous().is_none();
-        let are_versions = self.fractions.as_ref().is_some_and(Fractions::are_versions);
-        (are_codes || are_versions) && !self.has_negative
+        self.has_identifier
+            && !self.has_fraction
+            && !self.has_negative
+            && self.ambiguous().is_none()
     }
 
     /// Returns a number whose value depends on the decimal separator.
@@ -109,9 +84,6 @@ impl Survey {
         self.has_negative |= number.is_negative;
         self.has_fraction |=
             number.has_fraction(Decimal::Point) && number.has_fraction(Decimal::Comma);
-        if let Some(fractions) = &mut self.fractions {
-            fractions.add(text);
-        }
         if self.unit.is_empty() {
             self.unit.push_str(number.unit);
         }
