@@ -1,4 +1,4 @@
-//! Escaping of names and strings for programs that write line protocol.
+//! Escaping of names and strings for programs that write line protocol, and the padding of CSV.
 //!
 //! The grammar is specified in `docs/reference/line-protocol.md`. Outside a string it has no escape
 //! for a newline or a backslash, so some names and tag values cannot be written.
@@ -47,6 +47,20 @@ pub fn push_string(out: &mut String, text: &str) {
     out.push('"');
     push_escaped(out, text, &['"', '\\']);
     out.push('"');
+}
+
+/// Returns a CSV cell without the white space and byte order marks around it.
+#[inline]
+pub fn trim_padding(cell: &str) -> &str {
+    cell.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
+}
+
+/// Returns whether a CSV cell has padding, which a tag keeps only in quotes.
+#[inline]
+pub fn is_padded(cell: &[u8]) -> bool {
+    let mut ends = cell.first().into_iter().chain(cell.last());
+    !ends.all(u8::is_ascii_graphic)
+        && std::str::from_utf8(cell).is_ok_and(|text| trim_padding(text) != text)
 }
 
 fn push_escaped(out: &mut String, text: &str, special: &[char]) {

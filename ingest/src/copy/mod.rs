@@ -15,12 +15,14 @@ mod tests;
 use arrow::array::RecordBatch;
 use arrow::datatypes::Schema;
 use model::Timestamp;
+use model::escape::is_padded;
 
 use self::column::ColumnBuilder;
 pub use self::column::binary_numeric;
 pub use self::options::{ColumnSet, Format, Header, OptionError, Options};
 pub use self::record::BINARY_SIGNATURE;
 use self::record::{Record, split_binary_header};
+use crate::line_protocol::BYTE_ORDER_MARK;
 
 /// Maximum size of a row that is still incomplete, in bytes.
 const MAX_ROW_BYTES: usize = 4 << 20;
@@ -62,6 +64,7 @@ struct Column {
     values: ColumnBuilder,
     /// The position of its cell in a record.
     cell: usize,
+    is_csv_tag: bool,
     is_forced_null: bool,
     is_forced_not_null: bool,
 }
@@ -92,6 +95,7 @@ impl CopyDecoder {
             name: field.name().clone(),
             values: ColumnBuilder::new(field.data_type()),
             cell,
+            is_csv_tag: false,
             is_forced_null: options.force_null.contains(field.name()),
             is_forced_not_null: options.force_not_null.contains(field.name()),
         });
@@ -111,6 +115,14 @@ impl CopyDecoder {
             },
             line: 1,
             lines: Vec::new(),
+        }
+    }
+
+    /// Names the columns that are tags. In CSV, padding outside of their quotes is an error, because
+    /// it would start another series.
+    pub fn set_tags(&mut self, tags: &[String]) {
+        for column in &mut self.columns {
+            column.is_csv_tag = self.options.format == Format::Csv && tags.contains(&column.name);
         }
     }
 
@@ -172,6 +184,11 @@ impl CopyDecoder {
             Section::Header | Section::Rows => {}
         }
 
+        let is_start_of_text = self.line == 1 && self.options.format != Format::Binary;
+        if is_start_of_text && data.starts_with(BYTE_ORDER_MARK) {
+            return Ok(Some(BYTE_ORDER_MARK.len()));
+        }
+
         let split = self.record.split(&self.options, data, is_last);
         let Some(length) = split.map_err(|reason| self.malformed(reason))? else {
             return Ok(None);
@@ -192,7 +209,6 @@ impl CopyDecoder {
     fn apply_header(&mut self, data: &[u8]) -> Result<(), DataError> {
         let names: Vec<&[u8]> = (self.record.cells.iter())
             .map(|cell| self.record.value(cell, data))
-            .map(|name| name.strip_prefix("\u{feff}".as_bytes()).unwrap_or(name))
             .collect();
         let find = |column: &Column| {
             names
@@ -235,6 +251,11 @@ impl CopyDecoder {
                 column.values.append_null()
             } else if self.options.format == Format::Binary {
                 column.values.append_binary(value)
+            } else if column.is_csv_tag && is_padded(&data[cell.source.clone()]) {
+                Err(format!(
+                    "padded tag '{:.64}': remove the blanks around it, or quote them to keep them",
+                    String::from_utf8_lossy(value)
+                ))
             } else {
                 column.values.append_text(value, &self.parse_time)
             };

@@ -20,6 +20,8 @@ pub(super) type Split = Result<Option<usize>, &'static str>;
 pub(super) struct Cell {
     /// Its bytes in the data, or among the unescaped bytes if it `is_escaped`.
     range: Range<usize>,
+    /// Its bytes in the data, with their quotes.
+    pub(super) source: Range<usize>,
     /// Whether it has quotes or backslashes.
     pub(super) is_escaped: bool,
     pub(super) is_null: bool,
@@ -124,6 +126,7 @@ impl Record {
             }
             self.push(Cell {
                 range,
+                source: start..end,
                 is_escaped,
                 is_null: data[start..end] == *options.null.as_bytes(),
             });
@@ -180,6 +183,7 @@ impl Record {
             }
             self.push(Cell {
                 range: start..end,
+                source: start..end,
                 is_escaped: false,
                 is_null: length == -1,
             });

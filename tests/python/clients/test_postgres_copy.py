@@ -165,6 +165,26 @@ def test_time_without_an_offset_is_in_the_zone_of_the_session(postgres):
     assert text == b"2026-07-01 14:00:00+02\n" * 3
 
 
+@pytest.mark.parametrize("options", ["CSV", "DELIMITER ','"])
+def test_byte_order_mark_is_skipped_and_padded_tags_round_trip(node, options):
+    table = new_table(node)
+    tags = ["a", " a", "a ", "\ufeffa"]
+    copy = f"COPY {table} (h, time, v) FROM STDIN {options}"
+    with node.connect() as connection:
+        copy_in(connection, copy, "\ufeffa,2026-01-01,1\n")
+        for tag in tags[1:]:
+            export = f"COPY (SELECT '{tag}' AS h, now(), 1) TO STDOUT {options}"
+            copy_in(connection, copy, copy_out(connection, export))
+    assert stored(node, table, ["h"]) == [(tag,) for tag in sorted(tags)]
+
+
+@pytest.mark.parametrize("cell", ["a ", " a", '"a" '])
+def test_unquoted_padding_of_a_csv_tag_is_refused(node, cell):
+    copy = f"COPY {new_table(node)} (time, note, h) FROM STDIN CSV"
+    with node.connect() as connection, pytest.raises(psycopg.DataError, match="'h': padded tag"):
+        copy_in(connection, copy, f"2026-01-01, x ,{cell}\n")
+
+
 def test_escapes_and_forced_nulls(postgres):
     table = new_table(postgres)
     copy = f"COPY {table} (time, h, v, note) FROM STDIN"

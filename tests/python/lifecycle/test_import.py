@@ -94,6 +94,19 @@ def test_output_of_alluvium_sql_round_trips(node, format, tmp_path):
     assert contents(node, f"gzip_{format}", table) == expected
 
 
+def test_tag_keeps_only_quoted_padding_and_round_trips(node):
+    cells = ["a", "a ", " a\u00a0", '"a "', '" 1"']
+    rows = "".join(f"2026-01-1{n},{cell},1, x \n" for n, cell in enumerate(cells))
+    write(node, "padded", "time,device_id,v,note\n" + rows, "--table", "t")
+    assert node.sql("SELECT device_id, note FROM t ORDER BY time", "padded") == [
+        {"device_id": device, "note": " x "} for device in ["a", "a", "a", "a ", " 1"]
+    ]
+
+    write(node, "padded_copy", export(node, "padded", "SELECT * FROM t", "csv"), "--table", "t")
+    query = "SELECT * FROM t ORDER BY time"
+    assert node.sql(query, "padded_copy") == node.sql(query, "padded")
+
+
 def test_each_section_of_an_export_goes_to_its_own_database(node):
     node.sql("CREATE DATABASE two WITH (retention = '36500d')")
     stderr = write(

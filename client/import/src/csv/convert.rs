@@ -229,10 +229,6 @@ impl RowFormat {
             if column.role == Role::Tag
                 && let Some(value) = column.value(row, index).filter(|value| !value.is_empty())
             {
-                // Some exports align their numbers.
-                let digits = value.trim_start();
-                let is_aligned = matches!(digits.as_bytes(), [b'0'..=b'9', ..]);
-                let value = if is_aligned { digits } else { value };
                 column.push_key(out, ',')?;
                 push_name(out, value)?;
                 check.tag(column.id, value.as_bytes());

@@ -5,6 +5,8 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use model::escape::trim_padding;
+
 use crate::grammar::Grammar;
 
 /// The text of a cell, or `None` for NULL.
@@ -36,6 +38,16 @@ struct Extent<'a> {
 impl<'a> Records<'a> {
     /// Splits `text`, which starts at the line `first_line`.
     pub(super) fn split(text: &'a str, first_line: u64, delimiter: u8) -> Records<'a> {
+        Records::split_with_tags(text, first_line, delimiter, &[])
+    }
+
+    /// Splits `text`, and removes the padding outside of quotes from the columns `tags`.
+    pub(super) fn split_with_tags(
+        text: &'a str,
+        first_line: u64,
+        delimiter: u8,
+        tags: &[usize],
+    ) -> Records<'a> {
         let grammar = Grammar::Csv { delimiter };
         let mut cells = Vec::new();
         let mut extents = Vec::new();
@@ -49,7 +61,7 @@ impl<'a> Records<'a> {
                 let text = text.strip_suffix('\r').unwrap_or(text);
                 let start = cells.len();
                 if !extent.is_unterminated {
-                    split_cells(text, delimiter, &mut cells);
+                    split_cells(text, delimiter, tags, &mut cells);
                 }
                 extents.push(Extent {
                     position,
@@ -82,22 +94,26 @@ pub(super) fn trimmed<'a>(row: &'a [Cell<'_>], index: usize) -> &'a str {
 }
 
 /// Appends the cells of one record, whose quotes are closed.
-fn split_cells<'a>(mut rest: &'a str, delimiter: u8, cells: &mut Vec<Cell<'a>>) {
-    loop {
+fn split_cells<'a>(mut rest: &'a str, delimiter: u8, tags: &[usize], cells: &mut Vec<Cell<'a>>) {
+    for column in 0_usize.. {
         let quoted_length = quoted_length(rest.as_bytes());
         let mut unquoted = rest.as_bytes()[quoted_length..].iter();
         let end = unquoted.position(|byte| *byte == delimiter);
         let end = end.map_or(rest.len(), |end| quoted_length + end);
 
-        cells.push(match rest.as_bytes()[..end] {
+        let mut cell = &rest[..end];
+        if tags.contains(&column) {
+            cell = trim_padding(cell);
+        }
+        cells.push(match cell.as_bytes() {
             [] => None,
-            [b'"', .., b'"'] if rest[1..end - 1].contains('"') => {
-                Some(rest[1..end - 1].replace("\"\"", "\"").into())
+            [b'"', .., b'"'] if cell[1..cell.len() - 1].contains('"') => {
+                Some(cell[1..cell.len() - 1].replace("\"\"", "\"").into())
             }
-            [b'"', .., b'"'] => Some(rest[1..end - 1].into()),
+            [b'"', .., b'"'] => Some(cell[1..cell.len() - 1].into()),
             // This formula makes a spreadsheet keep digits as text.
-            [b'=', b'"', .., b'"'] => Some(rest[2..end - 1].into()),
-            _ => Some(rest[..end].into()),
+            [b'=', b'"', .., b'"'] => Some(cell[2..cell.len() - 1].into()),
+            _ => Some(cell.into()),
         });
 
         match rest.get(end + 1..) {

@@ -12,14 +12,14 @@ use futures::StreamExt;
 use super::sink::{RowOrigin, Sink};
 use super::{find_table, target};
 use crate::Result;
-use crate::commands::columns::ColumnDef;
+use crate::commands::columns::{ColumnDef, Role};
 use crate::commands::copy_syntax::{CopyTable, wrong_protocol_error};
 use crate::execution::QueryExecution;
 use crate::execution::describe::describe_command;
 use crate::execution::outcome::CommandOutcome;
 use crate::execution::output::PlanOutput;
 use crate::execution::side_effects::Progress;
-use crate::options::row_input::InputStream;
+use crate::options::row_input::{InputColumns, InputStream};
 use crate::runtime::context::QueryContext;
 
 /// Rows that are ready to be written.
@@ -53,7 +53,7 @@ impl QueryExecution {
 
         // The input cannot be read twice, so this ends the retries.
         self.side_effects.set(Progress::Started);
-        let stream = input.open(to_schema(&columns));
+        let stream = input.open(to_input_columns(&columns));
         let mut stream = stream.ok_or_else(wrong_protocol_error)?;
 
         let mut next = read_rows(&mut stream, &sink).await;
@@ -67,9 +67,13 @@ impl QueryExecution {
     }
 }
 
-fn to_schema(columns: &[ColumnDef]) -> Schema {
+fn to_input_columns(columns: &[ColumnDef]) -> InputColumns {
     let field = |column: &ColumnDef| Field::new(&column.name, column.role.data_type(), true);
-    Schema::new(columns.iter().map(field).collect::<Vec<_>>())
+    let tags = columns.iter().filter(|c| matches!(c.role, Role::Tag));
+    InputColumns {
+        schema: Schema::new(columns.iter().map(field).collect::<Vec<_>>()),
+        tags: tags.map(|tag| tag.name.clone()).collect(),
+    }
 }
 
 async fn read_rows(stream: &mut InputStream, sink: &Sink<'_>) -> Result<Option<CheckedRows>> {

@@ -211,9 +211,10 @@ impl DisplayIndex for JsonStringFormatter {
     }
 }
 
-/// Writes a non-null CSV field, quoted if it is empty or contains a special character.
+/// Writes a non-null CSV field, quoted if it is empty, is padded or contains a special character.
 fn write_csv_field(out: &mut Vec<u8>, text: &str) {
     if !text.is_empty()
+        && !model::escape::is_padded(text.as_bytes())
         && !text
             .bytes()
             .any(|byte| matches!(byte, b',' | b'"' | b'\n' | b'\r'))

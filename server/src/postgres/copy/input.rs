@@ -6,14 +6,13 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arrow::datatypes::Schema;
 use futures::{StreamExt, stream};
 use ingest::copy::{CopyDecoder, Options};
 use model::{ErrorKind, Timestamp};
 use pgwire::messages::copy::CopyInResponse;
 use query::Error;
 use query::client_session::Bound;
-use query::options::row_input::{InputBatch, InputStream, RowInput};
+use query::options::row_input::{InputBatch, InputColumns, InputStream, RowInput};
 use query::session_zone::WrittenTime;
 use tokio::sync::{mpsc, oneshot};
 
@@ -156,9 +155,10 @@ impl Connection {
         let input = {
             let options = options.clone();
             let error_code = error_code.clone();
-            RowInput::new(move |schema: Schema| {
+            RowInput::new(move |InputColumns { schema, tags }| {
                 let mut decoder = CopyDecoder::new(options, &schema, Box::new(parse_time));
                 decoder.follows_header = follows_header;
+                decoder.set_tags(&tags);
                 let _ = schema_sender.send(schema);
                 let input = DecodedInput {
                     chunks,

@@ -5,6 +5,8 @@
 
 use bytes::{BufMut, BytesMut};
 use ingest::copy::{BINARY_SIGNATURE, Format, Header, Options};
+use ingest::line_protocol::BYTE_ORDER_MARK;
+use model::escape::is_padded;
 use pgwire::messages::copy::{CopyData, CopyDone, CopyOutResponse};
 use query::ResultStream;
 
@@ -101,6 +103,10 @@ impl LineEncoder<'_> {
     }
 
     fn put_escaped(&mut self, value: &[u8]) {
+        // At the start of the data, the mark would not be read back.
+        if value.starts_with(BYTE_ORDER_MARK) {
+            self.output.put_u8(b'\\');
+        }
         for &byte in value {
             match byte {
                 0x08..=0x0d => {
@@ -119,6 +125,7 @@ impl LineEncoder<'_> {
         let special = [self.options.delimiter, self.options.quote, b'\n', b'\r'];
         value == self.options.null.as_bytes()
             || value.iter().any(|byte| special.contains(byte))
+            || is_padded(value)
             // Such a line would end the data.
             || (self.has_one_column && value == b"\\.")
     }
