@@ -265,8 +265,8 @@ pub enum Error {
         /// The problem with its data directory.
         reason: String,
     },
-    /// The node is shutting down.
-    #[error("the node is shutting down")]
+    /// The node is shutting down, or a peer has not finished starting.
+    #[error("the node is shutting down or still starting")]
     ShuttingDown,
     /// A component has stopped and needs repair.
     #[error("{component} has stopped: {reason}")]
