@@ -11,6 +11,7 @@ mod demo;
 mod doctor;
 mod inspect;
 mod issuer;
+mod man;
 mod serve;
 mod simulate;
 mod sql;
@@ -88,6 +89,8 @@ enum Command {
     Config(config::ConfigArgs),
     /// Generate a shell completion script
     Completions(completions::CompletionsArgs),
+    /// Generate the man pages
+    Man(man::ManArgs),
 }
 
 /// Parses `argv`, whose first element is the program name, runs the command and returns its exit
@@ -147,6 +150,7 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
         Command::Issuer(args) => client_runtime().and_then(|r| r.block_on(issuer::run(args))),
         Command::Config(args) => config::run(&args, &argv),
         Command::Completions(args) => completions::run(&args),
+        Command::Man(args) => man::run(&args),
     };
 
     match result {
@@ -168,7 +172,7 @@ fn ignore_empty_no_color() {
     }
 }
 
-/// Returns the complete clap definition, used for shell completions and for loading settings.
+/// Returns the complete clap definition, used for completions, man pages and loading settings.
 fn command_line() -> clap::Command {
     Cli::command()
 }

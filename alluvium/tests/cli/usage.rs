@@ -2,7 +2,7 @@
 
 use super::*;
 
-const COMMANDS: [&str; 15] = [
+const COMMANDS: [&str; 16] = [
     "serve",
     "demo",
     "sql",
@@ -18,6 +18,7 @@ const COMMANDS: [&str; 15] = [
     "issuer",
     "config",
     "completions",
+    "man",
 ];
 
 #[test]
