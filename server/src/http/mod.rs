@@ -18,6 +18,7 @@
 //! | `buckets`, `delete` | InfluxDB 2's buckets, organizations and delete API |
 //! | `console` | the static files of the web console |
 //! | `probes` | `/ping`, `/health`, `/ready` and `/settings` |
+//! | `openapi` | the OpenAPI document |
 //! | `request`, `request_body`, `body_limits` | parameters; reading bodies, and their limits |
 //! | `api_error`, `error`, `error_body`, `dialect` | status codes and error bodies |
 //! | `services`, `request_id`, `metrics` | shared state and instrumentation |
@@ -43,6 +44,7 @@ mod influxql;
 mod issuers;
 mod listener;
 mod metrics;
+mod openapi;
 mod probes;
 mod request;
 mod request_body;

@@ -24,7 +24,7 @@ use super::error::{error_response, error_response_in_dialect, method_not_allowed
 use super::influxql::{handle_query, handle_query_influxql};
 use super::request_id::RequestId;
 use super::services::ApiState;
-use super::{admin, device_rows, grpc, issuers, probes, sql, tokens, write};
+use super::{admin, device_rows, grpc, issuers, openapi, probes, sql, tokens, write};
 use crate::auth::manager::TokenManager;
 use crate::auth::tokens::LocalToken;
 use crate::telemetry;
@@ -52,6 +52,7 @@ pub fn router(
         .merge(super::backup::router(cluster.clone()))
         .merge(admin::router(cluster, advertised_http))
         .merge(console)
+        .route("/openapi.yaml", get(openapi::get_document))
         .method_not_allowed_fallback(method_not_allowed)
         .fallback(not_found)
 }

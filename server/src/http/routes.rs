@@ -33,7 +33,7 @@ pub const ISSUER_PATH: &str = "/api/v3/configure/issuer";
 pub const DEVICE_PATH_PREFIX: &str = "/api/v1/devices/";
 
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 40] = [
+pub static ROUTES: [(&str, AuthRequirement); 41] = [
     ("/write", AuthRequirement::AnyToken),
     ("/api/v2/write", AuthRequirement::AnyToken),
     ("/api/v3/write_lp", AuthRequirement::AnyToken),
@@ -56,6 +56,7 @@ pub static ROUTES: [(&str, AuthRequirement); 40] = [
     ("/health", AuthRequirement::Public),
     ("/ready", AuthRequirement::Public),
     ("/metrics", AuthRequirement::Public),
+    ("/openapi.yaml", AuthRequirement::Public),
     // QuestDB clients request this before authenticating. It reveals only version information.
     ("/settings", AuthRequirement::Public),
     ("/cluster/v1/status", AuthRequirement::GlobalAdmin),
