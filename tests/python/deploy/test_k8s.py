@@ -1,4 +1,4 @@
-"""Tests of the manifests in k8s/. No Kubernetes cluster is needed.
+"""Tests of the chart and the manifests in k8s/. No Kubernetes cluster is needed.
 
 The manifests are rendered, validated against the Kubernetes schemas, and checked for mistakes that
 the schemas cannot detect. test_k8s_control_plane.py applies them to a real API server.
@@ -6,7 +6,6 @@ the schemas cannot detect. test_k8s_control_plane.py applies them to a real API 
 
 import pathlib
 import re
-import shutil
 import subprocess
 import tomllib
 
@@ -14,36 +13,56 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from harness import BINARY, ROOT, kustomize
+from harness import BINARY
+from harness.helm import (
+    K8S,
+    WORKLOADS,
+    container,
+    environment,
+    needs_helm,
+    of_kind,
+    pod_fields,
+    readme_values,
+    render,
+    template,
+)
 
-K8S = ROOT / "k8s"
-OVERLAYS = ["single", "cluster", "cluster-tls"]
+pytestmark = needs_helm
+
+MODES = ["single", "cluster"]
 VERSIONS = ["1.31", "1.34"]
-# Secrets that the administrator creates; these manifests do not (see k8s/README.md).
+PLACEMENT = {"nodeSelector": {"pool": "db"}, "tolerations": [{"key": "db", "operator": "Exists"}]}
+# The options that the README's examples omit.
+OTHER_OPTIONS = {
+    "mode": "cluster",
+    "image": {"repository": "alluvium", "tag": "1", "pullSecrets": ["registry"]},
+    "extraEnv": [{"name": "AWS_REGION", "value": "eu-west-1"}],
+    "volume": {"size": "1Ti", "storageClassName": "local"},
+    "service": {"type": "LoadBalancer", "annotations": {"a": "1"}},
+    "serviceAccount": {"annotations": {"b": "2"}},
+    "podAnnotations": {"c": "3"},
+    "storage": PLACEMENT | {"replicas": 6},
+    "backup": PLACEMENT | {"url": "file:///backups", "claimName": "backups"},
+}
+VARIANTS = {
+    "single": {},
+    "cluster": {"mode": "cluster"},
+    "single-readme": readme_values() | {"mode": "single"},
+    "cluster-readme": readme_values(),
+    "cluster-other": OTHER_OPTIONS,
+}
+# Secrets that the administrator creates; the chart does not (see k8s/README.md).
 EXTERNAL_SECRETS = {
     "alluvium": {"admin-token", "cluster-secret"},
     "alluvium-tls": {"tls.crt", "tls.key", "ca.crt"},
     "alluvium-rpc-tls": {"tls.crt", "tls.key", "ca.crt"},
+    "alluvium-s3": {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"},
 }
-WORKLOADS = {"StatefulSet", "Deployment"}
 
 
-@pytest.fixture(params=OVERLAYS)
+@pytest.fixture(params=VARIANTS)
 def objects(request):
-    return kustomize.render(K8S / "overlays" / request.param)
-
-
-def of_kind(objects, *kinds):
-    return [o for o in objects if o["kind"] in kinds]
-
-
-def template(workload):
-    return workload["spec"]["template"]
-
-
-def container(workload):
-    [only] = template(workload)["spec"]["containers"]
-    return only
+    return render(VARIANTS[request.param])
 
 
 def select_workloads(selector, objects):
@@ -55,27 +74,6 @@ def select_workloads(selector, objects):
     ]
 
 
-@pytest.mark.skipif(not shutil.which("kubectl"), reason="kubectl is not installed")
-@pytest.mark.parametrize("overlay", OVERLAYS)
-def test_builtin_renderer_matches_kubectl(overlay):
-    def by_name(objects):
-        indexed = {}
-        for obj in objects:
-            name = obj["metadata"]["name"]
-            if obj["kind"] == "ConfigMap":
-                name = obj["metadata"]["name"] = name.rsplit("-", 1)[0]
-            for volume in (
-                obj.get("spec", {}).get("template", {}).get("spec", {}).get("volumes", [])
-            ):
-                if "configMap" in volume:
-                    volume["configMap"]["name"] = volume["configMap"]["name"].rsplit("-", 1)[0]
-            indexed[obj["kind"], name] = obj
-        return indexed
-
-    directory = K8S / "overlays" / overlay
-    assert by_name(kustomize.render_builtin(directory)) == by_name(kustomize.render(directory))
-
-
 @pytest.mark.parametrize("version", VERSIONS)
 def test_every_object_is_valid(objects, version):
     for obj in objects:
@@ -83,10 +81,22 @@ def test_every_object_is_valid(objects, version):
 
 
 def test_every_object_is_in_the_namespace(objects):
-    [namespace] = of_kind(objects, "Namespace")
     for obj in objects:
-        if obj["kind"] not in kustomize.CLUSTER_WIDE:
-            assert obj["metadata"]["namespace"] == namespace["metadata"]["name"], obj["metadata"]
+        assert obj["kind"] == "PriorityClass" or obj["metadata"]["namespace"] == "alluvium"
+
+
+def test_release_owns_no_secret_and_no_data(objects):
+    """Helm can change or delete only the objects of the release."""
+    assert not of_kind(objects, "Secret", "Namespace", "PersistentVolumeClaim")
+    [storage] = of_kind(objects, "StatefulSet")
+    assert set(storage["spec"]["persistentVolumeClaimRetentionPolicy"].values()) == {"Retain"}
+
+
+def test_network_policy_opens_every_port_except_rpc(objects):
+    [policy] = of_kind(objects, "NetworkPolicy")
+    [public] = [rule for rule in policy["spec"]["ingress"] if "from" not in rule]
+    ports = {p["name"] for w in of_kind(objects, *WORKLOADS) for p in container(w)["ports"]}
+    assert {port["port"] for port in public["ports"]} == ports - {"rpc"}
 
 
 def test_selectors_match_their_pods(objects):
@@ -117,7 +127,6 @@ def test_selectors_match_their_pods(objects):
 
 def test_references_between_objects_resolve(objects):
     services = {s["metadata"]["name"]: s for s in of_kind(objects, "Service")}
-    config_maps = {m["metadata"]["name"]: m["data"] for m in of_kind(objects, "ConfigMap")}
     workloads = {w["metadata"]["name"] for w in of_kind(objects, *WORKLOADS)}
     accounts = {a["metadata"]["name"] for a in of_kind(objects, "ServiceAccount")}
     priorities = {p["metadata"]["name"] for p in of_kind(objects, "PriorityClass")}
@@ -133,8 +142,6 @@ def test_references_between_objects_resolve(objects):
         claims = {c["metadata"]["name"] for c in workload["spec"].get("volumeClaimTemplates", [])}
         for mount in main["volumeMounts"]:
             assert mount["name"] in volumes.keys() | claims
-            if "subPath" in mount:
-                assert mount["subPath"] in config_maps[volumes[mount["name"]]["configMap"]["name"]]
         for volume in volumes.values():
             assert "secret" not in volume or volume["secret"]["secretName"] in EXTERNAL_SECRETS
         for variable in main["env"]:
@@ -146,7 +153,7 @@ def test_references_between_objects_resolve(objects):
 
 
 def test_pods_are_locked_down(objects):
-    for workload in of_kind(objects, *WORKLOADS):
+    for workload in of_kind(objects, "CronJob", *WORKLOADS):
         spec, main = template(workload)["spec"], container(workload)
         assert spec["securityContext"]["runAsNonRoot"] and not spec["automountServiceAccountToken"]
         assert (
@@ -176,45 +183,23 @@ def test_unready_pods_are_not_restarted(objects):
 @pytest.mark.parametrize("zone", ["eu-1a", ""])
 def test_storage_nodes_take_their_zone_from_the_pod_label(zone):
     """The downward API yields an empty value if the pod does not have the label."""
-    [storage] = of_kind(kustomize.render(K8S / "overlays" / "cluster"), "StatefulSet")
-    label = {"fieldRef": {"fieldPath": "metadata.labels['topology.kubernetes.io/zone']"}}
-    [name] = [v["name"] for v in container(storage)["env"] if v.get("valueFrom") == label]
-    result = subprocess.run(
-        [BINARY, "config", "show"], env={name: zone}, capture_output=True, text=True
-    )
-    assert result.returncode == 0, result.stderr
-    assert tomllib.loads(result.stdout).get("zone", "") == zone
+    [storage] = of_kind(render({"mode": "cluster"}), "StatefulSet")
+    assert effective_settings(storage, zone).get("zone", "") == zone
 
 
-def effective_settings(workload, objects, tmp_path):
-    """Returns the effective settings of the workload's pods, as parsed by the binary."""
-    [settings] = of_kind(objects, "ConfigMap")
-    file = tmp_path / "alluvium.toml"
-    file.write_text(settings["data"]["alluvium.toml"])
-    env_values = {v["name"]: v["value"] for v in container(workload)["env"] if "value" in v}
-    environment = {
-        name: value.replace("$(ALLUVIUM_NODE_ID)", "n")
-        .replace("$(NAMESPACE)", "ns")
-        .replace("$(POD_IP)", "10.0.0.1")
-        for name, value in env_values.items()
-    }
-    check_result = subprocess.run(
-        [BINARY, "config", "check", "--config", str(file)],
-        env=environment,
-        capture_output=True,
-        text=True,
-    )
-    assert check_result.returncode == 0, check_result.stderr
-    show_result = subprocess.run(
-        [BINARY, "config", "show", "--config", str(file)],
-        env=environment,
-        capture_output=True,
-        text=True,
-    )
-    return tomllib.loads(show_result.stdout)
+def effective_settings(workload, zone=""):
+    """Returns the effective settings of the workload's pods, as validated by the binary."""
+    secrets = {name: dict.fromkeys(keys, "secret") for name, keys in EXTERNAL_SECRETS.items()}
+    variables = environment(workload, pod_fields("n", "10.0.0.1", zone), secrets)
+    output = subprocess.check_output([BINARY, "config", "show"], env=variables, text=True)
+    # The binary would ignore a misspelled variable.
+    for name in variables.keys() - {"ALLUVIUM_URL", "ALLUVIUM_TOKEN", "ALLUVIUM_CA_FILE"}:
+        if name.startswith("ALLUVIUM_") and variables[name]:
+            assert re.search(rf"environment {name}\b", output), name
+    return tomllib.loads(output)
 
 
-def test_settings_are_accepted_and_fit_the_pods(objects, tmp_path):
+def test_settings_are_accepted_and_fit_the_pods(objects):
     secret_files = {f"/etc/alluvium/secrets/{key}" for key in EXTERNAL_SECRETS["alluvium"]}
     secret_files |= {
         f"/etc/alluvium/{mount}/{key}"
@@ -222,7 +207,7 @@ def test_settings_are_accepted_and_fit_the_pods(objects, tmp_path):
         for key in EXTERNAL_SECRETS["alluvium-tls"]
     }
     for workload in of_kind(objects, *WORKLOADS):
-        main, effective = container(workload), effective_settings(workload, objects, tmp_path)
+        main, effective = container(workload), effective_settings(workload)
         ports = {port["name"]: port["containerPort"] for port in main["ports"]}
         assert effective["listen"].endswith(f":{ports['http']}")
         if effective.get("bootstrap_expect"):
@@ -245,8 +230,8 @@ def test_settings_are_accepted_and_fit_the_pods(objects, tmp_path):
                     f"{name} = {value}"
                 )
         assert any(effective["data_dir"].startswith(mount) for mount in mounts)
-        memory = main["resources"]["limits"]["memory"]
-        assert 0.75 <= parse_size(effective["memory_bytes"]) / parse_size(memory) <= 0.8
+        # The default follows the memory limit of the pod.
+        assert "ALLUVIUM_MEMORY_BYTES" not in {variable["name"] for variable in main["env"]}
         for volume in template(workload)["spec"]["volumes"]:
             if "emptyDir" in volume and volume["name"] == "data":
                 assert parse_size(effective["query_spill_bytes"]) < parse_size(
@@ -262,20 +247,19 @@ def parse_size(text):
 
 
 def test_service_protocols_match_the_pods(objects):
-    [settings] = of_kind(objects, "ConfigMap")
-    protocol = "https" if "tls_cert" in tomllib.loads(settings["data"]["alluvium.toml"]) else "http"
+    [storage] = of_kind(objects, "StatefulSet")
+    protocol = "https" if effective_settings(storage).get("tls_cert") else "http"
     for service in of_kind(objects, "Service"):
         for port in service["spec"]["ports"]:
             assert port.get("appProtocol", protocol) == protocol, service["metadata"]["name"]
 
 
 def test_commands_in_pods_reach_their_node(objects):
-    [settings] = of_kind(objects, "ConfigMap")
-    effective = tomllib.loads(settings["data"]["alluvium.toml"])
     for workload in of_kind(objects, *WORKLOADS):
+        effective = effective_settings(workload)
         env_values = {v["name"]: v.get("value") for v in container(workload)["env"]}
         assert "ALLUVIUM_TOKEN" in env_values
-        if "tls_cert" in effective:
+        if effective.get("tls_cert"):
             port = effective["listen"].rsplit(":", 1)[1]
             assert env_values["ALLUVIUM_URL"] == f"https://localhost:{port}", workload["metadata"][
                 "name"
@@ -297,7 +281,7 @@ def test_commands_in_pods_exist(objects):
             assert result.returncode == 0, result.stderr
 
 
-def test_pods_shut_down_within_the_grace_period(objects, tmp_path):
+def test_pods_shut_down_within_the_grace_period(objects):
     for workload in of_kind(objects, *WORKLOADS):
         pre_stop = container(workload).get("lifecycle", {}).get("preStop", {})
         command = pre_stop.get("exec", {}).get("command")
@@ -308,7 +292,7 @@ def test_pods_shut_down_within_the_grace_period(objects, tmp_path):
         )
         # The preStop command may exceed its timeout by 5 s, and shutdown may exceed drain_timeout
         # by 3 s.
-        effective = effective_settings(workload, objects, tmp_path)
+        effective = effective_settings(workload)
         shutdown_s = pre_stop_s + 5 + parse_seconds(effective["drain_timeout"]) + 3
         assert shutdown_s <= template(workload)["spec"]["terminationGracePeriodSeconds"], workload[
             "metadata"
@@ -326,9 +310,9 @@ def parse_seconds(text):
     )
 
 
-@pytest.mark.parametrize("overlay", OVERLAYS)
-def test_readme_states_the_resource_requirements(overlay):
-    objects = kustomize.render(K8S / "overlays" / overlay)
+@pytest.mark.parametrize("mode", MODES)
+def test_readme_states_the_resource_requirements(mode):
+    objects = render({"mode": mode})
     min_replicas = {
         h["spec"]["scaleTargetRef"]["name"]: h["spec"]["minReplicas"]
         for h in of_kind(objects, "HorizontalPodAutoscaler")
@@ -349,7 +333,7 @@ def test_readme_states_the_resource_requirements(overlay):
     [row] = [
         line
         for line in (K8S / "README.md").read_text().splitlines()
-        if f"(overlays/{overlay})" in line
+        if line.startswith(f"| `{mode}` |")
     ]
     assert row.endswith(
         f" {machines} machine{'s' * (machines > 1)}, {memory / 1024**3:g} GiB of memory, "
@@ -360,7 +344,7 @@ def test_readme_states_the_resource_requirements(overlay):
 def test_readme_refers_to_existing_objects_and_commands():
     """Also runs the README's in-pod commands, as far as they get without a node."""
     readme = (K8S / "README.md").read_text()
-    objects = [obj for overlay in OVERLAYS for obj in kustomize.render(K8S / "overlays" / overlay)]
+    objects = [obj for mode in MODES for obj in render({"mode": mode})]
     workloads = {
         f"{w['kind'].lower()}/{w['metadata']['name']}" for w in of_kind(objects, *WORKLOADS)
     }
@@ -388,7 +372,7 @@ def test_readme_refers_to_existing_objects_and_commands():
 def test_metadata_recovery_pod_uses_the_disk_of_a_storage_node(version):
     pod = yaml.safe_load((K8S / "recover-metadata.yaml").read_text())
     kubernetes_validate.validate(pod, version, strict=True)
-    [storage] = of_kind(kustomize.render(K8S / "overlays" / "cluster"), "StatefulSet")
+    [storage] = of_kind(render({"mode": "cluster"}), "StatefulSet")
     [recovery], storage_container = pod["spec"]["containers"], container(storage)
     assert pod["metadata"]["namespace"] == storage["metadata"]["namespace"]
     assert pod["spec"]["securityContext"] == template(storage)["spec"]["securityContext"]
@@ -409,7 +393,7 @@ def test_metadata_recovery_pod_uses_the_disk_of_a_storage_node(version):
 
 def test_image_runs_as_the_same_user_as_the_pods():
     dockerfile = (K8S / "Dockerfile").read_text()
-    pods = kustomize.render(K8S / "overlays" / "cluster")
+    pods = render({"mode": "cluster"})
     users = {template(w)["spec"]["securityContext"]["runAsUser"] for w in of_kind(pods, *WORKLOADS)}
     [user] = users
     assert f"USER {user}:{user}\n" in dockerfile

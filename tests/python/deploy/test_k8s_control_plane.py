@@ -1,4 +1,4 @@
-"""Applies k8s/ to a real Kubernetes control plane on loopback.
+"""Installs and upgrades the chart on a real Kubernetes control plane on loopback.
 
 etcd, the API server, the controller manager and the scheduler run as child processes. There is no
 kubelet: machines are plain Node objects, no container runs, and the tests set the status of pods.
@@ -14,12 +14,12 @@ import time
 
 import pytest
 
-from harness import ROOT
+from harness.helm import CHART, IMAGE, K8S, container, readme_values
 from harness.ports import free_ports
 
-K8S = ROOT / "k8s"
 PROGRAMS = [
     "etcd",
+    "helm",
     "kube-apiserver",
     "kube-controller-manager",
     "kube-scheduler",
@@ -33,6 +33,8 @@ COMPONENT = "app.kubernetes.io/component"
 # (zone, CPUs) by machine. Zone a could take all storage pods, and its machines have the most room.
 MACHINES = {"a1": ("a", 64), "a2": ("a", 64), "a3": ("a", 64), "b1": ("b", 3), "c1": ("c", 3)}
 APPLY = ["apply", "--server-side", "--validate=strict", "--warnings-as-errors"]
+# The values by release.
+RELEASES = {"alluvium": readme_values() | {"zones": {"required": False}}, "single": IMAGE}
 
 pytestmark = [
     pytest.mark.slow,
@@ -40,7 +42,7 @@ pytestmark = [
     pytest.mark.skipif(
         bool(MISSING),
         reason=f"needs {', '.join(MISSING)} (conda-forge packages kubernetes-server, "
-        "kubernetes-client and etcd); ./check --full installs them with micromamba",
+        "kubernetes-client, kubernetes-helm and etcd); ./check --full installs them",
     ),
 ]
 
@@ -136,10 +138,10 @@ class ControlPlane:
             process.kill()
             process.wait()
 
-    def run(self, *arguments, body=None):
-        """Runs kubectl with `body` as JSON on its standard input."""
+    def run(self, *arguments, body=None, program="kubectl"):
+        """Runs `program` with `body` as JSON on its standard input."""
         return subprocess.run(
-            ["kubectl", *arguments],
+            [program, *arguments],
             input=json.dumps(body) if body else "",
             env=self.environment,
             capture_output=True,
@@ -152,6 +154,17 @@ class ControlPlane:
         result = self.run(*arguments, body=body)
         assert (result.returncode, result.stderr) == (0, ""), f"{arguments}: {result.stderr}"
         return result.stdout
+
+    def helm(self, *arguments, body=None):
+        """Runs helm and returns its errors and warnings."""
+        result = self.run(*arguments, body=body, program="helm")
+        assert result.returncode == 0 or result.stderr
+        return result.stderr
+
+    def upgrade(self, release, *flags):
+        """Installs or upgrades one of `RELEASES`, and returns helm's errors and warnings."""
+        command = ["upgrade", "--install", release, CHART, "--values=-", *flags]
+        return self.helm(*command, body=RELEASES[release])
 
     def get(self, *arguments):
         return json.loads(self.kubectl("get", *arguments, "--output=json"))
@@ -178,18 +191,23 @@ class ControlPlane:
         )
         return self.pods(component)
 
+    def set_pod_readiness(self, index, is_ready):
+        """Marks one storage pod as running, since longer ago than its minReadySeconds."""
+        since = "2020-01-01T00:00:00Z"
+        status = {
+            "phase": "Running",
+            "podIP": f"10.0.0.{index + 1}",
+            "conditions": [{"type": "Ready", "status": str(is_ready), "lastTransitionTime": since}],
+        }
+        patch = json.dumps({"status": status})
+        pod = f"pod/alluvium-storage-{index}"
+        self.kubectl("patch", pod, "--subresource=status", "--patch", patch)
+
     def set_storage_readiness(self, *readiness):
         """Marks the storage pods as running, and waits until the disruption budget has seen it."""
         self.wait_for_scheduled_pods("storage", len(readiness))
         for index, is_ready in enumerate(readiness):
-            status = {
-                "phase": "Running",
-                "podIP": f"10.0.0.{index + 1}",
-                "conditions": [{"type": "Ready", "status": str(is_ready)}],
-            }
-            patch = json.dumps({"status": status})
-            pod = f"pod/alluvium-storage-{index}"
-            self.kubectl("patch", pod, "--subresource=status", "--patch", patch)
+            self.set_pod_readiness(index, is_ready)
         self.wait_until(
             "the disruption budget is current",
             lambda: self.get("pdb/alluvium-storage")["status"]["currentHealthy"] == sum(readiness),
@@ -222,7 +240,7 @@ def volume(name):
 
 
 def deploy(plane):
-    """Creates the machines and volumes, and applies the overlays `cluster` and `single`."""
+    """Creates the machines and volumes, and installs the releases as the README does."""
     items = [machine(name, *properties) for name, properties in MACHINES.items()]
     items += [volume(f"volume-{index}") for index in range(4)]
     objects = {"apiVersion": "v1", "kind": "List", "items": items}
@@ -232,8 +250,11 @@ def deploy(plane):
         "all machines accept pods",
         lambda: not any(node["spec"].get("taints") for node in plane.get("nodes")["items"]),
     )
-    for overlay in ["cluster", "single"]:
-        plane.kubectl(*APPLY, "--kustomize", K8S / "overlays" / overlay)
+    plane.kubectl(*APPLY, "--filename", K8S / "namespace.yaml")
+    keys = [f"--from-literal={key}=secret" for key in ["admin-token", "cluster-secret"]]
+    plane.kubectl("create", "secret", "generic", "alluvium", *keys)
+    for release in RELEASES:
+        assert plane.upgrade(release) == ""
 
 
 @pytest.fixture(scope="module")
@@ -255,8 +276,16 @@ def test_all_pods_are_admitted_and_scheduled(plane, component, count):
 
 
 def test_remaining_manifests_are_admitted(plane):
-    plane.kubectl(*APPLY, "--dry-run=server", "--kustomize", K8S / "overlays" / "cluster-tls")
-    plane.kubectl(*APPLY, "--dry-run=server", "--filename", K8S / "recover-metadata.yaml")
+    for name in ["recover-metadata.yaml", "restore.yaml"]:
+        plane.kubectl(*APPLY, "--dry-run=server", "--filename", K8S / name)
+
+
+def test_backup_pod_is_admitted_and_scheduled(plane):
+    plane.kubectl("create", "job", "backup-now", "--from=cronjob/alluvium-backup")
+    plane.wait_until(
+        "a backup pod is scheduled",
+        lambda: any("nodeName" in pod["spec"] for pod in plane.pods("backup")),
+    )
 
 
 def test_unrestricted_pods_are_rejected(plane):
@@ -311,3 +340,87 @@ def test_no_storage_pod_is_evicted_while_another_catches_up(plane):
     plane.set_storage_readiness(True, True, True)
     result = evict("alluvium-storage-0")
     assert result.returncode == 0, result.stderr
+
+
+def generations(plane):
+    """Returns numbers that change whenever the specification of a StatefulSet does."""
+    return [item["metadata"]["generation"] for item in plane.get("statefulsets")["items"]]
+
+
+def test_upgrade_without_changes_restarts_and_scales_nothing(plane):
+    pods = {pod["metadata"]["uid"] for pod in plane.wait_for_scheduled_pods("query", 3)}
+    before = plane.get("statefulset/alluvium-storage", "deployment/alluvium-query")["items"]
+    assert plane.upgrade("alluvium") == ""
+    after = plane.get("statefulset/alluvium-storage", "deployment/alluvium-query")["items"]
+    assert [item["spec"] for item in after] == [item["spec"] for item in before]
+    assert {pod["metadata"]["uid"] for pod in plane.pods("query")} == pods
+
+
+@pytest.mark.parametrize(
+    "release, change, message",
+    [
+        ("alluvium", "mode=single", "would abandon the volume claim data-alluvium-storage-0"),
+        ("single", "mode=cluster", "would abandon the volume claim data-single-0"),
+        ("alluvium", "secretName=other", "dangerous change of secretName"),
+        ("alluvium", "tls.enabled=false", "dangerous change of tls.enabled"),
+        ("alluvium", "objectStore.url=s3://other", "dangerous change of objectStore.url"),
+        ("alluvium", "backup.url=", "dangerous change of backup.url"),
+        ("single", "volume.size=1Gi", "is invalid"),
+    ],
+)
+def test_dangerous_upgrade_is_refused(plane, release, change, message):
+    plane.wait_for_scheduled_pods("node", 1)
+    before = generations(plane)
+    assert message in plane.upgrade(release, f"--set={change}")
+    assert generations(plane) == before
+
+
+# The remaining tests replace or remove pods, so they come last.
+
+
+def test_upgrade_replaces_one_storage_pod_at_a_time(plane):
+    def terminating_pods():
+        metadata = [pod["metadata"] for pod in plane.pods("storage")]
+        return [item["name"] for item in metadata if "deletionTimestamp" in item]
+
+    plane.set_storage_readiness(True, True, True)
+    assert plane.upgrade("alluvium", "--set=image.tag=next,settings.log=debug") == ""
+    for index in [2, 1, 0]:
+        name = f"alluvium-storage-{index}"
+        plane.wait_until("a pod terminates", terminating_pods)
+        assert terminating_pods() == [name]
+        # A kubelet would complete the deletion.
+        plane.run("delete", "pod", name, "--force", "--wait=false").check_returncode()
+
+        replacement = container(plane.wait_for_scheduled_pods("storage", 3)[index])
+        assert replacement["image"].endswith(":next")
+        assert {"name": "ALLUVIUM_LOG", "value": "debug"} in replacement["env"]
+        assert not terminating_pods()
+        plane.set_pod_readiness(index, True)
+
+
+def test_each_removal_of_storage_nodes_needs_its_own_confirmation(plane):
+    assert plane.upgrade("alluvium", "--set=storage.replicas=5") == ""
+    error = plane.upgrade("alluvium", "--set=storage.replicas=4")
+    confirmation = re.search(r"from 5 to 4: .* (--set \S+)", error)[1].split()
+    assert plane.upgrade("alluvium", "--set=storage.replicas=4", *confirmation) == ""
+    assert "storage.replicas from 4 to 3" in plane.upgrade("alluvium", *confirmation)
+
+
+def test_volume_size_can_change_after_the_stateful_set_is_orphaned(plane):
+    plane.kubectl("delete", "statefulset/single", "--cascade=orphan")
+    assert plane.upgrade("single", "--set=volume.size=200Gi") == ""
+    assert plane.get("statefulset/single")
+
+
+def test_uninstalling_keeps_the_secret_and_the_claims(plane):
+    names = ["secret/alluvium", *(f"pvc/data-alluvium-storage-{index}" for index in range(3))]
+    before = plane.get(*names)
+    assert plane.helm("uninstall", "alluvium") == ""
+    plane.wait_until(
+        "the storage pods terminate",
+        lambda: all("deletionTimestamp" in pod["metadata"] for pod in plane.pods("storage")),
+    )
+    assert "would abandon" in plane.upgrade("alluvium", "--set=mode=single")
+    assert plane.upgrade("alluvium") == ""
+    assert plane.get(*names) == before

@@ -3,5 +3,9 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: alluvium
+  {{- include "alluvium.metadata" . | nindent 2 }}
+  {{- with .Values.serviceAccount.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 automountServiceAccountToken: false

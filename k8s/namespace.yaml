@@ -1,3 +1,4 @@
+# The namespace is not part of the chart, because deleting it deletes the volume claims.
 apiVersion: v1
 kind: Namespace
 metadata:

@@ -1,0 +1,60 @@
+{{/*
+Checks that refuse an installation or upgrade before it changes anything. `lookup` finds nothing
+under `helm template`, so only the values are checked there.
+*/}}
+
+{{/* Checks the rules that the schema cannot express or explain. */}}
+{{- define "alluvium.checkValues" -}}
+{{- if not .Values.image.repository }}
+  {{- fail "missing image.repository: build k8s/Dockerfile, push the image and set its name" }}
+{{- end }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,38}$" .Release.Name) }}
+  {{- fail (printf "invalid release name '%s': start with a letter, and use at most 39 letters, digits and hyphens" .Release.Name) }}
+{{- end }}
+{{- if ne (hasPrefix "file:" .Values.backup.url) (not (empty .Values.backup.claimName)) }}
+  {{- fail "invalid backup target: set backup.claimName if and only if backup.url starts with file:///backups" }}
+{{- end }}
+{{- range $component := list "ingest" "query" }}
+  {{- $values := get $.Values $component }}
+  {{- if gt (int $values.minReplicas) (int $values.maxReplicas) }}
+    {{- fail (printf "invalid %s.minReplicas: use at most maxReplicas" $component) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Refuses to start an empty database beside the volumes of the other mode. */}}
+{{- define "alluvium.checkMode" -}}
+{{- $pattern := printf "^data-%s-%s$" .Release.Name (eq .component "node" | ternary "storage-[0-9]+" "0") }}
+{{- range (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "").items }}
+  {{- if regexMatch $pattern .metadata.name }}
+    {{- fail (printf "mode '%s' would abandon the volume claim %s: keep the mode, or restore a backup into a new release" $.Values.mode .metadata.name) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The values whose change needs a confirmation. The StatefulSet has them in an annotation. */}}
+{{- define "alluvium.guardedValues" -}}
+secretName: {{ include "alluvium.secretName" . | quote }}
+tls.enabled: {{ .Values.tls.enabled | quote }}
+objectStore.url: {{ .Values.objectStore.url | quote }}
+backup.url: {{ .Values.backup.url | quote }}
+{{- end }}
+
+{{/* Refuses dangerous changes, unless they are confirmed for this revision. */}}
+{{- define "alluvium.checkUpgrade" -}}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "alluvium.name" .) }}
+{{- $changes := list }}
+{{- $new := include "alluvium.guardedValues" . | fromYaml }}
+{{- range $name, $old := dig "metadata" "annotations" "alluvium/guarded-values" "{}" $live | fromJson }}
+  {{- if and $old (ne $old (get $new $name)) }}
+    {{- $changes = append $changes (printf "%s from '%s' to '%s'" $name $old (get $new $name)) }}
+  {{- end }}
+{{- end }}
+{{- $replicas := dig "spec" "replicas" 0 $live | int }}
+{{- if gt $replicas (int .Values.storage.replicas) }}
+  {{- $changes = append $changes (printf "storage.replicas from %d to %v" $replicas .Values.storage.replicas) }}
+{{- end }}
+{{- if and $changes (ne (int .Values.confirmRevision) .Release.Revision) }}
+  {{- fail (printf "dangerous change of %s: read \"Refused upgrades\" in k8s/README.md, then repeat with --set confirmRevision=%d" (join ", " $changes) .Release.Revision) }}
+{{- end }}
+{{- end }}

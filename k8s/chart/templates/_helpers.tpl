@@ -1,0 +1,52 @@
+{{/*
+Names, labels and ports. A template that concerns one component takes the root context with the
+additional key `component`, which is node, storage, ingest, query or backup.
+*/}}
+
+{{- define "alluvium.name" -}}
+{{ .Release.Name }}{{ if ne .component "node" }}-{{ .component }}{{ end }}
+{{- end }}
+
+{{- define "alluvium.secretName" -}}
+{{ .Values.secretName | default .Release.Name }}
+{{- end }}
+
+{{- define "alluvium.tlsSecretName" -}}
+{{ .Values.tls.secretName | default (print .Release.Name "-tls") }}
+{{- end }}
+
+{{/* A PriorityClass is cluster-wide, so its name includes the namespace. */}}
+{{- define "alluvium.priorityClassName" -}}
+{{ .Values.storage.priorityClassName | default (printf "%s.%s-storage" .Release.Namespace .Release.Name) }}
+{{- end }}
+
+{{- define "alluvium.scheme" -}}
+{{ ternary "https" "http" .Values.tls.enabled }}
+{{- end }}
+
+{{/* Selectors use these labels and are immutable, so the labels must never change. */}}
+{{- define "alluvium.labels" -}}
+app.kubernetes.io/name: alluvium
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- with .component }}
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+{{- end }}
+
+{{- define "alluvium.metadata" -}}
+name: {{ if .component }}{{ include "alluvium.name" . }}{{ else }}{{ .Release.Name }}{{ end }}
+namespace: {{ .Release.Namespace | quote }}
+labels:
+  {{- include "alluvium.labels" . | nindent 2 }}
+{{- end }}
+
+{{/* Maps the names of a component's ports for clients to their numbers. */}}
+{{- define "alluvium.clientPorts" -}}
+http: 2558
+{{- if and .Values.mqtt.enabled (has .component (list "node" "ingest")) }}
+mqtt: {{ ternary 8883 1883 .Values.tls.enabled }}
+{{- end }}
+{{- if and .Values.postgres.enabled (has .component (list "node" "query")) }}
+postgres: 2560
+{{- end }}
+{{- end }}

@@ -1,0 +1,63 @@
+{{/* The fields that all pods share, including those of the backup. */}}
+
+{{- define "alluvium.podFields" -}}
+{{- $values := get .Values .component -}}
+serviceAccountName: {{ .Release.Name }}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ . | quote }}
+  {{- end }}
+{{- end }}
+{{- with $values.nodeSelector }}
+nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with $values.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- define "alluvium.containerFields" -}}
+{{- $values := get .Values .component -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+# The memory request equals the limit because memory, unlike CPU, cannot be safely overcommitted.
+resources:
+  requests:
+    cpu: {{ $values.cpu | quote }}
+    memory: {{ $values.memory }}
+  limits:
+    memory: {{ $values.memory }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+{{- end }}
+
+{{/* The variables with which a command reaches the node at `host`. */}}
+{{- define "alluvium.clientEnv" -}}
+- name: ALLUVIUM_URL
+  value: {{ include "alluvium.scheme" . }}://{{ .host }}:2558
+- name: ALLUVIUM_TOKEN
+  valueFrom:
+    secretKeyRef:
+      name: {{ include "alluvium.secretName" . | quote }}
+      key: admin-token
+{{- if .Values.tls.enabled }}
+- name: ALLUVIUM_CA_FILE
+  value: /etc/alluvium/tls/ca.crt
+{{- end }}
+{{- end }}

@@ -1,0 +1,39 @@
+{{- /* One Service for each component. */}}
+{{- range eq .Values.mode "cluster" | ternary (list "storage" "ingest" "query") (list "node") }}
+{{- with merge (dict "component" .) $ }}
+{{- $isHeadless := eq .component "storage" }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "alluvium.metadata" . | nindent 2 }}
+  {{- if and .Values.service.annotations (not $isHeadless) }}
+  annotations:
+    {{- toYaml .Values.service.annotations | nindent 4 }}
+  {{- end }}
+spec:
+  {{- if $isHeadless }}
+  clusterIP: None
+  # Unready nodes need their DNS names to discover each other and to catch up.
+  publishNotReadyAddresses: true
+  {{- else }}
+  type: {{ .Values.service.type }}
+  {{- end }}
+  selector:
+    {{- include "alluvium.labels" . | nindent 4 }}
+  ports:
+    {{- range $name, $port := include "alluvium.clientPorts" . | fromYaml }}
+    - name: {{ $name }}
+      port: {{ $port }}
+      targetPort: {{ $name }}
+      {{- if eq $name "http" }}
+      appProtocol: {{ include "alluvium.scheme" $ }}
+      {{- end }}
+    {{- end }}
+    {{- if $isHeadless }}
+    - name: rpc
+      port: 2559
+      targetPort: rpc
+    {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,139 @@
+# All values and their defaults. RELEASE stands for the name of the Helm release.
+
+# `single` or `cluster`. The mode of a release cannot change.
+mode: single
+
+image:
+  # Required. Build the image from k8s/Dockerfile and push it to your registry.
+  repository: ""
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # The names of Secrets.
+  pullSecrets: []
+
+# An existing Secret with the keys admin-token and, for a cluster, cluster-secret. The default is
+# RELEASE. The chart never creates or changes a Secret.
+secretName: ""
+
+# Settings of all nodes, from docs/reference/settings.md. The `settings` of a component override
+# them, and are the only place for shards and query_spill_bytes. The chart refuses secrets and the
+# settings that it derives, such as addresses and paths.
+settings:
+  log_format: json
+  flush_bytes: 64MiB
+
+# More environment variables of all nodes, such as ALLUVIUM_ALERT_TARGET from a Secret.
+extraEnv: []
+
+# The volume of the single node, or of each storage node.
+volume:
+  size: 100Gi
+  # The default is the default class of the Kubernetes cluster.
+  storageClassName: ""
+
+tls:
+  enabled: false
+  # Existing Secrets with the keys tls.crt, tls.key and ca.crt. The defaults are RELEASE-tls for
+  # clients, and RELEASE-rpc-tls for mutual TLS between the nodes of a cluster.
+  secretName: ""
+  rpcSecretName: ""
+
+# Port 1883, or 8883 with TLS, on the single node or the ingest nodes.
+mqtt:
+  enabled: false
+
+# Port 2560 on the single node or the query nodes.
+postgres:
+  enabled: false
+
+zones:
+  # Whether a storage pod stays pending if it would make the spread over zones uneven.
+  required: false
+
+objectStore:
+  # s3://bucket/prefix enables the object store for old days.
+  url: ""
+  # An existing Secret whose keys are AWS_* variables.
+  secretName: ""
+
+backup:
+  # s3://bucket/prefix or file:///backups/directory enables the CronJob.
+  url: ""
+  # For S3, an existing Secret whose keys are AWS_* variables.
+  secretName: ""
+  # For files, an existing volume claim. It is mounted at /backups.
+  claimName: ""
+  schedule: "0 3 * * *"
+  timeZone: Etc/UTC
+  # The number of backups to keep. 0 keeps all.
+  keep: 0
+  cpu: 250m
+  memory: 1Gi
+  nodeSelector: {}
+  tolerations: []
+
+# The Services for clients.
+service:
+  type: ClusterIP
+  annotations: {}
+
+serviceAccount:
+  annotations: {}
+
+# Annotations of the nodes' pods.
+podAnnotations: {}
+
+# In each component below, `cpu` is a request, and `memory` is both the request and the limit. A
+# node uses 80 % of the limit as its memory_bytes.
+
+# The only component of the mode `single`.
+node:
+  cpu: 500m
+  memory: 2Gi
+  settings:
+    # The binary's default would depend on the cores of the machine.
+    shards: 2
+    query_spill_bytes: 4GiB
+  nodeSelector: {}
+  tolerations: []
+
+# The three components of the mode `cluster`.
+storage:
+  # The number of pods, at least 3.
+  replicas: 3
+  cpu: 1
+  memory: 8Gi
+  # An existing PriorityClass. By default the chart creates one, which needs cluster-wide rights.
+  priorityClassName: ""
+  settings:
+    shards: 12
+  nodeSelector: {}
+  tolerations: []
+
+ingest:
+  minReplicas: 3
+  maxReplicas: 12
+  cpu: 1
+  memory: 1Gi
+  # The size limit of the pod's emptyDir. It must exceed query_spill_bytes.
+  scratchSize: 1Gi
+  settings:
+    query_spill_bytes: 512MiB
+  nodeSelector: {}
+  tolerations: []
+
+query:
+  minReplicas: 3
+  maxReplicas: 12
+  cpu: 1
+  memory: 4Gi
+  scratchSize: 20Gi
+  settings:
+    query_spill_bytes: 10GiB
+  nodeSelector: {}
+  tolerations: []
+
+# Permits an upgrade that the chart has refused as dangerous. The error gives the number, which is
+# valid for that one upgrade.
+confirmRevision: 0

@@ -1,3 +1,0 @@
-- op: add
-  path: /spec/ports/0/appProtocol
-  value: https

@@ -1,3 +1,0 @@
-- op: add
-  path: /spec/ports/1/appProtocol
-  value: https

@@ -1,0 +1,107 @@
+"""Tests that the chart applies valid values and refuses all others."""
+
+import json
+import re
+import subprocess
+import tomllib
+
+import pytest
+import yaml
+
+from harness import ROOT
+from harness.helm import (
+    CHART,
+    WORKLOADS,
+    RenderError,
+    container,
+    needs_helm,
+    of_kind,
+    readme_values,
+    render,
+    template,
+)
+
+pytestmark = needs_helm
+
+SCHEMA = json.loads((CHART / "values.schema.json").read_text())
+
+
+def variables(workload):
+    return {variable["name"]: variable.get("value") for variable in container(workload)["env"]}
+
+
+def test_chart_passes_the_linter():
+    command = ["helm", "lint", "--strict", CHART, "--values=-"]
+    subprocess.run(command, input=json.dumps(readme_values()), text=True, check=True)
+
+
+def test_chart_has_the_version_of_the_workspace():
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == version
+
+
+@pytest.mark.parametrize(
+    "values, message",
+    [
+        ({"mode": "clutser"}, "mode"),
+        ({"bakcup": {}}, "bakcup"),
+        ({"tls": {"enabled": "false"}}, "enabled"),
+        ({"image": {}}, "missing image.repository"),
+        ({"settings": {"query_timeuot": "5m"}}, "query_timeuot"),
+        ({"settings": {"shards": 4}}, "shards"),
+        ({"storage": {"settings": {"data_dir": "/tmp"}}}, "data_dir"),
+        ({"storage": {"replicas": 2}}, "replicas"),
+        ({"query": {"memory": "512m"}}, "memory"),
+        ({"query": {"minReplicas": 13}}, "invalid query.minReplicas"),
+        ({"objectStore": {"url": "file:///var/lib/alluvium/history"}}, "url"),
+        ({"backup": {"url": "file:///backups"}}, "invalid backup target"),
+        ({"backup": {"url": "file:///tmp", "claimName": "backups"}}, "url"),
+    ],
+)
+def test_invalid_values_are_refused(values, message):
+    with pytest.raises(RenderError, match=message):
+        render(values)
+
+
+def test_schema_refuses_unknown_keys_in_every_section():
+    for name, section in (SCHEMA["properties"] | SCHEMA["definitions"]).items():
+        assert "properties" not in section or section["additionalProperties"] is False, name
+
+
+def test_schema_accepts_exactly_the_settings_that_are_neither_derived_nor_secret():
+    reference = (ROOT / "docs/reference/settings.md").read_text()
+    settings = set(re.findall(r"^\| `(\w+)` \|", reference, re.MULTILINE))
+    derived = re.findall(r"^(\w+):", (CHART / "templates/_settings.tpl").read_text(), re.MULTILINE)
+    expected = settings - {*derived, "node_id", "zone", "admin_token", "alert_target"}
+    assert SCHEMA["definitions"]["settings"]["propertyNames"]["enum"] == sorted(expected)
+
+
+def test_settings_of_a_component_override_the_shared_ones():
+    shared = {"split_bytes": 10**12, "auto_create_databases": True, "cors_origins": ["a", "b"]}
+    own = {"split_bytes": 0, "auto_create_databases": False, "cors_origins": ["c"]}
+    objects = render({"mode": "cluster", "settings": shared, "ingest": {"settings": own}})
+    for workload in of_kind(objects, *WORKLOADS):
+        actual = [variables(workload)[f"ALLUVIUM_{name.upper()}"] for name in shared]
+        is_ingest = workload["metadata"]["name"] == "alluvium-ingest"
+        assert actual == (["0", "false", "c"] if is_ingest else [str(10**12), "true", "a,b"])
+
+
+def test_adding_a_fourth_storage_node_restarts_no_pod():
+    def templates(values):
+        return [template(w) for w in of_kind(render({"mode": "cluster"} | values), *WORKLOADS)]
+
+    assert templates({"storage": {"replicas": 4}}) == templates({})
+
+
+def test_releases_share_no_object_and_no_pod():
+    releases = [("a", "x"), ("b", "x"), ("a", "z")]
+    names = []
+    for release, namespace in releases:
+        objects = render(readme_values(), release, namespace)
+        names += [
+            (o["kind"], o["metadata"].get("namespace"), o["metadata"]["name"]) for o in objects
+        ]
+        text = json.dumps(objects)
+        assert text.count("io/name") == text.count(f'io/instance": "{release}"')
+    assert len(names) == len(set(names))
