@@ -1,5 +1,10 @@
-"""Runs the commands of docs/guides/operate-a-cluster.md on real nodes while a client writes."""
+"""Runs the commands of docs/guides/operate-a-cluster.md on real nodes while a client writes.
 
+ALLUVIUM_PREVIOUS names the binary from which the upgrade starts. The default is the one under test.
+"""
+
+import filecmp
+import http.client
 import json
 import os
 import random
@@ -8,15 +13,21 @@ import shlex
 import subprocess
 import threading
 import time
+import urllib.error
 import urllib.request
+import warnings
 
 import pytest
 
 from harness import BINARY, ROOT, TIMEOUT_S
+from harness.dev_cluster import ERROR_PATTERN
 
 pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 GUIDE = ROOT / "docs" / "guides" / "operate-a-cluster.md"
+PREVIOUS_BINARY = os.environ.get("ALLUVIUM_PREVIOUS", BINARY)
+DEVICES = 50
+ROWS_PER_WRITE = 20
 
 
 def commands_of(heading):
@@ -33,6 +44,7 @@ class Machines:
         self.directory = directory
         self.subnet = f"127.{random.randrange(1, 255)}.{random.randrange(255)}."
         self.processes = {}
+        self.binary = BINARY
         join = [f"{self.subnet}{n}:2559" for n in (1, 2, 3)]
         (directory / "alluvium.toml").write_text(f"join = {json.dumps(join)}\nshards = 4\n")
 
@@ -41,7 +53,7 @@ class Machines:
         command = command.replace("10.0.0.", self.subnet).replace("/mnt", str(self.directory))
         words = shlex.split(command)
         if words[0] == "alluvium":
-            words[0] = os.path.abspath(BINARY)
+            words[0] = os.path.abspath(self.binary)
         options = {"cwd": self.directory, "env": os.environ | (environment or {}), "text": True}
         if words[1] != "serve":
             return subprocess.run(words, capture_output=True, timeout=2 * TIMEOUT_S, **options)
@@ -72,14 +84,26 @@ class Machines:
             process.terminate()
             assert process.wait(TIMEOUT_S) == 0
 
+    def is_running(self, name, binary):
+        return os.path.samefile(f"/proc/{self.processes[name].pid}/exe", binary)
+
     def post(self, node, path, body):
         url = f"http://{self.subnet}{node}:2558{path}"
         with urllib.request.urlopen(url, body.encode(), TIMEOUT_S) as response:
             return response.read()
 
+    def try_sql(self, node, sql):
+        """Runs a statement, and returns False if it must be retried."""
+        try:
+            self.post(node, "/sql", sql)
+        except urllib.error.HTTPError as error:
+            assert error.code == 503, error.read()
+            return False
+        return True
 
-class Writer(threading.Thread):
-    """Writes points in sequence, retrying on the next node after a 503 or a lost connection."""
+
+class Client(threading.Thread):
+    """Repeats `send` on each node in turn. Only a 503 or a lost connection is retried."""
 
     def __init__(self, machines):
         super().__init__(daemon=True)
@@ -88,23 +112,65 @@ class Writer(threading.Thread):
 
     def run(self):
         node, is_retry = 1, False
-        while is_retry or not self.is_stopping:
+        while (is_retry or not self.is_stopping) and self.machines.processes:
             try:
-                line = f"m,device_id=d{self.count % 50} v=1 {self.count}"
-                self.machines.post(node, "/write", line)
+                self.send(node)
                 self.count, is_retry = self.count + 1, False
-            except OSError as error:
-                if getattr(error, "code", 503) != 503:
-                    self.errors.append(error)
-                node, is_retry = node % 4 + 1, True
+            except urllib.error.HTTPError as error:
+                if error.code != 503:
+                    self.errors.append((node, error.code, error.read()))
+                is_retry = True
+            except (urllib.error.URLError, ConnectionError, http.client.IncompleteRead):
+                is_retry = True
+            except Exception as error:
+                self.errors.append((node, error))
+            node = node % 4 + 1
             time.sleep(0.02)
 
-    def verify(self):
+    def wait_for_progress(self):
+        target = self.count + 10
+        self.machines.wait_until(lambda: self.errors or self.count >= target)
+        assert self.errors == []
+
+    def stop(self):
         self.is_stopping = True
         self.join(TIMEOUT_S)
-        rows = json.loads(self.machines.post(1, "/sql", "SELECT count(*) AS n FROM m"))
-        assert (self.errors, rows) == ([], [{"n": self.count}])
-        assert self.count > 0
+        assert self.errors == []
+        assert self.count > 0 and not self.is_alive()
+
+
+class Writer(Client):
+    """Writes consecutive numbers, each at the time that equals its value."""
+
+    @property
+    def rows(self):
+        """The number of acknowledged rows."""
+        return self.count * ROWS_PER_WRITE
+
+    def send(self, node):
+        numbers = range(self.rows, self.rows + ROWS_PER_WRITE)
+        lines = (f"m,device_id=d{n % DEVICES} v={n}i {n}" for n in numbers)
+        self.machines.post(node, "/write", "\n".join(lines))
+
+    def verify(self):
+        self.stop()
+        sql = "SELECT time::BIGINT AS t, device_id, v FROM m ORDER BY t"
+        expected = [{"t": n, "device_id": f"d{n % DEVICES}", "v": n} for n in range(self.rows)]
+        assert json.loads(self.machines.post(1, "/sql", sql)) == expected
+
+
+class Reader(Client):
+    """Checks that an aggregate over all shards includes each acknowledged row once."""
+
+    def __init__(self, machines, writer):
+        self.writer = writer
+        super().__init__(machines)
+
+    def send(self, node):
+        rows = self.writer.rows
+        sql = f"SELECT count(*) AS n, sum(v) AS total FROM m WHERE v < {rows}"
+        result = json.loads(self.machines.post(node, "/sql", sql))
+        assert result == [{"n": rows, "total": sum(range(rows))}]
 
 
 @pytest.fixture
@@ -114,6 +180,7 @@ def machines(tmp_path):
     for process in machines.processes.values():
         process.kill()
         process.wait()
+    machines.processes.clear()
 
 
 def upgrade_commands(n):
@@ -139,12 +206,31 @@ def test_replacing_a_disk_and_a_node_loses_no_write(machines):
     writer.verify()
 
 
-def test_rolling_restart_causes_no_error(machines):
+def test_rolling_upgrade_causes_no_error(machines):
+    if filecmp.cmp(PREVIOUS_BINARY, BINARY, shallow=False):
+        warnings.warn("upgrading to the same binary: set ALLUVIUM_PREVIOUS", stacklevel=1)
+    machines.binary = PREVIOUS_BINARY
     bootstrap(machines, {})
     writer = Writer(machines)
+    writer.wait_for_progress()
+    reader = Reader(machines, writer)
+
+    machines.binary = BINARY
     for n in (1, 2, 3):
+        # Every mix of binaries exchanges files as well as log entries and query plans.
+        machines.wait_until(lambda: machines.try_sql(n, "COMPACT"))
+        writer.wait_for_progress()
+        assert machines.is_running(f"s{n}", PREVIOUS_BINARY)
         machines.follow(upgrade_commands(n))
+        assert machines.is_running(f"s{n}", BINARY)
+        writer.wait_for_progress()
+        reader.wait_for_progress()
+
+    reader.stop()
     writer.verify()
+    for log in machines.directory.glob("*.log"):
+        assert list(filter(ERROR_PATTERN.search, log.read_text().splitlines())) == []
+    print(f"{PREVIOUS_BINARY} to {BINARY}: {writer.rows} rows, {reader.count} queries, no error")
 
 
 def test_status_fails_while_a_storage_node_is_down_until_it_is_drained(machines):
