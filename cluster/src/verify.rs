@@ -75,15 +75,20 @@ fn find_missing_files(
         problems.push((meta.clone(), message.to_owned()));
     }
 
-    if has_metadata
-        && let Ok((machine, _)) = MetadataStateMachine::open(disk.clone(), meta.join("snapshot"))
-        && let Err(Error::Storage(storage::Error::Corrupt {
-            path,
-            reason: message,
-            ..
-        })) = machine.ensure_no_gap(last_purged_index(&**disk, &meta.join("wal")))
-    {
-        problems.push((path, message));
+    let snapshot = meta.join("snapshot");
+    if has_metadata && problems.iter().all(|(path, _)| *path != snapshot) {
+        let purged = last_purged_index(&**disk, &meta.join("wal"));
+        let opened = MetadataStateMachine::open(disk.clone(), snapshot.clone());
+        match opened.and_then(|(machine, _)| machine.ensure_no_gap(purged)) {
+            Err(Error::Storage(storage::Error::Corrupt { reason, .. })) => {
+                problems.push((snapshot, reason));
+            }
+            Err(error @ Error::Storage(storage::Error::NewerFormat { .. })) => {
+                problems.push((snapshot, error.to_string()))
+            }
+            // Opening also syncs the directory, which can fail on a read-only file system.
+            Ok(()) | Err(_) => {}
+        }
     }
 
     let splitting: BTreeSet<u32> = shards

@@ -27,7 +27,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::delta::{CommandCache, CommittedEntries, MetadataDelta};
-use crate::Result;
 use crate::data_dir::blocking::{run_blocking, run_blocking_in_place};
 use crate::data_dir::state_file::{self, StateFileKind};
 use crate::raft::group::{
@@ -37,6 +36,7 @@ use crate::raft::group::{
 use crate::raft::log_codec::{MEMBERSHIP, NORMAL, decode_membership, encode_membership};
 use crate::state::ClusterState;
 use crate::state::command::Command;
+use crate::{ClusterVersion, Result};
 
 /// The latest cluster state and its log position, as seen by readers.
 #[derive(Default)]
@@ -175,6 +175,24 @@ struct SnapshotJson {
     state: ClusterState,
 }
 
+/// Returns the error for a snapshot that cannot be decoded. One that a later release has written
+/// is not corrupt: a node discards corrupt metadata and rejoins its cluster.
+fn snapshot_error(path: PathBuf, payload: &[u8], cause: io::Error) -> storage::Error {
+    let json: serde_json::Value = serde_json::from_slice(payload).unwrap_or_default();
+    match ClusterVersion::deserialize(&json["state"]["version"]) {
+        Ok(version) if version > ClusterVersion::LATEST => storage::Error::NewerFormat {
+            path,
+            found: version.get(),
+            supported: ClusterVersion::LATEST.get(),
+        },
+        _ => storage::Error::Corrupt {
+            path,
+            offset: 0,
+            reason: cause.to_string(),
+        },
+    }
+}
+
 impl MetadataStateMachine {
     /// Loads the saved snapshot, if there is one. Raft then replays the log on top of it.
     pub(crate) fn open(
@@ -197,11 +215,7 @@ impl MetadataStateMachine {
         {
             machine
                 .restore(&payload)
-                .map_err(|e| storage::Error::Corrupt {
-                    path: machine.path.clone(),
-                    offset: 0,
-                    reason: e.to_string(),
-                })?;
+                .map_err(|e| snapshot_error(machine.path.clone(), &payload, e))?;
         }
         Ok((machine, published))
     }
@@ -445,5 +459,23 @@ impl RaftSnapshotBuilder<TypeConfig> for MetadataSnapshotBuilder {
             meta: self.meta.clone(),
             snapshot: self.payload.clone(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn undecodable_snapshot_is_corrupt_unless_its_version_is_newer() {
+        let is_corrupt = |version: ClusterVersion| {
+            let payload = format!(r#"{{"state": {{"version": {version}, "nodes": "unknown"}}}}"#);
+            let cause = io::Error::other("invalid type");
+            let error = snapshot_error("snapshot".into(), payload.as_bytes(), cause);
+            crate::Error::from(error).is_corruption()
+        };
+
+        assert!(is_corrupt(ClusterVersion::LATEST));
+        assert!(!is_corrupt(ClusterVersion::NEXT_FOR_TESTS));
     }
 }
