@@ -1,8 +1,9 @@
 """A virtual network that can delay, drop, duplicate and reorder packets in each direction.
 
-Each host is a network namespace with a TUN device. A thread of this process acts as the switch
-between them, so neither `netem` nor a firewall is needed. Packets are dropped silently, as when a
-switch fails. The namespaces are anonymous and disappear when this process exits.
+Each host is a network namespace, and healthy links go through a bridge of the kernel. A faulty link
+is routed through a TUN device to a thread of this process, so neither `netem` nor a firewall is
+needed. Packets are dropped silently, as when a switch fails. The namespaces are anonymous and
+disappear when this process exits.
 """
 
 import contextlib
@@ -12,6 +13,7 @@ import fcntl
 import heapq
 import io
 import os
+import pathlib
 import random
 import select
 import struct
@@ -57,23 +59,51 @@ def _in_namespace(enter):
             check_errno(LIBC.setns(original.fileno(), CLONE_NEWNET))
 
 
+def _run_ip(*commands):
+    subprocess.run(["ip", "-batch", "-"], input="\n".join(commands) + "\n", text=True, check=True)
+
+
 class Host:
-    """A network namespace with one IP address."""
+    """A network namespace with one IP address, attached to the bridge of the current namespace."""
 
     def __init__(self, number):
         self.address = f"10.77.0.{number}"
+        self.diverted_addresses = set()
         with _in_namespace(lambda: LIBC.unshare(CLONE_NEWNET)):
             # Both stay open until `close`.
             self.namespace = io.FileIO("/proc/thread-self/ns/net")
             self.device = io.FileIO("/dev/net/tun", "r+")
+            # The two directions of a link may use different devices.
+            for scope in ("all", "default"):
+                pathlib.Path(f"/proc/sys/net/ipv4/conf/{scope}/rp_filter").write_text("0")
             fcntl.ioctl(
-                self.device, TUNSETIFF, struct.pack("16sH22x", b"eth0", IFF_TUN | IFF_NO_PI)
+                self.device, TUNSETIFF, struct.pack("16sH22x", b"tun0", IFF_TUN | IFF_NO_PI)
             )
-            commands = (
-                f"link set lo up\naddress add {self.address}/24 dev eth0\n"
-                f"link set eth0 mtu {MTU} up\n"
+
+        namespace = f"/proc/{os.getpid()}/fd/{self.namespace.fileno()}"
+        _run_ip(
+            f"link add name port{number} type veth peer name eth0 netns {namespace}",
+            f"link set port{number} mtu {MTU} master bridge0 up",
+        )
+        with self.entered():
+            _run_ip(
+                "link set lo up",
+                f"address add {self.address}/24 dev eth0",
+                f"link set eth0 mtu {MTU} up",
+                f"link set tun0 mtu {MTU} up",
             )
-            subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True)
+
+    def divert(self, addresses):
+        """Routes the packets for exactly these addresses to the TUN device."""
+        commands = [f"route delete {address}" for address in self.diverted_addresses - addresses]
+        commands += [
+            f"route add {address} dev tun0 src {self.address}"
+            for address in addresses - self.diverted_addresses
+        ]
+        if commands:
+            with self.entered():
+                _run_ip(*commands)
+        self.diverted_addresses = addresses
 
     def entered(self):
         """Returns a context manager that moves the current thread to this host.
@@ -96,16 +126,29 @@ class Network:
 
     def __init__(self, names, rng=None):
         try:
-            self.hosts = {name: Host(number) for number, name in enumerate(names, 1)}
+            with _in_namespace(lambda: LIBC.unshare(CLONE_NEWNET)):
+                self.bridge_namespace = io.FileIO("/proc/thread-self/ns/net")
+                _run_ip("link add name bridge0 type bridge", "link set bridge0 up")
+                self.hosts = {name: Host(number) for number, name in enumerate(names, 1)}
         except (OSError, subprocess.CalledProcessError) as error:
             raise UnsupportedError(
-                f"network namespaces with TUN devices are unavailable: {error}"
+                f"network namespaces with a bridge and TUN devices are unavailable: {error}"
             ) from error
         self.links = {}
         self.rng = rng or random.Random(0)
         self.is_closed = False
         self.switch = threading.Thread(target=self._forward_packets, daemon=True)
         self.switch.start()
+
+    @property
+    def links(self):
+        return self._links
+
+    @links.setter
+    def links(self, links):
+        self._links = links
+        for name, host in self.hosts.items():
+            host.divert({self.hosts[to].address for sender, to in links if sender == name})
 
     def _forward_packets(self):
         senders = {host.device: name for name, host in self.hosts.items()}
@@ -132,3 +175,4 @@ class Network:
         self.switch.join()
         for host in self.hosts.values():
             host.close()
+        self.bridge_namespace.close()
