@@ -44,8 +44,6 @@ CLOCK_OFFSETS_S = [0, 3, -3, 2 * DAY_S, -2 * DAY_S, 400 * DAY_S, -400 * DAY_S]
 FAULTS_PER_ROUND = 12
 # The history checker has too few devices to fill more shards.
 MAX_SHARDS = 8
-# A node is cordoned for this long after it transfers leadership. A move to it waits until then.
-CORDON_S = 60
 # Number of devices in each table created during the test.
 DEVICES = 20
 
@@ -259,15 +257,6 @@ def check_tables(cluster, expected_states):
             ], (node, table)
 
 
-def is_healthy(status):
-    responsive = {node["name"] for node in status["nodes"] if node["answers"]}
-    shards_healthy = all(
-        s["leader"] and sorted(s["replicas"]) == sorted(s["placed"]) and not s.get("stopped")
-        for s in status["shards"]
-    )
-    return shards_healthy and responsive == set(NODES) and not status.get("undecided")
-
-
 def settle(cluster):
     """Cancels all drains and waits until every started operation has finished."""
     for node in cluster.nodes_with_role("storage"):
@@ -277,15 +266,7 @@ def settle(cluster):
             "/cluster/v1/drain",
             json.dumps({"node": node, "stop": True}),
         )
-    running = "SELECT * FROM system.moves WHERE state = 'running'"
-    cluster.request_until(
-        lambda a: a == (200, "[]"),
-        "query-1",
-        "/sql?format=json",
-        running,
-        timeout_s=CORDON_S + 2 * TIMEOUT_S,
-    )
-    return cluster.status(condition=is_healthy)
+    return cluster.wait_until_settled()
 
 
 @pytest.fixture

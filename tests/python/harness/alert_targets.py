@@ -17,9 +17,9 @@ from harness.ports import free_port
 class Webhook(http.server.ThreadingHTTPServer):
     """Records the bodies that it accepts. It responds with `status`, once `is_awake` is set."""
 
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), Handler)
-        self.url = f"http://127.0.0.1:{self.server_port}/hook?key=secret"
+    def __init__(self, host="127.0.0.1"):
+        super().__init__((host, 0), Handler)
+        self.url = f"http://{host}:{self.server_port}/hook?key=secret"
         self.status, self.attempts, self.bodies = 200, 0, []
         self.max_alerts = 150
         self.is_awake = threading.Event()

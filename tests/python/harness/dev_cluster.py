@@ -1,6 +1,6 @@
 """Wrapper for `alluvium cluster dev`, which runs three local processes of each node role.
 
-The tests, `torture.py` and the benchmarks in `bench/suite` use it.
+The tests and the benchmarks in `bench/suite` use it.
 """
 
 import http.client

@@ -72,10 +72,12 @@ def build_lines(writer, after, last):
 class HistoryChecker:
     """A context manager that writes and queries in the background, and raises if a check failed.
 
-    Each request goes to a randomly chosen URL from `write_urls` or `query_urls`.
+    Each request goes to a randomly chosen URL from `write_urls` or `query_urls`. Each client waits
+    `pause_s` seconds after a successful request.
     """
 
-    def __init__(self, rng, write_urls, query_urls, headers=None, timeout=TIMEOUT_S):
+    def __init__(self, rng, write_urls, query_urls, headers=None, timeout=TIMEOUT_S, pause_s=0):
+        self.pause_s = pause_s
         self.write_urls, self.query_urls, self.headers, self.timeout = (
             write_urls,
             query_urls,
@@ -157,8 +159,7 @@ class HistoryChecker:
             with self.changed:
                 self.completed[threading.current_thread().name] += succeeded
                 self.changed.notify_all()
-            if not succeeded:
-                self.stopped.wait(RETRY_DELAY_S)
+            self.stopped.wait(self.pause_s if succeeded else RETRY_DELAY_S)
 
     def _send(self, url, path, body, expected, headers=None):
         """Returns the response body, or None if the request must be retried."""

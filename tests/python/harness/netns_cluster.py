@@ -24,6 +24,8 @@ TOKEN = "the-admin-token-of-the-tests"
 HEADERS = {"Authorization": f"Bearer {TOKEN}"}
 ROLES = ["storage", "ingest", "query"]
 NODES = [f"{role}-{number}" for role in ROLES for number in (1, 2, 3)]
+# A node is cordoned for this long after it transfers leadership. A move to it waits until then.
+CORDON_S = 60
 
 
 def nodes_with_role(role, nodes=NODES):
@@ -52,9 +54,12 @@ def create_cluster(directory, nodes=NODES, shards=2, replicas=3):
 class NetnsCluster:
     """A cluster of nodes in separate network namespaces, named by role, such as `storage-1`."""
 
-    def __init__(self, directory, nodes, storage_flags):
+    def __init__(self, directory, nodes, storage_flags, binary=BINARY):
         self.directory, self.nodes, self.storage_flags = directory, nodes, storage_flags
         self.network = Network([*nodes, "clients"])
+        self.binary = binary
+        # Further variables for the nodes that are started from now on.
+        self.environment = {"ALLUVIUM_FLUSH_BYTES": "1MiB"}
         self.processes = {}
         (directory / "secret").write_text("the-cluster-secret-of-the-tests")
         source = pathlib.Path(__file__).with_name("wrong_clock.c")
@@ -83,7 +88,7 @@ class NetnsCluster:
         )
         join = ",".join(f"{self.network.hosts[other].address}:2559" for other in storage)
         command = [
-            BINARY,
+            self.binary,
             "serve",
             "--node-id",
             node,
@@ -101,15 +106,9 @@ class NetnsCluster:
             self.directory / "secret",
         ]
         if role == "storage":
-            command += [
-                "--bootstrap-expect",
-                str(len(storage)),
-                "--flush-bytes",
-                "1MiB",
-                *self.storage_flags,
-            ]
+            command += ["--bootstrap-expect", str(len(storage)), *self.storage_flags]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("ALLUVIUM")}
-        environment |= {
+        environment |= self.environment | {
             "ALLUVIUM_ADMIN_TOKEN": TOKEN,
             "LD_PRELOAD": self.directory / "wrong_clock.so",
             "WRONG_CLOCK": self.directory / f"{node}.clock",
@@ -126,6 +125,13 @@ class NetnsCluster:
         )
         process.kill()
         process.wait()
+
+    def stop_node(self, node):
+        """Stops a node with SIGTERM, as Kubernetes would, and waits until it has exited."""
+        self.processes[node].terminate()
+        exit_code = self.processes[node].wait(TIMEOUT_S)
+        assert exit_code == 0, f"{node} exited with {exit_code} after SIGTERM"
+        del self.processes[node]
 
     def set_clock_offset(self, node, offset_s):
         """Sets the node's wall clock `offset_s` seconds ahead of the real time."""
@@ -186,11 +192,35 @@ class NetnsCluster:
             )[1]
         )
 
-    def create_checker(self, rng):
+    def wait_until_settled(self):
+        """Waits until all moves and splits have finished, and returns the healthy status."""
+
+        def is_healthy(status):
+            responsive = {node["name"] for node in status["nodes"] if node["answers"]}
+            shards_healthy = all(
+                s["leader"]
+                and sorted(s["replicas"]) == sorted(s["placed"])
+                and not s.get("stopped")
+                for s in status["shards"]
+            )
+            return shards_healthy and responsive == set(self.nodes) and not status.get("undecided")
+
+        self.request_until(
+            lambda a: a == (200, "[]"),
+            "query-1",
+            "/sql?format=json",
+            "SELECT * FROM system.moves WHERE state = 'running'",
+            timeout_s=CORDON_S + 2 * TIMEOUT_S,
+        )
+        return self.status(condition=is_healthy)
+
+    def create_checker(self, rng, pause_s=0):
         write_urls, query_urls = (
             [self.url(node) for node in self.nodes_with_role(role)] for role in ("ingest", "query")
         )
-        return history_checker.HistoryChecker(rng, write_urls, query_urls, HEADERS, timeout=5)
+        return history_checker.HistoryChecker(
+            rng, write_urls, query_urls, HEADERS, timeout=5, pause_s=pause_s
+        )
 
     def find_errors(self):
         """Returns (node, description) for every logged error or panic and every exited node."""

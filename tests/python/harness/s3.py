@@ -1,4 +1,4 @@
-"""A SeaweedFS server on loopback with one bucket. `./check --full` installs the program."""
+"""A SeaweedFS server with one bucket. `./check --full` installs the program."""
 
 import contextlib
 import os
@@ -20,7 +20,8 @@ class S3Server:
 
     bucket = "alluvium"
 
-    def __init__(self, directory):
+    def __init__(self, directory, host="127.0.0.1"):
+        self.host = host
         self.directory = directory
         flags = [f"{service}.port{suffix}" for service in SERVICES for suffix in ("", ".grpc")]
         self.ports = dict(zip(flags, free_ports(len(flags)), strict=True))
@@ -28,7 +29,7 @@ class S3Server:
             "AWS_ACCESS_KEY_ID": "test",
             "AWS_SECRET_ACCESS_KEY": "testtest",
             "AWS_REGION": "us-east-1",
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.ports['s3.port']}",
+            "AWS_ENDPOINT_URL": f"http://{host}:{self.ports['s3.port']}",
         }
         self.filesystem = pyarrow.fs.S3FileSystem(
             access_key=self.env["AWS_ACCESS_KEY_ID"],
@@ -48,11 +49,11 @@ class S3Server:
             "weed",
             "server",
             f"-dir={self.directory}",
-            "-ip=127.0.0.1",
-            "-ip.bind=127.0.0.1",
+            f"-ip={self.host}",
+            f"-ip.bind={self.host}",
             "-master.telemetry=false",
             "-master.volumeSizeLimitMB=64",
-            "-volume.max=20",
+            "-volume.max=200",
             "-volume.minFreeSpace=100MiB",
             "-volume.preStopSeconds=0",
             "-s3",
@@ -78,7 +79,7 @@ class S3Server:
     def _is_ready(self):
         path = f"{self.bucket}/ready"
         try:
-            socket.create_connection(("127.0.0.1", self.ports["s3.port"])).close()
+            socket.create_connection((self.host, self.ports["s3.port"])).close()
             self.filesystem.create_dir(self.bucket)
             # The first object makes the server create its volumes. That takes about 15 s after a
             # start, and blocks the second object.

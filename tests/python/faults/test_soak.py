@@ -1,0 +1,37 @@
+"""Short runs of the soak test, which show that it passes and that it can fail."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from harness import ROOT
+from harness.network import Network, UnsupportedError
+
+pytestmark = [pytest.mark.slow, pytest.mark.serial]
+
+
+def run_soak(directory, *flags):
+    if not shutil.which("weed"):
+        pytest.skip("needs weed (conda-forge's package seaweedfs)")
+    try:
+        Network(["probe"]).close()
+    except UnsupportedError as reason:
+        pytest.skip(str(reason))
+
+    command = [sys.executable, ROOT / "tests/python/torture.py", "--short", *flags]
+    command += ["--dir", directory / "run", "--plot", directory / "plot.png"]
+    return subprocess.run(command, stdout=subprocess.PIPE, text=True)
+
+
+def test_all_features_stay_correct_under_faults(tmp_path):
+    result = run_soak(tmp_path)
+    assert result.returncode == 0, result.stdout
+    assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_one_removed_row_fails_the_run(tmp_path):
+    result = run_soak(tmp_path, "--plant-fault")
+    assert result.returncode == 1, result.stdout
+    assert "lost 1 · unexpected 0 · mismatched 0 · duplicated 0" in result.stdout, result.stdout

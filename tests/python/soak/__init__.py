@@ -1,0 +1,13 @@
+"""The parts of the soak test, which `torture.py` runs.
+
+| Module | Purpose |
+|---|---|
+| `run` | The stages of a run |
+| `faults` | Kills, pauses and partitions |
+| `fleets` | The bulk of the points, and their comparison with views and restored backups |
+| `changes` | Deletes, updates and erasures, against a model |
+| `tasks` | A continuous query and alerts |
+| `operations` | Backups, tiering and moves |
+| `resources`, `plot` | Memory, open files, disk use and latency over time |
+| `workload` | A retrying client, and the thread that each workload runs in |
+"""

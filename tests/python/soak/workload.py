@@ -1,0 +1,135 @@
+"""A client that retries as an application would, and the base class of all workloads."""
+
+import collections
+import itertools
+import json
+import os
+import random
+import subprocess
+import threading
+import time
+import traceback
+import uuid
+
+from harness.history_checker import send_request
+from harness.netns_cluster import HEADERS, TOKEN
+
+# The database whose old days move to the object store. Those of `default` stay local.
+TIERED = "tiered"
+DAY_S = 86_400
+# Consecutive faults may delay an operation for this long.
+DEADLINE_S = 150
+ATTEMPT_TIMEOUT_S = 30
+RETRY_DELAY_S = 0.2
+
+
+def poll(description, find_problem):
+    """Repeats `find_problem` until it returns nothing, and otherwise fails with its last result."""
+    deadline = time.monotonic() + DEADLINE_S
+    while problem := find_problem():
+        assert time.monotonic() < deadline, (
+            f"timed out waiting until {description}: {problem!s:.2000}"
+        )
+        time.sleep(1)
+
+
+def difference(actual, expected):
+    """Describes how two lists of rows differ apart from their order, or returns None."""
+    actual, expected = collections.Counter(actual), collections.Counter(expected)
+    if actual == expected:
+        return None
+    missing, unexpected = list(expected - actual), list(actual - expected)
+    return (
+        f"{len(missing)} rows are missing, such as {missing[:3]}; "
+        f"{len(unexpected)} are unexpected, such as {unexpected[:3]}"
+    )
+
+
+def command_environment(cluster):
+    """Returns the environment of a client command: the token and the access to S3."""
+    variables = os.environ | cluster.environment
+    kept = {name: value for name, value in variables.items() if not name.startswith("ALLUVIUM")}
+    return kept | {"ALLUVIUM_TOKEN": TOKEN, "ALLUVIUM_URL": cluster.url("query-1")}
+
+
+def run_command(cluster, *arguments, check=True):
+    """Runs a subcommand of alluvium to completion."""
+    result = subprocess.run(
+        [cluster.binary, *map(str, arguments)],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        env=command_environment(cluster),
+        timeout=4 * DEADLINE_S,
+    )
+    assert not check or result.returncode == 0, f"{arguments}: {result.stdout}{result.stderr}"
+    return result
+
+
+class Client:
+    """Sends each request to the next node until one accepts it. Only a 503 is a valid failure."""
+
+    def __init__(self, write_urls, query_urls):
+        self.write_urls = itertools.cycle(write_urls)
+        self.query_urls = itertools.cycle(query_urls)
+        self.retries = 0
+
+    @classmethod
+    def for_cluster(cls, cluster):
+        return cls(*(map(cluster.url, cluster.nodes_with_role(r)) for r in ("ingest", "query")))
+
+    def send(self, urls, path, body, headers=HEADERS):
+        deadline = time.monotonic() + DEADLINE_S
+        for url in urls:
+            response = send_request(url, path, body, headers, ATTEMPT_TIMEOUT_S)
+            if response and response[0] < 300:
+                return response[1]
+
+            is_retryable = not response or response[0] == 503
+            assert is_retryable and time.monotonic() < deadline, f"{url}: {body:.200}: {response}"
+            self.retries += 1
+            time.sleep(RETRY_DELAY_S)
+
+    def write(self, db, lines):
+        """Writes lines whose times are in seconds."""
+        headers = HEADERS | {"Idempotency-Key": uuid.uuid4().hex}
+        self.send(self.write_urls, f"/write?db={db}&precision=s", "\n".join(lines), headers)
+
+    def sql(self, db, statement):
+        """Returns the rows as tuples."""
+        body = self.send(self.query_urls, f"/sql?db={db}&format=json", statement)
+        return [tuple(row.values()) for row in json.loads(body)]
+
+
+class Workload(threading.Thread):
+    """Repeats `step` during the faults, until it is stopped or fails."""
+
+    pause_s = 1
+
+    def __init__(self, cluster, args):
+        super().__init__(name=type(self).__name__, daemon=True)
+        self.cluster = cluster
+        self.args = args
+        self.client = Client.for_cluster(cluster)
+        self.rng = random.Random(f"{args.seed} {self.name}")
+        self.stopped = threading.Event()
+        # Completed operations by name, for the report.
+        self.counts = collections.Counter()
+        self.error = None
+
+    def run(self):
+        try:
+            while not self.stopped.wait(self.pause_s):
+                self.step()
+        except Exception as error:
+            print(f"\n{self.name} failed: {error!r:.500}", flush=True)
+            self.error = f"{self.name}: {traceback.format_exc()}"
+
+    def step(self):
+        raise NotImplementedError
+
+    def finish(self):
+        """Checks the healed cluster after the last step."""
+
+    def verify(self, client):
+        """Checks the final rows, once on the cluster and once on its restored backup."""
