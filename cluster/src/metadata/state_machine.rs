@@ -277,6 +277,20 @@ impl MetadataStateMachine {
         Ok(())
     }
 
+    /// Fails if the snapshot has a later version. Decoding ignores its new keys, so the next
+    /// snapshot would lack them.
+    pub(crate) fn ensure_version_at_most(&self, supported: ClusterVersion) -> Result<()> {
+        if self.state.version <= supported {
+            return Ok(());
+        }
+        Err(storage::Error::NewerFormat {
+            path: self.path.clone(),
+            found: self.state.version.get(),
+            supported: supported.get(),
+        }
+        .into())
+    }
+
     /// Fails if the snapshot does not cover the last purged log entry.
     pub(crate) fn ensure_no_gap(&self, purged: Option<u64>) -> Result<()> {
         let Some(purged) = purged.filter(|purged| self.next_index() <= *purged) else {

@@ -35,7 +35,7 @@ use crate::rpc_server::handlers::PeerHandlers;
 use crate::shard_map::ShardMap;
 use crate::startup::rejoin::{ROLLED_BACK, rejoin};
 use crate::state::command::Command;
-use crate::{Error, Result};
+use crate::{ClusterVersion, Error, Result};
 
 /// Default replication factor. A cluster with fewer nodes has fewer replicas.
 const DEFAULT_REPLICATION: u32 = 3;
@@ -226,6 +226,11 @@ impl MetadataStartup {
 
             let (state_machine, published) =
                 MetadataStateMachine::open(context.options.fs.clone(), dir.join("snapshot"))?;
+            let readable = context
+                .options
+                .max_cluster_version
+                .max(ClusterVersion::LATEST);
+            state_machine.ensure_version_at_most(readable)?;
             state_machine.ensure_no_gap(log.log().purged_index())?;
             Ok((log, (state_machine, published)))
         })
