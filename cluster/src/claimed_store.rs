@@ -29,6 +29,7 @@ use tokio::time::Instant;
 
 use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
+use crate::data_dir::store_owner;
 use crate::metadata::MetadataClient;
 use crate::state::claims::{Claim, Claims};
 use crate::state::command::Command;
@@ -202,10 +203,25 @@ impl ClaimedStore {
                 (self.deletable_from.get()).is_some_and(|at| *at <= Instant::now());
             self.claim().await?;
             if is_uncontested {
-                return Ok(());
+                return self.ensure_no_original().await;
             }
             let deletable_from = self.deletable_from.get().expect("a claim has succeeded");
             tokio::time::sleep_until(*deletable_from).await;
+        }
+    }
+
+    /// Fails if this data directory is a copy whose original may still need the objects.
+    async fn ensure_no_original(&self) -> Result<()> {
+        let fs = self.context.options.fs.clone();
+        let dir = self.context.options.data_dir.clone();
+        match run_blocking(move || Ok(store_owner::find_original(&*fs, &dir))).await? {
+            None => Ok(()),
+            Some(original) => Err(Error::Unavailable(format!(
+                "no object in {} is deleted, because this data directory is a copy of {}: remove \
+                 or rename that directory if it is no longer needed",
+                self.url,
+                original.display()
+            ))),
         }
     }
 
@@ -281,6 +297,10 @@ impl ClaimedStore {
 
     /// Ends a conflict in favor of this history. The other one then finds a conflict in turn.
     pub(crate) async fn take_over(&self, conflict: &StoreConflict) -> Result<()> {
+        let fs = self.context.options.fs.clone();
+        let dir = self.context.options.data_dir.clone();
+        run_blocking(move || store_owner::record_owner(&*fs, &dir)).await?;
+
         let through = conflict.sequence;
         self.propose(Command::AcceptClaims { through }).await?;
         tracing::warn!(url = %self.url, "taking over the object store");

@@ -401,6 +401,8 @@ def main():
         finally:
             node.kill()
             pathlib.Path("node.log").write_text("".join(node.output))
+        # This file holds the path of the scratch directory.
+        (DATA / "object-store-owner").unlink()
         verify_coverage()
 
         target.mkdir(parents=True)

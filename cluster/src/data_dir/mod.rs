@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `identity` | Cluster, node and replica ids |
 //! | `state_file` | Small files that are read and replaced atomically |
+//! | `store_owner` | The object store of the directory, and detection of a copy |
 //! | `tombstone` | Crash-safe deletion of a removed replica |
 //! | `disk_space` | Free space monitoring |
 //! | `watchdog` | Disk stall detection |
@@ -15,5 +16,6 @@ pub(crate) mod disk_space;
 pub(crate) mod identity;
 pub(crate) mod set_aside;
 pub(crate) mod state_file;
+pub(crate) mod store_owner;
 pub(crate) mod tombstone;
 pub(crate) mod watchdog;

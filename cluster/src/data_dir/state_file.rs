@@ -32,6 +32,7 @@ pub(crate) enum StateFileKind {
     Replicas = 4,
     History = 5,
     ObjectStore = 6,
+    StoreOwner = 7,
 }
 
 /// The only format version that this binary reads and writes. Startup reads the identity first, so

@@ -4,6 +4,7 @@
 //! URL/<cluster id>/<database>/<table>/day=YYYY-MM-DD/*.parquet   the tiered files
 //! URL/<cluster id>/.claims/*                                     see `claimed_store`
 //! DIR/object-store                                               the URL, for offline checks
+//! DIR/object-store-owner                                         see `data_dir::store_owner`
 //! DIR/object-cache/                                              ranges of them; emptied at start
 //! ```
 //!
@@ -34,6 +35,7 @@ use self::client::BlockingClient;
 pub use self::offline::{StoreReport, check_object_store};
 pub(crate) use self::sweeper::ObjectSweeper;
 use crate::config::ClusterOptions;
+use crate::data_dir::store_owner;
 use crate::{Error, Result};
 
 /// The cache's directory in the data directory.
@@ -65,7 +67,7 @@ pub(crate) fn open(
     })?;
 
     // A node must also start on a full disk.
-    if let Err(error) = offline::remember_url(&*options.fs, &options.data_dir, &tier.url) {
+    if let Err(error) = store_owner::record_use(&*options.fs, &options.data_dir, &tier.url) {
         tracing::warn!(%error, "failed to record the URL of the object store");
     }
 

@@ -16,12 +16,10 @@ use super::LostObject;
 use super::listing::ObjectLister;
 use crate::claimed_store::{RETRY_PERIOD, StoreConflict, list_claims};
 use crate::data_dir::identity::Identity;
-use crate::data_dir::state_file::{self, StateFileKind};
+use crate::data_dir::store_owner::recall_url;
 use crate::metadata::MetadataStateMachine;
 use crate::{Error, ObjectStoreUrl, Result};
 
-/// The file in the data directory that holds the URL with which the node last started.
-const URL_FILE: &str = "object-store";
 const CLAIMS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The findings of [`check_object_store`].
@@ -34,21 +32,6 @@ pub struct StoreReport {
     pub lost: Vec<LostObject>,
     /// Number of objects of which only the size was checked, because they are not in a directory.
     pub unread: usize,
-}
-
-/// Records the URL in the data directory, unless it is there already.
-pub(super) fn remember_url(fs: &dyn FileSystem, dir: &Path, url: &ObjectStoreUrl) -> Result<()> {
-    if recall_url(fs, dir).as_ref() == Some(url) {
-        return Ok(());
-    }
-    let text = url.to_string();
-    let path = dir.join(URL_FILE);
-    state_file::save(fs, &path, StateFileKind::ObjectStore, text.as_bytes())
-}
-
-fn recall_url(fs: &dyn FileSystem, dir: &Path) -> Option<ObjectStoreUrl> {
-    let text = state_file::load(fs, &dir.join(URL_FILE), StateFileKind::ObjectStore).ok()??;
-    String::from_utf8(text).ok()?.parse().ok()
 }
 
 /// Compares the object store with the `manifests` and the metadata in `data_dir`. `store` defaults

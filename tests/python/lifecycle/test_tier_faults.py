@@ -194,6 +194,20 @@ def test_fresh_copy_beside_the_original_stops_both_until_one_is_chosen(original,
     assert is_healthy(original)
 
 
+def test_copy_of_a_stopped_node_deletes_objects_only_once_the_original_is_gone(original, store):
+    move(original, readings(10))
+    assert original.stop() == 0
+    objects = store.objects("d")
+
+    with started(copy_of(original), f"file://{store.root}") as copy:
+        copy.sql("DROP TABLE m PURGE", db="d")
+        wait_until("a sweep is refused", lambda: has_logged(copy, f"copy of {original.data_dir}"))
+        assert objects and store.objects("d") == objects
+
+        original.data_dir.rename(original.data_dir.with_name("retired"))
+        wait_until("the objects are deleted", lambda: not store.objects("d"))
+
+
 @pytest.mark.slow
 def test_old_copy_takes_over_on_request(original, store):
     rows = move(original, readings(10))
