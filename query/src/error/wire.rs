@@ -37,6 +37,12 @@ pub(crate) enum WireError {
     Internal(String),
 }
 
+/// An error of the coordinator's own stages. It keeps its type within the process, and its text is
+/// the wire form, because a shuffle may send it to the coordinator by way of another node.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", WireError::from_error(.0).encode())]
+pub(crate) struct PortableError(#[source] pub(crate) Error);
+
 impl WireError {
     /// Converts an error to its wire form.
     pub(crate) fn from_error(e: &Error) -> WireError {
@@ -140,6 +146,20 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn error_of_a_local_stage_stays_retryable_as_a_value_and_as_text() {
+        use datafusion::common::DataFusionError::External;
+
+        let error = PortableError(cluster::Error::NoLeader { shard: ShardId(5) }.into());
+        for wrapped in [
+            External(error.to_string().into()),
+            External(Box::new(error)),
+        ] {
+            let received = Error::from(wrapped);
+            assert!(matches!(received, Error::ShardMoved { .. }), "{received:?}");
+        }
+    }
 
     #[test]
     fn errors_round_trip_through_text() {

@@ -27,7 +27,7 @@ use sql::session_zone::TimeZone;
 use tokio::sync::{OnceCell, SetOnce};
 
 use crate::error::Error;
-use crate::error::wire::WireError;
+use crate::error::wire::{PortableError, WireError};
 use crate::options::{
     Consistency, DEFAULT_MAX_LAG, Dialect, Optimizations, PartialResults, RunOptions,
 };
@@ -241,7 +241,7 @@ impl QueryContext {
         if self.is_remote {
             DataFusionError::Execution(WireError::from_error(&e).encode())
         } else {
-            e.into_datafusion()
+            DataFusionError::External(Box::new(PortableError(e)))
         }
     }
 
