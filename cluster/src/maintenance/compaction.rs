@@ -26,6 +26,11 @@ use crate::{Error, Result};
 const IDLE_AFTER: Duration = Duration::from_secs(3600);
 /// A day that has received no file for this long, although the shard was flushed, is finished.
 const FINISHED_AFTER: Duration = Duration::from_secs(120);
+/// A load of the last-value cache that takes this long is followed by a pause.
+const SLOW_CACHE_LOAD: Duration = Duration::from_secs(2);
+/// That pause, in multiples of the load's duration.
+const CACHE_LOAD_PAUSE_FACTOR: u32 = 9;
+const MAX_CACHE_LOAD_PAUSE: Duration = Duration::from_secs(600);
 
 /// Tracks the flushed index of a while ago. Wall-clock time is not used, because devices may write
 /// to any day at any time.
@@ -234,6 +239,24 @@ impl MaintenanceContext {
         scrubbed.await.unwrap_or_default()
     }
 
+    /// Loads the missing last-value caches, unless a slow load has paused that. `COMPACT` always
+    /// loads them.
+    async fn load_last_cache(&self, mode: CompactionMode) -> Result<()> {
+        let is_paused = Instant::now() < *self.next_cache_load.lock();
+        if is_paused && !matches!(mode, CompactionMode::Full { .. }) {
+            return Ok(());
+        }
+
+        let load = |store: &Shard, catalog: &Catalog| {
+            let started = Instant::now();
+            store.load_last_cache(catalog, store.closing());
+            Ok(started.elapsed())
+        };
+        let elapsed = self.run_job(MaintenanceJob::Compact, load).await?;
+        *self.next_cache_load.lock() = Instant::now() + pause_after_cache_load(elapsed);
+        Ok(())
+    }
+
     /// Compacts until there is nothing left to do, or until `should_continue` returns `false` after
     /// a step.
     async fn compact(
@@ -245,12 +268,7 @@ impl MaintenanceContext {
     ) -> Result<()> {
         loop {
             self.replica.ensure_running()?;
-            let load_last_cache = |store: &Shard, catalog: &Catalog| {
-                store.load_last_cache(catalog, store.closing());
-                Ok(())
-            };
-            self.run_job(MaintenanceJob::Compact, load_last_cache)
-                .await?;
+            self.load_last_cache(mode).await?;
             if self.is_stopping() {
                 return Err(Error::ShuttingDown);
             }
@@ -292,6 +310,19 @@ impl MaintenanceContext {
     }
 }
 
+/// Returns the time that is left to compactions after a load of the last-value cache.
+///
+/// A flush aborts a load, which then starts again. Without a pause, a load that is slower than the
+/// flushes would allow one compaction per flush, and the growing number of files would slow it
+/// further.
+fn pause_after_cache_load(elapsed: Duration) -> Duration {
+    if elapsed < SLOW_CACHE_LOAD {
+        Duration::ZERO
+    } else {
+        (elapsed * CACHE_LOAD_PAUSE_FACTOR).min(MAX_CACHE_LOAD_PAUSE)
+    }
+}
+
 /// Returns whether tiling is switched off for a measurement, like the optimizations of queries.
 fn is_tiling_disabled() -> bool {
     let disabled = std::env::var("ALLUVIUM_DISABLED_OPTIMIZATIONS").unwrap_or_default();
@@ -307,6 +338,12 @@ mod tests {
             since: LogIndex(since),
             load_start: load_start.map(LogIndex),
         })
+    }
+
+    #[test]
+    fn slow_cache_loads_leave_most_of_the_time_to_compactions() {
+        let pause = |seconds| pause_after_cache_load(Duration::from_secs(seconds)).as_secs();
+        assert_eq!([1, 10, 3_600].map(pause), [0, 90, 600]);
     }
 
     #[test]

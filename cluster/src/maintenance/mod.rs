@@ -183,6 +183,7 @@ impl ShardMaintenance {
             object_store: object_store.clone(),
             seal_log_bytes: (SEAL_LOG_FACTOR * options.flush_bytes as u64).max(retained_log_bytes),
             load_end: load_end.clone(),
+            next_cache_load: Mutex::new(Instant::now()),
             made_progress: AtomicBool::new(false),
         };
 
@@ -263,6 +264,8 @@ struct MaintenanceContext {
     /// The flushed index at the end of a load. The flush task sets it, and the compaction task takes
     /// it.
     load_end: Arc<Mutex<Option<LogIndex>>>,
+    /// The earliest time for the next background load of the last-value cache.
+    next_cache_load: Mutex<Instant>,
     /// Whether this task has applied an edit since its last failure, which resets the backoff.
     made_progress: AtomicBool,
 }
