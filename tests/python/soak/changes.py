@@ -42,7 +42,9 @@ class Changes(Workload):
         self.model = collections.defaultdict(dict)
         self.schedule = []
         # An erasure also purges logs and deletes orphaned files, which would hide their growth.
-        self.erasures_end = time.monotonic() + args.seconds / 2
+        # The second half of the run therefore has none.
+        offsets = range(10, args.seconds // 2, max(60, args.seconds // 12))
+        self.erasure_times = [time.monotonic() + offset for offset in offsets]
 
         # One day is tiered from the start, one is tiered during the run, and one stays local.
         span_s = TIME_SCALE * args.seconds
@@ -71,9 +73,11 @@ class Changes(Workload):
         if not self.schedule:
             statements = [self.delete_by_time, self.delete_by_field, self.update]
             later = 14 * [self.write] + 2 * statements
-            erasures = [self.erase] if time.monotonic() < self.erasures_end else []
             # Even a short run has every kind of operation.
-            self.schedule = [*statements, *erasures, *self.rng.sample(later, len(later))]
+            self.schedule = [*statements, *self.rng.sample(later, len(later))]
+        if self.erasure_times and self.erasure_times[0] < time.monotonic():
+            del self.erasure_times[0]
+            self.schedule.insert(0, self.erase)
         operation = self.schedule.pop(0)
         device = self.rng.choice(self.writable)
 

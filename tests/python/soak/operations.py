@@ -8,7 +8,7 @@ import time
 from harness.dev_cluster import ERROR_PATTERN
 from harness.netns_cluster import TOKEN
 from harness.server import Server
-from soak.workload import TIERED, Client, Workload, poll, run_command
+from soak.workload import TIERED, Client, Workload, run_command
 
 
 @dataclasses.dataclass
@@ -29,10 +29,15 @@ class Backups(Workload):
         self.latest = None
 
     def step(self):
-        poll("a backup succeeds", self.try_backup)
+        # A backup fails if faults abort several of its snapshots in a row.
+        while self.try_backup() and not self.stopped.wait(1):
+            pass
+
+    def finish(self):
+        assert self.counts["complete"] > self.counts["failed"], f"see backups.log: {self.counts}"
 
     def try_backup(self):
-        """Returns the error output if the backup fails, which it may during a long outage."""
+        """Returns the error output if the backup fails."""
         min_rows = dict(self.fleets.row_counts)
         result = run_command(self.cluster, "backup", "--to", self.url, "--keep", 2, check=False)
         with open(self.cluster.log("backups"), "a") as log:

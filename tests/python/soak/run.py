@@ -18,7 +18,7 @@ from soak.fleets import MQTT_PORT, WATCHES, Fleets
 from soak.operations import Backups, Moves, Tiering
 from soak.resources import MAX_OPEN_FILES, MEMORY_MIB, Latency, ObjectStoreUse, Resources, Samples
 from soak.tasks import Alerts, ContinuousQuery
-from soak.workload import TIERED, run_command
+from soak.workload import TIERED, poll, run_command
 
 # One more storage node than replicas, so that shards can move.
 NODE_COUNTS = {"storage": 4, "ingest": 2, "query": 2}
@@ -169,7 +169,7 @@ class Run:
         with self.stage("restore the last backup that began under faults"):
             self.backups.verify_latest([])
         with self.stage("make a final backup, and restore it"):
-            self.backups.step()
+            poll("a backup succeeds", self.backups.try_backup)
             self.backups.verify_latest(self.workloads)
 
     def verify_other_replicas(self):
