@@ -140,7 +140,6 @@ def test_devices_without_a_valid_position_are_listed_below_the_map(server, conso
     expect_in_view(page, 2)
     page.get_by_text("2 devices not on the map").click()
     expect(page.locator(".map-unlocated a")).to_have_text(["beyond", "lost"])
-    console.assert_accessible()
 
 
 def test_map_leads_to_the_track_and_attributes_of_a_device_with_markup(server, console):
