@@ -1,7 +1,7 @@
 """Runs a benchmark of alluvium. `bench CASE --help` describes a case and its flags.
 
-The results are only meaningful on an otherwise idle machine. A missed goal does not change the exit
-code, but a failed request or a wrong result does.
+The results are only meaningful on an otherwise idle machine. A failed request or a wrong result
+makes the exit code 1.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The parts that all reports share: the machine, ratios with their goals, and tables."""
+"""The parts that all reports share: the machine, ratios and tables."""
 
 import datetime
 import json
@@ -38,21 +38,15 @@ def format_number(value):
     return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
-def ratio_row(label, value, at_most=None, at_least=None):
-    row = {"ratio": label, "value": value}
-    if at_most is not None:
-        row |= {"goal": f"at most {at_most}", "is_met": value is not None and value <= at_most}
-    if at_least:
-        row |= {"goal": f"at least {at_least}", "is_met": value is not None and value >= at_least}
-    return row
+def ratio_row(label, value):
+    return {"ratio": label, "value": value}
 
 
 def ratio_table(ratios):
-    rows = [["Ratio", "Value", "Goal", ""]]
+    rows = [["Ratio", "Value"]]
     for row in ratios:
-        verdict = {True: "met", False: "missed", None: ""}[row.get("is_met")]
-        verdict = "not measured" if row["value"] is None else verdict
-        rows.append([row["ratio"], format_number(row["value"]), row.get("goal", ""), verdict])
+        value = "not measured" if row["value"] is None else format_number(row["value"])
+        rows.append([row["ratio"], value])
     return rows
 
 

@@ -4,8 +4,8 @@ Empty nodes take the same load in turns, with and without the alerts. The alerts
 within the first interval, so the load should last at least that long. Two look for silence, and the
 others compare the last value of a field with a threshold.
 
-    ingest_ratio        goal: at least 0.9
-    month_to_day        goal: at most 1.5
+    ingest_ratio        the rate with the alerts to that without
+    month_to_day        the time of the silence alert over 30 days to that over one
 """
 
 import concurrent.futures

@@ -5,8 +5,8 @@ map's query is that of the console for the whole world. It is compared with a qu
 latest position of every device as Arrow, which is the cheapest format, and as JSON, which a browser
 would have to fetch.
 
-    attribute_to_tag    goal: at most 2
-    map_to_latest       goal: at most 2
+    attribute_to_tag    the time of the average by the attribute to that by the tag
+    map_to_latest       the time of the map's query to that of `latest()` as Arrow
 """
 
 import random

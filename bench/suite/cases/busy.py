@@ -6,8 +6,6 @@ and one client per node writes a row for each of 200 devices, again and again. I
 
     elections   the increase of the shards' terms, which includes leadership transfers
     errors      writes that failed in any other way, or were not acknowledged within two minutes
-
-The goal is no election beside 8 loops per core, and at most one per shard beside 32.
 """
 
 import concurrent.futures

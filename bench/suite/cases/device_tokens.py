@@ -4,8 +4,8 @@ The devices share their connections, as behind a proxy, so consecutive requests 
 tokens. In the attack, one device and one client with forged tokens each send as fast as the node
 responds, on 32 connections. The issuer has the default quotas.
 
-    own_to_shared       goal: at least 0.8
-    attacked_to_quiet   goal: at least 0.5
+    own_to_shared       the rate with a token per device to that with a shared token
+    attacked_to_quiet   the rate during the attack to that without
     first_requests      the rate while every token is new to the node
 """
 

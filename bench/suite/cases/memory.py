@@ -166,6 +166,6 @@ CASE = Case(
         number("--clients", "number of query clients", 4, minimum=0),
         number("--shards", "number of shards", 2),
         number("--memory-mib", "memory_bytes of the node, in MiB", 400),
-        number("--limit-mib", "the goal for its anonymous memory, in MiB", 512),
+        number("--limit-mib", "limit of its anonymous memory, in MiB", 512),
     ],
 )

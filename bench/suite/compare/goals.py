@@ -1,4 +1,4 @@
-"""The ratios of one run that the project's goals refer to."""
+"""The ratios that summarize each suite of a run."""
 
 import statistics
 
@@ -17,8 +17,6 @@ from suite.contestants import (
 from suite.report import ratio_row
 
 DASHBOARD_PEERS = [QUESTDB, DUCKDB, CLICKHOUSE]
-# The goal for the geometric mean of the query times, relative to the best of `DASHBOARD_PEERS`.
-DASHBOARD_GOALS = {"day": 0.7, "month": 1.0}
 
 
 def time_ratio(results, engine, rivals):
@@ -40,13 +38,13 @@ def describe_rivals(rivals):
     return f"the best of {', '.join(others)} and {last}" if others else last
 
 
-def query_ratios(suite, engine, rivals, mean_goal=None, worst_goal=None):
+def query_ratios(suite, engine, rivals):
     ratios = [time_ratio(results, engine, rivals) for results in suite["queries"].values()]
     is_complete = None not in ratios
     to = describe_rivals(rivals)
     mean = statistics.geometric_mean(ratios) if is_complete else None
-    yield ratio_row(f"{engine} to {to}, geometric mean", mean, mean_goal)
-    yield ratio_row(f"{engine} to {to}, worst", max(ratios) if is_complete else None, worst_goal)
+    yield ratio_row(f"{engine} to {to}, geometric mean", mean)
+    yield ratio_row(f"{engine} to {to}, worst", max(ratios) if is_complete else None)
 
 
 def baseline_ratio(suite, suffixes, read):
@@ -66,24 +64,23 @@ def baseline_ratio(suite, suffixes, read):
 def late_ratios(suite):
     for build in (ALLUVIUM, BASELINE):
         if build in suite["engines"]:
-            goal = 1.3 if build == ALLUVIUM else None
             for suffix in (WITH_LATE_ROWS, WITH_RESENT_WRITES):
-                yield from query_ratios(suite, build + suffix, [build], goal)
+                yield from query_ratios(suite, build + suffix, [build])
 
 
 def live_ratios(suite):
     for name, result in suite["engines"].items():
         # A comparison with an overloaded server would say little.
         share = result.get("live", {}).get("sustained_share")
-        yield ratio_row(f"{name}, sustained share of the offered load", share, at_least=0.8)
+        yield ratio_row(f"{name}, sustained share of the offered load", share)
     if QUESTDB in suite["engines"]:
-        yield from query_ratios(suite, ALLUVIUM, [QUESTDB], 0.5)
+        yield from query_ratios(suite, ALLUVIUM, [QUESTDB])
     if BASELINE in suite["engines"]:
         yield from query_ratios(suite, ALLUVIUM, [BASELINE])
 
 
 def suite_ratios(name, suite):
-    """Yields the ratios of one suite. Those without a `goal` are for information."""
+    """Yields the ratios of one suite."""
     if name == "late":
         return late_ratios(suite)
     if name == "live":
@@ -96,21 +93,18 @@ def loaded_ratios(name, suite):
     has_baseline = BASELINE in suite["engines"]
     for build in [ALLUVIUM, BASELINE] if has_baseline else [ALLUVIUM]:
         if name == "iot":
-            goal = 0.6 if build == ALLUVIUM else None
-            yield from query_ratios(suite, compacted(build), [on_files_of(build)], goal)
+            yield from query_ratios(suite, compacted(build), [on_files_of(build)])
         elif suite["queries"]:
             peers = select_peers(suite)
-            has_goals = build == ALLUVIUM and peers == DASHBOARD_PEERS
-            goals = (DASHBOARD_GOALS[name], 1.5) if has_goals else ()
             for engine in (build, compacted(build)):
-                yield from query_ratios(suite, engine, peers, *goals)
+                yield from query_ratios(suite, engine, peers)
     if not has_baseline:
         return
     suffixes = ["", AFTER_COMPACT] if suite["queries"] else [""]
     rate = baseline_ratio(suite, suffixes, lambda result: result["ingest"]["rows_per_s"])
-    yield ratio_row("ingest rate to baseline", rate, at_least=0.95)
+    yield ratio_row("ingest rate to baseline", rate)
     if suite["queries"]:
         for suffix in suffixes:
             size = baseline_ratio(suite, [suffix], lambda result: result["bytes_per_row"])
-            yield ratio_row(f"bytes{suffix} to baseline", size, at_most=1.1)
+            yield ratio_row(f"bytes{suffix} to baseline", size)
             yield from query_ratios(suite, ALLUVIUM + suffix, [BASELINE + suffix])

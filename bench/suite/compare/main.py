@@ -4,8 +4,8 @@ Installs the peers below the target directory, loads the same lines into each, c
 against DuckDB, and writes report.json, report.html and queries.svg to `--out` or TARGET/compare.
 
   bench compare                                                everything, with 10 million rows
-  bench compare --suites day,month --peers questdb,clickhouse  the dashboard goals
-  bench compare --suites late,live --peers questdb             the goals for late and repeated rows
+  bench compare --suites day,month --peers questdb,clickhouse  the dashboard queries
+  bench compare --suites late,live --peers questdb             late and repeated rows
   bench compare --against OLD_BINARY --peers ''                before and after a change
 """
 

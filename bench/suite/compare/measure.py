@@ -225,6 +225,6 @@ def warm_up(server, query, dataset, time_range):
 
 
 def should_continue(engine, result, limit_s):
-    """Returns whether an engine runs the next round. Those in a goal have no time limit."""
+    """Returns whether an engine runs the next round. Those in a ratio have no time limit."""
     is_limited = isinstance(engine, (engines.InfluxDb, engines.VictoriaMetrics))
     return "error" not in result and not (is_limited and sum(result["ms"]) > limit_s * 1000)

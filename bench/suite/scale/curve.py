@@ -37,7 +37,7 @@ class ScaleCase:
     rounds: int = 3
     # Whether `--percent` leaves `sizes` unchanged.
     has_fixed_sizes: bool = False
-    # Whether the goals are ratios to the baseline, which then takes part in every round.
+    # Whether the ratios are relative to the baseline, which then takes part in every round.
     is_relative_to_baseline: bool = False
 
 
@@ -118,7 +118,7 @@ class CaseRun:
     def plan(self):
         """Returns the points in the order of their measurements.
 
-        The first round covers all points, and later ones only those in a goal.
+        The first round covers all points, and later ones only those in a ratio.
         """
         ends = (self.sizes[0], self.sizes[-1])
         order = []
@@ -146,19 +146,19 @@ class CaseRun:
             if all(later.size != point.size for later in plan[number:]):
                 shutil.rmtree(point.directory.parent)
 
-    def goal_rows(self, label, read, **goal):
-        """Yields `read(curve)` for each build. Only alluvium is held to the goal."""
+    def ratio_rows(self, label, read):
+        """Yields `read(curve)` for each build."""
         for name, curve in self.curves.items():
             if name == BASELINE:
                 yield ratio_row(f"{label} ({BASELINE})", read(curve))
             else:
-                yield ratio_row(label, read(curve), **goal)
+                yield ratio_row(label, read(curve))
 
-    def growth_rows(self, figure, **goal):
+    def growth_rows(self, figure):
         """Yields the ratio of `figure` at the largest size to that at the smallest."""
         sizes = f"{self.sizes[-1]:,} {self.case.dimension} to {self.sizes[0]:,}"
         label = f"{self.case.figures[figure]}, {sizes}"
-        return self.goal_rows(label, lambda curve: ratio(curve[-1], curve[0], figure), **goal)
+        return self.ratio_rows(label, lambda curve: ratio(curve[-1], curve[0], figure))
 
 
 @functools.cache

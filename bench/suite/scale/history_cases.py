@@ -90,8 +90,8 @@ def measure_latest(run):
 
 
 def latest_ratios(run):
-    yield from run.growth_rows("repeated_ms", at_most=1.5)
-    yield from run.growth_rows("first_ms", at_most=1.5)
+    yield from run.growth_rows("repeated_ms")
+    yield from run.growth_rows("first_ms")
 
 
 def check_table(node, table):
@@ -169,8 +169,8 @@ def restart_ratios(run):
 
     tables = run.sizes[-1]
     label = f"start after kill -9 to a clean start, {tables} tables"
-    yield from run.goal_rows(label, replay_ratio, at_most=3)
-    yield from run.goal_rows(f"files per table and day, {tables} tables", file_ratio, at_most=0.1)
+    yield from run.ratio_rows(label, replay_ratio)
+    yield from run.ratio_rows(f"files per table and day, {tables} tables", file_ratio)
 
 
 LATEST = ScaleCase(

@@ -1,12 +1,12 @@
 """Cost as devices, days, shards and tables grow.
 
-Prints the ratios of each case with their goals, and writes CASE.json and CASE.svg to `--out` or
-TARGET/scale. A failure of the baseline does not change the exit code.
+Prints the ratios of each case, and writes CASE.json and CASE.svg to `--out` or TARGET/scale.
+A failure of the baseline does not change the exit code.
 
   bench scale                         all cases
   bench scale --against OLD_BINARY    before and after a change
   bench scale --cases idle,restart    two cases
-  bench scale --percent 10            a quick run; its ratios say little about the goals
+  bench scale --percent 10            a quick run with a tenth of the sizes
 """
 
 import dataclasses
@@ -87,7 +87,7 @@ CASE = Case(
         subset("--cases", "cases to run", CASES),
         Option("--percent", "share of the full sizes and idle times", type=positive, default=100),
         number("--rounds", "measurements at each end of a curve [default: 1 to 7]", None),
-        number("--connections", "connections of `shards`", shard_cases.GOAL_CONNECTIONS),
+        number("--connections", "connections of `shards`", 32),
         number("--settle-seconds", "wait after the load of `history`", 120, minimum=0),
         Option("--timeout", "seconds for one load, statement or start", type=positive, default=600),
         Option("--against-timeout", "the same for the baseline", type=positive, default=120),

@@ -99,10 +99,7 @@ def curve_chart(report):
         parts += [marker(build, x, 16, build), text(x + 12, 16, build)]
     for number, figure in enumerate(list(report["figures"])[:PANELS]):
         parts += panel(report, figure, number * PANEL_WIDTH)
-    notes = [
-        f"{label}: {value}" + (f" (goal: {goal}; {verdict})" if goal else "")
-        for label, value, goal, verdict in ratio_table(report["ratios"])[1:]
-    ]
+    notes = [f"{label}: {value}" for label, value in ratio_table(report["ratios"])[1:]]
     notes += [
         failure.partition("\n")[0][:140]
         for build in report["curves"]

@@ -152,7 +152,6 @@ class PresentQuery:
     # Takes a Present, and returns the correct rows in any order. Other columns are ignored.
     expected: Callable
     is_influxql: bool = False
-    has_goal: bool = True
 
 
 def select(rows, columns="device_id time temp", prefix=""):
@@ -257,7 +256,6 @@ QUERIES = {
     "LIKE: maxima of all days": PresentQuery(
         f"SELECT device_id, max(temp) AS temp FROM m WHERE {OF_PREFIX} GROUP BY 1",
         prefix_maxima,
-        has_goal=False,
     ),
 }
 
@@ -407,13 +405,13 @@ def divide(dividends, divisors, allowance=0):
 
 
 def ratios(run):
-    for name, query in QUERIES.items():
+    for name in QUERIES:
 
         def growth(curve):
             return divide(curve[-1].samples.get(name), curve[0].samples.get(name), ALLOWANCE_MS)
 
         label = f"{name}, {DAYS[-1]} days to {DAYS[0]}"
-        yield from run.goal_rows(label, growth, at_most=2 if query.has_goal else None)
+        yield from run.ratio_rows(label, growth)
 
     def size_ratio(curve):
         samples = curve[-1].samples
@@ -421,7 +419,7 @@ def ratios(run):
 
     settle_s = run.context.arguments.settle_seconds
     label = f"bytes {settle_s} s after loading {DAYS[-1]} days to those after COMPACT"
-    yield from run.goal_rows(label, size_ratio, at_most=1.2)
+    yield from run.ratio_rows(label, size_ratio)
 
 
 HISTORY = ScaleCase(

@@ -15,7 +15,6 @@ COOL_DOWN_S = 5
 IDLE_S, BUSY_S = 15, 10
 BUSY_LOOPS_PER_CORE = 2
 THREAD_SAMPLES = 10
-GOAL_CONNECTIONS = 32
 
 
 def warm_up(run, nodes, path):
@@ -60,8 +59,7 @@ def measure_writes(run):
 
 def write_ratios(run):
     connections = run.context.arguments.connections
-    goal = 0.6 if connections == GOAL_CONNECTIONS else None
-    for row in run.growth_rows("rows_per_s", at_least=goal):
+    for row in run.growth_rows("rows_per_s"):
         yield row | {"ratio": f"{connections} connections, {row['ratio']}"}
 
 
@@ -103,10 +101,10 @@ def measure_idle(run):
 
 
 def idle_ratios(run):
-    yield from run.growth_rows("cpu_percent", at_most=4)
-    yield from run.growth_rows("threads", at_most=1)
+    yield from run.growth_rows("cpu_percent")
+    yield from run.growth_rows("threads")
     label = f"elections with {run.sizes[-1]} shards"
-    yield from run.goal_rows(label, lambda curve: curve[-1].median("elections"), at_most=0)
+    yield from run.ratio_rows(label, lambda curve: curve[-1].median("elections"))
 
 
 SHARDS = ScaleCase(

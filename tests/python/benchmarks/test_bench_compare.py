@@ -58,11 +58,11 @@ def test_all_peers_agree_with_duckdb(tmp_path):
     assert "DuckDB on files of alluvium" in suites["iot"]["queries"]["avg-load"]
     assert all(result["bytes_per_row"] > 0 for result in suites["month"]["engines"].values())
 
-    goal = read_ratios(suites["month"])[
+    row = read_ratios(suites["month"])[
         "alluvium to the best of QuestDB, DuckDB and ClickHouse, geometric mean"
     ]
     expected = mean_ratio(suites["month"], "alluvium", "QuestDB", "DuckDB", "ClickHouse")
-    assert (goal["value"], goal["goal"]) == (pytest.approx(expected), "at most 1.0")
+    assert row["value"] == pytest.approx(expected)
 
     assert "cannot express" in (tmp_path / "report.html").read_text()
     labels = set(xml.etree.ElementTree.parse(tmp_path / "queries.svg").getroot().itertext())
@@ -74,14 +74,13 @@ def test_queries_during_late_and_repeated_writes_agree_with_duckdb(tmp_path):
     load = ["--live-rows", "1000", "--live-queries", "10"]
     suites = compare(tmp_path, "--suites", "late,live", "--peers", "questdb", *load)
 
-    for suite, engine, rival, goal in [
-        ("late", "alluvium with late rows", "alluvium", "at most 1.3"),
-        ("late", "alluvium with resent writes", "alluvium", "at most 1.3"),
-        ("live", "alluvium", "QuestDB", "at most 0.5"),
+    for suite, engine, rival in [
+        ("late", "alluvium with late rows", "alluvium"),
+        ("late", "alluvium with resent writes", "alluvium"),
+        ("live", "alluvium", "QuestDB"),
     ]:
         row = read_ratios(suites[suite])[f"{engine} to {rival}, geometric mean"]
         assert row["value"] == pytest.approx(mean_ratio(suites[suite], engine, rival))
-        assert row["goal"] == goal
 
     for name in ("alluvium", "QuestDB"):
         assert 0 < suites["live"]["engines"][name]["live"]["rows_per_s"] <= 1000

@@ -25,7 +25,7 @@ def labels(path):
     return "\n".join(xml.etree.ElementTree.parse(path).getroot().itertext())
 
 
-def test_case_has_a_curve_and_a_goal(tmp_path):
+def test_case_has_a_curve_and_ratios_without_a_baseline(tmp_path):
     code, reports = scale(tmp_path, "--cases", ",".join(CASES), "--rounds", "1")
 
     assert code == 0
@@ -34,10 +34,13 @@ def test_case_has_a_curve_and_a_goal(tmp_path):
         points = report["curves"]["alluvium"]
         assert len(points) >= 3
         assert all(point["medians"].keys() == report["figures"].keys() for point in points)
-        assert report["ratios"]
+
+        chart = labels(tmp_path / f"{name}.svg")
+        assert "baseline" not in chart
+        assert bool(report["ratios"]) == (name != "cpu")
         for row in report["ratios"]:
-            assert (row["value"] is None) == (name == "cpu")
-            assert row["goal"] in labels(tmp_path / f"{name}.svg")
+            assert row["value"] is not None
+            assert row["ratio"] in chart
 
 
 def test_history_relates_each_query_and_the_settled_size(tmp_path):
