@@ -2,7 +2,7 @@
 
 import math
 
-from suite.compare.goals import describe_rivals, select_peers, time_ratio
+from suite.compare.ratios import describe_rivals, select_peers, time_ratio
 from suite.contestants import ALLUVIUM, WITH_LATE_ROWS, WITH_RESENT_WRITES, compacted
 from suite.report import format_number
 from suite.svg import STYLES, WIDTH, document, marker, text

@@ -11,7 +11,7 @@ against DuckDB, and writes report.json, report.html and queries.svg to `--out` o
 
 import contextlib
 
-from suite.compare import goals, report
+from suite.compare import ratios, report
 from suite.compare.peers import PEERS
 from suite.compare.suites import SUITES
 from suite.context import Case
@@ -66,7 +66,7 @@ def measure(context):
     results = report_header(arguments, *options) | {"suites": {}}
     with contextlib.closing(run_suites(context, peers)) as suites:
         for name, suite in suites:
-            results["suites"][name] = suite | {"ratios": list(goals.suite_ratios(name, suite))}
+            results["suites"][name] = suite | {"ratios": list(ratios.suite_ratios(name, suite))}
             # An interrupted run keeps the suites that it has completed.
             report.write_files(results, out)
 
