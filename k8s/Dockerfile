@@ -11,6 +11,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
 
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /alluvium /usr/local/bin/alluvium
+COPY LICENSE /usr/share/doc/alluvium/copyright
 # Numeric IDs let Kubernetes verify that the user is not root.
 USER 65532:65532
 # WORKDIR follows USER so that the user owns it. By default a node stores its data here.

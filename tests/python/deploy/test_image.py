@@ -158,7 +158,9 @@ def test_image_builds_and_runs_a_node_as_non_root(tmp_path):
             assert server.request("/write", "m,device_id=a v=1 1")[0] == 204
         finally:
             server.stop()
-        data = pathlib.Path(buildah("mount", container), "var/lib/alluvium/data")
+        root = pathlib.Path(buildah("mount", container))
+        assert "Apache License" in (root / "usr/share/doc/alluvium/copyright").read_text()
+        data = root / "var/lib/alluvium/data"
         assert (data.stat().st_uid, data.stat().st_gid) == (65532, 65532)
     finally:
         buildah("rm", "--all")
