@@ -8,13 +8,21 @@ import collections
 import json
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 LICENSE_FILE = re.compile(r"(licen[cs]e|copying|copyright|notice)(?!.*\.rs$)", re.IGNORECASE)
+# The paths are relative to the repository. Of a choice of licenses, the first one here is used.
+STANDARD_TEXTS = {
+    "Apache-2.0": "LICENSE",
+    "MIT": "alluvium/packaging/spdx/MIT.txt",
+    "BSD-3-Clause": "alluvium/packaging/spdx/BSD-3-Clause.txt",
+}
 INTRODUCTION = """\
 alluvium contains the Rust standard library (MIT OR Apache-2.0), the crates below, and the packages
 of its web console. Their licenses and notices follow the list. For a crate that is published
-without a license file, the standard text of the license in the list applies.
+without a license file, the standard text of its license is included; the list names its authors
+or its repository.
 """
 
 
@@ -27,16 +35,32 @@ def render(root):
         details = [f"{name}: {crate['license']}", crate["repository"], *crate["authors"]]
         sections.append("\n    ".join(filter(None, details)))
 
-        directory = Path(crate["manifest_path"]).parent
-        for path in sorted(directory.rglob("*")):
-            if LICENSE_FILE.match(path.name) and path.is_file():
-                text = path.read_text(errors="replace").strip()
-                files_by_text[text].append(f"== {name}: {path.relative_to(directory)}")
+        for title, path in find_license_files(crate, root).items():
+            text = path.read_text(errors="replace").strip()
+            files_by_text[text].append(f"== {name}: {title}")
 
     for text, files in files_by_text.items():
         sections += ["", *files, "", text]
     sections += ["", (root / "server/console/dist/LICENSES.txt").read_text()]
     return "\n".join(sections)
+
+
+def find_license_files(crate, root):
+    """Returns a crate's license files by title, or else the standard text of its license."""
+    directory = Path(crate["manifest_path"]).parent
+    files = {
+        str(path.relative_to(directory)): path
+        for path in sorted(directory.rglob("*"))
+        if LICENSE_FILE.match(path.name) and path.is_file()
+    }
+    if files:
+        return files
+
+    choices = (crate["license"] or "").split(" OR ")
+    for identifier, path in STANDARD_TEXTS.items():
+        if identifier in choices:
+            return {f"standard text of {identifier}": root / path}
+    sys.exit(f"missing license text for {crate['name']}: add {crate['license']} to STANDARD_TEXTS")
 
 
 def list_linked_crates(root):

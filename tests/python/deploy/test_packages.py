@@ -63,6 +63,7 @@ def test_deb_has_a_hardened_unit_and_documentation(machine):
     licenses = machine.run("grep ^== /usr/share/doc/alluvium/THIRD-PARTY-LICENSES.txt")
     for pattern in (r"tokio \S+ LICENSE", r"datafusion \S+ NOTICE", "zstd/LICENSE", "preact"):
         assert re.search(pattern, licenses), pattern
+    assert "standard text of MIT" in licenses
 
 
 def test_deb_serves_as_its_own_user_and_removal_keeps_the_data(machine):
