@@ -38,6 +38,9 @@ tls:
   # clients, and RELEASE-rpc-tls for mutual TLS between the nodes of a cluster.
   secretName: ""
   rpcSecretName: ""
+  # If the certificate for clients is from a public CA, a DNS name for which it is valid. Its Secret
+  # then needs no ca.crt. In a node's pod, this name resolves to the pod itself.
+  publicName: ""
 
 # Port 1883, or 8883 with TLS, on the single node or the ingest nodes.
 mqtt:
@@ -64,6 +67,9 @@ backup:
   secretName: ""
   # For files, an existing volume claim. It is mounted at /backups.
   claimName: ""
+  # The URL at which the job reaches the single node or the query nodes. The default is their
+  # Service. It is required with tls.publicName.
+  serverUrl: ""
   schedule: "0 3 * * *"
   timeZone: Etc/UTC
   # The number of backups to keep. 0 keeps all.

@@ -14,10 +14,27 @@ under `helm template`, so only the values are checked there.
 {{- if ne (hasPrefix "file:" .Values.backup.url) (not (empty .Values.backup.claimName)) }}
   {{- fail "invalid backup target: set backup.claimName if and only if backup.url starts with file:///backups" }}
 {{- end }}
+{{- if and .Values.tls.publicName (not .Values.tls.enabled) }}
+  {{- fail "unused tls.publicName: set tls.enabled too" }}
+{{- end }}
+{{- if and .Values.tls.publicName .Values.backup.url (not .Values.backup.serverUrl) }}
+  {{- fail (printf "missing backup.serverUrl: a public certificate cannot name a Service; set the URL that clients use for queries, such as https://%s:2558" .Values.tls.publicName) }}
+{{- end }}
 {{- range $component := list "ingest" "query" }}
   {{- $values := get $.Values $component }}
   {{- if gt (int $values.minReplicas) (int $values.maxReplicas) }}
     {{- fail (printf "invalid %s.minReplicas: use at most maxReplicas" $component) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Refuses a certificate that the backup job and the commands in pods cannot verify. */}}
+{{- define "alluvium.checkCertificate" -}}
+{{- if include "alluvium.hasPrivateCa" . }}
+  {{- $name := include "alluvium.tlsSecretName" . }}
+  {{- $secret := lookup "v1" "Secret" .Release.Namespace $name }}
+  {{- if and (dig "data" "tls.crt" "" $secret) (not (dig "data" "ca.crt" "" $secret)) }}
+    {{- fail (printf "missing ca.crt in the Secret '%s': add it, or set tls.publicName if the certificate is from a public CA" $name) }}
   {{- end }}
 {{- end }}
 {{- end }}

@@ -15,6 +15,11 @@ additional key `component`, which is node, storage, ingest, query or backup.
 {{ .Values.tls.secretName | default (print .Release.Name "-tls") }}
 {{- end }}
 
+{{/* Non-empty if commands verify the nodes with ca.crt instead of the image's public CAs. */}}
+{{- define "alluvium.hasPrivateCa" -}}
+{{ if and .Values.tls.enabled (not .Values.tls.publicName) }}true{{ end }}
+{{- end }}
+
 {{/* A PriorityClass is cluster-wide, so its name includes the namespace. */}}
 {{- define "alluvium.priorityClassName" -}}
 {{ .Values.storage.priorityClassName | default (printf "%s.%s-storage" .Release.Namespace .Release.Name) }}

@@ -26,6 +26,13 @@ rpc-tls: {{ .Values.tls.rpcSecretName | default (print .Release.Name "-rpc-tls")
   secret:
     secretName: {{ $secret | quote }}
     defaultMode: 0440
+    {{- if and (eq $name "tls") (include "alluvium.hasPrivateCa" $) }}
+    # Without ca.crt the pod must not start, because its commands and the backups would fail.
+    items:
+      {{- range list "tls.crt" "tls.key" "ca.crt" }}
+      - { key: {{ . }}, path: {{ . }} }
+      {{- end }}
+    {{- end }}
 {{- end }}
 {{- end }}
 
@@ -36,7 +43,7 @@ args: [serve]
 env:
   {{- include "alluvium.settingsEnv" . | nindent 2 }}
   # The preStop hook and kubectl exec use these.
-  {{- include "alluvium.clientEnv" (merge (dict "host" "localhost") .) | nindent 2 }}
+  {{- include "alluvium.clientEnv" (merge (dict "host" (.Values.tls.publicName | default "localhost")) .) | nindent 2 }}
   {{- with .Values.extraEnv }}
   {{- toYaml . | nindent 2 }}
   {{- end }}

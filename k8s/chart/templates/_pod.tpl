@@ -13,6 +13,12 @@ securityContext:
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile:
     type: RuntimeDefault
+{{- if and .Values.tls.publicName (ne .component "backup") }}
+# Commands must reach the node in their own pod, under a name that its certificate has.
+hostAliases:
+  - ip: 127.0.0.1
+    hostnames: [{{ quote .Values.tls.publicName }}]
+{{- end }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
@@ -47,16 +53,16 @@ securityContext:
     drop: [ALL]
 {{- end }}
 
-{{/* The variables with which a command reaches the node at `host`. */}}
+{{/* The variables with which a command reaches the node at `url`, or else at `host`. */}}
 {{- define "alluvium.clientEnv" -}}
 - name: ALLUVIUM_URL
-  value: {{ include "alluvium.scheme" . }}://{{ .host }}:2558
+  value: {{ .url | default (printf "%s://%s:2558" (include "alluvium.scheme" .) .host) | quote }}
 - name: ALLUVIUM_TOKEN
   valueFrom:
     secretKeyRef:
       name: {{ include "alluvium.secretName" . | quote }}
       key: admin-token
-{{- if .Values.tls.enabled }}
+{{- if include "alluvium.hasPrivateCa" . }}
 - name: ALLUVIUM_CA_FILE
   value: /etc/alluvium/tls/ca.crt
 {{- end }}

@@ -1,7 +1,8 @@
 {{- if .Values.backup.url }}
 {{- $backup := .Values.backup }}
 {{- $host := print .Release.Name (eq .Values.mode "cluster" | ternary "-query" "") }}
-{{- with merge (dict "component" "backup" "host" $host) . -}}
+{{- $hasPrivateCa := include "alluvium.hasPrivateCa" . }}
+{{- with merge (dict "component" "backup" "host" $host "url" $backup.serverUrl) . -}}
 # Scheduled backups. The job reads through a Service, and only it needs access to the target.
 apiVersion: batch/v1
 kind: CronJob
@@ -39,9 +40,9 @@ spec:
                 - secretRef:
                     name: {{ . | quote }}
               {{- end }}
-          {{- if or .Values.tls.enabled $backup.claimName }}
+          {{- if or $hasPrivateCa $backup.claimName }}
               volumeMounts:
-                {{- if .Values.tls.enabled }}
+                {{- if $hasPrivateCa }}
                 - name: tls
                   mountPath: /etc/alluvium/tls
                   readOnly: true
@@ -51,7 +52,7 @@ spec:
                   mountPath: /backups
                 {{- end }}
           volumes:
-            {{- if .Values.tls.enabled }}
+            {{- if $hasPrivateCa }}
             - name: tls
               secret:
                 secretName: {{ include "alluvium.tlsSecretName" . | quote }}

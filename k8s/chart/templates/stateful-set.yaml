@@ -1,6 +1,7 @@
 {{- $isCluster := eq .Values.mode "cluster" }}
 {{- with merge (dict "component" (ternary "storage" "node" $isCluster)) . }}
 {{- include "alluvium.checkValues" . }}
+{{- include "alluvium.checkCertificate" . }}
 {{- include "alluvium.checkMode" . }}
 {{- include "alluvium.checkUpgrade" . -}}
 # The single node or the storage nodes. A StatefulSet keeps each node's name bound to its disk.

@@ -375,6 +375,11 @@ def test_dangerous_upgrade_is_refused(plane, release, change, message):
     assert generations(plane) == before
 
 
+def test_certificate_without_a_ca_is_refused_with_the_remedy(plane):
+    plane.kubectl("create", "secret", "generic", "public", "--from-literal=tls.crt=any")
+    assert "set tls.publicName" in plane.upgrade("alluvium", "--set=tls.secretName=public")
+
+
 # The remaining tests replace or remove pods, so they come last.
 
 

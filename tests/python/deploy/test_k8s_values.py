@@ -24,6 +24,8 @@ from harness.helm import (
 pytestmark = needs_helm
 
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())
+BACKUP = {"url": "s3://bucket/backups"}
+PUBLIC_TLS = {"enabled": True, "publicName": "db.example.com"}
 
 
 def variables(workload):
@@ -57,6 +59,8 @@ def test_chart_has_the_version_of_the_workspace():
         ({"objectStore": {"url": "file:///var/lib/alluvium/history"}}, "url"),
         ({"backup": {"url": "file:///backups"}}, "invalid backup target"),
         ({"backup": {"url": "file:///tmp", "claimName": "backups"}}, "url"),
+        ({"tls": PUBLIC_TLS, "backup": BACKUP}, "missing backup.serverUrl"),
+        ({"tls": {"publicName": "db.example.com"}}, "set tls.enabled"),
     ],
 )
 def test_invalid_values_are_refused(values, message):
@@ -105,3 +109,25 @@ def test_releases_share_no_object_and_no_pod():
         text = json.dumps(objects)
         assert text.count("io/name") == text.count(f'io/instance": "{release}"')
     assert len(names) == len(set(names))
+
+
+@pytest.mark.parametrize("mode", ["single", "cluster"])
+def test_public_certificate_needs_no_ca_and_no_internal_name(mode):
+    backup = BACKUP | {"serverUrl": "https://db.example.com"}
+    objects = render({"mode": mode, "tls": PUBLIC_TLS, "backup": backup})
+    assert not re.search('ALLUVIUM_CA_FILE|"ca.crt"', json.dumps(objects))
+
+    for node in of_kind(objects, *WORKLOADS):
+        assert variables(node)["ALLUVIUM_URL"] == "https://db.example.com:2558"
+        [alias] = template(node)["spec"]["hostAliases"]
+        assert alias == {"ip": "127.0.0.1", "hostnames": ["db.example.com"]}
+
+    [job] = of_kind(objects, "CronJob")
+    assert variables(job)["ALLUVIUM_URL"] == backup["serverUrl"]
+    assert "hostAliases" not in template(job)["spec"]
+
+
+def test_no_pod_starts_without_the_private_ca():
+    for workload in of_kind(render(readme_values()), "CronJob", *WORKLOADS):
+        [tls] = [v for v in template(workload)["spec"]["volumes"] if v["name"] == "tls"]
+        assert {"key": "ca.crt", "path": "ca.crt"} in tls["secret"]["items"]
