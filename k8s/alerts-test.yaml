@@ -98,3 +98,21 @@ tests:
         exp_samples:
           - { labels: '{alertname="AlluviumDiskFillingUp", instance="fast"}', value: 1 }
           - { labels: '{alertname="AlluviumDiskAlmostFull", instance="low"}', value: 1 }
+
+  - name: a stale backup and no backup fire, but a node with old metadata does not
+    interval: 1m
+    input_series:
+      - series: alluvium_backup_last_success_timestamp_seconds{namespace="never", instance="a"}
+        values: 0x2400
+      - series: alluvium_backup_last_success_timestamp_seconds{namespace="stale", instance="b"}
+        values: 60x2400
+      - series: alluvium_backup_last_success_timestamp_seconds{namespace="daily", instance="c"}
+        values: 60x1440 86460x960
+      - series: alluvium_backup_last_success_timestamp_seconds{namespace="daily", instance="d"}
+        values: 60x2400
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 38h
+        exp_samples:
+          - { labels: '{alertname="AlluviumBackupMissing", namespace="never"}', value: 1 }
+          - { labels: '{alertname="AlluviumBackupMissing", namespace="stale"}', value: 1 }

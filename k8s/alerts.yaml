@@ -95,3 +95,14 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B free.
           description: Expand the volume. A node with a full disk rejects writes.
+
+      # This assumes daily backups. The metric is 0 until the first one, so a cluster whose backups
+      # have never worked is reported too.
+      - alert: AlluviumBackupMissing
+        expr: time() - max by (namespace) (alluvium_backup_last_success_timestamp_seconds) > 36 * 3600
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: There is no complete backup from the last 36 hours.
+          description: Check the events and the log of the backup job, and query system.backups.
