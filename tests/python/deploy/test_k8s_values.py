@@ -131,3 +131,7 @@ def test_no_pod_starts_without_the_private_ca():
     for workload in of_kind(render(readme_values()), "CronJob", *WORKLOADS):
         [tls] = [v for v in template(workload)["spec"]["volumes"] if v["name"] == "tls"]
         assert {"key": "ca.crt", "path": "ca.crt"} in tls["secret"]["items"]
+
+
+def test_values_of_a_parent_chart_are_accepted():
+    assert render({"enabled": True, "global": {"a": 1}}) == render({})
