@@ -23,7 +23,8 @@ settings:
   log_format: json
   flush_bytes: 64MiB
 
-# More environment variables of all nodes, such as ALLUVIUM_ALERT_TARGET from a Secret.
+# More environment variables of all nodes and the backup job, such as ALLUVIUM_ALERT_TARGET from a
+# Secret. They override those from objectStore.secretName and backup.secretName.
 extraEnv: []
 
 # The volume of the single node, or of each storage node.
@@ -87,7 +88,7 @@ service:
 serviceAccount:
   annotations: {}
 
-# Annotations of the nodes' pods.
+# These apply to all pods, including those of the backup job.
 podAnnotations: {}
 
 # In each component below, `cpu` is a request, and `memory` is both the request and the limit. A

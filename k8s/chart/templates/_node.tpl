@@ -1,14 +1,5 @@
 {{/* The parts of a node's pod that the StatefulSet and the Deployments share. */}}
 
-{{- define "alluvium.nodeMetadata" -}}
-labels:
-  {{- include "alluvium.labels" . | nindent 2 }}
-{{- with .Values.podAnnotations }}
-annotations:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
-{{- end }}
-
 {{/* Maps directories in /etc/alluvium to the Secrets that are mounted there. */}}
 {{- define "alluvium.mountedSecrets" -}}
 secrets: {{ include "alluvium.secretName" . | quote }}

@@ -1,5 +1,14 @@
 {{/* The fields that all pods share, including those of the backup. */}}
 
+{{- define "alluvium.podMetadata" -}}
+labels:
+  {{- include "alluvium.labels" . | nindent 2 }}
+{{- with .Values.podAnnotations }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
 {{- define "alluvium.podFields" -}}
 {{- $values := get .Values .component -}}
 serviceAccountName: {{ .Release.Name }}

@@ -19,8 +19,7 @@ spec:
       activeDeadlineSeconds: 86400
       template:
         metadata:
-          labels:
-            {{- include "alluvium.labels" . | nindent 12 }}
+          {{- include "alluvium.podMetadata" . | nindent 10 }}
         spec:
           {{- include "alluvium.podFields" . | nindent 10 }}
           restartPolicy: Never
@@ -35,6 +34,9 @@ spec:
                 {{- end }}
               env:
                 {{- include "alluvium.clientEnv" . | nindent 16 }}
+                {{- with .Values.extraEnv }}
+                {{- toYaml . | nindent 16 }}
+                {{- end }}
               {{- with $backup.secretName }}
               envFrom:
                 - secretRef:

@@ -22,7 +22,7 @@ spec:
       {{- $labels | nindent 6 }}
   template:
     metadata:
-      {{- include "alluvium.nodeMetadata" . | nindent 6 }}
+      {{- include "alluvium.podMetadata" . | nindent 6 }}
     spec:
       {{- include "alluvium.podFields" . | nindent 6 }}
       terminationGracePeriodSeconds: 75

@@ -31,7 +31,7 @@ spec:
       {{- include "alluvium.labels" . | nindent 6 }}
   template:
     metadata:
-      {{- include "alluvium.nodeMetadata" . | nindent 6 }}
+      {{- include "alluvium.podMetadata" . | nindent 6 }}
     spec:
       {{- include "alluvium.podFields" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ ternary 120 60 $isCluster }}

@@ -135,3 +135,10 @@ def test_no_pod_starts_without_the_private_ca():
 
 def test_values_of_a_parent_chart_are_accepted():
     assert render({"enabled": True, "global": {"a": 1}}) == render({})
+
+
+def test_variables_and_annotations_reach_every_pod():
+    values = {"extraEnv": [{"name": "A", "value": "1"}], "podAnnotations": {"b": "2"}}
+    for workload in of_kind(render(readme_values() | values), "CronJob", *WORKLOADS):
+        assert variables(workload)["A"] == "1"
+        assert template(workload)["metadata"]["annotations"] == {"b": "2"}
