@@ -83,6 +83,8 @@ backup:
 # The Services for clients.
 service:
   type: ClusterIP
+  # For the type LoadBalancer, the CIDR ranges that may connect. The default is all.
+  loadBalancerSourceRanges: []
   annotations: {}
 
 serviceAccount:
@@ -90,6 +92,17 @@ serviceAccount:
 
 # These apply to all pods, including those of the backup job.
 podAnnotations: {}
+# The chart's own labels take precedence, because selectors use them.
+podLabels: {}
+# Set a key to null to remove it, such as the three IDs where the platform assigns them.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
 
 # In each component below, `cpu` is a request, and `memory` is both the request and the limit. A
 # node uses 80 % of the limit as its memory_bytes.

@@ -2,7 +2,7 @@
 
 {{- define "alluvium.podMetadata" -}}
 labels:
-  {{- include "alluvium.labels" . | nindent 2 }}
+  {{- merge (include "alluvium.labels" . | fromYaml) (.Values.podLabels | default dict) | toYaml | nindent 2 }}
 {{- with .Values.podAnnotations }}
 annotations:
   {{- toYaml . | nindent 2 }}
@@ -15,13 +15,7 @@ serviceAccountName: {{ .Release.Name }}
 automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile:
-    type: RuntimeDefault
+  {{- toYaml .Values.podSecurityContext | nindent 2 }}
 {{- if and .Values.tls.publicName (ne .component "backup") }}
 # Commands must reach the node in their own pod, under a name that its certificate has.
 hostAliases:

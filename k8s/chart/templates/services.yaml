@@ -18,6 +18,9 @@ spec:
   publishNotReadyAddresses: true
   {{- else }}
   type: {{ .Values.service.type }}
+  {{- with .Values.service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
   {{- end }}
   selector:
     {{- include "alluvium.labels" . | nindent 4 }}

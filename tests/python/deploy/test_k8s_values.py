@@ -142,3 +142,23 @@ def test_variables_and_annotations_reach_every_pod():
     for workload in of_kind(render(readme_values() | values), "CronJob", *WORKLOADS):
         assert variables(workload)["A"] == "1"
         assert template(workload)["metadata"]["annotations"] == {"b": "2"}
+
+
+def test_labels_and_security_context_reach_every_pod():
+    values = {
+        "podLabels": {"team": "1", "app.kubernetes.io/name": "other"},
+        "podSecurityContext": {"runAsUser": None, "fsGroup": 1000680000},
+    }
+    for workload in of_kind(render(readme_values() | values), "CronJob", *WORKLOADS):
+        labels = template(workload)["metadata"]["labels"]
+        assert labels == workload["metadata"]["labels"] | {"team": "1"}
+        context = template(workload)["spec"]["securityContext"]
+        assert context["runAsNonRoot"] and context["fsGroup"] == 1000680000
+        assert "runAsUser" not in context
+
+
+def test_source_ranges_apply_to_the_services_for_clients():
+    values = {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.0/8"]}
+    services = of_kind(render({"mode": "cluster", "service": values}), "Service")
+    names = {s["metadata"]["name"] for s in services if "loadBalancerSourceRanges" in s["spec"]}
+    assert names == {"alluvium-ingest", "alluvium-query"}
