@@ -20,6 +20,9 @@ under `helm template`, so only the values are checked there.
 {{- if and .Values.tls.publicName .Values.backup.url (not .Values.backup.serverUrl) }}
   {{- fail (printf "missing backup.serverUrl: a public certificate cannot name a Service; set the URL that clients use for queries, such as https://%s:2558" .Values.tls.publicName) }}
 {{- end }}
+{{- if and (eq .Values.mode "single") (gt (int .Values.storage.replicas) 3) }}
+  {{- fail "unused storage.replicas: the mode 'single' runs one node; set mode to 'cluster'" }}
+{{- end }}
 {{- range $component := list "ingest" "query" }}
   {{- $values := get $.Values $component }}
   {{- if gt (int $values.minReplicas) (int $values.maxReplicas) }}

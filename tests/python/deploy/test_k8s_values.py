@@ -61,6 +61,7 @@ def test_chart_has_the_version_of_the_workspace():
         ({"backup": {"url": "file:///tmp", "claimName": "backups"}}, "url"),
         ({"tls": PUBLIC_TLS, "backup": BACKUP}, "missing backup.serverUrl"),
         ({"tls": {"publicName": "db.example.com"}}, "set tls.enabled"),
+        ({"storage": {"replicas": 5}}, "set mode to 'cluster'"),
     ],
 )
 def test_invalid_values_are_refused(values, message):
@@ -162,3 +163,8 @@ def test_source_ranges_apply_to_the_services_for_clients():
     services = of_kind(render({"mode": "cluster", "service": values}), "Service")
     names = {s["metadata"]["name"] for s in services if "loadBalancerSourceRanges" in s["spec"]}
     assert names == {"alluvium-ingest", "alluvium-query"}
+
+
+def test_notes_state_the_mode():
+    command = ["helm", "install", "a", CHART, "--dry-run=client", "--set=image.repository=a"]
+    assert "single; one node without replication" in subprocess.check_output(command, text=True)
