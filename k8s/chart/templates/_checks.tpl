@@ -11,7 +11,7 @@ under `helm template`, so only the values are checked there.
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,38}$" .Release.Name) }}
   {{- fail (printf "invalid release name '%s': start with a letter, and use at most 39 letters, digits and hyphens" .Release.Name) }}
 {{- end }}
-{{- if ne (hasPrefix "file:" .Values.backup.url) (not (empty .Values.backup.claimName)) }}
+{{- if ne (hasPrefix "file:" (.Values.backup.url | default "")) (not (empty .Values.backup.claimName)) }}
   {{- fail "invalid backup target: set backup.claimName if and only if backup.url starts with file:///backups" }}
 {{- end }}
 {{- if and .Values.tls.publicName (not .Values.tls.enabled) }}
@@ -56,8 +56,8 @@ under `helm template`, so only the values are checked there.
 {{- define "alluvium.guardedValues" -}}
 secretName: {{ include "alluvium.secretName" . | quote }}
 tls.enabled: {{ .Values.tls.enabled | quote }}
-objectStore.url: {{ .Values.objectStore.url | quote }}
-backup.url: {{ .Values.backup.url | quote }}
+objectStore.url: {{ .Values.objectStore.url | default "" | quote }}
+backup.url: {{ .Values.backup.url | default "" | quote }}
 {{- end }}
 
 {{/* Refuses dangerous changes, unless they are confirmed for this revision. */}}

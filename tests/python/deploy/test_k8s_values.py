@@ -168,3 +168,7 @@ def test_source_ranges_apply_to_the_services_for_clients():
 def test_notes_state_the_mode():
     command = ["helm", "install", "a", CHART, "--dry-run=client", "--set=image.repository=a"]
     assert "single; one node without replication" in subprocess.check_output(command, text=True)
+
+
+def test_null_url_means_none():
+    assert render({"backup": {"url": None}, "objectStore": {"url": None}}) == render({})
