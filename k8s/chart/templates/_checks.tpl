@@ -28,6 +28,11 @@ under `helm template`, so only the values are checked there.
   {{- if gt (int $values.minReplicas) (int $values.maxReplicas) }}
     {{- fail (printf "invalid %s.minReplicas: use at most maxReplicas" $component) }}
   {{- end }}
+  {{- /* The fallback is the binary's default. */}}
+  {{- $spill := dig "settings" "query_spill_bytes" "10GiB" $values }}
+  {{- if le (include "alluvium.bytes" $values.scratchSize | int64) (include "alluvium.bytes" $spill | int64) }}
+    {{- fail (printf "invalid %s.scratchSize: a large query would get the pod evicted; use more than %s.settings.query_spill_bytes (%v)" $component $component $spill) }}
+  {{- end }}
 {{- end }}
 {{- end }}
 

@@ -55,3 +55,13 @@ mqtt: {{ ternary 8883 1883 .Values.tls.enabled }}
 postgres: 2560
 {{- end }}
 {{- end }}
+
+{{/* Converts a quantity or a setting, such as 1.5Gi, 64MB or 1024, to a number of bytes. */}}
+{{- define "alluvium.bytes" -}}
+{{- $text := toJson . | lower }}
+{{- $bytes := regexFind "[0-9.]+" $text | float64 }}
+{{- range get (dict "k" 1 "m" 2 "g" 3 "t" 4) (regexFind "[kmgt]" $text) | int | until }}
+  {{- $bytes = mulf $bytes (contains "i" $text | ternary 1024 1000) }}
+{{- end }}
+{{- int64 $bytes }}
+{{- end }}

@@ -62,6 +62,8 @@ def test_chart_has_the_version_of_the_workspace():
         ({"tls": PUBLIC_TLS, "backup": BACKUP}, "missing backup.serverUrl"),
         ({"tls": {"publicName": "db.example.com"}}, "set tls.enabled"),
         ({"storage": {"replicas": 5}}, "set mode to 'cluster'"),
+        ({"query": {"scratchSize": "10.5G"}}, "invalid query.scratchSize"),
+        ({"ingest": {"settings": {"query_spill_bytes": 2**30}}}, "invalid ingest.scratchSize"),
     ],
 )
 def test_invalid_values_are_refused(values, message):
@@ -172,3 +174,9 @@ def test_notes_state_the_mode():
 
 def test_null_url_means_none():
     assert render({"backup": {"url": None}, "objectStore": {"url": None}}) == render({})
+
+
+@pytest.mark.parametrize("spill", ["1535MiB", "1600 mb", 3 * 2**29 - 1])
+def test_spill_limit_below_the_scratch_size_is_accepted(spill):
+    query = {"scratchSize": "1.5Gi", "settings": {"query_spill_bytes": spill}}
+    assert render({"mode": "cluster", "query": query})
