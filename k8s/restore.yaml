@@ -2,6 +2,12 @@
 # README.md, "Restore a backup"). Before applying it, set the image, the URL and the volume's size.
 # The claim's name, which occurs twice, must be data-RELEASE-storage-0, or data-RELEASE-0 for the
 # mode `single`.
+#
+# The chart's values do not apply here. Add what your release needs:
+# - To the claim, storageClassName. It cannot change later.
+# - To the pod, imagePullSecrets, and the nodeSelector, tolerations and securityContext of the nodes.
+# - For S3 access by workload identity, serviceAccountName instead of envFrom. Create an account that
+#   is not named RELEASE, because Helm will create that one.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
