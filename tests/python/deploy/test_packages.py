@@ -90,6 +90,14 @@ def test_upgrade_restarts_the_service_with_the_edited_configuration(machine):
     assert "edited" in machine.run("alluvium sql 'SELECT * FROM system.settings'")
 
 
+def test_service_restarts_after_a_hangup(machine):
+    machine.run(f"{INSTALL}; {WAIT_UNTIL_READY}; {WRITE}")
+    pid = machine.run(MAIN_PID)
+
+    machine.run(f"kill -HUP {pid}; tail --pid {pid} --follow /dev/null; {WAIT_UNTIL_READY}")
+    assert machine.run(QUERY) == "battery\n71.5"
+
+
 def test_archive_installs_as_documented(machine):
     guide = (ROOT / "docs/guides/install.md").read_text()
     script = re.search(r"```sh\n(sudo tar .*?)```", guide, re.DOTALL)[1]
