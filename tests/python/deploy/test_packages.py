@@ -98,6 +98,12 @@ def test_service_restarts_after_a_hangup(machine):
     assert machine.run(QUERY) == "battery\n71.5"
 
 
+def test_purge_reports_the_secrets_that_it_keeps(machine):
+    machine.run(f"{INSTALL}; touch /etc/alluvium/alluvium.env")
+    assert "alluvium.env is kept" in machine.run("dpkg --purge alluvium")
+    assert machine.can_run("test -e /etc/alluvium/alluvium.env")
+
+
 def test_archive_installs_as_documented(machine):
     guide = (ROOT / "docs/guides/install.md").read_text()
     script = re.search(r"```sh\n(sudo tar .*?)```", guide, re.DOTALL)[1]
