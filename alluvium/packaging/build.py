@@ -24,6 +24,13 @@ SOURCES = Path(__file__).resolve().parent
 ROOT = SOURCES.parents[1]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 UNIT = "lib/systemd/system/alluvium.service"
+# Replacements for lines of `alluvium config default`, which prints the build machine's values.
+CONFIGURATION_LINES = {
+    "data_dir": 'data_dir = "/var/lib/alluvium"',
+    "node_id": '# The default is the hostname. Example:\n# node_id = "node-1"',
+    "shards": "# The default depends on the number of CPU cores. Example:\n# shards = 4",
+    "memory_bytes": '# The default depends on the machine. Example:\n# memory_bytes = "4GiB"',
+}
 
 
 def main():
@@ -88,10 +95,11 @@ def stage_files(binary, prefix):
 
 
 def render_configuration(binary):
-    """Returns the commented defaults, with the data directory of the service."""
-    defaults = run(binary, "config", "default")
-    text, count = re.subn(r"(?m)^# data_dir = .*", 'data_dir = "/var/lib/alluvium"', defaults)
-    assert count == 1, "the output of `alluvium config default` has changed"
+    """Returns the configuration file of the service, which is the same on every build machine."""
+    text = run(binary, "config", "default")
+    for name, lines in CONFIGURATION_LINES.items():
+        text, count = re.subn(rf"(?m)^# {name} = .*", lines, text)
+        assert count == 1, "the output of `alluvium config default` has changed"
     return text
 
 
