@@ -76,3 +76,7 @@ def list_linked_crates(root):
         for crate in json.loads(cargo("metadata", "--format-version=1"))["packages"]
         if crate["source"] and (crate["name"], crate["version"]) in linked
     ]
+
+
+if __name__ == "__main__":
+    sys.stdout.write(render(Path(__file__).resolve().parents[2]))

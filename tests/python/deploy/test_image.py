@@ -48,6 +48,10 @@ test -e Cargo.lock
 mkdir -p target/release
 ln -sf /given target/release/alluvium
 """
+# test_packages.py checks the real list of licenses.
+PYTHON_STUB = """#!/bin/sh
+test -e "$1" && echo "output of $1"
+"""
 
 
 def libraries(binary):
@@ -113,10 +117,11 @@ def test_image_builds_and_runs_a_node_as_non_root(tmp_path):
         *(pathlib.Path(shutil.which(name)) for name in ["mkdir", "ln", "cp"]),
     ]:
         copy_into(tmp_path / "compiler", tool, *libraries(tool))
-    cargo = tmp_path / "compiler" / "usr" / "local" / "cargo" / "bin" / "cargo"
-    cargo.parent.mkdir(parents=True)
-    cargo.write_text(CARGO_STUB)
-    cargo.chmod(0o755)
+    stubs = tmp_path / "compiler/usr/local/cargo/bin"
+    stubs.mkdir(parents=True)
+    for name, script in [("cargo", CARGO_STUB), ("python3", PYTHON_STUB)]:
+        (stubs / name).write_text(script)
+        (stubs / name).chmod(0o755)
     copy_into(tmp_path / "base", *libraries(BINARY))
     try:
         create_stub_image(BUILD_IMAGE, tmp_path / "compiler")
@@ -160,6 +165,8 @@ def test_image_builds_and_runs_a_node_as_non_root(tmp_path):
             server.stop()
         root = pathlib.Path(buildah("mount", container))
         assert "Apache License" in (root / "usr/share/doc/alluvium/copyright").read_text()
+        licenses = root / "usr/share/doc/alluvium/THIRD-PARTY-LICENSES.txt"
+        assert licenses.read_text() == "output of alluvium/packaging/licenses.py\n"
         data = root / "var/lib/alluvium/data"
         assert (data.stat().st_uid, data.stat().st_gid) == (65532, 65532)
     finally:
