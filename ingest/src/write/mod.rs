@@ -198,7 +198,7 @@ impl Ingest {
 
             let shard_writes = target.partition(parsed.batches, &map);
             let stale = self
-                .replicate(shard_writes, &target, &mut dedup, arrived_at)
+                .replicate(shard_writes, &target, &mut dedup, &summary)
                 .await?;
             if stale.is_empty() {
                 return Ok(summary.into_stored());

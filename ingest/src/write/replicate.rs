@@ -11,9 +11,14 @@ use model::{ErrorKind, ShardId, Timestamp};
 
 use super::idempotency::{DedupId, IdempotencyTracker};
 use super::partition::ShardBatches;
+use super::request::WriteSummary;
 use super::service::Ingest;
 use super::target::{StaleRanges, WriteTarget};
 use crate::error::Error;
+
+/// Set in the sequence under which a request with rejected lines stores its rows. The lower bits
+/// are the database id.
+const PARTIAL_SEQUENCE_BIT: u64 = 1 << 32;
 
 /// A shard write that is awaiting its result.
 #[derive(Clone)]
@@ -32,7 +37,7 @@ impl Ingest {
         mut shard_writes: Vec<ShardBatches>,
         target: &WriteTarget,
         dedup: &mut IdempotencyTracker,
-        arrived_at: Timestamp,
+        summary: &WriteSummary,
     ) -> Result<StaleRanges, Error> {
         // A body holds its permit while it waits for a leader. Writes to one stalled shard must not
         // use up the capacity of all others.
@@ -51,11 +56,11 @@ impl Ingest {
         }
         let mut prepare = |shard_write: ShardBatches| {
             let dedup_id = dedup.assign(target.database().id, &shard_write.range);
-            self.prepare_shard_write(shard_write, dedup_id, arrived_at)
+            self.prepare_shard_write(shard_write, dedup_id, summary.arrived_at)
         };
 
         // Fast path for the common case of a single shard.
-        if shard_writes.len() == 1 {
+        if shard_writes.len() == 1 && !summary.has_rejected_lines() {
             let (in_flight, (shard, shard_write)) = prepare(shard_writes.remove(0));
             return collect_results([(
                 in_flight,
@@ -63,13 +68,42 @@ impl Ingest {
             )]);
         }
 
-        let (in_flight, shard_writes): (Vec<InFlightWrite>, Vec<_>) =
+        let (in_flight, mut shard_writes): (Vec<InFlightWrite>, Vec<_>) =
             shard_writes.into_iter().map(prepare).unzip();
+        if summary.has_rejected_lines() {
+            Box::pin(self.mark_partial(&mut shard_writes)).await?;
+        }
         collect_results(
             in_flight
                 .into_iter()
                 .zip(self.cluster.router().write_all(shard_writes).await),
         )
+    }
+
+    /// Prepares the writes of a request that has an idempotency key and rejected lines. Records
+    /// zero rows under the id of each, and gives the write another sequence.
+    ///
+    /// A retry whose lines have all become valid then always conflicts. The true number of rows
+    /// would not ensure that, because both halves of a split shard inherit it.
+    async fn mark_partial(&self, writes: &mut [(ShardId, ShardWrite)]) -> Result<(), Error> {
+        let keyed: Vec<_> = writes
+            .iter_mut()
+            .filter(|(_, write)| write.retry_window == RetryWindow::Day)
+            .collect();
+        let empty_writes = keyed.iter().map(|(shard, write)| {
+            let batches = Vec::new();
+            (*shard, ShardWrite { batches, ..*write })
+        });
+        let empty_writes = empty_writes.collect();
+        let results = self.cluster.router().write_all(empty_writes).await;
+
+        // After any other outcome, the write is a duplicate or misrouted, and will learn that.
+        for ((_, write), result) in keyed.into_iter().zip(results) {
+            if matches!(result?.outcome(), ApplyOutcome::Stored { rows: 0 }) {
+                write.sequence |= PARTIAL_SEQUENCE_BIT;
+            }
+        }
+        Ok(())
     }
 
     /// Assigns a producer id and sequence to a shard write. Returns the state needed to interpret

@@ -3,6 +3,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use super::node::two_nodes::TwoNodeCluster;
 use super::node::{IngestNode, NOW};
 
 async fn write_with_key(node: &IngestNode, key: &str, body: &str) {
@@ -155,6 +156,38 @@ async fn retry_fails_if_previously_rejected_lines_are_now_valid() {
         ),
         (1, 1)
     );
+}
+
+#[tokio::test]
+async fn split_does_not_hide_previously_rejected_lines_from_a_retry() {
+    let nodes = TwoNodeCluster::start().await;
+    let node = &nodes.ingest;
+    node.write_ok("/write?db=d", "cpu,device_id=a v=1 1").await;
+
+    // Each request has one invalid line, which for some is in the shard that is split.
+    let valid: String = (0..40)
+        .map(|n| format!("memory,device_id=d{n} v=1 1\n"))
+        .collect();
+    let assert_all_fail = async |reason: &str| {
+        for n in 0..8 {
+            let body = format!("{valid}cpu,device_id=d{n} v=true 2");
+            let response = node
+                .send("POST /write?db=d", &["Idempotency-Key: k"], body.as_bytes())
+                .await;
+            assert_eq!(response.status, 400, "{n}");
+            assert!(response.text().contains(reason), "{}", response.text());
+        }
+    };
+    assert_all_fail("line 41").await;
+    assert_eq!(nodes.storage.rows("d", "memory").await.len(), 40);
+
+    nodes.split().await;
+    node.cluster
+        .catalog_service()
+        .drop_table("d", "cpu", cluster::Removal::AfterUndoWindow)
+        .await
+        .unwrap();
+    assert_all_fail("with another key").await;
 }
 
 #[tokio::test]
