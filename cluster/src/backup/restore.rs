@@ -210,7 +210,7 @@ impl RestoreTarget {
             bootstrap_committed: true,
             initial_voters: Vec::new(),
             promised_to: None,
-            has_metadata: false,
+            has_metadata: true,
             rpc: None,
             is_rejoining: false,
         };

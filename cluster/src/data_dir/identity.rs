@@ -71,6 +71,12 @@ pub(crate) const RESTORE_DIR: &str = "restoring";
 const NODE_ID_BITS: u32 = 48;
 
 impl Identity {
+    /// Returns whether a standalone node created the directory, and it has never had peers.
+    pub(crate) fn is_standalone(&self) -> bool {
+        // A restore sets `has_metadata`, and a standalone node does not.
+        self.bootstrap_committed && self.rpc.is_none() && !self.has_metadata
+    }
+
     /// Loads the directory's identity, or creates one, and increments the incarnation. A new
     /// standalone node gets a cluster id immediately. A node with peers gets one when it joins or
     /// bootstraps a cluster.

@@ -27,8 +27,6 @@ use tokio::runtime::{Handle, Runtime, RuntimeFlavor};
 use tokio::task::JoinSet;
 
 use self::metadata::MetadataStartup;
-use crate::ClusterVersion;
-use crate::Result;
 use crate::config::ClusterOptions;
 use crate::context::NodeContext;
 use crate::controller::heartbeats::HeartbeatSender;
@@ -47,6 +45,7 @@ use crate::rpc::client::Runtimes;
 use crate::rpc::{PeerClient, Timeouts};
 use crate::rpc_server::handlers::PeerHandlers;
 use crate::service::Services;
+use crate::{ClusterVersion, Error, Result};
 
 /// Writes are rejected when free disk space falls below this size.
 const RESERVE_BYTES: u64 = 32 << 20;
@@ -216,6 +215,18 @@ impl LocalNode {
         let Some(options) = &self.options.peers else {
             return Ok((None, DiscoveryOutcome::AlreadyMember));
         };
+
+        // Each such node would go on as a cluster of one, and acknowledge writes on its own.
+        if options.bootstrap_expect > Some(1) && self.identity.is_standalone() {
+            return Err(Error::ClusterMismatch {
+                reason: format!(
+                    "{} belongs to a standalone node, which cannot bootstrap a new cluster: use \
+                     an empty --data-dir; or, to keep its data, remove --bootstrap-expect from \
+                     all nodes and start the others with empty directories",
+                    self.options.data_dir.display()
+                ),
+            });
+        }
 
         let peers = PeerClient::new(
             self.info.id,

@@ -305,6 +305,23 @@ async fn renamed_node_does_not_replace_a_stopped_node() {
     );
 }
 
+/// A package starts a standalone node before its user has configured the cluster.
+#[tokio::test(flavor = "multi_thread")]
+async fn standalone_node_does_not_pass_for_a_bootstrapped_cluster() {
+    let mut cluster = TestCluster::new(&["storage"; 3], 1);
+    let standalone = ClusterOptions {
+        peers: None,
+        ..cluster.options(0, None)
+    };
+    Cluster::start(standalone).await.unwrap().shutdown().await;
+    cluster.hosts[0].disk = cluster.hosts[0].disk.kill();
+
+    let Err(error) = Cluster::start(cluster.options(0, Some(3))).await else {
+        panic!("the node would acknowledge writes with one replica")
+    };
+    assert!(error.to_string().contains("standalone node"), "{error}");
+}
+
 /// Simulates growing a cluster by cloning the first machine, which never had a peer address.
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_of_a_standalone_node_cannot_join_the_original() {
