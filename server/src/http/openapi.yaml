@@ -104,8 +104,8 @@ paths:
           schema: {type: string}
         - name: time_zone
           in: query
-          description: The zone of times without an offset, such as `Europe/Vienna` or `+01:00`.
-          schema: {type: string, default: UTC}
+          description: The zone of times without an offset, such as `Europe/Vienna`, if not UTC.
+          schema: {type: string}
         - name: records
           in: query
           description: The key of an array whose elements are the rows.
@@ -1028,8 +1028,8 @@ components:
     db:
       name: db
       in: query
-      description: The database, or the retention policy `D/P`.
-      schema: {type: string, default: default}
+      description: The database, or the retention policy `D/P`. Most routes default to `default`.
+      schema: {type: string}
       example: home
     bucket:
       name: bucket
@@ -1077,8 +1077,10 @@ components:
     timeKey:
       name: time_key
       in: query
-      description: The key with the time. A record without it gets the arrival time.
-      schema: {type: string, default: time}
+      description: >-
+        The key with the time. A record without it gets the arrival time. If this is omitted, the
+        key is `time`, or else a plausible `timestamp`.
+      schema: {type: string}
     dryRun:
       name: dry_run
       in: query
