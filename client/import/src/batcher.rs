@@ -136,11 +136,12 @@ impl LineBatcher {
     }
 
     /// Passes the following batches to `is_enough` until it returns true, without consuming them.
-    /// A file is read to its end if necessary, and a pipe up to a limit.
+    /// A file is read to its end if necessary, and a pipe up to a limit. Returns whether it has
+    /// stopped at that limit.
     pub(crate) fn look_ahead(
         &mut self,
         mut is_enough: impl FnMut(&TextBatch) -> bool,
-    ) -> io::Result<()> {
+    ) -> io::Result<bool> {
         if let Some(path) = &self.file {
             let mut input = text::open(Box::new(File::open(path)?))?.stream;
             io::copy(&mut input.by_ref().take(self.offset), &mut io::sink())?;
@@ -150,7 +151,7 @@ impl LineBatcher {
                 .read_batch()?
                 .is_some_and(|batch| !is_enough(&batch))
             {}
-            return Ok(());
+            return Ok(false);
         }
 
         let mut bytes = 0;
@@ -163,11 +164,13 @@ impl LineBatcher {
             }
             let batch = &self.upcoming[index];
             bytes += batch.text.len() + size_of::<TextBatch>();
-            if is_enough(batch) || bytes > MAX_LOOK_AHEAD_BYTES {
+            if is_enough(batch) {
                 break;
+            } else if bytes > MAX_LOOK_AHEAD_BYTES {
+                return Ok(true);
             }
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Blocks until the next batch is available, which may have only comments. Returns `None` at

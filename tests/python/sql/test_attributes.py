@@ -22,9 +22,9 @@ def owners(node):
     node.sql("INSERT INTO owners VALUES ('a', 'Ann', 1), ('b', 'Bob', 2)", "home")
 
 
-def write_file(node, path, *flags):
+def write_file(node, path, *flags, **options):
     target = ["--url", node.url, "--token", ADMIN, "--db", "home", "--table", "owners"]
-    return node.run("write", *target, *flags, path)
+    return node.run("write", *target, *flags, path, **options)
 
 
 def test_table_has_no_time_in_any_catalog(node):
@@ -104,6 +104,15 @@ def test_file_that_would_lose_values_is_refused(node, tmp_path, text, remedy):
     result = write_file(node, tmp_path / "owners.csv")
     assert result.returncode != 0 and remedy in result.stderr, result.stderr
     assert select(node, OWNERS) == before
+
+
+@pytest.mark.slow
+def test_pipe_that_is_too_long_to_infer_a_type_adds_no_column(node):
+    rows = "".join(f"d{n},{'x' * 30_000},,1.9\n" for n in range(5_000))
+
+    result = write_file(node, "-", input=f"h,owner,floor,fw\n{rows}z,,,1.10\n")
+    assert result.returncode != 0 and "from a file" in result.stderr, result.stderr
+    assert "fw" not in kinds(node, "owners")
 
 
 @pytest.mark.parametrize(

@@ -38,10 +38,16 @@ pub(crate) fn read_plain(input: Stream, context: &ReadContext) -> Result<()> {
 
     // The first write fixes the type of a column, after which a refusal would come too late.
     if reader.fields.has_new_attribute(&reader.format.columns) {
-        batches.look_ahead(|batch| {
+        let is_incomplete = batches.look_ahead(|batch| {
             reader.observe_ahead(batch);
             false
         })?;
+        if is_incomplete {
+            return Err(Error::invalid_input(
+                "the pipe is too long to infer the types of its new attributes: import it from a \
+                 file, or declare them first with ALTER TABLE ... ADD COLUMN",
+            ));
+        }
     }
 
     while let Some(batch) = batches.next_batch()? {
