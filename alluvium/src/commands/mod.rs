@@ -22,6 +22,7 @@ mod write;
 use std::ffi::{OsStr, OsString};
 use std::future::Future;
 use std::io::{IsTerminal, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -291,7 +292,22 @@ fn lock_stopped_data_dir(dir: &Path) -> anyhow::Result<DirLock> {
         );
         return Err(ExitError::Failed(message).into());
     }
+    ensure_owner_keeps_access(&dir.join("identity"))?;
     Ok(DirLock::acquire(dir)?)
+}
+
+/// Fails if this process runs as root and `path` belongs to another user, whose node could not open
+/// the new files.
+fn ensure_owner_keeps_access(path: &Path) -> Result<(), ExitError> {
+    let owner = path.metadata().map_or(0, |metadata| metadata.uid());
+    if owner == 0 || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    Err(ExitError::Failed(format!(
+        "{} belongs to user {owner}, who could not open files that root creates; run this command \
+         with sudo -u '#{owner}'",
+        path.display()
+    )))
 }
 
 fn client_runtime() -> anyhow::Result<tokio::runtime::Runtime> {

@@ -239,6 +239,18 @@ def test_restore_refuses_a_directory_that_is_not_empty(source, tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["notes"]
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_creates_no_files_in_the_data_directory_of_another_user(source, tmp_path):
+    restore = ("restore", "--from", source.target.as_uri(), "--data-dir", tmp_path)
+    os.chown(tmp_path, 999, 999)
+    assert "sudo -u '#999'" in run(*restore, code=1).stderr
+
+    os.chown(tmp_path, 0, 0)
+    run(*restore)
+    os.chown(tmp_path / "identity", 999, 999)
+    assert "sudo -u '#999'" in run("token", "reset", "--data-dir", tmp_path, code=1).stderr
+
+
 def test_killed_restore_cannot_be_served_and_is_continued(source, target, tmp_path):
     directory = tmp_path / "new"
     # Opening a pipe blocks, so the restore cannot get past this object.

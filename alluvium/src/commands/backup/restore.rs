@@ -33,6 +33,8 @@ pub(crate) struct RestoreArgs {
 }
 
 pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
+    crate::commands::ensure_owner_keeps_access(&args.data_dir)?;
+
     let options = RestoreOptions {
         from: args.from,
         backup: args.backup,
