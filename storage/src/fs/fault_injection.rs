@@ -490,9 +490,8 @@ impl FsState {
         self.count_io()?;
         // A subdirectory goes with its last file, and that removal becomes durable too.
         let is_in_removed_dir = |change: &DirChange| {
-            let (DirChange::Create(path, _) | DirChange::Remove(path)) = change else {
-                return false;
-            };
+            let (DirChange::Create(path, _) | DirChange::Rename(_, path) | DirChange::Remove(path)) =
+                change;
             let child = path.ancestors().find(|child| child.parent() == Some(dir));
             child.is_some_and(|child| !self.names.keys().any(|name| name.starts_with(child)))
         };
@@ -793,6 +792,18 @@ mod tests {
             let after = fs.power_loss(seed);
             assert_eq!(after.bytes(path)[..3000], [7; 3000], "seed {seed}");
         }
+    }
+
+    #[test]
+    fn renamed_file_does_not_outlive_its_removed_directory() {
+        let fs = FaultInjectionFileSystem::new(1);
+        let tmp = Path::new("dir/child/file.tmp");
+        fs.create(tmp).unwrap();
+        fs.rename(tmp, Path::new("dir/child/file")).unwrap();
+        fs.remove_dir_all(Path::new("dir/child")).unwrap();
+        fs.sync_dir(Path::new("dir")).unwrap();
+
+        assert!((0..20).all(|seed| fs.power_loss(seed).files().is_empty()));
     }
 
     #[test]
