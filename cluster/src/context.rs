@@ -124,19 +124,30 @@ impl NodeContext {
     /// this process does not.
     pub(crate) fn mark_tombstoned(&self, shard: ShardId) -> std::io::Result<()> {
         tombstone::write_tombstone(&*self.options.fs, &self.shard_dir(shard))?;
-        self.known_replicas
-            .remove(shard)
-            .map_err(std::io::Error::other)
+        // This fails on a full disk, and is repeated before the tombstone is removed.
+        let _ = self.forget_replica(shard);
+        Ok(())
     }
 
     /// Removes a tombstoned directory.
     pub(crate) fn remove_tombstoned(&self, dir: &Path) -> std::io::Result<()> {
+        // Free the space first, because the next step needs some.
+        tombstone::delete_replica_data(&*self.options.fs, dir)?;
         if let Some(shard) = parse_shard_dir(dir) {
-            self.known_replicas
-                .remove(shard)
-                .map_err(std::io::Error::other)?;
+            self.forget_replica(shard)?;
         }
         tombstone::delete_replica_dir(&*self.options.fs, dir)
+    }
+
+    /// Turns the tombstoned directory of `shard` into one for a new replica.
+    pub(crate) fn reset_tombstoned(&self, shard: ShardId) -> std::io::Result<()> {
+        self.forget_replica(shard)?;
+        tombstone::reset_replica_dir(&*self.options.fs, &self.shard_dir(shard))
+    }
+
+    fn forget_replica(&self, shard: ShardId) -> std::io::Result<()> {
+        let removed = self.known_replicas.remove(shard);
+        removed.map_err(std::io::Error::other)
     }
 
     /// Returns the shards for which a replica was opened here and not removed since.

@@ -20,7 +20,6 @@ use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
 use crate::data_dir::identity::belongs_to_other_shard;
 use crate::data_dir::set_aside::{SET_ASIDE_DIR, set_aside};
-use crate::data_dir::tombstone;
 use crate::metadata::MetadataClient;
 use crate::raft::status::is_superseded;
 use crate::replica_manager::{ReplicaManager, ReplicaSlot};
@@ -240,6 +239,7 @@ async fn delete_when_unused(
     was_away: bool,
 ) {
     let mut last_move_at = Instant::now();
+    let mut has_failed = false;
     while let Some(controller) = controller.upgrade() {
         let context = controller.context.clone();
         let state = controller.metadata.state().clone();
@@ -266,17 +266,18 @@ async fn delete_when_unused(
         if is_assigned || !(may_move_back || store.as_ref().is_some_and(|store| store.is_in_use()))
         {
             let removed = run_blocking(move || {
-                let dir = context.shard_dir(shard);
                 Ok(if is_assigned {
-                    tombstone::reset_replica_dir(&*context.options.fs, &dir)
+                    context.reset_tombstoned(shard)
                 } else {
-                    context.remove_tombstoned(&dir)
+                    context.remove_tombstoned(&context.shard_dir(shard))
                 })
             });
-            if let Ok(Err(error)) = removed.await {
-                tracing::warn!(%shard, %error, "failed to delete data of removed replica");
+            let Ok(Err(error)) = removed.await else {
+                return;
+            };
+            if !std::mem::replace(&mut has_failed, true) {
+                tracing::warn!(%shard, %error, "failed to delete data of removed replica; will retry");
             }
-            return;
         }
 
         drop(controller);

@@ -26,10 +26,15 @@ pub(crate) fn write_tombstone(fs: &dyn FileSystem, dir: &Path) -> io::Result<()>
     fs.sync_dir(dir)
 }
 
+/// Deletes the WAL and the files in a tombstoned directory.
+pub(crate) fn delete_replica_data(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
+    fs.remove_dir_all(&dir.join("wal"))?;
+    fs.remove_dir_all(&dir.join("data"))
+}
+
 /// Deletes a tombstoned directory.
 pub(crate) fn delete_replica_dir(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
-    fs.remove_dir_all(&dir.join("wal"))?;
-    fs.remove_dir_all(&dir.join("data"))?;
+    delete_replica_data(fs, dir)?;
     let replica = dir.join("replica");
     if fs.list(dir)?.contains(&replica) {
         fs.remove(&replica)?;

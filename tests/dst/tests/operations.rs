@@ -309,6 +309,33 @@ fn returning_node_reuses_the_files_of_shards_that_move_back() -> Result<()> {
     )
 }
 
+#[test]
+fn draining_a_node_frees_its_full_disk() -> Result<()> {
+    let topology = Topology {
+        storage_nodes: 4,
+        ..Topology::default()
+    };
+    with_topology(topology, |world| {
+        flush(world)?;
+        ensure!(!files(world, 1, ".parquet").is_empty());
+        world.hosts[1].disk.set_capacity(0);
+
+        let id = world.node(1).expect("it runs").node_id();
+        world.call(0, async move |node| {
+            let service = node.placement_service();
+            service.set_node_state(id, NodeState::Draining).await
+        })??;
+        world.wait_until("its files are deleted", |world| {
+            files(world, 1, ".parquet").is_empty()
+        })?;
+
+        world.hosts[1].disk.set_capacity(u64::MAX);
+        world.wait_until("nothing of its replicas remains", |world| {
+            files(world, 1, "/shards/").is_empty()
+        })
+    })
+}
+
 /// Lets one shard split automatically, and cuts the power of a storage node during each split.
 fn split_automatically_with_power_losses(bytes: u64, rows_per_second: u64) -> Result<()> {
     let topology = Topology {
