@@ -219,7 +219,7 @@ async fn send_requests(shared: &Shared, node: &Cluster, seed: u64) -> Result<()>
         if !shared.borrow().is_writing {
             continue;
         }
-        if !history.is_empty() && rng.random_bool(0.2) {
+        if !history.is_empty() && rng.random_bool(0.2) && !shared.borrow().has_accepted_loss {
             let earlier = &history[rng.random_range(0..history.len())];
             earlier.send(node, seed).await?;
             continue;

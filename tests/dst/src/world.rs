@@ -113,6 +113,8 @@ pub(crate) struct State {
     /// Whether the clients also delete points, erase devices, alter and drop tables, and change a
     /// retention.
     pub(crate) has_lifecycle_requests: bool,
+    /// Whether acknowledged requests may have been lost, along with their idempotency records.
+    pub(crate) has_accepted_loss: bool,
     /// The highest term in which each replica has led its shard, by host and shard.
     led_terms: BTreeMap<(usize, ShardId), Term>,
     /// A digest of every acknowledgement and its time.
@@ -309,6 +311,7 @@ impl World {
         let state = &mut *self.shared.borrow_mut();
         state.ledger.acknowledged = Default::default();
         state.led_terms.clear();
+        state.has_accepted_loss = true;
     }
 
     /// Pauses or resumes new writes.
