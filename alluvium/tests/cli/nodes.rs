@@ -633,7 +633,13 @@ fn node_survives_more_connections_than_the_fd_limit() {
         let address = node.url.trim_start_matches("http://");
         let connect = || TcpStream::connect(address).expect("a connection");
         let mut client = BufReader::new(connect());
-        open_connection_count(&mut client);
+
+        // A connection that has only read metrics would be the first to be evicted.
+        let write = "POST /write HTTP/1.1\r\nHost: localhost\r\nContent-Length: 7\r\n\r\nm v=1 2";
+        let sent = client.get_mut().write_all(write.as_bytes());
+        sent.expect("failed to send the request");
+        let mut headers = (&mut client).lines();
+        assert!(headers.any(|line| line.expect("response headers").is_empty()));
 
         let others: Vec<TcpStream> = (0..160).map(|_| connect()).collect();
         let deadline = Instant::now() + Duration::from_secs(20);
