@@ -22,6 +22,8 @@ const MAX_BYTES: usize = 16 << 20;
 const BYPASS_LINES: usize = 32 * MAX_TEXTS;
 /// Maximum number of series retained between bodies meanwhile. They fit in the CPU's L2 cache.
 const MAX_BYPASS_SERIES: usize = 1024;
+/// 2^64 divided by the golden ratio. It spreads a table index over all bits of a hash.
+const TABLE_HASH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A cached series.
 struct SeriesEntry {
@@ -239,7 +241,8 @@ impl SeriesCache {
             *lines = lines.saturating_sub(1);
         }
 
-        let key_hash = keyed_hash(key);
+        // A device has the same key in each of its tables, and these must not collide.
+        let key_hash = keyed_hash(key) ^ (table as u64).wrapping_mul(TABLE_HASH_FACTOR);
         let existing = self.by_key.find(key_hash, |&i| {
             let entry = &self.entries[i as usize];
             entry.key_hash == key_hash && entry.table == table as u32 && self.key(i as usize) == key
