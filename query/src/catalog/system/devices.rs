@@ -21,7 +21,7 @@ use sql::boxed_future::ready;
 use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
-/// Maximum number of tables. Each adds a few nodes to the plan, whose size is limited.
+/// Maximum number of tables with devices. Each adds a few nodes to the plan, whose size is limited.
 const MAX_TABLES: usize = 1_200;
 
 /// Builds the view that aggregates the devices of all tables.
@@ -29,25 +29,25 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
     let Some(database) = query_ctx.catalog.database(&query_ctx.database) else {
         return empty_table();
     };
-    if database.tables.len() > MAX_TABLES {
+
+    // Neither an alert about a silent device nor its description is a sign of its life.
+    let tables: Vec<_> = (database.tables.values())
+        .filter(|table| &*table.name != ALERT_HISTORY_TABLE && !table.is_attribute_table)
+        .filter(|table| {
+            table
+                .column(&database.routing_tag)
+                .is_some_and(model::Column::is_tag)
+        })
+        .collect();
+    if tables.len() > MAX_TABLES {
         return Ok(Arc::new(TooManyTables {
-            tables: database.tables.len(),
+            tables: tables.len(),
         }));
     }
 
     let column = |name: &str| Expr::Column(Column::new_unqualified(name));
     let mut inputs = Vec::new();
-    for (i, table) in database.tables.values().enumerate() {
-        // Neither an alert about a silent device nor its description is a sign of its life.
-        if &*table.name == ALERT_HISTORY_TABLE
-            || table.is_attribute_table
-            || !table
-                .column(&database.routing_tag)
-                .is_some_and(|c| matches!(c.kind, model::ColumnKind::Tag { .. }))
-        {
-            continue;
-        }
-
+    for (i, table) in tables.into_iter().enumerate() {
         let source = provider_as_source(Arc::new(ShardedTable::new(
             database.clone(),
             table.clone(),
@@ -132,8 +132,8 @@ impl TableProvider for TooManyTables {
     {
         let count = self.tables;
         ready(plan_err!(
-            "system.devices supports at most {MAX_TABLES} tables per database, but this one has \
-             {count}: query the tables directly"
+            "system.devices supports at most {MAX_TABLES} tables with the routing tag, but this \
+             database has {count}: query the tables directly"
         ))
     }
 }
