@@ -22,6 +22,8 @@ pub enum Encoding {
     Identity,
     /// One or more gzip members.
     Gzip,
+    /// One block of Snappy, without framing.
+    Snappy,
 }
 
 /// The chunks of a body, as its protocol delivers them.
@@ -70,6 +72,8 @@ const INFLATE_CHUNK_BYTES: usize = 1 << 10;
 /// of several kilobytes.
 const BASE_MAX_MEMBERS: u64 = 1_000;
 const BYTES_PER_MEMBER: u64 = 256;
+/// An upper bound on the compression ratio of Snappy, in which three bytes copy at most 64.
+const MAX_SNAPPY_RATIO: usize = 22;
 
 /// Returns the declared length of `body`, if any, or an error if it exceeds `limit`.
 pub fn declared_length(body: &impl ChunkSource, limit: u64) -> Result<Option<u64>, Error> {
@@ -101,7 +105,37 @@ pub async fn read(
         Encoding::Identity => read_identity(body, declared_len, limit, permit).await,
         // Box the gzip path to keep the future small for uncompressed bodies.
         Encoding::Gzip => Box::pin(read_gzip(body, limit, permit)).await,
+        Encoding::Snappy => {
+            let block = read_identity(body, declared_len, limit, permit).await?;
+            inflate_snappy(&block, limit, permit)
+        }
     }
+}
+
+/// Decompresses `block`. The size in its header is checked and charged before it is allocated.
+fn inflate_snappy(block: &[u8], limit: u64, permit: &AdmissionPermit) -> Result<Bytes, Error> {
+    let invalid = |_| Error::InvalidBody {
+        reason: "invalid Snappy data: compress the body in the block format, without framing"
+            .to_owned(),
+    };
+    if block.is_empty() {
+        return Ok(Bytes::new());
+    }
+
+    let bytes = snap::raw::decompress_len(block).map_err(invalid)?;
+    if bytes as u64 > limit {
+        return Err(Error::BodyTooLarge {
+            limit,
+            stage: "when inflated",
+        });
+    }
+    if bytes > block.len() * MAX_SNAPPY_RATIO {
+        return Err(invalid(snap::Error::Header));
+    }
+
+    permit.reserve((block.len() + bytes) as u64)?;
+    let inflated = snap::raw::Decoder::new().decompress_vec(block);
+    inflated.map(Bytes::from).map_err(invalid)
 }
 
 async fn read_identity(

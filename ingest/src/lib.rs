@@ -6,6 +6,7 @@
 //! | [`mod@write`] | the [`Ingest`] service and the stages of a write |
 //! | [`line_protocol`] | parses text into batches and reports rejected lines; the [`Decoder`] interface |
 //! | [`json`], [`arrow_stream`] | the decoders of the other formats |
+//! | [`samples`] | the decoders of Prometheus remote write and OTLP metrics |
 //! | [`copy`] | decodes the data of PostgreSQL's `COPY` into Arrow batches |
 //! | [`mapping`] | the options that map messages and files to rows; times and numbers in text |
 //! | [`body`] | reads and decompresses a body within its size limit and admission permit |
@@ -27,6 +28,7 @@ pub mod mapping;
 pub mod metrics;
 mod partial_bodies;
 pub mod rejected_lines;
+pub mod samples;
 pub mod timestamps;
 pub mod write;
 
@@ -35,4 +37,5 @@ pub use crate::error::Error;
 pub use crate::json::JsonDecoder;
 pub use crate::line_protocol::{AttributeRows, Decoder, LineProtocolDecoder};
 pub use crate::metrics::Metrics;
+pub use crate::samples::{OtlpDecoder, RemoteWriteDecoder};
 pub use crate::write::{BatchOptions, Ingest, IngestOptions, WriteRequest, WriteSummary};

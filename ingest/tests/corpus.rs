@@ -8,6 +8,8 @@ mod http_body;
 mod json;
 #[path = "../../tests/fuzz/checks/line_protocol.rs"]
 mod line_protocol;
+#[path = "../../tests/fuzz/checks/samples.rs"]
+mod samples;
 
 fn replay(target: &str, check: fn(&[u8])) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -40,4 +42,18 @@ fn http_body_corpus_passes() {
 #[test]
 fn json_corpus_passes() {
     replay("json", json::check);
+}
+
+#[test]
+fn samples_corpus_passes_with_any_byte_changed() {
+    replay("samples", |body| {
+        samples::check(body);
+        for index in 0..body.len() {
+            for mask in [0x01, 0x08, 0x80] {
+                let mut changed = body.to_vec();
+                changed[index] ^= mask;
+                samples::check(&changed);
+            }
+        }
+    });
 }

@@ -11,7 +11,9 @@ use model::schema::DEFAULT_ROUTING_TAG;
 
 use super::line_error::LineError;
 use super::record::Record;
-use super::{CELL_BYTES, MAX_APPEND_BODY_BYTES, MAX_REPORTED_REJECTIONS, ParseOptions, Parser};
+use super::{
+    CELL_BYTES, MAX_APPEND_BODY_BYTES, MAX_REPORTED_REJECTIONS, ParseOptions, Parser, Precision,
+};
 use crate::error::Error;
 
 /// Splits the bodies of one format into records.
@@ -195,6 +197,7 @@ impl<'a> RecordSink<'a> {
     #[inline]
     pub(crate) fn begin_record(&mut self) -> &mut Record {
         self.parser.record.clear();
+        self.parser.record_series = None;
         &mut self.parser.record
     }
 
@@ -218,12 +221,41 @@ impl<'a> RecordSink<'a> {
         }
 
         self.parser.parsed.absent_values += self.parser.record.absent_values;
+        self.track_row();
+        Ok(())
+    }
+
+    /// Appends the current record again as record `number`, with another time and value. Its tags
+    /// are not resolved again. [`append`](Self::append) must have accepted it, with one float field.
+    #[inline]
+    pub(crate) fn repeat(
+        &mut self,
+        source: &str,
+        number: usize,
+        time: (i64, Precision),
+        value: f64,
+    ) -> Result<(), LineError> {
+        self.parser.record.time = Some(time);
+        self.parser.last_shard_index = None;
+        self.parser
+            .repeat_record(source, value, number, self.options)?;
+        self.track_row();
+        Ok(())
+    }
+
+    /// Counts a value that is left out without starting a record.
+    pub(crate) fn count_absent_value(&mut self) {
+        self.parser.parsed.absent_values += 1;
+    }
+
+    /// Records the shard of the current record, or that it did not become a row.
+    #[inline]
+    fn track_row(&mut self) {
         match (self.parser.last_shard_index, &mut self.shard_indexes) {
             (None, _) => self.has_skipped = true,
             (Some(index), Some(indexes)) => indexes.push(index),
             (Some(_), None) => {}
         }
-        Ok(())
     }
 
     /// Fails if decoded values of `bytes` in total could never be accepted. A decoder calls it

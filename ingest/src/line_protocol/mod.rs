@@ -298,6 +298,8 @@ pub struct Parser {
     lookahead: Lookahead,
     /// Shard map index of the most recently appended row.
     last_shard_index: Option<u32>,
+    /// The cached series of the current record, once that has become a row.
+    record_series: Option<usize>,
     parsed: ParsedBody,
     /// Whether the fast path is disabled.
     general_only: bool,

@@ -51,12 +51,38 @@ impl Parser {
             }
             if self.charge_row(series, table, options) {
                 self.append(source, series, table, time, options);
+                self.record_series = Some(series);
             }
             if options.appender.is_some()
                 && let Some(omission) = self.omission.take()
             {
                 return Err(omission);
             }
+        }
+        Ok(())
+    }
+
+    /// Appends another row of the current record, with its new time and with `value` in its only
+    /// field. Appends nothing if the record waits for a schema change.
+    pub(super) fn repeat_record(
+        &mut self,
+        source: &str,
+        value: f64,
+        number: usize,
+        options: &ParseOptions<'_>,
+    ) -> Result<(), LineError> {
+        let time = self.resolve_time(source, number, options)?;
+        let Some(series) = self.record_series else {
+            return Ok(());
+        };
+        let [(_, Value::F64(field))] = &mut self.bound_fields[..] else {
+            unreachable!("a repeated record has one field, which is a float");
+        };
+        *field = value;
+
+        let table = self.series.table(series);
+        if self.charge_row(series, table, options) {
+            self.append(source, series, table, time, options);
         }
         Ok(())
     }

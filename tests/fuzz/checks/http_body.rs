@@ -3,7 +3,7 @@
 //! released.
 //!
 //! ```text
-//! input = | flags u8: 1 gzip | limit in 64 B u8 | chunk size u8 | body … |
+//! input = | flags u8: 1 gzip, 2 Snappy | limit in 64 B u8 | chunk size u8 | body … |
 //! ```
 
 use std::io::Read;
@@ -25,6 +25,8 @@ pub(crate) fn check(data: &[u8]) {
 
     let encoding = if flags & 1 == 1 {
         Encoding::Gzip
+    } else if flags & 2 == 2 {
+        Encoding::Snappy
     } else {
         Encoding::Identity
     };
@@ -56,7 +58,8 @@ pub(crate) fn check(data: &[u8]) {
             );
             assert_eq!(read, inflated);
         }
-        (Encoding::Gzip, Err(_)) => {}
+        (Encoding::Snappy, Ok(read)) => assert!(read.len() as u64 <= limit),
+        (Encoding::Gzip | Encoding::Snappy, Err(_)) => {}
     }
 }
 

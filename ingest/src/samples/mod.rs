@@ -1,0 +1,18 @@
+//! The decoders for metrics: Prometheus remote write and OTLP (decision 0062).
+//!
+//! Both follow the data model of Prometheus. A metric is a table, its labels are tags, and a sample
+//! is a row with the field `value`. The rules are specified in `docs/reference/prometheus-and-otlp.md`.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `remote_write`, `otlp` | the two formats |
+//! | `series` | turns a name and labels into a record |
+//! | `wire` | reads Protocol Buffers in place |
+
+mod otlp;
+mod remote_write;
+mod series;
+mod wire;
+
+pub use self::otlp::OtlpDecoder;
+pub use self::remote_write::RemoteWriteDecoder;
