@@ -19,7 +19,7 @@ const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OP
 
 /// One request on the database `home` for each route and method that operates on it, as `(method,
 /// path, query, body, required permission)`.
-const REQUESTS: [(&str, &str, &str, &str, &str); 39] = [
+const REQUESTS: [(&str, &str, &str, &str, &str); 41] = [
     ("GET", "/api/v1/devices/d/m", "db=home", "", "read"),
     ("GET", "/api/v3/configure/issuer", "", "", "all"),
     (
@@ -32,6 +32,8 @@ const REQUESTS: [(&str, &str, &str, &str, &str); 39] = [
     ("POST", "/write", "db=home", "m v=1", "write"),
     ("POST", "/api/v2/write", "bucket=home", "m v=1", "write"),
     ("POST", "/api/v3/write_lp", "db=home", "m v=1", "write"),
+    ("POST", "/api/v1/prom/write", "db=home", "", "write"),
+    ("POST", "/v1/metrics", "db=home", "", "write"),
     (
         "POST",
         "/api/v1/write/json",
@@ -234,10 +236,11 @@ fn send_request(
         .write_all(request.as_bytes())
         .expect("failed to send the request");
 
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     stream
-        .read_to_string(&mut text)
+        .read_to_end(&mut bytes)
         .expect("failed to read the response");
+    let text = String::from_utf8_lossy(&bytes).into_owned();
     let status = text
         .get(9..12)
         .and_then(|s| s.parse().ok())
@@ -382,12 +385,14 @@ fn every_route_requires_a_sufficient_token() {
 
 #[test]
 fn append_and_device_tokens_reach_only_the_listed_routes() {
-    const WRITE_PATHS: [&str; 5] = [
+    const WRITE_PATHS: [&str; 7] = [
         "/write",
         "/api/v2/write",
         "/api/v3/write_lp",
         "/api/v1/write/json",
         "/api/v1/write/arrow",
+        "/api/v1/prom/write",
+        "/v1/metrics",
     ];
     let dir = TempDir::new().expect("a temporary directory");
     let node = start(&dir);
@@ -425,6 +430,7 @@ fn append_and_device_tokens_reach_only_the_listed_routes() {
         for &(method, path, query, body, _) in &requests {
             let expected: &[u16] = match method {
                 _ if !WRITE_PATHS.contains(&path) => &[403],
+                "POST" if path == "/v1/metrics" => &[200],
                 "POST" => &[204, 400],
                 _ => &[405],
             };

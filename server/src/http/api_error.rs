@@ -11,7 +11,7 @@ use model::{ErrorKind, ShardId};
 use tracing::Level;
 
 use super::dialect::Dialect;
-use super::error_body::{json_response, request_error_body, set_error_header};
+use super::error_body::request_error_response;
 use super::request_id::RequestId;
 use crate::auth::quota::QuotaError;
 use crate::telemetry::log_limiter::LogLimiter;
@@ -60,6 +60,16 @@ pub(super) enum ApiError {
     UnsupportedEncoding {
         /// The value of `Content-Encoding`.
         encoding: String,
+    },
+    /// A header announces a variant of remote write or OTLP that is not supported.
+    #[error("{name} '{value}' is not supported: {remedy}")]
+    UnsupportedVariant {
+        /// The name of the header.
+        name: &'static str,
+        /// Its value, truncated to 64 bytes.
+        value: String,
+        /// The variant to send instead.
+        remedy: &'static str,
     },
     /// The charset is not supported.
     #[error("charset '{charset}' is not supported: send line protocol as utf-8")]
@@ -164,9 +174,7 @@ pub(super) fn api_error_response(
         _ => tracing::debug!(request_id = %id, %error, "{operation} rejected"),
     }
 
-    let message = error.to_string();
-    let mut response = json_response(status, request_error_body(dialect, code, &message, id));
-    set_error_header(response.headers_mut(), dialect, &message);
+    let mut response = request_error_response(status, dialect, code, &error.to_string(), id);
     if let ApiError::QuotaExceeded(error) = error {
         response
             .headers_mut()
@@ -225,6 +233,7 @@ fn status_and_code(error: &ApiError) -> (StatusCode, &'static str) {
         ApiError::LengthRequired => (StatusCode::LENGTH_REQUIRED, "length required"),
         ApiError::UnsupportedEncoding { .. }
         | ApiError::UnsupportedCharset { .. }
+        | ApiError::UnsupportedVariant { .. }
         | ApiError::NotLineProtocol { .. } => {
             (StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported media type")
         }

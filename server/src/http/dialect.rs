@@ -4,6 +4,10 @@
 pub(super) const JSON_PATH: &str = "/api/v1/write/json";
 /// The write endpoint for Arrow IPC streams.
 pub(super) const ARROW_PATH: &str = "/api/v1/write/arrow";
+/// The endpoint for Prometheus remote write.
+pub(super) const REMOTE_WRITE_PATH: &str = "/api/v1/prom/write";
+/// The endpoint for OTLP metrics.
+pub(super) const OTLP_PATH: &str = "/v1/metrics";
 
 /// The write API that a request uses. It determines defaults and error wording, but not how points
 /// are stored.
@@ -17,6 +21,10 @@ pub(super) enum Dialect {
     InfluxV2,
     /// `/api/v3/write_lp`, and the endpoints for JSON and Arrow.
     InfluxV3,
+    /// `/api/v1/prom/write`.
+    RemoteWrite,
+    /// `/v1/metrics`.
+    Otlp,
 }
 
 impl Dialect {
@@ -29,7 +37,14 @@ impl Dialect {
             "/write" => Some(Dialect::QuestDb),
             "/api/v2/write" => Some(Dialect::InfluxV2),
             "/api/v3/write_lp" | JSON_PATH | ARROW_PATH => Some(Dialect::InfluxV3),
+            REMOTE_WRITE_PATH => Some(Dialect::RemoteWrite),
+            OTLP_PATH => Some(Dialect::Otlp),
             _ => None,
         }
+    }
+
+    /// Returns whether the bodies are metrics in protobuf.
+    pub(super) fn is_metrics(self) -> bool {
+        matches!(self, Dialect::RemoteWrite | Dialect::Otlp)
     }
 }

@@ -3,7 +3,7 @@
 
 use super::auth::RequestRejection;
 use super::dialect::Dialect;
-use super::error_body::{json_response, request_error_body, set_error_header};
+use super::error_body::{request_error_body, request_error_response};
 use super::request_id::RequestId;
 use axum::body::Body;
 use cluster::AuthorizationError;
@@ -107,9 +107,7 @@ pub(super) fn error_response_in_dialect(
         StatusCode::INTERNAL_SERVER_ERROR => "internal error",
         _ => "invalid",
     };
-    let text = request_error_body(dialect, code, message, id);
-    let mut response = json_response(status, text);
-    set_error_header(response.headers_mut(), dialect, message);
+    let mut response = request_error_response(status, dialect, code, message, id);
     if status == StatusCode::SERVICE_UNAVAILABLE {
         response
             .headers_mut()

@@ -4,6 +4,7 @@
 //! All dialects share one body format, except QuestDB: one of its clients displays raw JSON if
 //! there are more than its four keys. Only the `error` text differs between the others.
 //! `/write?db=` uses the wording of InfluxDB 1, and the v2 and v3 endpoints use two fixed phrases.
+//! OTLP has protobuf bodies instead (see `otlp`).
 
 use std::borrow::Cow;
 
@@ -16,6 +17,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::dialect::Dialect;
+use super::otlp;
 use super::request_id::RequestId;
 
 /// Value of `error` when some lines were stored and others rejected. InfluxDB 2 and 3 clients match
@@ -76,6 +78,22 @@ pub(super) fn json_value_response(status: StatusCode, value: &Value) -> Response
     json_response(status, value.to_string())
 }
 
+/// Returns the response for an error that concerns the whole request.
+pub(super) fn request_error_response(
+    status: StatusCode,
+    dialect: Dialect,
+    code: &str,
+    message: &str,
+    id: RequestId,
+) -> Response {
+    if dialect == Dialect::Otlp {
+        return otlp::error_response(status, message);
+    }
+    let mut response = json_response(status, request_error_body(dialect, code, message, id));
+    set_error_header(response.headers_mut(), dialect, message);
+    response
+}
+
 /// Returns the body for an error that concerns the whole request. `line` is 0 because no particular
 /// line caused it.
 pub(super) fn request_error_body(
@@ -129,6 +147,7 @@ pub(super) fn rejected_lines_body(
     let message = summary_message(accept_partial, summary, first);
     let error: Cow<'static, str> = match dialect {
         Dialect::InfluxV1 => influx_v1_error(summary, first).into(),
+        Dialect::RemoteWrite => message.clone().into(),
         _ if summary.stored => PARTIAL_WRITE.into(),
         _ => NOTHING_STORED.into(),
     };

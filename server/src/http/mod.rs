@@ -10,7 +10,7 @@
 //! | `dispatch`, `router`, [`routes`] | the path of one request; routes and their access rules |
 //! | `auth`, `host_check`, `cors` | token extraction; requests from the pages of other origins |
 //! | `revocation` | the effect of a revoked token on connections and responses |
-//! | `write` | the three write endpoints |
+//! | `write` | the write endpoints |
 //! | [`sql`], `influxql`, `device_rows` | query endpoints |
 //! | `grpc` | passes gRPC calls to the Flight service |
 //! | `databases`, `tokens`, `issuers`, `admin` | database, token, issuer and cluster administration |
@@ -20,7 +20,7 @@
 //! | `probes` | `/ping`, `/health`, `/ready` and `/settings` |
 //! | `openapi` | the OpenAPI document |
 //! | `request`, `request_body`, `body_limits` | parameters; reading bodies, and their limits |
-//! | `api_error`, `error`, `error_body`, `dialect` | status codes and error bodies |
+//! | `api_error`, `error`, `error_body`, `otlp`, `dialect` | status codes and error bodies |
 //! | `services`, `request_id`, `metrics` | shared state and instrumentation |
 
 mod admin;
@@ -45,6 +45,7 @@ mod issuers;
 mod listener;
 mod metrics;
 mod openapi;
+mod otlp;
 mod probes;
 mod request;
 mod request_body;

@@ -162,6 +162,54 @@ paths:
         "503": {$ref: "#/components/responses/Retry"}
         default: {$ref: "#/components/responses/Error"}
 
+  /api/v1/prom/write:
+    post:
+      tags: [Writes]
+      operationId: writePrometheus
+      summary: Write samples with Prometheus remote write 1.0
+      parameters:
+        - $ref: "#/components/parameters/db"
+        - $ref: "#/components/parameters/databaseHeader"
+      requestBody:
+        description: A `prometheus.WriteRequest`, compressed as one block of Snappy.
+        content:
+          application/x-protobuf:
+            schema: {type: string, format: binary}
+      responses:
+        "204": {description: All samples are durable and visible.}
+        "400": {$ref: "#/components/responses/InvalidWrite"}
+        "429": {$ref: "#/components/responses/Retry"}
+        "503": {$ref: "#/components/responses/Retry"}
+        default: {$ref: "#/components/responses/Error"}
+
+  /v1/metrics:
+    post:
+      tags: [Writes]
+      operationId: writeOtlp
+      summary: Write OpenTelemetry metrics with OTLP/HTTP
+      parameters:
+        - $ref: "#/components/parameters/db"
+        - $ref: "#/components/parameters/databaseHeader"
+      requestBody:
+        description: An `ExportMetricsServiceRequest`, optionally with gzip.
+        content:
+          application/x-protobuf:
+            schema: {type: string, format: binary}
+      responses:
+        "200":
+          description: >-
+            An `ExportMetricsServiceResponse`. All points are durable and visible, except those that
+            its `partial_success` counts.
+          content:
+            application/x-protobuf: {}
+        default:
+          description: >-
+            A `google.rpc.Status`, or JSON if the request is not valid HTTP. A 429 or 503 may be
+            retried after `Retry-After`.
+          content:
+            application/x-protobuf: {}
+            application/json: {}
+
   /sql:
     parameters:
       - $ref: "#/components/parameters/db"
@@ -1057,6 +1105,11 @@ components:
       in: query
       description: If false, one invalid line rejects the whole request.
       schema: {type: boolean, default: true}
+    databaseHeader:
+      name: database
+      in: header
+      description: The database, if the parameter `db` is absent.
+      schema: {type: string}
     idempotencyKey:
       name: Idempotency-Key
       in: header

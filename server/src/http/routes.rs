@@ -33,12 +33,14 @@ pub const ISSUER_PATH: &str = "/api/v3/configure/issuer";
 pub const DEVICE_PATH_PREFIX: &str = "/api/v1/devices/";
 
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 41] = [
+pub static ROUTES: [(&str, AuthRequirement); 43] = [
     ("/write", AuthRequirement::AnyToken),
     ("/api/v2/write", AuthRequirement::AnyToken),
     ("/api/v3/write_lp", AuthRequirement::AnyToken),
     ("/api/v1/write/json", AuthRequirement::AnyToken),
     ("/api/v1/write/arrow", AuthRequirement::AnyToken),
+    ("/api/v1/prom/write", AuthRequirement::AnyToken),
+    ("/v1/metrics", AuthRequirement::AnyToken),
     (DEVICE_PATH_PREFIX, AuthRequirement::AnyToken),
     ("/api/v3/query_sql", AuthRequirement::Token),
     ("/api/v3/query_influxql", AuthRequirement::Token),

@@ -38,6 +38,7 @@ checks.response_schema_conformance.enabled = false
 SCHEMATHESIS_HOOKS = """
 import schemathesis
 schemathesis.serializer.alias("application/vnd.apache.arrow.stream", "application/octet-stream")
+schemathesis.serializer.alias("application/x-protobuf", "application/octet-stream")
 """
 
 

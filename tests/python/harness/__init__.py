@@ -1,7 +1,7 @@
 """Helpers that the tests share. `conftest.py` has the fixtures that are built from them.
 
 The environment variable ALLUVIUM names the binary under test. The benchmarks in `bench/suite`
-import this module, `dev_cluster` and `ports`, so these three use only the standard library.
+import this module, `dev_cluster`, `ports` and `remote_write`, which use only the standard library.
 """
 
 import os

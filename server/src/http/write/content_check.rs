@@ -1,4 +1,4 @@
-//! Rejects bodies that cannot be line protocol, by their `Content-Type` or their first bytes.
+//! Rejects bodies that cannot be in the format of their route, by their headers or first bytes.
 
 use http::{HeaderMap, header};
 use ingest::line_protocol::BYTE_ORDER_MARK;
@@ -60,6 +60,43 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), ApiError> {
             charset: truncate_for_message(charset),
         })
     }
+}
+
+/// Rejects the successors of remote write 1.0. On a 415, vmagent falls back from zstd to Snappy.
+pub(super) fn check_remote_write(headers: &HeaderMap) -> Result<(), ApiError> {
+    let remedy = "send remote write 1.0, which is a prometheus.WriteRequest with snappy";
+    check_header(headers, "content-encoding", remedy, |encoding| {
+        matches!(encoding, "" | "snappy")
+    })?;
+    check_header(headers, "content-type", remedy, |media_type| {
+        !media_type.contains("proto=") || media_type.contains("prometheus.writerequest")
+    })
+}
+
+/// Rejects OTLP in JSON.
+pub(super) fn check_otlp(headers: &HeaderMap) -> Result<(), ApiError> {
+    let remedy = "send application/x-protobuf, with OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf";
+    check_header(headers, "content-type", remedy, |media_type| {
+        !media_type.contains("json")
+    })
+}
+
+/// Passes the value of a header to `is_supported`, in lowercase. An absent header is empty.
+fn check_header(
+    headers: &HeaderMap,
+    name: &'static str,
+    remedy: &'static str,
+    is_supported: fn(&str) -> bool,
+) -> Result<(), ApiError> {
+    let value = header_str(headers, &header::HeaderName::from_static(name));
+    if is_supported(&value.to_ascii_lowercase()) {
+        return Ok(());
+    }
+    Err(ApiError::UnsupportedVariant {
+        name,
+        value: truncate_for_message(value),
+        remedy,
+    })
 }
 
 /// Rejects a body that is evidently gzip, UTF-16 or JSON, regardless of its headers. A list of

@@ -28,14 +28,18 @@ use http_body_util::Full;
 use hyper::body::Body as HttpBody;
 use ingest::body::{self, Encoding};
 use ingest::line_protocol::MAX_APPEND_BODY_BYTES;
-use ingest::{Decoder, Ingest, LineProtocolDecoder, WriteRequest, WriteSummary};
+use ingest::{
+    Decoder, Ingest, LineProtocolDecoder, OtlpDecoder, RemoteWriteDecoder, WriteRequest,
+    WriteSummary,
+};
 
-use self::content_check::{check_body_format, check_content_type};
+use self::content_check::{check_body_format, check_content_type, check_otlp, check_remote_write};
 use self::params::WriteParams;
 use self::preview::dry_run;
 use super::api_error::{ApiError, api_error_response};
-use super::dialect::{ARROW_PATH, Dialect, JSON_PATH};
+use super::dialect::{ARROW_PATH, Dialect, JSON_PATH, OTLP_PATH, REMOTE_WRITE_PATH};
 use super::error_body::{json_response, rejected_lines_body, set_error_header};
+use super::otlp;
 use super::request::{access_of, header_str, idempotency_key};
 use super::request_body::{BodyChunks, discard, parse_encoding};
 use super::request_id::RequestId;
@@ -57,6 +61,8 @@ pub(super) fn router(ingest: Arc<Ingest>) -> Router {
         .route("/api/v3/write_lp", post(write_route))
         .route(JSON_PATH, post(write_route))
         .route(ARROW_PATH, post(write_route))
+        .route(REMOTE_WRITE_PATH, post(write_route))
+        .route(OTLP_PATH, post(write_route))
         .with_state(ingest)
 }
 
@@ -65,7 +71,13 @@ pub(super) fn is_write(method: &Method, path: &str) -> bool {
     *method == Method::POST
         && matches!(
             path,
-            "/write" | "/api/v2/write" | "/api/v3/write_lp" | JSON_PATH | ARROW_PATH
+            "/write"
+                | "/api/v2/write"
+                | "/api/v3/write_lp"
+                | JSON_PATH
+                | ARROW_PATH
+                | REMOTE_WRITE_PATH
+                | OTLP_PATH
         )
 }
 
@@ -93,7 +105,8 @@ where
     let reject =
         |dialect: Dialect, error: &ApiError| api_error_response("write", dialect, error, id);
     let (parts, mut body) = request.into_parts();
-    let params = match WriteParams::parse(parts.uri.path(), parts.uri.query().unwrap_or_default()) {
+    let query = parts.uri.query().unwrap_or_default();
+    let params = match WriteParams::parse(parts.uri.path(), query, &parts.headers) {
         Some(Ok(params)) => params,
         Some(Err((dialect, error))) => {
             discard(body, &parts.headers, false);
@@ -142,7 +155,7 @@ where
         if !body.is_end_stream() {
             discard(body, &parts.headers, started);
         }
-        write_error_response(ingest, params.dialect, &error, id)
+        write_error_response(ingest, &params, &error, id)
     })
 }
 
@@ -172,7 +185,8 @@ impl PreparedWrite {
     /// rejected regardless of its body. [`write()`] produces the error response in that case.
     pub(super) fn from_request<B>(request: &http::Request<B>) -> Option<PreparedWrite> {
         let uri = Some(request.uri()).filter(|uri| is_write(request.method(), uri.path()))?;
-        let params = WriteParams::parse(uri.path(), uri.query().unwrap_or_default())?.ok()?;
+        let query = uri.query().unwrap_or_default();
+        let params = WriteParams::parse(uri.path(), query, request.headers())?.ok()?;
         let params = WriteParams {
             database: params.database.into_owned().into(),
             ..params
@@ -209,7 +223,7 @@ impl PreparedWrite {
         };
         result
             .await
-            .unwrap_or_else(|error| write_error_response(ingest, self.params.dialect, &error, id))
+            .unwrap_or_else(|error| write_error_response(ingest, &self.params, &error, id))
     }
 }
 
@@ -228,11 +242,23 @@ impl WriteHeaders {
         headers: &HeaderMap,
         params: &WriteParams<'_>,
     ) -> Result<WriteHeaders, ApiError> {
-        let decoder = match &params.records {
-            Some(records) => Some(records.decoder(header_str(headers, &header::CONTENT_TYPE))),
-            None => check_content_type(headers).map(|()| None)?,
+        let decoder: Option<Arc<dyn Decoder>> = match (&params.records, params.dialect) {
+            (Some(records), _) => Some(records.decoder(header_str(headers, &header::CONTENT_TYPE))),
+            (None, Dialect::RemoteWrite) => {
+                check_remote_write(headers)?;
+                Some(Arc::new(RemoteWriteDecoder))
+            }
+            (None, Dialect::Otlp) => {
+                check_otlp(headers)?;
+                Some(Arc::new(OtlpDecoder))
+            }
+            (None, _) => check_content_type(headers).map(|()| None)?,
         };
-        let encoding = parse_encoding(header_str(headers, &header::CONTENT_ENCODING))?;
+        let encoding = match params.dialect {
+            Dialect::RemoteWrite => Encoding::Snappy,
+            _ => parse_encoding(header_str(headers, &header::CONTENT_ENCODING))?,
+        };
+
         Ok(WriteHeaders {
             encoding,
             decoder,
@@ -243,14 +269,24 @@ impl WriteHeaders {
 
 fn write_error_response(
     ingest: &Ingest,
-    dialect: Dialect,
+    params: &WriteParams<'_>,
     error: &ApiError,
     id: RequestId,
 ) -> Response {
     if error.is_overload() {
         ingest.metrics().record_overload();
     }
-    api_error_response("write", dialect, error, id)
+
+    // Exporters run unattended, and drop such a body.
+    if params.dialect.is_metrics()
+        && let ApiError::Ingest(error) = error
+        && (error.is_too_large() || matches!(error, ingest::Error::InvalidBody { .. }))
+    {
+        let reason = error.to_string();
+        ingest.record_rejected_body(&params.database, b"(metrics)", &reason, id.as_str());
+    }
+
+    api_error_response("write", params.dialect, error, id)
 }
 
 /// Reads the body and writes its points. Sets `started` once it starts reading the body, which the
@@ -295,7 +331,7 @@ where
             // A few bytes may have been inflated up to the limit before the body failed.
             (
                 Err(ingest::Error::BodyTooLarge { .. } | ingest::Error::InvalidBody { .. }),
-                Encoding::Gzip,
+                Encoding::Gzip | Encoding::Snappy,
             ) => max_bytes as usize,
             (Err(_), _) => 0,
         };
@@ -307,7 +343,7 @@ where
         // InfluxDB 2 and 3 reject an empty body. InfluxDB 1 and QuestDB accept it.
         return Err(ApiError::EmptyBody);
     }
-    if params.records.is_none() {
+    if write_headers.decoder.is_none() {
         check_body_format(&text)?;
     }
 
@@ -341,11 +377,14 @@ where
 
     let summary = ingest.write(&request, text, &mut permit).await?;
 
-    if !summary.has_rejected_lines() {
-        return Ok(StatusCode::NO_CONTENT.into_response());
+    if summary.has_rejected_lines() {
+        ingest.record_rejected_lines(&params.database, &summary, id.as_str());
     }
-    ingest.record_rejected_lines(&params.database, &summary, id.as_str());
-    Ok(rejected_lines_response(params, &summary, id))
+    Ok(match params.dialect {
+        Dialect::Otlp => otlp::export_response(&summary),
+        _ if summary.has_rejected_lines() => rejected_lines_response(params, &summary, id),
+        _ => StatusCode::NO_CONTENT.into_response(),
+    })
 }
 
 fn rejected_lines_response(

@@ -9,6 +9,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use http::HeaderMap;
 use ingest::line_protocol::Precision;
 use ingest::mapping::{Mapping, OPTION_NAMES, is_senml_content_type};
 use ingest::{ArrowDecoder, Decoder, JsonDecoder};
@@ -26,7 +27,7 @@ pub(super) struct WriteParams<'a> {
     pub(super) dialect: Dialect,
     /// The target database, which may not exist.
     pub(super) database: Cow<'a, str>,
-    /// The format of the body; `None` for line protocol.
+    /// The format of the body; `None` if the dialect determines it.
     pub(super) records: Option<Records>,
     /// The unit of timestamps.
     pub(super) precision: Precision,
@@ -60,15 +61,19 @@ impl Records {
     }
 }
 
+/// The header that names the database of metrics, as it does in Flight.
+const DATABASE_HEADER: &str = "database";
+
 const PRECISION_HINT: &str =
     "use ns, us, ms, s, m, h, nanosecond, microsecond, millisecond, second or auto";
 
 impl<'a> WriteParams<'a> {
-    /// Parses the path and query string of a `POST`. Returns `None` if `path` is not a write
+    /// Parses the URL and the headers of a `POST`. Returns `None` if `path` is not a write
     /// endpoint. An error is paired with the dialect in which to report it.
     pub(super) fn parse(
         path: &str,
         query: &'a str,
+        headers: &HeaderMap,
     ) -> Option<Result<WriteParams<'a>, (Dialect, ApiError)>> {
         let dialect = Dialect::detect(path, query)?;
         if let Err(error) = check_encoding(query.as_bytes()) {
@@ -89,13 +94,26 @@ impl<'a> WriteParams<'a> {
                 "table" => raw.table = Some(value),
                 "tag" => raw.constant_tags.push(value),
                 "dry_run" => raw.dry_run = Some(value),
-                "attributes" => raw.attributes = Some(value),
+                "attributes" if !dialect.is_metrics() => raw.attributes = Some(value),
                 "accept_partial" if dialect == Dialect::InfluxV3 => {
                     raw.accept_partial = Some(value)
                 }
                 _ if matches!(path, JSON_PATH | ARROW_PATH) => raw.others.push((name, value)),
                 _ => {}
             }
+        }
+
+        // Some exporters drop the query string of their endpoint.
+        if dialect.is_metrics()
+            && raw.database.is_none()
+            && let Some(name) = headers.get(DATABASE_HEADER)
+        {
+            let Ok(name) = str::from_utf8(name.as_bytes()) else {
+                let name = String::from_utf8_lossy(name.as_bytes());
+                let error = ApiError::invalid_parameter(DATABASE_HEADER, &name, "use UTF-8");
+                return Some(Err((dialect, error)));
+            };
+            raw.database = Some(name.to_owned().into());
         }
 
         Some(
@@ -254,13 +272,13 @@ mod tests {
     use super::*;
 
     fn parse<'a>(path: &str, query: &'a str) -> WriteParams<'a> {
-        WriteParams::parse(path, query)
+        WriteParams::parse(path, query, &HeaderMap::new())
             .expect("an endpoint")
             .expect("good parameters")
     }
 
     fn parse_error(path: &str, query: &str) -> String {
-        WriteParams::parse(path, query)
+        WriteParams::parse(path, query, &HeaderMap::new())
             .expect("an endpoint")
             .expect_err("bad parameters")
             .1
@@ -279,7 +297,7 @@ mod tests {
         ] {
             assert_eq!(parse(path, query).dialect, dialect, "{path}?{query}");
         }
-        assert!(WriteParams::parse("/api/v3/write", "db=x").is_none());
+        assert!(WriteParams::parse("/api/v3/write", "db=x", &HeaderMap::new()).is_none());
     }
 
     #[test]
