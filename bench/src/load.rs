@@ -27,11 +27,35 @@ const MQTT_PUBACK: [u8; 4] = [0x40, 2, 0, 1];
 pub(crate) enum Protocol {
     /// POST requests to `target`, which is a path with a query string.
     Http { target: String, tokens: Tokens },
+    /// Requests of Prometheus remote write to `target`.
+    RemoteWrite { target: String },
     /// QoS 1 messages.
     Mqtt,
 }
 
 impl Protocol {
+    /// Reads the next body of up to `max_lines` lines or samples, and returns their number.
+    fn read_body(
+        &self,
+        input: &mut impl BufRead,
+        max_lines: usize,
+        body: &mut Vec<u8>,
+    ) -> io::Result<usize> {
+        if matches!(self, Protocol::RemoteWrite { .. }) && !input.fill_buf()?.is_empty() {
+            let mut length = [0; 4];
+            input.read_exact(&mut length)?;
+            body.resize(u32::from_le_bytes(length) as usize, 0);
+            input.read_exact(body)?;
+            return Ok(max_lines);
+        }
+
+        let mut lines = 0;
+        while lines < max_lines && input.read_until(b'\n', body)? > 0 {
+            lines += 1;
+        }
+        Ok(lines)
+    }
+
     /// Appends the bytes that precede `body`.
     fn write_header(&mut self, body: &[u8], out: &mut Vec<u8>) {
         let body_len = body.len();
@@ -44,6 +68,17 @@ impl Protocol {
                     "POST {target} HTTP/1.1\r\n\
                      Host: 127.0.0.1\r\n\
                      {authorization}Content-Length: {body_len}\r\n\
+                     \r\n"
+                );
+                out.extend_from_slice(header.as_bytes());
+            }
+            Protocol::RemoteWrite { target } => {
+                let header = format!(
+                    "POST {target} HTTP/1.1\r\n\
+                     Host: 127.0.0.1\r\n\
+                     Content-Encoding: snappy\r\n\
+                     Content-Type: application/x-protobuf\r\n\
+                     Content-Length: {body_len}\r\n\
                      \r\n"
                 );
                 out.extend_from_slice(header.as_bytes());
@@ -94,10 +129,9 @@ impl Requests {
         let mut body = Vec::new();
         loop {
             body.clear();
-            let mut lines = 0;
-            while lines < lines_per_request && input.read_until(b'\n', &mut body)? > 0 {
-                lines += 1;
-            }
+            let lines = requests
+                .protocol
+                .read_body(&mut input, lines_per_request, &mut body)?;
             if lines == 0 {
                 return Ok(requests);
             }

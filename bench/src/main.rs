@@ -47,6 +47,9 @@ struct LoadArguments {
     /// Send QoS 1 messages instead of HTTP requests
     #[arg(long, requires = "address")]
     mqtt: bool,
+    /// The file has bodies of remote write instead, each after its length as a little-endian u32
+    #[arg(long, conflicts_with_all = ["mqtt", "token", "issuer_key"])]
+    remote_write: bool,
     /// Access token of all HTTP requests
     #[arg(long, conflicts_with = "mqtt")]
     token: Option<String>,
@@ -89,6 +92,10 @@ fn exec_suite() -> Result<()> {
 fn load_file(arguments: LoadArguments) -> Result<()> {
     let protocol = if arguments.mqtt {
         Protocol::Mqtt
+    } else if arguments.remote_write {
+        Protocol::RemoteWrite {
+            target: arguments.target,
+        }
     } else {
         let tokens = match &arguments.issuer_key {
             Some(path) => Tokens::PerDevice {

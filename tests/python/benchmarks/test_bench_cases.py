@@ -12,6 +12,7 @@ SMALL = "--rows 4000 --devices 20"
 # The flags of each case, and one figure of its results.
 NODE_CASES = {
     "ndjson": (f"{SMALL} --rounds 1", "ndjson_to_line_protocol"),
+    "remote-write": ("--metrics 20 --gateways 10 --scrapes 5 --rounds 1 --peers=", "samples_per_s"),
     "copy": (f"{SMALL} --rounds 1", "copy_to_line_protocol"),
     "import": (f"{SMALL} --rounds 1", "parquet_to_bulk"),
     "mqtt": (f"{SMALL} --rounds 2 --idle-connections 50", "one_line_messages"),
