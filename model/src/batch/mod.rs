@@ -147,17 +147,26 @@ impl PointBatch {
 
     /// Returns the rows `start..end` as a new batch containing only the series that they use.
     pub fn slice(&self, start: usize, end: usize) -> PointBatch {
+        self.take(&Vec::from_iter(start as u32..end as u32))
+    }
+
+    /// Returns the rows at the indices `rows` as a new batch containing only the series that they use.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `rows` is empty or an index is out of range.
+    pub fn take(&self, rows: &[u32]) -> PointBatch {
         let mut part = PointBatch::new(self.table, self.schema_version);
         let mut renumbered = vec![u32::MAX; self.series()];
-        for &series in &self.row_series[start..end] {
+        for &row in rows {
+            let series = self.row_series[row as usize];
             let series_index = &mut renumbered[series as usize];
             if *series_index == u32::MAX {
                 *series_index = part.push_series(self.key(series as usize));
             }
             part.row_series.push(*series_index);
         }
-        let rows: Vec<u32> = (start as u32..end as u32).collect();
-        self.copy_rows_into(part, &rows).expect("a slice has rows")
+        self.copy_rows_into(part, rows).expect("rows are selected")
     }
 
     /// Partitions the batch by the owner of each series (`owners[series]`).
