@@ -41,7 +41,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use model::{Catalog, Expiries, LogIndex, ReplicaId, ShardId, TableId, TableSchema, Term};
+use model::{
+    Catalog, Expiries, LogIndex, PointBatch, ReplicaId, ShardId, TableId, TableSchema, Term,
+};
 use parking_lot::Mutex;
 
 pub use self::file_transfer::{FileReceiver, FileSender};
@@ -269,9 +271,31 @@ impl Shard {
     /// Applies a committed entry. Returns one outcome per write for [`Entry::Write`], and a single
     /// outcome otherwise.
     pub fn apply(&self, term: Term, index: LogIndex, entry: &Entry) -> Vec<ApplyOutcome> {
+        self.apply_and_observe(term, index, entry, &|_| {})
+    }
+
+    /// Like [`apply`](Shard::apply), and passes the batches that the entry has stored to `observe`.
+    /// They are visible by then, and no lock is held. Duplicates and rejected writes are not passed.
+    pub fn apply_and_observe(
+        &self,
+        term: Term,
+        index: LogIndex,
+        entry: &Entry,
+        observe: &dyn Fn(&[&PointBatch]),
+    ) -> Vec<ApplyOutcome> {
         let outcome = match entry {
-            Entry::Write(parts) => return self.state.lock().apply_write(index, parts),
-            Entry::Chunk(chunk) => self.state.lock().apply_chunk(index, chunk),
+            Entry::Write(parts) => {
+                let (outcomes, stored) = self.state.lock().apply_write(index, parts);
+                observe(&stored);
+                return outcomes;
+            }
+            Entry::Chunk(chunk) => {
+                let (outcome, stored) = self.state.lock().apply_chunk(index, chunk);
+                observe(&Vec::from_iter(
+                    stored.iter().flat_map(|chunk| &chunk.batches),
+                ));
+                outcome
+            }
             Entry::Seal => self.state.lock().apply_seal(term, index),
             Entry::Manifest(edit) => {
                 self.reuse_orphans(edit.files());

@@ -9,16 +9,17 @@
 use super::*;
 
 impl ShardState {
+    /// Returns the outcome, and all chunks of the write if this one has completed it.
     pub(in crate::shard) fn apply_chunk(
         &mut self,
         index: LogIndex,
         chunk: &WriteChunk,
-    ) -> ApplyOutcome {
+    ) -> (ApplyOutcome, Vec<Arc<ShardWrite>>) {
         self.advance_applied(index);
         // Check every chunk. Any entry that would change the result for an earlier chunk also
         // discards that chunk.
         if let Some(outcome) = self.check_write(index, &chunk.write) {
-            return outcome;
+            return (outcome, Vec::new());
         }
 
         if chunk.index == 0 {
@@ -31,17 +32,18 @@ impl ShardState {
             .last()
             .is_none_or(|last| attempt_id(last) == attempt_id(&chunk.write));
         if !is_same_attempt || self.chunks.len() != chunk.index as usize {
-            return ApplyOutcome::Ignored;
+            return (ApplyOutcome::Ignored, Vec::new());
         }
 
         self.chunks.push(chunk.write.clone());
         if chunk.index + 1 < chunk.count {
-            return ApplyOutcome::Applied;
+            return (ApplyOutcome::Applied, Vec::new());
         }
 
         let chunks = std::mem::take(&mut self.chunks);
         let batches: Vec<&PointBatch> = chunks.iter().flat_map(|chunk| &chunk.batches).collect();
         self.active.insert(&batches);
-        self.record_stored(&chunk.write, batches.iter().map(|batch| batch.rows()).sum())
+        let rows = batches.iter().map(|batch| batch.rows()).sum();
+        (self.record_stored(&chunk.write, rows), chunks)
     }
 }

@@ -275,11 +275,12 @@ impl ShardState {
             .map_or(&self.manifest, |behind| &behind.local_manifest)
     }
 
-    pub(super) fn apply_write(
+    /// Returns the outcome of each write, and the batches that were stored.
+    pub(super) fn apply_write<'a>(
         &mut self,
         index: LogIndex,
-        writes: &[ShardWrite],
-    ) -> Vec<ApplyOutcome> {
+        writes: &'a [ShardWrite],
+    ) -> (Vec<ApplyOutcome>, Vec<&'a PointBatch>) {
         self.advance_applied(index);
         let mut batches = Vec::with_capacity(writes.iter().map(|write| write.batches.len()).sum());
         let outcome = |write| {
@@ -290,7 +291,7 @@ impl ShardState {
         };
         let outcomes = writes.iter().map(outcome).collect();
         self.active.insert(&batches);
-        outcomes
+        (outcomes, batches)
     }
 
     /// Returns the outcome of a write that must not be stored: a duplicate, a misrouted write, or a
