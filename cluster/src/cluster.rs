@@ -36,6 +36,7 @@ use crate::service::Services;
 use crate::service::catalog::CatalogService;
 use crate::service::delete::DeleteService;
 use crate::service::erasure::ErasureService;
+use crate::service::live::LiveService;
 use crate::service::maintenance::MaintenanceService;
 use crate::service::placement::PlacementService;
 use crate::service::status::StatusService;
@@ -166,6 +167,11 @@ impl Cluster {
     /// Returns the service that deletes rows.
     pub fn delete_service(&self) -> &DeleteService {
         &self.services.deletes
+    }
+
+    /// Returns the service that delivers rows as they are committed.
+    pub fn live_service(&self) -> &Arc<LiveService> {
+        &self.services.live
     }
 
     /// Returns the service that flushes and compacts shards.

@@ -90,6 +90,10 @@ pub struct MemoryOptions {
     pub log_cache_bytes: usize,
     /// Working memory of flushes and compactions.
     pub maintenance_bytes: usize,
+    /// Rows that wait for live subscribers.
+    pub live_queue_bytes: usize,
+    /// The number of live subscriptions whose buffers fit into memory.
+    pub max_live_subscriptions: usize,
 }
 
 impl Default for MemoryOptions {
@@ -99,6 +103,8 @@ impl Default for MemoryOptions {
             write_queue_bytes: usize::MAX,
             log_cache_bytes: usize::MAX,
             maintenance_bytes: usize::MAX,
+            live_queue_bytes: usize::MAX,
+            max_live_subscriptions: tokio::sync::Semaphore::MAX_PERMITS,
         }
     }
 }

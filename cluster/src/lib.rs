@@ -11,7 +11,7 @@
 //! | `cluster` | the facade: start, stop and access to the services |
 //! | `startup`, `verify` | startup stages and wiring; offline checks |
 //! | `rpc_server` | handlers for inbound peer RPC |
-//! | `service` | catalog, token, task, placement, maintenance and status operations |
+//! | `service` | catalog, token, task, placement, maintenance and status operations; live rows |
 //! | `backup` | snapshots and files for backups; offline restore |
 //! | `recovery` | operator-initiated recovery after quorum loss |
 //! | `controller` | replicas, membership, balancing, splits, retention, failure detection |
@@ -21,6 +21,7 @@
 //! | `maintenance` | seal, flush, log purge, compaction, file repair |
 //! | `claimed_store` | detection of other copies of the cluster that use its object store |
 //! | `replica` | group commit, reads, shard state machine, file transfer |
+//! | `feed` | the rows that a replica stores, for live subscriptions |
 //! | `discovery`, `metadata` | peer discovery and bootstrap; the metadata group |
 //! | `context`, `config` | resources shared by all groups; node options |
 //! | `disk_history` | detection of data directories that were rolled back |
@@ -46,6 +47,7 @@ mod discovery;
 mod disk_history;
 mod erased_devices;
 pub mod error;
+mod feed;
 mod health;
 mod maintenance;
 mod metadata;
@@ -79,6 +81,8 @@ pub use config::{
 pub use disk_history::accept_rollback;
 pub use erased_devices::{ErasedDevices, ErasureListener, REDACTED};
 pub use error::{Component, Error, TransportFailure};
+pub use feed::filter::RowFilter;
+pub use feed::queue::Gap;
 pub use metadata::MetadataClient;
 pub use metrics::Metrics;
 pub use node_info::{NodeInfo, NodeState, Roles};
@@ -94,6 +98,7 @@ pub use service::catalog::{AddColumnsResult, CatalogService};
 pub use service::delete::DeleteService;
 pub use service::dropped::Removal;
 pub use service::erasure::{ErasureEpoch, ErasureGuard, ErasureService, ErasureStatus};
+pub use service::live::{LiveRows, LiveService, Subscription};
 pub use service::maintenance::MaintenanceService;
 pub use service::placement::PlacementService;
 pub use service::replication::{Replication, VoterProblem, VoterStatus};

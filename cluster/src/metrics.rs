@@ -41,6 +41,10 @@ pub struct Metrics {
     pub(crate) automatic_splits: Counter,
     pub(crate) postponed_splits: Gauge,
     pub(crate) move_received_bytes: Counter,
+    pub(crate) live_subscriptions: Gauge,
+    pub(crate) live_queue_bytes: Gauge,
+    pub(crate) live_rows: Counter,
+    pub(crate) live_gaps: Counter,
     pub(crate) tier: storage::tier::TierMetrics,
     logs: storage::wal::WalMetrics,
 }
@@ -80,6 +84,10 @@ impl Metrics {
             automatic_splits: Counter::default(),
             postponed_splits: Gauge::default(),
             move_received_bytes: Counter::default(),
+            live_subscriptions: Gauge::default(),
+            live_queue_bytes: Gauge::default(),
+            live_rows: Counter::default(),
+            live_gaps: Counter::default(),
             tier: storage::tier::TierMetrics::default(),
             logs,
         }
@@ -238,6 +246,28 @@ impl Metrics {
             "alluvium_move_received_bytes",
             "Bytes of files that this node's new replicas have copied",
             self.move_received_bytes.clone(),
+        );
+
+        r.register(
+            "alluvium_live_subscriptions",
+            "Live subscriptions of this node's HTTP and MQTT clients",
+            self.live_subscriptions.clone(),
+        );
+        r.register_with_unit(
+            "alluvium_live_queue",
+            "Size of rows that wait for live subscribers",
+            Unit::Bytes,
+            self.live_queue_bytes.clone(),
+        );
+        r.register(
+            "alluvium_live_rows",
+            "Rows sent to live subscribers",
+            self.live_rows.clone(),
+        );
+        r.register(
+            "alluvium_live_gaps",
+            "Gaps reported to live subscribers",
+            self.live_gaps.clone(),
         );
 
         r.register(

@@ -22,8 +22,10 @@ pub struct ClusterVersion(u32);
 impl ClusterVersion {
     /// The oldest version that this binary supports. Lower numbers belong to unreleased builds.
     pub const OLDEST: ClusterVersion = ClusterVersion(11);
+    /// The version that adds the taps of live subscriptions to the peer protocol.
+    pub(crate) const LIVE_ROWS: ClusterVersion = ClusterVersion(12);
     /// The latest version that this binary supports.
-    pub const LATEST: ClusterVersion = ClusterVersion(11);
+    pub const LATEST: ClusterVersion = ClusterVersion(12);
     /// A later version that adds nothing and that no setting can select. A test passes it as a
     /// node's `max_cluster_version` to simulate a newer binary.
     pub const NEXT_FOR_TESTS: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 + 1);

@@ -39,6 +39,7 @@ use self::write_queue::WriteQueue;
 use crate::clock::Clock;
 use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::error::Component;
+use crate::feed::RowFeed;
 use crate::health::{GroupHealth, Health};
 use crate::metadata::MetadataClient;
 use crate::metrics::Metrics;
@@ -130,6 +131,10 @@ impl Replica {
 
     pub(crate) fn store(&self) -> &Arc<Shard> {
         &self.parts.store
+    }
+
+    pub(crate) fn feed(&self) -> &Arc<RowFeed> {
+        &self.parts.progress.feed
     }
 
     pub(crate) fn log(&self) -> &RaftLog {

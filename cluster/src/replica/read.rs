@@ -114,8 +114,9 @@ impl Replica {
         })
     }
 
-    /// Confirms leadership through openraft, which also reports the cause of a failure.
-    pub(super) async fn ensure_leadership(&self) -> Result<()> {
+    /// Confirms leadership through openraft, which also reports the cause of a failure. On success,
+    /// every entry that was committed before the call is applied.
+    pub(crate) async fn ensure_leadership(&self) -> Result<()> {
         // openraft sends one round of heartbeats. Further rounds follow while a request waits.
         self.log().lease().admit_request();
         let option = read_index_option(&self.parts.timeouts);

@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use crate::Result;
 use crate::data_dir::blocking::run_blocking_in_place;
 use crate::error::Component;
+use crate::feed::RowFeed;
 use crate::health::GroupHealth;
 use crate::raft::group::{
     ApplyResponse, LogId, ProposalContent, RaftEntry, Snapshot, SnapshotMeta, StoredMembership,
@@ -53,6 +54,8 @@ pub(crate) struct ApplyProgress {
     pub(crate) applied_rows: Counter,
     /// Rows stored by this replica since it was opened.
     pub(crate) replica_rows: AtomicU64,
+    /// The taps of live subscriptions.
+    pub(crate) feed: Arc<RowFeed>,
     /// Wakes the flush task.
     pub(crate) flush_waker: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -65,6 +68,7 @@ impl ApplyProgress {
             last_manifest_index: AtomicU64::new(0),
             applied_rows,
             replica_rows: AtomicU64::new(0),
+            feed: Arc::default(),
             flush_waker: OnceLock::new(),
         }
     }
@@ -116,7 +120,11 @@ impl ShardStateMachine {
         let response = match &entry.payload {
             EntryPayload::Normal(proposal) => match proposal.content() {
                 ProposalContent::Shard(entry) => {
-                    let apply = || self.shard.apply(term, index, entry);
+                    let feed = &self.progress.feed;
+                    let apply = || {
+                        self.shard
+                            .apply_and_observe(term, index, entry, &|rows| feed.publish(rows))
+                    };
                     // These entries can be slow: an edit may verify files left by an earlier
                     // process, the last chunk stores the entire write, a delete checks the
                     // last-value cache, and dropping a database may drop thousands of tables. They
@@ -134,6 +142,9 @@ impl ShardStateMachine {
                         apply()
                     };
 
+                    if matches!(entry, Entry::Split(_) | Entry::Range(_)) {
+                        feed.close_taps();
+                    }
                     if matches!(entry, Entry::Manifest(_)) {
                         self.progress
                             .last_manifest_index
@@ -259,6 +270,7 @@ impl RaftStateMachine<TypeConfig> for ShardStateMachine {
                 .stop(&self.name, format!("failed to install snapshot: {error}"));
             io::Error::other(error)
         })?;
+        self.progress.feed.close_taps();
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.progress

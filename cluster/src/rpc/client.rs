@@ -87,15 +87,18 @@ pub enum ConnectionClass {
     Statements,
     /// Query plans, statements that were planned on this node, and their results.
     Plans,
+    /// The taps of live subscriptions, each of which occupies a stream indefinitely.
+    LiveRows,
 }
 
 impl ConnectionClass {
     /// Returns the receive windows per stream and per connection.
     fn windows(self) -> (u32, u32) {
         match self {
-            ConnectionClass::Statements | ConnectionClass::Plans | ConnectionClass::Moves => {
-                (ROWS_STREAM_WINDOW_BYTES, ROWS_CONNECTION_WINDOW_BYTES)
-            }
+            ConnectionClass::Statements
+            | ConnectionClass::Plans
+            | ConnectionClass::Moves
+            | ConnectionClass::LiveRows => (ROWS_STREAM_WINDOW_BYTES, ROWS_CONNECTION_WINDOW_BYTES),
             ConnectionClass::Votes
             | ConnectionClass::Log
             | ConnectionClass::Files
@@ -128,6 +131,7 @@ impl ConnectionClass {
             ConnectionClass::Log
             | ConnectionClass::Files
             | ConnectionClass::Moves
+            | ConnectionClass::LiveRows
             | ConnectionClass::Plans => {
                 return (PING_INTERVAL, PING_TIMEOUT);
             }
@@ -211,6 +215,7 @@ impl Runtimes {
             | ConnectionClass::Files
             | ConnectionClass::Requests
             | ConnectionClass::Moves
+            | ConnectionClass::LiveRows
             | ConnectionClass::Plans => &self.raft,
         }
     }

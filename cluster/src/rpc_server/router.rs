@@ -19,6 +19,7 @@
 //! shards/N/{flush, compact}                        service::maintenance
 //! shards/N/{fetch, snapshot, file}                 replica::file_transfer
 //! shards/N/{backup-snapshot, backup-file}          backup::service
+//! shards/N/tap                                     service::live
 //! shards/N/barrier                                 controller::erasure
 //! shards/N/recover                                 recovery::shard
 //! objects, shards/N/objects                        tier::sweeper
@@ -241,6 +242,7 @@ async fn route_shard(
         "leader" => json_response(&services.replicas.local_replica_status(shard).await?),
         "flush" => ok_response(run_job(MaintenanceJob::Flush).await?),
         "compact" => ok_response(run_job(MaintenanceJob::Compact).await?),
+        "tap" => Ok(Response::new(services.live.handle_tap(shard, &body).await?)),
         "barrier" => json_response(&replica()?.edit_barrier().await?),
         "objects" => {
             let (version, keys) =

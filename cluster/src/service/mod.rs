@@ -5,6 +5,7 @@ pub(crate) mod catalog;
 pub(crate) mod delete;
 pub(crate) mod dropped;
 pub(crate) mod erasure;
+pub(crate) mod live;
 pub(crate) mod maintenance;
 pub(crate) mod placement;
 mod policies;
@@ -20,6 +21,7 @@ use std::sync::Arc;
 use self::catalog::CatalogService;
 use self::delete::DeleteService;
 use self::erasure::ErasureService;
+use self::live::LiveService;
 use self::maintenance::MaintenanceService;
 use self::placement::PlacementService;
 use self::status::StatusService;
@@ -58,6 +60,7 @@ pub(crate) struct Services {
     pub(crate) catalog: CatalogService,
     pub(crate) erasures: ErasureService,
     pub(crate) deletes: DeleteService,
+    pub(crate) live: Arc<LiveService>,
     pub(crate) maintenance: MaintenanceService,
     pub(crate) placement: PlacementService,
     pub(crate) status: StatusService,

@@ -24,6 +24,7 @@ use crate::service::Services;
 use crate::service::catalog::CatalogService;
 use crate::service::delete::DeleteService;
 use crate::service::erasure::ErasureService;
+use crate::service::live::LiveService;
 use crate::service::maintenance::MaintenanceService;
 use crate::service::placement::PlacementService;
 use crate::service::status::StatusService;
@@ -120,6 +121,12 @@ pub(super) fn build(
             context: context.clone(),
             router: router.clone(),
         },
+        live: LiveService::new(
+            context.clone(),
+            metadata.clone(),
+            replicas.clone(),
+            router.clone(),
+        ),
         maintenance: MaintenanceService {
             sweeper: sweeper.clone(),
             context: context.clone(),

@@ -37,6 +37,11 @@ const MIN_UNAUTHENTICATED_CONNECTIONS: u64 = 256;
 /// this.
 const BYTES_PER_RECENT_DEVICE: u64 = 32 << 10;
 
+/// The part of the node's memory, as a divisor, that rows may take while they wait for subscribers.
+const LIVE_QUEUE_DIVISOR: u64 = 32;
+/// Memory of the node for each live subscription. A stalled one can take a fifth of this.
+const BYTES_PER_LIVE_SUBSCRIPTION: u64 = 2 * MIB;
+
 /// The weight of one budget, in percent on a storage node.
 #[derive(Clone, Copy)]
 struct Share {
@@ -161,6 +166,10 @@ pub struct MemoryBudgets {
     pub max_unauthenticated_connections: u32,
     /// Number of devices whose verified tokens and quotas are kept.
     pub recent_devices: usize,
+    /// Rows that wait for live subscribers. Like the buffers of connections, they have no reserved part.
+    pub live_queues: u64,
+    /// Number of live subscriptions.
+    pub max_live_subscriptions: usize,
 }
 
 impl MemoryBudgets {
@@ -199,6 +208,9 @@ impl MemoryBudgets {
             last_caches: set_or(&settings.last_cache_bytes, derived(LAST_CACHES)),
             footers: derived(FOOTERS),
             recent_devices: (settings.memory_bytes.0 / BYTES_PER_RECENT_DEVICE) as usize,
+            live_queues: settings.memory_bytes.0 / LIVE_QUEUE_DIVISOR,
+            max_live_subscriptions: (settings.memory_bytes.0 / BYTES_PER_LIVE_SUBSCRIPTION)
+                as usize,
             max_query_threads: query_threads.max(2),
             query_batch_rows,
             max_unauthenticated_connections: (settings.memory_bytes.0

@@ -313,6 +313,7 @@ impl Node {
 
         self.ingest.drain();
         let _ = self.shutdown_tx.send(Some(deadline));
+        self.cluster.live_service().shut_down();
         if let Err(error) = self.accept_loop.await {
             tracing::error!(%error, "accept loop failed");
         }
@@ -403,6 +404,8 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
             write_queue_bytes: budgets.write_queues as usize,
             log_cache_bytes: budgets.log_caches as usize,
             maintenance_bytes: budgets.maintenance as usize,
+            live_queue_bytes: budgets.live_queues as usize,
+            max_live_subscriptions: budgets.max_live_subscriptions,
         },
         undo_window: settings.undo_window.0,
         max_columns_per_table: usize::from(settings.max_columns_per_table),

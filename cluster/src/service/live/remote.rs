@@ -1,0 +1,130 @@
+//! Taps on other nodes. The response lasts as long as the tap, so any end of it is a gap. The pings
+//! of the connection detect a silent peer.
+//!
+//! ```text
+//! POST /peer/v1/shards/N/tap   TapRequest as JSON -> message …
+//! message = | length u32 | batch |    little-endian; see model::batch. Length 0 is an overflow.
+//! ```
+
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures::{FutureExt, StreamExt, stream};
+use http::{Request, StatusCode};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Frame, Incoming};
+use model::{NodeId, PointBatch, ShardId};
+
+use super::LiveService;
+use super::source::{Source, TapRequest};
+use crate::feed::filter::{RowFilter, TableMatch};
+use crate::feed::queue::{Gap, RowQueue};
+use crate::rpc::client::read_response;
+use crate::rpc::{ConnectionClass, PeerBody, full_body};
+use crate::{Error, Result};
+
+const LENGTH_BYTES: usize = size_of::<u32>();
+/// Size of the batches after which a frame is sent, even if more are queued.
+const FRAME_BYTES: usize = 64 << 10;
+
+impl LiveService {
+    /// Opens a tap on the replica of `shard` on `node`.
+    pub(super) async fn open_remote(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        request: &TapRequest,
+        queue: Arc<RowQueue>,
+    ) -> Result<Source> {
+        let peers = self.context.peers.as_ref();
+        let peers = peers.ok_or(Error::NoLeader { shard })?;
+        let json = serde_json::to_vec(request).expect("serializing to memory cannot fail");
+        let request = Request::post(format!("/peer/v1/shards/{shard}/tap"))
+            .body(full_body(json))
+            .expect("internal paths are valid URIs");
+
+        let response = peers.send(node, ConnectionClass::LiveRows, request).await?;
+        if response.status() != StatusCode::OK {
+            let result = read_response(&node.to_string(), response).await;
+            return Err(result.expect_err("only status 200 is a success"));
+        }
+        Ok(receive(response.into_body(), queue).boxed())
+    }
+
+    /// Opens a tap for another node, and returns the stream of its messages.
+    pub(crate) async fn handle_tap(
+        self: &Arc<Self>,
+        shard: ShardId,
+        body: &[u8],
+    ) -> Result<PeerBody> {
+        let request: TapRequest =
+            serde_json::from_slice(body).map_err(|e| Error::peer_failed("a peer", e))?;
+        let slot = self.replicas.require(shard)?;
+        let queue = RowQueue::new(self.budget.clone());
+        let source = self
+            .open_local(slot.replica()?, &request, queue.clone())
+            .await?;
+
+        let frames = stream::repeat((self.clone(), request.filter, queue)).then(
+            |(service, filter, queue)| async move {
+                Ok(Frame::data(service.next_frame(&filter, &queue).await))
+            },
+        );
+        Ok(StreamBody::new(frames.take_until(source)).boxed_unsync())
+    }
+
+    /// Waits for at least one message, and encodes it with those that follow it in the queue.
+    async fn next_frame(&self, filter: &RowFilter, queue: &RowQueue) -> Bytes {
+        let mut frame = Vec::new();
+        while frame.len() < FRAME_BYTES {
+            let item = match queue.try_pop() {
+                Some(item) => item,
+                None if frame.is_empty() => queue.pop().await,
+                None => break,
+            };
+            let Ok(batch) = item else {
+                frame.extend([0; LENGTH_BYTES]);
+                continue;
+            };
+
+            let selected = match filter.match_table(&self.metadata.catalog(), &batch) {
+                TableMatch::Selected(table) => filter.select_rows(&table, batch),
+                TableMatch::Excluded => None,
+                TableMatch::Unknown => Some(batch),
+            };
+            if let Some(batch) = selected {
+                let mut encoded = Vec::with_capacity(batch.encoded_len_bound());
+                batch.encode(&mut encoded);
+                frame.extend((encoded.len() as u32).to_le_bytes());
+                frame.extend(encoded);
+            }
+            tokio::task::consume_budget().await;
+        }
+        frame.into()
+    }
+}
+
+/// Moves the messages of `body` to `queue` until the body ends or is invalid.
+async fn receive(mut body: Incoming, queue: Arc<RowQueue>) {
+    let mut input = BytesMut::new();
+    while let Some(Ok(Ok(data))) = body.frame().await.map(|frame| frame.map(Frame::into_data)) {
+        input.extend_from_slice(&data);
+        while let Some((length, rest)) = input.split_first_chunk()
+            && let Some(message) = rest.get(..u32::from_le_bytes(*length) as usize)
+        {
+            match PointBatch::decode(message) {
+                Ok((batch, _)) => queue.push_rows(Arc::new(batch)),
+                Err(_) if message.is_empty() => queue.push_gap(Gap::Overflow),
+                Err(error) => return tracing::warn!(%error, "invalid live rows from a peer"),
+            }
+            let consumed = LENGTH_BYTES + message.len();
+            input.advance(consumed);
+        }
+
+        // An idle tap holds no buffer.
+        if input.is_empty() {
+            input = BytesMut::new();
+        }
+        tokio::task::consume_budget().await;
+    }
+}
