@@ -11,6 +11,7 @@
 //! | `postgres` | the PostgreSQL port |
 //! | `mqtt` | the MQTT port |
 //! | `flight_sql` | Arrow Flight and Flight SQL, which `http` serves |
+//! | `live_rows` | the rows of live subscriptions as JSON |
 //! | `result_cast` | casts of results to the types that a protocol sends |
 //! | `scheduler` | runs continuous queries and alerts while this node leads the metadata group |
 //! | `alerts` | sends the notifications of alerts |
@@ -35,6 +36,7 @@ pub mod auth;
 pub mod config;
 mod flight_sql;
 pub mod http;
+mod live_rows;
 mod mqtt;
 pub mod net;
 pub mod node;

@@ -106,6 +106,9 @@ impl HttpServices {
         if is_http10 && response.body().size_hint().exact().is_none() {
             tracker.guard().mark_close_delimited();
         }
+        if uri.path() == routes::TAIL_PATH && response.status().is_success() {
+            tracker.guard().mark_subscriber();
+        }
 
         let status = response.status().as_u16();
         tracker.set_status(status);

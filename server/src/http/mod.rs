@@ -12,6 +12,7 @@
 //! | `revocation` | the effect of a revoked token on connections and responses |
 //! | `write` | the write endpoints |
 //! | [`sql`], `influxql`, `device_rows` | query endpoints |
+//! | `tail` | live rows as Server-Sent Events |
 //! | `grpc` | passes gRPC calls to the Flight service |
 //! | `databases`, `tokens`, `issuers`, `admin` | database, token, issuer and cluster administration |
 //! | `backup` | the snapshots and files that `alluvium backup` copies |
@@ -57,6 +58,7 @@ mod services;
 mod socket;
 pub mod sql;
 pub(crate) mod startup_responder;
+mod tail;
 mod tokens;
 mod write;
 

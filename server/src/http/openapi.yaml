@@ -403,6 +403,39 @@ paths:
               schema: {type: array, items: {type: object}}
         default: {$ref: "#/components/responses/QueryError"}
 
+  /api/v1/tail:
+    get:
+      tags: [Queries]
+      operationId: tailRows
+      summary: Receive rows as they are committed
+      description: Requires `read` permission. Earlier rows are not replayed.
+      parameters:
+        - name: db
+          in: query
+          description: The database. The default is that of the token.
+          schema: {type: string}
+          example: home
+        - name: table
+          in: query
+          required: true
+          description: The table, or `*` for all tables.
+          schema: {type: string}
+          example: phone
+        - name: tag
+          in: query
+          description: "`NAME=VALUE`. A row must have one of the values of each name."
+          schema: {type: array, maxItems: 100, items: {type: string}}
+          example: [device_id=p1]
+      responses:
+        "200":
+          description: >-
+            Server-Sent Events. An event without a type is one row as a JSON object. An event `gap`
+            stands where rows may be missing.
+          content:
+            text/event-stream:
+              schema: {type: string}
+        default: {$ref: "#/components/responses/QueryError"}
+
   /api/v2/delete:
     post:
       tags: [Databases]

@@ -24,7 +24,7 @@ use super::error::{error_response, error_response_in_dialect, method_not_allowed
 use super::influxql::{handle_query, handle_query_influxql};
 use super::request_id::RequestId;
 use super::services::ApiState;
-use super::{admin, device_rows, grpc, issuers, openapi, probes, sql, tokens, write};
+use super::{admin, device_rows, grpc, issuers, openapi, probes, sql, tail, tokens, write};
 use crate::auth::manager::TokenManager;
 use crate::auth::tokens::LocalToken;
 use crate::telemetry;
@@ -46,6 +46,7 @@ pub fn router(
         .merge(grpc::router(engine.clone()))
         .merge(device_rows::router(engine.clone()))
         .merge(sql::router(engine))
+        .merge(tail::router(cluster.clone()))
         .merge(telemetry::router(registry))
         .merge(issuers::router(token_manager.clone()))
         .merge(tokens::router(token_manager))

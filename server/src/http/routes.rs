@@ -32,8 +32,11 @@ pub const ISSUER_PATH: &str = "/api/v3/configure/issuer";
 /// Path prefix of the rows of a device, which its id and a table follow.
 pub const DEVICE_PATH_PREFIX: &str = "/api/v1/devices/";
 
+/// Path of live rows, whose response does not end by itself.
+pub(super) const TAIL_PATH: &str = "/api/v1/tail";
+
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 43] = [
+pub static ROUTES: [(&str, AuthRequirement); 44] = [
     ("/write", AuthRequirement::AnyToken),
     ("/api/v2/write", AuthRequirement::AnyToken),
     ("/api/v3/write_lp", AuthRequirement::AnyToken),
@@ -52,6 +55,7 @@ pub static ROUTES: [(&str, AuthRequirement); 43] = [
     ("/api/v2/orgs", AuthRequirement::Token),
     ("/api/v2/buckets", AuthRequirement::Token),
     (BUCKET_PATH_PREFIX, AuthRequirement::Token),
+    (TAIL_PATH, AuthRequirement::Token),
     ("/sql", AuthRequirement::Token),
     ("/query", AuthRequirement::Token),
     ("/ping", AuthRequirement::Public),

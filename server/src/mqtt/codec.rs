@@ -1,10 +1,10 @@
-//! The packets that a publisher and the server exchange, independent of the protocol version.
+//! The packets that a client and the server exchange, independent of the protocol version.
 //!
 //! A packet is a type byte, the length of its body as a varint of up to four bytes, and the body.
 //! rmqtt-codec receives only complete packets, because it would allocate the declared length at
 //! once. The fuzz target includes this file, so it must not import from this crate.
 
-use std::num::NonZeroU16;
+use std::num::{NonZeroU16, NonZeroU32};
 
 use bytes::{Bytes, BytesMut};
 use rmqtt_codec::error::{DecodeError, EncodeError};
@@ -35,6 +35,7 @@ pub(super) enum Reason {
     ServerBusy = 0x89,
     ShuttingDown = 0x8b,
     Timeout = 0x8d,
+    InvalidTopicFilter = 0x8f,
     InvalidTopic = 0x90,
     PacketTooLarge = 0x95,
     QuotaExceeded = 0x97,
@@ -91,6 +92,39 @@ impl Will {
     }
 }
 
+/// One topic filter of a SUBSCRIBE.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct TopicFilter {
+    pub(super) filter: String,
+    pub(super) qos: QoS,
+    /// The subscription identifier of MQTT 5.
+    pub(super) id: Option<NonZeroU32>,
+}
+
+/// A message to a subscriber, with QoS 0.
+pub(super) struct Message {
+    pub(super) topic: String,
+    pub(super) payload: Bytes,
+    pub(super) subscription_id: Option<NonZeroU32>,
+}
+
+impl Message {
+    fn into_publish(self) -> Box<Publish> {
+        Box::new(Publish {
+            dup: false,
+            retain: false,
+            qos: QoS::AtMostOnce,
+            topic: self.topic.into(),
+            packet_id: None,
+            payload: self.payload,
+            properties: self.subscription_id.map(|id| v5::PublishProperties {
+                subscription_ids: vec![id],
+                ..Default::default()
+            }),
+        })
+    }
+}
+
 /// A packet from the client.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Request {
@@ -103,10 +137,10 @@ pub(super) enum Request {
     Publish(Box<Publish>),
     /// PUBREL.
     Release(NonZeroU16),
-    /// The packet id and the QoS of each topic filter.
-    Subscribe(NonZeroU16, Vec<QoS>),
-    /// The packet id and the number of topic filters.
-    Unsubscribe(NonZeroU16, usize),
+    /// The packet id and the topic filters.
+    Subscribe(NonZeroU16, Vec<TopicFilter>),
+    /// The packet id and the topic filters.
+    Unsubscribe(NonZeroU16, Vec<String>),
     Ping,
     Disconnect {
         /// Whether an MQTT 5 client gave any reason but a normal disconnection.
@@ -125,8 +159,9 @@ pub(super) enum Response {
     Acknowledge(NonZeroU16, QoS, Option<MqttError>),
     /// PUBCOMP.
     Complete(NonZeroU16),
-    /// A SUBACK that grants the given QoS for each topic filter.
-    Subscribed(NonZeroU16, Vec<QoS>),
+    /// A SUBACK with the granted QoS or the refusal of each topic filter.
+    Subscribed(NonZeroU16, Vec<Result<QoS, MqttError>>),
+    Publish(Message),
     /// An UNSUBACK for the given number of topic filters.
     Unsubscribed(NonZeroU16, usize),
     Pong,
@@ -145,8 +180,8 @@ pub(super) struct Codec {
     inner: VersionedCodec,
     max_packet_bytes: usize,
     is_accepted: bool,
-    /// Whether the client's maximum packet size leaves room for optional properties.
-    has_room_for_text: bool,
+    /// The maximum size of a packet that the client accepts.
+    client_max_packet_bytes: usize,
 }
 
 impl Codec {
@@ -156,7 +191,7 @@ impl Codec {
             inner: VersionedCodec::V3(v3::Codec::default()),
             max_packet_bytes,
             is_accepted: false,
-            has_room_for_text: true,
+            client_max_packet_bytes: usize::MAX,
         }
     }
 
@@ -228,27 +263,50 @@ impl Codec {
                 let (packet, _) = codec.decode(input)?.ok_or(DecodeError::InvalidLength)?;
                 if let v5::Packet::Connect(connect) = &packet {
                     let limit = connect.max_packet_size;
-                    self.has_room_for_text =
-                        limit.is_none_or(|limit| limit.get() as usize >= 2 * MAX_REASON_BYTES);
+                    self.client_max_packet_bytes =
+                        limit.map_or(usize::MAX, |limit| limit.get() as usize);
                 }
                 from_v5(packet)
             }
         };
 
-        let message = "unexpected MQTT packet: this port only receives published messages";
+        let message = "unexpected MQTT packet: this port delivers messages with QoS 0 only";
         let unexpected = || MqttError::new(Reason::ProtocolError, message);
         request.map(Some).ok_or_else(unexpected)
     }
 
-    /// Appends `response` to `output`.
+    /// Appends `response` to `output`, which an error leaves unchanged.
     pub(super) fn encode(
+        &mut self,
+        response: Response,
+        output: &mut BytesMut,
+    ) -> Result<(), MqttError> {
+        let is_message = matches!(response, Response::Publish(_));
+        let start = output.len();
+        let encoded = self.encode_packet(response, output);
+
+        let size = output.len() - start;
+        let error = match encoded {
+            Err(error) => MqttError::new(Reason::Unspecified, error.to_string()),
+            Ok(()) if is_message && size > self.client_max_packet_bytes => {
+                let message =
+                    format!("gap: a row has {size} bytes; raise the client's maximum packet size");
+                MqttError::new(Reason::PacketTooLarge, message)
+            }
+            Ok(()) => return Ok(()),
+        };
+        output.truncate(start);
+        Err(error)
+    }
+
+    fn encode_packet(
         &mut self,
         response: Response,
         output: &mut BytesMut,
     ) -> Result<(), EncodeError> {
         self.is_accepted |= matches!(response, Response::Accept { .. });
         let is_accepted = self.is_accepted;
-        let has_room = self.has_room_for_text;
+        let has_room = self.client_max_packet_bytes >= 2 * MAX_REASON_BYTES;
         match &mut self.inner {
             VersionedCodec::V3(codec) => match to_v3(response, is_accepted) {
                 Some(packet) => codec.encode(packet, output),
@@ -292,13 +350,20 @@ fn from_v3(packet: v3::Packet) -> Option<Request> {
             packet_id,
             topic_filters,
         } => {
-            let levels = topic_filters.iter().map(|(_, qos)| *qos);
-            Request::Subscribe(packet_id, levels.collect())
+            let filters = topic_filters.iter().map(|(filter, qos)| TopicFilter {
+                filter: filter.to_string(),
+                qos: *qos,
+                id: None,
+            });
+            Request::Subscribe(packet_id, filters.collect())
         }
         v3::Packet::Unsubscribe {
             packet_id,
             topic_filters,
-        } => Request::Unsubscribe(packet_id, topic_filters.len()),
+        } => Request::Unsubscribe(
+            packet_id,
+            topic_filters.iter().map(ToString::to_string).collect(),
+        ),
         v3::Packet::PingRequest => Request::Ping,
         v3::Packet::Disconnect => Request::Disconnect { keeps_will: false },
         _ => return None,
@@ -316,12 +381,24 @@ fn from_v5(packet: v5::Packet) -> Option<Request> {
         v5::Packet::Publish(publish) => Request::Publish(publish),
         v5::Packet::PublishRelease(release) => Request::Release(release.packet_id),
         v5::Packet::Subscribe(request) => {
-            let levels = request.topic_filters.iter().map(|(_, options)| options.qos);
-            Request::Subscribe(request.packet_id, levels.collect())
+            let filters = request
+                .topic_filters
+                .iter()
+                .map(|(filter, options)| TopicFilter {
+                    filter: filter.to_string(),
+                    qos: options.qos,
+                    id: request.id,
+                });
+            Request::Subscribe(request.packet_id, filters.collect())
         }
-        v5::Packet::Unsubscribe(request) => {
-            Request::Unsubscribe(request.packet_id, request.topic_filters.len())
-        }
+        v5::Packet::Unsubscribe(request) => Request::Unsubscribe(
+            request.packet_id,
+            request
+                .topic_filters
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+        ),
         v5::Packet::PingRequest => Request::Ping,
         v5::Packet::Disconnect(request) => Request::Disconnect {
             keeps_will: request.reason_code != v5::DisconnectReasonCode::NormalDisconnection,
@@ -348,10 +425,16 @@ fn to_v3(response: Response, is_accepted: bool) -> Option<v3::Packet> {
             packet_id,
             status: levels
                 .into_iter()
-                .map(v3::SubscribeReturnCode::Success)
+                .map(|level| {
+                    level.map_or(
+                        v3::SubscribeReturnCode::Failure,
+                        v3::SubscribeReturnCode::Success,
+                    )
+                })
                 .collect(),
         },
         Response::Unsubscribed(packet_id, _) => v3::Packet::UnsubscribeAck { packet_id },
+        Response::Publish(message) => v3::Packet::Publish(message.into_publish()),
         Response::Pong => v3::Packet::PingResponse,
         Response::Close(_) if is_accepted => return None,
         Response::Close(error) => connect_ack(match error.reason {
@@ -365,11 +448,13 @@ fn to_v3(response: Response, is_accepted: bool) -> Option<v3::Packet> {
     })
 }
 
-fn granted_v5(qos: QoS) -> v5::SubscribeAckReason {
-    match qos {
-        QoS::AtMostOnce => v5::SubscribeAckReason::GrantedQos0,
-        QoS::AtLeastOnce => v5::SubscribeAckReason::GrantedQos1,
-        QoS::ExactlyOnce => v5::SubscribeAckReason::GrantedQos2,
+fn subscribe_reason_v5(level: Result<QoS, MqttError>) -> v5::SubscribeAckReason {
+    match level {
+        Ok(QoS::AtMostOnce) => v5::SubscribeAckReason::GrantedQos0,
+        Ok(QoS::AtLeastOnce) => v5::SubscribeAckReason::GrantedQos1,
+        Ok(QoS::ExactlyOnce) => v5::SubscribeAckReason::GrantedQos2,
+        Err(error) => v5::SubscribeAckReason::try_from(error.reason as u8)
+            .unwrap_or(v5::SubscribeAckReason::UnspecifiedError),
     }
 }
 
@@ -418,8 +503,11 @@ fn to_v5(
         Response::Subscribed(packet_id, levels) => v5::Packet::SubscribeAck(v5::SubscribeAck {
             packet_id,
             properties: Vec::new(),
-            reason_string: None,
-            status: levels.into_iter().map(granted_v5).collect(),
+            reason_string: levels
+                .iter()
+                .find_map(|level| text(level.as_ref().err()?))
+                .map(Into::into),
+            status: levels.into_iter().map(subscribe_reason_v5).collect(),
         }),
         Response::Unsubscribed(packet_id, count) => {
             v5::Packet::UnsubscribeAck(v5::UnsubscribeAck {
@@ -429,6 +517,7 @@ fn to_v5(
                 status: vec![v5::UnsubscribeAckReason::Success; count],
             })
         }
+        Response::Publish(message) => v5::Packet::Publish(message.into_publish()),
         Response::Pong => v5::Packet::PingResponse,
         Response::Close(error) if is_accepted => v5::Packet::Disconnect(v5::Disconnect {
             reason_code: v5::DisconnectReasonCode::try_from(error.reason as u8)

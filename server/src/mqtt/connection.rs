@@ -9,13 +9,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use cluster::{Access, Permission};
+use cluster::Access;
+use futures::FutureExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use super::codec::{MqttError, Publish, QoS, Reason, Request, Response};
+use super::codec::{MqttError, Publish, QoS, Reason, Request, Response, TopicFilter};
 use super::overload::{MAX_QUOTA_WAIT, wait_for_quota};
 use super::store::{Activity, MessageWriter, Outcome};
+use super::subscriptions::Subscriptions;
 use super::transport::{Socket, Transport};
 use super::will::PendingWill;
 use super::{Services, log};
@@ -27,6 +29,8 @@ use crate::net::slots::{ConnectionSlot, PortFullError};
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of messages that a connection writes together.
 const MAX_BATCH_MESSAGES: usize = 256;
+/// Maximum number of topic filters in one SUBSCRIBE.
+const MAX_TOPIC_FILTERS: usize = 1_024;
 /// The largest packet that MQTT can encode.
 const MAX_PACKET_BYTES: u64 = (1 << 28) - 1;
 
@@ -35,6 +39,7 @@ struct Connection<'a> {
     client: Client<'a>,
     transport: Transport,
     will: Option<PendingWill<'a>>,
+    subscriptions: Subscriptions,
 }
 
 /// A client that has logged in.
@@ -113,6 +118,7 @@ async fn log_in<'a>(
             client,
             transport,
             will,
+            subscriptions: Subscriptions::default(),
         }),
         Err(error) => {
             options.metrics.rejected_connections.inc();
@@ -211,7 +217,7 @@ async fn accept_client<'a>(
     Ok((client, will))
 }
 
-/// Returns the rights of a client that logs in with `password`, provided that it may write.
+/// Returns the rights of a client that logs in with `password`.
 async fn authenticate(services: &Services, password: Option<&[u8]>) -> Result<Access, MqttError> {
     let verifier = &services.options.verifier;
     let access = match password.filter(|_| !verifier.is_auth_disabled()) {
@@ -222,7 +228,7 @@ async fn authenticate(services: &Services, password: Option<&[u8]>) -> Result<Ac
         }
         None => verifier.verify(&Credential::Anonymous),
     };
-    let access = access.map_err(|error| {
+    access.map_err(|error| {
         let reason = match error {
             AuthError::MissingToken | AuthError::UnknownToken => {
                 "use a valid access token as the password".to_owned()
@@ -233,19 +239,11 @@ async fn authenticate(services: &Services, password: Option<&[u8]>) -> Result<Ac
             Reason::BadCredentials,
             format!("authentication failed: {reason}"),
         )
-    })?;
-
-    let database = access.only_database().map(|name| &**name);
-    if let Err(error) = access.check(Permission::Append, database) {
-        let message = format!("{error}: use a token with the append or write permission");
-        return Err(MqttError::new(Reason::NotAuthorized, message));
-    }
-    Ok(access)
+    })
 }
 
 impl Connection<'_> {
     async fn serve(&mut self, shutdown: &mut Shutdown) -> Result<(), MqttError> {
-        let services = self.client.services;
         while self.transport.flush().await {
             let is_open = tokio::select! {
                 biased;
@@ -253,14 +251,47 @@ impl Connection<'_> {
                     let message = "the node is shutting down: reconnect";
                     return Err(MqttError::new(Reason::ShuttingDown, message));
                 }
-                is_open = self.transport.wait_for_request(&services.options.ingest) => is_open,
+                is_open = self.wait_for_request() => is_open,
             };
-            let is_open = is_open.inspect_err(|error| self.client.record_invalid_packet(error))?;
-            if !is_open || !Box::pin(self.handle_buffered_requests()).await? {
+            if !is_open? || !Box::pin(self.handle_buffered_requests()).await? {
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Reads until a request is complete. Returns `false` if the connection has ended.
+    async fn wait_for_request(&mut self) -> Result<bool, MqttError> {
+        if !self.subscriptions.is_empty() && !Box::pin(self.deliver_until_input()).await? {
+            return Ok(false);
+        }
+
+        let ingest = &self.client.services.options.ingest;
+        let is_open = self.transport.wait_for_request(ingest).await;
+        is_open.inspect_err(|error| self.client.record_invalid_packet(error))
+    }
+
+    /// Sends rows until a request starts to arrive. Returns `false` if the connection has ended.
+    ///
+    /// Rows and requests take turns, so that neither starves the other.
+    async fn deliver_until_input(&mut self) -> Result<bool, MqttError> {
+        let idle_since = Instant::now();
+        loop {
+            let message = tokio::select! {
+                biased;
+                message = self.subscriptions.next() => message?,
+                is_open = self.transport.wait_for_input(idle_since) => return is_open,
+            };
+            self.subscriptions.send(message, &mut self.transport)?;
+            if !self.transport.flush().await {
+                return Ok(false);
+            }
+
+            tokio::task::yield_now().await;
+            if let Some(is_open) = self.transport.wait_for_input(idle_since).now_or_never() {
+                return is_open;
+            }
+        }
     }
 
     /// Handles all complete requests in order. Returns `false` after DISCONNECT.
@@ -293,12 +324,43 @@ impl Connection<'_> {
                         .release(&self.client.receipt_owner, id);
                     Response::Complete(id)
                 }
-                Some(Request::Subscribe(id, levels)) => Response::Subscribed(id, levels),
-                Some(Request::Unsubscribe(id, count)) => Response::Unsubscribed(id, count),
+                Some(Request::Subscribe(id, filters)) => {
+                    Response::Subscribed(id, self.subscribe(filters).await?)
+                }
+                Some(Request::Unsubscribe(id, filters)) => {
+                    self.subscriptions.remove(&filters);
+                    Response::Unsubscribed(id, filters.len())
+                }
                 Some(Request::Ping) => Response::Pong,
             };
             self.transport.send(response)?;
         }
+    }
+
+    /// Returns the granted QoS or the refusal of each filter. A transient failure closes the
+    /// connection instead, because clients repeat a connection, but not a refused subscription.
+    async fn subscribe(
+        &mut self,
+        filters: Vec<TopicFilter>,
+    ) -> Result<Vec<Result<QoS, MqttError>>, MqttError> {
+        if filters.len() > MAX_TOPIC_FILTERS {
+            let message =
+                format!("too many topic filters: send at most {MAX_TOPIC_FILTERS} per packet");
+            return Err(MqttError::new(Reason::QuotaExceeded, message));
+        }
+        let access = self.client.access()?;
+        let cluster = &self.client.services.options.cluster;
+
+        let mut levels = Vec::with_capacity(filters.len());
+        for filter in filters {
+            let topic = log::truncate(&filter.filter).to_owned();
+            let level = self.subscriptions.add(cluster, &access, filter).await;
+            match level.inspect_err(|error| log::rejected_message(&self.client.id, &topic, error)) {
+                Err(error) if error.reason == Reason::ServerBusy => return Err(error),
+                level => levels.push(level),
+            }
+        }
+        Ok(levels)
     }
 
     /// Writes `batch` and queues the acknowledgements, up to a message that closes the connection.
@@ -349,6 +411,7 @@ impl Connection<'_> {
 
     /// Sends `error`, closes the connection and stores its will, unless the node is shutting down.
     async fn close(&mut self, error: Option<MqttError>, slot: &ConnectionSlot) {
+        self.subscriptions = Subscriptions::default();
         let is_shutdown = matches!(&error, Some(error) if error.reason == Reason::ShuttingDown);
         let will = self.will.take().filter(|_| !is_shutdown);
         let client = &self.client;
@@ -374,15 +437,19 @@ impl Client<'_> {
         self.activity.advance_to(self.services.options.ingest.now());
     }
 
+    /// Returns the client's current rights. Fails if its token has been revoked.
+    fn access(&self) -> Result<Access, MqttError> {
+        match self.services.options.verifier.verify(&self.credential) {
+            Ok(access) => Ok(access.with_address(self.address)),
+            Err(error) => Err(MqttError::new(Reason::NotAuthorized, error.to_string())),
+        }
+    }
+
     /// Returns a writer with the client's current rights. Fails if its token has been revoked.
     fn message_writer(&self) -> Result<MessageWriter<'_>, MqttError> {
-        let options = &self.services.options;
-        let access = options.verifier.verify(&self.credential);
         Ok(MessageWriter {
-            options,
-            access: access
-                .map_err(|error| MqttError::new(Reason::NotAuthorized, error.to_string()))?
-                .with_address(self.address),
+            options: &self.services.options,
+            access: self.access()?,
             client_id: &self.id,
             activity: &self.activity,
             base_timestamp: None,

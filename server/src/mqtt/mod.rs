@@ -1,4 +1,4 @@
-//! The MQTT port: versions 3.1, 3.1.1 and 5 (decision 0028). It stores messages and delivers none.
+//! The MQTT port: versions 3.1, 3.1.1 and 5 (decision 0028). It stores messages and delivers rows.
 //!
 //! A connection reads the packets that have arrived, stores their messages, acknowledges them in
 //! order, and only then reads again. A slow or overloaded node therefore stops reading.
@@ -6,6 +6,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `connection` | the login and the packet loop |
+//! | `subscriptions` | the delivery of committed rows |
 //! | `will` | the message that is stored when a connection breaks |
 //! | `store` | routing of messages by topic, and their writes |
 //! | `receipts` | deduplication for QoS 2 |
@@ -20,6 +21,7 @@ mod log;
 mod overload;
 mod receipts;
 mod store;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod transport;

@@ -96,6 +96,16 @@ impl Transport {
         }
     }
 
+    /// Waits for the first bytes of a request from a client that has been silent since `idle_since`.
+    /// Returns `false` if it has closed the connection. Cancel safe.
+    pub(super) async fn wait_for_input(&mut self, idle_since: Instant) -> Result<bool, MqttError> {
+        if !self.input.is_empty() {
+            return Ok(true);
+        }
+        let deadline = self.idle_timeout.map(|timeout| idle_since + timeout);
+        self.read_before(deadline).await
+    }
+
     /// Reads once, and returns whether the connection is still open.
     async fn read_before(&mut self, deadline: Option<Instant>) -> Result<bool, MqttError> {
         let read = match deadline {
@@ -122,8 +132,7 @@ impl Transport {
 
     /// Queues a response for the next [`flush`](Transport::flush).
     pub(super) fn send(&mut self, response: Response) -> Result<(), MqttError> {
-        let encoded = self.codec.encode(response, &mut self.output);
-        encoded.map_err(|error| MqttError::new(Reason::Unspecified, error.to_string()))
+        self.codec.encode(response, &mut self.output)
     }
 
     /// Writes the queued responses. Returns `false` if the client does not read them.

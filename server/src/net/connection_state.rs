@@ -45,6 +45,8 @@ pub(crate) struct ConnectionState {
     is_responding: AtomicBool,
     /// Whether that response is HTTP/1.0 without a length, so that closing the connection ends it.
     close_delimited: AtomicBool,
+    /// Whether the client has subscribed to live rows.
+    is_subscriber: AtomicBool,
     /// Whether the TLS layer has buffered data that the socket has not accepted yet.
     has_buffered_output: AtomicBool,
     /// Whether a request is waiting to be notified of an HTTP/1 client's half-close.
@@ -83,6 +85,7 @@ impl ConnectionState {
             last_chunk_consumed_at: AtomicU64::new(0),
             is_responding: AtomicBool::new(false),
             close_delimited: AtomicBool::new(false),
+            is_subscriber: AtomicBool::new(false),
             has_buffered_output: AtomicBool::new(false),
             watch_half_close: AtomicBool::new(false),
             half_closed: SetOnce::new(),
@@ -209,21 +212,24 @@ impl ConnectionState {
                 .min(limits.write_timeout)
     }
 
+    /// Returns the time since which the client has read none of its pending output.
+    fn unread_since(&self) -> Option<Instant> {
+        let has_pending_chunks = self.pending_chunks.load(Acquire) > 0;
+        let chunk_pending_since = || {
+            self.to_instant(&self.last_chunk_consumed_at)
+                .filter(|_| has_pending_chunks)
+        };
+        self.to_instant(&self.stalled_since)
+            .or_else(chunk_pending_since)
+    }
+
     /// Applies the write, header and idle timeouts at time `now`.
     pub(crate) fn check_timeouts(
         &self,
         now: Instant,
         limits: &ConnectionLimits,
     ) -> ConnectionAction {
-        let has_pending_chunks = self.pending_chunks.load(Acquire) > 0;
-        let chunk_pending_since = || {
-            self.to_instant(&self.last_chunk_consumed_at)
-                .filter(|_| has_pending_chunks)
-        };
-        if let Some(since) = self
-            .to_instant(&self.stalled_since)
-            .or_else(chunk_pending_since)
-        {
+        if let Some(since) = self.unread_since() {
             return match since + limits.write_timeout {
                 deadline if deadline <= now => ConnectionAction::Abort("client stopped reading"),
                 deadline => ConnectionAction::CheckAt(deadline),
@@ -260,7 +266,12 @@ impl ConnectionState {
     /// Returns the action to take during shutdown, when in-flight requests may run until
     /// `deadline`.
     pub(crate) fn check_shutdown(&self, now: Instant, deadline: Instant) -> ConnectionAction {
+        let is_stalled_subscriber = self.is_subscriber.load(Relaxed)
+            && self
+                .unread_since()
+                .is_some_and(|since| since + SHUTDOWN_HEADER_GRACE <= now);
         match self.deadline_expired.initialized() {
+            _ if is_stalled_subscriber => ConnectionAction::Abort("subscriber stopped reading"),
             _ if self.is_idle() => ConnectionAction::Abort("idle during shutdown"),
             _ if now < deadline => {
                 ConnectionAction::CheckAt(deadline.min(now + SHUTDOWN_HEADER_GRACE))
@@ -312,6 +323,11 @@ impl RequestGuard {
     /// Records that the response is delimited by closing the connection.
     pub(crate) fn mark_close_delimited(&self) {
         self.0.close_delimited.store(true, Relaxed);
+    }
+
+    /// Records that the response carries live rows. A shutdown does not wait until they are read.
+    pub(crate) fn mark_subscriber(&self) {
+        self.0.is_subscriber.store(true, Relaxed);
     }
 
     /// Records that the response body is complete.

@@ -57,8 +57,10 @@ fn respond(request: &Request) -> Option<Response> {
             Response::Acknowledge(message.packet_id?, message.qos, Some(error))
         }
         Request::Release(id) => Response::Complete(*id),
-        Request::Subscribe(id, levels) => Response::Subscribed(*id, levels.clone()),
-        Request::Unsubscribe(id, count) => Response::Unsubscribed(*id, *count),
+        Request::Subscribe(id, filters) => {
+            Response::Subscribed(*id, filters.iter().map(|filter| Ok(filter.qos)).collect())
+        }
+        Request::Unsubscribe(id, filters) => Response::Unsubscribed(*id, filters.len()),
         Request::Ping => Response::Pong,
         Request::Disconnect { .. } => return None,
     })

@@ -30,6 +30,11 @@ content_type_conformance.enabled = true
 response_headers_conformance.enabled = true
 response_schema_conformance.enabled = true
 
+# A stream of live rows does not end.
+[[operations]]
+include-path = "/api/v1/tail"
+enabled = false
+
 # A chunked response is a sequence of JSON documents, which no schema describes.
 [[operations]]
 include-path = "/query"

@@ -184,7 +184,8 @@ def test_mqtt_requires_write_permission_and_limits_packets(node):
     with Bystander(node, ADMIN):
         for version in [V3, V5]:
             with Publisher(node.mqtt_port, version, reader) as publisher:
-                assert publisher.connack == 0x87
+                [ack] = publisher.publish([("alluvium/home", "m v=1")])
+                assert ack is None if version == V3 else ack[0] == 0x87
 
         data = connect_packet(level=5, password=ADMIN) + fixed_header(0x30, MIB)
         received = exchange(node.mqtt_port, data, half_close=False)
