@@ -16,6 +16,7 @@ mod serve;
 mod simulate;
 mod sql;
 mod subscribe;
+mod tail;
 mod token;
 mod write;
 
@@ -66,6 +67,8 @@ enum Command {
     Demo(demo::DemoArgs),
     /// Run a SQL query, or open the interactive shell
     Sql(sql::SqlArgs),
+    /// Print the rows of a table as they are written
+    Tail(tail::TailArgs),
     /// Import line protocol, InfluxDB exports, CSV, JSON or Parquet
     Write(write::WriteArgs),
     /// Store the messages of an existing MQTT broker
@@ -127,6 +130,12 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
         Command::Serve(args) => serve::run(&args, &argv),
         Command::Demo(args) => client_runtime().and_then(|r| r.block_on(demo::run(args))),
         Command::Sql(args) => sql::run(args),
+        Command::Tail(args) => client_runtime().and_then(|runtime| {
+            let result = runtime.block_on(tail::run(args));
+            // Do not wait for a blocking write to a pipe that nobody reads.
+            runtime.shutdown_background();
+            result
+        }),
         Command::Write(args) => client_runtime().and_then(|runtime| {
             let result = runtime.block_on(write::run(args));
             // Do not wait for a blocking read of a terminal or pipe, which may never return.

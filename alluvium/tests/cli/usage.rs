@@ -2,10 +2,11 @@
 
 use super::*;
 
-const COMMANDS: [&str; 16] = [
+const COMMANDS: [&str; 17] = [
     "serve",
     "demo",
     "sql",
+    "tail",
     "write",
     "subscribe",
     "simulate",
