@@ -67,6 +67,21 @@ def test_bundle_is_current_and_small():
     assert sum(sizes.values()) <= 300_000
 
 
+def test_device_page_updates_when_rows_arrive(server, console):
+    write(server, sensor_lines("s1"))
+    with console.page.expect_response("**/api/v1/tail?*"):
+        page = console.open("devices", device="s1")
+    points = page.locator(".stats dd").last
+    expect(points).to_have_text("120")
+
+    for total in ("121", "122"):
+        write(server, [f"sensor,device_id=s1 celsius=21 {int(time.time()) + int(total) - 130}"])
+        expect(points).to_have_text(total)
+
+    with page.expect_event("requestfailed", lambda request: "/tail" in request.url):
+        console.button("Live").click()
+
+
 def test_empty_database_leads_from_a_write_to_a_chart(console):
     page = console.open()
     console.link("Write from the browser").click()

@@ -1,6 +1,6 @@
 // The page of one device: its attributes, its track, its tags and a chart of each of its numeric fields.
 
-import { Clock, Cpu, TrendingUp } from "lucide";
+import { Clock, Cpu, Radio, TrendingUp } from "lucide";
 import { useState } from "preact/hooks";
 import {
   type Catalog,
@@ -11,12 +11,13 @@ import {
 } from "../../api/catalog";
 import type { Cell } from "../../api/csv";
 import { select, selectQueued } from "../../api/sql";
+import { useLiveReload, useLiveRows } from "../../state/live";
 import { useResource } from "../../state/resource";
 import { linkTo, route, setParams } from "../../state/route";
 import { rangeParams, refreshIntervalMs, selectedRange, setRange } from "../../state/time-range";
 import { Button } from "../../ui/controls";
 import { formatAge, formatCount, formatDuration, formatTime } from "../../ui/format";
-import { Empty, Loaded, PageHeader, Stat } from "../../ui/layout";
+import { Empty, Loaded, Notice, PageHeader, Stat } from "../../ui/layout";
 import { RangePicker, RefreshPicker } from "../../ui/time-controls";
 import { findPositionSources } from "../positions/sources";
 import { TrackCard } from "../positions/track";
@@ -27,6 +28,8 @@ import { type DeviceHistory, deviceSql, seriesTagsSql, silenceLimit, type Source
 
 /** Number of charts of a table that are shown at first, and that "Show more" adds. */
 const CHARTS_PER_STEP = 24;
+/** The status also changes when no rows arrive. */
+const LIVE_STATUS_INTERVAL_MS = 30_000;
 
 /** A table that has rows of the device, and the tags of these rows. */
 interface Membership {
@@ -41,14 +44,18 @@ interface Membership {
 export function DevicePage({ catalog, device }: { catalog: Catalog; device: string }) {
   const { db } = catalog;
   const hasForecast = route.value.params.forecast === "on";
+  const isLive = route.value.params.live !== "off";
   const { silence } = route.value.params;
   const status = useResource(
     (signal) =>
       select<DeviceHistory>({ db, sql: deviceSql(device, silenceLimit(silence)) }, signal),
     [db, device, silence],
-    refreshIntervalMs(),
+    refreshIntervalMs() ?? (isLive ? LIVE_STATUS_INTERVAL_MS : undefined),
   );
   const tables = useResource((signal) => findTables(catalog, device, signal), [catalog, device]);
+  const liveError = useLiveRows(db, `${catalog.routingTag}=${device}`, isLive);
+  useLiveReload(status);
+  useLiveReload(tables);
   const row = status.data?.[0];
   // A device can have attributes and a fixed position before its first point.
   const description = (
@@ -84,9 +91,17 @@ export function DevicePage({ catalog, device }: { catalog: Catalog; device: stri
         >
           Forecast
         </Button>
+        <Button
+          icon={Radio}
+          isPressed={isLive}
+          onClick={() => setParams({ live: isLive ? "off" : undefined }, "replace")}
+        >
+          Live
+        </Button>
         <RangePicker />
         <RefreshPicker />
       </PageHeader>
+      {liveError && <Notice>Live updates are interrupted: {liveError.message}</Notice>}
       <Loaded resource={status}>
         {([row]) =>
           !row ? (

@@ -3,6 +3,7 @@
 import { BellPlus } from "lucide";
 import { useState } from "preact/hooks";
 import { selectQueued } from "../../api/sql";
+import { useLiveReload } from "../../state/live";
 import { useResource } from "../../state/resource";
 import { rangeParams, refreshIntervalMs, selectedRange, setRange } from "../../state/time-range";
 import { Chart } from "../../ui/chart";
@@ -39,6 +40,7 @@ export function FieldChart({ db, source, splitTags, field, hasForecast }: FieldC
     [db, sql, range],
     refreshIntervalMs(),
   );
+  useLiveReload(chart);
   const anomalies = chart.data?.anomalies ?? 0;
 
   return (

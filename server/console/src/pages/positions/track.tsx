@@ -4,6 +4,7 @@ import { isAttributeTable } from "../../api/catalog";
 import { isOffline } from "../../api/http";
 import { selectQueued } from "../../api/sql";
 import type { Marker, Position } from "../../map/types";
+import { useLiveReload } from "../../state/live";
 import { useLastLoaded, useResource } from "../../state/resource";
 import {
   rangeParams,
@@ -42,8 +43,10 @@ export function TrackCard(props: TrackCardProps) {
   const {
     data: loaded,
     error,
+    isLoading,
     reload,
   } = useResource((signal) => locate(props, range, signal), [props, range], refreshIntervalMs());
+  useLiveReload({ isLoading, reload });
   // The charts below would jump if the card disappeared whenever the range changes.
   const data = useLastLoaded(loaded);
   if (!data) return error ? <ErrorNotice error={error} onRetry={reload} /> : null;
