@@ -21,6 +21,7 @@ NODE_CASES = {
     "delete": ("--rows 100000 --devices 1000 --rounds 1", "rows_deleted"),
     "views": ("--rows 20000 --loads 2 --rounds 1", "query_speedup"),
     "alerts": (f"{SMALL} --rounds 1 --interval 2 --runs 2", "ingest_ratio"),
+    "live": (f"{SMALL} --subscribers 5 --rounds 1", "ingest_ratio"),
     "attributes": (f"{SMALL} --cars 100 --rounds 1", "map_to_latest"),
     "tier": (f"{SMALL} --rounds 1", "one_device_share_of_day"),
     "asof": (f"{SMALL} --rounds 1", "ratio_to_duckdb"),
