@@ -153,9 +153,9 @@ def server(tmp_path, page):
 def test_examples_produce_the_documented_output(page, server, tmp_path):
     examples = list(parse_examples((ROOT / page).read_text()))
     assert examples, "every page needs a runnable example"
-    needs_mosquitto = any("mosquitto_pub" in command for command, _ in examples)
-    if needs_mosquitto and not shutil.which("mosquitto_pub"):
-        pytest.skip("needs mosquitto_pub (Debian's package mosquitto-clients)")
+    needs_mosquitto = any("mosquitto_" in command for command, _ in examples)
+    if needs_mosquitto and not shutil.which("mosquitto_sub"):
+        pytest.skip("needs Mosquitto's clients (Debian's package mosquitto-clients)")
     # curl shows a progress meter when its output is not a terminal.
     (tmp_path / ".curlrc").write_text("silent\nshow-error\n")
     for command, expected in examples:
