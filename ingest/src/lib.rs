@@ -8,6 +8,7 @@
 //! | [`json`], [`arrow_stream`] | the decoders of the other formats |
 //! | [`samples`] | the decoders of Prometheus remote write and OTLP metrics |
 //! | [`copy`] | decodes the data of PostgreSQL's `COPY` into Arrow batches |
+//! | [`framed`], [`record_origin`] | decodes the records of a log such as Kafka; derives their times |
 //! | [`mapping`] | the options that map messages and files to rows; times and numbers in text |
 //! | [`body`] | reads and decompresses a body within its size limit and admission permit |
 //! | [`admission`] | limits the bytes in flight and rejects the excess immediately |
@@ -22,11 +23,13 @@ pub mod arrow_stream;
 pub mod body;
 pub mod copy;
 pub mod error;
+pub mod framed;
 pub mod json;
 pub mod line_protocol;
 pub mod mapping;
 pub mod metrics;
 mod partial_bodies;
+pub mod record_origin;
 pub mod rejected_lines;
 pub mod samples;
 pub mod timestamps;

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+#[path = "../../tests/fuzz/checks/framed.rs"]
+mod framed;
 #[path = "../../tests/fuzz/checks/http_body.rs"]
 mod http_body;
 #[path = "../../tests/fuzz/checks/json.rs"]
@@ -27,6 +29,11 @@ fn replay(target: &str, check: fn(&[u8])) {
         println!("{}", file.display());
         check(&std::fs::read(&file).expect("failed to read the input"));
     }
+}
+
+#[test]
+fn framed_corpus_passes() {
+    replay("framed", framed::check);
 }
 
 #[test]

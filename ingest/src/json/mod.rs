@@ -137,7 +137,7 @@ impl RecordBuilder<'_> {
         };
         let time = time.map(|time| {
             let is_batch = self.number > 1 || rows.has_more();
-            let arrival = self.times.now;
+            let arrival = sink.message_arrival();
             self.repeated_hour
                 .resolve_on_arrival(time, arrival, is_batch, || series_hash(row))
         });
@@ -213,7 +213,7 @@ impl RecordBuilder<'_> {
             SenmlTime::Absolute(time) => time,
             SenmlTime::Relative(offset) => {
                 // The records of a pack share the arrival time of its first one.
-                let arrival = sink.arrival_of(self.number - row.index);
+                let arrival = sink.arrival_of(self.number - row.index)?;
                 Timestamp(arrival.0.saturating_add(offset))
             }
         }))

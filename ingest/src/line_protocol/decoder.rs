@@ -15,6 +15,7 @@ use super::{
     CELL_BYTES, MAX_APPEND_BODY_BYTES, MAX_REPORTED_REJECTIONS, ParseOptions, Parser, Precision,
 };
 use crate::error::Error;
+use crate::record_origin::RecordOrigin;
 
 /// Splits the bodies of one format into records.
 pub trait Decoder: Debug + Send + Sync + 'static {
@@ -42,6 +43,11 @@ pub trait Decoder: Debug + Send + Sync + 'static {
     /// Returns whether the records are [rows of attribute tables](super::AttributeRows).
     fn has_attribute_rows(&self) -> bool {
         false
+    }
+
+    /// Returns whether a small body may be parsed together with others.
+    fn can_coalesce(&self) -> bool {
+        !self.has_attribute_rows()
     }
 }
 
@@ -177,8 +183,21 @@ impl<'a> RecordSink<'a> {
     }
 
     /// Returns the timestamp that record `number` gets if it has none.
-    pub(crate) fn arrival_of(&mut self, number: usize) -> Timestamp {
-        self.parser.generate_timestamp(number, self.options)
+    pub(crate) fn arrival_of(&mut self, number: usize) -> Result<Timestamp, LineError> {
+        self.parser.default_time(number, self.options)
+    }
+
+    /// Starts the next value of a [framed](crate::framed) body.
+    #[inline]
+    pub(crate) fn begin_frame(&mut self, origin: RecordOrigin) {
+        self.parser.lookahead.clear();
+        self.parser.origin = Some(origin);
+    }
+
+    /// Returns the time at which the message arrived here or, if it is framed, in its log.
+    pub(crate) fn message_arrival(&self) -> Timestamp {
+        let logged = self.parser.origin.and_then(|origin| origin.time_of_row(1));
+        logged.unwrap_or(self.options.arrival)
     }
 
     /// Charges text that occurs once in the body and is used by many records.

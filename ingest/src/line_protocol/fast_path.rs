@@ -98,7 +98,7 @@ impl Parser {
 
         let time = match explicit_time {
             Some(time) => time,
-            None => self.generate_timestamp(line_number, options),
+            None => self.default_time(line_number, options).ok()?,
         };
         if cutoff.is_some_and(|cutoff| time < cutoff) || options.exceeds_future_limit(time) {
             return None;

@@ -64,6 +64,7 @@ pub use self::precision::Precision;
 
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
+use crate::record_origin::RecordOrigin;
 use crate::timestamps::{MICROSECOND, TimestampAllocator};
 
 use self::column_builder::RawCell;
@@ -289,6 +290,8 @@ pub struct Parser {
     is_joined: bool,
     /// The distance from the body's base timestamp to that of its current message, in nanoseconds.
     message_offset: usize,
+    /// The origin of the current message, if the body is framed.
+    origin: Option<RecordOrigin>,
     /// Field values of the current line on the fast path.
     raw_cells: Vec<RawCell>,
     /// Tags of the current fast-path line if its series is not cached, as (position in the series
@@ -398,6 +401,7 @@ impl Parser {
         self.lookahead.clear();
         self.appended_text_bytes = 0;
         self.has_attribute_rows = false;
+        self.origin = None;
         self.batch_epoch += 1;
         let limit = options
             .appender
@@ -431,7 +435,26 @@ impl Parser {
         parsed
     }
 
-    /// Returns the timestamp for a line that has none. The first call allocates one nanosecond per
+    /// Returns the timestamp for a line that has none.
+    #[inline]
+    fn default_time(
+        &mut self,
+        line_number: usize,
+        options: &ParseOptions<'_>,
+    ) -> Result<Timestamp, LineError> {
+        let Some(origin) = self.origin else {
+            return Ok(self.generate_timestamp(line_number, options));
+        };
+        // The arrival time would differ in a replay, which would store the row twice.
+        origin.time_of_row(line_number).ok_or_else(|| {
+            LineError::parse(
+                "missing time: the row has none, and its record has no valid timestamp; add a time, \
+                 or set message.timestamp.type=LogAppendTime on the topic".to_owned(),
+            )
+        })
+    }
+
+    /// Returns the arrival time of a line. The first call allocates one nanosecond per
     /// body byte, which is an upper limit on the number of lines.
     fn generate_timestamp(&mut self, line_number: usize, options: &ParseOptions<'_>) -> Timestamp {
         let base_timestamp = self.parsed.base_timestamp.get_or_insert_with(|| {
@@ -562,10 +585,17 @@ impl Parser {
         self.parsed.incomplete_rows += usize::from(error.kind == RejectionKind::OmittedFields);
         self.parsed.has_schema_rejections |= error.depends_on_schema;
         if self.parsed.rejected.len() < MAX_REPORTED_REJECTIONS {
+            let reason = match self.origin {
+                Some(at) => format!(
+                    "{} (partition {}, offset {})",
+                    error.reason, at.partition, at.offset
+                ),
+                None => error.reason,
+            };
             self.parsed.rejected.push(RejectedLine {
                 line_number,
                 original_line: reported_text(raw),
-                reason: error.reason,
+                reason,
                 kind: error.kind,
             });
         }

@@ -95,7 +95,7 @@ impl Parser {
         options: &ParseOptions<'_>,
     ) -> Result<Timestamp, LineError> {
         let time = match self.record.time {
-            None => self.generate_timestamp(number, options),
+            None => self.default_time(number, options)?,
             Some((raw, precision)) => precision.to_timestamp(raw).ok_or_else(|| {
                 LineError::parse(format!(
                     "time {raw} is out of range of nanoseconds in 64 bits"
@@ -103,6 +103,7 @@ impl Parser {
             })?,
         };
 
+        let is_from_clock = self.record.time.is_none() && self.origin.is_none();
         let table = options
             .table_cutoffs
             .and(options.schema)
@@ -111,7 +112,7 @@ impl Parser {
                 schema.tables.get(name).map(|table| &**table)
             });
         if let Some(cutoff) = options.cutoff_of(table).filter(|cutoff| time < *cutoff) {
-            if self.record.time.is_none() {
+            if is_from_clock {
                 self.body_error.get_or_insert(Error::ClockBehind);
             }
             return Err(LineError {
@@ -121,7 +122,7 @@ impl Parser {
             });
         }
 
-        if self.record.time.is_some() && options.exceeds_future_limit(time) {
+        if !is_from_clock && options.exceeds_future_limit(time) {
             let limit = match options.appender {
                 Some(_) => "more than a day ahead, or beyond",
                 None => "beyond",

@@ -106,7 +106,7 @@ impl Ingest {
         body.len() <= MAX_COALESCED_BODY_BYTES
             && request.idempotency_key.is_none()
             && request.base_timestamp.is_none()
-            && !request.decoder.has_attribute_rows()
+            && request.decoder.can_coalesce()
             && cluster::trace::current().is_none()
             && !self.admission.is_half_full()
     }

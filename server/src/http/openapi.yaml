@@ -70,6 +70,7 @@ paths:
         - $ref: "#/components/parameters/precision"
         - $ref: "#/components/parameters/attributes"
         - $ref: "#/components/parameters/acceptPartial"
+        - $ref: "#/components/parameters/framed"
         - $ref: "#/components/parameters/idempotencyKey"
       requestBody: {$ref: "#/components/requestBodies/LineProtocol"}
       responses:
@@ -92,12 +93,17 @@ paths:
         - $ref: "#/components/parameters/precision"
         - $ref: "#/components/parameters/attributes"
         - $ref: "#/components/parameters/acceptPartial"
+        - $ref: "#/components/parameters/framed"
         - $ref: "#/components/parameters/dryRun"
         - $ref: "#/components/parameters/idempotencyKey"
         - name: tag
           in: query
           description: Tags for all records, each as `NAME=VALUE`.
           schema: {type: array, items: {type: string}}
+        - name: key_tag
+          in: query
+          description: With `framed`, the tag that receives the key of each record.
+          schema: {type: string}
         - name: time_format
           in: query
           description: A strftime pattern, such as `%d.%m.%Y %H:%M`.
@@ -999,6 +1005,7 @@ paths:
       tags: [Probes]
       operationId: ping
       summary: Check that the node responds
+      description: The header `alluvium-cluster-hash` identifies the cluster. A restore changes it.
       security: []
       responses:
         "200": {$ref: "#/components/responses/Version"}
@@ -1132,6 +1139,11 @@ components:
       name: attributes
       in: query
       description: Marks the body as rows of attribute tables, which have no times.
+      schema: {type: boolean, default: false}
+    framed:
+      name: framed
+      in: query
+      description: Marks the body as binary frames of Kafka records, as `alluvium subscribe` sends them.
       schema: {type: boolean, default: false}
     acceptPartial:
       name: accept_partial

@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use http::HeaderMap;
+use ingest::framed::FramedDecoder;
 use ingest::line_protocol::Precision;
 use ingest::mapping::{Mapping, OPTION_NAMES, is_senml_content_type};
 use ingest::{ArrowDecoder, Decoder, JsonDecoder};
@@ -39,9 +40,10 @@ pub(super) struct WriteParams<'a> {
     pub(super) has_attribute_rows: bool,
 }
 
-/// The decoder of a format whose records do not name their table and tags.
+/// The decoder of a format other than plain line protocol.
 #[derive(Clone, Debug)]
 pub(super) enum Records {
+    Framed(Arc<FramedDecoder>),
     Json(Arc<JsonDecoder>),
     Arrow(Arc<ArrowDecoder>),
 }
@@ -50,6 +52,7 @@ impl Records {
     /// Returns the decoder for a body with the header `Content-Type: content_type`.
     pub(super) fn decoder(&self, content_type: &str) -> Arc<dyn Decoder> {
         match self {
+            Records::Framed(decoder) => decoder.clone(),
             Records::Json(decoder) if is_senml_content_type(content_type) => {
                 let mut decoder = JsonDecoder::clone(decoder);
                 decoder.mapping.is_senml = true;
@@ -93,6 +96,8 @@ impl<'a> WriteParams<'a> {
                 "precision" => raw.precision = Some(value),
                 "table" => raw.table = Some(value),
                 "tag" => raw.constant_tags.push(value),
+                "framed" if dialect == Dialect::InfluxV3 => raw.framed = Some(value),
+                "key_tag" if dialect == Dialect::InfluxV3 => raw.key_tag = Some(value),
                 "dry_run" => raw.dry_run = Some(value),
                 "attributes" if !dialect.is_metrics() => raw.attributes = Some(value),
                 "accept_partial" if dialect == Dialect::InfluxV3 => {
@@ -132,6 +137,8 @@ struct RawWriteParams<'a> {
     table: Option<Cow<'a, str>>,
     dry_run: Option<Cow<'a, str>>,
     attributes: Option<Cow<'a, str>>,
+    framed: Option<Cow<'a, str>>,
+    key_tag: Option<Cow<'a, str>>,
     /// Each is `NAME=VALUE`.
     constant_tags: Vec<Cow<'a, str>>,
     /// The parameters that may be mapping options, as (name, value).
@@ -178,6 +185,28 @@ impl<'a> RawWriteParams<'a> {
         }))
     }
 
+    /// Applies `framed` and `key_tag` to the format of the route.
+    fn frame(&self, records: Option<Records>) -> Result<Option<Records>, ApiError> {
+        let is_framed = parse_flag("framed", self.framed.as_deref(), false)?;
+        let decoder = match (records, self.key_tag.as_deref()) {
+            (records, None) if !is_framed => return Ok(records),
+            (None, None) => FramedDecoder::LineProtocol,
+            (Some(Records::Json(decoder)), key_tag) if is_framed => FramedDecoder::Json {
+                decoder,
+                key_tag: key_tag.map(str::to_owned),
+            },
+            (_, Some(tag)) => {
+                let hint = "it applies only to framed JSON";
+                return Err(ApiError::invalid_parameter("key_tag", tag, hint));
+            }
+            (_, None) => {
+                let hint = "it applies only to line protocol and JSON";
+                return Err(ApiError::invalid_parameter("framed", "true", hint));
+            }
+        };
+        Ok(Some(Records::Framed(Arc::new(decoder))))
+    }
+
     fn mapping(&self, path: &str) -> Result<Mapping, ApiError> {
         let mut mapping = Mapping::default();
         for (name, value) in &self.others {
@@ -211,6 +240,7 @@ impl<'a> RawWriteParams<'a> {
             }
         };
 
+        let records = self.frame(records)?;
         let precision = match self.precision.as_deref() {
             None if dialect == Dialect::InfluxV3 => Precision::Auto,
             None => Precision::Nanosecond,
