@@ -14,14 +14,22 @@ use super::request::{header_str, query_parameter};
 use super::request_id::RequestId;
 use super::services::ApiState;
 
-pub(super) async fn ping(RawQuery(query): RawQuery) -> Response {
-    match query_parameter(query.as_deref(), "verbose").as_str() {
+pub(super) async fn ping(State(api): State<Arc<ApiState>>, RawQuery(query): RawQuery) -> Response {
+    let response = match query_parameter(query.as_deref(), "verbose").as_str() {
         "" | "0" | "false" => StatusCode::NO_CONTENT.into_response(),
         _ => json_value_response(
             StatusCode::OK,
             &json!({"version": env!("CARGO_PKG_VERSION")}),
         ),
-    }
+    };
+
+    // A client with state can detect by it that the data was restored or replaced.
+    let hash = xxhash_rust::xxh3::xxh3_64(&api.cluster.cluster_id().to_le_bytes());
+    (
+        [("alluvium-cluster-hash", format!("{hash:016x}"))],
+        response,
+    )
+        .into_response()
 }
 
 pub(super) async fn health(headers: HeaderMap) -> Response {
