@@ -71,7 +71,7 @@ enum Command {
     Tail(tail::TailArgs),
     /// Import line protocol, InfluxDB exports, CSV, JSON or Parquet
     Write(write::WriteArgs),
-    /// Store the messages of an existing MQTT broker
+    /// Store the messages of an MQTT broker or a Kafka cluster
     Subscribe(subscribe::SubscribeArgs),
     /// Generate load from simulated devices and optionally verify the stored data
     Simulate(simulate::SimulateArgs),

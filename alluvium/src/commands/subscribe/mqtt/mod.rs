@@ -1,4 +1,4 @@
-//! `alluvium subscribe`: stores the messages of an existing MQTT broker.
+//! The MQTT subscriber.
 //!
 //! It subscribes with QoS 1 in a persistent MQTT 3.1.1 session, and acknowledges a message only
 //! after the server has stored or rejected it. The broker delivers the others again, so the command
@@ -6,11 +6,9 @@
 
 mod writer;
 
-use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::bail;
-use clap::Args;
 use client::{CertificateProblem, MqttUrl, root_cause};
 use rumqttc::{
     AsyncClient, ConnectReturnCode, ConnectionError, Event, EventLoop, MqttOptions, Packet,
@@ -21,10 +19,9 @@ use server::topic::TopicTemplate;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use self::writer::Writer;
-use super::connection::ConnectionArgs;
-use super::{ShutdownSignals, print_line};
+use super::args::{CERTIFICATE_HINT, SubscribeArgs};
+use super::report::{LOG_WINDOW, report, report_limited};
 use crate::exit::ExitError;
-use crate::output::table::escape_control_chars;
 
 /// The largest packet that MQTT can encode. A message that the client refused to read would be
 /// delivered again for ever, whereas one that the server rejects is acknowledged.
@@ -38,66 +35,20 @@ const MAX_BATCH_MESSAGES: usize = 1_000;
 /// waits for the event loop.
 const MAX_QUEUED_REQUESTS: usize = (1 << 16) + 1;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-const LOG_WINDOW: Duration = Duration::from_secs(10);
 
 /// The limiters of the lines about single messages. Each kind has its own, so that the retained
 /// messages at the start do not hide a rejection.
 static REJECTION_LIMITER: LogLimiter = LogLimiter::new(LOG_WINDOW);
 static RETAINED_LIMITER: LogLimiter = LogLimiter::new(LOG_WINDOW);
 
-#[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  \
-    alluvium subscribe mqtt://hub --topic 'tele/{device_id}/SENSOR=home.tasmota'\n  \
-    alluvium subscribe mqtts://me@hub --topic 'zigbee/{device_id}=home.zigbee'")]
-pub(crate) struct SubscribeArgs {
-    /// URL of the broker: `mqtt://[USER@]HOST[:PORT]`, or `mqtts://` for TLS
-    #[arg(value_name = "BROKER")]
-    broker: MqttUrl,
-
-    /// Topics to subscribe to, and their table; each name in braces becomes a tag. Can be repeated
-    #[arg(long, value_name = "TEMPLATE=DB.TABLE", required = true)]
-    topic: Vec<TopicTemplate>,
-
-    /// Also store the retained messages, which the broker sends again at every start
-    #[arg(long)]
-    retained: bool,
-
-    /// Client id, under which the broker keeps the session [default: derived from --topic]
-    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    client_id: Option<String>,
-
-    /// Password of the user in the broker's URL
-    #[arg(
-        long,
-        env = "ALLUVIUM_BROKER_PASSWORD",
-        value_name = "PASSWORD",
-        hide_env_values = true
-    )]
-    broker_password: Option<String>,
-
-    /// CA certificates for verifying the broker, in PEM format [default: --ca-file]
-    #[arg(long, value_name = "FILE")]
-    broker_ca_file: Option<std::path::PathBuf>,
-
-    #[command(flatten)]
-    server: ConnectionArgs,
-}
-
 /// A received message and its share of [`MAX_QUEUED_BYTES`].
 type QueuedMessage<'a> = (Publish, SemaphorePermit<'a>);
 
-/// Runs until SIGINT or SIGTERM, which is its normal end.
-pub(crate) async fn run(args: SubscribeArgs) -> anyhow::Result<()> {
-    let mut signals = ShutdownSignals::install()?;
-    tokio::select! {
-        result = subscribe(&args) => result,
-        _ = signals.next() => Ok(()),
-    }
-}
-
-async fn subscribe(args: &SubscribeArgs) -> anyhow::Result<()> {
-    let writer = Writer::new(args.server.client()?, &args.topic);
-    let options = broker_options(args)?;
+/// Stores messages, and reconnects until a failure is permanent.
+pub(super) async fn subscribe(broker: &MqttUrl, args: &SubscribeArgs) -> anyhow::Result<()> {
+    let templates: Vec<TopicTemplate> = args.topics()?;
+    let writer = Writer::new(args.server.client()?, &templates);
+    let options = broker_options(broker, &templates, args)?;
     let mut has_subscribed = false;
     loop {
         // An acknowledgement is valid only on the connection that delivered its message, so each
@@ -110,6 +61,7 @@ async fn subscribe(args: &SubscribeArgs) -> anyhow::Result<()> {
         let (error, ()) = tokio::try_join!(
             receive_messages(
                 args,
+                &templates,
                 &client,
                 events,
                 &mut has_subscribed,
@@ -132,10 +84,13 @@ async fn subscribe(args: &SubscribeArgs) -> anyhow::Result<()> {
     }
 }
 
-fn broker_options(args: &SubscribeArgs) -> anyhow::Result<MqttOptions> {
-    let broker = &args.broker;
+fn broker_options(
+    broker: &MqttUrl,
+    templates: &[TopicTemplate],
+    args: &SubscribeArgs,
+) -> anyhow::Result<MqttOptions> {
     let client_id = args.client_id.clone();
-    let client_id = client_id.unwrap_or_else(|| default_client_id(&args.topic));
+    let client_id = client_id.unwrap_or_else(|| default_client_id(templates));
     let mut options = MqttOptions::new(client_id, broker.host.as_str(), broker.port);
     options
         .set_clean_session(false)
@@ -146,8 +101,7 @@ fn broker_options(args: &SubscribeArgs) -> anyhow::Result<MqttOptions> {
         options.set_credentials(broker.username.as_str(), password.as_str());
     }
     if broker.uses_tls {
-        let ca_file = args.broker_ca_file.as_deref();
-        let tls = client::load_tls_config(ca_file.or(args.server.ca_file.as_deref()))?;
+        let tls = args.broker_tls()?;
         options.set_transport(Transport::Tls(TlsConfiguration::Rustls(tls)));
     }
     Ok(options)
@@ -172,14 +126,14 @@ fn permanent_error_hint(error: &ConnectionError) -> Option<&'static str> {
         ConnectionError::ConnectionRefused(_) => {
             Some("check the user in the URL, ALLUVIUM_BROKER_PASSWORD and --client-id")
         }
-        _ => CertificateProblem::of(error)
-            .map(|_| "check the host name, and pass the broker's CA with --broker-ca-file FILE"),
+        _ => CertificateProblem::of(error).map(|_| CERTIFICATE_HINT),
     }
 }
 
 /// Connects, subscribes and queues messages. Returns the error that ends the connection.
 async fn receive_messages<'a>(
     args: &SubscribeArgs,
+    templates: &[TopicTemplate],
     client: &AsyncClient,
     mut events: EventLoop,
     has_subscribed: &mut bool,
@@ -199,12 +153,12 @@ async fn receive_messages<'a>(
                 report(&format!("reconnected to {}", args.broker));
             }
             Packet::ConnAck(_) => {
-                let filters = args.topic.iter().map(TopicTemplate::filter);
+                let filters = templates.iter().map(TopicTemplate::filter);
                 let filters = filters.map(|filter| SubscribeFilter::new(filter, QoS::AtLeastOnce));
                 client.subscribe_many(filters).await?;
             }
             Packet::SubAck(ack) => {
-                for (template, code) in args.topic.iter().zip(ack.return_codes) {
+                for (template, code) in templates.iter().zip(ack.return_codes) {
                     let filter = template.filter();
                     match code {
                         SubscribeReasonCode::Failure => bail!(
@@ -259,19 +213,4 @@ async fn store_messages(
         }
     }
     Ok(())
-}
-
-/// Prints a status line unless `limiter` suppresses it.
-fn report_limited(limiter: &LogLimiter, line: &str) {
-    match limiter.try_acquire(Instant::now()) {
-        None => {}
-        Some(0) => report(line),
-        Some(suppressed) => report(&format!("{line} ({suppressed} earlier lines suppressed)")),
-    }
-}
-
-/// Prints a status line, which may quote a topic or a payload.
-fn report(line: &str) {
-    // Messages are stored even if stderr is closed.
-    let _ = print_line(io::stderr(), &escape_control_chars(line));
 }

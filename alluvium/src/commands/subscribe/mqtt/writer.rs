@@ -1,25 +1,18 @@
 //! Writes received messages to the server's JSON endpoint, and retries until each is stored or
 //! rejected.
 
-use std::time::Duration;
-
-use backon::{BackoffBuilder, ExponentialBuilder};
 use bytes::Bytes;
 use client::{Client, Error, ErrorResponse, RejectedLines};
 use futures::{StreamExt, TryStreamExt};
-use http::{Method, StatusCode};
 use rumqttc::Publish;
 use server::topic::{Bodies, TopicTemplate, group_by_topic, wrap_bare_value};
 
-use super::{REJECTION_LIMITER, report, report_limited};
+use super::REJECTION_LIMITER;
+use crate::commands::subscribe::report::report_limited;
+use crate::commands::subscribe::retry::{self, JSON_PATH};
 
 /// Maximum number of topics that are written at the same time.
 const MAX_CONCURRENT_REQUESTS: usize = 64;
-const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
-    .with_min_delay(Duration::from_millis(100))
-    .with_max_delay(Duration::from_secs(2))
-    .without_max_times();
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maps messages to tables and writes them.
 pub(super) struct Writer<'a> {
@@ -90,39 +83,16 @@ impl<'a> Writer<'a> {
         parameters: &[(&str, &str)],
         body: Bytes,
     ) -> Result<Option<Rejection>, Error> {
-        let path = "/api/v1/write/json";
-        let headers = [("content-type", "application/json")];
-        let mut delays = RETRY_BACKOFF.build();
-
-        loop {
-            let request = self
-                .client
-                .send(Method::POST, path, parameters, &headers, body.clone());
-            let failure = match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
-                Ok(Ok(response)) if response.status() == StatusCode::NO_CONTENT => return Ok(None),
-                Ok(Ok(response)) => {
-                    return Err(Error::UnexpectedResponse {
-                        url: self.client.url().to_owned(),
-                        status: response.status(),
-                    });
-                }
-                Ok(Err(Error::Rejected(response))) => match response.status.as_u16() {
-                    400 | 413 | 414 | 422 | 431 => return Ok(Some(Rejection::from(response))),
-                    408 | 429 | 500.. => response.to_string(),
-                    _ => return Err(Error::Rejected(response)),
-                },
-                // The URL was checked at startup, so the topic has made it too long.
-                Ok(Err(Error::InvalidUrl { reason, .. })) => {
-                    return Ok(Some(Rejection::Body(reason)));
-                }
-                Ok(Err(error @ Error::UntrustedCertificate { .. })) => return Err(error),
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("no response within {REQUEST_TIMEOUT:?}"),
-            };
-
-            report(&format!("write failed: {failure}; retrying"));
-            let delay = delays.next().expect("the backoff has no attempt limit");
-            tokio::time::sleep(delay).await;
+        match retry::write(&self.client, JSON_PATH, parameters, body).await {
+            Ok(()) => Ok(None),
+            Err(Error::Rejected(response))
+                if matches!(response.status.as_u16(), 400 | 413 | 414 | 422 | 431) =>
+            {
+                Ok(Some(Rejection::from(response)))
+            }
+            // The URL was checked at startup, so the topic has made it too long.
+            Err(Error::InvalidUrl { reason, .. }) => Ok(Some(Rejection::Body(reason))),
+            Err(error) => Err(error),
         }
     }
 }

@@ -1,0 +1,153 @@
+//! The attribute table `kafka_offsets`. It is in the target database, so that it shares the tokens
+//! and the lifetime of the rows.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use client::{Client, Error, read_body};
+use http::Method;
+use kafka::{Fetched, Position};
+use serde::{Deserialize, Serialize};
+
+use super::route::Route;
+use crate::commands::now_ns;
+use crate::commands::subscribe::report::report;
+use crate::commands::subscribe::retry::{self, JSON_PATH};
+
+const TABLE: &str = "kafka_offsets";
+const COLUMNS: &str = "topic TAG, partition_id TAG, target TAG, cluster_id TAG, next_offset BIGINT, \
+    lag BIGINT, expired BIGINT, updated_at BIGINT, topic_id TEXT, leader_epoch BIGINT, \
+    stored_in TEXT";
+
+/// The tags that the partitions of one route share.
+#[derive(Clone, PartialEq, Deserialize, Serialize)]
+struct RouteKey {
+    topic: String,
+    /// The table, or `*` for line protocol.
+    target: String,
+    cluster_id: Option<String>,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Row {
+    #[serde(flatten)]
+    key: RouteKey,
+    partition_id: String,
+    #[serde(flatten)]
+    position: Position,
+    /// Seconds since the Unix epoch.
+    updated_at: Option<i64>,
+    /// The hash of the alluvium cluster that acknowledged the rows.
+    stored_in: Option<String>,
+}
+
+/// The stored positions of one route.
+pub(super) struct OffsetTable<'a> {
+    client: &'a Client,
+    key: RouteKey,
+    stored_in: String,
+}
+
+impl<'a> OffsetTable<'a> {
+    /// Creates the handle. `client` must have selected the database of `route`.
+    pub(super) async fn open(
+        client: &'a Client,
+        route: &Route,
+        cluster_id: String,
+    ) -> anyhow::Result<OffsetTable<'a>> {
+        let key = RouteKey {
+            topic: route.topic.clone(),
+            target: route.table.as_deref().unwrap_or("*").to_owned(),
+            cluster_id: Some(cluster_id).filter(|id| !id.is_empty()),
+        };
+        let stored_in = cluster_hash(client).await?;
+        Ok(OffsetTable {
+            client,
+            key,
+            stored_in,
+        })
+    }
+
+    /// Creates the table if it is missing, and returns the position of each partition.
+    pub(super) async fn load(&self) -> anyhow::Result<BTreeMap<i32, Position>> {
+        // An empty write creates the database, if the server's settings allow that.
+        let database = self.client.db.as_str();
+        retry::write(self.client, "/write", &[("db", database)], Bytes::new()).await?;
+        self.execute(&format!(
+            "CREATE ATTRIBUTE TABLE IF NOT EXISTS {TABLE} ({COLUMNS})"
+        ))
+        .await?;
+
+        // The name of a topic has no quotes.
+        let query = format!("SELECT * FROM {TABLE} WHERE topic = '{}'", self.key.topic);
+        let rows = self.execute(&query).await?;
+        self.parse(&rows).with_context(|| {
+            format!("invalid row in the table {TABLE} of '{database}': correct or delete it")
+        })
+    }
+
+    fn parse(&self, json: &[u8]) -> anyhow::Result<BTreeMap<i32, Position>> {
+        let rows: Vec<Row> = serde_json::from_slice(json)?;
+        let mut positions = BTreeMap::new();
+        for mut row in rows.into_iter().filter(|row| row.key == self.key) {
+            // Each shard of a backup is cut at its own time, so an offset may be ahead of its rows.
+            row.position.needs_replay = row.stored_in.is_some_and(|hash| hash != self.stored_in);
+            positions.insert(row.partition_id.parse()?, row.position);
+        }
+
+        if positions.values().any(|position| position.needs_replay) {
+            report(&format!(
+                "warning: offsets of '{}' come from a backup, so their partitions are read again; \
+                 repeat any DELETE or ERASE of rows that Kafka still has",
+                self.key.topic
+            ));
+        }
+        Ok(positions)
+    }
+
+    /// Stores the positions after `fetched`, whose rows must be durable.
+    pub(super) async fn commit(&self, fetched: &[Fetched]) -> anyhow::Result<()> {
+        if fetched.is_empty() {
+            return Ok(());
+        }
+        ensure!(
+            cluster_hash(self.client).await? == self.stored_in,
+            "the server was restored or replaced: start again to read the records that it lacks"
+        );
+
+        let rows = fetched.iter().map(|fetched| Row {
+            key: self.key.clone(),
+            partition_id: fetched.partition.to_string(),
+            position: fetched.position.clone(),
+            stored_in: Some(self.stored_in.clone()),
+            updated_at: Some(now_ns() / 1_000_000_000),
+        });
+        let body = serde_json::to_vec(&rows.collect::<Vec<Row>>())?;
+
+        let database = self.client.db.as_str();
+        let parameters = [("db", database), ("table", TABLE), ("attributes", "true")];
+        let written = retry::write(self.client, JSON_PATH, &parameters, body.into()).await;
+        written.with_context(|| {
+            format!(
+                "could not store offsets in the table {TABLE} of '{database}' (if it was dropped, \
+                 UNDROP it, or start again to read the topic from its start)"
+            )
+        })
+    }
+
+    async fn execute(&self, sql: &str) -> Result<Bytes, Error> {
+        let query = || async { read_body(self.client.sql(sql, "json").await?).await };
+        retry::until_definitive("reading the offsets", query).await
+    }
+}
+
+/// Returns the identity of the server's cluster, which a restore changes.
+async fn cluster_hash(client: &Client) -> anyhow::Result<String> {
+    let ping = || client.send(Method::GET, "/ping", &[], &[], "");
+    let response = retry::until_definitive("ping", ping).await?;
+    let hash = response.headers().get("alluvium-cluster-hash");
+    let hash =
+        hash.context("unexpected response to /ping: check that --url is an alluvium node")?;
+    Ok(hash.to_str()?.to_owned())
+}
