@@ -80,6 +80,24 @@ backup:
   nodeSelector: {}
   tolerations: []
 
+kafka:
+  # kafka://[USER@]HOST[:PORT], or kafkas:// for TLS, enables the subscriber.
+  url: ""
+  # Each is TOPIC=DB.TABLE for JSON, or TOPIC=DB for line protocol.
+  topics: []
+  # For a user in the URL: plain (the default), scram-sha-256 or scram-sha-512.
+  saslMechanism: ""
+  # An existing Secret with the user's password, in the key `password`.
+  secretName: ""
+  # An existing Secret with the brokers' CA, in the key `ca.crt`. The default is the public CAs.
+  caSecretName: ""
+  # As backup.serverUrl, for the single node or the ingest nodes.
+  serverUrl: ""
+  cpu: 250m
+  memory: 1Gi
+  nodeSelector: {}
+  tolerations: []
+
 # The Services for clients.
 service:
   type: ClusterIP

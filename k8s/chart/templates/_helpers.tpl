@@ -1,6 +1,6 @@
 {{/*
 Names, labels and ports. A template that concerns one component takes the root context with the
-additional key `component`, which is node, storage, ingest, query or backup.
+additional key `component`, which is node, storage, ingest, query, backup or kafka.
 */}}
 
 {{- define "alluvium.name" -}}

@@ -16,7 +16,7 @@ automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
   {{- toYaml .Values.podSecurityContext | nindent 2 }}
-{{- if and .Values.tls.publicName (ne .component "backup") }}
+{{- if and .Values.tls.publicName (not (has .component (list "backup" "kafka"))) }}
 # Commands must reach the node in their own pod, under a name that its certificate has.
 hostAliases:
   - ip: 127.0.0.1

@@ -397,3 +397,22 @@ def test_image_runs_as_the_same_user_as_the_pods():
     users = {template(w)["spec"]["securityContext"]["runAsUser"] for w in of_kind(pods, *WORKLOADS)}
     [user] = users
     assert f"USER {user}:{user}\n" in dockerfile
+
+
+@pytest.mark.parametrize("is_secure", [False, True])
+def test_kafka_subscriber_gets_its_topics_and_secrets(is_secure):
+    kafka = {"url": "kafka://k1,k2", "topics": ["cars=fleet.car?tags=a,b&key_tag=id"]}
+    if is_secure:
+        kafka |= {"url": "kafkas://me@k1", "secretName": "user", "caSecretName": "authority"}
+    objects = render({"mode": "cluster", "tls": {"enabled": is_secure}, "kafka": kafka})
+    [subscriber] = select_workloads({"app.kubernetes.io/component": "kafka"}, objects)
+    kubernetes_validate.validate(subscriber, VERSIONS[-1], strict=True)
+
+    main = container(subscriber)
+    assert main["args"][:3] == ["subscribe", kafka["url"], f"--topic={kafka['topics'][0]}"]
+    variables = {variable["name"]: variable.get("value") for variable in main["env"]}
+    assert variables["ALLUVIUM_URL"].endswith("://alluvium-ingest:2558")
+    assert ("ALLUVIUM_BROKER_PASSWORD" in variables) == is_secure
+    if is_secure:
+        files = {f"{mount['mountPath']}/ca.crt" for mount in main["volumeMounts"]}
+        assert files == {variables["ALLUVIUM_CA_FILE"], main["args"][-1].partition("=")[2]}
