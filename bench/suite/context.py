@@ -28,7 +28,7 @@ class Case:
     options: Sequence = ()
     # Whether `measure` compares all builds. Otherwise it is called once for each build.
     compares_builds: bool = False
-    # Whether `measure` imports DuckDB, PyArrow or psycopg.
+    # Whether `measure` imports one of `install.PACKAGES`, such as DuckDB.
     needs_packages: bool = False
 
 

@@ -13,7 +13,14 @@ from suite.process import BenchmarkError, run
 from suite.progress import step
 
 TOOLS = TARGET / "compare/tools"
-PACKAGES = ["duckdb", "psycopg", "psycopg-binary", "pyarrow", "typing-extensions"]
+PACKAGES = [
+    "confluent-kafka",
+    "duckdb",
+    "psycopg",
+    "psycopg-binary",
+    "pyarrow",
+    "typing-extensions",
+]
 
 
 def install_once(directory, remedy, install):

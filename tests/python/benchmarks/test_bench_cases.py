@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 
 import pytest
 
@@ -59,6 +60,11 @@ def test_leaders_and_writes_survive_32_busy_loops_per_core(tmp_path):
 
     assert level["writes"] >= 3
     assert level["elections"] <= 64
+
+
+@pytest.mark.skipif(not shutil.which("kafka-java"), reason="needs Kafka from tests/install-tools")
+def test_kafka_is_compared_with_http(tmp_path):
+    assert measure(tmp_path, f"kafka {SMALL} --rounds 1")["kafka"]["kafka_to_http"]
 
 
 def test_write_workloads_run_by_default_and_store_every_row(tmp_path):
