@@ -424,7 +424,7 @@ paths:
         - name: table
           in: query
           required: true
-          description: The table, or `*` for all tables.
+          description: The table, or `*` for all tables. Each event then has the members `table` and `row`.
           schema: {type: string}
           example: phone
         - name: tag

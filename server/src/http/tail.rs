@@ -11,7 +11,7 @@ use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use cluster::{Access, Cluster, Permission, RowFilter, Subscription};
+use cluster::{Access, Cluster, Permission, RowFilter};
 use futures::{FutureExt, StreamExt, stream};
 use http::StatusCode;
 use model::schema::DEFAULT_DATABASE;
@@ -22,7 +22,7 @@ use super::request::access_of;
 use super::request_id::RequestId;
 use super::routes::TAIL_PATH;
 use super::sql::{HandlerError, RequestError};
-use crate::live_rows::{RowReader, WRITE_BYTES};
+use crate::live_rows::{Row, RowReader, WRITE_BYTES};
 
 /// Maximum silence of a stream, which keeps proxies from closing it.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -30,6 +30,13 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const ALL_TABLES: &str = "*";
 /// Maximum number of `tag` parameters.
 const MAX_TAG_VALUES: usize = 100;
+
+/// The state of one response.
+struct EventStream {
+    reader: RowReader,
+    /// Whether it covers all tables, so that each event names its own.
+    names_tables: bool,
+}
 
 /// Builds the router.
 pub(super) fn router(cluster: Arc<Cluster>) -> Router {
@@ -46,8 +53,8 @@ async fn handle_tail(
     let access = access_of(&request);
     let (request, _) = request.into_parts();
     let query = request.uri.query().unwrap_or_default();
-    let reader = match subscribe(&cluster, &access, query).await {
-        Ok(subscription) => RowReader::new(subscription),
+    let events = match subscribe(&cluster, &access, query).await {
+        Ok(events) => events,
         Err(error) => return error.into_response(id.as_str()),
     };
 
@@ -56,7 +63,7 @@ async fn handle_tail(
     if request.headers.contains_key("last-event-id") {
         write_gap(&mut opening, "the subscriber has reconnected");
     }
-    let chunks = stream::iter([opening]).chain(stream::unfold(Some(reader), next_chunk));
+    let chunks = stream::iter([opening]).chain(stream::unfold(Some(events), next_chunk));
 
     let headers = [
         ("content-type", "text/event-stream"),
@@ -71,7 +78,7 @@ async fn subscribe(
     cluster: &Cluster,
     access: &Access,
     query: &str,
-) -> Result<Subscription, HandlerError> {
+) -> Result<EventStream, HandlerError> {
     let mut filter = parse_filter(query, access)?;
     access
         .check(Permission::Read, Some(&filter.database))
@@ -82,8 +89,12 @@ async fn subscribe(
     refreshed.map_err(query::Error::from)?;
     resolve_filter(&mut filter, &cluster.catalog())?;
 
+    let names_tables = filter.table.is_none();
     let subscription = cluster.live_service().subscribe(filter).await;
-    Ok(subscription.map_err(query::Error::from)?)
+    Ok(EventStream {
+        reader: RowReader::new(subscription.map_err(query::Error::from)?),
+        names_tables,
+    })
 }
 
 /// Parses the query string. A misspelled name would widen the selection, so it is an error.
@@ -167,28 +178,24 @@ fn resolve_filter(filter: &mut RowFilter, catalog: &Catalog) -> Result<(), Reque
     Ok(())
 }
 
-/// Waits for events and encodes those that are ready. Returns the reader unless its subscription has
+/// Waits for events and encodes those that are ready. Returns the stream unless its subscription has
 /// ended.
-async fn next_chunk(reader: Option<RowReader>) -> Option<(Vec<u8>, Option<RowReader>)> {
-    let mut reader = reader?;
+async fn next_chunk(events: Option<EventStream>) -> Option<(Vec<u8>, Option<EventStream>)> {
+    let mut events = events?;
     let mut chunk = Vec::new();
     // A busy subscription shares its thread with writes.
     tokio::task::yield_now().await;
 
     while chunk.len() < WRITE_BYTES {
         let event = if chunk.is_empty() {
-            tokio::time::timeout(KEEP_ALIVE_INTERVAL, reader.next())
+            tokio::time::timeout(KEEP_ALIVE_INTERVAL, events.reader.next())
                 .await
                 .ok()
         } else {
-            reader.next().now_or_never()
+            events.reader.next().now_or_never()
         };
         match event {
-            Some(Ok(row)) => {
-                chunk.extend(b"data: ");
-                row.write_json(&mut chunk);
-                chunk.extend(b"\n\n");
-            }
+            Some(Ok(row)) => write_row(&mut chunk, &row, events.names_tables),
             Some(Err(gap)) => {
                 write_gap(&mut chunk, &gap.to_string());
                 if gap.is_final() {
@@ -199,7 +206,20 @@ async fn next_chunk(reader: Option<RowReader>) -> Option<(Vec<u8>, Option<RowRea
             None => break,
         }
     }
-    Some((chunk, Some(reader)))
+    Some((chunk, Some(events)))
+}
+
+fn write_row(out: &mut Vec<u8>, row: &Row<'_>, names_table: bool) {
+    out.extend(b"data: ");
+    if names_table {
+        let table = serde_json::Value::from(row.table());
+        out.extend(format!(r#"{{"table":{table},"row":"#).as_bytes());
+        row.write_json(out);
+        out.push(b'}');
+    } else {
+        row.write_json(out);
+    }
+    out.extend(b"\n\n");
 }
 
 fn write_gap(out: &mut Vec<u8>, reason: &str) {

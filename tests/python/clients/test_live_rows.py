@@ -116,7 +116,9 @@ def test_tags_select_rows(node, db):
         node.write(db, "m,device_id=a,site=x v=9i")
 
         assert [sorted(live.values_until(9)) for live in tails] == [rows for _, rows in cases]
-        assert all_tables.values_until(9) == [1, 3, 7, 9]
+        wait_until("the rows of all tables have arrived", lambda: len(all_tables.rows) >= 4)
+        received = [(event["table"], event["row"]["v"]) for event in all_tables.rows]
+        assert received == [("m", 1), ("m", 3), ("later", 7), ("m", 9)]
     wait_until("the subscriptions end", lambda: node.metric("alluvium_live_subscriptions") == 0)
     wait_until("their queues are freed", lambda: node.metric("alluvium_live_queue_bytes") == 0)
 
@@ -144,8 +146,8 @@ def test_rows_follow_the_schema(node, db):
         node.sql("ALTER TABLE m DROP COLUMN old", db)
         node.write(db, "m,device_id=a v=1.5 0")
         node.sql("INSERT INTO owners VALUES ('a', 2)", db)
-        live.values_until(2)
-    assert live.rows == [
+        wait_until("both rows have arrived", lambda: len(live.rows) >= 2)
+    assert [event["row"] for event in live.rows] == [
         {"time": "1970-01-01T00:00:00Z", "device_id": "a", "site": None, "v": 1.5},
         {"device_id": "a", "v": 2},
     ]
