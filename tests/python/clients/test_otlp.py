@@ -103,6 +103,7 @@ def test_summaries_and_unusual_histograms_take_the_form_of_prometheus(node, db):
         metric("s", point(count=3, sum=12, quantile_values=quantiles), kind="summary"),
         histogram("h", {"le": "a"}, count=2),
         histogram("h", count=3, bucket_counts=[1, 2, 0], explicit_bounds=[-1, math.inf]),
+        histogram("swift", count=3, bucket_counts=[1, 2], explicit_bounds=[1, math.inf]),
     )
 
     assert export(node, body, db=db) == STORED
@@ -111,6 +112,10 @@ def test_summaries_and_unusual_histograms_take_the_form_of_prometheus(node, db):
     assert select(node, db, "SELECT a.value / b.value FROM s_sum a, s_count b") == [(4,)]
     buckets = select(node, db, "SELECT le, le_tag, value FROM h_bucket ORDER BY 3")
     assert buckets == [("-1", None, 1), ("+Inf", "a", 2), ("+Inf", None, 3)]
+    assert select(node, db, "SELECT le, value FROM swift_bucket ORDER BY 2") == [
+        ("1", 1),
+        ("+Inf", 3),
+    ]
 
 
 def test_scopes_that_share_a_metric_stay_apart(node, db):

@@ -129,7 +129,10 @@ fn read_histogram(point: Fields<'_>) -> Result<Vec<Sample>, LineError> {
     let counts = read_numbers(point, 6, |count| count as f64)?;
     let bounds = read_numbers(point, 7, f64::from_bits)?;
     let is_ascending = bounds.is_sorted_by(|a, b| a < b) && !bounds.iter().any(|b| b.is_nan());
-    if !is_ascending || counts.len().max(1) != bounds.len() + 1 {
+    // Some senders list the last bound, which is implied, and then omit the bucket above it.
+    let has_all_counts = counts.len().max(1) == bounds.len() + 1
+        || (counts.len() == bounds.len() && bounds.last() == Some(&f64::INFINITY));
+    if !is_ascending || !has_all_counts {
         return Err(LineError::parse(
             "invalid histogram: explicit_bounds must increase, and bucket_counts must have one \
              element more"
@@ -144,7 +147,6 @@ fn read_histogram(point: Fields<'_>) -> Result<Vec<Sample>, LineError> {
     let mut cumulative = 0.0;
     for (bound, count) in bounds.into_iter().zip(counts) {
         cumulative += count;
-        // Some senders list the last bound, which is implied.
         if bound < f64::INFINITY {
             samples.push(Sample::float("_bucket", Some(bound), cumulative));
         }
