@@ -72,12 +72,14 @@ impl Decoder for JsonDecoder {
         let options = sink.options();
         let constant_names = self.constant_tags.iter().map(|(name, _)| name.as_str());
         let tags = sink.implied_tags(&self.table).into_iter();
+        // A replay must yield the same times, so neither the schema nor the clock may affect them.
+        let tags = tags.filter(|tag| !sink.is_framed() || *tag != FALLBACK_TIME_KEY);
         let max_bytes = options.limits.line_bytes;
         let mut rows = Rows::new(body, &self.mapping, tags.chain(constant_names), max_bytes);
 
         let mut builder = RecordBuilder {
             decoder: self,
-            times: TimeParser::new(&self.mapping, options.precision, options.arrival),
+            times: TimeParser::new(&self.mapping, options.precision, sink.message_arrival()),
             time_parts: self.mapping.time_keys().count().max(1),
             is_strict: sink.is_strict(),
             repeated_hour: RepeatedHour::default(),
@@ -197,7 +199,9 @@ impl RecordBuilder<'_> {
         }
 
         let fallback = find(Role::FallbackTime)
-            .filter(|_| !sink.has_column(&self.decoder.table, FALLBACK_TIME_KEY))
+            .filter(|_| {
+                sink.is_framed() || !sink.has_column(&self.decoder.table, FALLBACK_TIME_KEY)
+            })
             .and_then(|text| self.times.parse(text).ok())
             .filter(|time| self.times.is_plausible(time.earliest()));
         Ok((fallback, fallback.is_some()))

@@ -194,6 +194,12 @@ impl<'a> RecordSink<'a> {
         self.parser.origin = Some(origin);
     }
 
+    /// Returns whether the message is the value of a frame.
+    #[inline]
+    pub(crate) fn is_framed(&self) -> bool {
+        self.parser.origin.is_some()
+    }
+
     /// Returns the time at which the message arrived here or, if it is framed, in its log.
     pub(crate) fn message_arrival(&self) -> Timestamp {
         let logged = self.parser.origin.and_then(|origin| origin.time_of_row(1));

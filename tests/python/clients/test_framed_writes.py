@@ -86,6 +86,24 @@ def test_repeated_hour_is_resolved_by_the_record_time(node):
     assert select(node, "autumn", "time::BIGINT / 1000000") == [(time,) for time in times]
 
 
+@pytest.mark.parametrize("kind", ["new", "double", "tag"])
+def test_times_depend_neither_on_the_schema_nor_on_the_clock(node, kind):
+    db, start = f"clock_{kind}", START_MS // 1000
+    if kind != "new":
+        node.sql(f"CREATE DATABASE {db}")
+        node.sql(f'CREATE TABLE m (time TIMESTAMP, "timestamp" {kind}, n DOUBLE)', db)
+    times = [start - 2, 12, start - 1, start + 7 * 86_400]
+    frames = [frame(json.dumps({"timestamp": t, "n": n}), offset=n) for n, t in enumerate(times)]
+    for _ in range(2):
+        assert not write(node, db, frames, table="m")
+        assert select(node, db, f"time::BIGINT / 1000000000 - {start}") == [
+            (-2,),
+            (0,),
+            (-1,),
+            (0,),
+        ]
+
+
 def test_incomplete_frame_rejects_the_body(node):
     body = frame("torn n=1") + frame("torn n=22")[:-1]
     assert node.request("/api/v3/write_lp", body, framed="true")[0] == 400
