@@ -371,6 +371,8 @@ struct Arrays {
 /// Turns the members of an object into leaves.
 struct Flattener<'a> {
     names: Names<'a>,
+    /// The option `tags`, which may also name objects.
+    declared_tags: &'a [String],
     records_key: Option<&'a str>,
     max_bytes: usize,
     /// The members of the object.
@@ -410,6 +412,7 @@ impl<'a> Flattener<'a> {
 
         Flattener {
             names: Names::new(roles),
+            declared_tags: &mapping.tags,
             records_key: mapping.records.as_deref(),
             max_bytes,
             members: Vec::with_capacity(16),
@@ -432,6 +435,8 @@ impl<'a> Flattener<'a> {
         let mut may_have_equal_names = !row.leaves.is_empty();
         // The members that are deeper than this belong to a value that is taken whole.
         let mut max_depth = usize::MAX;
+        // The members that are deeper than this belong to an object of tags.
+        let mut tags_depth = usize::MAX;
         for (position, Member { key, value, depth }) in self.members.iter().enumerate() {
             if *depth > max_depth {
                 continue;
@@ -446,7 +451,12 @@ impl<'a> Flattener<'a> {
                 self.prefix.truncate(self.prefix_ends[*depth - 1]);
                 nested_name(row, &self.prefix, key, offset, self.max_bytes)?
             };
-            let (role, name_id) = self.names.look_up(position, row.text(name));
+            let (mut role, name_id) = self.names.look_up(position, row.text(name));
+            if *depth <= tags_depth {
+                tags_depth = usize::MAX;
+            } else if role == Role::Field {
+                role = Role::Tag;
+            }
 
             let kind = match value.kind {
                 Kind::Null => ValueKind::Null,
@@ -461,6 +471,11 @@ impl<'a> Flattener<'a> {
                         arrays.records = Some(value.range.clone());
                         max_depth = *depth;
                         continue;
+                    }
+
+                    let is_named = |tag: &String| is_same_path(tag, row.text(name));
+                    if role == Role::Tag && self.declared_tags.iter().any(is_named) {
+                        tags_depth = tags_depth.min(*depth);
                     }
 
                     let is_flattened = match (value.kind, role) {

@@ -104,6 +104,17 @@ def test_times_depend_neither_on_the_schema_nor_on_the_clock(node, kind):
         ]
 
 
+def test_telegraf_example_of_the_guide_keeps_series_apart(node):
+    guide = (ROOT / "docs/guides/kafka.md").read_text()
+    record, tags = re.search(r'\{"fields.*', guide)[0], re.search(r"\?tags=([\w,]+)", guide)[1]
+    frames = [frame(record.replace("cpu0", f"cpu{n}")[:-1] + f', "n": {n}}}') for n in range(2)]
+    assert not write(node, "telegraf", frames, table="m", tags=tags)
+    assert select(node, "telegraf", "n, tags_cpu, fields_idle") == [
+        (0, "cpu0", 98.5),
+        (1, "cpu1", 98.5),
+    ]
+
+
 def test_incomplete_frame_rejects_the_body(node):
     body = frame("torn n=1") + frame("torn n=22")[:-1]
     assert node.request("/api/v3/write_lp", body, framed="true")[0] == 400
