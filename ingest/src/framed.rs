@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut};
 
 use crate::error::Error;
-use crate::json::JsonDecoder;
+use crate::json::{JsonDecoder, Overwrites};
 use crate::line_protocol::line_error::reported_text;
 use crate::line_protocol::{BYTE_ORDER_MARK, Decoder, LineError, LineProtocolDecoder, RecordSink};
 use crate::record_origin::RecordOrigin;
@@ -106,6 +106,7 @@ pub enum FramedDecoder {
 
 impl Decoder for FramedDecoder {
     fn decode(&self, mut body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
+        let mut overwrites = Overwrites::new();
         while !body.is_empty() && !sink.is_done() {
             let frame = Frame::decode(&mut body).ok_or_else(|| Error::InvalidBody {
                 reason: "it is not a sequence of whole frames, which framed=true requires"
@@ -125,7 +126,7 @@ impl Decoder for FramedDecoder {
                 FramedDecoder::Json {
                     decoder,
                     key_tag: None,
-                } => decoder.decode(text, sink)?,
+                } => decoder.decode_message(text, sink, Some(&mut overwrites)),
                 FramedDecoder::Json {
                     decoder,
                     key_tag: Some(tag),
@@ -133,7 +134,7 @@ impl Decoder for FramedDecoder {
                     Ok(key) => {
                         let mut keyed = JsonDecoder::clone(decoder);
                         keyed.constant_tags.push((tag.clone(), key.to_owned()));
-                        keyed.decode(text, sink)?;
+                        keyed.decode_message(text, sink, Some(&mut overwrites));
                     }
                     Err(error) => sink.reject(text, 1, error),
                 },

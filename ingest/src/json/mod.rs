@@ -5,6 +5,7 @@
 //! in `docs/reference/json.md`.
 
 mod names;
+mod overwrites;
 mod records;
 mod rows;
 mod scanner;
@@ -16,6 +17,7 @@ use model::duplicates::{DuplicateCheck, suggest_tag};
 use model::{ColumnType, Timestamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+pub(crate) use self::overwrites::Overwrites;
 use self::records::Records;
 use self::rows::Leaf;
 pub use self::rows::{FALLBACK_TIME_KEY, Role, Row, RowValue, Rows, ValueKind};
@@ -65,10 +67,14 @@ impl JsonDecoder {
         let (_, value) = tags.find(|(tag, value)| tag == name && !value.is_empty())?;
         Some(value)
     }
-}
 
-impl Decoder for JsonDecoder {
-    fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
+    /// Decodes one message. `overwrites` holds the earlier rows of its body, if that is framed.
+    pub(crate) fn decode_message(
+        &self,
+        body: &[u8],
+        sink: &mut RecordSink<'_>,
+        overwrites: Option<&mut Overwrites>,
+    ) {
         let options = sink.options();
         let constant_names = self.constant_tags.iter().map(|(name, _)| name.as_str());
         let tags = sink.implied_tags(&self.table).into_iter();
@@ -84,6 +90,7 @@ impl Decoder for JsonDecoder {
             is_strict: sink.is_strict(),
             repeated_hour: RepeatedHour::default(),
             duplicates: None,
+            overwrites,
             columns: Vec::new(),
             number: 0,
         };
@@ -96,6 +103,12 @@ impl Decoder for JsonDecoder {
                 sink.reject(raw, builder.number, error);
             }
         }
+    }
+}
+
+impl Decoder for JsonDecoder {
+    fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
+        self.decode_message(body, sink, None);
         Ok(())
     }
 
@@ -123,6 +136,7 @@ struct RecordBuilder<'a> {
     repeated_hour: RepeatedHour,
     /// The rows of the current message, if messages can have several.
     duplicates: Option<DuplicateCheck>,
+    overwrites: Option<&'a mut Overwrites>,
     /// The index in the table of the column for each [`Leaf::name_id`], once it has been looked up.
     columns: Vec<Option<Option<u16>>>,
     /// The 1-based position of the current row in the body.
@@ -166,7 +180,13 @@ impl RecordBuilder<'_> {
             }
         }
 
-        sink.append(row.source, self.number)
+        sink.append(row.source, self.number)?;
+        match (&mut self.overwrites, time) {
+            (Some(overwrites), Some(time)) => {
+                overwrites.check(row, &self.decoder.constant_tags, time)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the time of `row`, and whether it is the value of [`FALLBACK_TIME_KEY`].

@@ -115,6 +115,17 @@ def test_telegraf_example_of_the_guide_keeps_series_apart(node):
     ]
 
 
+@pytest.mark.parametrize(("name", "values"), [("cpu", "ab"), ("id", [1, 2]), ("level", [1, 2])])
+def test_overwriting_another_series_is_reported(node, name, values):
+    records = [json.dumps({"time": START_MS, name: v, "n": n}) for n, v in enumerate(values)]
+    frames = [frame(record, key=b"k%d" % n) for n, record in enumerate(records)]
+    assert not write(node, f"merged_{name}", frames, table="keyed", key_tag="device_id")
+
+    reasons = write(node, f"merged_{name}", frames, table="m")
+    assert [f"add tags={name}" in text for text in reasons] == ([] if name == "level" else [True])
+    assert select(node, f"merged_{name}", "n") == [(1,)]
+
+
 def test_incomplete_frame_rejects_the_body(node):
     body = frame("torn n=1") + frame("torn n=22")[:-1]
     assert node.request("/api/v3/write_lp", body, framed="true")[0] == 400
