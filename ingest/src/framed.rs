@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::json::{JsonDecoder, Overwrites};
 use crate::line_protocol::line_error::reported_text;
 use crate::line_protocol::{BYTE_ORDER_MARK, Decoder, LineError, LineProtocolDecoder, RecordSink};
+use crate::record_key;
 use crate::record_origin::RecordOrigin;
 
 /// One record of a framed body.
@@ -79,15 +80,6 @@ impl<'a> Frame<'a> {
             value => Ok(value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value)),
         }
     }
-
-    /// Returns the key as the value of a tag.
-    fn key_text(&self) -> Result<&'a str, LineError> {
-        let text = str::from_utf8(self.key).ok();
-        text.filter(|text| !text.contains(char::is_control))
-            .ok_or_else(|| {
-                LineError::parse("binary key: produce keys as text, or remove key_tag".to_owned())
-            })
-    }
 }
 
 /// The decoder for a framed body.
@@ -130,10 +122,10 @@ impl Decoder for FramedDecoder {
                 FramedDecoder::Json {
                     decoder,
                     key_tag: Some(tag),
-                } => match frame.key_text() {
+                } => match record_key::tag_value(frame.key) {
                     Ok(key) => {
                         let mut keyed = JsonDecoder::clone(decoder);
-                        keyed.constant_tags.push((tag.clone(), key.to_owned()));
+                        keyed.constant_tags.push((tag.clone(), key));
                         keyed.decode_message(text, sink, Some(&mut overwrites));
                     }
                     Err(error) => sink.reject(text, 1, error),

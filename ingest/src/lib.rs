@@ -29,6 +29,7 @@ pub mod line_protocol;
 pub mod mapping;
 pub mod metrics;
 mod partial_bodies;
+mod record_key;
 pub mod record_origin;
 pub mod rejected_lines;
 pub mod samples;

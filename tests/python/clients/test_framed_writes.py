@@ -126,6 +126,25 @@ def test_overwriting_another_series_is_reported(node, name, values):
     assert select(node, f"merged_{name}", "n") == [(1,)]
 
 
+def test_json_keys_are_unwrapped(node):
+    keys = {
+        b'"c\\u0031"': "c1",
+        b'\0\0\0\0\2"c1"': "c1",
+        b'{"schema": {"type": "string"}, "payload": "c1"}': "c1",
+        b'{"schema": {}, "payload": {"id": 1}}': "1",
+        b'{"schema": null, "payload": null}': "absent",
+        b'\0\0\0\0\2{"id": 123456789012345678901}': "123456789012345678901",
+        b"{0a-1b}": "{0a-1b}",
+    }
+    refused = [b'{"a": 1, "b": 2}', b'\0\0\0\0\2"an Avro string 17']
+    frames = [frame(f'{{"n": {n}}}', offset=n, key=key) for n, key in enumerate([*keys, *refused])]
+    composite, binary = write(node, "unwrapped", frames, table="m", key_tag="device_id")
+    assert "single value" in composite and "binary key" in binary
+    assert select(node, "unwrapped", "n, coalesce(device_id, 'absent')") == [
+        *enumerate(keys.values())
+    ]
+
+
 def test_incomplete_frame_rejects_the_body(node):
     body = frame("torn n=1") + frame("torn n=22")[:-1]
     assert node.request("/api/v3/write_lp", body, framed="true")[0] == 400
