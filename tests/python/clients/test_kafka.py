@@ -204,6 +204,24 @@ def test_bad_records_are_listed_and_block_nothing(broker, name, subscribe):
     subscriber.wait_for("rejected a record")
 
 
+def test_rejections_are_counted_by_partition_across_restarts(broker, name, subscribe):
+    def send(*counts):
+        topic.send({"value": "bad\n" * n + "m n=1", "partition": p} for p, n in enumerate(counts))
+
+    topic = Topic(broker, name, 3)
+    send(1, 2, 0)
+    subscriber = subscribe()
+    subscriber.wait_for_offsets(3)
+
+    subscriber.kill()
+    send(1500, 700, 0)  # A response lists only 1,000.
+    subscriber.start()
+    subscriber.wait_for_offsets(6)
+    counts = subscriber.select("SELECT rejected FROM kafka_offsets ORDER BY partition_id")
+    assert counts == [1501, 702, None]
+    assert subscriber.numbers() == [1] * 6
+
+
 def test_only_committed_transactions_are_stored(broker, name, subscribe):
     topic = Topic(broker, name)
     first, second = (topic.producer({"transactional.id": name + suffix}) for suffix in "ab")

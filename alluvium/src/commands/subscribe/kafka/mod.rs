@@ -79,7 +79,7 @@ async fn copy_topic(
     let mut client = args.server.client()?;
     client.db.clone_from(&route.database);
     let writer = Writer::new(&client, route, &status);
-    let offsets = OffsetTable::open(&client, route, cluster_id).await?;
+    let mut offsets = OffsetTable::open(&client, route, cluster_id).await?;
     let mut consumer = Consumer::new(
         brokers,
         &route.topic,
@@ -91,8 +91,8 @@ async fn copy_topic(
     let mut fetched = Vec::new();
     loop {
         let store = async {
-            writer.write_all(&fetched).await?;
-            offsets.commit(&fetched).await
+            let rejected = writer.write_all(&fetched).await?;
+            offsets.commit(&fetched, rejected).await
         };
         // A failed fetch must not cancel the write of the records before it.
         let (stored, next) = tokio::join!(store, consumer.poll().map_err(|e| explain(route, &e)));

@@ -17,8 +17,8 @@ use crate::commands::subscribe::retry::{self, JSON_PATH};
 
 const TABLE: &str = "kafka_offsets";
 const COLUMNS: &str = "topic TAG, partition_id TAG, target TAG, cluster_id TAG, next_offset BIGINT, \
-    lag BIGINT, expired BIGINT, updated_at BIGINT, topic_id TEXT, leader_epoch BIGINT, \
-    stored_in TEXT";
+    lag BIGINT, expired BIGINT, rejected BIGINT, updated_at BIGINT, topic_id TEXT, \
+    leader_epoch BIGINT, stored_in TEXT";
 
 /// The tags that the partitions of one route share.
 #[derive(Clone, PartialEq, Deserialize, Serialize)]
@@ -36,6 +36,9 @@ struct Row {
     partition_id: String,
     #[serde(flatten)]
     position: Position,
+    /// The total number of rejected lines, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rejected: Option<u64>,
     /// Seconds since the Unix epoch.
     updated_at: Option<i64>,
     /// The hash of the alluvium cluster that acknowledged the rows.
@@ -47,6 +50,8 @@ pub(super) struct OffsetTable<'a> {
     client: &'a Client,
     key: RouteKey,
     stored_in: String,
+    /// The total number of rejected lines, by partition.
+    rejected: BTreeMap<i32, u64>,
 }
 
 impl<'a> OffsetTable<'a> {
@@ -66,11 +71,12 @@ impl<'a> OffsetTable<'a> {
             client,
             key,
             stored_in,
+            rejected: BTreeMap::new(),
         })
     }
 
     /// Creates the table if it is missing, and returns the position of each partition.
-    pub(super) async fn load(&self) -> anyhow::Result<BTreeMap<i32, Position>> {
+    pub(super) async fn load(&mut self) -> anyhow::Result<BTreeMap<i32, Position>> {
         // An empty write creates the database, if the server's settings allow that.
         let database = self.client.db.as_str();
         retry::write(self.client, "/write", &[("db", database)], Bytes::new()).await?;
@@ -87,13 +93,16 @@ impl<'a> OffsetTable<'a> {
         })
     }
 
-    fn parse(&self, json: &[u8]) -> anyhow::Result<BTreeMap<i32, Position>> {
+    fn parse(&mut self, json: &[u8]) -> anyhow::Result<BTreeMap<i32, Position>> {
         let rows: Vec<Row> = serde_json::from_slice(json)?;
         let mut positions = BTreeMap::new();
         for mut row in rows.into_iter().filter(|row| row.key == self.key) {
             // Each shard of a backup is cut at its own time, so an offset may be ahead of its rows.
             row.position.needs_replay = row.stored_in.is_some_and(|hash| hash != self.stored_in);
-            positions.insert(row.partition_id.parse()?, row.position);
+            let partition = row.partition_id.parse()?;
+            positions.insert(partition, row.position);
+            self.rejected
+                .extend(row.rejected.map(|total| (partition, total)));
         }
 
         if positions.values().any(|position| position.needs_replay) {
@@ -106,8 +115,13 @@ impl<'a> OffsetTable<'a> {
         Ok(positions)
     }
 
-    /// Stores the positions after `fetched`, whose rows must be durable.
-    pub(super) async fn commit(&self, fetched: &[Fetched]) -> anyhow::Result<()> {
+    /// Stores the positions after `fetched`, whose rows must be durable. `rejected` is the number
+    /// of its rejected lines, by partition.
+    pub(super) async fn commit(
+        &mut self,
+        fetched: &[Fetched],
+        rejected: BTreeMap<i32, u64>,
+    ) -> anyhow::Result<()> {
         if fetched.is_empty() {
             return Ok(());
         }
@@ -116,10 +130,14 @@ impl<'a> OffsetTable<'a> {
             "the server was restored or replaced: start again to read the records that it lacks"
         );
 
+        for (partition, count) in rejected {
+            *self.rejected.entry(partition).or_default() += count;
+        }
         let rows = fetched.iter().map(|fetched| Row {
             key: self.key.clone(),
             partition_id: fetched.partition.to_string(),
             position: fetched.position.clone(),
+            rejected: self.rejected.get(&fetched.partition).copied(),
             stored_in: Some(self.stored_in.clone()),
             updated_at: Some(now_ns() / 1_000_000_000),
         });

@@ -1,5 +1,7 @@
 //! Writes fetched records as [framed](ingest::framed) bodies, in order within each partition.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
@@ -29,6 +31,8 @@ pub(super) struct Writer<'a> {
     path: &'static str,
     parameters: Vec<(&'a str, &'a str)>,
     uses_keys: bool,
+    /// The number of rejected lines in the current round, by partition.
+    rejected: RefCell<BTreeMap<i32, u64>>,
 }
 
 impl<'a> Writer<'a> {
@@ -48,15 +52,16 @@ impl<'a> Writer<'a> {
             path: table.map_or("/api/v3/write_lp", |_| JSON_PATH),
             uses_keys: parameters.iter().any(|(name, _)| *name == "key_tag"),
             parameters,
+            rejected: RefCell::default(),
         }
     }
 
-    /// Returns once every record is durable, or listed as rejected.
+    /// Returns the number of rejected lines by partition, once all others are durable.
     ///
     /// # Errors
     ///
     /// Fails if a request is refused for another reason than its records. No offset may advance then.
-    pub(super) async fn write_all(&self, fetched: &[Fetched]) -> Result<(), Error> {
+    pub(super) async fn write_all(&self, fetched: &[Fetched]) -> Result<BTreeMap<i32, u64>, Error> {
         let partitions = fetched.iter().filter(|fetched| !fetched.batches.is_empty());
         let batches = fetched.iter().flat_map(|fetched| &fetched.batches);
         let bytes: usize = batches.map(Batch::compressed_bytes).sum();
@@ -64,7 +69,7 @@ impl<'a> Writer<'a> {
 
         let shares = (0..concurrency).map(|n| partitions.clone().skip(n).step_by(concurrency));
         futures::future::try_join_all(shares.map(|share| self.write_in_order(share))).await?;
-        Ok(())
+        Ok(self.rejected.take())
     }
 
     async fn write_in_order(
@@ -138,6 +143,15 @@ impl<'a> Writer<'a> {
             if response.status == StatusCode::BAD_REQUEST
                 && let Some(rejected) = RejectedLines::parse(&response.body)
             {
+                let parts = split_by_partition(&body);
+                let Some(counts) = count_by_partition(&rejected, &parts) else {
+                    // Writing records again adds no rows.
+                    pending.extend(parts.into_iter().rev().map(|(_, part)| part));
+                    continue;
+                };
+                for (partition, count) in counts {
+                    *self.rejected.borrow_mut().entry(partition).or_default() += count;
+                }
                 self.status.report_rejections(&rejected);
             } else if response.status == StatusCode::PAYLOAD_TOO_LARGE
                 && let Some(parts) = shrink(&body, &response.message)
@@ -149,6 +163,37 @@ impl<'a> Writer<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns each partition of `body` with its frames, which are adjacent.
+fn split_by_partition(body: &Bytes) -> Vec<(i32, Bytes)> {
+    let mut parts = Vec::new();
+    let mut rest = &body[..];
+    let mut start = 0;
+    while let Some(Frame { origin, .. }) = Frame::decode(&mut rest) {
+        let mut ahead = rest;
+        if Frame::decode(&mut ahead).is_none_or(|next| next.origin.partition != origin.partition) {
+            let end = body.len() - rest.len();
+            parts.push((origin.partition, body.slice(start..end)));
+            start = end;
+        }
+    }
+    parts
+}
+
+/// Returns the rejections of a body as (partition, count), or `None` if it has several `parts` and
+/// the response does not name the partition of every line.
+fn count_by_partition(rejected: &RejectedLines, parts: &[(i32, Bytes)]) -> Option<Vec<(i32, u64)>> {
+    if let [(partition, _)] = parts {
+        return Some(vec![(*partition, rejected.count())]);
+    }
+
+    let counts = rejected.listed.iter().filter_map(|line| {
+        let (_, origin) = line.error_message.rsplit_once("(partition ")?;
+        Some((origin.split_once(',')?.0.parse().ok()?, 1))
+    });
+    let counts: Vec<(i32, u64)> = counts.collect();
+    (counts.len() as u64 == rejected.count()).then_some(counts)
 }
 
 /// Returns the replacement of a body that is too large: its halves, or the rejection of its only
