@@ -36,6 +36,9 @@ pub(crate) const MAX_GROUPS_IN_FLIGHT: usize = 2;
 /// Number of yields before a group is formed. During the first, the ready tasks respond to the
 /// writers of the previous group; by the second, some of those have sent their next write.
 const YIELDS_BEFORE_GROUP: usize = 2;
+/// Size from which a group is formed without yielding. Its fixed costs are then small, and the ready
+/// tasks can parse their bodies while it is applied.
+const LARGE_GROUP_BYTES: usize = 128 << 10;
 
 #[derive(Default)]
 pub(super) struct WriteQueue {
@@ -324,6 +327,14 @@ impl WriteQueue {
         pipeline.can_start(self.in_flight, self.bytes)
     }
 
+    fn has_large_group(&self) -> bool {
+        let mut bytes = 0;
+        self.pending.iter().any(|write| {
+            bytes += write.bytes;
+            bytes >= LARGE_GROUP_BYTES
+        })
+    }
+
     /// Dequeues the next group, which must be submitted before another is formed. Returns `None`
     /// while too many are in flight.
     fn form_group(&mut self, pipeline: &PipelineLimit) -> Option<Vec<PendingWrite>> {
@@ -450,7 +461,7 @@ impl Drop for FormGroupGuard {
 }
 
 /// Forms the next group once an in-flight slot is free and the currently ready tasks have run. They
-/// may add writes of their own, and a group costs the same with one write as with thirty.
+/// may add writes of their own, and a small group costs the same with one write as with thirty.
 pub(super) async fn form_group_when_ready(guard: Option<FormGroupGuard>) {
     let Some(guard) = guard else { return };
     loop {
@@ -462,6 +473,9 @@ pub(super) async fn form_group_when_ready(guard: Option<FormGroupGuard>) {
         slot_freed.await;
     }
     for _ in 0..YIELDS_BEFORE_GROUP {
+        if guard.replica.queue.lock().has_large_group() {
+            break;
+        }
         tokio::task::yield_now().await;
     }
 }
