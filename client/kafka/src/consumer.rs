@@ -44,7 +44,7 @@ pub struct Position {
 }
 
 /// The new data of one partition.
-pub struct Fetched {
+pub struct PartitionFetch {
     /// The partition.
     pub partition: i32,
     /// The batches of committed records, in order. There are none if only the position has changed.
@@ -124,7 +124,7 @@ impl<F: FnMut(Event)> Consumer<F> {
     /// # Errors
     ///
     /// Only errors that are not [transient](Error::is_transient) are returned.
-    pub async fn poll(&mut self) -> Result<Vec<Fetched>, Error> {
+    pub async fn poll(&mut self) -> Result<Vec<PartitionFetch>, Error> {
         let mut fetched = Vec::new();
         let mut errors = Vec::new();
         match self.refresh().await {
@@ -184,7 +184,7 @@ impl<F: FnMut(Event)> Consumer<F> {
     }
 
     /// Fetches once. A leader or partition that fails does not stop the others.
-    async fn fetch(&mut self, fetched: &mut Vec<Fetched>, errors: &mut Vec<Error>) {
+    async fn fetch(&mut self, fetched: &mut Vec<PartitionFetch>, errors: &mut Vec<Error>) {
         // An idle leader must not delay a busy one.
         let is_busy = self.last_served.values().any(|poll| *poll == self.polls);
         let max_wait_ms = if is_busy { 0 } else { MAX_WAIT_MS };
@@ -237,7 +237,7 @@ impl<F: FnMut(Event)> Consumer<F> {
         &mut self,
         leader: BrokerId,
         data: PartitionData,
-    ) -> Result<Option<Fetched>, Error> {
+    ) -> Result<Option<PartitionFetch>, Error> {
         let partition = data.partition_index;
         let mut position = self.positions.get(&partition).cloned().unwrap_or_default();
         position.topic_id = self.topic_id();
@@ -256,11 +256,13 @@ impl<F: FnMut(Event)> Consumer<F> {
         }
         batches.retain(|batch| batch.is_committed_data);
         let previous = self.positions.insert(partition, position.clone());
-        Ok((previous.as_ref() != Some(&position)).then_some(Fetched {
-            partition,
-            batches,
-            position,
-        }))
+        Ok(
+            (previous.as_ref() != Some(&position)).then_some(PartitionFetch {
+                partition,
+                batches,
+                position,
+            }),
+        )
     }
 
     /// Moves an invalid position to the latest offset that skips no record.

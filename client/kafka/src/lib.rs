@@ -23,6 +23,6 @@ mod tests;
 
 pub use self::batch::{Batch, Record};
 pub use self::brokers::Brokers;
-pub use self::consumer::{Consumer, Event, Fetched, Position};
+pub use self::consumer::{Consumer, Event, PartitionFetch, Position};
 pub use self::error::Error;
 pub use self::options::{KafkaUrl, PartitionSet, Sasl, Security};

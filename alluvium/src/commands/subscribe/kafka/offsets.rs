@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use client::{Client, Error, read_body};
 use http::Method;
-use kafka::{Fetched, Position};
+use kafka::{PartitionFetch, Position};
 use serde::{Deserialize, Serialize};
 
 use super::route::Route;
@@ -119,7 +119,7 @@ impl<'a> OffsetTable<'a> {
     /// of its rejected lines, by partition.
     pub(super) async fn commit(
         &mut self,
-        fetched: &[Fetched],
+        fetched: &[PartitionFetch],
         rejected: BTreeMap<i32, u64>,
     ) -> anyhow::Result<()> {
         if fetched.is_empty() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use client::RejectedLines;
-use kafka::{Event, Fetched};
+use kafka::{Event, PartitionFetch};
 use server::telemetry::log_limiter::LogLimiter;
 
 use crate::commands::subscribe::args::Broker;
@@ -97,7 +97,7 @@ impl<'a> Status<'a> {
     }
 
     /// Prints the lag after `committed` and the totals since the start, if they have changed.
-    pub(super) fn report_progress(&self, committed: &[Fetched]) {
+    pub(super) fn report_progress(&self, committed: &[PartitionFetch]) {
         let mut lags = self.lags.borrow_mut();
         for fetched in committed {
             lags.insert(fetched.partition, fetched.position.lag);

@@ -10,7 +10,7 @@ use http::StatusCode;
 use ingest::framed::Frame;
 use ingest::line_protocol::MAX_ORIGINAL_LINE_BYTES;
 use ingest::record_origin::RecordOrigin;
-use kafka::{Batch, Fetched};
+use kafka::{Batch, PartitionFetch};
 
 use super::route::Route;
 use super::status::Status;
@@ -61,7 +61,10 @@ impl<'a> Writer<'a> {
     /// # Errors
     ///
     /// Fails if a request is refused for another reason than its records. No offset may advance then.
-    pub(super) async fn write_all(&self, fetched: &[Fetched]) -> Result<BTreeMap<i32, u64>, Error> {
+    pub(super) async fn write_all(
+        &self,
+        fetched: &[PartitionFetch],
+    ) -> Result<BTreeMap<i32, u64>, Error> {
         let partitions = fetched.iter().filter(|fetched| !fetched.batches.is_empty());
         let batches = fetched.iter().flat_map(|fetched| &fetched.batches);
         let bytes: usize = batches.map(Batch::compressed_bytes).sum();
@@ -74,7 +77,7 @@ impl<'a> Writer<'a> {
 
     async fn write_in_order(
         &self,
-        partitions: impl Iterator<Item = &Fetched>,
+        partitions: impl Iterator<Item = &PartitionFetch>,
     ) -> Result<(), Error> {
         let mut body = Vec::new();
         for fetched in partitions {
