@@ -132,7 +132,7 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
         Command::Sql(args) => sql::run(args),
         Command::Tail(args) => client_runtime().and_then(|runtime| {
             let result = runtime.block_on(tail::run(args));
-            // Do not wait for a blocking write to a pipe that nobody reads.
+            // Do not wait for a blocking write to a full pipe.
             runtime.shutdown_background();
             result
         }),
