@@ -476,7 +476,8 @@ def test_lost_connection_shows_a_banner_and_recovers(server, console):
     banner = page.get_by_text("lost. Reconnecting")
     expect(banner).to_be_visible()
     console.link("a").click()
-    expect(page.get_by_text("No response from the node")).to_be_visible()
+    # The notice about live updates ends with the same message.
+    expect(page.get_by_text(re.compile("^No response from the node"))).to_be_visible()
     server.start()
     expect(banner).to_be_hidden()
     expect(page.get_by_role("img", name="Chart of celsius")).to_be_visible()
