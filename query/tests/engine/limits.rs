@@ -798,7 +798,7 @@ async fn function_output_size_is_limited() {
 
     let small =
         "SELECT repeat(note, 2) AS r, lpad(note, 4) AS l, rpad(note, 4, 'x') AS p FROM phone";
-    assert_eq!(node.query(small).await, "r,l,p\nabab,  ab,abxx\n");
+    assert_eq!(node.query(small).await, "r,l,p\nabab,\"  ab\",abxx\n");
     let less = "SELECT rpad(note, -1, note) AS r, lpad(note, -n, 'x') AS l, lpad('ab', -9) AS c, \
          levenshtein(note, 'b') AS d FROM phone";
     assert_eq!(node.query(less).await, "r,l,c,d\n\"\",\"\",\"\",1\n");
