@@ -12,6 +12,7 @@
 //! | `lifecycle` | the clients' deletes, erasures and schema changes |
 //! | `ledger` | the record of acknowledged requests, against which every read is checked |
 //! | `entropy` | replaces the operating system's randomness |
+//! | `system_clock` | replaces the operating system's clocks |
 
 mod archive;
 mod entropy;
@@ -20,4 +21,5 @@ mod ledger;
 mod lifecycle;
 pub mod runner;
 pub mod schedule;
+mod system_clock;
 pub mod world;

@@ -219,6 +219,7 @@ pub fn simulate<T: Send>(
             .stack_size(64 << 20)
             .spawn_scoped(scope, || {
                 crate::entropy::seed_thread(seed);
+                crate::system_clock::set_elapsed(Duration::ZERO);
                 let mut world = World::new(seed, topology);
                 let result = scenario(&mut world)
                     .with_context(|| format!("after {:.1?} of simulated time", world.elapsed()));
@@ -504,6 +505,7 @@ impl World {
     /// Advances the simulation by one tick.
     pub fn step(&mut self) -> Result<()> {
         self.sim.step().map_err(|error| anyhow!("{error}"))?;
+        crate::system_clock::set_elapsed(self.elapsed());
         if let Some(panic) = PANIC.take() {
             bail!("{panic}");
         }
