@@ -692,9 +692,10 @@ async fn query_with_slow_batches_stops_after_the_current_batch() {
         .map(|i| format!("car,device_id={} km={i}i {i}", i % 10))
         .collect();
     test_cluster.node(2).write(&lines.join("\n")).await;
-    // Such a large constant limits each batch to a few rows.
+    // Such a large constant limits each batch to a few rows. Each row has its own argument, so no
+    // result can be reused.
     let slow = format!(
-        "SELECT max(levenshtein(device_id, '{}')) AS most FROM car",
+        "SELECT max(levenshtein(CAST(km AS VARCHAR), '{}')) AS most FROM car",
         "x".repeat(900_000)
     );
     let options = RunOptions {
