@@ -15,7 +15,7 @@ use storage::fs::FaultInjectionFileSystem;
 use storage::manifest::{FileMeta, Manifest, ManifestEdit};
 use storage::sst::{EncodingProfile, ParquetFiles};
 
-use crate::support::*;
+use crate::files::support::*;
 
 const FULL: CompactionMode = CompactionMode::Full {
     up_to: LogIndex(u64::MAX),

@@ -7,7 +7,7 @@ use storage::fs::{FaultInjectionFileSystem, FileSystem};
 use storage::manifest::{FileMeta, Manifest};
 use storage::sst::{EncodingProfile, inspect, verify};
 
-use crate::support::*;
+use crate::files::support::*;
 
 fn assert_corruption_names_file<T: std::fmt::Debug>(
     result: storage::Result<T>,

@@ -11,7 +11,7 @@ use storage::manifest::{Manifest, ManifestEdit};
 use storage::sst::{ParquetFiles, verify};
 use storage::{Error, Result};
 
-use crate::support::*;
+use crate::files::support::*;
 
 /// Returns rows for today and for two earlier days with few rows, which share a `late/` file.
 fn three_days(seed: u64) -> Model {

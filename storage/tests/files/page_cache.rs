@@ -9,7 +9,7 @@ use storage::page_cache::{PageCache, PageCacheMetrics};
 use storage::sst::{EncodingProfile, ParquetFiles};
 use storage::{Error, Result, ScanRequest};
 
-use crate::support::*;
+use crate::files::support::*;
 
 /// Returns `request` with a new, large cache, and the metrics of that cache.
 pub(crate) fn with_cache(request: ScanRequest) -> (ScanRequest, PageCacheMetrics) {

@@ -21,7 +21,7 @@ use storage::scan::{ScanColumn, ScanRequest, TagFilter, arrow_schema};
 use storage::sst::{EncodingProfile, ParquetFiles, inspect};
 use storage::{Error, Result, Shard, ShardOptions};
 
-use crate::support::*;
+use crate::files::support::*;
 
 #[test]
 fn stock_reader_sees_the_declared_names_types_order_and_rows() {

@@ -12,8 +12,8 @@ use storage::manifest::FileMeta;
 use storage::sst::{EncodingProfile, ParquetFiles, TileShape, TilingPolicy, inspect};
 use storage::{ScanRequest, TagFilter};
 
-use crate::page_cache::{scan, with_cache};
-use crate::support::*;
+use crate::files::page_cache::{scan, with_cache};
+use crate::files::support::*;
 
 const SECOND: i64 = 1_000_000_000;
 

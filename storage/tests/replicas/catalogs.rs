@@ -12,7 +12,7 @@ use storage::fs::FaultInjectionFileSystem;
 use storage::log_entry::{MAX_ENTRY_BYTES, RetryWindow};
 use storage::{Entry, ShardWrite};
 
-use crate::support::{
+use crate::replicas::support::{
     DATABASE, FULL, Rows, apply, apply_writes, catalog, open_on, read, rows, write,
 };
 

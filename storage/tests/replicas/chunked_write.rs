@@ -4,7 +4,7 @@ use model::{Epoch, ShardId, TableId};
 use storage::fs::FaultInjectionFileSystem;
 use storage::{ApplyOutcome, Entry, HashRange, Shard, Split};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 /// Returns the rows of two tables as three chunks, and the combined result.
 fn chunk_rows() -> (Vec<(u32, Rows)>, Tables) {

@@ -6,7 +6,7 @@ use storage::compaction::CompactionMode;
 use storage::fs::FaultInjectionFileSystem;
 use storage::{Entry, Error, Shard};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 fn shard_ready_for_compaction(disk: &FaultInjectionFileSystem) -> Shard {
     let shard = open_on(disk, 1).unwrap();

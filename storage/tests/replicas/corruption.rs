@@ -12,7 +12,7 @@ use storage::fs::{FaultInjectionFileSystem, FileSystem};
 use storage::manifest::FileMeta;
 use storage::{Entry, Error, Scrubber, Shard};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 /// Returns two replicas that share a file, the first one's disk, and the file with its rows.
 fn two_replicas_with_a_file() -> (Shard, Shard, FaultInjectionFileSystem, FileMeta, Rows) {

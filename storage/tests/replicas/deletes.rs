@@ -12,7 +12,7 @@ use storage::{
     CatchUpResult, Condition, Delete, DeletePredicate, Entry, ScanRequest, Shard, Snapshot,
 };
 
-use crate::support::{
+use crate::replicas::support::{
     DATABASE, FULL, HOUR, Rows, START, apply, catalog, open_on, read, rebuild_missing_files, rows,
     rows_in, send_missing, write, write_and_flush,
 };

@@ -4,7 +4,7 @@ use model::{LogIndex, TableId, Term};
 use storage::fs::FaultInjectionFileSystem;
 use storage::{ApplyOutcome, Entry, Error, ScanRequest, Shard, Snapshot};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 #[test]
 fn edit_is_applied_without_io_and_the_log_is_retained_until_it_is_saved() {

@@ -9,7 +9,7 @@ use model::{TableId, TableSchema};
 use storage::fs::FaultInjectionFileSystem;
 use storage::{Entry, Error, ScanRequest, Shard, TagFilter};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 const DEVICES: usize = 500;
 

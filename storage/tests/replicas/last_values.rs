@@ -13,7 +13,7 @@ use storage::{
     ApplyOutcome, Condition, Delete, DeletePredicate, Entry, ScanRequest, Shard, Snapshot,
 };
 
-use crate::support::{
+use crate::replicas::support::{
     DATABASE, DIR, HOUR, Rows, START, apply, catalog, files_under, open_on, read,
     rebuild_missing_files, rows, rows_in, send_missing, write,
 };

@@ -7,7 +7,7 @@ use storage::fs::FaultInjectionFileSystem;
 use storage::scan::ScanDirection;
 use storage::{Entry, ScanRequest, Shard};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 /// A shard with its log and the expected rows of table 1.
 struct History {

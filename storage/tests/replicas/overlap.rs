@@ -9,7 +9,7 @@ use storage::fs::FaultInjectionFileSystem;
 use storage::overlap::Overlap;
 use storage::{Entry, ReadView, ScanColumn, ScanRequest, Shard, Statistic};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 /// Writes and flushes `rows` as the `step`th file, and returns its overlap.
 fn flush(shard: &Shard, step: u64, rows: &Rows) -> Overlap {

@@ -5,7 +5,7 @@
 //! has the same outcome on every replica, and once all have caught up their states are
 //! byte-for-byte identical.
 //!
-//! A failure prints its seed. `ALLUVIUM_SEED=… cargo test -p storage --test replicas random` runs
+//! A failure prints its seed. `ALLUVIUM_SEED=… cargo test -p storage replicas::random` runs
 //! only that case.
 
 use std::io::ErrorKind;
@@ -19,7 +19,7 @@ use storage::manifest::{FileMeta, ManifestEdit};
 use storage::shard::CatchUpResult;
 use storage::{ApplyOutcome, Entry, ReadView, Shard, Snapshot};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 const CASES: u64 = 60;
 const STEPS: usize = 150;

@@ -7,7 +7,7 @@ use storage::fs::FaultInjectionFileSystem;
 use storage::manifest::FileMeta;
 use storage::{Entry, Error, Shard};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 /// Returns a replica with a flush that is not yet applied, an empty disk for a second replica, and
 /// the flushed file.

@@ -7,7 +7,7 @@ use storage::fs::{FaultInjectionFileSystem, FileSystem};
 use storage::scan::BatchIter as Batches;
 use storage::{Entry, ScanRequest, Shard, TagFilter};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 #[test]
 fn time_ordered_scan_does_not_merge_a_single_file_day_with_others() {

@@ -4,7 +4,7 @@ use model::{TableChange, TableId};
 use storage::fs::FaultInjectionFileSystem;
 use storage::{ApplyOutcome, Entry, Error, ScanRequest, Shard};
 
-use crate::support::{apply, catalog, open_on, rows, rows_in, write};
+use crate::replicas::support::{apply, catalog, open_on, rows, rows_in, write};
 
 const TABLE: TableId = TableId(1);
 

@@ -8,7 +8,7 @@ use storage::fs::FaultInjectionFileSystem;
 use storage::shard::CatchUpResult;
 use storage::{ApplyOutcome, Entry, Error, Shard, Snapshot};
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 fn leader_and_follower() -> (Shard, Shard) {
     (

@@ -14,7 +14,7 @@ use storage::{
     ApplyOutcome, Entry, Error, HashRange, ScanRequest, Shard, ShardOptions, Snapshot, Split,
 };
 
-use crate::support::*;
+use crate::replicas::support::*;
 
 const CHILD: &str = "child";
 

@@ -10,7 +10,7 @@ use model::{Catalog, TableId, Values};
 use storage::fs::FaultInjectionFileSystem;
 use storage::{Entry, Error, ScanRequest, Shard};
 
-use crate::support::{FULL, apply, catalog, open_on, rows, write, write_and_flush};
+use crate::replicas::support::{FULL, apply, catalog, open_on, rows, write, write_and_flush};
 
 const TABLE: TableId = TableId(1);
 

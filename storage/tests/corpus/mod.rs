@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-#[path = "../../tests/fuzz/checks/entry_decode.rs"]
+#[path = "../../../tests/fuzz/checks/entry_decode.rs"]
 mod entry_decode;
 
-#[path = "../../tests/fuzz/checks/wal_record.rs"]
+#[path = "../../../tests/fuzz/checks/wal_record.rs"]
 mod wal_record;
 
 fn replay(target: &str, check: fn(&[u8])) {

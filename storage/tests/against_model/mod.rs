@@ -2,16 +2,12 @@
 //! compactions, deletes, updates, erasures, schema changes, drops, splits, replays and queries, both
 //! must return the same rows. One of the tables is an attribute table.
 //!
-//! A failure prints its seed. `ALLUVIUM_SEED=… cargo test -p storage --test against_model` runs
+//! A failure prints its seed. `ALLUVIUM_SEED=… cargo test -p storage against_model` runs
 //! only that case. With `ALLUVIUM_SECONDS=600`, consecutive seeds run for ten minutes.
 
-#[path = "against_model/latest.rs"]
 mod latest;
-#[path = "against_model/lifecycle.rs"]
 mod lifecycle;
-#[path = "against_model/parallel.rs"]
 mod parallel;
-#[path = "against_model/unmerged.rs"]
 mod unmerged;
 
 use std::collections::BTreeMap;
