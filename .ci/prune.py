@@ -16,7 +16,7 @@ import time
 
 COMMANDS = [
     "clippy --workspace --all-targets -- --deny warnings",
-    "test --workspace --no-run",
+    "test --no-run",
     "build --package alluvium --package bench",
     "test --manifest-path tests/dst/Cargo.toml --no-run --test seeds",
 ]

@@ -40,9 +40,9 @@ jobs:
           init-shell: none
       - uses: Swatinem/rust-cache@v2
       - if: github.event_name == 'push' || github.event_name == 'pull_request'
-        run: ./check
+        run: ./check --install
       - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-        run: ./check --full
+        run: ./check --install --full
       - if: failure()
         uses: actions/upload-artifact@v4
         with:

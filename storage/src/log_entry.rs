@@ -709,6 +709,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn large_edit_is_compressed_to_fit_a_wal_record() {
         let entry = flush_entry(12_000);
         let Entry::Manifest(edit) = &entry else {
@@ -726,6 +727,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn very_large_edit_fits_with_truncated_key_bounds() {
         let mut entry = flush_entry(40_000);
         assert!(encoded(&entry).len() > MAX_PAYLOAD_BYTES);

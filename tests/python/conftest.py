@@ -7,6 +7,7 @@ import pytest
 # This must precede the imports, so that the helpers' assertions show their operands.
 pytest.register_assert_rewrite("harness")
 
+from harness import browser as chromium  # noqa: E402
 from harness.postgres15 import Postgres15  # noqa: E402
 from harness.protocol_node import Node  # noqa: E402
 from harness.s3 import S3Server  # noqa: E402
@@ -15,6 +16,11 @@ from harness.server import Server  # noqa: E402
 
 def pytest_addoption(parser):
     parser.addini("slow_timeout", "replaces `timeout` for tests that are marked as slow")
+
+
+def pytest_itemcollected(item):
+    if "browser" in item.fixturenames and not item.get_closest_marker("smoke"):
+        item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_modifyitems(config, items):
@@ -72,3 +78,12 @@ def s3(tmp_path_factory):
         yield server
     finally:
         server.stop()
+
+
+@pytest.fixture(scope="module")
+def browser():
+    """Chromium, shared by a module. Its tests count as slow, unless they are marked as smoke."""
+    if not chromium.CHROMIUM:
+        pytest.skip("the console is not tested; install the Debian package chromium")
+    with chromium.launch() as browser:
+        yield browser

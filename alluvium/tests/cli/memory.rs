@@ -31,6 +31,7 @@ fn peak_rss_bytes(node: &RunningNode) -> u64 {
 
 /// Each query would allocate 4 GB without registering it with the memory pool.
 #[test]
+#[ignore = "slow"]
 fn query_with_untracked_memory_fails_and_node_survives() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
@@ -62,6 +63,7 @@ fn query_with_untracked_memory_fails_and_node_survives() {
 
 /// Each individual call stays within the per-call limit.
 #[test]
+#[ignore = "slow"]
 fn function_calls_exceeding_the_limit_in_total_fail() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
@@ -92,6 +94,7 @@ fn function_calls_exceeding_the_limit_in_total_fail() {
 /// Rows that were passed downstream no longer count against the query, regardless of which thread
 /// freed them.
 #[test]
+#[ignore = "slow"]
 fn window_can_stream_more_than_the_memory_limit() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
@@ -108,6 +111,7 @@ fn window_can_stream_more_than_the_memory_limit() {
 
 /// Each query would allocate gigabytes for a single batch or during planning.
 #[test]
+#[ignore = "slow"]
 fn oversized_batch_or_plan_is_rejected_before_exhausting_memory() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
@@ -168,6 +172,7 @@ fn oversized_batch_or_plan_is_rejected_before_exhausting_memory() {
 /// Each row expands into 4,096 grouping sets, so a full batch would take 32 GB before the memory
 /// pool is updated.
 #[test]
+#[ignore = "slow"]
 fn cube_receives_small_input_batches() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);

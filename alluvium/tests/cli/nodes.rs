@@ -1,5 +1,9 @@
 //! Tests for node startup, shutdown and administration.
 
+use std::collections::VecDeque;
+use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicU8, Ordering};
+
 use super::*;
 
 #[test]
@@ -435,12 +439,57 @@ fn node_waiting_for_its_cluster_responds_503() {
     );
 }
 
+/// Returns an address for a port that a node must keep when it restarts. Its host belongs to this
+/// call alone, so that no other test can take the port meanwhile.
+fn private_address() -> String {
+    static NEXT_HOST: AtomicU8 = AtomicU8::new(2);
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    let host = Ipv4Addr::new(127, high, low, NEXT_HOST.fetch_add(1, Ordering::Relaxed));
+    let listener = std::net::TcpListener::bind((host, 0)).expect("a free port");
+    listener.local_addr().expect("an address").to_string()
+}
+
+#[test]
+fn three_nodes_keep_acknowledged_rows_when_each_is_killed_in_turn() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let addresses = [private_address(), private_address(), private_address()];
+    let join = addresses.join(",");
+    let start = &|index: usize| {
+        let name = format!("n{index}");
+        let identity = ["--node-id", &name, "--rpc-listen", &addresses[index]];
+        let cluster = ["--join", &join, "--bootstrap-expect", "3"];
+        RunningNode::start(&dir.path().join(&name), &[identity, cluster].concat())
+    };
+    let mut nodes = std::thread::scope(|scope| {
+        let threads = [0, 1, 2].map(|index| scope.spawn(move || start(index)));
+        VecDeque::from(threads.map(|thread| thread.join().expect("the node starts")))
+    });
+
+    let mut rows = 0;
+    let mut write_and_count = |writer: &RunningNode, reader: &RunningNode| {
+        let lines: String = (rows..rows + 100)
+            .map(|row| format!("phone,device_id=p{row} v=1 1\n"))
+            .collect();
+        writer.write(&lines);
+        rows += 100;
+
+        let count = reader.run_client(&["sql", "SELECT count(*) AS n FROM phone"]);
+        assert_eq!(count.expect_success(), format!("n\n{rows}\n"));
+    };
+
+    write_and_count(&nodes[0], &nodes[1]);
+    for index in 0..3 {
+        nodes.pop_front().expect("three nodes").kill();
+        write_and_count(&nodes[0], &nodes[1]);
+
+        nodes.push_back(start(index));
+        write_and_count(&nodes[0], &nodes[2]);
+    }
+}
+
 /// Starts a node that bootstraps a cluster and a second node with the given role.
 fn two_nodes(dir: &std::path::Path, role: &str) -> (RunningNode, RunningNode) {
-    let rpc = {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-        listener.local_addr().expect("an address").to_string()
-    };
+    let rpc = private_address();
     let start = |name: &str, extra_args: &[&str]| {
         let mut arguments = vec![
             "--node-id",

@@ -141,6 +141,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn large_cluster_is_covered_in_bounded_batches() {
         let state = cluster(1_000, 300, 10_000);
         let mut schedule = PollSchedule::default();
@@ -157,6 +158,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn moving_shards_are_probed_in_every_pass() {
         let mut state = cluster(1_000, 0, 10_000);
         let mut schedule = PollSchedule::default();

@@ -5,6 +5,7 @@ use cluster::{Permission, Token, TokenHash};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn three_nodes_bootstrap_one_consistent_cluster() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 3);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -39,6 +40,7 @@ async fn three_nodes_bootstrap_one_consistent_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn nodes_without_storage_receive_metadata_and_forward_writes() {
     let mut cluster = TestCluster::new(&["storage", "ingest", "query"], 2);
     cluster.start(&[0], Some(1)).await;
@@ -65,6 +67,7 @@ async fn nodes_without_storage_receive_metadata_and_forward_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn token_changes_take_effect_on_all_nodes_before_returning() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
@@ -119,6 +122,7 @@ async fn token_changes_take_effect_on_all_nodes_before_returning() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn cluster_recovers_all_rows_after_a_full_outage() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 2);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
@@ -139,6 +143,7 @@ async fn cluster_recovers_all_rows_after_a_full_outage() {
 
 /// The node has no shard that would reveal its history, and its vote is decisive.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn node_that_lost_its_metadata_log_does_not_start_without_a_quorum_of_others() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.replicas = Some(1);
@@ -178,6 +183,7 @@ async fn node_that_lost_its_metadata_log_does_not_start_without_a_quorum_of_othe
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn node_names_are_unique_and_a_replaced_node_can_return() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "storage"], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -227,6 +233,7 @@ async fn node_names_are_unique_and_a_replaced_node_can_return() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn copy_of_a_running_node_does_not_start() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -267,6 +274,7 @@ async fn copy_of_a_running_node_does_not_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn renamed_node_does_not_replace_a_stopped_node() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -307,6 +315,7 @@ async fn renamed_node_does_not_replace_a_stopped_node() {
 
 /// A package starts a standalone node before its user has configured the cluster.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn standalone_node_does_not_pass_for_a_bootstrapped_cluster() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     let standalone = ClusterOptions {
@@ -324,6 +333,7 @@ async fn standalone_node_does_not_pass_for_a_bootstrapped_cluster() {
 
 /// Simulates growing a cluster by cloning the first machine, which never had a peer address.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn copy_of_a_standalone_node_cannot_join_the_original() {
     let mut cluster = TestCluster::new(&["storage"; 2], 1);
     Cluster::start(ClusterOptions {
@@ -352,6 +362,7 @@ async fn copy_of_a_standalone_node_cannot_join_the_original() {
 
 /// No other node can confirm that the existing node is alive.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn sole_node_is_not_replaced_by_a_node_with_its_name() {
     let mut cluster = TestCluster::new(&["storage", "storage"], 1);
     cluster.start(&[0], Some(1)).await;
@@ -368,6 +379,7 @@ async fn sole_node_is_not_replaced_by_a_node_with_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn node_with_join_addresses_of_another_cluster_does_not_start() {
     let mut cluster = TestCluster::new(&["storage"], 1);
     let mut other = TestCluster::new(&["storage"], 1);

@@ -53,6 +53,7 @@ fn read_local(node: &Cluster, table: &Arc<TableSchema>) -> storage::Result<Rows>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn corrupt_file_is_repaired_on_leader_and_follower() {
     let (cluster, table, file, rows) = three_replicas_with_one_file().await;
     let leader = cluster.wait_for_leader(SHARD).await;
@@ -76,6 +77,7 @@ async fn corrupt_file_is_repaired_on_leader_and_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn file_truncated_while_open_is_repaired() {
     let (cluster, table, file, rows) = three_replicas_with_one_file().await;
     let leader = cluster.wait_for_leader(SHARD).await;
@@ -96,6 +98,7 @@ async fn file_truncated_while_open_is_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn leader_that_cannot_repair_a_corrupt_file_steps_down() {
     let (cluster, table, file, rows) = three_replicas_with_one_file().await;
     let leader = cluster.wait_for_leader(SHARD).await;
@@ -116,6 +119,7 @@ async fn leader_that_cannot_repair_a_corrupt_file_steps_down() {
 /// A disk that corrupted one file may have corrupted others, and readers discover them one at a
 /// time.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn many_corrupt_files_are_repaired_in_quick_succession() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -148,6 +152,7 @@ async fn many_corrupt_files_are_repaired_in_quick_succession() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn file_corrupt_on_all_replicas_fails_its_reads_but_not_writes() {
     let (cluster, table, file, mut rows) = three_replicas_with_one_file().await;
     let leader = cluster.wait_for_leader(SHARD).await;
@@ -191,6 +196,7 @@ async fn file_corrupt_on_all_replicas_fails_its_reads_but_not_writes() {
 
 /// The shard remains available but has no redundancy left.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn follower_with_a_corrupt_wal_is_reported_until_it_is_rebuilt() {
     let (mut cluster, table, _, mut rows) = three_replicas_with_one_file().await;
     write_points(cluster.node(0), &table, 1, 0..40, &mut rows).await;
@@ -235,6 +241,7 @@ async fn follower_with_a_corrupt_wal_is_reported_until_it_is_rebuilt() {
 
 /// The shard is moved off that node and then back.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn replica_that_fails_to_open_can_be_replaced() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.start(&[0, 1, 2, 3], Some(4)).await;
@@ -290,6 +297,7 @@ async fn replica_that_fails_to_open_can_be_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn leader_with_a_corrupt_wal_stops_and_is_replaced() {
     let (mut cluster, table, _, mut rows) = three_replicas_with_one_file().await;
     let stopped = cluster.corrupt_leader_wal(SHARD, &table).await;

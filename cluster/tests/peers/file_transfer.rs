@@ -49,6 +49,7 @@ async fn start_with_file_and_memtable() -> (TestCluster, Arc<TableSchema>, Rows)
 
 /// The follower's disk has space for the WAL but not for data files.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn follower_that_cannot_fetch_files_applies_backpressure() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.flush_bytes = 16 << 10;
@@ -103,6 +104,7 @@ async fn follower_that_cannot_fetch_files_applies_backpressure() {
 /// The follower has stopped accepting entries to limit its memory use, and the next entry records
 /// that its missing files were compacted.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn follower_resumes_after_its_missing_files_are_compacted() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.flush_bytes = 16 << 10;
@@ -186,6 +188,7 @@ async fn follower_resumes_after_its_missing_files_are_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn leader_with_missing_files_steps_down() {
     let (cluster, ..) = start_with_file_and_memtable().await;
     let id = |i: usize| cluster.node(i).node_id();
@@ -241,6 +244,7 @@ async fn leader_with_missing_files_steps_down() {
 
 /// Simulates a stalled disk: the follower acknowledges no entries, but its connections stay open.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn unresponsive_follower_does_not_block_wal_purging() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     (cluster.flush_bytes, cluster.retained_log_bytes) = (1 << 20, 0);
@@ -275,6 +279,7 @@ async fn unresponsive_follower_does_not_block_wal_purging() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn flush_completes_across_a_leader_change() {
     let (cluster, table, mut rows) = start_with_file_and_memtable().await;
     let nodes: Vec<_> = (0..3).map(|i| cluster.node(i).clone()).collect();
@@ -317,6 +322,7 @@ async fn flush_completes_across_a_leader_change() {
 
 /// After a restart the leader replays its log, which starts with many rows of another table.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn table_flush_includes_entries_not_yet_applied() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -358,6 +364,7 @@ async fn table_flush_includes_entries_not_yet_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn files_that_no_quorum_fetched_are_reused_on_retry() {
     let (cluster, table, rows) = start_with_file_and_memtable().await;
     for (is_compaction, files) in [(false, 2), (true, 1)] {
@@ -403,6 +410,7 @@ async fn files_that_no_quorum_fetched_are_reused_on_retry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn unreplicated_files_are_deleted_after_a_leader_change() {
     let (cluster, table, rows) = start_with_file_and_memtable().await;
     for is_compaction in [false, true] {
@@ -437,6 +445,7 @@ async fn unreplicated_files_are_deleted_after_a_leader_change() {
 
 /// The WAL is purged in units of segments, and the newest segment always remains.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn no_repeated_seal_when_the_wal_cannot_shrink() {
     let mut cluster = TestCluster::new(&["storage"], 1);
     (cluster.flush_bytes, cluster.retained_log_bytes) = (16 << 10, 0);

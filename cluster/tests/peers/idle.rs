@@ -30,6 +30,7 @@ async fn start_idle_cluster(shards: u32) -> (TestCluster, Arc<TableSchema>, Rows
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn idle_shards_stay_fresh_and_survive_a_follower_restart() {
     let (mut cluster, table, mut rows) = start_idle_cluster(6).await;
     for i in 0..3 {
@@ -51,6 +52,7 @@ async fn idle_shards_stay_fresh_and_survive_a_follower_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn silent_leader_of_an_idle_shard_is_replaced_and_serves_no_reads() {
     let (mut cluster, table, mut rows) = start_idle_cluster(1).await;
     let leader = cluster.wait_for_leader(ShardId(0)).await;

@@ -8,6 +8,7 @@ use cluster::rpc::ConnectionClass;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn dead_leader_is_replaced_without_data_loss() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 2);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
@@ -25,6 +26,7 @@ async fn dead_leader_is_replaced_without_data_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn retention_change_waits_only_once_for_a_leaderless_shard() {
     let mut cluster = TestCluster::new(&["storage"; 3], 3);
     cluster.replicas = Some(1);
@@ -78,6 +80,7 @@ fn remove_retention_at_a_clock_read(paused: Arc<Cluster>, other: Arc<Cluster>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn retention_removed_during_a_process_pause_expires_nothing() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -93,6 +96,7 @@ async fn retention_removed_during_a_process_pause_expires_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn writes_waiting_for_a_leader_share_their_probes() {
     const WRITES: usize = 300;
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
@@ -128,6 +132,7 @@ async fn writes_waiting_for_a_leader_share_their_probes() {
 
 /// Normally, a leader transfers the shard back to its preferred leader after a while.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn cordoned_node_gets_no_leadership_until_it_restarts() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -183,6 +188,7 @@ async fn cordoned_node_gets_no_leadership_until_it_restarts() {
 
 /// A rolling restart stops the next node as soon as this one is ready.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn node_is_ready_only_after_catching_up() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -230,6 +236,7 @@ async fn node_is_ready_only_after_catching_up() {
 /// A leader that resumed its old term would not know its commit index and could return less than it
 /// had acknowledged.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn quickly_restarted_leader_reads_all_acknowledged_writes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
@@ -264,6 +271,7 @@ async fn quickly_restarted_leader_reads_all_acknowledged_writes() {
 /// A read must confirm leadership with a quorum, because a leader that was just deposed does not
 /// know it yet.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn reads_are_linearizable_during_leadership_transfers() {
     const ROUNDS: i64 = 20;
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
@@ -319,6 +327,7 @@ async fn reads_are_linearizable_during_leadership_transfers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn follower_with_a_full_disk_stalls_and_resumes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     // The WAL is purged once it exceeds 4 MiB.
@@ -423,6 +432,7 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -472,6 +482,7 @@ async fn leader_with_a_stalled_disk_steps_down_until_it_recovers() {
 
 /// A firewall blocks inbound connections. Outbound connections, and thus heartbeats, still work.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn leader_without_inbound_connectivity_steps_down() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -512,6 +523,7 @@ async fn leader_without_inbound_connectivity_steps_down() {
 
 /// The first storage node that would be contacted keeps its connections open but never responds.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn stateless_node_skips_an_unresponsive_storage_node() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
@@ -538,6 +550,7 @@ async fn stateless_node_skips_an_unresponsive_storage_node() {
 /// The running node is not in the storage nodes' join list, and knows only one address that leads
 /// to them.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn running_node_rediscovers_storage_nodes_at_new_addresses() {
     let mut cluster = TestCluster::new(&["storage", "storage", "ingest", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(2)).await;
@@ -558,6 +571,7 @@ async fn running_node_rediscovers_storage_nodes_at_new_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn stateless_node_follows_metadata_leader_changes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2], Some(2)).await;
@@ -595,6 +609,7 @@ async fn stateless_node_follows_metadata_leader_changes() {
 /// The leader rejects writes until the transfer, and an ingest node that cached it as the leader
 /// finds the new one.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn leader_with_a_full_disk_steps_down() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
@@ -618,6 +633,7 @@ async fn leader_with_a_full_disk_steps_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn follower_whose_raft_task_has_panicked_is_reported() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -642,6 +658,7 @@ async fn follower_whose_raft_task_has_panicked_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn leader_that_is_out_of_inodes_steps_down() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -667,6 +684,7 @@ async fn leader_that_is_out_of_inodes_steps_down() {
 /// One follower fetches files so slowly that the leader does not wait for it. It applies the
 /// manifest edits without the files and requests them again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn concurrent_requests_for_a_file_download_it_once() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -718,6 +736,7 @@ async fn concurrent_requests_for_a_file_download_it_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn member_behind_the_purged_log_catches_up_from_files() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -761,6 +780,7 @@ async fn member_behind_the_purged_log_catches_up_from_files() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn only_the_quorum_side_of_a_partition_acknowledges_writes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3, 4], Some(3)).await;
@@ -823,6 +843,7 @@ async fn only_the_quorum_side_of_a_partition_acknowledges_writes() {
 
 /// Peer requests are handled on this test's single thread, as heartbeats are.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn leader_probe_does_no_disk_io_on_the_rpc_thread() {
     let rpc_thread = tokio::spawn(async { std::thread::current().id() })
         .await
@@ -852,6 +873,7 @@ async fn leader_probe_does_no_disk_io_on_the_rpc_thread() {
 
 /// The leader has written files that no follower fetches, and keeps retrying.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn leader_partitioned_during_a_flush_can_shut_down() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -872,6 +894,7 @@ async fn leader_partitioned_during_a_flush_can_shut_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn shutdown_with_a_write_in_flight_is_not_a_replica_failure() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -901,6 +924,7 @@ async fn shutdown_with_a_write_in_flight_is_not_a_replica_failure() {
 
 /// A follower is isolated for a while and then receives messages only from the deposed leader.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -957,6 +981,7 @@ async fn heartbeats_of_a_deposed_leader_do_not_reset_staleness() {
 
 /// The old leader and one follower, two of five replicas, do not learn of the new leader.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn staleness_grows_when_the_leader_loses_its_quorum() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.replicas = Some(5);
@@ -985,6 +1010,7 @@ async fn staleness_grows_when_the_leader_loses_its_quorum() {
 /// Peers still associate the address with the old node. The new node must not respond to messages
 /// meant for it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn empty_disk_under_an_old_name_is_a_new_replica() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;

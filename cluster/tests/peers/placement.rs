@@ -5,6 +5,7 @@ use storage::scan::ScanDirection;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn one_node_grows_into_three() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 3);
     cluster.start(&[0], Some(1)).await;
@@ -46,6 +47,7 @@ async fn one_node_grows_into_three() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn shards_move_off_a_draining_node_during_writes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "storage"], 2);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
@@ -88,6 +90,7 @@ async fn shards_move_off_a_draining_node_during_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn departing_member_serves_after_a_restart_until_it_is_removed() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -146,6 +149,7 @@ async fn departing_member_serves_after_a_restart_until_it_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn shard_moved_back_to_its_initial_node_is_not_bootstrapped_again() {
     let mut cluster = TestCluster::new(&["storage", "storage"], 1);
     cluster.replicas = Some(1);
@@ -196,6 +200,7 @@ async fn shard_moved_back_to_its_initial_node_is_not_bootstrapped_again() {
 
 /// The query reads one day at a time and opens each day's file only when it reaches that day.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn running_query_completes_after_its_shard_moves_away() {
     let mut cluster = TestCluster::new(&["storage", "storage"], 1);
     cluster.replicas = Some(1);
@@ -270,6 +275,7 @@ async fn running_query_completes_after_its_shard_moves_away() {
 /// The destination of the only replica has the complete log long before it can fetch a file that
 /// was written during the move.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn replica_is_removed_only_after_its_replacement_has_all_files() {
     let mut cluster = TestCluster::new(&["storage", "storage"], 1);
     cluster.replicas = Some(1);
@@ -320,6 +326,7 @@ async fn replica_is_removed_only_after_its_replacement_has_all_files() {
 
 /// The first of the remaining replicas has no space for files.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn departing_leader_transfers_to_the_first_complete_replica() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.start(&[0, 1, 2, 3], Some(4)).await;
@@ -377,6 +384,7 @@ async fn departing_leader_transfers_to_the_first_complete_replica() {
 
 /// The destination is unreachable, so every node must still report the shard at its source.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn status_reports_actual_replicas_not_the_target_placement() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.replicas = Some(1);
@@ -435,6 +443,7 @@ async fn status_reports_actual_replicas_not_the_target_placement() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn storage_node_marked_dead_rejoins_when_it_returns() {
     let mut cluster = TestCluster::new(&["storage"; 4], 2);
     cluster.dead_node_timeout = Duration::from_secs(1);
@@ -513,6 +522,7 @@ async fn storage_node_marked_dead_rejoins_when_it_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn stopped_drained_node_is_marked_dead() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.dead_node_timeout = Duration::from_secs(1);
@@ -534,6 +544,7 @@ async fn stopped_drained_node_is_marked_dead() {
 /// The new node's disk has space for the node but not for a shard. An operator moves two shards to
 /// it anyway, and then another node dies.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
     let mut cluster = TestCluster::new(&["storage"; 5], 4);
     // Each slow node that is mistakenly marked dead costs another move to the full disk and another
@@ -596,6 +607,7 @@ async fn replicas_of_a_dead_node_are_rebuilt_despite_stalled_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn replicas_of_a_dead_node_avoid_a_full_disk() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.start(&[0, 1, 2, 3], Some(4)).await;
@@ -651,6 +663,7 @@ async fn replicas_of_a_dead_node_avoid_a_full_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn stateless_node_is_dropped_when_offline_and_registers_again() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest", "query"], 1);
     cluster.dead_node_timeout = Duration::from_secs(1);
@@ -696,6 +709,7 @@ async fn stateless_node_is_dropped_when_offline_and_registers_again() {
 /// The name previously belonged to a storage node, and removed storage nodes stay in the metadata
 /// forever.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn dropped_node_registers_again_under_the_name_of_a_removed_node() {
     let mut cluster = TestCluster::new(&["storage"; 4], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
@@ -718,6 +732,7 @@ async fn dropped_node_registers_again_under_the_name_of_a_removed_node() {
 
 /// Two of the three metadata voters are restarted with a different role at the same time.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn nodes_that_lose_the_storage_role_release_their_replicas() {
     let mut cluster = TestCluster::new(&["storage"; 4], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -766,6 +781,7 @@ async fn nodes_that_lose_the_storage_role_release_their_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
     let mut cluster = TestCluster::new(&["storage"; 7], 7);
     cluster.start(&[0, 1, 2, 3, 4, 5, 6], Some(7)).await;
@@ -916,6 +932,7 @@ async fn shard_without_quorum_recovers_from_a_survivor_or_restarts_empty() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn recovery_does_not_remove_a_slow_node() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -942,6 +959,7 @@ async fn recovery_does_not_remove_a_slow_node() {
 /// Both nodes that hold the shard have just restarted, and the third node could host an empty
 /// replica.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn recovery_does_not_remove_a_replica_that_is_still_opening() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.replicas = Some(2);
@@ -999,6 +1017,7 @@ async fn recovery_does_not_remove_a_replica_that_is_still_opening() {
 /// The destination knows the leader but has no log entries when the only node that holds the shard
 /// is lost.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.replicas = Some(1);
@@ -1059,6 +1078,7 @@ async fn lost_shard_restarts_empty_on_the_destination_of_its_move() {
 /// A replayed log is applied only once its last entries are committed, which happens after the
 /// replica becomes the sole leader.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn recovered_replica_serves_no_partial_data() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
@@ -1113,6 +1133,7 @@ async fn recovered_replica_serves_no_partial_data() {
 /// Only the replica's directory is lost, not the node's other directories: first on the leader,
 /// then on a follower.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn wiped_replica_rejoins_with_a_new_id() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -1183,6 +1204,7 @@ async fn wiped_replica_rejoins_with_a_new_id() {
 /// The entries that the wiped replica had acknowledged exist only on the third replica, which is
 /// offline.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn wiped_replica_does_not_acknowledge_for_its_predecessor() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -1233,6 +1255,7 @@ async fn wiped_replica_does_not_acknowledge_for_its_predecessor() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn missing_sole_replica_is_not_recreated_empty() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.replicas = Some(1);
@@ -1262,6 +1285,7 @@ async fn missing_sole_replica_is_not_recreated_empty() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn drop_succeeds_with_an_unreachable_shard_and_reaches_it_later() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 3);
     cluster.replicas = Some(1);
@@ -1302,6 +1326,7 @@ async fn drop_succeeds_with_an_unreachable_shard_and_reaches_it_later() {
 
 /// The shard has no file of the table from which it could detect the drop.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn shard_that_missed_a_drop_rejects_writes_to_the_table() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 3);
     cluster.replicas = Some(1);

@@ -32,6 +32,7 @@ async fn add_table(node: &Cluster, name: &str) -> cluster::Result<Arc<TableSchem
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
     let mut cluster = TestCluster::new(&["storage"; 5], 2);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -148,6 +149,7 @@ async fn sole_survivor_recovers_and_grows_back_to_three_nodes() {
 /// The operator was wrong: two of the three nodes were only partitioned and have continued
 /// together.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
@@ -196,6 +198,7 @@ async fn removed_members_with_their_own_quorum_stop_after_the_partition_heals() 
 
 /// A stopped node cannot start without its peers, because it cannot obtain the committed metadata.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn offline_recovery_lets_a_stopped_node_start_without_peers() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -247,6 +250,7 @@ async fn offline_recovery_lets_a_stopped_node_start_without_peers() {
 /// The only surviving metadata member was offline when a tag was added, but an ingest node has
 /// received that change.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn recovery_of_a_starting_member_uses_newer_metadata_from_other_nodes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
@@ -319,6 +323,7 @@ impl TestCluster {
 /// The metadata has lost three splits, the second of which split the child of the first. All four
 /// shards exist on the node.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn splits_lost_by_the_metadata_are_restored() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -376,6 +381,7 @@ async fn splits_lost_by_the_metadata_are_restored() {
 
 /// The metadata has lost a table and a column that still exist in the shards' logs and files.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn shards_with_a_newer_schema_than_the_metadata_remain_usable() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;
@@ -429,6 +435,7 @@ async fn shards_with_a_newer_schema_than_the_metadata_remain_usable() {
 /// Three of five members are lost. One survivor becomes the only voter and then adds the other
 /// again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn two_of_five_members_recover_together() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
@@ -518,6 +525,7 @@ async fn start_with_lagging_replica() -> (TestCluster, Arc<TableSchema>, Rows, u
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn recovered_replica_rewrites_files_lost_with_its_peers() {
     let (mut cluster, table, mut rows, lagging, others) = start_with_lagging_replica().await;
     for i in others {
@@ -559,6 +567,7 @@ async fn recovered_replica_rewrites_files_lost_with_its_peers() {
 /// Of the two replicas that could bootstrap the child, one is lost before the split and the other
 /// before a quorum has the child.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn replica_with_missing_files_recovers_both_halves_of_a_split() {
     let (mut cluster, table, mut rows, lagging, [leader, other]) =
         start_with_lagging_replica().await;
@@ -622,6 +631,7 @@ async fn replica_with_missing_files_recovers_both_halves_of_a_split() {
 
 /// Recovering the child right after its parent must not make the child restart empty.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn requested_split_completes_after_its_shard_is_recovered() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.start(&[0, 1, 2, 3, 4], Some(5)).await;
@@ -705,6 +715,7 @@ async fn move_to(cluster: &TestCluster, client: usize, shard: ShardId, to: Vec<m
 /// The surviving replica was offline during a move. It does not know the added member and is behind
 /// the removed one.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
     let mut cluster = TestCluster::new(&["storage"; 7], 1);
     cluster.start(&[0, 1, 2, 3, 4, 5, 6], Some(7)).await;
@@ -793,6 +804,7 @@ async fn replica_from_before_a_recovery_does_not_reintroduce_lost_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn caught_up_learner_survives_recovery() {
     let mut cluster = TestCluster::new(&["storage"; 5], 1);
     cluster.replicas = Some(2);
@@ -840,6 +852,7 @@ async fn caught_up_learner_survives_recovery() {
 
 /// Pods of a StatefulSet return under their old names with new disks.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn new_node_is_not_reported_as_leader_in_place_of_its_namesake() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.start(&[0, 1, 2], Some(3)).await;

@@ -59,6 +59,7 @@ enum KillPoint {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn two_splits_under_writes_survive_a_power_loss() {
     let (mut cluster, table, mut rows) = three_nodes_with_one_shard().await;
 
@@ -130,6 +131,7 @@ async fn two_splits_under_writes_survive_a_power_loss() {
 
 /// Each flush takes longer than the timeout of a split step, and new rows arrive in the meantime.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn split_completes_despite_slow_flushes() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage"], 1);
     cluster.download_delay = Duration::from_secs(6);
@@ -154,6 +156,7 @@ async fn split_completes_despite_slow_flushes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn compaction_during_a_split_keeps_each_row_once() {
     let (cluster, table, mut rows) = three_nodes_with_one_shard().await;
     for (shard, host) in [(0, 0), (1, 1), (0, 2)] {
@@ -210,6 +213,7 @@ async fn compaction_during_a_split_keeps_each_row_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn split_survives_leader_failure_and_the_restarted_node_gets_both_halves() {
     for (seed, kill_point) in [KillPoint::Requested, KillPoint::Applied]
         .into_iter()
@@ -271,6 +275,7 @@ async fn split_survives_leader_failure_and_the_restarted_node_gets_both_halves()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn file_row_count_is_constant_during_a_split() {
     let (cluster, _, rows) = three_nodes_with_one_shard().await;
     let node = cluster.node(1);
@@ -304,6 +309,7 @@ async fn file_row_count_is_constant_during_a_split() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn invalid_splits_are_rejected_and_a_single_node_can_split() {
     let mut cluster = TestCluster::new(&["ingest,storage,query"], 1);
     cluster.start(&[0], Some(1)).await;
@@ -335,6 +341,7 @@ async fn invalid_splits_are_rejected_and_a_single_node_can_split() {
 
 /// Metadata updates from the storage node are delayed.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn flush_covers_a_shard_missing_from_a_stale_shard_map() {
     let mut cluster = TestCluster::new(&["storage", "query"], 1);
     cluster.start(&[0], Some(1)).await;
@@ -378,6 +385,7 @@ async fn flush_covers_a_shard_missing_from_a_stale_shard_map() {
 /// One of the two replicas is being removed, and the other could not bootstrap the child on its
 /// own.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn split_succeeds_during_a_replica_move() {
     let mut cluster = TestCluster::new(&["storage"; 3], 1);
     cluster.replicas = Some(2);
@@ -504,6 +512,7 @@ fn large_request(node: &Cluster, table: &TableSchema) -> BTreeMap<ShardId, Shard
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn large_idempotent_request_is_deduplicated_after_a_split() {
     let mut cluster = TestCluster::new(&["ingest,storage,query"], 1);
     cluster.start(&[0], Some(1)).await;
@@ -537,6 +546,7 @@ async fn large_idempotent_request_is_deduplicated_after_a_split() {
 
 /// One node either cannot open its replica of the shard or detects corruption in it while serving.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn split_succeeds_when_one_parent_replica_is_corrupt() {
     for while_serving in [false, true] {
         let (mut cluster, table, mut rows) = three_nodes_with_one_shard().await;
@@ -607,6 +617,7 @@ async fn split_succeeds_when_one_parent_replica_is_corrupt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn reads_during_a_split_see_each_row_exactly_once() {
     let (cluster, table, rows) = three_nodes_with_one_shard().await;
 

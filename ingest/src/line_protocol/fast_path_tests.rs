@@ -122,6 +122,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn fast_path_matches_general_parser(warm in prop::collection::vec(body(), 0..3), body in body(), precision in precision(), cutoff in prop::option::of(Just(Timestamp(0))), shards in prop::option::of(1..4u32)) {
         let mut database = TestDatabase { precision, cutoff, map: shards.map(ShardMap::even), ..TestDatabase::default() };
         let mut parser = Parser::new();

@@ -36,6 +36,7 @@ async fn wait_for_running(node: &TestNode, predicate: impl Fn(&str) -> bool) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn query_stops_at_its_deadline() {
     let node = TestNode::start().await;
     let options = RunOptions {
@@ -53,6 +54,7 @@ async fn query_stops_at_its_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn query_stops_when_the_client_disconnects() {
     let node = std::sync::Arc::new(TestNode::start().await);
     let query_task = tokio::spawn({
@@ -84,6 +86,7 @@ const BUSY: [&str; 7] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn cpu_bound_query_times_out_without_blocking_others() {
     let node = std::sync::Arc::new(TestNode::start_with(|o| o.threads = 2).await);
     for busy in BUSY {
@@ -123,6 +126,7 @@ async fn cpu_bound_query_times_out_without_blocking_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn cpu_bound_query_can_be_killed_or_dropped() {
     let node = std::sync::Arc::new(TestNode::start_with(|o| o.threads = 1).await);
     let in_flight = || async {
@@ -171,6 +175,7 @@ async fn cpu_bound_query_can_be_killed_or_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn slow_planning_does_not_block_other_queries() {
     let node = std::sync::Arc::new(TestNode::start_with(|o| o.threads = 2).await);
     let long = format!(
@@ -199,6 +204,7 @@ async fn slow_planning_does_not_block_other_queries() {
 
 /// Planning this query to completion would take many minutes.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn planning_stops_at_the_deadline() {
     let node = TestNode::start().await;
     let distances: Vec<_> = (0..3_000)
@@ -225,6 +231,7 @@ async fn planning_stops_at_the_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn oversized_expression_lists_are_rejected() {
     let node = TestNode::start().await;
     let list = |n: usize| {
@@ -276,6 +283,7 @@ async fn oversized_expression_lists_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn panic_fails_only_its_own_query() {
     let node = TestNode::start().await;
     let in_flight = node
@@ -307,6 +315,7 @@ async fn panic_fails_only_its_own_query() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn query_over_the_concurrency_limit_is_rejected() {
     let node = std::sync::Arc::new(TestNode::start_with(|o| o.max_concurrent = 2).await);
     let query_task = tokio::spawn({
@@ -352,6 +361,7 @@ async fn query_over_the_concurrency_limit_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn memory_limit_fails_only_the_offending_query() {
     let node = TestNode::start_with(|o| {
         o.memory_bytes = 8 << 20;
@@ -375,6 +385,7 @@ async fn memory_limit_fails_only_the_offending_query() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn ordered_array_agg_of_nested_values_reports_its_actual_size() {
     let node = TestNode::start_with(|o| o.memory_bytes = 64 << 20).await;
     node.write(
@@ -430,6 +441,7 @@ async fn ordered_array_agg_of_nested_values_reports_its_actual_size() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn oversized_nested_loop_join_exceeds_the_memory_limit() {
     let node = TestNode::start_with(|o| o.memory_bytes = 4 << 20).await;
     let series = |name: &str| {
@@ -461,6 +473,7 @@ async fn oversized_nested_loop_join_exceeds_the_memory_limit() {
 
 /// The query can be retried until its first rows are returned.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn small_result_is_buffered_until_the_query_ends() {
     let node = TestNode::start().await;
     let failing_sql = "SELECT 1 UNION ALL SELECT 2 UNION ALL SELECT 3 UNION ALL SELECT 1 / (max(value) - \
@@ -476,6 +489,7 @@ async fn small_result_is_buffered_until_the_query_ends() {
 
 /// In some runs, two shards spill into the same repartition concurrently.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn spilling_aggregate_finishes_or_fails_without_deadlock() {
     let node = TestNode::start_with(|o| o.memory_bytes = 4 << 20).await;
     let lines: Vec<String> = (0..100_000)
@@ -499,6 +513,7 @@ async fn spilling_aggregate_finishes_or_fails_without_deadlock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn sort_with_a_large_limit_spills() {
     let node = TestNode::start_with(|o| o.memory_bytes = 48 << 20).await;
     let shuffled = "SELECT x, (x * 7919) % 1200007 AS h FROM generate_series(1, 1200000) a(x)";
@@ -509,6 +524,7 @@ async fn sort_with_a_large_limit_spills() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn small_sorts_fit_in_memory_with_many_threads() {
     let node = TestNode::start_with(|o| (o.threads, o.memory_bytes) = (32, 256 << 20)).await;
     node.write(
@@ -529,6 +545,7 @@ async fn small_sorts_fit_in_memory_with_many_threads() {
 
 /// Each output batch of the first sort references all sorted strings.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn resorting_strings_stays_within_the_memory_limit() {
     let node = TestNode::start_with(|o| (o.threads, o.memory_bytes) = (2, 48 << 20)).await;
     let strings = "SELECT value, arrow_cast(lpad(CAST(value AS TEXT), 100), 'Utf8View') AS s FROM \
@@ -550,6 +567,7 @@ async fn resorting_strings_stays_within_the_memory_limit() {
 /// The operator emits a row only after seeing the row 10,000 positions later, so input and output
 /// batch boundaries differ.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn strings_that_bypass_a_window_rejoin_their_rows() {
     let node = TestNode::start().await;
     let text =
@@ -596,6 +614,7 @@ async fn strings_that_bypass_a_window_rejoin_their_rows() {
 /// After its `LIMIT` is reached, the window of one iteration briefly runs concurrently with that of
 /// the next.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn string_bypass_is_isolated_per_recursive_iteration() {
     let node = TestNode::start().await;
     let strings = "SELECT value AS v, arrow_cast(lpad(CAST(value AS TEXT), 30), 'Utf8View') AS s FROM \
@@ -618,6 +637,7 @@ async fn string_bypass_is_isolated_per_recursive_iteration() {
 
 /// Each batch contains one top-k row and 800 kB of strings.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn top_k_does_not_retain_strings_of_other_rows() {
     let node = TestNode::start_with(|o| (o.threads, o.memory_bytes) = (2, 16 << 20)).await;
     let strings = "SELECT value, arrow_cast(lpad(CAST(value AS TEXT), 100), 'Utf8View') AS s FROM \
@@ -635,6 +655,7 @@ async fn top_k_does_not_retain_strings_of_other_rows() {
 
 /// Two batches of 8,192 such rows could not be merged within the limit.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn wide_rows_are_sorted_in_smaller_batches() {
     let node = TestNode::start_with(|o| (o.threads, o.memory_bytes) = (2, 256 << 20)).await;
     let strings = "SELECT value, arrow_cast(repeat(lpad(CAST(value AS TEXT), 10), 700), 'Utf8View') AS s \
@@ -648,6 +669,7 @@ async fn wide_rows_are_sorted_in_smaller_batches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn scan_memory_is_accounted_and_released() {
     let node = TestNode::start_with(|o| o.memory_bytes = 2 << 20).await;
     let lines: Vec<String> = (0..150_000)
@@ -677,6 +699,7 @@ async fn scan_memory_is_accounted_and_released() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn function_output_size_is_limited() {
     let node = TestNode::start().await;
     node.write("phone,device_id=p1 v=3,n=2000000000i,note=\"ab\" 1000")
@@ -817,6 +840,7 @@ async fn function_output_size_is_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn global_regex_search_limits_string_length() {
     let node = TestNode::start().await;
     for call in [
@@ -1014,6 +1038,7 @@ async fn repeating_a_large_value_uses_little_memory() {
 
 /// One copy of the longest string per row would take 800 MB.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn one_long_string_does_not_inflate_window_memory() {
     let node = TestNode::start_with(|o| o.memory_bytes = 64 << 20).await;
     let strings = "(SELECT value, repeat('x', CASE WHEN value = 7 THEN 40000 ELSE 2 END)::text AS s FROM \
@@ -1035,6 +1060,7 @@ async fn one_long_string_does_not_inflate_window_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn running_array_agg_reserves_and_releases_memory() {
     let node = TestNode::start_with(|o| o.memory_bytes = 128 << 20).await;
     let few = "SELECT array_agg(DISTINCT value % 5) OVER (ORDER BY value / 20000) AS x FROM \
@@ -1059,6 +1085,7 @@ async fn running_array_agg_reserves_and_releases_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn slow_reader_holds_no_thread() {
     let node = TestNode::start_with(|o| o.max_concurrent = 200).await;
     let lines: Vec<String> = (0..50_000)
@@ -1093,6 +1120,7 @@ async fn slow_reader_holds_no_thread() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn single_timestamp_scan_retains_only_its_own_strings() {
     let node = TestNode::start_with(|options| options.memory_bytes = 32 << 20).await;
     let text = |n: u128| {

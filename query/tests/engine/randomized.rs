@@ -162,6 +162,7 @@ const LATEST_IN_SQL: &str = "SELECT time, device_id, os, v, n, s FROM (SELECT *,
      device_id, os ORDER BY time DESC) AS k FROM phone) WHERE k = 1 ORDER BY device_id, os";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn optimized_and_unoptimized_plans_agree_after_every_step() {
     let setting = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
     let first_seed = setting("ALLUVIUM_SEED").unwrap_or(1);

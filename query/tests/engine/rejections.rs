@@ -85,6 +85,7 @@ async fn statements_cannot_write_or_access_server_files() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn deep_and_huge_statements_are_rejected_without_a_crash() {
     let node = TestNode::start_with(|o| o.max_sql_bytes = 2 << 20).await;
 

@@ -389,6 +389,7 @@ async fn compare(node: &TestNode, context: &SessionContext, location: &str) -> V
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn typical_queries_match_stock_datafusion() {
     let node = TestNode::start().await;
     let lines = lines();

@@ -346,7 +346,7 @@ mod tests {
             .advise_range(Advice::PopulateWrite, 0, 1)
             .is_err()
         {
-            eprintln!("SKIPPED: this kernel does not support MADV_POPULATE_WRITE");
+            report_skipped("this kernel does not support MADV_POPULATE_WRITE");
             return;
         }
         file.as_file().set_len(BLOCK_BYTES as u64).unwrap();
@@ -384,7 +384,7 @@ mod tests {
         };
         let (new, file) = segment(LEN);
         let Some(in_new) = bytes_per_append(new).filter(|bytes| *bytes > 0) else {
-            eprintln!("SKIPPED: no I/O accounting for the temporary directory");
+            report_skipped("no I/O accounting for the temporary directory");
             return;
         };
         rustix::fs::fadvise(file.as_file(), 0, None, FileAdvice::DontNeed).unwrap();
@@ -399,5 +399,11 @@ mod tests {
             in_new <= limit && in_reopened <= limit,
             "{in_new} and {in_reopened} bytes"
         );
+    }
+
+    /// Bypasses the test harness, which hides what a passing test prints with `eprintln!`.
+    fn report_skipped(reason: &str) {
+        let line = format!("\nSKIPPED: {reason}\n");
+        std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
     }
 }

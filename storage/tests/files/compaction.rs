@@ -262,6 +262,7 @@ fn compaction_drops_rows_older_than_the_retention_cutoff() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_rows_are_flushed_and_compacted_in_small_batches() {
     const ROWS: i64 = 1_000;
     const TEXT_BYTES: usize = 128 << 10;

@@ -24,14 +24,6 @@ SERVED_FILES = ["index.html", "console.js", "console.css", "icon.svg", "map.js"]
 ENDLESS_SQL = "SELECT max(value % 7) FROM range(1000000000000)"
 
 
-@pytest.fixture(scope="module")
-def browser():
-    if not chromium.CHROMIUM:
-        pytest.skip("the console is not tested; install the Debian package chromium")
-    with chromium.launch() as browser:
-        yield browser
-
-
 @pytest.fixture
 def console(browser, server):
     console = Console(browser, server.url)
@@ -82,6 +74,7 @@ def test_device_page_updates_when_rows_arrive(server, console):
         console.button("Live").click()
 
 
+@pytest.mark.smoke
 def test_empty_database_leads_from_a_write_to_a_chart(console):
     page = console.open()
     console.link("Write from the browser").click()

@@ -15,7 +15,6 @@ import urllib.parse
 import pytest
 from playwright.sync_api import expect
 
-from harness import browser as chromium
 from harness.browser import HOSTILE, Console, slow, write
 from harness.server import Server
 
@@ -33,14 +32,6 @@ OUTLINE_COLOR_JS = """(element) => {
             return [...canvas.getContext("2d").getImageData(left, top, 1, 1).data];
     }
 }"""
-
-
-@pytest.fixture(scope="module")
-def browser():
-    if not chromium.CHROMIUM:
-        pytest.skip("the console is not tested; install the Debian package chromium")
-    with chromium.launch() as browser:
-        yield browser
 
 
 @pytest.fixture

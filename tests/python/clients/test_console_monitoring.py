@@ -9,7 +9,6 @@ import time
 import pytest
 from playwright.sync_api import expect
 
-from harness import browser as chromium
 from harness import wait_until
 from harness.browser import HOSTILE, Console, sensor_lines, slow, write
 from harness.server import Server
@@ -24,14 +23,6 @@ PAINTED_COLUMNS_JS = """(canvas) => {
         columns[(i / 4) % width] ||= data[i + 1] - data[i] > 80 && data[i + 3] > 80;
     return columns;
 }"""
-
-
-@pytest.fixture(scope="module")
-def browser():
-    if not chromium.CHROMIUM:
-        pytest.skip("the console is not tested; install the Debian package chromium")
-    with chromium.launch() as browser:
-        yield browser
 
 
 @pytest.fixture

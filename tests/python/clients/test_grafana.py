@@ -195,6 +195,7 @@ def test_fleet_dashboard_shows_the_simulated_fleet(node):
             assert [row[0] for row in rows] == sorted(row[0] for row in rows), sql
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool (prometheus)")
 def test_metrics_dashboard_shows_a_real_scrape(node, tmp_path):
     def scrape():

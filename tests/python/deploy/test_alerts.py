@@ -27,11 +27,13 @@ def promtool(*arguments):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.slow
 @needs_promtool
 def test_rules_are_valid():
     promtool("check", "rules", RULES)
 
 
+@pytest.mark.slow
 @needs_promtool
 def test_rules_pass_their_unit_tests():
     promtool("test", "rules", RULE_TESTS)

@@ -26,3 +26,10 @@ def test_no_crate_builds_a_dependency_with_features_of_its_own():
         own = dependencies("--package", name) - shared
         assert not own, f"testing {name} rebuilds {own}; add the feature to workspace-hack"
     assert not dependencies(edges="normal") - shared, "cargo run rebuilds dependencies"
+
+
+def test_cargo_test_covers_every_product_crate():
+    metadata = json.loads(cargo("metadata", "--no-deps", "--format-version=1"))
+    covered = metadata["workspace_default_members"]
+    others = {crate["name"] for crate in metadata["packages"] if crate["id"] not in covered}
+    assert others == {"bench", "test-support", "workspace-hack"}

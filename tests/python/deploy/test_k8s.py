@@ -27,7 +27,7 @@ from harness.helm import (
     template,
 )
 
-pytestmark = needs_helm
+pytestmark = [pytest.mark.slow, needs_helm]
 
 MODES = ["single", "cluster"]
 VERSIONS = ["1.31", "1.34"]

@@ -21,7 +21,7 @@ from harness.helm import (
     template,
 )
 
-pytestmark = needs_helm
+pytestmark = [pytest.mark.slow, needs_helm]
 
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 BACKUP = {"url": "s3://bucket/backups"}

@@ -7,9 +7,10 @@ import pytest
 
 from harness.dev_cluster import DevCluster
 
-pytestmark = pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="needs promtool (Debian's package prometheus)"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not shutil.which("promtool"), reason="needs Debian's package prometheus"),
+]
 
 
 def lint(node, metrics):

@@ -4,6 +4,7 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn partially_executed_command_is_not_retried() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
@@ -45,6 +46,7 @@ async fn partially_executed_command_is_not_retried() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn lost_leader_causes_a_retry_and_loses_no_rows() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
@@ -86,6 +88,7 @@ async fn lost_leader_causes_a_retry_and_loses_no_rows() {
 /// A query takes the shard map and placement before it resolves its tables. One that reads
 /// `system.rejected_lines` can be blocked at that point.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
     let test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query", "query"], 4, 1).await;
@@ -193,6 +196,7 @@ async fn query_with_a_stale_shard_map_is_retried_and_loses_no_rows() {
 
 /// Such a statement is forwarded as text, without planning and without using a query thread.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn forwarded_statement_times_out_and_retries_like_any_other() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 1, 3).await;
@@ -253,6 +257,7 @@ async fn forwarded_statement_times_out_and_retries_like_any_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn node_loss_after_the_first_row_fails_the_result_stream() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
@@ -301,6 +306,7 @@ async fn node_loss_after_the_first_row_fails_the_result_stream() {
 
 /// Result streams share connections with all other traffic between two nodes.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn unread_results_block_neither_writes_nor_other_queries() {
     const STABLE_POLLS: usize = 10;
     let test_cluster = TestCluster::start(&["storage", "query"], 1, 1).await;
@@ -364,6 +370,7 @@ async fn unread_results_block_neither_writes_nor_other_queries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn unavailable_shard_is_reported_and_never_silently_omitted() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
@@ -417,6 +424,7 @@ async fn unavailable_shard_is_reported_and_never_silently_omitted() {
 
 /// The coordinator has no replicas and receives only queries that allow partial results.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn omitted_shard_is_included_again_once_it_has_a_new_leader() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
@@ -469,6 +477,7 @@ async fn omitted_shard_is_included_again_once_it_has_a_new_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn one_replica_of_three_serves_stale_and_partial_queries() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
@@ -562,6 +571,7 @@ async fn one_replica_of_three_serves_stale_and_partial_queries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn shards_without_a_quorum_are_omitted_if_partial_is_allowed() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 3).await;
@@ -606,6 +616,7 @@ async fn shards_without_a_quorum_are_omitted_if_partial_is_allowed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn cancelled_query_stops_on_all_nodes() {
     let test_cluster = Arc::new(
         TestCluster::start_with(&["storage", "storage", "query"], 4, 1, |o| o.threads = 1).await,
@@ -684,6 +695,7 @@ async fn cancelled_query_stops_on_all_nodes() {
 
 /// Processing all batches would take minutes.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn query_with_slow_batches_stops_after_the_current_batch() {
     let test_cluster =
         TestCluster::start_with(&["storage", "storage", "query"], 2, 1, |o| o.threads = 1).await;
@@ -731,6 +743,7 @@ async fn assert_query_threads_are_free(test_cluster: &TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn busy_node_still_lists_and_kills_its_queries() {
     let test_cluster = Arc::new(
         TestCluster::start_with(&["storage", "query"], 1, 1, |options| options.threads = 1).await,
@@ -798,6 +811,7 @@ async fn busy_node_still_lists_and_kills_its_queries() {
 /// Sends the coordinator's requests directly, because there is no other way to drop a connection
 /// exactly between two scans.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn lost_remote_context_is_not_recreated() {
     let test_cluster = TestCluster::start(&["storage", "query"], 1, 1).await;
     let storage = test_cluster.node(0).cluster.node_id();
@@ -846,6 +860,7 @@ async fn lost_remote_context_is_not_recreated() {
 
 /// The other nodes may have created the object and acknowledged writes to it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn partitioned_node_does_not_report_names_as_missing() {
     let mut test_cluster = TestCluster::start(&["storage", "query"], 1, 1).await;
     test_cluster.node(1).write(&phones()).await;
@@ -890,6 +905,7 @@ async fn partitioned_node_does_not_report_names_as_missing() {
 
 /// A starting node rejects the plan, but is ready a moment later when its rows are requested.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn plan_rejected_by_a_peer_fails_without_waiting() {
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 2, 1).await;
     populate(test_cluster.node(2)).await;

@@ -36,6 +36,7 @@ async fn rows_scanned(node: &TestNode, sql: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn single_stage_plan_sends_one_request_per_peer_and_reports_rows_scanned() {
     let test_cluster = start_two_storage_nodes_and_coordinator().await;
     for sql in [
@@ -65,6 +66,7 @@ async fn single_stage_plan_sends_one_request_per_peer_and_reports_rows_scanned()
 
 /// Separate requests would each take their own read index.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn plan_that_scans_a_node_twice_uses_channels() {
     let test_cluster = start_two_storage_nodes_and_coordinator().await;
     for sql in [

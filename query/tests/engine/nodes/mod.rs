@@ -228,6 +228,7 @@ async fn assert_matches_standalone(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn every_coordinator_matches_a_standalone_node() {
     let standalone = TestNode::start().await;
     populate(&standalone).await;
@@ -257,6 +258,7 @@ async fn every_coordinator_matches_a_standalone_node() {
 
 /// With more than a few nodes, groups are shuffled between nodes instead of gathered on one.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn shuffled_plans_match_a_standalone_node() {
     let standalone = TestNode::start().await;
     populate(&standalone).await;
@@ -276,6 +278,7 @@ async fn shuffled_plans_match_a_standalone_node() {
 /// By default the distributed planner gives each side of a `UNION` only some of the tasks, and
 /// gives a single task to a stage with an operator that runs once.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn scan_reads_all_shards_regardless_of_task_count() {
     let test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
     let coordinator = test_cluster.node(3);
@@ -297,6 +300,7 @@ async fn scan_reads_all_shards_regardless_of_task_count() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn single_threaded_nodes_match_a_standalone_node() {
     let standalone = TestNode::start().await;
     populate(&standalone).await;
@@ -316,6 +320,7 @@ async fn single_threaded_nodes_match_a_standalone_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn invalid_statement_is_a_client_error_on_any_node() {
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
     test_cluster.node(2).write(&phones()).await;
@@ -346,6 +351,7 @@ async fn invalid_statement_is_a_client_error_on_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn size_limits_apply_on_every_node() {
     let standalone = TestNode::start().await;
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
@@ -374,6 +380,7 @@ async fn size_limits_apply_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn scalar_subquery_with_several_rows_is_an_error() {
     let test_cluster = TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
     test_cluster.node(3).write(&phones()).await;
@@ -398,6 +405,7 @@ async fn scalar_subquery_with_several_rows_is_an_error() {
 /// Each node leads one shard, so each stage scans one partition and every group has rows in all of
 /// them.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn groups_spanning_all_shards_appear_once_on_any_coordinator() {
     let lines = |hosts: i64| {
         let line = |i: i64| {
@@ -456,6 +464,7 @@ async fn groups_spanning_all_shards_appear_once_on_any_coordinator() {
 
 /// The data buffered for a merge is limited across all shards of a node.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn large_merge_can_drain_one_shard_before_another() {
     const ROWS: usize = 16;
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
@@ -536,6 +545,7 @@ async fn large_merge_can_drain_one_shard_before_another() {
 /// From the second device on, the coordinator skips planning and routes the statement by its
 /// fingerprint.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn statements_with_one_fingerprint_are_routed_per_device() {
     let standalone = TestNode::start().await;
     populate(&standalone).await;
@@ -588,6 +598,7 @@ async fn statements_with_one_fingerprint_are_routed_per_device() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
     let coordinator = test_cluster.node(2);
@@ -655,6 +666,7 @@ async fn explain_shows_nodes_and_single_device_queries_are_forwarded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn two_scans_agree_wherever_they_run() {
     let test_cluster = Arc::new(TestCluster::start(&["storage", "storage", "query"], 4, 1).await);
     test_cluster.node(2).write(&phones()).await;
@@ -712,6 +724,7 @@ async fn two_scans_agree_wherever_they_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn write_is_visible_on_every_node_even_with_new_tables_and_tags() {
     let test_cluster =
         TestCluster::start(&["ingest,storage,query", "storage,query", "query"], 4, 1).await;
@@ -752,6 +765,7 @@ async fn write_is_visible_on_every_node_even_with_new_tables_and_tags() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn select_star_includes_a_new_field_even_if_the_catalog_lags() {
     let test_cluster =
         TestCluster::start(&["ingest,storage,query", "storage,query", "query"], 4, 1).await;
@@ -790,6 +804,7 @@ async fn select_star_includes_a_new_field_even_if_the_catalog_lags() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn query_planned_with_a_stale_schema_is_replanned() {
     let test_cluster = TestCluster::start(&["ingest,storage,query", "query"], 2, 1).await;
     let coordinator = test_cluster.node(1);
@@ -859,6 +874,7 @@ async fn query_planned_with_a_stale_schema_is_replanned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn system_files_reports_missing_shards() {
     let mut test_cluster =
         TestCluster::start(&["storage", "storage", "storage", "query"], 3, 1).await;
@@ -891,6 +907,7 @@ async fn system_files_reports_missing_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn system_tables_cover_all_nodes() {
     let test_cluster =
         TestCluster::start(&["ingest,storage,query", "storage", "query"], 4, 1).await;
@@ -943,6 +960,7 @@ async fn system_tables_cover_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn latest_rows_on_remote_nodes_are_found_without_a_full_scan() {
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 4, 1).await;
     let coordinator = test_cluster.node(2);

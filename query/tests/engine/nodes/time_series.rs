@@ -17,6 +17,7 @@ const LAST_PER_DEVICE: &str =
     "SELECT device_id, last(celsius, time) AS c FROM phone GROUP BY device_id ORDER BY device_id";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn time_series_queries_match_a_standalone_node() {
     let standalone = TestNode::start().await;
     populate(&standalone).await;
@@ -77,6 +78,7 @@ async fn time_series_queries_match_a_standalone_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn last_per_device_reads_one_row_per_series() {
     let node = TestNode::start().await;
     populate(&node).await;
