@@ -5,6 +5,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `retry` | [`Retrier`]: repeats requests, and writes with an idempotency key |
 //! | `http` | [`Client`]: requests to one server, with streamed responses |
 //! | `connector` | [`Connector`] for load generators, which use hyper directly |
 //! | `rejected_lines` | [`RejectedLines`]: the body of a failed write |
@@ -18,6 +19,7 @@ mod error;
 mod http;
 mod mqtt_url;
 mod rejected_lines;
+mod retry;
 mod tls;
 mod url;
 
@@ -26,5 +28,6 @@ pub use self::error::{CertificateProblem, Error, ErrorResponse, root_cause};
 pub use self::http::{Body, Client, next_frame, read_body};
 pub use self::mqtt_url::MqttUrl;
 pub use self::rejected_lines::{RejectedLine, RejectedLines};
+pub use self::retry::{Retrier, RetryEvent, WriteRequest};
 pub use self::tls::{config_without_trust, load_tls_config};
 pub use self::url::build_uri;

@@ -476,6 +476,15 @@ fn now_ns() -> i64 {
         .map_or(0, |since| since.as_nanos() as i64)
 }
 
+/// Returns a random ID for this run.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the CLI is allowed to use OS randomness"
+)]
+fn random_run_id() -> u128 {
+    rand::random()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

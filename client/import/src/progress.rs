@@ -44,10 +44,8 @@ pub enum Event<'a> {
         /// The error of the request.
         error: &'a crate::Error,
     },
-    /// A request failed with this transient error, and is repeated after a delay.
-    BackoffStarted(&'a client::Error),
-    /// The delay has passed.
-    BackoffEnded,
+    /// A request is repeated after a transient error.
+    Retry(client::RetryEvent<'a>),
 }
 
 /// The numbers of records by outcome, over all inputs so far.

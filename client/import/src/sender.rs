@@ -1,12 +1,11 @@
 //! Sends batches to the server, and retries them after transient errors.
 
 use std::io::Write;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use backon::{BackoffBuilder, ExponentialBuilder};
 use bytes::Bytes;
-use client::{Body, Client, RejectedLines};
-use http::{Method, Response, StatusCode};
+use client::{Client, RejectedLines, Retrier, RetryEvent, WriteRequest};
+use http::{Method, StatusCode};
 use serde_json::Value;
 
 use crate::error::{Error, Result};
@@ -17,12 +16,6 @@ use crate::split;
 /// Timeout for one request. The server aborts a body after ten minutes and a write within seconds,
 /// so no response can arrive later than this.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(660);
-
-/// Delays between the attempts to send a batch, unless the server specifies `Retry-After`.
-const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
-    .with_min_delay(Duration::from_millis(50))
-    .with_max_delay(Duration::from_secs(2))
-    .without_max_times();
 
 /// The options of the write requests.
 #[derive(Debug)]
@@ -38,29 +31,16 @@ pub struct SendOptions {
 /// Sends the requests of one run, one at a time.
 pub(crate) struct Sender {
     client: Client,
-    options: SendOptions,
-    batch_sequence: u64,
-    /// Whether any connection to the server has succeeded.
-    was_reachable: bool,
-}
-
-/// A `POST` request that is safe to repeat.
-struct Request<'a> {
-    path: &'a str,
-    parameters: &'a [(&'a str, &'a str)],
-    headers: &'a [(&'a str, &'a str)],
-    body: Bytes,
-    /// The status with which alluvium reports success.
-    success: StatusCode,
+    retrier: Retrier,
+    use_gzip: bool,
 }
 
 impl Sender {
     pub(crate) fn new(client: Client, options: SendOptions) -> Sender {
         Sender {
             client,
-            options,
-            batch_sequence: 0,
-            was_reachable: false,
+            retrier: Retrier::new(options.run_id, REQUEST_TIMEOUT, Some(options.retry_timeout)),
+            use_gzip: options.use_gzip,
         }
     }
 
@@ -105,31 +85,39 @@ impl Sender {
         }
         parameters.retain(|(_, value)| !value.is_empty());
 
-        let key = format!("{:032x}-{}", self.options.run_id, self.batch_sequence);
-        self.batch_sequence += 1;
-        let mut headers = vec![
-            ("content-type", content_type),
-            ("idempotency-key", key.as_str()),
-        ];
+        let mut headers = vec![("content-type", content_type)];
         let mut body = batch.body.clone();
-        if self.options.use_gzip {
+        if self.use_gzip {
             headers.push(("content-encoding", "gzip"));
             body = gzip_compress(&body);
         }
-        let request = Request {
+        let request = WriteRequest {
             path,
             parameters: &parameters,
             headers: &headers,
             body,
-            success: StatusCode::NO_CONTENT,
         };
 
         self.client.db.clone_from(&target.database);
         report.counts.in_flight = batch.records;
-        let rejected = match self.send_with_retry(request, report).await {
-            Ok(_) => 0,
-            Err(error) => report_rejections(error, batch, report)?,
+        // A later rejection does not rule out that an earlier attempt has stored the lines.
+        let mut may_be_stored = false;
+        let on_retry = |event: RetryEvent<'_>| {
+            if let RetryEvent::BackoffStarted(error) = event {
+                may_be_stored |= is_outcome_unknown(error);
+            }
+            report.emit(Event::Retry(event));
         };
+        let rejected = match self.retrier.write(&self.client, request, on_retry).await {
+            Ok(()) => 0,
+            Err(error) => {
+                if !may_be_stored && !is_outcome_unknown(&error) {
+                    report.counts.in_flight = 0;
+                }
+                report_rejections(error, batch, report)?
+            }
+        };
+
         report.counts.in_flight = 0;
         report.counts.rejected += rejected;
         report.counts.stored += batch.records - rejected;
@@ -142,14 +130,13 @@ impl Sender {
         statement: &str,
         report: &mut Report<'_>,
     ) -> Result<Option<String>> {
-        let request = Request {
-            path: "/query",
-            parameters: &[("q", statement)],
-            headers: &[],
-            body: Bytes::new(),
-            success: StatusCode::OK,
+        let parameters = [("q", statement)];
+        let attempt = || {
+            self.client
+                .send(Method::POST, "/query", &parameters, &[], "")
         };
-        match self.send_with_retry(request, report).await {
+        let on_retry = |event: RetryEvent<'_>| report.emit(Event::Retry(event));
+        match self.retrier.run(&self.client, attempt, on_retry).await {
             Ok(response) => {
                 let body: Value = serde_json::from_slice(&client::read_body(response).await?)?;
                 Ok(body["results"][0]["error"].as_str().map(str::to_owned))
@@ -161,79 +148,6 @@ impl Sender {
             }
             Err(error) => Err(error.into()),
         }
-    }
-
-    async fn send_with_retry(
-        &mut self,
-        request: Request<'_>,
-        report: &mut Report<'_>,
-    ) -> Result<Response<Body>, client::Error> {
-        let Request {
-            path,
-            parameters,
-            headers,
-            body,
-            success,
-        } = request;
-
-        let started = Instant::now();
-        let mut delays = RETRY_BACKOFF.build();
-        // Whether any attempt may have stored the lines. A later rejection does not rule that out.
-        let mut may_be_stored = false;
-
-        let error = loop {
-            let request = self
-                .client
-                .send(Method::POST, path, parameters, headers, body.clone());
-            let result = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
-            self.was_reachable |= !matches!(result, Ok(Err(client::Error::Unreachable { .. })));
-            let error = match result {
-                Ok(Ok(response)) if response.status() == success => return Ok(response),
-                Ok(Ok(response)) => client::Error::UnexpectedResponse {
-                    url: self.client.url().to_owned(),
-                    status: response.status(),
-                },
-                Ok(Err(error)) => error,
-                Err(_) => client::Error::ConnectionLost {
-                    url: self.client.url().to_owned(),
-                    reason: "request timed out".to_owned(),
-                },
-            };
-
-            may_be_stored |= is_outcome_unknown(&error);
-            let backoff = delays.next().expect("the backoff has no attempt limit");
-            let wait = match &error {
-                client::Error::Rejected(rejected)
-                    if rejected.status == StatusCode::SERVICE_UNAVAILABLE =>
-                {
-                    rejected.retry_after.unwrap_or(backoff)
-                }
-                client::Error::Rejected(rejected)
-                    if rejected.status == StatusCode::INTERNAL_SERVER_ERROR =>
-                {
-                    backoff
-                }
-                client::Error::ConnectionLost { .. } | client::Error::TruncatedResponse(_) => {
-                    backoff
-                }
-                // A server that was never reachable suggests a wrong URL. One that was reachable
-                // may be restarting.
-                client::Error::Unreachable { .. } if self.was_reachable => backoff,
-                _ => break error,
-            };
-            if started.elapsed() + wait > self.options.retry_timeout {
-                break error;
-            }
-
-            report.emit(Event::BackoffStarted(&error));
-            tokio::time::sleep(wait).await;
-            report.emit(Event::BackoffEnded);
-        };
-
-        if !may_be_stored {
-            report.counts.in_flight = 0;
-        }
-        Err(error)
     }
 }
 

@@ -1,20 +1,23 @@
-//! The flags of `alluvium subscribe`.
+//! `alluvium subscribe`: stores the messages of an existing MQTT broker or Kafka cluster.
 
-use std::fmt;
+use std::io;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 
 use clap::Args;
 use client::MqttUrl;
-use kafka::{KafkaUrl, PartitionSet};
+use kafka::{KafkaUrl, PartitionSet, Sasl, Security};
+use model::Timestamp;
 
+use super::destination::Destination;
+use super::error::BrokerError;
+use super::kafka::{KafkaSource, Route};
+use super::mqtt::MqttSource;
 use crate::commands::connection::ConnectionArgs;
+use crate::commands::{ShutdownSignals, now_ns, print_line, random_run_id};
 use crate::exit::ExitError;
-
-/// Remedy for a broker certificate that fails verification.
-pub(super) const CERTIFICATE_HINT: &str =
-    "check the host name, and pass the broker's CA with --broker-ca-file FILE";
+use crate::output::table::escape_control_chars;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
@@ -26,7 +29,7 @@ pub(crate) struct SubscribeArgs {
     /// URL of the broker: `mqtt://[USER@]HOST[:PORT]` or `kafka://[USER@]HOST[:PORT]`; for TLS,
     /// `mqtts://` or `kafkas://`
     #[arg(value_name = "BROKER")]
-    pub(super) broker: Broker,
+    broker: Broker,
 
     /// Topic and the table for its JSON. Can be repeated. In MQTT, each name in braces becomes a
     /// tag. In Kafka, TOPIC=DB reads line protocol
@@ -35,19 +38,19 @@ pub(crate) struct SubscribeArgs {
 
     /// MQTT: also store the retained messages, which the broker sends again at every start
     #[arg(long)]
-    pub(super) retained: bool,
+    retained: bool,
 
     /// MQTT: client id, under which the broker keeps the session [default: derived from --topic]
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub(super) client_id: Option<String>,
+    client_id: Option<String>,
 
     /// Kafka: partitions to read, as a list (0-3,7) or as a share (0/2 or 1/2) [default: all]
     #[arg(long, value_name = "LIST")]
-    pub(super) partitions: Option<PartitionSet>,
+    partitions: Option<PartitionSet>,
 
     /// Kafka: SASL mechanism for the user in the URL [default: plain]
     #[arg(long, value_name = "NAME", ignore_case = true, value_parser = ["plain", "scram-sha-256", "scram-sha-512"])]
-    pub(super) sasl_mechanism: Option<String>,
+    sasl_mechanism: Option<String>,
 
     /// Password of the user in the broker's URL
     #[arg(
@@ -56,19 +59,102 @@ pub(crate) struct SubscribeArgs {
         value_name = "PASSWORD",
         hide_env_values = true
     )]
-    pub(super) broker_password: Option<String>,
+    broker_password: Option<String>,
 
     /// CA certificates for verifying the broker, in PEM format [default: --ca-file]
     #[arg(long, value_name = "FILE")]
     broker_ca_file: Option<PathBuf>,
 
     #[command(flatten)]
-    pub(super) server: ConnectionArgs,
+    server: ConnectionArgs,
+}
+
+/// Runs until SIGINT or SIGTERM, which is its normal end.
+pub(crate) async fn run(args: SubscribeArgs) -> anyhow::Result<()> {
+    args.check_flags()?;
+    let destination = Destination::new(args.server.client()?, random_run_id(), print_status);
+    let subscribe = async {
+        match &args.broker {
+            Broker::Mqtt(url) => {
+                super::mqtt::subscribe(&args.mqtt_source(url)?, &destination).await
+            }
+            Broker::Kafka(url) => {
+                super::kafka::subscribe(&args.kafka_source(url)?, &destination).await
+            }
+        }
+    };
+
+    let mut signals = ShutdownSignals::install()?;
+    tokio::select! {
+        result = subscribe => result.map_err(|error| explain(error, &args.broker)),
+        _ = signals.next() => Ok(()),
+    }
+}
+
+fn print_status(line: &str) {
+    // Messages are stored even if stderr is closed.
+    let _ = print_line(io::stderr(), &escape_control_chars(line));
+}
+
+/// Adds the remedy and the exit code to a failure of the broker.
+fn explain(error: anyhow::Error, broker: &Broker) -> anyhow::Error {
+    let hint = match (error.downcast_ref(), broker) {
+        (None, _) => return error,
+        (Some(BrokerError::Certificate(_)), _) => {
+            "check the host name, and pass the broker's CA with --broker-ca-file FILE"
+        }
+        (Some(BrokerError::Authentication(_)), Broker::Mqtt(_)) => {
+            "check the user in the URL, ALLUVIUM_BROKER_PASSWORD and --client-id"
+        }
+        (Some(BrokerError::Authentication(_)), Broker::Kafka(_)) => {
+            "check the user in the URL, ALLUVIUM_BROKER_PASSWORD and --sasl-mechanism"
+        }
+    };
+    ExitError::Unreachable(format!("{error}\n  hint: {hint}")).into()
 }
 
 impl SubscribeArgs {
+    fn mqtt_source(&self, url: &MqttUrl) -> anyhow::Result<MqttSource> {
+        let mut url = url.clone();
+        url.password = self.broker_password.clone().unwrap_or(url.password);
+        Ok(MqttSource {
+            templates: self.topics()?,
+            tls: url.uses_tls.then(|| self.broker_tls()).transpose()?,
+            url,
+            client_id: self.client_id.clone(),
+            stores_retained: self.retained,
+        })
+    }
+
+    fn kafka_source(&self, url: &KafkaUrl) -> anyhow::Result<KafkaSource> {
+        let routes = self.topics()?;
+        if let Some(topic) = Route::find_duplicate(&routes) {
+            let problem = format!("topic '{topic}' has the same target twice: remove one --topic");
+            return Err(ExitError::Usage(problem).into());
+        }
+
+        let mechanism = self.sasl_mechanism.as_deref().unwrap_or("plain");
+        let password = self.broker_password.as_ref().unwrap_or(&url.password);
+        let security = Security {
+            tls: url.uses_tls.then(|| self.broker_tls()).transpose()?,
+            sasl: (!url.username.is_empty()).then(|| Sasl {
+                mechanism: mechanism.to_uppercase(),
+                username: url.username.clone(),
+                password: password.clone(),
+            }),
+        };
+
+        Ok(KafkaSource {
+            url: url.clone(),
+            security,
+            routes,
+            partitions: self.partitions.clone().unwrap_or_default(),
+            clock: || Timestamp(now_ns()),
+        })
+    }
+
     /// Refuses the flags that would have no effect on this broker.
-    pub(super) fn check_flags(&self) -> Result<(), ExitError> {
+    fn check_flags(&self) -> Result<(), ExitError> {
         let problem = match &self.broker {
             Broker::Mqtt(_) if self.partitions.is_some() || self.sasl_mechanism.is_some() => {
                 "--partitions and --sasl-mechanism apply only to Kafka: remove them"
@@ -85,7 +171,7 @@ impl SubscribeArgs {
     }
 
     /// Parses each `--topic`, whose syntax depends on the broker.
-    pub(super) fn topics<T: FromStr<Err = String>>(&self) -> Result<Vec<T>, ExitError> {
+    fn topics<T: FromStr<Err = String>>(&self) -> Result<Vec<T>, ExitError> {
         let parse = |text: &String| {
             text.parse().map_err(|reason| {
                 ExitError::Usage(format!("invalid value '{text}' for '--topic': {reason}"))
@@ -95,7 +181,7 @@ impl SubscribeArgs {
     }
 
     /// Loads the CA certificates for the broker.
-    pub(super) fn broker_tls(&self) -> Result<Arc<rustls::ClientConfig>, client::Error> {
+    fn broker_tls(&self) -> Result<Arc<rustls::ClientConfig>, client::Error> {
         let ca_file = self.broker_ca_file.as_deref();
         client::load_tls_config(ca_file.or(self.server.ca_file.as_deref()))
     }
@@ -103,7 +189,7 @@ impl SubscribeArgs {
 
 /// The source of the messages.
 #[derive(Clone, Debug)]
-pub(super) enum Broker {
+enum Broker {
     Mqtt(MqttUrl),
     Kafka(KafkaUrl),
 }
@@ -118,15 +204,6 @@ impl FromStr for Broker {
             text.parse().map(Broker::Kafka)
         } else {
             Err("expected mqtt://HOST[:PORT] or kafka://HOST[:PORT]")
-        }
-    }
-}
-
-impl fmt::Display for Broker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Broker::Mqtt(url) => url.fmt(f),
-            Broker::Kafka(url) => url.fmt(f),
         }
     }
 }

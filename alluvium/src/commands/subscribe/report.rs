@@ -1,27 +1,27 @@
-//! Status lines on standard error.
+//! Status lines for the operator.
 
-use std::io;
 use std::time::{Duration, Instant};
 
 use server::telemetry::log_limiter::LogLimiter;
 
-use crate::commands::print_line;
-use crate::output::table::escape_control_chars;
-
 /// The window of the limiters for lines that can recur at a high rate.
-pub(super) const LOG_WINDOW: Duration = Duration::from_secs(10);
+pub(crate) const LOG_WINDOW: Duration = Duration::from_secs(10);
 
-/// Prints a status line unless `limiter` suppresses it.
-pub(super) fn report_limited(limiter: &LogLimiter, line: &str) {
-    match limiter.try_acquire(Instant::now()) {
-        None => {}
-        Some(0) => report(line),
-        Some(suppressed) => report(&format!("{line} ({suppressed} earlier lines suppressed)")),
+/// Prints status lines with a function of the caller.
+#[derive(Clone, Copy)]
+pub(crate) struct Reporter(pub(crate) fn(&str));
+
+impl Reporter {
+    pub(crate) fn report(self, line: &str) {
+        self.0(line);
     }
-}
 
-/// Prints a status line, which may quote a topic or a payload.
-pub(super) fn report(line: &str) {
-    // Messages are stored even if stderr is closed.
-    let _ = print_line(io::stderr(), &escape_control_chars(line));
+    /// Prints a line unless `limiter` suppresses it.
+    pub(crate) fn report_limited(self, limiter: &LogLimiter, line: &str) {
+        match limiter.try_acquire(Instant::now()) {
+            None => {}
+            Some(0) => self.report(line),
+            Some(count) => self.report(&format!("{line} ({count} earlier lines suppressed)")),
+        }
+    }
 }

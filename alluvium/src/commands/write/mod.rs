@@ -18,6 +18,7 @@ use server::config::HumanDuration;
 
 use self::report::Report;
 use super::connection::ServerArgs;
+use super::random_run_id;
 use crate::output::table::{TextTable, escape_control_chars};
 
 #[derive(Args, Debug)]
@@ -194,13 +195,4 @@ fn print_schemas(databases: &[&DatabaseSchema]) -> std::io::Result<()> {
 
     let table = TextTable::from_strings(&["database", "table", "column", "type"], rows);
     table.render(&mut std::io::stdout().lock(), None)
-}
-
-/// Returns a random ID for this run.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the CLI is allowed to use OS randomness"
-)]
-fn random_run_id() -> u128 {
-    rand::random()
 }

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Instant;
 
+use client::RetryEvent;
 use import::{BodyFormat, Counts, Event, Input, Summary};
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -63,12 +64,12 @@ impl Report {
             Event::SchemaUnavailable { table, error } => {
                 self.print(&format!("assuming that table {table} is new: {error}"));
             }
-            Event::BackoffStarted(error) => {
+            Event::Retry(RetryEvent::BackoffStarted(error)) => {
                 let error = error.to_string();
                 self.bar
                     .set_message(format!("· retrying: {}", escape_control_chars(&error)));
             }
-            Event::BackoffEnded => self.bar.set_message(""),
+            Event::Retry(RetryEvent::BackoffEnded) => self.bar.set_message(""),
         }
     }
 

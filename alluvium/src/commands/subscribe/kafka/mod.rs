@@ -8,65 +8,55 @@ mod route;
 mod status;
 mod writer;
 
-use std::collections::HashSet;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
-use kafka::{Brokers, Consumer, Event, KafkaUrl, Sasl, Security};
+use kafka::{Brokers, Consumer, Event, KafkaUrl, PartitionSet, Security};
+use model::Timestamp;
 
 use self::offsets::OffsetTable;
-use self::route::Route;
+pub use self::route::Route;
 use self::status::Status;
 use self::writer::Writer;
-use super::args::{CERTIFICATE_HINT, SubscribeArgs};
-use crate::exit::ExitError;
+use super::destination::Destination;
+use super::error::BrokerError;
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Reads all topics until one of them fails permanently.
-pub(super) async fn subscribe(url: &KafkaUrl, args: &SubscribeArgs) -> anyhow::Result<()> {
-    let routes: Vec<Route> = args.topics()?;
-    let mut seen = HashSet::new();
-    if let Some(route) = routes
-        .iter()
-        .find(|r| !seen.insert((&r.topic, &r.database, &r.table)))
-    {
-        let problem = format!(
-            "topic '{}' has the same target twice: remove one --topic",
-            route.topic
-        );
-        return Err(ExitError::Usage(problem).into());
-    }
+/// The topics to read, and their cluster.
+pub struct KafkaSource {
+    /// The bootstrap brokers.
+    pub url: KafkaUrl,
+    /// The TLS and SASL settings of all connections.
+    pub security: Security,
+    /// The topics and their tables. Two routes of a topic must not have the same target.
+    pub routes: Vec<Route>,
+    /// The partitions to read of each topic.
+    pub partitions: PartitionSet,
+    /// The clock for the column `updated_at` of the offsets.
+    pub clock: fn() -> Timestamp,
+}
 
-    let security = Security {
-        tls: url.uses_tls.then(|| args.broker_tls()).transpose()?,
-        sasl: (!url.username.is_empty()).then(|| Sasl {
-            mechanism: args
-                .sasl_mechanism
-                .as_deref()
-                .unwrap_or("plain")
-                .to_uppercase(),
-            username: url.username.clone(),
-            password: args
-                .broker_password
-                .as_ref()
-                .unwrap_or(&url.password)
-                .clone(),
-        }),
-    };
-    let copy = |route| copy_topic(args, route, Brokers::new(url, security.clone()));
-    futures::stream::iter(&routes)
+/// Stores the records of all topics.
+///
+/// # Errors
+///
+/// Returns only once a topic fails permanently, for example with a [`BrokerError`].
+pub async fn subscribe(source: &KafkaSource, destination: &Destination) -> anyhow::Result<()> {
+    futures::stream::iter(&source.routes)
         .map(Ok)
-        .try_for_each_concurrent(None, copy)
+        .try_for_each_concurrent(None, |route| copy_topic(source, route, destination))
         .await
 }
 
 async fn copy_topic(
-    args: &SubscribeArgs,
+    source: &KafkaSource,
     route: &Route,
-    mut brokers: Brokers,
+    destination: &Destination,
 ) -> anyhow::Result<()> {
-    let status = Status::new(&route.topic, &args.broker);
+    let mut brokers = Brokers::new(&source.url, source.security.clone());
+    let status = Status::new(&route.topic, &source.url, destination.reporter);
     let cluster_id = loop {
         match brokers.cluster_id().await {
             Ok(id) => break id,
@@ -76,14 +66,12 @@ async fn copy_topic(
         tokio::time::sleep(RECONNECT_DELAY).await;
     };
 
-    let mut client = args.server.client()?;
-    client.db.clone_from(&route.database);
-    let writer = Writer::new(&client, route, &status);
-    let mut offsets = OffsetTable::open(&client, route, cluster_id).await?;
+    let writer = Writer::new(destination, route, &status);
+    let mut offsets = OffsetTable::open(destination, route, cluster_id).await?;
     let mut consumer = Consumer::new(
         brokers,
         &route.topic,
-        args.partitions.clone().unwrap_or_default(),
+        source.partitions.clone(),
         offsets.load().await?,
         |event| status.report_event(event),
     );
@@ -92,7 +80,7 @@ async fn copy_topic(
     loop {
         let store = async {
             let rejected = writer.write_all(&fetched).await?;
-            offsets.commit(&fetched, rejected).await
+            offsets.commit(&fetched, rejected, (source.clock)()).await
         };
         // A failed fetch must not cancel the write of the records before it.
         let (stored, next) = tokio::join!(store, consumer.poll().map_err(|e| explain(route, &e)));
@@ -102,18 +90,16 @@ async fn copy_topic(
     }
 }
 
-/// Adds the topic, the remedy and the exit code to a permanent error.
+/// Adds the topic to a permanent error.
 fn explain(route: &Route, error: &kafka::Error) -> anyhow::Error {
     let reason = format!("could not read topic '{}': {error}", route.topic);
-    let with_hint = |hint: &str| format!("{reason}\n  hint: {hint}");
-    anyhow::Error::new(match error {
-        kafka::Error::Connection { .. } => ExitError::Unreachable(with_hint(CERTIFICATE_HINT)),
-        kafka::Error::Authentication(_) => ExitError::Unreachable(with_hint(
-            "check the user in the URL, ALLUVIUM_BROKER_PASSWORD and --sasl-mechanism",
-        )),
-        kafka::Error::Unreadable { .. } => ExitError::Failed(with_hint(
-            "to skip it, raise next_offset and clear leader_epoch in the table kafka_offsets",
-        )),
-        _ => ExitError::Failed(reason),
-    })
+    match error {
+        kafka::Error::Connection { .. } => BrokerError::Certificate(reason).into(),
+        kafka::Error::Authentication(_) => BrokerError::Authentication(reason).into(),
+        kafka::Error::Unreadable { .. } => anyhow!(
+            "{reason}\n  hint: to skip it, raise next_offset and clear leader_epoch in the table \
+             kafka_offsets"
+        ),
+        _ => anyhow!(reason),
+    }
 }

@@ -8,12 +8,11 @@ use bytes::Bytes;
 use client::{Client, Error, read_body};
 use http::Method;
 use kafka::{PartitionFetch, Position};
+use model::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::route::Route;
-use crate::commands::now_ns;
-use crate::commands::subscribe::report::report;
-use crate::commands::subscribe::retry::{self, JSON_PATH};
+use crate::commands::subscribe::destination::{Destination, JSON_PATH};
 
 const TABLE: &str = "kafka_offsets";
 const COLUMNS: &str = "topic TAG, partition_id TAG, target TAG, cluster_id TAG, next_offset BIGINT, \
@@ -47,7 +46,9 @@ struct Row {
 
 /// The stored positions of one route.
 pub(super) struct OffsetTable<'a> {
-    client: &'a Client,
+    destination: &'a Destination,
+    /// The destination's client, with the database of the route selected.
+    client: Client,
     key: RouteKey,
     stored_in: String,
     /// The total number of rejected lines, by partition.
@@ -55,9 +56,8 @@ pub(super) struct OffsetTable<'a> {
 }
 
 impl<'a> OffsetTable<'a> {
-    /// Creates the handle. `client` must have selected the database of `route`.
     pub(super) async fn open(
-        client: &'a Client,
+        destination: &'a Destination,
         route: &Route,
         cluster_id: String,
     ) -> anyhow::Result<OffsetTable<'a>> {
@@ -66,8 +66,12 @@ impl<'a> OffsetTable<'a> {
             target: route.table.as_deref().unwrap_or("*").to_owned(),
             cluster_id: Some(cluster_id).filter(|id| !id.is_empty()),
         };
-        let stored_in = cluster_hash(client).await?;
+        let stored_in = cluster_hash(destination).await?;
+        let mut client = destination.client.clone();
+        client.db.clone_from(&route.database);
+
         Ok(OffsetTable {
+            destination,
             client,
             key,
             stored_in,
@@ -79,7 +83,9 @@ impl<'a> OffsetTable<'a> {
     pub(super) async fn load(&mut self) -> anyhow::Result<BTreeMap<i32, Position>> {
         // An empty write creates the database, if the server's settings allow that.
         let database = self.client.db.as_str();
-        retry::write(self.client, "/write", &[("db", database)], Bytes::new()).await?;
+        self.destination
+            .write("/write", &[("db", database)], Bytes::new())
+            .await?;
         self.execute(&format!(
             "CREATE ATTRIBUTE TABLE IF NOT EXISTS {TABLE} ({COLUMNS})"
         ))
@@ -89,6 +95,7 @@ impl<'a> OffsetTable<'a> {
         let query = format!("SELECT * FROM {TABLE} WHERE topic = '{}'", self.key.topic);
         let rows = self.execute(&query).await?;
         self.parse(&rows).with_context(|| {
+            let database = &self.client.db;
             format!("invalid row in the table {TABLE} of '{database}': correct or delete it")
         })
     }
@@ -106,7 +113,7 @@ impl<'a> OffsetTable<'a> {
         }
 
         if positions.values().any(|position| position.needs_replay) {
-            report(&format!(
+            self.destination.reporter.report(&format!(
                 "warning: offsets of '{}' come from a backup, so their partitions are read again; \
                  repeat any DELETE or ERASE of rows that Kafka still has",
                 self.key.topic
@@ -121,12 +128,13 @@ impl<'a> OffsetTable<'a> {
         &mut self,
         fetched: &[PartitionFetch],
         rejected: BTreeMap<i32, u64>,
+        now: Timestamp,
     ) -> anyhow::Result<()> {
         if fetched.is_empty() {
             return Ok(());
         }
         ensure!(
-            cluster_hash(self.client).await? == self.stored_in,
+            cluster_hash(self.destination).await? == self.stored_in,
             "the server was restored or replaced: start again to read the records that it lacks"
         );
 
@@ -139,13 +147,16 @@ impl<'a> OffsetTable<'a> {
             position: fetched.position.clone(),
             rejected: self.rejected.get(&fetched.partition).copied(),
             stored_in: Some(self.stored_in.clone()),
-            updated_at: Some(now_ns() / 1_000_000_000),
+            updated_at: Some(now.seconds()),
         });
         let body = serde_json::to_vec(&rows.collect::<Vec<Row>>())?;
 
         let database = self.client.db.as_str();
         let parameters = [("db", database), ("table", TABLE), ("attributes", "true")];
-        let written = retry::write(self.client, JSON_PATH, &parameters, body.into()).await;
+        let written = self
+            .destination
+            .write(JSON_PATH, &parameters, body.into())
+            .await;
         written.with_context(|| {
             format!(
                 "could not store offsets in the table {TABLE} of '{database}' (if it was dropped, \
@@ -156,14 +167,14 @@ impl<'a> OffsetTable<'a> {
 
     async fn execute(&self, sql: &str) -> Result<Bytes, Error> {
         let query = || async { read_body(self.client.sql(sql, "json").await?).await };
-        retry::until_definitive("reading the offsets", query).await
+        self.destination.retry("reading the offsets", query).await
     }
 }
 
 /// Returns the identity of the server's cluster, which a restore changes.
-async fn cluster_hash(client: &Client) -> anyhow::Result<String> {
-    let ping = || client.send(Method::GET, "/ping", &[], &[], "");
-    let response = retry::until_definitive("ping", ping).await?;
+async fn cluster_hash(destination: &Destination) -> anyhow::Result<String> {
+    let ping = || destination.client.send(Method::GET, "/ping", &[], &[], "");
+    let response = destination.retry("ping", ping).await?;
     let hash = response.headers().get("alluvium-cluster-hash");
     let hash =
         hash.context("unexpected response to /ping: check that --url is an alluvium node")?;

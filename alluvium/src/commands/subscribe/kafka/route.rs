@@ -1,5 +1,6 @@
 //! The value of `--topic` for Kafka: `TOPIC=DB[.TABLE][?OPTIONS]`.
 
+use std::collections::HashSet;
 use std::str::FromStr;
 
 use ingest::line_protocol::Precision;
@@ -9,13 +10,24 @@ use model::schema::{TIME_COLUMN, validate_database_name, validate_name};
 const MAX_TOPIC_BYTES: usize = 249;
 
 /// A topic and the target of its records.
-pub(super) struct Route {
+pub struct Route {
     pub(super) topic: String,
     pub(super) database: String,
     /// The table for JSON, or `None` for line protocol.
     pub(super) table: Option<String>,
     /// Parameters of the write route, as (name, value).
     pub(super) options: Vec<(String, String)>,
+}
+
+impl Route {
+    /// Returns a topic that `routes` would write to the same target twice.
+    pub fn find_duplicate(routes: &[Route]) -> Option<&str> {
+        let mut seen = HashSet::new();
+        routes
+            .iter()
+            .find(|route| !seen.insert((&route.topic, &route.database, &route.table)))
+            .map(|route| route.topic.as_str())
+    }
 }
 
 impl FromStr for Route {

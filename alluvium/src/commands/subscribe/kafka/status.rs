@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use client::RejectedLines;
-use kafka::{Event, PartitionFetch};
+use kafka::{Event, KafkaUrl, PartitionFetch};
 use server::telemetry::log_limiter::LogLimiter;
 
-use crate::commands::subscribe::args::Broker;
-use crate::commands::subscribe::report::{LOG_WINDOW, report, report_limited};
+use crate::commands::subscribe::report::{LOG_WINDOW, Reporter};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Prints the status of one topic at a limited rate.
 pub(super) struct Status<'a> {
     topic: &'a str,
-    broker: &'a Broker,
+    broker: &'a KafkaUrl,
+    reporter: Reporter,
     retries: LogLimiter,
     rejections: LogLimiter,
     /// The lag of each partition after its last commit.
@@ -28,10 +28,11 @@ pub(super) struct Status<'a> {
 }
 
 impl<'a> Status<'a> {
-    pub(super) fn new(topic: &'a str, broker: &'a Broker) -> Status<'a> {
+    pub(super) fn new(topic: &'a str, broker: &'a KafkaUrl, reporter: Reporter) -> Status<'a> {
         Status {
             topic,
             broker,
+            reporter,
             retries: LogLimiter::new(LOG_WINDOW),
             rejections: LogLimiter::new(LOG_WINDOW),
             lags: RefCell::default(),
@@ -50,18 +51,18 @@ impl<'a> Status<'a> {
                 for partition in &partitions {
                     lags.entry(*partition).or_default();
                 }
-                report(&format!(
+                self.reporter.report(&format!(
                     "subscribed to '{topic}' on {broker}: partitions {partitions:?} of {total}"
                 ));
             }
-            Event::Recreated => report(&format!(
+            Event::Recreated => self.reporter.report(&format!(
                 "warning: topic '{topic}' was re-created; reading the new topic from its start"
             )),
             Event::Moved {
                 partition,
                 from,
                 to,
-            } if to > from => report(&format!(
+            } if to > from => self.reporter.report(&format!(
                 "warning: offsets {from} to {} of '{topic}' partition {partition} expired before \
                  they were read, and are lost: raise the retention of the topic",
                 to - 1
@@ -70,13 +71,13 @@ impl<'a> Status<'a> {
                 partition,
                 from,
                 to,
-            } => report(&format!(
+            } => self.reporter.report(&format!(
                 "warning: offset {from} of '{topic}' partition {partition} is no longer valid; \
                  reading again from offset {to}"
             )),
             Event::Retrying(error) => {
                 let line = format!("could not read topic '{topic}': {error}; retrying");
-                report_limited(&self.retries, &line);
+                self.reporter.report_limited(&self.retries, &line);
             }
         }
     }
@@ -92,7 +93,7 @@ impl<'a> Status<'a> {
                 "rejected a record on '{}': {}",
                 self.topic, line.error_message
             );
-            report_limited(&self.rejections, &line);
+            self.reporter.report_limited(&self.rejections, &line);
         }
     }
 
@@ -127,7 +128,7 @@ impl<'a> Status<'a> {
             self.rejected_lines.get()
         );
         if last.as_ref().is_none_or(|(_, text)| *text != line) {
-            report(&line);
+            self.reporter.report(&line);
             *last = Some((Instant::now(), line));
         }
     }

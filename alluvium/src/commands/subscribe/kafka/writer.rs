@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use client::{Client, Error, RejectedLines};
+use client::{Error, RejectedLines};
 use http::StatusCode;
 use ingest::framed::Frame;
 use ingest::line_protocol::MAX_ORIGINAL_LINE_BYTES;
@@ -14,7 +14,7 @@ use kafka::{Batch, PartitionFetch};
 
 use super::route::Route;
 use super::status::Status;
-use crate::commands::subscribe::retry::{self, JSON_PATH};
+use crate::commands::subscribe::destination::{Destination, JSON_PATH};
 
 /// A body is sent once it has this size.
 const BODY_BYTES: usize = 1 << 20;
@@ -26,7 +26,7 @@ const MAX_BATCH_BYTES: usize = 64 << 20;
 
 /// Writes the records of one route.
 pub(super) struct Writer<'a> {
-    client: &'a Client,
+    destination: &'a Destination,
     status: &'a Status<'a>,
     path: &'static str,
     parameters: Vec<(&'a str, &'a str)>,
@@ -36,7 +36,11 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(client: &'a Client, route: &'a Route, status: &'a Status<'a>) -> Writer<'a> {
+    pub(super) fn new(
+        destination: &'a Destination,
+        route: &'a Route,
+        status: &'a Status<'a>,
+    ) -> Writer<'a> {
         let table = route.table.as_deref();
         let mut parameters = vec![("db", route.database.as_str()), ("framed", "true")];
         parameters.extend(table.map(|table| ("table", table)));
@@ -47,7 +51,7 @@ impl<'a> Writer<'a> {
                 .map(|(name, value)| (&**name, &**value)),
         );
         Writer {
-            client,
+            destination,
             status,
             path: table.map_or("/api/v3/write_lp", |_| JSON_PATH),
             uses_keys: parameters.iter().any(|(name, _)| *name == "key_tag"),
@@ -136,12 +140,15 @@ impl<'a> Writer<'a> {
     async fn send(&self, body: Bytes) -> Result<(), Error> {
         let mut pending = vec![body];
         while let Some(body) = pending.pop().filter(|body| !body.is_empty()) {
-            let response =
-                match retry::write(self.client, self.path, &self.parameters, body.clone()).await {
-                    Ok(()) => continue,
-                    Err(Error::Rejected(response)) => response,
-                    Err(error) => return Err(error),
-                };
+            let response = match self
+                .destination
+                .write(self.path, &self.parameters, body.clone())
+                .await
+            {
+                Ok(()) => continue,
+                Err(Error::Rejected(response)) => response,
+                Err(error) => return Err(error),
+            };
 
             if response.status == StatusCode::BAD_REQUEST
                 && let Some(rejected) = RejectedLines::parse(&response.body)

@@ -6,6 +6,7 @@
 
 mod writer;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -19,9 +20,9 @@ use server::topic::TopicTemplate;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use self::writer::Writer;
-use super::args::{CERTIFICATE_HINT, SubscribeArgs};
-use super::report::{LOG_WINDOW, report, report_limited};
-use crate::exit::ExitError;
+use super::destination::Destination;
+use super::error::BrokerError;
+use super::report::{LOG_WINDOW, Reporter};
 
 /// The largest packet that MQTT can encode. A message that the client refused to read would be
 /// delivered again for ever, whereas one that the server rejects is acknowledged.
@@ -44,11 +45,29 @@ static RETAINED_LIMITER: LogLimiter = LogLimiter::new(LOG_WINDOW);
 /// A received message and its share of [`MAX_QUEUED_BYTES`].
 type QueuedMessage<'a> = (Publish, SemaphorePermit<'a>);
 
-/// Stores messages, and reconnects until a failure is permanent.
-pub(super) async fn subscribe(broker: &MqttUrl, args: &SubscribeArgs) -> anyhow::Result<()> {
-    let templates: Vec<TopicTemplate> = args.topics()?;
-    let writer = Writer::new(args.server.client()?, &templates);
-    let options = broker_options(broker, &templates, args)?;
+/// The topics to subscribe to, and their broker.
+pub struct MqttSource {
+    /// The broker, with the user and the password.
+    pub url: MqttUrl,
+    /// The TLS settings, if the URL requires TLS.
+    pub tls: Option<Arc<rustls::ClientConfig>>,
+    /// The topics and their tables.
+    pub templates: Vec<TopicTemplate>,
+    /// The id under which the broker keeps the session. The default is derived from the topics.
+    pub client_id: Option<String>,
+    /// Whether retained messages are stored, which the broker sends again at every start.
+    pub stores_retained: bool,
+}
+
+/// Stores messages, and reconnects after a failure.
+///
+/// # Errors
+///
+/// Returns only once a failure is permanent, for example with a [`BrokerError`].
+pub async fn subscribe(source: &MqttSource, destination: &Destination) -> anyhow::Result<()> {
+    let reporter = destination.reporter;
+    let writer = Writer::new(destination, &source.templates);
+    let options = broker_options(source);
     let mut has_subscribed = false;
     loop {
         // An acknowledgement is valid only on the connection that delivered its message, so each
@@ -60,51 +79,48 @@ pub(super) async fn subscribe(broker: &MqttUrl, args: &SubscribeArgs) -> anyhow:
 
         let (error, ()) = tokio::try_join!(
             receive_messages(
-                args,
-                &templates,
+                source,
+                reporter,
                 &client,
                 events,
                 &mut has_subscribed,
                 sender,
                 &queued_bytes
             ),
-            store_messages(args, &writer, &client, receiver),
+            store_messages(source, reporter, &writer, &client, receiver),
         )?;
 
         let reason = format!(
             "connection to {} failed: {}",
-            args.broker,
+            source.url,
             root_cause(&error)
         );
-        if let Some(hint) = permanent_error_hint(&error).filter(|_| !has_subscribed) {
-            return Err(ExitError::Unreachable(format!("{reason}\n  hint: {hint}")).into());
+        if !has_subscribed {
+            ensure_transient(&error, &reason)?;
         }
-        report(&format!("{reason}; retrying"));
+        reporter.report(&format!("{reason}; retrying"));
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-fn broker_options(
-    broker: &MqttUrl,
-    templates: &[TopicTemplate],
-    args: &SubscribeArgs,
-) -> anyhow::Result<MqttOptions> {
-    let client_id = args.client_id.clone();
-    let client_id = client_id.unwrap_or_else(|| default_client_id(templates));
+fn broker_options(source: &MqttSource) -> MqttOptions {
+    let broker = &source.url;
+    let client_id = source
+        .client_id
+        .clone()
+        .unwrap_or_else(|| default_client_id(&source.templates));
     let mut options = MqttOptions::new(client_id, broker.host.as_str(), broker.port);
     options
         .set_clean_session(false)
         .set_manual_acks(true)
         .set_max_packet_size(MAX_PACKET_BYTES, MAX_PACKET_BYTES);
     if !broker.username.is_empty() {
-        let password = args.broker_password.as_ref().unwrap_or(&broker.password);
-        options.set_credentials(broker.username.as_str(), password.as_str());
+        options.set_credentials(broker.username.as_str(), broker.password.as_str());
     }
-    if broker.uses_tls {
-        let tls = args.broker_tls()?;
+    if let Some(tls) = source.tls.clone() {
         options.set_transport(Transport::Tls(TlsConfiguration::Rustls(tls)));
     }
-    Ok(options)
+    options
 }
 
 /// Returns an id that is the same after a restart, and differs between subscribers to different
@@ -119,21 +135,22 @@ fn default_client_id(templates: &[TopicTemplate]) -> String {
     format!("alluvium{:015x}", hash >> 4)
 }
 
-/// Returns the remedy for a failure that reconnecting does not cure.
-fn permanent_error_hint(error: &ConnectionError) -> Option<&'static str> {
+/// Fails with `reason` if reconnecting does not cure `error`.
+fn ensure_transient(error: &ConnectionError, reason: &str) -> Result<(), BrokerError> {
     match error {
-        ConnectionError::ConnectionRefused(ConnectReturnCode::ServiceUnavailable) => None,
-        ConnectionError::ConnectionRefused(_) => {
-            Some("check the user in the URL, ALLUVIUM_BROKER_PASSWORD and --client-id")
+        ConnectionError::ConnectionRefused(ConnectReturnCode::ServiceUnavailable) => Ok(()),
+        ConnectionError::ConnectionRefused(_) => Err(BrokerError::Authentication(reason.into())),
+        _ if CertificateProblem::of(error).is_some() => {
+            Err(BrokerError::Certificate(reason.into()))
         }
-        _ => CertificateProblem::of(error).map(|_| CERTIFICATE_HINT),
+        _ => Ok(()),
     }
 }
 
 /// Connects, subscribes and queues messages. Returns the error that ends the connection.
 async fn receive_messages<'a>(
-    args: &SubscribeArgs,
-    templates: &[TopicTemplate],
+    source: &MqttSource,
+    reporter: Reporter,
     client: &AsyncClient,
     mut events: EventLoop,
     has_subscribed: &mut bool,
@@ -150,24 +167,24 @@ async fn receive_messages<'a>(
         match packet {
             // Subscribing again would deliver the retained messages again.
             Packet::ConnAck(ack) if ack.session_present && *has_subscribed => {
-                report(&format!("reconnected to {}", args.broker));
+                reporter.report(&format!("reconnected to {}", source.url));
             }
             Packet::ConnAck(_) => {
-                let filters = templates.iter().map(TopicTemplate::filter);
+                let filters = source.templates.iter().map(TopicTemplate::filter);
                 let filters = filters.map(|filter| SubscribeFilter::new(filter, QoS::AtLeastOnce));
                 client.subscribe_many(filters).await?;
             }
             Packet::SubAck(ack) => {
-                for (template, code) in templates.iter().zip(ack.return_codes) {
+                for (template, code) in source.templates.iter().zip(ack.return_codes) {
                     let filter = template.filter();
                     match code {
                         SubscribeReasonCode::Failure => bail!(
                             "the broker refused the subscription to '{filter}': check its access \
                              control list"
                         ),
-                        SubscribeReasonCode::Success(qos) => report(&format!(
+                        SubscribeReasonCode::Success(qos) => reporter.report(&format!(
                             "subscribed to '{filter}' on {} with QoS {}",
-                            args.broker, qos as u8
+                            source.url, qos as u8
                         )),
                     }
                 }
@@ -186,7 +203,8 @@ async fn receive_messages<'a>(
 
 /// Writes and acknowledges the queued messages in order, until the queue is closed and empty.
 async fn store_messages(
-    args: &SubscribeArgs,
+    source: &MqttSource,
+    reporter: Reporter,
     writer: &Writer<'_>,
     client: &AsyncClient,
     mut queue: mpsc::Receiver<QueuedMessage<'_>>,
@@ -196,11 +214,11 @@ async fn store_messages(
         let mut messages: Vec<&Publish> = Vec::with_capacity(batch.len());
         for (message, _) in &batch {
             // The broker sets the flag only on an old message that it sends for a new subscription.
-            if message.retain && !args.retained {
+            if message.retain && !source.stores_retained {
                 let topic = &message.topic;
                 let line =
                     format!("skipped the retained message on '{topic}': --retained stores it");
-                report_limited(&RETAINED_LIMITER, &line);
+                reporter.report_limited(&RETAINED_LIMITER, &line);
             } else {
                 messages.push(message);
             }

@@ -2,27 +2,29 @@
 //! rejected.
 
 use bytes::Bytes;
-use client::{Client, Error, ErrorResponse, RejectedLines};
+use client::{Error, ErrorResponse, RejectedLines};
 use futures::{StreamExt, TryStreamExt};
 use rumqttc::Publish;
 use server::topic::{Bodies, TopicTemplate, group_by_topic, wrap_bare_value};
 
 use super::REJECTION_LIMITER;
-use crate::commands::subscribe::report::report_limited;
-use crate::commands::subscribe::retry::{self, JSON_PATH};
+use crate::commands::subscribe::destination::{Destination, JSON_PATH};
 
 /// Maximum number of topics that are written at the same time.
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 
 /// Maps messages to tables and writes them.
 pub(super) struct Writer<'a> {
-    client: Client,
+    destination: &'a Destination,
     templates: &'a [TopicTemplate],
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(client: Client, templates: &'a [TopicTemplate]) -> Writer<'a> {
-        Writer { client, templates }
+    pub(super) fn new(destination: &'a Destination, templates: &'a [TopicTemplate]) -> Writer<'a> {
+        Writer {
+            destination,
+            templates,
+        }
     }
 
     /// Returns once every message is durable, or rejected and reported.
@@ -47,7 +49,9 @@ impl<'a> Writer<'a> {
             // The session may still hold the subscriptions of an earlier run.
             let count = payloads.len();
             let line = format!("skipped {count} messages on '{topic}': no --topic matches");
-            report_limited(&REJECTION_LIMITER, &line);
+            self.destination
+                .reporter
+                .report_limited(&REJECTION_LIMITER, &line);
             return Ok(());
         };
 
@@ -70,7 +74,9 @@ impl<'a> Writer<'a> {
                 Some(Rejection::Body(_)) if messages.len() > 1 => bodies.split(messages),
                 Some(Rejection::Body(reason) | Rejection::Records(reason)) => {
                     let line = format!("rejected a message on '{topic}': {reason}");
-                    report_limited(&REJECTION_LIMITER, &line);
+                    self.destination
+                        .reporter
+                        .report_limited(&REJECTION_LIMITER, &line);
                 }
             }
         }
@@ -83,7 +89,7 @@ impl<'a> Writer<'a> {
         parameters: &[(&str, &str)],
         body: Bytes,
     ) -> Result<Option<Rejection>, Error> {
-        match retry::write(&self.client, JSON_PATH, parameters, body).await {
+        match self.destination.write(JSON_PATH, parameters, body).await {
             Ok(()) => Ok(None),
             Err(Error::Rejected(response))
                 if matches!(response.status.as_u16(), 400 | 413 | 414 | 422 | 431) =>
