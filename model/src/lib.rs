@@ -16,7 +16,7 @@
 //! | [`cutoffs`] | [`Cutoffs`], the retention cutoffs of databases and tables |
 //! | [`dropped`] | [`DroppedObject`], a drop or a shortened retention that can be undone |
 //! | [`duplicates`] | Detects rows of a file or statement that would overwrite each other |
-//! | [`period`] | The text form of retention periods |
+//! | [`time`] | Units of time; durations, ISO 8601 times and zones as text |
 //! | [`view`] | Materialized views and the schema of their state |
 //! | [`escape`] | Escaping for programs that write line protocol |
 //! | [`keyed_hash`](mod@keyed_hash) | Flooding-resistant hash for in-memory hash tables |
@@ -32,12 +32,12 @@ pub mod error;
 pub mod escape;
 pub mod ids;
 pub mod keyed_hash;
-pub mod period;
 pub mod point;
 pub mod policy;
 pub mod prefetch;
 pub mod schema;
 pub mod table_change;
+pub mod time;
 pub mod view;
 
 pub use batch::{Bitmap, FieldColumn, PointBatch, Strings, Values};

@@ -56,7 +56,6 @@ pub use output::formats::{Encoder, Format};
 pub use runtime::context::Lag;
 pub use runtime::metrics::Metrics;
 pub use runtime::result_stream::{QuerySummary, RESULT_CHANNEL_CAPACITY, ResultStream};
-pub use sql::functions::time_bucket::parse_duration_nanos;
 pub use sql::runtime::accounting;
 pub use sql::session_zone::{self, TimeZone};
 pub use sql::syntax::column_names;

@@ -2,7 +2,7 @@
 
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 use model::Timestamp;
-use model::period::{PeriodError, parse_period};
+use model::time::{self, DurationError, Units};
 
 use super::cursor::TokenCursor;
 use super::table_syntax::is_at_query;
@@ -92,16 +92,13 @@ fn parse_duration(cursor: &mut TokenCursor<'_>, min_ns: i64) -> Result<i64> {
     cursor.consume_keyword("INTERVAL");
     let error = cursor.expected_error("a quoted duration from '1s' to '1y', such as '30s' or '5m'");
     let text = cursor.parse_literal().unwrap_or_default();
-    let nanos = match parse_period(&text) {
-        Ok(Some(nanos))
-        | Err(PeriodError::Ambiguous {
-            as_minutes_ns: nanos,
-        }) => Some(nanos),
-        _ => (text.trim_end_matches(char::is_alphabetic).trim() == "0").then_some(0),
-    };
-    nanos
-        .filter(|nanos| (min_ns..=MAX_DURATION_NS).contains(nanos))
-        .ok_or(error)
+    match time::parse_duration(&text, Units::Standard) {
+        Ok(nanos) if (min_ns..=MAX_DURATION_NS).contains(&nanos) => Ok(nanos),
+        Err(reason @ DurationError::Ambiguous(_)) => {
+            Err(Error::sql(format!("invalid duration '{text}': {reason}")))
+        }
+        _ => Err(error),
+    }
 }
 
 fn parse_labels(cursor: &mut TokenCursor<'_>) -> Result<Vec<String>> {

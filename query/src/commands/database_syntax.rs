@@ -2,7 +2,7 @@
 
 use datafusion::sql::sqlparser::tokenizer::Token;
 use model::DatabaseOption;
-use model::period::{PeriodError, parse_period};
+use model::time::{self, DurationError, Units};
 
 use super::cursor::TokenCursor;
 use crate::Result;
@@ -38,10 +38,10 @@ pub(super) fn parse_settings(
                 .options
                 .push(DatabaseOption::StrictSchema(is_strict));
         } else if consume_name(cursor, "future_limit")? {
-            let limit_ns = parse_limit(cursor)?;
+            let limit_ns = parse_limit(cursor, "future_limit", Units::Standard)?;
             settings.options.push(DatabaseOption::FutureLimit(limit_ns));
         } else if consume_name(cursor, "tier_after")? {
-            let age_ns = parse_limit(cursor)?;
+            let age_ns = parse_limit(cursor, "tier_after", Units::Standard)?;
             settings.options.push(DatabaseOption::TierAfter(age_ns));
         } else {
             return Err(cursor.expected_error(if is_new {
@@ -68,44 +68,27 @@ pub(super) fn consume_name(cursor: &mut TokenCursor<'_>, name: &str) -> Result<b
     Ok(is_next)
 }
 
-/// Parses a word or a literal with `parse`.
-fn parse_value<T>(
-    cursor: &mut TokenCursor<'_>,
-    expected: &str,
-    parse: impl FnOnce(&str) -> Option<T>,
-) -> Result<T> {
-    let error = cursor.expected_error(expected);
-    let text = cursor.next_word().or_else(|| cursor.parse_literal());
-    text.as_deref().and_then(parse).ok_or(error)
-}
-
 fn parse_bool(cursor: &mut TokenCursor<'_>) -> Result<bool> {
-    parse_value(cursor, "true or false", |text| {
-        text.to_ascii_lowercase().parse().ok()
-    })
-}
-
-/// Parses a retention period in nanoseconds, where `None` is unlimited. A mistake removes rows, so
-/// the unit `m` is rejected.
-pub(super) fn parse_retention_period(cursor: &mut TokenCursor<'_>) -> Result<Option<i64>> {
-    let error = cursor.expected_error("a duration such as '90d', '6 months' or '1y', or none");
+    let error = cursor.expected_error("true or false");
     let text = cursor.next_word().or_else(|| cursor.parse_literal());
-    match parse_period(text.as_deref().unwrap_or_default()) {
-        Ok(period) => Ok(period),
-        Err(PeriodError::Invalid) => Err(error),
-        Err(ambiguous) => Err(Error::sql(format!(
-            "invalid retention '{}': {ambiguous}",
-            text.unwrap_or_default()
-        ))),
-    }
+    text.and_then(|text| text.to_ascii_lowercase().parse().ok())
+        .ok_or(error)
 }
 
-/// Parses a duration in nanoseconds, where `None` is unlimited and `m` means minutes.
-fn parse_limit(cursor: &mut TokenCursor<'_>) -> Result<Option<i64>> {
-    let expected = "a duration such as '90d', or none";
-    parse_value(cursor, expected, |text| match parse_period(text) {
-        Ok(period) => Some(period),
-        Err(PeriodError::Ambiguous { as_minutes_ns }) => Some(Some(as_minutes_ns)),
-        Err(PeriodError::Invalid) => None,
+/// Parses a retention period in nanoseconds, where `None` is unlimited.
+pub(super) fn parse_retention_period(cursor: &mut TokenCursor<'_>) -> Result<Option<i64>> {
+    parse_limit(cursor, "retention", Units::Retention)
+}
+
+/// Parses the value of `option` in nanoseconds, where `None` is unlimited.
+fn parse_limit(cursor: &mut TokenCursor<'_>, option: &str, units: Units) -> Result<Option<i64>> {
+    let error = cursor.expected_error("a duration such as '90d', '6 months' or '1y', or none");
+    let text = cursor
+        .next_word()
+        .or_else(|| cursor.parse_literal())
+        .unwrap_or_default();
+    time::parse_limit(&text, units).map_err(|reason| match reason {
+        DurationError::Ambiguous(_) => Error::sql(format!("invalid {option} '{text}': {reason}")),
+        DurationError::Invalid | DurationError::TooLong => error,
     })
 }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::{Cluster, Token, TokenHash};
-use model::period::{PeriodError, parse_period};
+use model::time::{DurationError, Units, parse_duration};
 use model::{ErrorKind, Timestamp};
 use rand::TryRngCore;
 use rand::rngs::OsRng;
@@ -241,11 +241,11 @@ pub fn read_reset_token(data_dir: &Path) -> Result<Option<Token>, Error> {
 
 /// Parses the lifetime of a token, such as `90d`, into nanoseconds. The unit `m` means minutes.
 pub fn parse_lifetime(text: &str) -> Result<i64, String> {
-    match parse_period(text) {
-        Ok(Some(nanos))
-        | Err(PeriodError::Ambiguous {
-            as_minutes_ns: nanos,
-        }) if nanos >= Timestamp::SECOND => Ok(nanos),
+    match parse_duration(text, Units::Standard) {
+        Ok(nanos) if nanos >= Timestamp::SECOND => Ok(nanos),
+        Err(reason @ DurationError::Ambiguous(_)) => {
+            Err(format!("invalid lifetime '{text:.64}': {reason}"))
+        }
         _ => Err(format!(
             "invalid lifetime '{text:.64}': use at least a second, such as 15min, 90d or 1y"
         )),

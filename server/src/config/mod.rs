@@ -483,7 +483,7 @@ mod tests {
             ("max_body_bytes = \"2GiB\"", "between 1 byte and 1GiB"),
             (
                 "query_timeout = \"213503982334601d\"",
-                "must be at most 1000years",
+                "must be at most 292 years",
             ),
             ("log = \"[\"", "'[' for '--log <FILTER>'"),
             ("log = \"\"", "'' for '--log <FILTER>'"),

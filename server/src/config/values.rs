@@ -6,6 +6,8 @@ use std::num::{IntErrorKind, NonZeroU32, ParseIntError};
 use std::str::FromStr;
 use std::time::Duration;
 
+use model::time::{DurationError, Units, format_duration, parse_duration};
+
 /// Optional setting value. The empty string parses as `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OptionalValue<T>(pub Option<T>);
@@ -226,24 +228,17 @@ impl fmt::Display for ByteCount {
 pub struct HumanDuration(pub Duration);
 
 impl FromStr for HumanDuration {
-    type Err = String;
+    type Err = DurationError;
 
-    fn from_str(text: &str) -> Result<HumanDuration, String> {
-        /// Upper limit that keeps `Instant` arithmetic from overflowing.
-        const MAX_DURATION: Duration = Duration::from_secs(1_000 * 366 * 86_400);
-        match humantime::parse_duration(text.trim()) {
-            Ok(duration) if duration <= MAX_DURATION => Ok(HumanDuration(duration)),
-            Ok(_) => Err("must be at most 1000years".to_owned()),
-            Err(e) => Err(format!(
-                "{e}; expected a duration such as 500ms, 5s or 1m 30s"
-            )),
-        }
+    fn from_str(text: &str) -> Result<HumanDuration, DurationError> {
+        let nanos = parse_duration(text, Units::Setting)?;
+        Ok(HumanDuration(Duration::from_nanos(nanos.unsigned_abs())))
     }
 }
 
 impl fmt::Display for HumanDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        humantime::format_duration(self.0).fmt(f)
+        format_duration(self.0.as_nanos().try_into().unwrap_or(i64::MAX)).fmt(f)
     }
 }
 

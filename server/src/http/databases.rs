@@ -15,9 +15,9 @@ use axum::response::{IntoResponse, Response};
 use cluster::{AuditEvent, Permission, Removal};
 use http::StatusCode;
 use influxql::latest_or_cached_catalog;
-use model::period::parse_period;
 use model::policy::FIRST_POLICY;
 use model::schema::validate_database_name;
+use model::time::{Units, parse_limit};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -59,7 +59,7 @@ impl CreateDatabaseRequest {
             return Ok(None);
         };
         let allowed = "use a duration such as 7d, 12h or 1month, or none; write minutes as min";
-        parse_period(text)
+        parse_limit(text, Units::Retention)
             .map_err(|_| ApiError::invalid_parameter("retention_period", text, allowed))
     }
 }

@@ -16,6 +16,7 @@ use http::{HeaderValue, StatusCode, header};
 use ingest::line_protocol::Precision;
 use ingest::mapping::{Mapping, TimeParser};
 use model::schema::{DEFAULT_DATABASE, quote_identifier};
+use model::time::{Units, parse_duration};
 use model::{Column, ColumnKind, ColumnType, TableSchema, Timestamp};
 use query::{AccessMode, Engine, Format, Parameter, ResultStream, RunOptions};
 use serde::Deserialize;
@@ -286,9 +287,9 @@ fn select_fields(
 
 /// Parses `every` into nanoseconds.
 fn parse_width(text: &str) -> Result<Option<i64>, RequestError> {
-    match query::parse_duration_nanos(text) {
+    match parse_duration(text, Units::Fixed) {
         _ if text.is_empty() => Ok(None),
-        Some(nanos) if nanos > 0 && nanos % Timestamp::SECOND == 0 => Ok(Some(nanos)),
+        Ok(nanos) if nanos > 0 && nanos % Timestamp::SECOND == 0 => Ok(Some(nanos)),
         _ => Err(bad_request(format!(
             "invalid every '{text:.64}': use whole seconds, such as 30s, 5m, 1h or 1d"
         ))),

@@ -24,6 +24,7 @@ use device_token::PublicKey;
 use http::{Method, StatusCode};
 use model::Timestamp;
 use model::schema::{ALERT_HISTORY_TABLE, validate_database_name, validate_name};
+use model::time::{SECOND, format_duration};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -214,10 +215,7 @@ fn parse_key(pem: &str) -> Result<IssuerKey, AdminError> {
 }
 
 fn to_json(issuer: &Issuer) -> Value {
-    let max_lifetime = match issuer.max_lifetime_s {
-        seconds if seconds % 86_400 == 0 => format!("{}d", seconds / 86_400),
-        seconds => humantime::format_duration(Duration::from_secs(seconds as u64)).to_string(),
-    };
+    let max_lifetime = format_duration(issuer.max_lifetime_s.saturating_mul(SECOND));
     json!({
         "name": issuer.name,
         "database": issuer.database,

@@ -12,7 +12,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use cluster::Clock;
@@ -179,9 +179,8 @@ impl ReloadableTls {
 /// issuers, so no CA is needed.
 fn validity_error(cert: &CertificateDer<'_>, now: Timestamp) -> Option<String> {
     let now = UnixTime::since_unix_epoch(Duration::from_nanos(now.0.try_into().ok()?));
-    let format_date = |time: UnixTime| {
-        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()))
-    };
+    let format_date =
+        |time: UnixTime| Timestamp::from_seconds(time.as_secs().cast_signed()).to_rfc3339();
     match verify_server_cert_signed_by_trust_anchor(
         &cert.try_into().ok()?,
         &RootCertStore::empty(),

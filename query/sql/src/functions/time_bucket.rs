@@ -23,6 +23,7 @@ use datafusion::logical_expr::{
 };
 use datafusion::optimizer::AnalyzerRule;
 use model::Timestamp;
+use model::time::{DurationError, Units, parse_duration};
 
 use super::buckets::{Alignment, Buckets};
 use crate::expr_util::rewrite_all_exprs;
@@ -323,18 +324,21 @@ pub(super) fn fixed_duration_nanos(value: &ScalarValue, function: &str) -> Resul
 /// Parses `5m`, `1h30m`, `60.000s`, `1mo` or Grafana's `1M` (one month), or PostgreSQL interval
 /// syntax.
 fn parse_interval(text: &str) -> Result<IntervalMonthDayNano> {
-    // Reject a number without a unit, which PostgreSQL reads as seconds and Arrow as months. Also
-    // reject fractional months, which have no fixed length and which Arrow would read as minutes.
-    let is_bare_number = text.trim().trim_end_matches('M').parse::<f64>().is_ok();
     let months = ["M", "mo"]
         .into_iter()
         .find_map(|unit| text.trim().strip_suffix(unit)?.parse::<i32>().ok());
-    let months = months.map(|months| IntervalMonthDayNano::new(months, 0, 0));
-    let parsed = months.or_else(|| parse_compact_interval(text)).or_else(|| {
-        parse_interval_month_day_nano(text)
-            .ok()
-            .filter(|_| !is_bare_number)
-    });
+    let parsed = match (months, parse_duration(text, Units::Fixed)) {
+        (Some(months), _) => Some(IntervalMonthDayNano::new(months, 0, 0)),
+        (None, Ok(nanoseconds)) => Some(IntervalMonthDayNano::new(0, 0, nanoseconds)),
+        // Arrow would read `M` as minutes.
+        (None, Err(error @ DurationError::Ambiguous(_))) => {
+            return exec_err!("invalid interval '{text}': {error}");
+        }
+        // PostgreSQL reads a number without a unit as seconds, and Arrow as months.
+        (None, Err(_)) if text.trim().parse::<f64>().is_ok() => None,
+        (None, Err(_)) => parse_interval_month_day_nano(text).ok(),
+    };
+
     match parsed {
         Some(i) if !is_positive(i) => {
             exec_err!("interval '{text}' must be positive")
@@ -342,56 +346,6 @@ fn parse_interval(text: &str) -> Result<IntervalMonthDayNano> {
         Some(i) => Ok(i),
         None => exec_err!("invalid interval '{text}'; write it as '5m', '1h30m' or '5 minutes'"),
     }
-}
-
-/// Parses a positive duration such as `90d` or `1h30m` into nanoseconds.
-pub fn parse_duration_nanos(text: &str) -> Option<i64> {
-    parse_compact_interval(text).map(|i| i.nanoseconds)
-}
-
-fn parse_compact_interval(text: &str) -> Option<IntervalMonthDayNano> {
-    let mut rest = text.trim();
-    let mut nanoseconds: i128 = 0;
-    while !rest.is_empty() {
-        let number_len = rest.len()
-            - rest
-                .trim_start_matches(|c: char| c.is_ascii_digit() || c == '.')
-                .len();
-        let (digits, tail) = rest.split_at(number_len);
-        let unit_len = tail.len() - tail.trim_start_matches(char::is_alphabetic).len();
-        let (unit, tail) = tail.split_at(unit_len);
-
-        let unit: i128 = match unit {
-            "ns" => 1,
-            "us" | "µs" => 1_000,
-            "ms" => 1_000_000,
-            "s" => 1_000_000_000,
-            "m" => 60_000_000_000,
-            "h" => 3_600_000_000_000,
-            "d" => 86_400_000_000_000,
-            "w" => 7 * 86_400_000_000_000,
-            _ => return None,
-        };
-
-        let (integer, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-        if integer.is_empty() || integer.len() > 18 || fraction.len() > 18 || fraction.contains('.')
-        {
-            return None;
-        }
-        nanoseconds += integer.parse::<i128>().ok()? * unit;
-        if !fraction.is_empty() {
-            nanoseconds +=
-                fraction.parse::<i128>().ok()? * unit / 10i128.pow(fraction.len() as u32);
-        }
-        rest = tail;
-    }
-
-    (nanoseconds > 0).then_some(())?;
-    Some(IntervalMonthDayNano::new(
-        0,
-        0,
-        i64::try_from(nanoseconds).ok()?,
-    ))
 }
 
 #[cfg(test)]
@@ -508,6 +462,8 @@ mod tests {
             "5x",
             "-5m",
             "1..5s",
+            "1 M",
+            "1h30M",
             "0s",
             "99999999999999999999s",
         ] {

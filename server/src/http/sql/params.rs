@@ -10,6 +10,7 @@ use flate2::read::MultiGzDecoder;
 use http::header::{ACCEPT, CONTENT_ENCODING};
 use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode};
+use model::time::{self, Units};
 use query::{AccessMode, Consistency, Engine, Format, Parameter, PartialResults, RunOptions};
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -247,7 +248,7 @@ fn parse_shallow(raw: &RawValue) -> serde_json::Result<Value> {
 
 /// Parses `5s`, `500ms`, or a number of seconds.
 fn parse_duration(text: &str) -> Option<Duration> {
-    if let Some(nanoseconds) = query::parse_duration_nanos(text) {
+    if let Ok(nanoseconds @ 1..) = time::parse_duration(text, Units::Standard) {
         return Some(Duration::from_nanos(nanoseconds as u64));
     }
     text.parse()

@@ -1,0 +1,18 @@
+//! Units of time, and the text forms of durations.
+
+mod duration;
+
+pub use self::duration::{DurationError, Units, format_duration, parse_duration, parse_limit};
+
+/// Nanoseconds in a microsecond.
+pub const MICROSECOND: i64 = 1_000;
+/// Nanoseconds in a millisecond.
+pub const MILLISECOND: i64 = 1_000 * MICROSECOND;
+/// Nanoseconds in a second.
+pub const SECOND: i64 = 1_000 * MILLISECOND;
+/// Nanoseconds in a minute.
+pub const MINUTE: i64 = 60 * SECOND;
+/// Nanoseconds in an hour.
+pub const HOUR: i64 = 60 * MINUTE;
+/// Nanoseconds in a day of 24 hours.
+pub const DAY: i64 = 24 * HOUR;
