@@ -15,6 +15,7 @@
 use std::sync::Arc;
 
 use model::Timestamp;
+use model::time::HOUR;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -27,7 +28,6 @@ const CATCH_UP_RATE: i64 = 24;
 /// Earliest plausible time (2020). A clock that reads earlier is not synchronized yet, and times
 /// persisted from it are ignored.
 const MIN_VALID_TIME: Timestamp = Timestamp(1_577_836_800_000_000_000);
-const HOUR: i64 = Timestamp::DAY / 24;
 /// Maximum gap since the persisted time that is trusted at once. An error within it expires at most
 /// that much data.
 const MAX_TRUSTED_GAP: i64 = HOUR;
@@ -125,6 +125,8 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicI64, Ordering};
 
+    use model::time::DAY;
+
     use super::*;
 
     #[test]
@@ -136,15 +138,15 @@ mod tests {
             Arc::new(move || Timestamp(clock.load(Ordering::Relaxed))),
             None,
         );
-        time.store(start + 10 * Timestamp::DAY, Ordering::Relaxed);
-        assert!(steady.now().0 < start + Timestamp::DAY);
+        time.store(start + 10 * DAY, Ordering::Relaxed);
+        assert!(steady.now().0 < start + DAY);
         time.store(500, Ordering::Relaxed);
         assert_eq!(steady.now(), Timestamp(500));
     }
 
     #[test]
     fn clock_that_boots_in_1970_does_not_delay_retention_once_synced() {
-        let now = Timestamp(MIN_VALID_TIME.0 + 2_000 * Timestamp::DAY);
+        let now = Timestamp(MIN_VALID_TIME.0 + 2_000 * DAY);
         let time = Arc::new(AtomicI64::new(1_000));
         let clock = time.clone();
         let first = SteadyClock::new(
@@ -165,13 +167,10 @@ mod tests {
     #[test]
     fn clock_synced_after_startup_is_rate_limited_too() {
         let persisted = MIN_VALID_TIME.0;
-        let hour = Timestamp::DAY / 24;
+        let hour = DAY / 24;
         for (synced_to, expected) in [
             (persisted + 2 * hour, persisted + 3 * hour),
-            (
-                persisted + 400 * Timestamp::DAY,
-                persisted + 2 * hour + Timestamp::DAY,
-            ),
+            (persisted + 400 * DAY, persisted + 2 * hour + DAY),
         ] {
             let time = Arc::new(AtomicI64::new(1_000));
             let clock = time.clone();
@@ -186,7 +185,7 @@ mod tests {
             );
             time.store(synced_to, Ordering::Relaxed);
             assert_eq!(steady.time_after(2 * hour), Timestamp(persisted + 2 * hour));
-            time.fetch_add(900 * Timestamp::DAY, Ordering::Relaxed);
+            time.fetch_add(900 * DAY, Ordering::Relaxed);
             assert_eq!(steady.time_after(3 * hour), Timestamp(expected));
         }
     }
@@ -194,8 +193,8 @@ mod tests {
     #[test]
     fn downtime_is_caught_up_at_one_day_per_hour() {
         let persisted = MIN_VALID_TIME;
-        let downtime = 48 * Timestamp::DAY;
-        let hour = Timestamp::DAY / 24;
+        let downtime = 48 * DAY;
+        let hour = DAY / 24;
         let steady = SteadyClock::new(
             Arc::new(move || Timestamp(persisted.0 + downtime)),
             Some(persisted),
@@ -203,7 +202,7 @@ mod tests {
         for (hours, days) in [(0, 0), (1, 1), (47, 47), (48, 48), (1_000, 48)] {
             assert_eq!(
                 steady.time_after(hours * hour),
-                Timestamp(persisted.0 + days * Timestamp::DAY),
+                Timestamp(persisted.0 + days * DAY),
                 "after {hours} hours"
             );
         }

@@ -5,10 +5,10 @@
 //! resulting guarantees. The formula must never change, or a replay after an upgrade would add rows.
 
 use model::Timestamp;
+use model::time::MILLISECOND;
 
-const MILLISECOND_NS: i64 = 1_000_000;
 const LANES: u64 = 16;
-const LANE_SLOTS: u64 = MILLISECOND_NS as u64 / LANES;
+const LANE_SLOTS: u64 = MILLISECOND as u64 / LANES;
 /// Coprime with `LANE_SLOTS`, so that records of one row use every slot before one is reused.
 const BLOCK_ROWS: u64 = 257;
 const LANE_BLOCKS: u64 = LANE_SLOTS / BLOCK_ROWS;
@@ -41,7 +41,7 @@ impl RecordOrigin {
         let slot = (block * BLOCK_ROWS + row % BLOCK_ROWS) % LANE_SLOTS;
         let fraction = (slot * LANES + partition % LANES) as i64;
 
-        let is_valid = (0..i64::MAX / MILLISECOND_NS).contains(&self.timestamp_ms);
-        is_valid.then(|| Timestamp(self.timestamp_ms * MILLISECOND_NS + fraction))
+        let is_valid = (0..i64::MAX / MILLISECOND).contains(&self.timestamp_ms);
+        is_valid.then(|| Timestamp(self.timestamp_ms * MILLISECOND + fraction))
     }
 }

@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::error::DecodeError;
 use crate::ids::DatabaseId;
+use crate::time::{DAY, SECOND};
 
 /// Nanoseconds since the Unix epoch (1970-01-01T00:00:00Z); negative for earlier times.
 #[derive(
@@ -23,24 +24,19 @@ use crate::ids::DatabaseId;
 pub struct Timestamp(pub i64);
 
 impl Timestamp {
-    /// Nanoseconds in a second.
-    pub const SECOND: i64 = 1_000_000_000;
-    /// Nanoseconds in a day.
-    pub const DAY: i64 = 86_400_000_000_000;
-
     /// Returns the timestamp `seconds` after the Unix epoch, or the nearest one that exists.
     pub fn from_seconds(seconds: i64) -> Timestamp {
-        Timestamp(seconds.saturating_mul(Self::SECOND))
+        Timestamp(seconds.saturating_mul(SECOND))
     }
 
     /// Returns the whole seconds since the Unix epoch, rounded down.
     pub fn seconds(self) -> i64 {
-        self.0.div_euclid(Self::SECOND)
+        self.0.div_euclid(SECOND)
     }
 
     /// Returns the UTC day of this timestamp, as days since 1970-01-01 (negative for earlier days).
     pub fn day(self) -> i32 {
-        self.0.div_euclid(Self::DAY) as i32
+        self.0.div_euclid(DAY) as i32
     }
 
     /// Formats the timestamp as RFC 3339 in UTC, with 0, 3, 6 or 9 fractional digits as needed.

@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::time::DAY;
 use model::{DatabaseId, Epoch, Expiries, LogIndex, ReplicaId, ShardId, TableId, Term, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -254,7 +255,7 @@ impl FileMeta {
 
 /// Returns the timestamps of a UTC day, given in days since the Unix epoch.
 pub(crate) fn times_of_day(day: i32) -> RangeInclusive<i64> {
-    let midnight = |day: i32| i128::from(day) * i128::from(Timestamp::DAY);
+    let midnight = |day: i32| i128::from(day) * i128::from(DAY);
     let clamp = |time: i128| time.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
     clamp(midnight(day))..=clamp(midnight(day) + midnight(1) - 1)
 }
@@ -807,7 +808,7 @@ pub(crate) mod tests {
 
     /// Returns metadata for a single-day file of table 1 with 100 rows.
     pub(crate) fn file(name: &str, day: i32, indexes: RangeInclusive<u64>) -> FileMeta {
-        let start = i64::from(day) * Timestamp::DAY;
+        let start = i64::from(day) * DAY;
         FileMeta {
             path: format!("parquet/default/phone/day={day}/{name}.parquet"),
             database: DatabaseId(1),
@@ -823,7 +824,7 @@ pub(crate) mod tests {
             tail_bytes: 100,
             tail_checksum: 3,
             min_time: start,
-            max_time: start + Timestamp::DAY - 1,
+            max_time: start + DAY - 1,
             min_key: b"\x01a\x00\x00".to_vec(),
             max_key: b"\x01b\xff\x00\x00".to_vec(),
             schema_version: 2,

@@ -37,7 +37,7 @@ const ADVANCE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Interval in nanoseconds at which the time is persisted. This happens even without any retention,
 /// because the clock may already be wrong when the first retention is set.
-const PERSIST_INTERVAL_NS: i64 = Timestamp::DAY / 144;
+const PERSIST_INTERVAL_NS: i64 = model::time::DAY / 144;
 
 /// Timeout for reading another node's clock.
 const CLOCK_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);

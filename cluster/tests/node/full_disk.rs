@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use cluster::Error;
+use model::time::DAY;
 
 use super::*;
 
@@ -205,7 +206,7 @@ async fn node_with_a_full_metadata_log_starts_and_serves_reads() {
         .await
         .unwrap();
     node.catalog_service()
-        .set_retention(DATABASE, Some(Timestamp::DAY), cluster::Removal::Immediate)
+        .set_retention(DATABASE, Some(DAY), cluster::Removal::Immediate)
         .await
         .unwrap();
 
@@ -240,7 +241,7 @@ async fn node_with_a_full_metadata_log_starts_and_serves_reads() {
     node.shutdown().await;
     drop(node);
     let later = ClusterOptions {
-        clock: Arc::new(|| Timestamp(NOW.0 + Timestamp::DAY / 48)),
+        clock: Arc::new(|| Timestamp(NOW.0 + DAY / 48)),
         ..options(&disk)
     };
     let node = Cluster::start(later).await.unwrap();

@@ -2,6 +2,7 @@
 
 use cluster::ApplyOutcome;
 use futures::future::join_all;
+use model::time::DAY;
 
 use super::*;
 
@@ -201,7 +202,7 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
         .unwrap();
     node.maintenance_service().flush(None).await.unwrap();
 
-    let week = 7 * Timestamp::DAY;
+    let week = 7 * DAY;
     node.catalog_service()
         .set_retention(DATABASE, Some(week), cluster::Removal::Immediate)
         .await
@@ -213,7 +214,7 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
     node.shutdown().await;
 
     let ahead = ClusterOptions {
-        clock: Arc::new(|| Timestamp(NOW.0 + 400 * Timestamp::DAY)),
+        clock: Arc::new(|| Timestamp(NOW.0 + 400 * DAY)),
         ..options(&disk)
     };
     let node = Cluster::start(ahead).await.unwrap();
@@ -232,7 +233,7 @@ async fn startup_with_a_clock_far_ahead_neither_expires_nor_rejects_rows() {
     for database in node.catalog().databases.values() {
         let cutoff = node.metadata().retention_cutoff(database).unwrap();
         assert!(
-            cutoff.0 < NOW.0 - week + Timestamp::DAY,
+            cutoff.0 < NOW.0 - week + DAY,
             "{} rejects rows older than {cutoff:?}",
             database.name
         );

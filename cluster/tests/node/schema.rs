@@ -2,6 +2,7 @@
 
 use cluster::{Error, Permission, Token, TokenHash};
 use model::schema::SchemaError;
+use model::time::DAY;
 use model::{ColumnKind, ErrorKind, Timestamp};
 
 use super::*;
@@ -481,13 +482,13 @@ async fn creating_a_database_advances_only_its_own_retention_cutoff() {
     .unwrap();
     let first = node
         .catalog_service()
-        .create_database("first", None, Some(Timestamp::DAY))
+        .create_database("first", None, Some(DAY))
         .await
         .unwrap();
     let before = node.metadata().retention_cutoff(&first).unwrap();
     let second = node
         .catalog_service()
-        .create_database("second", None, Some(Timestamp::DAY))
+        .create_database("second", None, Some(DAY))
         .await
         .unwrap();
     assert!(node.metadata().retention_cutoff(&second) > Some(before));

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use cluster::rpc::ConnectionClass;
+use model::time::DAY;
 
 use super::*;
 
@@ -31,7 +32,7 @@ async fn retention_change_waits_only_once_for_a_leaderless_shard() {
     let mut cluster = TestCluster::new(&["storage"; 3], 3);
     cluster.replicas = Some(1);
     cluster.start(&[0, 1, 2], Some(3)).await;
-    let week = Some(7 * Timestamp::DAY);
+    let week = Some(7 * DAY);
     for i in 0..10 {
         cluster
             .node(0)
@@ -45,11 +46,8 @@ async fn retention_change_waits_only_once_for_a_leaderless_shard() {
     let node = cluster.node(1).clone();
     let result = tokio::time::timeout(
         TIMEOUT,
-        node.catalog_service().set_retention(
-            "fleet-0",
-            Some(Timestamp::DAY),
-            cluster::Removal::Immediate,
-        ),
+        node.catalog_service()
+            .set_retention("fleet-0", Some(DAY), cluster::Removal::Immediate),
     )
     .await;
     result
@@ -59,7 +57,7 @@ async fn retention_change_waits_only_once_for_a_leaderless_shard() {
     assert!(
         node.metadata()
             .retention_cutoff(&database)
-            .is_some_and(|cutoff| cutoff.0 > NOW.0 - 2 * Timestamp::DAY),
+            .is_some_and(|cutoff| cutoff.0 > NOW.0 - 2 * DAY),
         "{database:?}"
     );
 }
@@ -88,7 +86,7 @@ async fn retention_removed_during_a_process_pause_expires_nothing() {
     let database = cluster
         .node(0)
         .catalog_service()
-        .create_database(DATABASE, None, Some(Timestamp::DAY))
+        .create_database(DATABASE, None, Some(DAY))
         .await
         .unwrap();
     assert!(ON_NEXT_CLOCK_READ.take().is_none(), "the clock was read");

@@ -1,5 +1,6 @@
 //! Replica moves, node removal and replacement of lost replicas.
 
+use model::time::DAY;
 use storage::scan::ScanDirection;
 
 use super::*;
@@ -213,14 +214,7 @@ async fn running_query_completes_after_its_shard_moves_away() {
     node.router()
         .write(
             shard,
-            shard_write(
-                node,
-                &table,
-                0,
-                "phone-0",
-                &[(0, 1.0), (-Timestamp::DAY, 2.0)],
-            )
-            .1,
+            shard_write(node, &table, 0, "phone-0", &[(0, 1.0), (-DAY, 2.0)]).1,
         )
         .await
         .unwrap();

@@ -4,6 +4,7 @@
 //! one name to have readings in several units at one time.
 
 use model::Timestamp;
+use model::time::SECOND;
 
 use super::rows::{Role, Row, ValueKind};
 use crate::line_protocol::line_error::LineError;
@@ -13,9 +14,8 @@ use crate::mapping::scale_decimal;
 /// The tags of a resolved record.
 pub(super) const SENML_TAGS: [&str; 2] = ["name", "unit"];
 
-const SECOND_NS: i64 = 1_000_000_000;
 /// Earlier times are relative to the present.
-const MIN_ABSOLUTE_NS: i64 = (1 << 28) * SECOND_NS;
+const MIN_ABSOLUTE_NS: i64 = (1 << 28) * SECOND;
 
 /// The time of a SenML record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,7 +137,7 @@ impl Label {
     fn nanoseconds(&self) -> Result<i64, LineError> {
         let scaled = self
             .number()
-            .and_then(|_| scale_decimal(&self.text, SECOND_NS));
+            .and_then(|_| scale_decimal(&self.text, SECOND));
         scaled.ok_or_else(invalid_time)
     }
 

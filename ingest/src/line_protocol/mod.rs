@@ -53,6 +53,7 @@ use std::sync::Arc;
 
 use cluster::{Access, ShardMap};
 use model::schema::{ColumnChange, NewColumn};
+use model::time::DAY;
 use model::{Cutoffs, DatabaseSchema, PointBatch, TableSchema, Timestamp};
 
 pub use self::append::MAX_APPEND_BODY_BYTES;
@@ -201,7 +202,7 @@ impl ParseOptions<'_> {
             .schema
             .and_then(|schema| schema.options.future_limit_ns);
         let exceeds = |limit: i64| time.0 > self.arrival.0.saturating_add(limit);
-        limit.is_some_and(exceeds) || (self.appender.is_some() && exceeds(Timestamp::DAY))
+        limit.is_some_and(exceeds) || (self.appender.is_some() && exceeds(DAY))
     }
 }
 

@@ -5,16 +5,16 @@
 
 use hashbrown::HashMap;
 use model::Timestamp;
+use model::time::MINUTE;
 
 use super::ParsedTime;
 
-const MINUTE_NS: i64 = 60 * 1_000_000_000;
 /// Maximum time by which the clock of a device is assumed to be ahead.
-const MAX_CLOCK_SKEW_NS: i64 = 10 * MINUTE_NS;
+const MAX_CLOCK_SKEW_NS: i64 = 10 * MINUTE;
 /// Rows that arrive later than this after their time are history and not live.
-const MAX_LIVE_DELAY_NS: i64 = 60 * MINUTE_NS;
+const MAX_LIVE_DELAY_NS: i64 = 60 * MINUTE;
 /// Repeated times that are further apart than this belong to different years.
-const MAX_PASS_NS: u64 = 24 * 60 * MINUTE_NS as u64;
+const MAX_PASS_NS: u64 = 24 * 60 * MINUTE as u64;
 /// Maximum number of series that are tracked, which take about 50 MB.
 const MAX_SERIES: usize = 1 << 20;
 

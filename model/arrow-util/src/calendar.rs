@@ -11,11 +11,10 @@ use arrow::array::TimestampNanosecondArray;
 use arrow::array::timezone::Tz;
 use arrow::datatypes::IntervalMonthDayNano;
 use chrono::{DateTime, Datelike, Months, Offset, TimeZone, Utc};
-use model::Timestamp;
 use model::view::ViewDefinition;
 
 const SECOND: i128 = 1_000_000_000;
-const DAY: i128 = Timestamp::DAY as i128;
+const DAY: i128 = model::time::DAY as i128;
 const WEEK: i128 = 7 * DAY;
 /// 2000-01-03, where weeks start in a time zone, as in TimescaleDB.
 const FIRST_MONDAY: i128 = 10_959 * DAY;

@@ -7,16 +7,15 @@ use cluster::{Permission, PolicyRole, Removal};
 use model::policy::{FIRST_POLICY, policy_database, split_policy};
 use model::schema::quote_identifier;
 use model::schema::{DEFAULT_DATABASE, validate_database_name};
+use model::time::{DAY, HOUR};
 use model::{Catalog, DatabaseSchema, RetentionPolicy, Timestamp};
 use query::{AccessMode, Error, Result};
 
 use crate::context::Context;
 use crate::syntax::{FirstPolicy, PolicyAction, PolicySettings, PolicyStatement};
 
-const HOUR: i64 = Timestamp::DAY / 24;
-
 /// The shard duration of a policy that was not created with InfluxQL.
-pub(crate) const DEFAULT_SHARD_DURATION_NS: i64 = 7 * Timestamp::DAY;
+pub(crate) const DEFAULT_SHARD_DURATION_NS: i64 = 7 * DAY;
 
 /// Maximum number of tables that are searched for a row when the default policy changes. A policy
 /// with more is assumed to have rows.
@@ -269,8 +268,8 @@ fn has_settings(policy: &DatabaseSchema, settings: PolicySettings) -> bool {
 fn shard_duration(requested_ns: i64, retention_ns: Option<i64>) -> i64 {
     match retention_ns {
         _ if requested_ns > 0 => requested_ns.max(HOUR),
-        Some(ns) if ns < 2 * Timestamp::DAY => HOUR,
-        Some(ns) if ns < 180 * Timestamp::DAY => Timestamp::DAY,
+        Some(ns) if ns < 2 * DAY => HOUR,
+        Some(ns) if ns < 180 * DAY => DAY,
         _ => DEFAULT_SHARD_DURATION_NS,
     }
 }

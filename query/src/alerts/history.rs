@@ -13,6 +13,7 @@ use datafusion::arrow::array::{
 use datafusion::arrow::datatypes::{Int64Type, TimestampNanosecondType};
 use datafusion::execution::memory_pool::MemoryReservation;
 use model::schema::{ALERT_HISTORY_TABLE, TIME_COLUMN, quote_identifier};
+use model::time::SECOND;
 use model::{DatabaseSchema, Timestamp};
 
 use super::transitions::{Instance, MAX_NOTIFIED};
@@ -21,7 +22,7 @@ use crate::options::batch_writer::{TargetTable, WriteError};
 use crate::{Engine, Error, Result, RunOptions};
 
 /// A recorded time that is further ahead than this many nanoseconds comes from a wrong clock.
-pub const MAX_CLOCK_SKEW_NS: i64 = 60 * Timestamp::SECOND;
+pub const MAX_CLOCK_SKEW_NS: i64 = 60 * SECOND;
 /// Number of notifications that are read at a time. One run causes at most two for each slot.
 const PAGE_ROWS: usize = 4 * MAX_NOTIFIED;
 /// Number of rows that are written at a time, unless that is too large a body.

@@ -20,6 +20,7 @@ use std::time::Duration;
 use cluster::{ErasureEpoch, ErasureGuard, ListedTask};
 use futures::future::BoxFuture;
 use model::Timestamp;
+use model::time::{MICROSECOND, SECOND};
 use sql::runtime::cancel::AbortOnDrop;
 use tokio::task::JoinError;
 
@@ -33,9 +34,7 @@ use crate::{Engine, Error, Result};
 
 /// A run waits this long for the end of `FOR`. Runs do not start exactly on time, and the instance
 /// would otherwise be pending for a whole further interval.
-const MAX_WAIT_NS: i64 = Timestamp::SECOND / 2;
-/// The times in the history are whole microseconds, which every client can show.
-const MICROSECOND: i64 = 1_000;
+const MAX_WAIT_NS: i64 = SECOND / 2;
 
 /// An alert, and the engine that evaluates it.
 #[derive(Clone)]

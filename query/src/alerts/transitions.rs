@@ -164,6 +164,8 @@ pub(super) fn advance(
 mod tests {
     use std::ops::Range;
 
+    use model::time::SECOND;
+
     use super::*;
 
     /// The latest row of each active instance.
@@ -184,7 +186,7 @@ mod tests {
                 active,
                 matches,
                 Timestamp::from_seconds(second),
-                10 * Timestamp::SECOND,
+                10 * SECOND,
             );
 
             self.0

@@ -1,8 +1,7 @@
 //! The syntax of `CREATE ALERT`. The query in it is left to DataFusion's parser.
 
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
-use model::Timestamp;
-use model::time::{self, DurationError, Units};
+use model::time::{self, DAY, DurationError, SECOND, Units};
 
 use super::cursor::TokenCursor;
 use super::table_syntax::is_at_query;
@@ -10,7 +9,7 @@ use crate::Result;
 use crate::error::Error;
 
 /// The longest `EVERY` and `FOR`.
-const MAX_DURATION_NS: i64 = 366 * Timestamp::DAY;
+const MAX_DURATION_NS: i64 = 366 * DAY;
 
 /// A `CREATE ALERT` statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +38,7 @@ pub(super) fn parse_create_alert(
 
     cursor.expect_keyword("EVERY")?;
     let clauses_start = cursor.tokens[cursor.position - 1].span.start;
-    let every_ns = parse_duration(cursor, Timestamp::SECOND)?;
+    let every_ns = parse_duration(cursor, SECOND)?;
     let for_ns = if cursor.consume_keyword("FOR") {
         parse_duration(cursor, 0)?
     } else {

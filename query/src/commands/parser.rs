@@ -577,10 +577,10 @@ fn quote_string(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use model::time::DAY;
+
     use super::*;
     use sql::limits;
-
-    const DAY: i64 = 86_400_000_000_000;
 
     fn parse_sql(sql: &str) -> Result<Option<Command>> {
         parse(&limits::tokenize(sql, 1 << 20)?, "home", Some("public"))

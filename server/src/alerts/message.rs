@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use cluster::ListedTask;
 use model::Timestamp;
+use model::time::SECOND;
 use query::alerts::{AlertState, Instance, MAX_NOTIFIED};
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Time after which Alertmanager resolves a firing alert that it has not received again. It is that
 /// of Prometheus, and outlasts a failover or a restart.
-const VALIDITY_NS: i64 = 240 * Timestamp::SECOND;
+const VALIDITY_NS: i64 = 240 * SECOND;
 /// The `endsAt` of a firing alert in a webhook.
 const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use backon::{BackoffBuilder, ExponentialBuilder};
 use cluster::{DeliveryProgress, ErasureEpoch};
 use model::Timestamp;
+use model::time::SECOND;
 use parking_lot::Mutex;
 use query::alerts::{Alert, FiringInstances};
 use tokio::sync::watch;
@@ -17,7 +18,7 @@ use super::targets::Targets;
 /// Interval at which Alertmanager receives the firing alerts again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for which the query must have failed before the target is told. An election takes less.
-const FAILURE_GRACE_NS: i64 = 60 * Timestamp::SECOND;
+const FAILURE_GRACE_NS: i64 = 60 * SECOND;
 const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_secs(1))
     .with_max_delay(Duration::from_secs(10))

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::{Cluster, Token, TokenHash};
-use model::time::{DurationError, Units, parse_duration};
+use model::time::{DurationError, SECOND, Units, parse_duration};
 use model::{ErrorKind, Timestamp};
 use rand::TryRngCore;
 use rand::rngs::OsRng;
@@ -242,7 +242,7 @@ pub fn read_reset_token(data_dir: &Path) -> Result<Option<Token>, Error> {
 /// Parses the lifetime of a token, such as `90d`, into nanoseconds. The unit `m` means minutes.
 pub fn parse_lifetime(text: &str) -> Result<i64, String> {
     match parse_duration(text, Units::Standard) {
-        Ok(nanos) if nanos >= Timestamp::SECOND => Ok(nanos),
+        Ok(nanos) if nanos >= SECOND => Ok(nanos),
         Err(reason @ DurationError::Ambiguous(_)) => {
             Err(format!("invalid lifetime '{text:.64}': {reason}"))
         }

@@ -20,6 +20,7 @@ use http::{Method, StatusCode};
 use influxql::latest_or_cached_catalog;
 use model::DatabaseSchema;
 use model::schema::validate_database_name;
+use model::time::SECOND;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -34,7 +35,6 @@ use super::routes::BUCKET_PATH_PREFIX;
 use super::services::ApiState;
 
 const ORG_ID: &str = "0000000000000001";
-const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// The body of a `POST` or `PATCH`. Other keys, such as `orgID` and `description`, are ignored.
 #[derive(Deserialize)]
@@ -71,7 +71,7 @@ impl BucketRequest {
         match self.retention_rules.as_deref().unwrap_or_default() {
             [] | [RetentionRule { every_seconds: 0 }] => Ok(None),
             [RetentionRule { every_seconds }] => every_seconds
-                .checked_mul(NANOS_PER_SECOND)
+                .checked_mul(SECOND)
                 .filter(|ns| *ns > 0)
                 .map(Some)
                 .ok_or_else(|| {
@@ -222,7 +222,7 @@ pub(super) fn bucket_id(database: &DatabaseSchema) -> String {
 fn to_json(database: &DatabaseSchema) -> Value {
     // Round up, because zero would mean that rows never expire.
     let nanos = database.retention_ns.unwrap_or(0).unsigned_abs();
-    let seconds = nanos.div_ceil(NANOS_PER_SECOND.unsigned_abs());
+    let seconds = nanos.div_ceil(SECOND.unsigned_abs());
     json!({
         "id": bucket_id(database),
         "orgID": ORG_ID,

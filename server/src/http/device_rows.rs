@@ -16,7 +16,7 @@ use http::{HeaderValue, StatusCode, header};
 use ingest::line_protocol::Precision;
 use ingest::mapping::{Mapping, TimeParser};
 use model::schema::{DEFAULT_DATABASE, quote_identifier};
-use model::time::{Units, parse_duration};
+use model::time::{SECOND, Units, parse_duration};
 use model::{Column, ColumnKind, ColumnType, TableSchema, Timestamp};
 use query::{AccessMode, Engine, Format, Parameter, ResultStream, RunOptions};
 use serde::Deserialize;
@@ -230,7 +230,7 @@ fn build_statement(
                 .collect();
             format!(
                 "time_bucket(INTERVAL '{} seconds', time) AS time, {tags}, {} {rows} GROUP BY 1, {tags}",
-                width_ns / Timestamp::SECOND,
+                width_ns / SECOND,
                 averages.join(", ")
             )
         }
@@ -289,7 +289,7 @@ fn select_fields(
 fn parse_width(text: &str) -> Result<Option<i64>, RequestError> {
     match parse_duration(text, Units::Fixed) {
         _ if text.is_empty() => Ok(None),
-        Ok(nanos) if nanos > 0 && nanos % Timestamp::SECOND == 0 => Ok(Some(nanos)),
+        Ok(nanos) if nanos > 0 && nanos % SECOND == 0 => Ok(Some(nanos)),
         _ => Err(bad_request(format!(
             "invalid every '{text:.64}': use whole seconds, such as 30s, 5m, 1h or 1d"
         ))),

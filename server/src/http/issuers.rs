@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
@@ -138,7 +137,7 @@ impl CreateRequest {
             database: self.database.into(),
             tables: check_tables(self.tables)?,
             keys: vec![parse_key(&self.public_key)?],
-            max_lifetime_s: parse_lifetime(max_lifetime).map_err(invalid)? / Timestamp::SECOND,
+            max_lifetime_s: parse_lifetime(max_lifetime).map_err(invalid)? / model::time::SECOND,
             requests_per_second: self
                 .requests_per_second
                 .map_or(Ok(DEFAULT_REQUESTS_PER_SECOND), check_rate)?,

@@ -3,12 +3,12 @@
 use std::ops::RangeInclusive;
 
 use model::Timestamp;
+use model::time::SECOND;
 
-const SECOND: i64 = 1_000_000_000;
 /// Delay of a run after its scheduled time, in which the last writes of its interval can finish.
 pub(super) const START_DELAY: i64 = SECOND;
 /// Age beyond which an overdue run is skipped, unless it is the latest one.
-const MAX_CATCH_UP: i64 = 7 * Timestamp::DAY;
+const MAX_CATCH_UP: i64 = 7 * model::time::DAY;
 /// Maximum distance between the first and the last scheduled time of one run.
 const MAX_MERGED_SPAN: i64 = 600 * SECOND;
 /// Difference between clocks that is waited out, instead of being treated as a clock error.

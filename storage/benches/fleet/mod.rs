@@ -64,8 +64,8 @@ impl Fleet {
     pub(crate) fn new(part: usize, rows_per_device: usize) -> Fleet {
         let mut rng = SmallRng::seed_from_u64(part as u64);
         let schema = arrow_schema(&table());
-        let start = i64::from(DAY) * model::Timestamp::DAY
-            + (part * rows_per_device) as i64 * 10_000_000_000;
+        let start =
+            i64::from(DAY) * model::time::DAY + (part * rows_per_device) as i64 * 10_000_000_000;
 
         let mut batches = Vec::new();
         let mut rows = RowBuffer::default();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use model::schema::NewColumn;
+use model::time::DAY;
 use model::{
     Bitmap, Catalog, ColumnKind, ColumnType, DatabaseId, DatabaseSchema, Epoch, FieldColumn,
     LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId, TableId, TableSchema, Term, Timestamp,
@@ -23,7 +24,7 @@ pub(crate) const DEVICES: usize = 10_000;
 /// Rows per request.
 pub(crate) const BATCH_ROWS: usize = 5_000;
 /// 2026-11-23.
-const START: i64 = 20_780 * Timestamp::DAY;
+const START: i64 = 20_780 * DAY;
 
 pub(crate) fn table() -> Arc<TableSchema> {
     let mut table = TableSchema::new(TableId(1), DatabaseId(1), "phone".into());

@@ -16,6 +16,7 @@ use std::time::Instant;
 
 use arrow::array::AsArray;
 use arrow::datatypes::TimestampNanosecondType;
+use model::time::DAY;
 use model::{TableSchema, Timestamp};
 
 pub use self::disk_budget::CompactionBudget;
@@ -240,10 +241,8 @@ fn merge_into(
     let range = criteria.range;
     let first = i64::from(days[0]);
     let last = i64::from(days[days.len() - 1]);
-    let start = first.saturating_mul(Timestamp::DAY);
-    let end = last
-        .saturating_mul(Timestamp::DAY)
-        .saturating_add(Timestamp::DAY - 1);
+    let start = first.saturating_mul(DAY);
+    let end = last.saturating_mul(DAY).saturating_add(DAY - 1);
     let has_gaps = last - first >= days.len() as i64;
 
     let table = new_file.table.clone();

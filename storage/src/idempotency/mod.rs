@@ -32,7 +32,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use model::{DecodeError, Timestamp};
+use model::DecodeError;
+use model::time::DAY;
 
 use self::index::DedupIndex;
 use crate::codec::reader::{ByteReader, push_varint};
@@ -42,7 +43,7 @@ use crate::log_entry::{ApplyOutcome, RetryWindow, ShardWrite};
 const RECENT_MAX_AGE_NS: i64 = 60_000_000_000;
 const RECENT_MAX_COUNT: usize = 1 << 17;
 /// Age and count limits for requests with an `Idempotency-Key`.
-const DAY_MAX_AGE_NS: i64 = Timestamp::DAY;
+const DAY_MAX_AGE_NS: i64 = DAY;
 const DAY_MAX_COUNT: usize = 1 << 20;
 /// Minimum number of writes it takes for an entire window to elapse.
 const MIN_STEPS_PER_WINDOW: i64 = 12;
@@ -408,11 +409,11 @@ impl RecordQueue {
 #[cfg(test)]
 mod tests {
     use model::Epoch;
+    use model::Timestamp;
+    use model::time::SECOND;
     use proptest::prelude::*;
 
     use super::*;
-
-    const SECOND: i64 = 1_000_000_000;
 
     fn write(
         producer_id: u128,

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use model::time::DAY;
 use model::view::{MaterializedView, bucket_start};
 use model::{Cutoffs, DatabaseId, Expiries, LogIndex, ReplicaId, TableId, TableSchema, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -268,7 +269,7 @@ impl Views {
     /// Starts tracking a view, with all buckets dirty. Returns `false` if it is already tracked or
     /// has an invalid width.
     pub(crate) fn add(&mut self, spec: ViewSpec, expiries: &Expiries) -> bool {
-        if self.0.contains_key(&spec.id) || spec.width <= 0 || Timestamp::DAY % spec.width != 0 {
+        if self.0.contains_key(&spec.id) || spec.width <= 0 || DAY % spec.width != 0 {
             return false;
         }
 
@@ -347,11 +348,12 @@ impl Views {
 
 #[cfg(test)]
 mod tests {
+    use model::time::HOUR;
+
     use super::*;
     use crate::manifest::tests::file;
     use crate::tombstone::Condition;
 
-    const HOUR: i64 = Timestamp::DAY / 24;
     const SPEC: ViewSpec = ViewSpec {
         id: TableId(2),
         database: DatabaseId(1),

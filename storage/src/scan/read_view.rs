@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use arrow::record_batch::RecordBatch;
 use arrow_util::batch_size::compact_batch;
+use model::time::DAY;
 use model::{ColumnKind, ColumnType, Cutoffs, Epoch, LogIndex, TableId, Timestamp};
 use parking_lot::Mutex;
 
@@ -187,7 +188,7 @@ impl ReadView {
         for same_day in days.chunk_by(i32::eq) {
             if files > 0 && files + same_day.len() > limit {
                 // This is not the first day, so its midnight does not overflow.
-                let midnight = i64::from(same_day[0]) * Timestamp::DAY;
+                let midnight = i64::from(same_day[0]) * DAY;
                 ranges.push(start..=midnight - 1);
                 (start, files) = (midnight, 0);
             }

@@ -15,7 +15,7 @@
 
 use std::ops::RangeInclusive;
 
-use model::Timestamp;
+use model::time::DAY;
 
 use super::{ReadView, ScanRequest};
 use crate::Result;
@@ -210,9 +210,7 @@ fn split_time_range(
                     break;
                 };
 
-                let day = end
-                    .div_euclid(Timestamp::DAY)
-                    .saturating_mul(Timestamp::DAY);
+                let day = end.div_euclid(DAY).saturating_mul(DAY);
                 first.max(day)..=end
             }
             ScanDirection::Oldest => {
@@ -225,9 +223,9 @@ fn split_time_range(
                 };
 
                 let day = start
-                    .div_euclid(Timestamp::DAY)
-                    .saturating_mul(Timestamp::DAY)
-                    .saturating_add(Timestamp::DAY - 1);
+                    .div_euclid(DAY)
+                    .saturating_mul(DAY)
+                    .saturating_add(DAY - 1);
                 start..=last.min(day)
             }
         };
@@ -268,7 +266,7 @@ fn extend_to_next_day_file(
     sources: &[(i64, i64)],
     direction: ScanDirection,
 ) -> RangeInclusive<i64> {
-    let day = |time: i64| time.div_euclid(Timestamp::DAY);
+    let day = |time: i64| time.div_euclid(DAY);
     let single_day_sources = sources.iter().filter(|(min, max)| {
         min <= remaining.end() && max >= remaining.start() && day(*min) == day(*max)
     });
@@ -277,12 +275,12 @@ fn extend_to_next_day_file(
     match direction {
         ScanDirection::Newest => {
             days.max().map_or(*remaining.start(), |next| {
-                start.min((next + 1).saturating_mul(Timestamp::DAY))
+                start.min((next + 1).saturating_mul(DAY))
             })..=end
         }
         ScanDirection::Oldest => {
             start..=days.min().map_or(*remaining.end(), |next| {
-                end.max(next.saturating_mul(Timestamp::DAY).saturating_sub(1))
+                end.max(next.saturating_mul(DAY).saturating_sub(1))
             })
         }
     }
@@ -341,11 +339,8 @@ mod tests {
 
     #[test]
     fn decades_spanned_by_a_wrong_clock_are_one_range() {
-        let days = (20_000..20_010).map(|day| (day * Timestamp::DAY, day * Timestamp::DAY + H));
-        let sources: Vec<_> = days
-            .clone()
-            .chain([(5, 30_000 * Timestamp::DAY + H)])
-            .collect();
+        let days = (20_000..20_010).map(|day| (day * DAY, day * DAY + H));
+        let sources: Vec<_> = days.clone().chain([(5, 30_000 * DAY + H)]).collect();
         for direction in [ScanDirection::Newest, ScanDirection::Oldest] {
             let ranges = split_time_range(&(i64::MIN..=i64::MAX), &sources, direction);
             assert_eq!(ranges.len(), SHORT_RANGES + 1 + 10 + 1, "{ranges:?}");

@@ -750,13 +750,15 @@ fn upper_bound(mut largest: Vec<u8>, bytes: usize) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use model::time::DAY;
+
     use super::*;
 
     #[test]
     fn omitted_day_list_falls_back_to_the_full_time_range() {
         let days: Vec<i32> = (0..100_000).step_by(2).collect();
         let min_time = 0;
-        let max_time = 99_998 * model::Timestamp::DAY;
+        let max_time = 99_998 * DAY;
         let mut files = vec![
             FileMeta {
                 day: None,

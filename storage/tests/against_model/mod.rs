@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::{DataType, Float64Type, Int64Type, TimestampNanosecondType, UInt64Type};
 use model::schema::{ATTRIBUTE_TIME, NewColumn};
+use model::time::DAY;
 use model::{
     Bitmap, Catalog, ColumnId, ColumnKind, ColumnType, DatabaseId, DatabaseSchema, Epoch,
     FieldColumn, FieldValue, LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId, TableId,
@@ -44,7 +45,7 @@ const FULL: CompactionMode = CompactionMode::Full {
 };
 const HOUR: i64 = 3_600_000_000_000;
 /// 36 hours before the start of day 19,700.
-const START: i64 = 19_700 * Timestamp::DAY - 36 * HOUR;
+const START: i64 = 19_700 * DAY - 36 * HOUR;
 
 /// Tag values by position in the series key.
 type Tags = Vec<Option<String>>;

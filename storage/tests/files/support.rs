@@ -25,7 +25,7 @@ use storage::scan::{BatchIter, ScanRequest, arrow_schema};
 use storage::sst::{EncodingProfile, FileSpec, ParquetFiles};
 
 pub(crate) const DIR: &str = "shard";
-pub(crate) const DAY: i64 = Timestamp::DAY;
+pub(crate) const DAY: i64 = model::time::DAY;
 /// 2026-11-23.
 pub(crate) const TODAY: i32 = 20_780;
 

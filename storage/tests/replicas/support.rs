@@ -8,6 +8,7 @@ use std::sync::Arc;
 use arrow::array::{Array, AsArray};
 use arrow::datatypes::{Int64Type, TimestampNanosecondType};
 use model::schema::NewColumn;
+use model::time::DAY;
 use model::{
     Bitmap, Catalog, ColumnId, ColumnType, DatabaseId, DatabaseSchema, Epoch, FieldColumn,
     LogIndex, PointBatch, ReplicaId, SeriesKey, ShardId, TableId, TableSchema, Term, Timestamp,
@@ -26,7 +27,7 @@ pub(crate) const DATABASE: DatabaseId = DatabaseId(1);
 pub(crate) const HOUR: i64 = 3_600_000_000_000;
 pub(crate) const DIR: &str = "shard";
 /// 36 hours before the start of day 19,700.
-pub(crate) const START: i64 = 19_700 * Timestamp::DAY - 36 * HOUR;
+pub(crate) const START: i64 = 19_700 * DAY - 36 * HOUR;
 
 /// A full compaction of all files.
 pub(crate) const FULL: CompactionMode = CompactionMode::Full {

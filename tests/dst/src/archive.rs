@@ -4,6 +4,7 @@
 //! exact. Shards may receive a change late, so the model is compared with them only at the end.
 
 use cluster::{Cluster, Removal};
+use model::time::DAY;
 use model::{DroppedKind, Timestamp};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -74,7 +75,7 @@ fn writable_rows(node: &Cluster, rng: &mut SmallRng, sequence: usize) -> Rows {
     let cutoff = node.metadata().retention_cutoff(database);
 
     let device = format!("a{}", rng.random_range(0..8));
-    let times = AGES.map(|age| Timestamp(now().0 - age * Timestamp::DAY));
+    let times = AGES.map(|age| Timestamp(now().0 - age * DAY));
     (times.into_iter().filter(|time| Some(*time) >= cutoff))
         .map(|time| ((device.clone(), time.0), sequence as f64))
         .collect()
@@ -82,7 +83,7 @@ fn writable_rows(node: &Cluster, rng: &mut SmallRng, sequence: usize) -> Rows {
 
 async fn change_retention(shared: &Shared, node: &Cluster, rng: &mut SmallRng) {
     let period = PERIODS.choose(rng).expect("there are choices");
-    let period = period.map(|days| days * Timestamp::DAY);
+    let period = period.map(|days| days * DAY);
     if rng.random_bool(0.6) {
         return set_retention(node, period, Removal::AfterUndoWindow).await;
     }

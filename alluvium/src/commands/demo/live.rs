@@ -8,21 +8,21 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use client::Client;
 use http::Method;
+use model::time::SECOND;
 use simulator::{DeviceKind, Fleet, FleetOptions};
 
 use crate::commands::now_ns;
 use crate::output::table::format_thousands;
 
 const DEVICES: u32 = 100;
-const SECOND_NS: i64 = 1_000_000_000;
-const HISTORY_NS: i64 = 2 * 86_400 * SECOND_NS;
+const HISTORY_NS: i64 = 2 * 86_400 * SECOND;
 /// Time between two reports of a phone. It is longer in the history, which then loads in seconds.
-const HISTORY_INTERVAL_NS: i64 = 120 * SECOND_NS;
-const LIVE_INTERVAL_NS: i64 = 10 * SECOND_NS;
+const HISTORY_INTERVAL_NS: i64 = 120 * SECOND;
+const LIVE_INTERVAL_NS: i64 = 10 * SECOND;
 /// Limits the disk space of a demo that is left running.
 const RETENTION: &str = "7d";
 /// Time for which one fridge has not been cooling when the demo starts.
-const FAILURE_AGE_NS: i64 = 3 * 3_600 * SECOND_NS;
+const FAILURE_AGE_NS: i64 = 3 * 3_600 * SECOND;
 const CREATE_ALERT: &str = "CREATE ALERT warm_freezer EVERY '5s' FOR '15s' AS \
     SELECT device_id, last(freezer_temp, time) AS freezer_temp FROM fridge \
     GROUP BY device_id HAVING last(freezer_temp, time) > -10";

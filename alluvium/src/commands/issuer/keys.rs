@@ -10,6 +10,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use device_token::{Algorithm, Claims, PrivateKey, PublicKey, UnixTime};
 use model::Timestamp;
+use model::time::SECOND;
 use server::auth::tokens::parse_lifetime;
 
 use crate::commands::token::now;
@@ -114,7 +115,7 @@ fn create_file(path: &Path, mode: u32, text: &str) -> anyhow::Result<()> {
 
 pub(super) fn sign(args: &SignArgs) -> anyhow::Result<()> {
     let key = read_private_key(&args.private_key)?;
-    let lifetime_s = args.expires / Timestamp::SECOND;
+    let lifetime_s = args.expires / SECOND;
     let claims = Claims {
         read_from: args.read_from.map(UnixTime),
         ..Claims::new(

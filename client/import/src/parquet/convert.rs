@@ -13,6 +13,7 @@ use arrow::datatypes::{DataType, Field, Float32Type, Float64Type, Int64Type, Sch
 use arrow::util::display::{ArrayFormatter, FormatOptions};
 use chrono::DateTime;
 use model::schema::TIME_COLUMN;
+use model::time::DAY;
 use model::{ColumnType, Timestamp};
 
 use crate::error::{Error, Result};
@@ -49,7 +50,7 @@ impl TimeValues {
         };
         let unit_ns = match first.data_type() {
             _ if !rest.is_empty() => return Ok(TimeValues::Text(join_as_text(columns)?)),
-            DataType::Date32 => Timestamp::DAY,
+            DataType::Date32 => DAY,
             DataType::Timestamp(TimeUnit::Second, _) => 1_000_000_000,
             DataType::Timestamp(TimeUnit::Millisecond, _) => 1_000_000,
             DataType::Timestamp(TimeUnit::Microsecond, _) => 1_000,

@@ -15,17 +15,18 @@ use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, Timelike, Weekday};
 use ingest::line_protocol::Precision;
 use ingest::mapping::{ParsedTime, RepeatedHour, TimeError, TimeParser, TimeZone};
 use model::Timestamp;
+use model::time::DAY;
 
 use self::dates::{ClockText, DateText, Order};
 use crate::error::{Error, Result};
 use crate::item::ReadOptions;
 
 /// The start of 1973. A smaller number is more likely an elapsed time or a spreadsheet's day.
-const EARLIEST_UNIX_TIME: Timestamp = Timestamp(1_096 * Timestamp::DAY);
+const EARLIEST_UNIX_TIME: Timestamp = Timestamp(1_096 * DAY);
 /// The start of 2000. An earlier time in milliseconds or microseconds is more likely an uptime.
-const EARLIEST_FINE_UNIX_TIME: Timestamp = Timestamp(10_957 * Timestamp::DAY);
+const EARLIEST_FINE_UNIX_TIME: Timestamp = Timestamp(10_957 * DAY);
 /// Maximum time by which a Unix time of an inferred unit may lie in the future.
-const MAX_LEAD_NS: i64 = 15 * 365 * Timestamp::DAY;
+const MAX_LEAD_NS: i64 = 15 * 365 * DAY;
 
 /// The ways to read digits, as indexes of a [`Choice`].
 const UNIX: usize = 0;

@@ -80,9 +80,9 @@ pub(super) fn uses_now(expr: &Expr) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use model::time::MINUTE;
 
-    const MINUTE: i64 = 60_000_000_000;
+    use super::*;
 
     fn schedule(resample: &str, grouping: &str) -> Schedule {
         let text = format!("{resample} BEGIN SELECT sum(v) INTO t FROM m GROUP BY {grouping} END");

@@ -1,10 +1,9 @@
 //! The functions of InfluxQL: their names, arguments and types.
 
+use model::time::SECOND;
 use query::{Error, Result};
 
 use crate::syntax::{Expr, Kind, Value};
-
-const SECOND: i64 = 1_000_000_000;
 
 /// A function of one column: `transform(…(aggregate(input)))`.
 #[derive(Debug, PartialEq)]

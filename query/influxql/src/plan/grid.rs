@@ -2,7 +2,7 @@
 
 use arrow::array::timezone::Tz;
 use chrono::{DateTime, Offset, TimeZone};
-use model::Timestamp;
+use model::time::DAY;
 use query::{Error, Result};
 
 use super::time::TimeRange;
@@ -12,7 +12,7 @@ const MAX_BUCKETS: i64 = 1_000_000;
 /// The period in which changes of a zone's UTC offset are searched: from 1970 to about 2100.
 const ZONE_RULES: TimeRange = TimeRange {
     start: 0,
-    end: 130 * 365 * Timestamp::DAY,
+    end: 130 * 365 * DAY,
 };
 
 /// A division of time into buckets. They count from 1970 plus the offset, in local time.
@@ -92,7 +92,7 @@ impl Grid {
         let TimeRange { mut start, end } = range.intersect(ZONE_RULES);
         while start < end {
             // No zone changes its offset twice in one week.
-            let mut next = end.min(start + 7 * Timestamp::DAY);
+            let mut next = end.min(start + 7 * DAY);
             if utc_offset(start) != utc_offset(next) {
                 while next - start > 1 {
                     let middle = start + (next - start) / 2;
@@ -122,26 +122,26 @@ impl Grid {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use model::time::HOUR;
 
-    const HOUR: i64 = Timestamp::DAY / 24;
+    use super::*;
 
     #[test]
     fn local_days_have_23_and_25_hours_when_the_clocks_change() {
         let grid = Grid {
-            width: Timestamp::DAY,
+            width: DAY,
             offset: 0,
             zone: Some("Europe/Berlin".parse().unwrap()),
         };
         // The year 2024.
         let start = 1_704_067_200 * 1_000_000_000;
-        let end = start + 366 * Timestamp::DAY;
+        let end = start + 366 * DAY;
         let range = TimeRange { start, end };
         let buckets = grid.buckets(range).unwrap();
         let hours = buckets.windows(2).map(|pair| (pair[1] - pair[0]) / HOUR);
         assert_eq!(hours.filter(|n| *n != 24).collect::<Vec<_>>(), [23, 25]);
         // 31 March and 27 October, at 01:00 UTC.
-        let expected = [90, 300].map(|day| start + day * Timestamp::DAY + HOUR);
+        let expected = [90, 300].map(|day| start + day * DAY + HOUR);
         assert_eq!(grid.transitions(range), expected);
     }
 }

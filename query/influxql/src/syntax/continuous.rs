@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::ops::Range;
 
+use model::time::SECOND;
+
 use super::ast::{Measurement, Select, Statement};
 use super::lexer::{Lexeme, Token};
 use super::matcher::{NameMatcher, Pattern};
@@ -23,7 +25,6 @@ const KEYWORDS: &str = "all alter analyze any asc begin cardinality continuous c
                         revoke series set shard shards show stats subscription subscriptions tag \
                         to true user users values write";
 
-const SECOND: i64 = 1_000_000_000;
 /// The units of a duration, largest first.
 const UNITS: [(&str, i64); 8] = [
     ("w", 7 * 86_400 * SECOND),

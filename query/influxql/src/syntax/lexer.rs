@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use model::time::SECOND;
+
 use super::matcher::Pattern;
 use super::value::Value;
 
@@ -219,7 +221,6 @@ fn number(text: &str) -> Result<Token, String> {
 
 /// Parses a duration such as `90d` or `1h30m`. A year, which Grafana sends, has 365 days.
 fn duration_ns(mut text: &str) -> Option<i64> {
-    const SECOND: i64 = 1_000_000_000;
     let mut total: i64 = 0;
     while !text.is_empty() {
         let count = prefix(text, |c| c.is_ascii_digit());

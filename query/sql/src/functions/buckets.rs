@@ -75,9 +75,10 @@ impl Deref for Buckets {
 
 #[cfg(test)]
 mod tests {
+    use model::time::HOUR;
+
     use super::*;
 
-    const HOUR: i64 = 3_600_000_000_000;
     /// 2018-01-01T12:00:00Z.
     const JANUARY_2018: i64 = 1_514_808_000_000_000_000;
 

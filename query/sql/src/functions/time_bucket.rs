@@ -22,8 +22,7 @@ use datafusion::logical_expr::{
     Volatility, lit,
 };
 use datafusion::optimizer::AnalyzerRule;
-use model::Timestamp;
-use model::time::{DurationError, Units, parse_duration};
+use model::time::{DAY, DurationError, Units, parse_duration};
 
 use super::buckets::{Alignment, Buckets};
 use crate::expr_util::rewrite_all_exprs;
@@ -251,7 +250,7 @@ pub fn compute_buckets(
     times: &ArrayRef,
 ) -> Option<ArrayRef> {
     let times = times.as_primitive_opt::<TimestampNanosecondType>()?;
-    let days = i64::from(interval.days).checked_mul(Timestamp::DAY)?;
+    let days = i64::from(interval.days).checked_mul(DAY)?;
     let width = days
         .checked_add(interval.nanoseconds)
         .filter(|&width| interval.months == 0 && width > 0)?;
@@ -286,7 +285,7 @@ fn null_count(values: &ColumnarValue) -> usize {
 }
 
 fn nanoseconds_without_months(interval: IntervalMonthDayNano) -> i128 {
-    i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds)
+    i128::from(interval.days) * i128::from(DAY) + i128::from(interval.nanoseconds)
 }
 
 fn is_positive(interval: IntervalMonthDayNano) -> bool {

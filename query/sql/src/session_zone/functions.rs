@@ -19,7 +19,7 @@ use datafusion::logical_expr::simplify::SimplifyContext;
 use datafusion::logical_expr::{
     ColumnarValue, Expr, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility, lit,
 };
-use model::Timestamp;
+use model::time::DAY;
 
 use super::text::{self, format_wall_clock};
 use super::zone::{TimeZone, from_nanos, to_nanos};
@@ -167,8 +167,8 @@ impl ScalarUDFImpl for ConversionUdf {
 
 /// Returns the first instant of a local day, which is counted from 1970.
 fn start_of_day(zone: &TimeZone, day: i64) -> Option<i64> {
-    let noon = day.checked_mul(Timestamp::DAY)?;
-    let noon = from_nanos(noon.checked_add(Timestamp::DAY / 2)?);
+    let noon = day.checked_mul(DAY)?;
+    let noon = from_nanos(noon.checked_add(DAY / 2)?);
     let days = Calendar::new(IntervalMonthDayNano::new(0, 1, 0), 0, Some(zone.rules()))?;
     let start = days.start_of(to_nanos(zone.to_instant(noon)?)?.into());
     i64::try_from(start).ok()

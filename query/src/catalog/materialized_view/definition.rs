@@ -7,6 +7,7 @@ use std::sync::Arc;
 use datafusion::common::ScalarValue;
 use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan};
 use model::schema::TIME_COLUMN;
+use model::time::DAY;
 use model::view::{AggregateKind, ViewDefinition, ViewOutput};
 use model::{ColumnId, ColumnKind, TableSchema, Timestamp};
 use sql::functions::buckets::{Alignment, Buckets};
@@ -187,7 +188,7 @@ fn parse_bucket(key: &Expr) -> Result<BucketKey> {
     }
 
     let nanoseconds =
-        i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds);
+        i128::from(interval.days) * i128::from(DAY) + i128::from(interval.nanoseconds);
     Ok(BucketKey {
         interval: match interval.months {
             0 => format_seconds(nanoseconds / i128::from(SECOND)).into(),

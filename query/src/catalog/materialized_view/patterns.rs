@@ -8,8 +8,9 @@ use chrono::{NaiveDate, Offset, TimeZone};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::datasource::source_as_provider;
 use datafusion::logical_expr::{Aggregate, Expr, TableScan};
+use model::time::DAY;
 use model::view::{AggregateKind, FieldAggregate};
-use model::{Column, ColumnKind, ColumnType, DatabaseSchema, TableSchema, Timestamp};
+use model::{Column, ColumnKind, ColumnType, DatabaseSchema, TableSchema};
 use sql::functions::buckets::Alignment;
 use sql::functions::time_bucket::positive_interval;
 
@@ -90,7 +91,7 @@ pub(crate) fn bucket_step(expr: &Expr) -> Option<i64> {
         }
     };
 
-    Some(gcd(gcd(Timestamp::DAY, within_day), offset))
+    Some(gcd(gcd(DAY, within_day), offset))
 }
 
 /// Returns the greatest common divisor of a positive `a` and any `b`.

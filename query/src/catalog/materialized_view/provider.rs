@@ -8,8 +8,9 @@ use datafusion::common::{Result, ScalarValue, TableReference, internal_err};
 use datafusion::datasource::provider_as_source;
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, Projection, lit};
 use model::schema::TIME_COLUMN;
+use model::time::DAY;
 use model::view::{MaterializedView, ViewDefinition, ViewOutput};
-use model::{DatabaseSchema, TableSchema, Timestamp};
+use model::{DatabaseSchema, TableSchema};
 use sql::functions::time_bucket::positive_interval;
 use storage::scan::BucketScope;
 
@@ -92,7 +93,7 @@ pub(crate) fn bucket_key(definition: &ViewDefinition) -> Result<Expr> {
     let text = ScalarValue::from(&*definition.interval);
     let interval = positive_interval(&text, "time_bucket")?;
     let nanoseconds =
-        i128::from(interval.days) * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds);
+        i128::from(interval.days) * i128::from(DAY) + i128::from(interval.nanoseconds);
     if definition.zone.is_none() && nanoseconds == i128::from(definition.width_ns) {
         return Ok(column(TIME_COLUMN));
     }

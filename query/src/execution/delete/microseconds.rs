@@ -10,12 +10,11 @@ use datafusion::common::{Column, Result, ScalarValue};
 use datafusion::logical_expr::utils::conjunction;
 use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator, binary_expr, ident, lit};
 use model::schema::TIME_COLUMN;
+use model::time::MICROSECOND;
 use sql::walk::{WalkPlan, WalkTree};
 
 use super::{Selection, terms};
 use crate::scan::pruning::{as_literal, time_precision, timestamp_ns};
-
-const MICROSECOND_NS: i64 = 1_000;
 
 /// Returns the plan of the rows that `selection` would treat differently if their times were as a
 /// client shows them. Returns `None` if its condition can have no such rows.
@@ -30,7 +29,7 @@ pub(super) fn ambiguous_rows(selection: &Selection<'_>) -> crate::Result<Option<
         return Ok(None);
     };
 
-    let width = lit(ScalarValue::new_interval_mdn(0, 0, MICROSECOND_NS));
+    let width = lit(ScalarValue::new_interval_mdn(0, 0, MICROSECOND));
     let date_bin = &selection.session.scalar_functions()["date_bin"];
     let shown_time = date_bin.call(vec![width, ident(TIME_COLUMN)]);
     let as_shown = exact.clone().transform_up_dyn(|part| {
@@ -41,7 +40,7 @@ pub(super) fn ambiguous_rows(selection: &Selection<'_>) -> crate::Result<Option<
     })?;
 
     let instant = |time: i64| lit(ScalarValue::TimestampNanosecond(Some(time), None));
-    let end = last.saturating_add(MICROSECOND_NS - 1);
+    let end = last.saturating_add(MICROSECOND - 1);
     conjuncts.extend([
         ident(TIME_COLUMN).between(instant(first), instant(end)),
         shown_time.in_list(starts.into_iter().map(instant).collect(), false),
@@ -63,7 +62,7 @@ fn divided_microseconds(plan: &LogicalPlan) -> Result<BTreeSet<i64>> {
             && !matches!(op, Some(Operator::GtEq | Operator::Lt))
             && let Some(time) = as_literal(value).and_then(timestamp_ns)
             && let Ok(time) = i64::try_from(time)
-            && time % MICROSECOND_NS == 0
+            && time % MICROSECOND == 0
         {
             starts.insert(time);
         }

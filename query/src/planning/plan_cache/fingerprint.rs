@@ -11,6 +11,7 @@ use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::Timestamp;
 use model::schema::TIME_COLUMN;
+use model::time::DAY;
 use sql::session_zone::{TimeZone, WrittenTime};
 
 /// Maximum length in bytes of a statement that is worth caching.
@@ -166,6 +167,6 @@ fn subtract_interval(now: Timestamp, interval: &str, zone: Option<&TimeZone>) ->
     if let Some(zone) = zone {
         return zone.add_interval(now.0, interval.checked_neg()?);
     }
-    let days = i64::from(interval.days).checked_mul(Timestamp::DAY)?;
+    let days = i64::from(interval.days).checked_mul(DAY)?;
     now.0.checked_sub(days.checked_add(interval.nanoseconds)?)
 }

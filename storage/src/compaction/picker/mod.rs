@@ -23,7 +23,8 @@ mod tier;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use model::{Cutoffs, DatabaseId, LogIndex, TableId, Timestamp};
+use model::time::DAY;
+use model::{Cutoffs, DatabaseId, LogIndex, TableId};
 
 use crate::hash_range::HashRange;
 use crate::manifest::FileMeta;
@@ -294,11 +295,7 @@ fn pick_partly_expired(
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
     let is_overdue = |file: &FileMeta| {
-        file.min_time
-            < cutoffs
-                .of(file.database, file.table)
-                .0
-                .saturating_sub(Timestamp::DAY)
+        file.min_time < cutoffs.of(file.database, file.table).0.saturating_sub(DAY)
     };
     files
         .iter()

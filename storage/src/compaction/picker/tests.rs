@@ -1,5 +1,7 @@
 //! Picker tests. They use file metadata only and read no rows.
 
+use model::Timestamp;
+use model::time::DAY;
 use proptest::prelude::*;
 
 use super::*;
@@ -23,8 +25,8 @@ fn late_file(
         day: None,
         days: Some(days.to_vec()),
         path: format!("parquet/default/phone/late/{name}.parquet"),
-        min_time: i64::from(days.first().copied().unwrap_or(0)) * Timestamp::DAY,
-        max_time: i64::from(days.last().copied().unwrap_or(0) + 1) * Timestamp::DAY - 1,
+        min_time: i64::from(days.first().copied().unwrap_or(0)) * DAY,
+        max_time: i64::from(days.last().copied().unwrap_or(0) + 1) * DAY - 1,
         ..file(name, 0, log_range)
     }
 }
@@ -307,7 +309,7 @@ fn late_file_with_unknown_days_is_rewritten_first_and_never_spanned() {
     files[3] = FileMeta {
         days: None,
         min_time: 0,
-        max_time: 3 * Timestamp::DAY,
+        max_time: 3 * DAY,
         ..late_file("l", &[], 30..=39, 10)
     };
     assert_eq!(
@@ -415,9 +417,8 @@ fn corrupt_file_is_neither_read_nor_spanned() {
 #[test]
 fn expired_files_are_picked_first_by_their_database_cutoff() {
     let files = [file("a", 1, 0..=9), file("b", 3, 10..=19)];
-    let cutoffs = |database: u32| {
-        Cutoffs::for_database(model::DatabaseId(database), Timestamp(2 * Timestamp::DAY))
-    };
+    let cutoffs =
+        |database: u32| Cutoffs::for_database(model::DatabaseId(database), Timestamp(2 * DAY));
     let plan_with = |cutoffs| {
         pick_compaction(
             &files,
@@ -439,8 +440,8 @@ fn expired_files_are_picked_first_by_their_database_cutoff() {
 #[test]
 fn late_file_is_rewritten_once_its_rows_have_been_expired_for_a_day() {
     let files = [FileMeta {
-        min_time: Timestamp::DAY,
-        max_time: 900 * Timestamp::DAY,
+        min_time: DAY,
+        max_time: 900 * DAY,
         ..late_file("a", &[1, 900], 0..=9, 2)
     }];
     let action = |cutoff| {
@@ -456,7 +457,7 @@ fn late_file_is_rewritten_once_its_rows_have_been_expired_for_a_day() {
         .map(|plan| plan.action)
     };
     assert_eq!(
-        [i64::MIN, 2 * Timestamp::DAY, 2 * Timestamp::DAY + 1].map(action),
+        [i64::MIN, 2 * DAY, 2 * DAY + 1].map(action),
         [None, None, Some(CompactionAction::RewriteLate(Vec::new()))]
     );
 }

@@ -50,7 +50,8 @@ pub(super) fn pick_for_tier(
 
 #[cfg(test)]
 mod tests {
-    use model::Timestamp;
+
+    use model::time::DAY;
 
     use super::*;
     use crate::manifest::tests::file;
@@ -63,8 +64,8 @@ mod tests {
         FileMeta {
             day: (!is_late).then_some(days[0]),
             days: Some(if is_late { days.to_vec() } else { Vec::new() }),
-            min_time: i64::from(days[0]) * Timestamp::DAY,
-            max_time: i64::from(days[days.len() - 1]) * Timestamp::DAY,
+            min_time: i64::from(days[0]) * DAY,
+            max_time: i64::from(days[days.len() - 1]) * DAY,
             level,
             ..file(&index.to_string(), 1, index..=index)
         }

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use model::{Catalog, LogIndex, TableId, TableSchema, Timestamp};
+use model::time::DAY;
+use model::{Catalog, LogIndex, TableId, TableSchema};
 
 use self::policy::Backlog;
 use super::{MAINTENANCE_BATCH_ROWS, Shard, unexpired_scan_request};
@@ -364,7 +365,7 @@ fn has_hidden_rows(view: &ReadView, table: TableId, up_to: Option<LogIndex>) -> 
         let cutoff = view.cutoffs.of(file.database, table).0;
         let mut tombstones = view.tombstones_up_to(up_to).iter();
         view.range.is_narrower_than(file.range_version)
-            || file.min_time < cutoff.saturating_sub(Timestamp::DAY)
+            || file.min_time < cutoff.saturating_sub(DAY)
             || tombstones.any(|tombstone| tombstone.applies_to(file))
     })
 }

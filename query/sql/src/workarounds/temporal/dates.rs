@@ -19,7 +19,7 @@ use datafusion::common::{DFSchema, Result, ScalarValue};
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawBinaryExpr};
 use datafusion::logical_expr::{Expr, ExprSchemable, cast};
 use datafusion::sql::sqlparser::ast::BinaryOperator;
-use model::Timestamp;
+use model::time::DAY;
 
 /// Expression planner that casts the date operand to a timestamp. It runs during SQL planning, so
 /// that all plan nodes are built with the resulting type.
@@ -46,7 +46,7 @@ impl ExprPlanner for DateArithmeticPlanner {
             )
         };
         let may_have_time_part = |side: &Expr| match interval_literal(side) {
-            Some(interval) => interval.nanoseconds % Timestamp::DAY != 0,
+            Some(interval) => interval.nanoseconds % DAY != 0,
             None => matches!(
                 side.get_type(schema),
                 Ok(DataType::Interval(_) | DataType::Duration(_))

@@ -35,7 +35,7 @@ use datafusion::logical_expr::{
     ScalarUDFImpl, Signature, Volatility,
 };
 use datafusion::sql::sqlparser::ast::BinaryOperator;
-use model::Timestamp;
+use model::time::DAY;
 
 use super::interval_comparison::{DAYS_PER_MONTH, INTERVAL};
 use crate::walk::WalkTree;
@@ -250,8 +250,7 @@ fn interval_by_integer(
     let months = i128::from(interval.months) * factor;
     let days = i128::from(interval.days) * factor
         + months.checked_rem(divisor)? * i128::from(DAYS_PER_MONTH);
-    let nanos =
-        i128::from(interval.nanoseconds) * factor + days % divisor * i128::from(Timestamp::DAY);
+    let nanos = i128::from(interval.nanoseconds) * factor + days % divisor * i128::from(DAY);
     checked_interval(months / divisor, days / divisor, nanos / divisor)
 }
 
@@ -268,9 +267,9 @@ fn interval_by_float(
     .map(|component| component * factor / divisor);
     let nanos = round_nanoseconds(nanos)?;
     // Round the fractional day to microseconds, so that a tenth of a month is exactly three days.
-    let carry = (months.fract() * f64::from(DAYS_PER_MONTH) + days.fract()) * Timestamp::DAY as f64;
+    let carry = (months.fract() * f64::from(DAYS_PER_MONTH) + days.fract()) * DAY as f64;
     let carry = round_nanoseconds((carry / 1e3).round())? * 1_000;
-    let day = i128::from(Timestamp::DAY);
+    let day = i128::from(DAY);
     checked_interval(
         months as i128,
         (days as i128).checked_add(carry / day)?,
@@ -309,7 +308,7 @@ mod tests {
         (
             component(),
             component(),
-            prop_oneof![-Timestamp::DAY..Timestamp::DAY, any::<i64>()],
+            prop_oneof![-DAY..DAY, any::<i64>()],
         )
             .prop_map(|(m, d, n)| IntervalMonthDayNano::new(m, d, n))
     }

@@ -54,7 +54,7 @@ use datafusion::logical_expr::{
     Signature, Volatility, cast, lit,
 };
 use datafusion::optimizer::AnalyzerRule;
-use model::Timestamp;
+use model::time::DAY;
 
 use crate::expr_util::rewrite_all_exprs_with_schema;
 use crate::workarounds::comparison_operands;
@@ -187,7 +187,7 @@ impl ScalarUDFImpl for IntervalExtremeUdf {
 /// Returns the length of an interval in nanoseconds.
 pub(crate) fn interval_length(interval: IntervalMonthDayNano) -> i128 {
     let days = i128::from(DAYS_PER_MONTH) * i128::from(interval.months) + i128::from(interval.days);
-    days * i128::from(Timestamp::DAY) + i128::from(interval.nanoseconds)
+    days * i128::from(DAY) + i128::from(interval.nanoseconds)
 }
 
 /// Scalar function that returns the length of an interval in nanoseconds.
