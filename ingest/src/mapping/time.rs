@@ -2,9 +2,9 @@
 
 use std::str::FromStr;
 
-use arrow::array::timezone::Tz;
-use chrono::{FixedOffset, LocalResult, NaiveDate, NaiveDateTime, TimeDelta, TimeZone as _};
+use chrono::{LocalResult, NaiveDateTime, TimeDelta, TimeZone as _};
 use model::Timestamp;
+use model::time::{CivilTime, Zone, ZoneNames, parse_iso};
 
 use super::{Mapping, TimeFormat};
 use crate::line_protocol::Precision;
@@ -16,25 +16,11 @@ const EARLIEST_PLAUSIBLE: Timestamp = Timestamp(946_684_800 * 1_000_000_000);
 /// Tomorrow has ended in every time zone after this many nanoseconds.
 const PLAUSIBLE_LEAD_NS: i64 = 48 * 3_600 * 1_000_000_000;
 
-/// The abbreviations that always mean one offset, in hours. `CST`, `IST` and `BST` do not.
-const ZONE_ABBREVIATIONS: [(&str, i32); 10] = [
-    ("UTC", 0),
-    ("GMT", 0),
-    ("WEST", 1),
-    ("CEST", 2),
-    ("EEST", 3),
-    ("EDT", -4),
-    ("CDT", -5),
-    ("MDT", -6),
-    ("PDT", -7),
-    ("PST", -8),
-];
-
 /// A zone of the IANA database, or a fixed offset.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimeZone {
     name: String,
-    rules: Tz,
+    rules: Zone,
 }
 
 impl TimeZone {
@@ -50,20 +36,12 @@ impl FromStr for TimeZone {
     fn from_str(text: &str) -> Result<TimeZone, String> {
         // A query string turns the sign of an offset into a space.
         let name = text.replace(' ', "+");
-        let rules = name.parse().map_err(|_| {
+        let rules = Zone::from_name(&name, ZoneNames::Common).ok_or_else(|| {
             "use a name such as Europe/Vienna or UTC, or an offset such as +01:00".to_owned()
         })?;
         Ok(TimeZone { name, rules })
     }
 }
-
-impl PartialEq for TimeZone {
-    fn eq(&self, other: &TimeZone) -> bool {
-        self.name == other.name
-    }
-}
-
-impl Eq for TimeZone {}
 
 /// The instants that a text can mean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,19 +102,6 @@ impl TimeError {
     }
 }
 
-/// The zone that a text names.
-#[derive(Clone, Copy)]
-pub(super) enum Zone {
-    Offset(FixedOffset),
-    Named(Tz),
-}
-
-/// A date and time as it is written.
-pub(super) struct CivilTime {
-    pub(super) local: NaiveDateTime,
-    pub(super) zone: Option<Zone>,
-}
-
 /// Parses times according to a [`Mapping`].
 #[derive(Clone, Copy, Debug)]
 pub struct TimeParser<'a> {
@@ -191,7 +156,7 @@ impl<'a> TimeParser<'a> {
         let may_be_date = self.precision == Precision::Auto
             && matches!(text.as_bytes(), [b'1', b'9', ..] | [b'2', b'0', ..])
             && matches!(text.len(), 8 | 10 | 12 | 14 | 17);
-        let Some(date) = may_be_date.then(|| parse_iso(text)).flatten() else {
+        let Some(date) = may_be_date.then(|| parse_written(text)).flatten() else {
             return unix.ok_or(TimeError::OutOfRange);
         };
 
@@ -203,7 +168,7 @@ impl<'a> TimeParser<'a> {
 
     fn parse_other(&self, text: &str) -> Result<ParsedTime, TimeError> {
         let Ok(number) = parse_float(text.as_bytes()) else {
-            return self.resolve(parse_iso(text).ok_or(TimeError::Unrecognized)?);
+            return self.resolve(parse_written(text).ok_or(TimeError::Unrecognized)?);
         };
 
         // A spreadsheet or a data frame may have turned a compact date into `2026030112.0`.
@@ -228,12 +193,12 @@ impl<'a> TimeParser<'a> {
 
         // This also keeps the arithmetic of the zone rules in range.
         let as_utc = to_timestamp(Some(local))?;
-        let rules = match (zone, self.zone) {
-            (None, None) => return Ok(ParsedTime::Unique(as_utc)),
-            (Some(Zone::Offset(offset)), _) => {
+        let rules = match zone.or(self.zone.map(|zone| zone.rules)) {
+            None => return Ok(ParsedTime::Unique(as_utc)),
+            Some(Zone::Offset(offset)) => {
                 return to_timestamp(local.checked_sub_offset(offset)).map(ParsedTime::Unique);
             }
-            (Some(Zone::Named(rules)), _) | (None, Some(&TimeZone { rules, .. })) => rules,
+            Some(Zone::Named(rules)) => rules,
         };
 
         match rules.from_local_datetime(&local) {
@@ -255,158 +220,14 @@ impl<'a> TimeParser<'a> {
     }
 }
 
-/// Parses a date with the year first, an optional time of any resolution and an optional zone, in
-/// the extended or the basic format of ISO 8601. The date may also have `/` or `.` as separator.
-fn parse_iso(text: &str) -> Option<CivilTime> {
-    let mut cursor = Cursor(text);
-    let year = cursor.digits(4, 4)?;
-    let separator = cursor.0.chars().next().filter(|c| "-/.".contains(*c));
-    let mut date_part = || match separator {
-        Some(separator) => cursor.consume(&[separator]).then(|| cursor.digits(1, 2))?,
-        None => cursor.digits(2, 2),
-    };
-    let month = date_part()?;
-    let day = date_part()?;
-    let date = NaiveDate::from_ymd_opt(year as i32, month, day)?;
-
-    let is_separated = cursor.consume(&['T', 't', ' ', '_']);
-    cursor.0 = cursor.0.trim_ascii_start();
-    let clock = if is_separated || separator.is_none() {
-        cursor.clock()?
-    } else {
-        Clock::default()
-    };
-
-    cursor.0 = cursor.0.trim_ascii_start();
-    let zone = if cursor.0.is_empty() {
-        None
-    } else {
-        Some(cursor.zone()?)
-    };
-    // An offset may be followed by the name of its zone, as in Java, Go and RFC 9557.
-    let is_name =
-        |rest: &str| rest.len() > 3 && rest.bytes().skip(1).all(|b| b.is_ascii_uppercase());
-    let is_complete = match cursor.0.as_bytes() {
-        [] | [b'[', .., b']'] => true,
-        [b' ', ..] => is_name(cursor.0),
-        _ => false,
-    };
-
-    let local = clock.on(date).filter(|_| is_complete)?;
-    Some(CivilTime { local, zone })
-}
-
-/// A time of day.
-#[derive(Default)]
-pub(super) struct Clock {
-    pub(super) hour: u32,
-    pub(super) minute: u32,
-    pub(super) second: u32,
-    pub(super) nanosecond: u32,
-}
-
-impl Clock {
-    /// Returns this time on `date`. 24:00 is the end of the day, and a leap second is the first
-    /// second of the next minute.
-    pub(super) fn on(&self, date: NaiveDate) -> Option<NaiveDateTime> {
-        let seconds = (self.hour * 60 + self.minute) * 60 + self.second;
-        if self.minute > 59 || self.second > 60 || seconds > 24 * 3_600 {
-            return None;
-        }
-        let elapsed = TimeDelta::new(seconds.into(), self.nanosecond)?;
-        date.and_hms_opt(0, 0, 0)?.checked_add_signed(elapsed)
+/// Parses ISO 8601, or a compact date that its time follows without a `T`.
+fn parse_written(text: &str) -> Option<CivilTime> {
+    const DATE: usize = "YYYYMMDD".len();
+    if text.bytes().take_while(u8::is_ascii_digit).count() > DATE {
+        let (date, time) = text.split_at(DATE);
+        return parse_iso(&format!("{date}T{time}"), ZoneNames::Common);
     }
-}
-
-/// The text that remains to be parsed.
-pub(super) struct Cursor<'a>(pub(super) &'a str);
-
-impl Cursor<'_> {
-    /// Reads a number of `min` to `max` digits, which must be at most nine.
-    pub(super) fn digits(&mut self, min: usize, max: usize) -> Option<u32> {
-        let digits = self.0.bytes().take(max).take_while(u8::is_ascii_digit);
-        let (count, value) = digits.fold((0, 0), |(count, value), digit| {
-            (count + 1, value * 10 + u32::from(digit - b'0'))
-        });
-        (count >= min).then(|| {
-            self.0 = &self.0[count..];
-            value
-        })
-    }
-
-    /// Reads the digits of a fraction of a second, and returns it in nanoseconds.
-    pub(super) fn fraction(&mut self) -> Option<u32> {
-        let before = self.0.len();
-        let value = self.digits(1, 9)?;
-        let scale = 10_u32.pow(9 - (before - self.0.len()) as u32);
-        self.0 = self.0.trim_start_matches(|c: char| c.is_ascii_digit());
-        Some(value * scale)
-    }
-
-    /// Reads `Z`, an offset, an abbreviation with or without an offset, or the name of a zone.
-    pub(super) fn zone(&mut self) -> Option<Zone> {
-        let is_in_name = |c: char| c.is_ascii_alphabetic() || matches!(c, '/' | '_');
-        let rest = self.0.trim_start_matches(is_in_name);
-        let name = &self.0[..self.0.len() - rest.len()];
-        self.0 = rest;
-
-        let abbreviation = ZONE_ABBREVIATIONS.iter().find(|(known, _)| *known == name);
-        let seconds = match (name, abbreviation) {
-            ("", _) => self.offset_seconds()?,
-            ("Z" | "z", _) => 0,
-            (_, Some((_, 0))) if rest.starts_with(['+', '-']) => self.offset_seconds()?,
-            (_, Some((_, hours))) => hours * 3_600,
-            (_, None) => return name.parse().ok().map(Zone::Named),
-        };
-        FixedOffset::east_opt(seconds).map(Zone::Offset)
-    }
-
-    fn offset_seconds(&mut self) -> Option<i32> {
-        let sign = if self.consume(&['+']) {
-            1
-        } else {
-            self.consume(&['-']).then_some(-1)?
-        };
-        let hours = self.digits(1, 2)?;
-        self.consume(&[':']);
-        let minutes = self.digits(2, 2).unwrap_or(0);
-        (hours <= 14 && minutes < 60).then_some(sign * (hours * 3_600 + minutes * 60) as i32)
-    }
-
-    /// Reads as many parts of a time of day as there are.
-    fn clock(&mut self) -> Option<Clock> {
-        let mut clock = Clock::default();
-        let Some(hour) = self.digits(1, 2) else {
-            return Some(clock);
-        };
-        clock.hour = hour;
-
-        let is_extended = self.0.starts_with(':');
-        let mut has_seconds = true;
-        for part in [&mut clock.minute, &mut clock.second] {
-            *part = if self.consume(&[':']) {
-                self.digits(2, 2)?
-            } else if !is_extended && let Some(value) = self.digits(2, 2) {
-                value
-            } else {
-                has_seconds = false;
-                break;
-            };
-        }
-
-        if has_seconds && self.consume(&['.', ',']) {
-            clock.nanosecond = self.fraction()?;
-        } else if has_seconds && !is_extended {
-            clock.nanosecond = self.fraction().unwrap_or(0);
-        }
-        Some(clock)
-    }
-
-    fn consume(&mut self, options: &[char]) -> bool {
-        let rest = self.0.strip_prefix(options);
-        self.0 = rest.unwrap_or(self.0);
-        rest.is_some()
-    }
+    parse_iso(text, ZoneNames::Common)
 }
 
 /// Multiplies a valid decimal literal by `unit`, exactly. A float has too few digits for seconds

@@ -7,8 +7,7 @@ use std::str::FromStr;
 
 use chrono::format::{Fixed, Item, Numeric, Parsed, StrftimeItems, parse_and_remainder};
 use chrono::{DateTime, FixedOffset};
-
-use super::time::{CivilTime, Clock, Cursor, Zone};
+use model::time::{CivilTime, Clock, Cursor, Zone, ZoneNames};
 
 /// Maximum length of a pattern in bytes.
 const MAX_PATTERN_BYTES: usize = 128;
@@ -45,7 +44,7 @@ impl TimeFormat {
                     Fixed::TimezoneName | Fixed::TimezoneOffset | Fixed::TimezoneOffsetColon,
                 ) => {
                     // An offset outranks a name, whichever comes first.
-                    let next = cursor.zone()?;
+                    let next = cursor.zone(ZoneNames::Common)?;
                     zone = zone
                         .filter(|_| matches!(next, Zone::Named(_)))
                         .or(Some(next));

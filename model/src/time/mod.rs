@@ -1,8 +1,12 @@
-//! Units of time, and the text forms of durations.
+//! Units of time, and the text forms of durations, times and zones.
 
 mod duration;
+mod iso;
+mod zone;
 
 pub use self::duration::{DurationError, Units, format_duration, parse_duration, parse_limit};
+pub use self::iso::{CivilTime, Clock, Cursor, parse_iso};
+pub use self::zone::{Zone, ZoneNames, parse_hours};
 
 /// Nanoseconds in a microsecond.
 pub const MICROSECOND: i64 = 1_000;

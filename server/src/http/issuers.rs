@@ -137,7 +137,7 @@ impl CreateRequest {
             database: self.database.into(),
             tables: check_tables(self.tables)?,
             keys: vec![parse_key(&self.public_key)?],
-            max_lifetime_s: parse_lifetime(max_lifetime).map_err(invalid)? / model::time::SECOND,
+            max_lifetime_s: parse_lifetime(max_lifetime).map_err(invalid)? / SECOND,
             requests_per_second: self
                 .requests_per_second
                 .map_or(Ok(DEFAULT_REQUESTS_PER_SECOND), check_rate)?,

@@ -10,7 +10,7 @@ use ingest::copy::binary_numeric;
 use pgwire::api::Type;
 use query::Parameter;
 use query::client_session::{Value, split_array};
-use query::session_zone::{NaiveDateTime, WrittenTime, wall_clock_type};
+use query::session_zone::{NaiveDateTime, parse_timestamp, wall_clock_type};
 
 use super::error::{PgError, Result};
 use super::rows::{UTC, wire_type};
@@ -112,8 +112,8 @@ fn from_text(text: &str, pg_type: &Type) -> Option<Value> {
         "float4" | "float8" => Value::float(text.trim().parse().ok()?),
         "timestamptz" => Value::Timestamp(text.to_owned()),
         // These ignore an offset, which JDBC appends even to a date.
-        "timestamp" => Value::LocalTimestamp(WrittenTime::parse(text)?.local.to_string()),
-        "date" => Value::Date(WrittenTime::parse(text)?.local.date().to_string()),
+        "timestamp" => Value::LocalTimestamp(parse_timestamp(text)?.local.to_string()),
+        "date" => Value::Date(parse_timestamp(text)?.local.date().to_string()),
         "interval" => Value::Interval(
             text.split_whitespace()
                 .map(spell_out_time)

@@ -18,7 +18,7 @@ use datafusion::optimizer::AnalyzerRule;
 use datafusion::optimizer::simplify_expressions::ExprSimplifier;
 
 use super::functions::{Conversion, INTERVAL};
-use super::text::{self, WrittenTime};
+use super::text::{self, parse_timestamp};
 use super::{INSTANT, TimeZone, is_date, is_instant, is_wall_clock, operands, wall_clock_type};
 use crate::expr_util::rewrite_all_exprs_with_schema;
 use crate::functions::time_bucket::TimeBucket;
@@ -119,7 +119,7 @@ impl ApplyTimeZone {
         *operand = if source.is_string() && (is_instant(target) || is_wall_clock(target)) {
             resolve_text(take(operand), is_instant(target).then_some(zone), schema)
         } else if is_date(target)
-            && let Some(written) = as_text(operand).and_then(WrittenTime::parse)
+            && let Some(written) = as_text(operand).and_then(parse_timestamp)
         {
             lit(written.local.date().to_string())
         } else if target.is_string() && is_instant(&source) {

@@ -29,7 +29,7 @@ pub(crate) use self::functions::LOCAL_DATE;
 pub use self::functions::register;
 pub use self::operands::UnifyTimestampOperands;
 pub use self::syntax::{WallClockTypes, rewrite_syntax};
-pub use self::text::{WrittenTime, format_wall_clock};
+pub use self::text::{format_wall_clock, parse_timestamp};
 pub use self::zone::TimeZone;
 
 /// The zone that marks a wall-clock time: RFC 3339's "unknown local offset". Arrow computes with it

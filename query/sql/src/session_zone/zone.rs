@@ -7,31 +7,11 @@
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use chrono::{
-    DateTime, LocalResult, Months, NaiveDateTime, Offset, TimeDelta, TimeZone as _, Timelike,
-};
+use chrono::{DateTime, LocalResult, Months, NaiveDateTime, Offset, TimeDelta, TimeZone as _};
 use datafusion::arrow::array::timezone::Tz;
 use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
 use datafusion::arrow::datatypes::IntervalMonthDayNano;
-
-/// Common abbreviations that are not names of zones, with their hours east of Greenwich.
-const ABBREVIATIONS: [(&str, i32); 15] = [
-    ("AEDT", 11),
-    ("AEST", 10),
-    ("BST", 1),
-    ("CDT", -5),
-    ("CEST", 2),
-    ("CST", -6),
-    ("EDT", -4),
-    ("EEST", 3),
-    ("JST", 9),
-    ("KST", 9),
-    ("MDT", -6),
-    ("PDT", -7),
-    ("PST", -8),
-    ("WEST", 1),
-    ("Z", 0),
-];
+use model::time::{CivilTime, Zone, ZoneNames, parse_hours};
 
 /// A time zone. Two zones are equal if their names are.
 #[derive(Clone, Debug)]
@@ -94,21 +74,12 @@ impl TimeZone {
     /// Parses the name of a zone as `AT TIME ZONE` does, in any letter case: `Europe/Vienna`, `CEST`
     /// or a POSIX offset such as `UTC-2`.
     pub fn from_name(name: &str) -> Option<TimeZone> {
-        let mut known = chrono_tz::TZ_VARIANTS.iter().map(|zone| zone.name());
-        if let Some(known) = known.find(|known| known.eq_ignore_ascii_case(name)) {
-            return TimeZone::new(known, known);
+        match Zone::from_name(name, ZoneNames::Postgres)? {
+            Zone::Named(rules) => TimeZone::new(rules.name(), rules.name()),
+            Zone::Offset(offset) => {
+                TimeZone::fixed(&name.to_ascii_uppercase(), offset.local_minus_utc())
+            }
         }
-
-        let name = name.to_ascii_uppercase();
-        if let Some((_, hours)) = ABBREVIATIONS.iter().find(|(known, _)| *known == name) {
-            return TimeZone::fixed(&name, hours * 3_600);
-        }
-
-        let offset = match name.strip_prefix('<') {
-            Some(quoted) => quoted.split_once('>')?.1,
-            None => name.trim_start_matches(|c: char| c.is_ascii_alphabetic()),
-        };
-        TimeZone::fixed(&name, -parse_offset(offset)?)
     }
 
     /// Parses a value of the setting `TimeZone`: a name, a number of hours or `INTERVAL '…'`.
@@ -124,7 +95,7 @@ impl TimeZone {
         match value.to_ascii_lowercase().strip_prefix("interval") {
             Some(quoted) => {
                 let text = quoted.trim().trim_matches('\'');
-                match parse_offset(text) {
+                match parse_hours(text) {
                     Some(seconds) => from_seconds(seconds),
                     None => TimeZone::from_interval(parse_interval_month_day_nano(text).ok()?),
                 }
@@ -177,6 +148,18 @@ impl TimeZone {
         local.checked_sub_signed(TimeDelta::seconds(offset.into()))
     }
 
+    /// Returns the UTC time of `written`, which is the value of a `timestamptz`. This zone applies
+    /// unless the text has its own.
+    pub fn instant_of(&self, written: CivilTime) -> Option<NaiveDateTime> {
+        match written.zone {
+            None => self.to_instant(written.local),
+            Some(Zone::Offset(offset)) => written.local.checked_sub_offset(offset),
+            Some(Zone::Named(rules)) => {
+                TimeZone::new(rules.name(), rules.name())?.to_instant(written.local)
+            }
+        }
+    }
+
     /// Adds `interval` to an instant in nanoseconds: first its months and then its days on the local
     /// calendar, and then the rest. Returns `None` on overflow.
     pub fn add_interval(&self, instant: i64, interval: IntervalMonthDayNano) -> Option<i64> {
@@ -205,20 +188,6 @@ pub(super) fn from_nanos(nanoseconds: i64) -> NaiveDateTime {
 
 pub(super) fn to_nanos(time: NaiveDateTime) -> Option<i64> {
     time.and_utc().timestamp_nanos_opt()
-}
-
-/// Parses `[+-]H[:MM[:SS]]` into seconds, of which there are less than a day's.
-pub(super) fn parse_offset(text: &str) -> Option<i32> {
-    let (sign, digits) = match text.strip_prefix('-') {
-        Some(digits) => (-1, digits),
-        None => (1, text.strip_prefix('+').unwrap_or(text)),
-    };
-    let mut parts = digits.split(':').map(|part| part.parse::<u32>().ok());
-    let hours = parts.next()??;
-    let minutes = parts.next().unwrap_or(Some(0))?;
-    let seconds = parts.next().unwrap_or(Some(0))?;
-    let time = chrono::NaiveTime::from_hms_opt(hours, minutes, seconds)?;
-    (parts.next().is_none()).then(|| sign * time.num_seconds_from_midnight() as i32)
 }
 
 /// Formats an offset as `+02`, with minutes and seconds only if it has them.

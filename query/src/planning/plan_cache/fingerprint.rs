@@ -12,7 +12,7 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::Timestamp;
 use model::schema::TIME_COLUMN;
 use model::time::DAY;
-use sql::session_zone::{TimeZone, WrittenTime};
+use sql::session_zone::{TimeZone, parse_timestamp};
 
 /// Maximum length in bytes of a statement that is worth caching.
 pub(crate) const MAX_CACHED_SQL_BYTES: usize = 4_096;
@@ -147,7 +147,7 @@ impl LiteralValue {
 /// Returns the time that a literal means, in nanoseconds.
 fn parse_time(text: &str, zone: Option<&TimeZone>) -> Option<i64> {
     let time = match zone {
-        Some(zone) => WrittenTime::parse(text)?.to_instant(zone)?.and_utc(),
+        Some(zone) => zone.instant_of(parse_timestamp(text)?)?.and_utc(),
         None => string_to_datetime(&Utc, text).ok()?,
     };
     time.timestamp_nanos_opt()

@@ -13,7 +13,7 @@ use pgwire::messages::copy::CopyInResponse;
 use query::Error;
 use query::client_session::Bound;
 use query::options::row_input::{InputBatch, InputColumns, InputStream, RowInput};
-use query::session_zone::WrittenTime;
+use query::session_zone::parse_timestamp;
 use tokio::sync::{mpsc, oneshot};
 
 use super::format_code;
@@ -145,7 +145,7 @@ impl Connection {
     ) -> Result<u64> {
         let zone = self.session.time_zone();
         let parse_time = move |text: &str| {
-            let instant = WrittenTime::parse(text)?.to_instant(&zone)?;
+            let instant = zone.instant_of(parse_timestamp(text)?)?;
             instant.and_utc().timestamp_nanos_opt().map(Timestamp)
         };
         let (chunk_sender, chunks) = mpsc::channel(CHANNEL_CAPACITY);
