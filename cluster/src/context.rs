@@ -52,6 +52,13 @@ pub(crate) struct NodeContext {
 }
 
 impl NodeContext {
+    /// Returns the client for a call to `node`. Fails on a standalone node.
+    pub(crate) fn require_peers(&self, node: NodeId) -> crate::Result<&Arc<PeerClient>> {
+        self.peers
+            .as_ref()
+            .ok_or_else(|| crate::Error::unreachable(node, "this node has no peers"))
+    }
+
     pub(crate) fn node_id(&self) -> NodeId {
         self.local_node.id
     }

@@ -17,14 +17,6 @@
 //! its restart. It aborts and releases the promises if another coordinator was first, or if it
 //! cannot reach all nodes within a minute. A node that misses the release detects it from the
 //! coordinator's next hello response.
-//!
-//! ```text
-//! POST /peer/v1/hello              HelloRequest     -> HelloResponse   exchange identities
-//! POST /peer/v1/bootstrap/promise  BootstrapPromise -> {}              request a promise
-//! POST /peer/v1/bootstrap/commit   BootstrapPromise -> {}              commit the bootstrap
-//! POST /peer/v1/bootstrap/release  BootstrapPromise -> {}              abort the bootstrap
-//! POST /peer/v1/join               NodeInfo         -> JoinResponse    join an existing cluster
-//! ```
 
 use std::collections::BTreeSet;
 use std::io;
@@ -42,9 +34,22 @@ use storage::fs::FileSystem;
 use crate::data_dir::identity::Identity;
 use crate::metadata::MetadataSnapshot;
 use crate::node_info::NodeInfo;
+use crate::rpc::PeerClient;
+use crate::rpc::call::{Json, PeerCall, peer_calls};
+use crate::rpc::client::Endpoint;
 use crate::rpc::transport_error::describe_with_hint;
-use crate::rpc::{ConnectionClass, PeerClient};
 use crate::{Error, Result};
+
+peer_calls! {
+    /// Exchanges identities.
+    Hello: "hello" on Votes, Json<HelloRequest> => Json<HelloResponse>;
+    RequestPromise: "bootstrap/promise" on Votes, Json<BootstrapPromise> => ();
+    CommitBootstrap: "bootstrap/commit" on Votes, Json<BootstrapPromise> => ();
+    /// Aborts the bootstrap.
+    ReleasePromise: "bootstrap/release" on Votes, Json<BootstrapPromise> => ();
+    /// Joins an existing cluster.
+    Join: "join" on Requests, Json<NodeInfo> => Json<JoinResponse>;
+}
 
 /// Delay between discovery rounds.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -80,7 +85,7 @@ pub(crate) struct BootstrapPromise {
     pub(crate) nodes: Vec<NodeInfo>,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct JoinResponse {
     pub(crate) cluster: u128,
     pub(crate) snapshot: MetadataSnapshot,
@@ -234,11 +239,10 @@ impl Discovery {
                 rpc: String::new(),
                 ..self.local_node.clone()
             };
-            let hello = serde_json::to_vec(&HelloRequest {
+            let hello = HelloRequest {
                 node: without_address,
                 cluster: self.cluster(),
-            })
-            .expect("in-memory serialization cannot fail");
+            };
 
             // The address may also lead to this very process.
             let is_duplicate = |node: &NodeInfo| {
@@ -284,7 +288,7 @@ impl Discovery {
     async fn collect_hellos(
         &self,
         names: impl Iterator<Item = &String>,
-        hello: &[u8],
+        hello: &HelloRequest,
     ) -> Vec<HelloResponse> {
         let requests = names
             .filter(|name| **name != self.local_node.rpc)
@@ -503,11 +507,10 @@ impl Discovery {
         &self,
         join: &[String],
     ) -> (Vec<HelloResponse>, Vec<Error>) {
-        let hello = serde_json::to_vec(&HelloRequest {
+        let hello = HelloRequest {
             node: self.local_node.clone(),
             cluster: self.cluster(),
-        })
-        .expect("in-memory serialization cannot fail");
+        };
         let requests = join
             .iter()
             .filter(|name| **name != self.local_node.rpc)
@@ -538,7 +541,7 @@ impl Discovery {
     }
 
     /// Sends a hello to every address that `name` resolves to.
-    async fn send_hello(&self, name: &str, hello: &[u8]) -> Vec<Result<HelloResponse>> {
+    async fn send_hello(&self, name: &str, hello: &HelloRequest) -> Vec<Result<HelloResponse>> {
         let resolved = tokio::time::timeout(REQUEST_TIMEOUT, (self.resolve)(name.to_owned())).await;
         let addresses = match resolved {
             Ok(Ok(addresses)) if addresses.len() > 1 => addresses.into_iter().map(Some).collect(),
@@ -548,49 +551,21 @@ impl Discovery {
         };
 
         join_all(addresses.into_iter().map(|address| async move {
-            let class = ConnectionClass::Votes;
-            let path = "/peer/v1/hello";
-            let hello = hello.to_vec();
-            let call = async {
-                match address {
-                    Some(address) => {
-                        self.peers
-                            .call_resolved(name, address, class, path, hello)
-                            .await
-                    }
-                    None => self.peers.call_address(name, class, path, hello).await,
-                }
-            };
-
-            let to_error = |reason: String| {
-                let node = address
-                    .map_or_else(|| name.to_owned(), |address| format!("{name} ({address})"));
-                Error::peer_failed(node, reason)
-            };
-            let response = tokio::time::timeout(REQUEST_TIMEOUT, call)
+            let endpoint = Endpoint::any_node(name, address);
+            let call = self.peers.request_at(&endpoint, Hello, hello);
+            tokio::time::timeout(REQUEST_TIMEOUT, call)
                 .await
-                .map_err(|_| to_error("request timed out".to_owned()))??;
-            serde_json::from_slice(&response).map_err(|e| to_error(e.to_string()))
+                .map_err(|_| Error::peer_failed(&endpoint, "request timed out"))?
         }))
         .await
     }
 
     async fn join_via(&self, response: &HelloResponse, cluster: u128) -> Result<MetadataSnapshot> {
-        let local_node =
-            serde_json::to_vec(&self.local_node).expect("in-memory serialization cannot fail");
-        let body = self
+        let endpoint = Endpoint::any_node(&response.node.rpc, None);
+        let joined = self
             .peers
-            .call_address(
-                &response.node.rpc,
-                ConnectionClass::Requests,
-                "/peer/v1/join",
-                local_node,
-            )
+            .request_at(&endpoint, Join, &self.local_node)
             .await?;
-
-        let joined: JoinResponse = serde_json::from_slice(&body).map_err(|e| {
-            Error::peer_failed(&response.node.name, format!("invalid response: {e}"))
-        })?;
         if joined.cluster != cluster {
             return Err(Error::ClusterMismatch {
                 reason: format!("node {} changed its cluster", response.node.name),
@@ -661,7 +636,10 @@ impl Discovery {
         while !waiting.is_empty() {
             let mut remaining = Vec::new();
             for node in waiting {
-                match self.send_bootstrap_message(node, "promise", &promise).await {
+                match self
+                    .send_bootstrap_message(node, RequestPromise, &promise)
+                    .await
+                {
                     Ok(()) => {}
                     Err(Error::ClusterMismatch { reason }) => {
                         tracing::info!(
@@ -707,7 +685,9 @@ impl Discovery {
 
         for node in others {
             // A node that misses this message learns of the commit in its next discovery round.
-            let _ = self.send_bootstrap_message(node, "commit", &promise).await;
+            let _ = self
+                .send_bootstrap_message(node, CommitBootstrap, &promise)
+                .await;
         }
         Ok(true)
     }
@@ -722,7 +702,9 @@ impl Discovery {
             .iter()
             .filter(|node| node.id != self.local_node.id)
         {
-            let _ = self.send_bootstrap_message(node, "release", promise).await;
+            let _ = self
+                .send_bootstrap_message(node, ReleasePromise, promise)
+                .await;
         }
         Ok(false)
     }
@@ -730,18 +712,14 @@ impl Discovery {
     async fn send_bootstrap_message(
         &self,
         node: &NodeInfo,
-        endpoint: &str,
+        call: impl PeerCall<Request = Json<BootstrapPromise>, Response = ()>,
         promise: &BootstrapPromise,
     ) -> Result<()> {
-        let body = serde_json::to_vec(promise).expect("in-memory serialization cannot fail");
-        let path = format!("/peer/v1/bootstrap/{endpoint}");
-        let call = self
-            .peers
-            .call_address(&node.rpc, ConnectionClass::Votes, &path, body);
-        match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
-            Ok(response) => response.map(|_| ()),
-            Err(_) => Err(Error::peer_failed(&node.name, "request timed out")),
-        }
+        let endpoint = Endpoint::any_node(&node.rpc, None);
+        let call = self.peers.request_at(&endpoint, call, promise);
+        tokio::time::timeout(REQUEST_TIMEOUT, call)
+            .await
+            .map_err(|_| Error::peer_failed(&node.name, "request timed out"))?
     }
 }
 
@@ -985,12 +963,22 @@ mod tests {
         client.set_address(node.id, &node.rpc);
         client.set_cluster_id(7);
         client
-            .call(node.id, ConnectionClass::Votes, "/peer/v1/alive", "")
+            .call(
+                node.id,
+                crate::rpc::ConnectionClass::Votes,
+                "/peer/v1/alive",
+                "",
+            )
             .await
             .expect("same cluster id is accepted");
         client.set_cluster_id(8);
         let error = client
-            .call(node.id, ConnectionClass::Votes, "/peer/v1/alive", "")
+            .call(
+                node.id,
+                crate::rpc::ConnectionClass::Votes,
+                "/peer/v1/alive",
+                "",
+            )
             .await
             .unwrap_err();
         assert!(matches!(error, Error::ClusterMismatch { .. }), "{error}");

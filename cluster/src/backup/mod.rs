@@ -13,7 +13,7 @@
 mod index;
 mod lease;
 mod restore;
-mod service;
+pub(crate) mod service;
 
 pub use self::index::{BackupFile, BackupIndex};
 pub use self::lease::BACKUP_LEASE;

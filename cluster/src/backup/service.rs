@@ -1,9 +1,4 @@
 //! The cluster's part of a backup: snapshots of all shards, their files, and the backup history.
-//!
-//! ```text
-//! POST /peer/v1/shards/N/backup-snapshot   backup id -> the shard's portable manifest
-//! POST /peer/v1/shards/N/backup-file       JSON [backup id, checksum] -> the file's bytes
-//! ```
 
 use std::io;
 use std::path::Path;
@@ -12,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use http::Request;
 use http_body_util::BodyExt;
 use model::{ShardId, Timestamp};
 use storage::Entry;
@@ -27,12 +21,20 @@ use crate::metadata::MetadataClient;
 use crate::replica::{Replica, file_transfer};
 use crate::replica_manager::ReplicaManager;
 use crate::routing::{LeaderLocation, ShardRouter};
-use crate::rpc::client::read_response;
-use crate::rpc::{ConnectionClass, PeerBody, PeerClient, full_body, streamed};
+use crate::rpc::call::{Json, peer_calls};
+use crate::rpc::{PeerBody, PeerClient, streamed};
 use crate::state::ClusterState;
 use crate::state::backups::{BackupProgress, BackupRecord, BackupState};
 use crate::state::command::Command;
 use crate::{Error, Result};
+
+peer_calls! {
+    /// Takes a snapshot for the backup with this id, and returns the shard's portable manifest.
+    BackupSnapshot(ShardId): "shards/N/backup-snapshot" on Files, Bytes => Bytes;
+    /// Returns a file by backup id and checksum. It avoids the class `Files`, because a slow client
+    /// must not use up the flow-control window that replication needs.
+    GetBackupFile(ShardId): "shards/N/backup-file" on Plans, Json<(String, u64)> => Bytes;
+}
 
 /// Maximum length of a backup id in bytes.
 const MAX_ID_BYTES: usize = 64;
@@ -151,9 +153,12 @@ impl BackupService {
                         self.snapshot_locally(id, shard).await?,
                     ),
                     LeaderLocation::Remote(node) => {
-                        let path = format!("/peer/v1/shards/{shard}/backup-snapshot");
-                        let request = vec![Bytes::from(id.to_owned())];
-                        let bytes = streamed::call(self.peers()?, node, &path, request).await?;
+                        let id = Bytes::from(id.to_owned());
+                        let body = self
+                            .peers()?
+                            .request_stream(node, BackupSnapshot(shard), &id)
+                            .await?;
+                        let bytes = streamed::receive(node, body).await?;
                         let decode = move || Ok(Manifest::decode(Path::new("a snapshot"), &bytes)?);
                         (node, run_blocking(decode).await?)
                     }
@@ -209,23 +214,12 @@ impl BackupService {
         if file.node == self.context.node_id() {
             return self.read_local_file(id, file.shard, file.checksum).await;
         }
-        let body =
-            serde_json::to_vec(&(id, file.checksum)).expect("serializing to memory cannot fail");
-        let request = Request::post(format!("/peer/v1/shards/{}/backup-file", file.shard))
-            .body(full_body(body))
-            .expect("internal paths are valid URIs");
-        // A slow client must not use up the flow-control window that replication needs.
-        let response = self
+        let request = (id.to_owned(), file.checksum);
+        let body = self
             .peers()?
-            .send(file.node, ConnectionClass::Plans, request)
+            .request_stream(file.node, GetBackupFile(file.shard), &request)
             .await?;
-        if !response.status().is_success() {
-            let node = file.node.to_string();
-            read_response(&node, response).await?;
-            return Err(Error::peer_failed(node, "unexpected response"));
-        }
-        let body = response.into_body().map_err(io::Error::other);
-        Ok(body.boxed_unsync())
+        Ok(body.map_err(io::Error::other).boxed_unsync())
     }
 
     /// Streams the file with `checksum` from a snapshot that this node holds.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use model::{NodeId, ShardId};
 use openraft::async_runtime::WatchReceiver;
@@ -26,7 +27,13 @@ use crate::raft::group::{GroupId, TypeConfig};
 use crate::raft::lease::ShardHeartbeat;
 use crate::raft::log_store::RaftLog;
 use crate::replica_manager::groups::{GroupHandle, GroupRegistry};
+use crate::rpc::call::{PeerCall, peer_calls};
 use crate::rpc::{ConnectionClass, PeerClient, Timeouts};
+
+peer_calls! {
+    /// Sent on a link, in the format of `raft::codec`. The response has a byte for each heartbeat.
+    SendHeartbeats: "heartbeats" on Votes, Bytes => Bytes;
+}
 
 /// Maximum number of unanswered heartbeats and probes per node. More would only add to the load of a
 /// slow one.
@@ -187,13 +194,10 @@ impl HeartbeatSender {
     async fn exchange(self, node: NodeId, heartbeats: Vec<ShardHeartbeat>, sent_at: Instant) {
         let timeouts = self.peers.timeouts();
         let body = codec::encode_heartbeats(&heartbeats);
-        let call = (self.peers).call_batched(
-            node,
-            ConnectionClass::Votes,
-            None,
-            "/peer/v1/heartbeats",
-            body,
-        );
+        let path = SendHeartbeats.path();
+        let call = self
+            .peers
+            .call_batched(node, SendHeartbeats::CLASS, None, &path, body);
         // The lag of the voters reports a node that does not respond.
         let Ok(Ok(confirmations)) = tokio::time::timeout(timeouts.max_election(), call).await
         else {

@@ -6,15 +6,10 @@
 //! faster than real time (`clock`), and never passes the time reached by the clocks of a quorum of
 //! storage nodes. A single wrong clock therefore drops no data. A cutoff moves back only for a longer
 //! retention, in the steps that `state::retention` describes.
-//!
-//! ```text
-//! POST /peer/v1/clock   -> the node's time in nanoseconds since the Unix epoch
-//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use model::{DatabaseId, Expiries, NodeId, TableId, Timestamp};
 use storage::{Condition, DeletePredicate, Entry};
@@ -25,10 +20,14 @@ use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
 use crate::node_info::NodeState;
 use crate::routing::ShardRouter;
-use crate::rpc::ConnectionClass;
+use crate::rpc::call::{Json, peer_calls};
 use crate::state::command::{Command, CommandResult};
 use crate::state::retention::RetentionCommand;
 use crate::{Error, Result};
+
+peer_calls! {
+    ReadClock: "clock" on Requests, () => Json<Timestamp>;
+}
 
 /// Interval at which the controller looks for undo windows that have ended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -196,22 +195,12 @@ impl RetentionController {
             if node == peers.me() {
                 return Some(self.local_time());
             }
-            let call = peers.call(
-                node,
-                ConnectionClass::Requests,
-                "/peer/v1/clock",
-                Bytes::new(),
-            );
-            let response = peers
+            let call = peers.request(node, ReadClock, &());
+            peers
                 .timeouts()
                 .run(CLOCK_REQUEST_TIMEOUT, call)
                 .await?
-                .ok()?;
-            std::str::from_utf8(&response)
-                .ok()?
-                .parse()
                 .ok()
-                .map(Timestamp)
         }));
 
         let clocks: Vec<Timestamp> = clocks.await.into_iter().flatten().collect();

@@ -14,8 +14,7 @@
 //! Nodes without storage keep their copies in memory, and only serve as witnesses.
 //!
 //! ```text
-//! DIR/history             JSON HistoryFile
-//! POST /peer/v1/history   JSON Exchange -> JSON Exchange
+//! DIR/history   JSON HistoryFile
 //! ```
 
 mod history;
@@ -27,7 +26,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
-use http::Request;
 use model::{NodeId, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -38,9 +36,14 @@ use self::history::{History, RunId};
 use crate::data_dir::blocking::run_blocking;
 use crate::data_dir::state_file::{self, StateFileKind};
 use crate::node_info::NodeInfo;
-use crate::rpc::client::{PeerGate, read_response};
-use crate::rpc::{ConnectionClass, PeerClient, full_body};
+use crate::rpc::PeerClient;
+use crate::rpc::call::{Json, peer_calls};
+use crate::rpc::client::PeerGate;
 use crate::{Error, Result};
+
+peer_calls! {
+    ExchangeHistories: "history" on Requests, Json<Exchange> => Json<Exchange>;
+}
 
 const FILE_NAME: &str = "history";
 /// Timeout of one exchange.
@@ -283,17 +286,7 @@ impl DiskHistories {
 
     async fn exchange(&self, peer: NodeId) -> Result<()> {
         let sent = self.message();
-        let body = serde_json::to_vec(&sent).expect("serializing to memory cannot fail");
-        let request = Request::post("/peer/v1/history")
-            .body(full_body(body))
-            .expect("internal paths are valid URIs");
-        let response = self
-            .peers
-            .send(peer, ConnectionClass::Requests, request)
-            .await?;
-        let body = read_response(&peer.to_string(), response).await?;
-        let received = serde_json::from_slice(&body)
-            .map_err(|e| Error::peer_failed(peer, format!("invalid response: {e}")))?;
+        let received = self.peers.request(peer, ExchangeHistories, &sent).await?;
         self.receive(peer, &sent, received).await;
         Ok(())
     }

@@ -38,19 +38,29 @@ use tokio::time::Instant;
 
 use self::read_barrier::ReadBarrier;
 pub(crate) use self::state_machine::{MetadataSnapshot, MetadataStateMachine, PublishedState};
+use self::watch::WatchMetadata;
 use crate::error::Component;
 use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::group::{self, ApplyResponse, METADATA_GROUP_NAME, Proposal, TypeConfig};
 use crate::raft::lag::{LagTracker, VoterLag};
 use crate::raft::log_store::RaftLog;
 use crate::raft::read_index::LeadershipChecker;
+use crate::rpc::alive::Alive;
+use crate::rpc::call::{Json, peer_calls};
 use crate::rpc::transport_error::is_peer_down;
-use crate::rpc::{ConnectionClass, PeerClient, Timeouts};
+use crate::rpc::{PeerClient, Timeouts};
 use crate::state::ClusterState;
 use crate::state::command::{
     Command, CommandResult, MAX_ENTRY_NAME_BYTES, estimated_size, split_columns,
 };
 use crate::{Error, Result};
+
+peer_calls! {
+    /// Commits the commands of `Command::encode`.
+    ProposeCommands: "metadata/propose" on Requests, Bytes => Json<ProposeResponse>;
+    GetReadIndex: "metadata/read" on Requests, () => Json<u64>;
+    GetVoters: "metadata/voters" on Requests, () => Json<BTreeSet<NodeId>>;
+}
 
 /// Sizes of the first and of the largest WAL segment of the metadata group.
 pub(crate) const METADATA_SEGMENT_BYTES: (u64, u64) = (1 << 20, 4 << 20);
@@ -199,7 +209,7 @@ impl MetadataClient {
         if let (Some(other), Some(peers)) = (same_name, &self.peers) {
             // The request is addressed by node id, so a new node at the same address does not
             // respond in its place.
-            let call = peers.call(other.id, ConnectionClass::Votes, "/peer/v1/alive", "");
+            let call = peers.request(other.id, Alive, &());
             if other.id == peers.me()
                 || matches!(tokio::time::timeout(ALIVE_TIMEOUT, call).await, Ok(Ok(_)))
             {
@@ -334,17 +344,7 @@ impl MetadataClient {
                             self.propose_locally(member, commands).await
                         }
                         MetadataLeaderLocation::Remote(peers, node) => {
-                            let response = peers
-                                .call(
-                                    node,
-                                    ConnectionClass::Requests,
-                                    "/peer/v1/metadata/propose",
-                                    bytes,
-                                )
-                                .await?;
-                            serde_json::from_slice(&response).map_err(|e| {
-                                Error::peer_failed(node, format!("invalid response: {e}"))
-                            })
+                            peers.request(node, ProposeCommands, &bytes).await
                         }
                     }
                 }
@@ -436,20 +436,7 @@ impl MetadataClient {
                             self.local_read_index(member).await
                         }
                         MetadataLeaderLocation::Remote(peers, node) => {
-                            let response = peers
-                                .call(
-                                    node,
-                                    ConnectionClass::Requests,
-                                    "/peer/v1/metadata/read",
-                                    Bytes::new(),
-                                )
-                                .await?;
-                            let index = std::str::from_utf8(&response)
-                                .ok()
-                                .and_then(|index| index.parse().ok());
-                            index.ok_or_else(|| {
-                                Error::peer_failed(node, "invalid read index in response")
-                            })
+                            peers.request(node, GetReadIndex, &()).await
                         }
                     }
                 };
@@ -501,16 +488,7 @@ impl MetadataClient {
             match location {
                 MetadataLeaderLocation::Local(_) => self.handle_voters().await,
                 MetadataLeaderLocation::Remote(peers, node) => {
-                    let response = peers
-                        .call(
-                            node,
-                            ConnectionClass::Requests,
-                            "/peer/v1/metadata/voters",
-                            Bytes::new(),
-                        )
-                        .await?;
-                    serde_json::from_slice(&response)
-                        .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))
+                    peers.request(node, GetVoters, &()).await
                 }
             }
         })
@@ -734,10 +712,7 @@ impl MetadataClient {
         let state = self.state().clone();
         // A node responds once it has newer state than this, or after `watch::LONG_POLL_TIMEOUT`,
         // which exceeds the timeout here.
-        let path = &format!(
-            "/peer/v1/metadata/after/{}",
-            self.published.next_index().saturating_sub(1)
-        );
+        let index = self.published.next_index().saturating_sub(1);
 
         let others = state.nodes.values().filter(|node| {
             node.id != peers.me() && node.state != NodeState::Gone && !node.is_removed
@@ -745,10 +720,7 @@ impl MetadataClient {
         let checks = others.map(|node| async move {
             let caught_up = async {
                 loop {
-                    match peers
-                        .call(node.id, ConnectionClass::Requests, path, "")
-                        .await
-                    {
+                    match peers.request(node.id, WatchMetadata(index), &()).await {
                         Ok(_) => return true,
                         // The node is down. It serves no requests, and catches up first when it
                         // restarts.

@@ -14,15 +14,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use model::NodeId;
 
-use super::MetadataSnapshot;
 use super::delta::MetadataDelta;
-use super::{MetadataClient, PublishedState};
+use super::{MetadataClient, MetadataSnapshot, PublishedState};
 use crate::Error;
 use crate::data_dir::blocking::run_blocking;
 use crate::node_info::{NodeInfo, NodeState};
-use crate::rpc::{ConnectionClass, PeerClient};
+use crate::rpc::PeerClient;
+use crate::rpc::call::{Json, peer_calls};
+
+peer_calls! {
+    /// Waits for the changes from this index on. `metadata::delta` describes the response.
+    WatchMetadata(u64): "metadata/after/N" on Requests, () => Bytes;
+    /// Returns the node's snapshot if it is newer than this index.
+    GetMetadata(u64): "metadata/snapshot/N" on Requests, () => Json<Option<MetadataSnapshot>>;
+}
 
 /// Maximum time for which a watch request waits for newer state before it returns an empty
 /// response.
@@ -98,12 +106,8 @@ pub(crate) async fn run_watch(
             continue;
         }
 
-        let path = format!("/peer/v1/metadata/after/{}", published.next_index());
-        let response = tokio::time::timeout(
-            LONG_POLL_TIMEOUT * 2,
-            peers.call(member, ConnectionClass::Requests, &path, ""),
-        )
-        .await;
+        let call = peers.request(member, WatchMetadata(published.next_index()), &());
+        let response = tokio::time::timeout(LONG_POLL_TIMEOUT * 2, call).await;
         let delta = match response {
             // The response may contain the entire state, so decode it on a blocking thread.
             Ok(Ok(body)) => {
@@ -138,13 +142,11 @@ pub(crate) async fn fetch_snapshot(
     node: NodeId,
     after: u64,
 ) -> Option<MetadataSnapshot> {
-    let path = format!("/peer/v1/metadata/snapshot/{after}");
-    let call = peers.call(node, ConnectionClass::Requests, &path, "");
-    let response = tokio::time::timeout(SNAPSHOT_TIMEOUT, call)
+    let call = peers.request(node, GetMetadata(after), &());
+    tokio::time::timeout(SNAPSHOT_TIMEOUT, call)
         .await
         .ok()?
-        .ok()?;
-    serde_json::from_slice(&response).ok()?
+        .ok()?
 }
 
 #[cfg(test)]

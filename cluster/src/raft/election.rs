@@ -25,6 +25,7 @@ use super::codec;
 use super::group::{GroupId, TypeConfig, Vote, is_quorum, membership};
 use super::log_store::RaftLog;
 use super::network::{call_member, required_replica, rpc_path};
+use crate::raft::method::RaftMethod;
 use crate::rpc::{PeerClient, Timeouts};
 
 /// Delay of a member's campaign for each member that has its turn first.
@@ -281,7 +282,7 @@ impl Campaigns {
             let member = membership.get_node(&id)?;
             self.peers.set_default_address(NodeId(id), &member.rpc);
             let replica = required_replica(group, &membership, NodeId(id), member.replica);
-            let path = rpc_path(group, "pre-vote", replica);
+            let path = rpc_path(group, RaftMethod::PreVote, replica);
             let body = body.clone();
             Some(async move {
                 let response = call_member(&self.peers, group, NodeId(id), &path, body).await;

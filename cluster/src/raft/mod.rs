@@ -7,6 +7,7 @@ pub(crate) mod lag;
 pub(crate) mod lease;
 pub(crate) mod log_codec;
 pub(crate) mod log_store;
+pub(crate) mod method;
 pub(crate) mod network;
 pub(crate) mod read_index;
 mod replication;

@@ -42,6 +42,7 @@ use super::lease::NodeLease;
 use super::replication::AppendPipeline;
 use crate::Error;
 use crate::raft::codec;
+use crate::raft::method::RaftMethod;
 use crate::rpc::link::LinkCall;
 use crate::rpc::{ConnectionClass, PeerClient, Timeouts};
 
@@ -126,7 +127,7 @@ pub(crate) fn may_vote_after_wipe(voter_sets: &[BTreeSet<NodeId>], member: NodeI
 }
 
 /// Returns the path of a Raft RPC, addressed to a specific replica if `replica` is set.
-pub(crate) fn rpc_path(group: GroupId, method: &str, replica: Option<ReplicaId>) -> String {
+pub(crate) fn rpc_path(group: GroupId, method: RaftMethod, replica: Option<ReplicaId>) -> String {
     match replica {
         Some(ReplicaId(replica)) => format!("/peer/v1/raft/{group}/{method}/{replica:032x}"),
         None => format!("/peer/v1/raft/{group}/{method}"),
@@ -196,7 +197,7 @@ impl MemberNetwork {
     }
 
     /// Returns the path of an RPC to the target, restricted to its required replica.
-    fn path(&self, method: &str) -> String {
+    fn path(&self, method: RaftMethod) -> String {
         let replica = self.local.get().and_then(|local| {
             let metrics = local.metrics.borrow_watched();
             let membership = metrics.membership_config.membership();
@@ -211,7 +212,7 @@ impl MemberNetwork {
     }
 
     /// Enqueues a call on the link for log replication.
-    fn call_on_log_link(&self, method: &str, body: Vec<Bytes>) -> crate::Result<LinkCall> {
+    fn call_on_log_link(&self, method: RaftMethod, body: Vec<Bytes>) -> crate::Result<LinkCall> {
         let no_peers = || Error::unreachable(self.target, "this node has no peers");
         let peers = self.peers.as_ref().ok_or_else(no_peers)?;
         let shard = match self.group {
@@ -234,7 +235,7 @@ impl MemberNetwork {
 
         // Do not read megabytes of log for every attempt to reach a follower that is down.
         if self.has_failed {
-            let ping = self.call_on_log_link("ping", Vec::new());
+            let ping = self.call_on_log_link(RaftMethod::Ping, Vec::new());
             let pinged = tokio::select! {
                 biased;
                 error = &mut left_behind => Err(error),
@@ -252,7 +253,7 @@ impl MemberNetwork {
             session,
             |(network, mut pipeline, mut left_behind)| async move {
                 let sender: &MemberNetwork = network;
-                let send = |body: Vec<Bytes>| sender.call_on_log_link("replicate", body);
+                let send = |body: Vec<Bytes>| sender.call_on_log_link(RaftMethod::Replicate, body);
                 let response = tokio::select! {
                     biased;
                     error = &mut left_behind => Err(error),
@@ -299,7 +300,7 @@ impl MemberNetwork {
         .boxed()
     }
 
-    async fn call(&self, method: &str, body: Bytes, option: &RPCOption) -> RpcResult<Bytes> {
+    async fn call(&self, method: RaftMethod, body: Bytes, option: &RPCOption) -> RpcResult<Bytes> {
         let path = self.path(method);
         let call = call_member(self.peers()?, self.group, self.target, &path, body);
         match tokio::time::timeout(option.hard_ttl(), call).await {
@@ -338,7 +339,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
 
         let response = self
             .call(
-                "append",
+                RaftMethod::Append,
                 codec::encode_append_request(&rpc).concat().into(),
                 &option,
             )
@@ -393,7 +394,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
                 stream::iter(codec::encode_append_request(&request)).map(|chunk| Ok::<_, io::Error>(Frame::data(chunk)))
             });
             let body = StreamBody::new(chunks).boxed_unsync();
-            let request = Request::post(self.path("stream")).body(body).map_err(unreachable)?;
+            let request = Request::post(self.path(RaftMethod::Stream)).body(body).map_err(unreachable)?;
 
             let opened = async {
                 let mut left_behind = self.wait_until_left_behind();
@@ -427,7 +428,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         codec::decode_vote_response(
-            self.call("vote", codec::encode_vote_request(&rpc), &option)
+            self.call(RaftMethod::Vote, codec::encode_vote_request(&rpc), &option)
                 .await?,
         )
         .map_err(unreachable)
@@ -452,7 +453,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         let body = codec::encode_snapshot(&vote, &snapshot);
         // No timeout: the receiver fetches the snapshot's files before it responds, which can take
         // arbitrarily long. Keep-alive pings detect a dead connection.
-        let path = self.path("snapshot");
+        let path = self.path(RaftMethod::Snapshot);
         let call = async {
             let response = crate::rpc::streamed::call(&peers, self.target, &path, body).await;
             if response.is_err() {
@@ -482,7 +483,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         }
         // A member that declines leadership logs the reason itself. The caller only needs to see
         // that it does not become leader.
-        self.call("transfer", codec::encode_transfer(&req), &option)
+        self.call(RaftMethod::Transfer, codec::encode_transfer(&req), &option)
             .await
             .map(|_| Ok(()))
     }

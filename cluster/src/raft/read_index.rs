@@ -28,6 +28,7 @@ use super::group::{GroupId, TypeConfig, Vote, is_quorum, leader_term};
 use super::network::{required_replica, rpc_path};
 use crate::raft::codec;
 use crate::raft::log_store::RaftLog;
+use crate::raft::method::RaftMethod;
 use crate::rpc::{ConnectionClass, PeerClient};
 
 /// Time to wait for a quorum before falling back to openraft.
@@ -117,7 +118,7 @@ impl LeadershipChecker {
             let replica = membership.get_node(&id).and_then(|member| {
                 required_replica(self.group, &membership, NodeId(id), member.replica)
             });
-            let path = rpc_path(self.group, "current-vote", replica);
+            let path = rpc_path(self.group, RaftMethod::CurrentVote, replica);
             async move {
                 let response = peers
                     .call_batched(

@@ -11,19 +11,12 @@
 //! The lost members are removed in the same step and must never return. One that does return with
 //! its old disk learns of its removal from any informed peer and stops (`metadata::watch`,
 //! `startup::metadata`).
-//!
-//! ```text
-//! POST /peer/v1/metadata/member              -> JSON ReplicaStatus of the local replica
-//! POST /peer/v1/metadata/snapshot/N          -> JSON MetadataSnapshot if newer than N, else null
-//! POST /peer/v1/metadata/recover  [node, …]  -> JSON u64: last entry retained; removes the nodes
-//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use model::{LogIndex, NodeId, Term};
 use openraft::EntryPayload;
@@ -52,9 +45,16 @@ use crate::raft::status::ReplicaStatus;
 use crate::recovery::UnsafeRecovery;
 use crate::recovery::pause_detector::{PAUSE_THRESHOLD, abort_on_pause};
 use crate::recovery::shard::{assess_quorum, force_single_voter};
-use crate::rpc::{ConnectionClass, PeerClient};
+use crate::rpc::call::{Json, peer_calls};
 use crate::state::ClusterState;
 use crate::{Error, Result};
+
+peer_calls! {
+    /// Returns the status of the node's metadata replica.
+    GetMemberStatus: "metadata/member" on Requests, () => Json<ReplicaStatus>;
+    /// Removes the lost nodes, and returns the index of the last entry that was retained.
+    RecoverMetadata: "metadata/recover" on Requests, Json<Vec<NodeId>> => Json<u64>;
+}
 
 /// Timeout for a status request. There is no retry: a node that does not respond is removed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -99,11 +99,9 @@ impl UnsafeRecovery {
             .into_iter()
             .filter(|node| !state.is_removed(*node));
         let statuses: BTreeMap<NodeId, ReplicaStatus> = join_all(known.map(|node| async move {
-            let response = tokio::time::timeout(
-                REQUEST_TIMEOUT,
-                call_metadata::<ReplicaStatus>(peers, node, "member", Bytes::new()),
-            )
-            .await;
+            let response =
+                tokio::time::timeout(REQUEST_TIMEOUT, peers.request(node, GetMemberStatus, &()))
+                    .await;
             Some((node, response.ok()?.ok()?))
         }))
         .await
@@ -150,13 +148,7 @@ impl UnsafeRecovery {
         let entry = if node == peers.me() {
             recover_local_member(&self.metadata, &self.context.local_node, &lost).await?
         } else {
-            call_metadata(
-                peers,
-                node,
-                "recover",
-                serde_json::to_vec(&lost).expect("serializing to memory cannot fail"),
-            )
-            .await?
+            peers.request(node, RecoverMetadata, &lost).await?
         };
 
         self.metadata.set_cached_leader(node);
@@ -212,24 +204,6 @@ fn find_shards_without_quorum(
         .filter(|(_, placement)| is_lost(&placement.replicas))
         .map(|(shard, _)| shard.0)
         .collect()
-}
-
-async fn call_metadata<T: serde::de::DeserializeOwned>(
-    peers: &PeerClient,
-    node: NodeId,
-    method: &str,
-    body: impl Into<Bytes>,
-) -> Result<T> {
-    let response = peers
-        .call(
-            node,
-            ConnectionClass::Requests,
-            &format!("/peer/v1/metadata/{method}"),
-            body,
-        )
-        .await?;
-    serde_json::from_slice(&response)
-        .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))
 }
 
 /// Returns the status of the local metadata replica, or the default if there is none.

@@ -12,11 +12,7 @@
 //! Likewise, the child of a split does not restart empty while a replica of its parent can still
 //! bootstrap it.
 //!
-//! ```text
-//! POST /peer/v1/shards/N/recover   highest known term -> JSON RecoveredLog
-//! ```
-//!
-//! The request is sent to the one node whose replica survives or restarts empty. That replica is
+//! [`RecoverShard`] goes to the one node whose replica survives or restarts empty. That replica is
 //! given a message that appears to come from a leader of a much later term and appends a membership
 //! containing only this replica. The replica then elects itself and commits its log. Every step is
 //! idempotent. The term identifies any leftover replica from before the recovery: such a replica is
@@ -30,7 +26,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use model::{Epoch, LogIndex, NodeId, ShardId, Term, Timestamp};
 use openraft::Raft;
@@ -51,10 +46,15 @@ use crate::raft::network::may_vote_after_wipe;
 use crate::raft::status::{ReplicaStatus, TERMS_PER_GENERATION};
 use crate::recovery::UnsafeRecovery;
 use crate::replica::Replica;
-use crate::rpc::ConnectionClass;
+use crate::rpc::call::{Json, peer_calls};
 use crate::state::command::Command;
 use crate::state::placement_policy;
 use crate::{Error, Result};
+
+peer_calls! {
+    /// Makes the node's replica the only voter. The request is the highest known term.
+    RecoverShard(ShardId): "shards/N/recover" on Requests, Json<Term> => Json<Option<RecoveredLog>>;
+}
 
 /// Time allowed for a node to open the recovered replica and become its leader.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -365,24 +365,13 @@ impl UnsafeRecovery {
         loop {
             let response = match &self.context.peers {
                 Some(peers) if node != self.context.node_id() => {
-                    peers
-                        .call(
-                            node,
-                            ConnectionClass::Requests,
-                            &format!("/peer/v1/shards/{shard}/recover"),
-                            max_term.0.to_string(),
-                        )
-                        .await
+                    peers.request(node, RecoverShard(shard), &max_term).await
                 }
                 _ => self.recover_local_replica(shard, max_term).await,
             };
 
             match response {
-                Ok(log_end) => {
-                    let invalid_response =
-                        |e| Error::peer_failed(node, format!("invalid response: {e}"));
-                    return serde_json::from_slice(&log_end).map_err(invalid_response);
-                }
+                Ok(log_end) => return Ok(log_end),
                 Err(error) if tokio::time::Instant::now() > deadline => return Err(error),
                 // The node opens the empty replica as soon as it receives the new placement.
                 Err(error) => {
@@ -405,7 +394,7 @@ impl UnsafeRecovery {
         &self,
         shard: ShardId,
         max_term: Term,
-    ) -> Result<Bytes> {
+    ) -> Result<Option<RecoveredLog>> {
         let slot = self.replicas.require(shard)?;
         let replica = slot.replica()?;
         let local_node = &self.context.local_node;
@@ -455,9 +444,7 @@ impl UnsafeRecovery {
                 .await?;
         }
 
-        Ok(serde_json::to_vec(&log_end)
-            .expect("in-memory serialization cannot fail")
-            .into())
+        Ok(log_end)
     }
 }
 

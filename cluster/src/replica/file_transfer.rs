@@ -8,12 +8,6 @@
 //!
 //! The files that a replica copies before it becomes a voter are throttled on both nodes
 //! (`replica::throttle`). The files of an edit that is about to be proposed never are.
-//!
-//! ```text
-//! POST /peer/v1/shards/N/fetch      JSON array of FileMeta -> empty   fetch them from the sender
-//! POST /peer/v1/shards/N/file       path -> the file's bytes; `?throttled` for a new replica
-//! POST /peer/v1/shards/N/snapshot   -> the snapshot's bytes
-//! ```
 
 use std::collections::HashSet;
 use std::io;
@@ -24,10 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
-use http::Request;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
-use model::NodeId;
+use model::{NodeId, ShardId};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use storage::manifest::FileMeta;
@@ -38,8 +31,18 @@ use tokio::time::Instant;
 use crate::data_dir::blocking::run_blocking;
 use crate::raft::status::is_caught_up;
 use crate::replica::Replica;
-use crate::rpc::{ConnectionClass, PeerBody, PeerClient, full_body, streamed};
+use crate::rpc::call::{Json, peer_calls};
+use crate::rpc::{PeerBody, PeerClient, streamed};
 use crate::{Error, Result};
+
+peer_calls! {
+    /// Makes the node fetch these files from the sender.
+    FetchFiles(ShardId): "shards/N/fetch" on Files, Json<Vec<FileMeta>> => ();
+    /// Returns the file with this path.
+    GetFile(ShardId): "shards/N/file" on Files, Bytes => Bytes;
+    GetThrottledFile(ShardId): "shards/N/file?throttled" on Moves, Bytes => Bytes;
+    GetSnapshot(ShardId): "shards/N/snapshot" on Files, () => Bytes;
+}
 
 /// Time to wait for the remaining replicas once a quorum has the files. A replica that misses them
 /// has to catch up later.
@@ -50,9 +53,6 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(120);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of bytes read and sent at a time.
 const CHUNK_BYTES: usize = 1 << 20;
-
-/// The query string of a request for a throttled file. Versions before 10 ignore it.
-const THROTTLED_QUERY: &str = "throttled";
 
 /// The speed of a file transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,14 +69,6 @@ impl Pace {
             Pace::Unthrottled
         } else {
             Pace::Throttled
-        }
-    }
-
-    /// Returns the pace that the query string of a file request selects.
-    pub(crate) fn from_query(query: Option<&str>) -> Pace {
-        match query {
-            Some(THROTTLED_QUERY) => Pace::Throttled,
-            _ => Pace::Unthrottled,
         }
     }
 }
@@ -101,19 +93,12 @@ pub(crate) async fn replicate_files(
         return Ok(());
     };
 
-    let body = Bytes::from(serde_json::to_vec(files).expect("serializing to memory cannot fail"));
-    let path = format!("/peer/v1/shards/{}/fetch", replica.shard());
+    let request = &files.to_vec();
     let others = members.iter().filter(|node| **node != peers.me());
     let mut fetching: FuturesUnordered<_> = others
-        .map(|&node| {
-            let body = body.clone();
-            let path = &path;
-            async move {
-                (
-                    node,
-                    peers.call(node, ConnectionClass::Files, path, body).await,
-                )
-            }
+        .map(|&node| async move {
+            let call = FetchFiles(replica.shard());
+            (node, peers.request(node, call, request).await)
         })
         .collect();
 
@@ -167,9 +152,8 @@ pub(crate) async fn fetch_missing_files(
     peers: &Arc<PeerClient>,
     from: NodeId,
 ) -> Result<MissingData> {
-    let path = format!("/peer/v1/shards/{}/snapshot", replica.shard());
     let timed_out = |_| Error::peer_failed(from, "timed out fetching its file list");
-    let request = streamed::send(peers, from, &path, Vec::new());
+    let request = peers.request_stream(from, GetSnapshot(replica.shard()), &());
     let response = tokio::time::timeout(IDLE_TIMEOUT, request)
         .await
         .map_err(timed_out)??;
@@ -318,29 +302,23 @@ async fn receive(
     pace: Pace,
 ) -> Result<()> {
     let timed_out = move |_| Error::peer_failed(from, "file transfer stalled");
-    let path = format!("/peer/v1/shards/{}/file", replica.shard());
-    let (path, class) = match pace {
-        Pace::Unthrottled => (path, ConnectionClass::Files),
-        Pace::Throttled => (format!("{path}?{THROTTLED_QUERY}"), ConnectionClass::Moves),
+    let shard = replica.shard();
+    let path = Bytes::from(file.path.clone());
+    let request = async {
+        match pace {
+            Pace::Unthrottled => peers.request_stream(from, GetFile(shard), &path).await,
+            Pace::Throttled => {
+                peers
+                    .request_stream(from, GetThrottledFile(shard), &path)
+                    .await
+            }
+        }
     };
-
-    let request = Request::post(path)
-        .body(full_body(file.path.clone()))
-        .expect("internal paths are valid URIs");
-    let response = tokio::time::timeout(IDLE_TIMEOUT, peers.send(from, class, request))
+    let mut body = tokio::time::timeout(IDLE_TIMEOUT, request)
         .await
         .map_err(timed_out)??;
 
-    if !response.status().is_success() {
-        crate::rpc::client::read_response(&from.to_string(), response).await?;
-        return Err(Error::peer_failed(
-            from,
-            format!("failed to fetch file {}", file.path),
-        ));
-    }
-
     let store = replica.store().clone();
-    let mut body = response.into_body();
     let bandwidth = replica.parts.move_bandwidth.clone();
     let moved_bytes = replica.metrics().move_received_bytes.clone();
     // The transfer continues if the requester is cancelled, which shortens the wait for the next
@@ -375,16 +353,12 @@ pub(crate) async fn handle_fetch_files(
     replica: &Replica,
     peers: &Arc<PeerClient>,
     from: NodeId,
-    body: &[u8],
-) -> Result<Bytes> {
-    let files: Vec<FileMeta> = serde_json::from_slice(body)
-        .map_err(|e| Error::peer_failed(from, format!("invalid file list: {e}")))?;
-
+    files: Vec<FileMeta>,
+) -> Result<()> {
     fetch(replica, peers, from, &files, Pace::Unthrottled).await?;
     // A replica that is configured with another object store must not count towards the quorum.
     let store = replica.store().clone();
-    run_blocking(move || Ok(store.check_tiered_files(&files)?)).await?;
-    Ok(Bytes::new())
+    run_blocking(move || Ok(store.check_tiered_files(&files)?)).await
 }
 
 /// Fetches the files of a snapshot that Raft is about to install.

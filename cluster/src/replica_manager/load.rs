@@ -1,8 +1,4 @@
 //! The sizes and write counts of a node's replicas, from which automatic splits are decided.
-//!
-//! ```text
-//! POST /peer/v1/load   -> JSON NodeLoad
-//! ```
 
 use std::collections::BTreeMap;
 
@@ -13,6 +9,11 @@ use crate::Result;
 use crate::data_dir::blocking::run_blocking;
 use crate::replica::Replica;
 use crate::replica_manager::ReplicaManager;
+use crate::rpc::call::{Json, peer_calls};
+
+peer_calls! {
+    GetLoad: "load" on Requests, () => Json<NodeLoad>;
+}
 
 /// The load of one storage node at one moment.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -2,10 +2,6 @@
 //!
 //! Every attempt carries the id of the request, which a shard applies only once. A retry after a
 //! leader change or a split therefore never removes rows that were written in between.
-//!
-//! ```text
-//! POST /peer/v1/shards/N/delete   the encoded log entry -> false if the hash range has changed
-//! ```
 
 use std::time::Duration;
 
@@ -15,9 +11,14 @@ use model::ShardId;
 use storage::{Delete, DeletePredicate, DeleteScope, Entry, HashRange};
 
 use super::{LeaderLocation, ShardRouter, with_deadline};
-use crate::rpc::ConnectionClass;
+use crate::rpc::call::{Json, peer_calls};
 use crate::shard_map::ShardRange;
 use crate::{Error, Result};
+
+peer_calls! {
+    /// Proposes an encoded log entry. The response is false if the hash range has changed.
+    ForwardDelete(ShardId): "shards/N/delete" on Requests, Bytes => Json<bool>;
+}
 
 /// Maximum time to wait for the new shard map after a shard has reported a split.
 pub(super) const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,16 +109,12 @@ impl ShardRouter {
             LeaderLocation::Local(replica) => return replica.delete(delete.clone()).await,
             LeaderLocation::Remote(node) => node,
         };
-        let peers = self.context.peers.as_ref();
-        let peers = peers.ok_or(Error::NoLeader { shard })?;
-        let path = format!("/peer/v1/shards/{shard}/delete");
+        let peers = self.context.require_peers(node)?;
         let mut entry = Vec::new();
         Entry::Delete(delete.clone()).encode(&mut entry);
-        let response = peers
-            .call(node, ConnectionClass::Requests, &path, Bytes::from(entry))
-            .await?;
-        serde_json::from_slice(&response)
-            .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))
+        peers
+            .request(node, ForwardDelete(shard), &entry.into())
+            .await
     }
 
     /// Proposes a delete that another node has forwarded.

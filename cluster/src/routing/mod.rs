@@ -9,11 +9,11 @@
 //! wait in `routing::retry_queue`. Reads are not forwarded (`routing::read`).
 
 mod broadcast;
-mod delete;
+pub(crate) mod delete;
 pub(crate) mod probe;
 mod read;
 mod retry_queue;
-mod write_batcher;
+pub(crate) mod write_batcher;
 
 use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
@@ -43,8 +43,13 @@ use crate::replica::chunked_write::{WRITE_OVERHEAD_BYTES, encoded_size};
 use crate::replica::write::ApplyResult;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::probe::PeerProbe;
-use crate::rpc::ConnectionClass;
+use crate::rpc::call::peer_calls;
 use crate::{Error, Result};
+
+peer_calls! {
+    /// Proposes an encoded log entry.
+    ProposeEntry(ShardId): "shards/N/propose" on Requests, Bytes => ();
+}
 
 /// Maximum time for a request to find a leader that accepts it; long enough for a few elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -440,7 +445,10 @@ impl ShardRouter {
                             replica.propose(entry).await.map(|_| ())
                         }
                         LeaderLocation::Remote(node) => {
-                            self.call_shard(node, shard, "propose", bytes).await
+                            self.context
+                                .require_peers(node)?
+                                .request(node, ProposeEntry(shard), &bytes)
+                                .await
                         }
                     }
                 };
@@ -451,33 +459,10 @@ impl ShardRouter {
     }
 
     /// Proposes an entry that another node has forwarded.
-    pub(crate) async fn handle_propose(&self, shard: ShardId, body: Bytes) -> Result<Bytes> {
+    pub(crate) async fn handle_propose(&self, shard: ShardId, body: Bytes) -> Result<()> {
         let entry = Entry::decode(&body).map_err(|e| Error::peer_failed("a peer", e))?;
         let slot = self.replicas.require(shard)?;
-        slot.replica()?.propose(entry).await.map(|_| Bytes::new())
-    }
-
-    /// Calls a shard RPC whose response has no body.
-    pub(crate) async fn call_shard(
-        &self,
-        node: NodeId,
-        shard: ShardId,
-        method: &str,
-        body: Bytes,
-    ) -> Result<()> {
-        let peers = self.context.peers.as_ref().ok_or(Error::NotLeader {
-            shard,
-            leader: None,
-        })?;
-        peers
-            .call(
-                node,
-                ConnectionClass::Requests,
-                &format!("/peer/v1/shards/{shard}/{method}"),
-                body,
-            )
-            .await
-            .map(|_| ())
+        slot.replica()?.propose(entry).await.map(|_| ())
     }
 }
 

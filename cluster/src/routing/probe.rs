@@ -1,9 +1,4 @@
 //! Probes of other nodes: liveness, and the status of their replicas.
-//!
-//! ```text
-//! POST /peer/v1/alive             -> JSON Liveness
-//! POST /peer/v1/shards/N/leader   -> JSON ReplicaStatus
-//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,33 +6,27 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use model::{NodeId, ShardId};
-use serde::{Deserialize, Serialize};
 
-use crate::ClusterVersion;
 use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
 use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::status::ReplicaStatus;
 use crate::replica_manager::ReplicaManager;
-use crate::replica_manager::load::NodeLoad;
-use crate::rpc::ConnectionClass;
+use crate::replica_manager::load::{GetLoad, NodeLoad};
+use crate::rpc::alive::{Alive, Liveness};
+use crate::rpc::call::{Json, peer_calls};
 use crate::{Error, Result};
+
+peer_calls! {
+    GetReplicaStatus(ShardId): "shards/N/leader" on Requests, () => Json<ReplicaStatus>;
+    /// Returns the shards that the sender holds, if all can be rebuilt without it.
+    CheckReplaceable: "replaceable" on Requests, () => Json<Vec<ShardId>>;
+}
 
 /// Timeout of a probe request to another node.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a request for a node's load, which visits every file in its manifests.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The response to a liveness probe.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Liveness {
-    /// Whether the node accepts neither leadership nor new replicas.
-    pub(crate) is_cordoned: bool,
-    /// The latest cluster version that the node supports.
-    pub(crate) max_cluster_version: ClusterVersion,
-    /// The shards whose files the node has although they are not assigned to it.
-    pub(crate) spare_shards: Vec<ShardId>,
-}
 
 /// Checks whether nodes are reachable, and requests the status of their replicas.
 pub struct PeerProbe {
@@ -67,10 +56,8 @@ impl PeerProbe {
             return self.replicas.local_replica_status(shard).await.ok();
         }
         let peers = self.context.peers.as_ref()?;
-        let path = format!("/peer/v1/shards/{shard}/leader");
-        let call = peers.call(node, ConnectionClass::Requests, &path, "");
-        let response = peers.timeouts().run(timeout, call).await?.ok()?;
-        serde_json::from_slice(&response).ok()
+        let call = peers.request(node, GetReplicaStatus(shard), &());
+        peers.timeouts().run(timeout, call).await?.ok()
     }
 
     /// Returns the load of a storage node, or `None` if the probe fails.
@@ -79,9 +66,8 @@ impl PeerProbe {
             return self.replicas.measure_load().await.ok();
         }
         let peers = self.context.peers.as_ref()?;
-        let call = peers.call(node, ConnectionClass::Requests, "/peer/v1/load", "");
-        let response = peers.timeouts().run(LOAD_TIMEOUT, call).await?.ok()?;
-        serde_json::from_slice(&response).ok()
+        let call = peers.request(node, GetLoad, &());
+        peers.timeouts().run(LOAD_TIMEOUT, call).await?.ok()
     }
 
     /// Returns whether the replicas of `shard` other than that on `node` have a leader and form a
@@ -177,12 +163,7 @@ impl PeerProbe {
 
     /// Sends a liveness probe to `node`. Returns `None` if the probe fails.
     pub(crate) async fn liveness(&self, node: NodeId, timeout: Duration) -> Option<Liveness> {
-        let call =
-            self.context
-                .peers
-                .as_ref()?
-                .call(node, ConnectionClass::Votes, "/peer/v1/alive", "");
-        let response = self.context.timeouts.run(timeout, call).await?.ok()?;
-        serde_json::from_slice(&response).ok()
+        let call = self.context.peers.as_ref()?.request(node, Alive, &());
+        self.context.timeouts.run(timeout, call).await?.ok()
     }
 }

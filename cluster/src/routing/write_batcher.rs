@@ -25,9 +25,13 @@ use tokio::time::Instant;
 
 use super::ShardRouter;
 use crate::replica::batching::{BatchItem, PipelineLimit, take_batch};
-use crate::rpc::ConnectionClass;
+use crate::rpc::call::{PeerCall, peer_calls};
 use crate::rpc::error_codec::RpcError;
 use crate::{Error, Result, trace};
+
+peer_calls! {
+    ForwardWrites(ShardId): "shards/N/write" on Requests, Bytes => Bytes;
+}
 
 /// Interval at which the other nodes are polled for a new leader while a message is outstanding.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -150,10 +154,10 @@ impl ShardRouter {
             .peers
             .as_ref()
             .expect("a standalone node never forwards writes");
-        let path = format!("/peer/v1/shards/{shard}/write");
+        let path = ForwardWrites(shard).path();
         let call = peers.call_batched(
             node,
-            ConnectionClass::Requests,
+            ForwardWrites::CLASS,
             Some(shard),
             &path,
             encode_message(message),

@@ -223,7 +223,7 @@ impl Runtimes {
 
 /// The destination of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Endpoint {
+pub(crate) struct Endpoint {
     /// `HOST:PORT`, used for TLS and as the request authority regardless of `address`.
     name: String,
     /// A specific address of `name`; `None` for any.
@@ -234,6 +234,14 @@ struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns the endpoint of whichever node is at `name`, or at one `address` of that name.
+    pub(crate) fn any_node(name: &str, address: Option<SocketAddr>) -> Endpoint {
+        Endpoint {
+            address,
+            ..Endpoint::new(name, None)
+        }
+    }
+
     fn new(name: &str, node: Option<NodeId>) -> Endpoint {
         Endpoint {
             name: name.to_owned(),
@@ -560,40 +568,7 @@ impl PeerClient {
     }
 
     /// Like [`call`](Self::call), but to an address instead of a node id.
-    pub(crate) async fn call_address(
-        &self,
-        address: &str,
-        class: ConnectionClass,
-        path: &str,
-        body: impl Into<Bytes>,
-    ) -> Result<Bytes> {
-        self.call_endpoint(&Endpoint::new(address, None), class, path, body)
-            .await
-    }
-
-    /// Like [`call`](Self::call), but to one specific address of a host name.
-    pub(crate) async fn call_resolved(
-        &self,
-        name: &str,
-        address: SocketAddr,
-        class: ConnectionClass,
-        path: &str,
-        body: impl Into<Bytes>,
-    ) -> Result<Bytes> {
-        self.call_endpoint(
-            &Endpoint {
-                name: name.to_owned(),
-                address: Some(address),
-                node: None,
-            },
-            class,
-            path,
-            body,
-        )
-        .await
-    }
-
-    async fn call_endpoint(
+    pub(super) async fn call_endpoint(
         &self,
         endpoint: &Endpoint,
         class: ConnectionClass,

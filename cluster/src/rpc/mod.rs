@@ -2,6 +2,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `rpc::call`, `rpc::alive` | the types of calls; the liveness probe |
 //! | `rpc::client` | one connection per node and connection class |
 //! | `rpc::network` | name resolution and TCP, replaceable in simulations |
 //! | `rpc::body` | bodies that are sent and read in one piece |
@@ -21,7 +22,9 @@
 //! target check matters because a node with an empty disk may have the address of the node whose
 //! disk was lost, and must not respond in its place.
 
+pub(crate) mod alive;
 mod body;
+pub(crate) mod call;
 pub mod client;
 pub(crate) mod error_codec;
 pub(crate) mod link;

@@ -8,12 +8,10 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Body, Frame, Incoming};
 use model::NodeId;
 
-use super::client::read_response;
 use super::transport_error::classify;
 use super::{ConnectionClass, PeerBody, PeerClient};
 use crate::{Error, Result};
@@ -65,28 +63,11 @@ pub(crate) async fn read(mut body: Incoming) -> io::Result<Bytes> {
     }
 }
 
-/// Posts `parts` to `path` on a node, and returns once the response has started.
-pub(crate) async fn send(
-    peers: &PeerClient,
-    node: NodeId,
-    path: &str,
-    parts: Vec<Bytes>,
-) -> Result<Response<Incoming>> {
-    let request = Request::post(path)
-        .body(body(parts))
-        .expect("internal paths are valid URIs");
-    peers.send(node, ConnectionClass::Files, request).await
-}
-
-/// Reads the response of a node. An error response is converted into the error that it carries.
-pub(crate) async fn receive(node: NodeId, response: Response<Incoming>) -> Result<Bytes> {
-    let node = node.to_string();
-    if response.status() != StatusCode::OK {
-        return read_response(&node, response).await;
-    }
-    let bytes = read(response.into_body()).await;
+/// Reads the response of a node.
+pub(crate) async fn receive(node: NodeId, response: Incoming) -> Result<Bytes> {
+    let bytes = read(response).await;
     bytes.map_err(|error| Error::PeerFailed {
-        node,
+        node: node.to_string(),
         cause: classify(&error),
         reason: error.to_string(),
     })
@@ -99,7 +80,9 @@ pub(crate) async fn call(
     path: &str,
     parts: Vec<Bytes>,
 ) -> Result<Bytes> {
-    let response = send(peers, node, path, parts).await?;
+    let response = peers
+        .open(node, ConnectionClass::Files, path, body(parts))
+        .await?;
     receive(node, response).await
 }
 

@@ -194,7 +194,12 @@ mod tests {
                 Default::default(),
             );
             peers
-                .call_address(&address, ConnectionClass::Votes, "/peer/v1/hello", "")
+                .call_endpoint(
+                    &crate::rpc::client::Endpoint::any_node(&address, None),
+                    ConnectionClass::Votes,
+                    "/peer/v1/hello",
+                    "",
+                )
                 .await
                 .unwrap_err()
         };

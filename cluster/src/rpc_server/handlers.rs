@@ -14,8 +14,8 @@ use crate::node_info::NodeInfo;
 use crate::raft::group::{GroupId, RaftEntry};
 use crate::raft::log_store::payload_bytes;
 use crate::replica_manager::groups::{GroupRegistry, RegisteredGroup};
-use crate::routing::probe::Liveness;
 use crate::rpc::PeerClient;
+use crate::rpc::alive::Liveness;
 use crate::service::Services;
 use crate::{Error, Result};
 

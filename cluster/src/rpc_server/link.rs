@@ -1,13 +1,5 @@
-//! Routing of the calls that arrive on a link (`rpc::link`). Their paths are under `/peer/v1`.
-//!
-//! ```text
-//! heartbeats                                       rpc_server::heartbeats
-//! raft/GROUP/{replicate, ping}                     rpc_server::raft, raft::replication
-//! raft/GROUP/{append, vote, pre-vote, transfer}    rpc_server::raft, raft::network
-//! raft/GROUP/current-vote                          raft::read_index
-//! raft/GROUP/METHOD/REPLICA                        the same, for one specific replica
-//! shards/N/write                                   routing
-//! ```
+//! Routing of the calls that arrive on a link (`rpc::link`). They are heartbeats, forwarded writes
+//! and Raft's messages other than streams and snapshots.
 
 use std::sync::Arc;
 
@@ -21,6 +13,9 @@ use super::heartbeats;
 use super::raft::{self, Recipient};
 use super::router::malformed_request;
 use crate::Result;
+use crate::controller::heartbeats::SendHeartbeats;
+use crate::routing::write_batcher::ForwardWrites;
+use crate::rpc::call::{PATH_PREFIX, PeerCall, split_route};
 use crate::rpc::server::PeerIdentity;
 use crate::rpc::{self, PeerBody};
 
@@ -39,15 +34,15 @@ async fn route(
 ) -> Result<Bytes> {
     // Either node may have been fenced since the link was opened.
     handlers.histories.admit(peer.node)?;
-    let endpoint = path.strip_prefix("/peer/v1/").unwrap_or_default();
+    let endpoint = path.strip_prefix(PATH_PREFIX).unwrap_or_default();
     let segments: Vec<&str> = endpoint.splitn(4, '/').collect();
     match segments.as_slice() {
-        ["heartbeats"] => heartbeats::handle(&handlers, peer, &body),
+        [SendHeartbeats::ROUTE] => heartbeats::handle(&handlers, peer, &body),
         ["raft", group, method, replica @ ..] => {
             let recipient = Recipient::find(&handlers, peer, group, replica.first().copied())?;
-            raft::call(&handlers, peer, &recipient, method, body).await
+            raft::call(&handlers, peer, &recipient, method.parse()?, body).await
         }
-        ["shards", shard, "write"] => {
+        [_, shard, _] if split_route(endpoint).0 == ForwardWrites::ROUTE => {
             let shard = shard
                 .parse()
                 .map_err(|_| malformed_request(peer, "invalid shard id"))?;

@@ -27,6 +27,7 @@ use tokio::time::Instant;
 use super::handlers::PeerHandlers;
 use crate::error::Component;
 use crate::raft::group::{GroupId, GroupKind, Snapshot, TypeConfig, Vote};
+use crate::raft::method::RaftMethod;
 use crate::raft::{codec, election};
 use crate::replica::file_transfer;
 use crate::replica_manager::groups::{GroupHandle, RegisteredGroup};
@@ -82,7 +83,7 @@ pub(crate) async fn route(
     handlers: &Arc<PeerHandlers>,
     peer: PeerIdentity,
     recipient: Recipient,
-    method: &str,
+    method: RaftMethod,
     body: Incoming,
 ) -> Result<Response<PeerBody>> {
     let group = recipient.group;
@@ -90,7 +91,7 @@ pub(crate) async fn route(
     let malformed = |e: io::Error| malformed_request(peer, e);
 
     match method {
-        "stream" => {
+        RaftMethod::Stream => {
             let admission = handlers.clone();
             let member = recipient.member.clone();
             let is_rejected = Arc::new(AtomicBool::new(false));
@@ -120,7 +121,7 @@ pub(crate) async fn route(
                 });
             Ok(Response::new(StreamBody::new(responses).boxed_unsync()))
         }
-        "snapshot" => {
+        RaftMethod::Snapshot => {
             let bytes = crate::rpc::streamed::read(body).await;
             let (vote, snapshot) = bytes.and_then(codec::decode_snapshot).map_err(malformed)?;
             match group {
@@ -160,7 +161,7 @@ pub(crate) async fn call(
     handlers: &PeerHandlers,
     peer: PeerIdentity,
     recipient: &Recipient,
-    method: &str,
+    method: RaftMethod,
     body: Bytes,
 ) -> Result<Bytes> {
     let group = recipient.group;
@@ -176,7 +177,7 @@ pub(crate) async fn call(
 
     match method {
         // An `append` is a heartbeat, and a `replicate` is part of the log (`raft::replication`).
-        "append" | "replicate" => {
+        RaftMethod::Append | RaftMethod::Replicate => {
             let request = codec::take_append_request(group.kind(), &mut BytesMut::from(body))
                 .map_err(malformed)?
                 .ok_or_else(|| malformed_request(peer, "truncated message"))?;
@@ -188,7 +189,7 @@ pub(crate) async fn call(
             let committed = request.leader_commit.as_ref().map(|id| id.index);
             let response = member.handle.append(request).await.map_err(stopped)?;
             // Only a heartbeat vouches for its commit index. That of a deposed leader is stale.
-            if method == "append"
+            if method == RaftMethod::Append
                 && matches!(response, AppendEntriesResponse::Success)
                 && log.lease().record_arrival(Instant::now(), timeouts)
             {
@@ -202,14 +203,14 @@ pub(crate) async fn call(
             );
             Ok(bytes.freeze())
         }
-        "pre-vote" => {
+        RaftMethod::PreVote => {
             let request = codec::decode_vote_request(body).map_err(malformed)?;
             let metrics = member.handle.metrics();
             let is_granted =
                 election::grants_pre_vote(&request, &metrics.borrow_watched(), log, timeouts);
             Ok(codec::encode_vote_response(&own_response(is_granted)))
         }
-        "vote" => {
+        RaftMethod::Vote => {
             let mut request = codec::decode_vote_request(body).map_err(malformed)?;
             let metrics = member.handle.metrics();
             let has_leader = election::has_leader(&metrics.borrow_watched(), log, timeouts);
@@ -222,21 +223,23 @@ pub(crate) async fn call(
             let response = member.handle.vote(request).await.map_err(stopped)?;
             Ok(codec::encode_vote_response(&response))
         }
-        "current-vote" => {
+        RaftMethod::CurrentVote => {
             let not_voted = || malformed_request(peer, "this member has not voted yet");
             Ok(codec::encode_vote(
                 &member.log.vote().ok_or_else(not_voted)?,
             ))
         }
-        "transfer" => {
+        RaftMethod::Transfer => {
             let request = codec::decode_transfer(body).map_err(malformed)?;
             // The successor gets an election timeout to itself. Its requests override the lease.
             log.lease().grant(*request.from_leader(), timeouts);
             member.handle.transfer(request).await.map_err(stopped)?;
             Ok(Bytes::new())
         }
-        "ping" => Ok(Bytes::new()),
-        _ => Err(malformed_request(peer, "unknown Raft endpoint")),
+        RaftMethod::Ping => Ok(Bytes::new()),
+        RaftMethod::Stream | RaftMethod::Snapshot => {
+            Err(malformed_request(peer, "a stream cannot be sent on a link"))
+        }
     }
 }
 

@@ -1,52 +1,51 @@
 //! Routing of authenticated peer requests under `/peer/v1`.
 //!
-//! Requests that need a component are rejected until it has started.
-//!
-//! ```text
-//! hello, join                                      discovery
-//! bootstrap/{promise, commit, release}             discovery
-//! alive                                            routing::probe
-//! history                                          disk_history
-//! replaceable                                      startup::rejoin
-//! metadata/{propose, read, voters, after/N}        metadata
-//! metadata/{member, snapshot/N, recover}           recovery::metadata
-//! raft/GROUP/{append, stream, vote, pre-vote}      rpc_server::raft, raft::network
-//! raft/GROUP/{snapshot, transfer}                  rpc_server::raft, raft::network
-//! raft/GROUP/current-vote                          raft::read_index
-//! raft/GROUP/METHOD/REPLICA                        the same, for one specific replica
-//! link                                             rpc_server::link
-//! shards/N/{write, delete, propose, leader}        routing
-//! shards/N/{flush, compact}                        service::maintenance
-//! shards/N/{fetch, snapshot, file}                 replica::file_transfer
-//! shards/N/{backup-snapshot, backup-file}          backup::service
-//! shards/N/tap                                     service::live
-//! shards/N/barrier                                 controller::erasure
-//! shards/N/recover                                 recovery::shard
-//! objects, shards/N/objects                        tier::sweeper
-//! load                                             replica_manager::load
-//! clock                                            the node's time (controller::retention)
-//! status                                           statistics for the system tables
-//! ```
+//! Requests that need a component are rejected until it has started. The type of each call
+//! (`rpc::call`) has its path. Those under `raft/` go to `rpc_server::raft`.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use model::{NodeId, ShardId};
 
 use super::handlers::PeerHandlers;
 use crate::ClusterVersion;
+use crate::backup::service::{BackupSnapshot, GetBackupFile};
+use crate::controller::erasure::replica::EditBarrier;
+use crate::controller::retention::ReadClock;
+use crate::discovery::{CommitBootstrap, Hello, Join, ReleasePromise, RequestPromise};
+use crate::disk_history::ExchangeHistories;
 use crate::maintenance::MaintenanceJob;
-use crate::recovery::metadata::{local_member_status, recover_local_member};
-use crate::replica::file_transfer::{self, Pace};
-use crate::rpc::client::is_gated;
-
+use crate::metadata::watch::{GetMetadata, WatchMetadata};
+use crate::metadata::{GetReadIndex, GetVoters, ProposeCommands};
+use crate::recovery::metadata::{
+    GetMemberStatus, RecoverMetadata, local_member_status, recover_local_member,
+};
+use crate::recovery::shard::RecoverShard;
+use crate::replica::file_transfer::{
+    self, FetchFiles, GetFile, GetSnapshot, GetThrottledFile, Pace,
+};
+use crate::replica_manager::load::GetLoad;
+use crate::routing::ProposeEntry;
+use crate::routing::delete::ForwardDelete;
+use crate::routing::probe::{CheckReplaceable, GetReplicaStatus};
+use crate::routing::write_batcher::ForwardWrites;
 use crate::rpc::PeerBody;
+use crate::rpc::alive::Alive;
+use crate::rpc::call::{Codec, PATH_PREFIX, PeerCall, ResponseOf, split_route};
+use crate::rpc::client::is_gated;
 use crate::rpc::server::{PeerIdentity, RequestHandler, status_response};
 use crate::rpc_server::link;
 use crate::rpc_server::raft::{self, Recipient};
+use crate::service::Services;
+use crate::service::live::remote::OpenTap;
+use crate::service::maintenance::{CompactShard, FlushShard};
+use crate::service::status::GetStats;
+use crate::tier::sweeper::{FilterNodeKeys, FilterShardKeys};
 use crate::{Error, Result};
 
 /// Maximum size of a request body that is read into memory: an entry with its framing, or a
@@ -92,8 +91,15 @@ fn chunked_response(chunks: Vec<Bytes>) -> Result<Response<PeerBody>> {
     Ok(Response::new(crate::rpc::streamed::body(chunks)))
 }
 
-fn json_response(value: &impl serde::Serialize) -> Result<Response<PeerBody>> {
-    ok_response(serde_json::to_vec(value).expect("serializing to memory cannot fail"))
+fn respond<C: PeerCall>(response: Result<ResponseOf<C>>) -> Result<Response<PeerBody>> {
+    ok_response(C::Response::encode(&response?))
+}
+
+fn not_found() -> Result<Response<PeerBody>> {
+    Ok(status_response(
+        StatusCode::NOT_FOUND,
+        "unknown peer endpoint",
+    ))
 }
 
 async fn route(
@@ -101,191 +107,180 @@ async fn route(
     peer: PeerIdentity,
     request: Request<Incoming>,
 ) -> Result<Response<PeerBody>> {
-    let path = request.uri().path().to_owned();
-    if is_gated(&path) {
+    let (Parts { uri, .. }, body) = request.into_parts();
+    if is_gated(uri.path()) {
         handlers.histories.admit(peer.node)?;
     }
-    let Some(path) = path.strip_prefix("/peer/v1/") else {
-        return Ok(status_response(
-            StatusCode::NOT_FOUND,
-            "unknown peer endpoint",
-        ));
+    let Some(path) = uri
+        .path_and_query()
+        .and_then(|path| path.as_str().strip_prefix(PATH_PREFIX))
+    else {
+        return not_found();
     };
 
     let segments: Vec<&str> = path.splitn(4, '/').collect();
-    let pace = Pace::from_query(request.uri().query());
-    let body = request.into_body();
     match segments.as_slice() {
-        ["hello"] => json_response(&handlers.handle_hello(&read_json(peer, body).await?)?),
-        ["alive"] => json_response(&handlers.handle_alive()?),
-        ["history"] => {
-            // The sender may belong to any cluster until this node has one.
-            handlers.discovery.cluster().ok_or(Error::ShuttingDown)?;
-            json_response(
-                &handlers
-                    .histories
-                    .handle_exchange(peer.node, read_json(peer, body).await?)
-                    .await,
-            )
-        }
-        ["replaceable"] => json_response(
-            &handlers
-                .services()?
-                .probe
-                .ensure_replaceable(peer.node)
-                .await?,
-        ),
-        ["bootstrap", "promise"] => {
-            handlers
-                .discovery
-                .grant_promise(&read_json(peer, body).await?)?;
-            ok_response("")
-        }
-        ["bootstrap", "commit"] => {
-            handlers
-                .discovery
-                .commit_bootstrap(&read_json(peer, body).await?)?;
-            ok_response("")
-        }
-        ["bootstrap", "release"] => {
-            handlers
-                .discovery
-                .release_promise(&read_json(peer, body).await?)?;
-            ok_response("")
-        }
-        ["join"] => chunked_response(handlers.handle_join(read_json(peer, body).await?).await?),
-        ["metadata", "propose"] => json_response(
-            &handlers
-                .metadata()?
-                .handle_propose(&read_body(peer, body).await?)
-                .await?,
-        ),
-        ["metadata", "read"] => {
-            ok_response(handlers.metadata()?.handle_read_index().await?.to_string())
-        }
-        ["metadata", "voters"] => json_response(&handlers.metadata()?.handle_voters().await?),
-        ["metadata", "after", index] => {
-            let index = index
-                .parse()
-                .map_err(|_| malformed_request(peer, "invalid log index"))?;
-            chunked_response(handlers.metadata()?.handle_watch(index).await?)
-        }
-        ["metadata", "member"] => json_response(&local_member_status(handlers.metadata()?)),
-        ["metadata", "snapshot", index] => {
-            let index = index
-                .parse()
-                .map_err(|_| malformed_request(peer, "invalid log index"))?;
-            ok_response(
-                handlers
-                    .metadata()?
-                    .encoded_snapshot_after(index)
-                    .await?
-                    .unwrap_or_else(|| Bytes::from_static(b"null")),
-            )
-        }
-        ["metadata", "recover"] => {
-            let lost: Vec<NodeId> = read_json(peer, body).await?;
-            let metadata = handlers.metadata()?;
-            let me = handlers.discovery.local_node();
-            json_response(&recover_local_member(metadata, me, &lost).await?)
-        }
         ["raft", group, method, replica @ ..] => {
             let recipient = Recipient::find(handlers, peer, group, replica.first().copied())?;
-            raft::route(handlers, peer, recipient, method, body).await
+            raft::route(handlers, peer, recipient, method.parse()?, body).await
         }
         ["link"] => Ok(Response::new(link::serve(handlers.clone(), peer, body))),
-        ["shards", shard, method] => {
-            let shard = shard
-                .parse()
-                .map_err(|_| malformed_request(peer, "invalid shard id"))?;
-            route_shard(handlers, peer, ShardId(shard), method, pace, body).await
-        }
-        ["objects"] => {
-            let sweeper = handlers.services()?.sweeper.clone();
-            let keys = read_json(peer, body);
-            json_response(&sweeper.unreferenced_locally(keys.await?).await?)
-        }
-        ["load"] => json_response(&handlers.services()?.replicas.measure_load().await?),
-        ["clock"] => ok_response(handlers.services()?.retention.local_time().0.to_string()),
-        ["status"] => json_response(
-            &handlers
-                .services()?
-                .status
-                .handle_status(&read_body(peer, body).await?)
-                .await?,
-        ),
-        _ => Ok(status_response(
-            StatusCode::NOT_FOUND,
-            "unknown peer endpoint",
-        )),
+        ["shards", ..] => route_shard(handlers, peer, path, read_body(peer, body).await?).await,
+        ["metadata", ..] => route_metadata(handlers, path, read_body(peer, body).await?).await,
+        _ => route_node(handlers, peer, path, read_body(peer, body).await?).await,
     }
 }
 
-/// Serves a request under `/peer/v1/shards/N`.
+/// Serves a call that concerns the node as a whole.
+async fn route_node(
+    handlers: &PeerHandlers,
+    peer: PeerIdentity,
+    path: &str,
+    body: Bytes,
+) -> Result<Response<PeerBody>> {
+    let discovery = &handlers.discovery;
+    match path {
+        Hello::ROUTE => respond::<Hello>(handlers.handle_hello(&Hello::decode(body)?)),
+        Join::ROUTE => chunked_response(handlers.handle_join(Join::decode(body)?).await?),
+        RequestPromise::ROUTE => {
+            respond::<RequestPromise>(discovery.grant_promise(&RequestPromise::decode(body)?))
+        }
+        CommitBootstrap::ROUTE => {
+            respond::<CommitBootstrap>(discovery.commit_bootstrap(&CommitBootstrap::decode(body)?))
+        }
+        ReleasePromise::ROUTE => {
+            respond::<ReleasePromise>(discovery.release_promise(&ReleasePromise::decode(body)?))
+        }
+        ExchangeHistories::ROUTE => {
+            // The sender may belong to any cluster until this node has one.
+            discovery.cluster().ok_or(Error::ShuttingDown)?;
+            let theirs = ExchangeHistories::decode(body)?;
+            let ours = handlers.histories.handle_exchange(peer.node, theirs).await;
+            respond::<ExchangeHistories>(Ok(ours))
+        }
+        CheckReplaceable::ROUTE => {
+            let probe = &handlers.services()?.probe;
+            respond::<CheckReplaceable>(probe.ensure_replaceable(peer.node).await)
+        }
+        FilterNodeKeys::ROUTE => {
+            let keys = FilterNodeKeys::decode(body)?;
+            let sweeper = handlers.services()?.sweeper.clone();
+            respond::<FilterNodeKeys>(sweeper.unreferenced_locally(keys).await)
+        }
+        GetStats::ROUTE => {
+            let map = GetStats::decode(body)?;
+            respond::<GetStats>(handlers.services()?.status.handle_status(map).await)
+        }
+        Alive::ROUTE => respond::<Alive>(handlers.handle_alive()),
+        GetLoad::ROUTE => respond::<GetLoad>(handlers.services()?.replicas.measure_load().await),
+        ReadClock::ROUTE => respond::<ReadClock>(Ok(handlers.services()?.retention.local_time())),
+        _ => not_found(),
+    }
+}
+
+/// Serves a call to the metadata group.
+async fn route_metadata(
+    handlers: &PeerHandlers,
+    path: &str,
+    body: Bytes,
+) -> Result<Response<PeerBody>> {
+    let (route, index) = split_route(path);
+    let metadata = handlers.metadata()?;
+    match &*route {
+        ProposeCommands::ROUTE => respond::<ProposeCommands>(metadata.handle_propose(&body).await),
+        GetReadIndex::ROUTE => respond::<GetReadIndex>(metadata.handle_read_index().await),
+        GetVoters::ROUTE => respond::<GetVoters>(metadata.handle_voters().await),
+        GetMemberStatus::ROUTE => respond::<GetMemberStatus>(Ok(local_member_status(metadata))),
+        WatchMetadata::ROUTE => chunked_response(metadata.handle_watch(index).await?),
+        GetMetadata::ROUTE => {
+            let snapshot = metadata.encoded_snapshot_after(index).await?;
+            ok_response(snapshot.unwrap_or(Bytes::from_static(b"null")))
+        }
+        RecoverMetadata::ROUTE => {
+            let lost = RecoverMetadata::decode(body)?;
+            let me = handlers.discovery.local_node();
+            respond::<RecoverMetadata>(recover_local_member(metadata, me, &lost).await)
+        }
+        _ => not_found(),
+    }
+}
+
+/// Serves a call to a shard.
 async fn route_shard(
     handlers: &PeerHandlers,
     peer: PeerIdentity,
-    shard: ShardId,
-    method: &str,
-    pace: Pace,
-    body: Incoming,
+    path: &str,
+    body: Bytes,
 ) -> Result<Response<PeerBody>> {
+    let (route, number) = split_route(path);
+    let shard = ShardId(number.try_into().map_err(|e| malformed_request(peer, e))?);
     let services = handlers.services()?;
-    let body = read_body(peer, body).await?;
-    let replica = || services.replicas.require(shard)?.replica().cloned();
-    let run_job = |job| services.maintenance.handle_job(shard, job, &body);
+    let Services {
+        backups,
+        live,
+        maintenance,
+        recovery,
+        replicas,
+        router,
+        sweeper,
+        ..
+    } = &*services;
 
-    match method {
-        "write" => ok_response(services.router.handle_write(shard, body).await?),
-        "delete" => json_response(&services.router.handle_delete(shard, body).await?),
-        "propose" => ok_response(services.router.handle_propose(shard, body).await?),
-        "leader" => json_response(&services.replicas.local_replica_status(shard).await?),
-        "flush" => ok_response(run_job(MaintenanceJob::Flush).await?),
-        "compact" => ok_response(run_job(MaintenanceJob::Compact).await?),
-        "tap" => Ok(Response::new(services.live.handle_tap(shard, &body).await?)),
-        "barrier" => json_response(&replica()?.edit_barrier().await?),
-        "objects" => {
-            let (version, keys) =
-                serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;
-            let unreferenced = services
-                .sweeper
-                .unreferenced_by_leader(shard, version, keys);
-            json_response(&unreferenced.await?)
+    let replica = || replicas.require(shard)?.replica().cloned();
+    let run_job = |job, table| maintenance.run_job_locally(shard, job, table);
+    let get_file = |path: &[u8], pace| {
+        let path = std::str::from_utf8(path).map_err(|e| malformed_request(peer, e))?;
+        file_transfer::handle_get_file(&*replica()?, path, pace).map(Response::new)
+    };
+
+    match &*route {
+        ForwardWrites::ROUTE => respond::<ForwardWrites>(router.handle_write(shard, body).await),
+        ForwardDelete::ROUTE => respond::<ForwardDelete>(router.handle_delete(shard, body).await),
+        ProposeEntry::ROUTE => respond::<ProposeEntry>(router.handle_propose(shard, body).await),
+        EditBarrier::ROUTE => respond::<EditBarrier>(replica()?.edit_barrier().await),
+        GetReplicaStatus::ROUTE => {
+            respond::<GetReplicaStatus>(replicas.local_replica_status(shard).await)
         }
-        "fetch" => {
-            let replica = replica()?;
+        FlushShard::ROUTE => {
+            respond::<FlushShard>(run_job(MaintenanceJob::Flush, FlushShard::decode(body)?).await)
+        }
+        CompactShard::ROUTE => {
+            let table = CompactShard::decode(body)?;
+            respond::<CompactShard>(run_job(MaintenanceJob::Compact, table).await)
+        }
+        OpenTap::ROUTE => live
+            .handle_tap(shard, OpenTap::decode(body)?)
+            .await
+            .map(Response::new),
+        FilterShardKeys::ROUTE => {
+            let (version, keys) = FilterShardKeys::decode(body)?;
+            respond::<FilterShardKeys>(sweeper.unreferenced_by_leader(shard, version, keys).await)
+        }
+        FetchFiles::ROUTE => {
+            let files = FetchFiles::decode(body)?;
             let peers = handlers.peers();
-            ok_response(file_transfer::handle_fetch_files(&replica, peers, peer.node, &body).await?)
-        }
-        "snapshot" => chunked_response(vec![
-            file_transfer::handle_get_snapshot(&*replica()?).await?,
-        ]),
-        "file" => {
-            let path = std::str::from_utf8(&body).map_err(|e| malformed_request(peer, e))?;
-            file_transfer::handle_get_file(&*replica()?, path, pace).map(Response::new)
-        }
-        "backup-snapshot" => {
-            chunked_response(vec![services.backups.handle_snapshot(shard, &body).await?])
-        }
-        "backup-file" => {
-            let (id, checksum): (String, u64) =
-                serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;
-            let file = services.backups.read_local_file(&id, shard, checksum);
-            Ok(Response::new(file.await?))
-        }
-        "recover" => {
-            let max_term = serde_json::from_slice(&body).map_err(|e| malformed_request(peer, e))?;
-            ok_response(
-                services
-                    .recovery
-                    .recover_local_replica(shard, max_term)
-                    .await?,
+            respond::<FetchFiles>(
+                file_transfer::handle_fetch_files(&*replica()?, peers, peer.node, files).await,
             )
         }
-        _ => Ok(status_response(
-            StatusCode::NOT_FOUND,
-            "unknown shard endpoint",
-        )),
+        GetFile::ROUTE => get_file(&body, Pace::Unthrottled),
+        GetThrottledFile::ROUTE => get_file(&body, Pace::Throttled),
+        GetSnapshot::ROUTE => chunked_response(vec![
+            file_transfer::handle_get_snapshot(&*replica()?).await?,
+        ]),
+        BackupSnapshot::ROUTE => {
+            chunked_response(vec![backups.handle_snapshot(shard, &body).await?])
+        }
+        GetBackupFile::ROUTE => {
+            let (id, checksum) = GetBackupFile::decode(body)?;
+            let file = backups.read_local_file(&id, shard, checksum).await?;
+            Ok(Response::new(file))
+        }
+        RecoverShard::ROUTE => {
+            let max_term = RecoverShard::decode(body)?;
+            respond::<RecoverShard>(recovery.recover_local_replica(shard, max_term).await)
+        }
+        _ => not_found(),
     }
 }
 
@@ -300,11 +295,4 @@ pub(crate) async fn read_body(peer: PeerIdentity, body: Incoming) -> Result<Byte
     crate::rpc::read_to_end(body, MAX_BODY_BYTES)
         .await
         .map_err(|e| malformed_request(peer, e))
-}
-
-async fn read_json<T: serde::de::DeserializeOwned>(
-    peer: PeerIdentity,
-    body: Incoming,
-) -> Result<T> {
-    serde_json::from_slice(&read_body(peer, body).await?).map_err(|e| malformed_request(peer, e))
 }

@@ -1,13 +1,8 @@
 //! FLUSH and COMPACT: runs a maintenance job on the leader of every shard.
-//!
-//! ```text
-//! POST /peer/v1/shards/N/{flush, compact}   table id, or empty for all tables -> empty
-//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::try_join_all;
 use model::{ShardId, TableId};
 use tokio::time::Instant;
@@ -18,8 +13,16 @@ use crate::metadata::MetadataClient;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::probe::PeerProbe;
 use crate::routing::{LeaderLocation, ShardRouter};
+use crate::rpc::call::{Json, peer_calls};
 use crate::tier::ObjectSweeper;
 use crate::{Error, Result};
+
+peer_calls! {
+    /// Flushes one table, or all.
+    FlushShard(ShardId): "shards/N/flush" on Requests, Option<Json<TableId>> => ();
+    /// Compacts one table, or all.
+    CompactShard(ShardId): "shards/N/compact" on Requests, Option<Json<TableId>> => ();
+}
 
 /// Time for which FLUSH and COMPACT retry after a split or move has interrupted them.
 const INTERRUPTED_JOB_TIMEOUT: Duration = Duration::from_secs(30);
@@ -129,20 +132,21 @@ impl MaintenanceService {
     ) -> Result<()> {
         self.router
             .with_leader(shard, |location| async move {
-                match location {
-                    LeaderLocation::Local(_) => self.run_job_locally(shard, job, table).await,
-                    LeaderLocation::Remote(node) => {
-                        let body = table.map_or_else(String::new, |table| table.to_string());
-                        self.router
-                            .call_shard(node, shard, job.name(), Bytes::from(body))
-                            .await
+                let LeaderLocation::Remote(node) = location else {
+                    return self.run_job_locally(shard, job, table).await;
+                };
+                let peers = self.context.require_peers(node)?;
+                match job {
+                    MaintenanceJob::Flush => peers.request(node, FlushShard(shard), &table).await,
+                    MaintenanceJob::Compact => {
+                        peers.request(node, CompactShard(shard), &table).await
                     }
                 }
             })
             .await
     }
 
-    async fn run_job_locally(
+    pub(crate) async fn run_job_locally(
         &self,
         shard: ShardId,
         job: MaintenanceJob,
@@ -158,28 +162,4 @@ impl MaintenanceService {
             MaintenanceJob::Compact => maintenance.compact(table).await,
         }
     }
-
-    /// Runs a maintenance job at another node's request.
-    pub(crate) async fn handle_job(
-        &self,
-        shard: ShardId,
-        job: MaintenanceJob,
-        body: &[u8],
-    ) -> Result<Bytes> {
-        self.run_job_locally(shard, job, parse_table_id(body)?)
-            .await
-            .map(|()| Bytes::new())
-    }
-}
-
-/// Parses the table id in a peer request. An empty body means all tables.
-fn parse_table_id(body: &[u8]) -> Result<Option<TableId>> {
-    if body.is_empty() {
-        return Ok(None);
-    }
-    let invalid = || Error::peer_failed("a peer", "invalid table id");
-    let table_id = std::str::from_utf8(body)
-        .ok()
-        .and_then(|text| text.parse().ok());
-    table_id.map(|id| Some(TableId(id))).ok_or_else(invalid)
 }

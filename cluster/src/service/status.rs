@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use model::{Epoch, LogIndex, NodeId, ShardId, TableId, Term};
 use serde::{Deserialize, Serialize};
@@ -19,12 +18,17 @@ use crate::metadata::MetadataClient;
 use crate::node_info::NodeState;
 use crate::replica_manager::{ReplicaManager, ReplicaSlot, RunningReplica};
 use crate::routing::ShardRouter;
-use crate::rpc::ConnectionClass;
+use crate::rpc::call::{Json, peer_calls};
 use crate::service::replication::{Replication, VoterProblem};
 use crate::shard_map::{ShardMap, ShardRange};
 use crate::state::ClusterState;
 use crate::state::operations::OperationKind;
-use crate::{Error, LostObject, Result, StoreConflict};
+use crate::{LostObject, Result, StoreConflict};
+
+peer_calls! {
+    /// See [`StatusService::handle_status`].
+    GetStats: "status" on Requests, Option<Json<Arc<ShardMap>>> => Json<NodeStats>;
+}
 
 /// Time to wait for a node's statistics before omitting it from the result.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -243,7 +247,7 @@ impl StatusService {
     /// listed for both with its full row count.
     pub async fn cluster_shard_stats(&self) -> ClusterStats {
         let merged = self
-            .gather_stats(self.local_stats(), Bytes::new(), STATUS_TIMEOUT)
+            .gather_stats(self.local_stats(), &None, STATUS_TIMEOUT)
             .await;
         (merged.shards, merged.files)
     }
@@ -252,7 +256,7 @@ impl StatusService {
     /// of its files.
     pub async fn cluster_health(&self) -> (Vec<ShardStatus>, ClusterHealth) {
         let merged = self
-            .gather_stats(self.local_stats(), Bytes::new(), STATUS_TIMEOUT)
+            .gather_stats(self.local_stats(), &None, STATUS_TIMEOUT)
             .await;
         (merged.shards, merged.health)
     }
@@ -264,7 +268,7 @@ impl StatusService {
             return None;
         }
         let stats = self
-            .gather_stats(self.local_stats(), Bytes::new(), STATUS_TIMEOUT)
+            .gather_stats(self.local_stats(), &None, STATUS_TIMEOUT)
             .await;
 
         // The halves of a split share files.
@@ -335,9 +339,10 @@ impl StatusService {
             // All nodes use the same map, so that each row is attributed to exactly one shard
             // during a split.
             let map = self.metadata.shard_map();
-            let request = serde_json::to_vec(&*map).expect("serializing to memory cannot fail");
             let own = self.local_stats_for_map(&map).await?;
-            let merged = self.gather_stats(own, request.into(), COUNT_TIMEOUT).await;
+            let merged = self
+                .gather_stats(own, &Some(map.clone()), COUNT_TIMEOUT)
+                .await;
             // A node with a newer map may already have discarded rows that belong to another shard
             // under that map, so retry. After metadata recovery, however, a node may report a newer
             // map that this node will never receive.
@@ -350,9 +355,13 @@ impl StatusService {
         }
     }
 
-    /// Requests statistics from the other nodes with the given `request` body and merges them with
-    /// `own`.
-    async fn gather_stats(&self, own: NodeStats, request: Bytes, timeout: Duration) -> NodeStats {
+    /// Requests statistics from the other nodes by `map`, if any, and merges them with `own`.
+    async fn gather_stats(
+        &self,
+        own: NodeStats,
+        map: &Option<Arc<ShardMap>>,
+        timeout: Duration,
+    ) -> NodeStats {
         let Some(peers) = &self.context.peers else {
             return own;
         };
@@ -361,21 +370,9 @@ impl StatusService {
         let others = self.metadata.nodes().into_iter().filter(|node| {
             holders.contains(&node.id) && node.id != peers.me() && node.state != NodeState::Gone
         });
-        let calls = others.map(|node| {
-            let request = request.clone();
-            async move {
-                let call = peers.call(
-                    node.id,
-                    ConnectionClass::Requests,
-                    "/peer/v1/status",
-                    request,
-                );
-                let response = peers.timeouts().run(timeout, call).await?.ok()?;
-                Some((
-                    node.name,
-                    serde_json::from_slice::<NodeStats>(&response).ok()?,
-                ))
-            }
+        let calls = others.map(|node| async move {
+            let call = peers.request(node.id, GetStats, map);
+            Some((node.name, peers.timeouts().run(timeout, call).await?.ok()?))
         });
 
         let mut reports = vec![(self.context.local_node.name.clone(), own)];
@@ -475,13 +472,11 @@ impl StatusService {
 
     /// Returns this node's statistics for a peer. If the request contains a shard map, file row
     /// counts are computed by that map.
-    pub(crate) async fn handle_status(&self, map: &[u8]) -> Result<NodeStats> {
-        if map.is_empty() {
-            return Ok(self.local_stats());
+    pub(crate) async fn handle_status(&self, map: Option<Arc<ShardMap>>) -> Result<NodeStats> {
+        match map {
+            Some(map) => self.local_stats_for_map(&map).await,
+            None => Ok(self.local_stats()),
         }
-        let invalid_map = |e: serde_json::Error| Error::peer_failed("a peer", e);
-        self.local_stats_for_map(&serde_json::from_slice(map).map_err(invalid_map)?)
-            .await
     }
 
     fn local_stats(&self) -> NodeStats {

@@ -4,10 +4,6 @@
 //! The node changes nothing until a peer confirms that every group has a quorum without it. It then
 //! takes a new id and restarts. That start sets the old state aside, and the node replaces its
 //! predecessor like one with an empty disk, except that it reuses the Parquet files.
-//!
-//! ```text
-//! POST /peer/v1/replaceable   -> JSON array of the shards that the sender holds
-//! ```
 
 use std::io;
 use std::path::Path;
@@ -24,7 +20,8 @@ use crate::data_dir::identity::Identity;
 use crate::data_dir::set_aside::set_aside;
 use crate::data_dir::state_file::parse_shard_dir;
 use crate::data_dir::tombstone;
-use crate::rpc::{ConnectionClass, PeerClient};
+use crate::routing::probe::CheckReplaceable;
+use crate::rpc::PeerClient;
 use crate::rpc_server::handlers::PeerHandlers;
 use crate::{Error, Result};
 
@@ -94,12 +91,9 @@ pub(super) async fn rejoin(
 async fn request_replacement(peers: &PeerClient) -> Result<Vec<ShardId>> {
     let mut last_error = Error::unreachable("any peer", "no address is known; use --join");
     for node in peers.known_nodes() {
-        let call = peers.call(node, ConnectionClass::Requests, "/peer/v1/replaceable", "");
+        let call = peers.request(node, CheckReplaceable, &());
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
-            Ok(Ok(body)) => {
-                return serde_json::from_slice(&body)
-                    .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")));
-            }
+            Ok(Ok(shards)) => return Ok(shards),
             // This names the shards that depend on this node, and every peer would agree.
             Ok(Err(error @ Error::Unavailable(_))) => return Err(error),
             Ok(Err(error)) => last_error = error,

@@ -24,7 +24,7 @@ mod claim_watcher;
 mod client;
 mod listing;
 mod offline;
-mod sweeper;
+pub(crate) mod sweeper;
 
 use std::sync::Arc;
 

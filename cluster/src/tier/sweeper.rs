@@ -14,11 +14,6 @@
 //!
 //! The rounds know only this history of the cluster. A new claim precedes every deletion, and fails
 //! if another copy of the cluster has used the store (`claimed_store`).
-//!
-//! ```text
-//! POST /peer/v1/objects            keys -> the unreferenced ones
-//! POST /peer/v1/shards/N/objects   [range version, keys] -> the unreferenced ones
-//! ```
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -30,7 +25,6 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use model::{Epoch, NodeId, ShardId};
 use object_store::path::Path;
-use serde::Serialize;
 use storage::log_entry::Entry;
 use storage::manifest::ManifestEdit;
 use tokio::sync::Mutex;
@@ -47,8 +41,15 @@ use crate::metadata::MetadataClient;
 use crate::node_info::NodeState;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::{LeaderLocation, ShardRouter};
-use crate::rpc::ConnectionClass;
+use crate::rpc::call::{Json, peer_calls};
 use crate::{Error, Result};
+
+peer_calls! {
+    /// The first round: returns the keys that a node does not refer to.
+    FilterNodeKeys: "objects" on Requests, Json<Keys> => Json<Keys>;
+    /// The second round, for the shard's range with this version.
+    FilterShardKeys(ShardId): "shards/N/objects" on Requests, Json<(Epoch, Keys)> => Json<Keys>;
+}
 
 /// Interval between checks for released objects.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -259,7 +260,8 @@ impl ObjectSweeper {
         }
         self.metadata.refresh().await?;
         for node in self.other_nodes() {
-            let call = self.call(node, "/peer/v1/objects".to_owned(), encode(&keys));
+            let peers = self.context.require_peers(node)?;
+            let call = peers.request(node, FilterNodeKeys, &keys);
             keys = with_timeout(format!("node {node}"), call).await?;
             if keys.is_empty() {
                 return Ok(keys);
@@ -311,22 +313,13 @@ impl ObjectSweeper {
                         .await
                 }
                 LeaderLocation::Remote(node) => {
-                    let path = format!("/peer/v1/shards/{shard}/objects");
-                    self.call(node, path, encode(&(version, keys))).await
+                    let peers = self.context.require_peers(node)?;
+                    let request = (version, keys.clone());
+                    peers.request(node, FilterShardKeys(shard), &request).await
                 }
             }
         });
         request.await
-    }
-
-    async fn call(&self, node: NodeId, path: String, body: Vec<u8>) -> Result<Keys> {
-        let peers = (self.context.peers.as_ref())
-            .ok_or_else(|| Error::unreachable(node, "this node has no peers"))?;
-        let response = peers
-            .call(node, ConnectionClass::Requests, &path, body)
-            .await?;
-        serde_json::from_slice(&response)
-            .map_err(|e| Error::peer_failed(node, format!("invalid response: {e}")))
     }
 
     /// The first round: returns those of `keys` that this node neither uploads nor reads.
@@ -379,10 +372,6 @@ impl ObjectSweeper {
 async fn next_keys(store: &ClaimedStore, lister: &mut ObjectLister) -> Result<Option<Vec<String>>> {
     let objects = (lister.next_batch().await).map_err(|e| store.error("list", e))?;
     Ok(objects.map(|objects| objects.iter().map(|o| o.location.to_string()).collect()))
-}
-
-fn encode(request: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(request).expect("serializing to memory cannot fail")
 }
 
 async fn with_timeout(target: String, step: impl Future<Output = Result<Keys>>) -> Result<Keys> {

@@ -8,12 +8,8 @@
 //!
 //! Every step can be repeated, and only its end is recorded. After a crash or a change of leader,
 //! it therefore simply starts again.
-//!
-//! ```text
-//! POST /peer/v1/shards/N/barrier   -> JSON log index, or null; see `Replica::edit_barrier`
-//! ```
 
-mod replica;
+pub(crate) mod replica;
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;

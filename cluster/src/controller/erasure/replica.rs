@@ -14,9 +14,14 @@ use crate::data_dir::blocking::run_blocking;
 use crate::maintenance::RetryDelays;
 use crate::replica_manager::ReplicaSlot;
 use crate::routing::LeaderLocation;
-use crate::rpc::ConnectionClass;
+use crate::rpc::call::{Json, peer_calls};
 use crate::state::erasures::Erasure;
 use crate::{Error, Result};
+
+peer_calls! {
+    /// See `Replica::edit_barrier`.
+    EditBarrier(ShardId): "shards/N/barrier" on Requests, () => Json<Option<LogIndex>>;
+}
 
 /// Initial and maximum interval at which a wait checks its condition.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -86,10 +91,8 @@ impl ErasureController {
                 LeaderLocation::Local(replica) => return replica.edit_barrier().await,
                 LeaderLocation::Remote(node) => node,
             };
-            let peers = (self.context.peers.as_ref()).ok_or(Error::NoLeader { shard })?;
-            let path = format!("/peer/v1/shards/{shard}/barrier");
-            let response = (peers.call(node, ConnectionClass::Requests, &path, "")).await?;
-            serde_json::from_slice(&response).map_err(|e| Error::peer_failed("a peer", e))
+            let peers = self.context.require_peers(node)?;
+            peers.request(node, EditBarrier(shard), &()).await
         });
         let result = tokio::time::timeout(BARRIER_TIMEOUT, request).await;
         result.unwrap_or(Err(Error::NoLeader { shard }))

@@ -4,7 +4,7 @@
 //! and detects their end, `remote` carries their rows between nodes, and `subscription` replaces
 //! them and reports the gaps.
 
-mod remote;
+pub(crate) mod remote;
 mod source;
 mod subscription;
 

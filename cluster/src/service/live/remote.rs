@@ -2,7 +2,7 @@
 //! of the connection detect a silent peer.
 //!
 //! ```text
-//! POST /peer/v1/shards/N/tap   TapRequest as JSON -> message …
+//! response = message …
 //! message = | length u32 | batch |    little-endian; see model::batch. Length 0 is an overflow.
 //! ```
 
@@ -10,18 +10,21 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures::{FutureExt, StreamExt, stream};
-use http::{Request, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use model::{NodeId, PointBatch, ShardId};
 
 use super::LiveService;
 use super::source::{Source, TapRequest};
+use crate::Result;
 use crate::feed::filter::{RowFilter, TableMatch};
 use crate::feed::queue::{Gap, RowQueue};
-use crate::rpc::client::read_response;
-use crate::rpc::{ConnectionClass, PeerBody, full_body};
-use crate::{Error, Result};
+use crate::rpc::PeerBody;
+use crate::rpc::call::{Json, peer_calls};
+
+peer_calls! {
+    OpenTap(ShardId): "shards/N/tap" on LiveRows, Json<TapRequest> => Bytes;
+}
 
 const LENGTH_BYTES: usize = size_of::<u32>();
 /// Size of the batches after which a frame is sent, even if more are queued.
@@ -36,29 +39,17 @@ impl LiveService {
         request: &TapRequest,
         queue: Arc<RowQueue>,
     ) -> Result<Source> {
-        let peers = self.context.peers.as_ref();
-        let peers = peers.ok_or(Error::NoLeader { shard })?;
-        let json = serde_json::to_vec(request).expect("serializing to memory cannot fail");
-        let request = Request::post(format!("/peer/v1/shards/{shard}/tap"))
-            .body(full_body(json))
-            .expect("internal paths are valid URIs");
-
-        let response = peers.send(node, ConnectionClass::LiveRows, request).await?;
-        if response.status() != StatusCode::OK {
-            let result = read_response(&node.to_string(), response).await;
-            return Err(result.expect_err("only status 200 is a success"));
-        }
-        Ok(receive(response.into_body(), queue).boxed())
+        let peers = self.context.require_peers(node)?;
+        let body = peers.request_stream(node, OpenTap(shard), request).await?;
+        Ok(receive(body, queue).boxed())
     }
 
     /// Opens a tap for another node, and returns the stream of its messages.
     pub(crate) async fn handle_tap(
         self: &Arc<Self>,
         shard: ShardId,
-        body: &[u8],
+        request: TapRequest,
     ) -> Result<PeerBody> {
-        let request: TapRequest =
-            serde_json::from_slice(body).map_err(|e| Error::peer_failed("a peer", e))?;
         let slot = self.replicas.require(shard)?;
         let queue = RowQueue::new(self.budget.clone());
         let source = self

@@ -32,7 +32,7 @@ pub(super) type Source = BoxFuture<'static, ()>;
 
 /// The request to open a tap.
 #[derive(Serialize, Deserialize)]
-pub(super) struct TapRequest {
+pub(crate) struct TapRequest {
     /// The version of the hash range that the tap has to cover.
     range_version: Epoch,
     pub(super) filter: Arc<RowFilter>,
