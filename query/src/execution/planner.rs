@@ -28,8 +28,7 @@ use sql::syntax::names::quote_keyword_names;
 use sql::syntax::{column_names, date_formats, fetch, function_aliases, parameters, read_only};
 use sql::walk::{WalkPlan, WalkTree};
 use sql::workarounds::name_resolution::named_casts;
-use sql::workarounds::name_resolution::natural::NaturalJoinNames;
-use sql::workarounds::name_resolution::{aliases, using};
+use sql::workarounds::name_resolution::{aliases, natural, using};
 use sql::workarounds::numeric::floats;
 use sql::workarounds::subquery::{correlated_limit, not_in, row_in};
 use sql::workarounds::window::named_windows;
@@ -278,10 +277,7 @@ impl QueryExecution {
         sql: &str,
         rewrite: Option<&dyn StatementRewrite>,
     ) -> Result<LogicalPlan> {
-        let mut statement = self.parse_and_rewrite(session, sql, rewrite)?;
-        let names = sql_statement(&mut statement)
-            .map(|ast| NaturalJoinNames::collect(ast))
-            .unwrap_or_default();
+        let statement = self.parse_and_rewrite(session, sql, rewrite)?;
         let plan = match session.statement_to_plan(statement).await {
             Err(error) if named_casts::is_duplicate_name(&error) => {
                 let mut statement = self.parse_and_rewrite(session, sql, rewrite)?;
@@ -296,7 +292,6 @@ impl QueryExecution {
             }
             plan => plan?,
         };
-        names.check(&plan)?;
         self.authorize_plan(&plan)?;
         Ok(plan)
     }
@@ -554,6 +549,7 @@ fn parse(
         floats::widen_float_casts(ast);
         varchar_length::truncate_varchar_casts(ast);
         unsupported_syntax::ensure_supported(ast, session)?;
+        natural::check(ast)?;
         asof_join::rewrite_asof_joins(ast)?;
         named_windows::inline_named_windows(ast)?;
         limits::expr_expansion::check(ast)?;

@@ -21,6 +21,15 @@
 //! -- correct: error: overflow
 //! -- stock: true
 //! ```
+//!
+//! `sum(DISTINCT x)` is refused for durations and over a sliding frame, where it cannot be widened:
+//!
+//! ```sql
+//! SELECT sum(DISTINCT x) OVER (ORDER BY x ROWS 1 PRECEDING)
+//! FROM (VALUES (1), (9223372036854775807)) t(x)
+//! -- correct: error: overflow
+//! -- stock: 1; -9223372036854775808
+//! ```
 
 use std::sync::Arc;
 
@@ -30,7 +39,7 @@ use datafusion::arrow::datatypes::{
     ArrowPrimitiveType, DECIMAL128_MAX_PRECISION, DECIMAL256_MAX_PRECISION, DataType,
     Decimal128Type, Decimal256Type, Field, FieldRef, Int64Type, UInt64Type, i256,
 };
-use datafusion::common::{DataFusionError, Result, ScalarValue};
+use datafusion::common::{DataFusionError, Result, ScalarValue, plan_err};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::AggregateFunction;
@@ -41,7 +50,6 @@ use datafusion::logical_expr::{
     Operator, ReversedUDAF, SetMonotonicity, Signature, StatisticsArgs,
 };
 
-use super::distinct_sums::DistinctSumAccumulator;
 use super::duration_sum::DurationSumAccumulator;
 
 const WIDE_TYPE: DataType = DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0);
@@ -147,9 +155,10 @@ impl AggregateUDFImpl for CheckedSumUdaf {
             )));
         }
         if self.name() == "sum" && matches!(args.return_field.data_type(), DataType::Duration(_)) {
-            return Ok(Box::new(DistinctSumAccumulator::new(
-                args.return_field.data_type(),
-            )));
+            return plan_err!(
+                "sum(DISTINCT …) of durations is not supported: sum over a subquery with SELECT \
+                 DISTINCT"
+            );
         }
         self.create_accumulator(&args, |args| self.inner.accumulator(args))
             .map(|accumulator| accumulator.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
@@ -165,13 +174,14 @@ impl AggregateUDFImpl for CheckedSumUdaf {
                 self.name() == "avg",
             )));
         }
+        if args.is_distinct && self.name() == "sum" {
+            return plan_err!(
+                "sum(DISTINCT …) over a sliding frame is not supported: start the frame at \
+                 UNBOUNDED PRECEDING, or omit DISTINCT"
+            );
+        }
         if args.is_distinct {
-            return match args.return_field.data_type() {
-                data_type @ (DataType::Int64 | DataType::Duration(_)) if self.name() == "sum" => {
-                    Ok(Box::new(DistinctSumAccumulator::new(data_type)))
-                }
-                _ => self.inner.create_sliding_accumulator(args),
-            };
+            return self.inner.create_sliding_accumulator(args);
         }
         self.create_accumulator(&args, |args| self.inner.create_sliding_accumulator(args))
             .map(|accumulator| accumulator.map_or_else(|inner| inner, |sum| Box::new(sum) as _))

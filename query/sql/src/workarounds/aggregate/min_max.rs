@@ -22,13 +22,21 @@
 //! -- correct: inf
 //! -- stock: 1.7976931348623157e308
 //! ```
+//!
+//! Structs are refused, because DataFusion skips a field that is NULL in either of two structs:
+//!
+//! ```sql
+//! SELECT max(struct(a, b)) FROM (VALUES (1, 9), (NULL, 0)) t(a, b)
+//! -- correct: {c0: NULL, c1: 0}
+//! -- stock: {c0: 1, c1: 9}
+//! ```
 
 use std::sync::Arc;
 
 use datafusion::arrow::array::{ArrayRef, AsArray, BooleanArray, PrimitiveArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Float64Type, Int64Type};
-use datafusion::common::{Result, ScalarValue};
+use datafusion::common::{Result, ScalarValue, plan_err};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
@@ -39,9 +47,6 @@ use datafusion::logical_expr::{
 };
 
 use super::checked_sum::with_return_type;
-use super::struct_min_max::{
-    StructMinMaxAccumulator, StructMinMaxGroupsAccumulator, StructOrdering,
-};
 
 /// Replaces DataFusion's `min` and `max`.
 pub(crate) fn register(session: &mut SessionState) {
@@ -58,16 +63,6 @@ pub(crate) fn register(session: &mut SessionState) {
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct MinMaxUdaf(Arc<AggregateUDF>);
 
-impl MinMaxUdaf {
-    /// Returns the ordering of the values if they are structs.
-    fn struct_ordering(&self, args: &AccumulatorArgs<'_>) -> Option<StructOrdering> {
-        StructOrdering::try_new(
-            args.return_field.data_type(),
-            self.is_descending() == Some(true),
-        )
-    }
-}
-
 impl AggregateUDFImpl for MinMaxUdaf {
     fn name(&self) -> &str {
         self.0.name()
@@ -78,6 +73,13 @@ impl AggregateUDFImpl for MinMaxUdaf {
     }
 
     fn return_type(&self, arg_types: &[DataType]) -> Result<DataType> {
+        if let [DataType::Struct(_)] = arg_types {
+            return plan_err!(
+                "{} of a struct is not supported: for a value from the row with the extreme, use \
+                 first_value(x ORDER BY y) or first_value(x ORDER BY y DESC NULLS LAST)",
+                self.name()
+            );
+        }
         self.0.inner().return_type(arg_types)
     }
 
@@ -86,20 +88,14 @@ impl AggregateUDFImpl for MinMaxUdaf {
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        self.struct_ordering(&args).map_or_else(
-            || self.0.inner().accumulator(args),
-            |order| Ok(Box::new(StructMinMaxAccumulator::new(order, false))),
-        )
+        self.0.inner().accumulator(args)
     }
 
     fn create_sliding_accumulator(
         &self,
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn Accumulator>> {
-        self.struct_ordering(&args).map_or_else(
-            || self.0.inner().create_sliding_accumulator(args),
-            |order| Ok(Box::new(StructMinMaxAccumulator::new(order, true))),
-        )
+        self.0.inner().create_sliding_accumulator(args)
     }
 
     fn groups_accumulator_supported(&self, args: AccumulatorArgs<'_>) -> bool {
@@ -110,9 +106,6 @@ impl AggregateUDFImpl for MinMaxUdaf {
         &self,
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
-        if let Some(order) = self.struct_ordering(&args) {
-            return Ok(Box::new(StructMinMaxGroupsAccumulator::new(order)));
-        }
         let data_type = args.return_field.data_type().clone();
         if !data_type.is_floating() {
             return self.0.inner().create_groups_accumulator(args);

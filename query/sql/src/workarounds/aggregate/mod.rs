@@ -3,9 +3,9 @@
 //!
 //! | Module | Problem |
 //! |---|---|
-//! | `checked_sum`, `duration_sum`, `distinct_sums` | Sums of integers and durations wrap on overflow |
+//! | `checked_sum`, `duration_sum` | Sums of integers and durations wrap on overflow |
 //! | `null_sum` | `sum` over a `UNION` that starts with NULL |
-//! | `min_max`, `struct_min_max` | `min` and `max` of NaN, and of structs with NULL fields |
+//! | `min_max` | `min` and `max` of NaN, and of structs with NULL fields |
 //! | `variance`, `exact_percentiles` | Precision of variance, correlation, regression, percentiles |
 //! | `percentile_values` | The state of `exact_percentiles` |
 //! | `distinct_accumulators` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
@@ -15,7 +15,6 @@
 pub(crate) mod checked_sum;
 pub(crate) mod count_distinct;
 pub(crate) mod distinct_accumulators;
-mod distinct_sums;
 mod duration_sum;
 pub mod exact_percentiles;
 pub(crate) mod min_max;
@@ -23,5 +22,4 @@ pub mod null_sum;
 mod ordered_array_agg;
 mod percentile_values;
 pub mod string_accumulators;
-mod struct_min_max;
 pub(crate) mod variance;
