@@ -13,6 +13,7 @@ use crate::point::Timestamp;
 use crate::policy::split_policy;
 use crate::schema::{MAX_NAME_BYTES, sql_name};
 use crate::table_change::TableRetention;
+use crate::text::truncate;
 
 /// Maximum number of drops and shortened retentions that can be undone at one time.
 pub const MAX_DROPPED_OBJECTS: usize = 20_000;
@@ -125,7 +126,7 @@ impl DroppedObject {
         };
 
         // Leave room for the suffix.
-        let stem = &name[..name.floor_char_boundary(MAX_NAME_BYTES - 32)];
+        let stem = truncate(name, MAX_NAME_BYTES - 32);
         let mut free = format!("{stem}_restored");
         for number in 2.. {
             if !self.is_name_taken(catalog, &free) {

@@ -5,6 +5,8 @@
 
 use thiserror::Error;
 
+use crate::text::{EXCERPT_BYTES, truncate};
+
 /// The error for text that line protocol cannot represent outside a string.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
@@ -15,7 +17,7 @@ pub struct EscapeError(String);
 
 impl EscapeError {
     fn new(text: &str) -> EscapeError {
-        EscapeError(text[..text.floor_char_boundary(64)].to_owned())
+        EscapeError(truncate(text, EXCERPT_BYTES).to_owned())
     }
 }
 

@@ -18,6 +18,7 @@
 //! | [`duplicates`] | Detects rows of a file or statement that would overwrite each other |
 //! | [`time`] | Units of time; durations, ISO 8601 times and zones as text |
 //! | [`view`] | Materialized views and the schema of their state |
+//! | [`text`] | Quoting for SQL, and shortening for messages |
 //! | [`escape`] | Escaping for programs that write line protocol |
 //! | [`keyed_hash`](mod@keyed_hash) | Flooding-resistant hash for in-memory hash tables |
 //! | [`prefetch`](mod@prefetch) | Software prefetch for batched hash table lookups |
@@ -37,6 +38,7 @@ pub mod policy;
 pub mod prefetch;
 pub mod schema;
 pub mod table_change;
+pub mod text;
 pub mod time;
 pub mod view;
 

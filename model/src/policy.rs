@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::{Catalog, DatabaseSchema};
 use crate::ids::DatabaseId;
 use crate::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
+use crate::text::quote_literal;
 
 /// The name of the policy with which a database starts.
 pub const FIRST_POLICY: &str = "autogen";
@@ -95,7 +96,7 @@ pub fn is_default_database(name: &str) -> bool {
 /// Returns the SQL condition that selects the rows of `D` or `D/P` in a system table, which lists a
 /// default policy as `D` alone.
 pub fn system_table_filter(name: &str) -> String {
-    let quoted = format!("'{}'", name.replace('\'', "''"));
+    let quoted = quote_literal(name);
     if split_policy(name).1.is_none() {
         return format!("database = {quoted}");
     }

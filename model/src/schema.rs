@@ -15,6 +15,7 @@ use crate::ids::{ColumnId, DatabaseId, TableId};
 use crate::point::Timestamp;
 use crate::policy::split_policy;
 use crate::table_change::TableRetention;
+use crate::text::{EXCERPT_BYTES, quote_identifier, truncate};
 use crate::view::MaterializedView;
 
 /// The routing tag of a database that does not specify one.
@@ -663,7 +664,7 @@ pub fn validate_database_name(name: &str) -> Result<(), SchemaError> {
 fn invalid_name(object_kind: &str, name: &str, reason: String) -> SchemaError {
     SchemaError::InvalidName {
         object_kind: object_kind.to_owned(),
-        name: name[..name.floor_char_boundary(64)].to_owned(),
+        name: truncate(name, EXCERPT_BYTES).to_owned(),
         reason,
     }
 }
@@ -676,11 +677,6 @@ pub fn sql_name(name: &str) -> String {
     } else {
         quote_identifier(name)
     }
-}
-
-/// Returns `name` as a quoted SQL identifier, which cannot be taken for a keyword.
-pub fn quote_identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 #[cfg(test)]

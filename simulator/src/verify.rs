@@ -72,7 +72,7 @@ pub async fn create_tables(options: &SendOptions, kinds: &[DeviceKind]) -> Resul
         ..FailoverClient::new(options, IDLE_TIMEOUT)?
     };
 
-    let database = model::schema::quote_identifier(&options.database);
+    let database = model::text::quote_identifier(&options.database);
     let mut statements = vec![format!("CREATE DATABASE IF NOT EXISTS {database}")];
     statements.extend(distinct_kinds(kinds).into_iter().map(table_definition));
     for statement in statements {

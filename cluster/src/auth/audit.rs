@@ -2,6 +2,8 @@
 //!
 //! An event has no statement and no error text. Both can name a device, and a log outlives `ERASE`.
 
+use model::text::truncate;
+
 use super::{Access, AuthorizationError, Permission};
 
 /// Maximum length of the object in an event.
@@ -23,7 +25,7 @@ impl AuditEvent {
         AuditEvent {
             access: access.clone(),
             action,
-            object: object[..object.floor_char_boundary(MAX_OBJECT_BYTES)].to_owned(),
+            object: truncate(object, MAX_OBJECT_BYTES).to_owned(),
             outcome: "unknown",
         }
     }

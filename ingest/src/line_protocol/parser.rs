@@ -17,6 +17,8 @@
 //! QuestDB's dialect also has the escapes `\\` and backslash before CR or LF, everywhere, and `\=`
 //! in a table name. Its timestamp fields, `integer "t"`, are integers.
 
+use model::text::{EXCERPT_BYTES, truncate};
+
 use super::numbers::{self, NumberError};
 use super::record::{Record, Span, Value};
 use super::{LineProtocolDecoder, Precision};
@@ -268,14 +270,17 @@ impl Record {
                     at,
                     format!(
                         "invalid time '{}': expected an integer",
-                        truncate(&line[at..end])
+                        truncate(&line[at..end], EXCERPT_BYTES)
                     ),
                 );
             }
             Err(NumberError::OutOfRange) => {
                 return syntax_error(
                     at,
-                    format!("time '{}' is out of range", truncate(&line[at..end])),
+                    format!(
+                        "time '{}' is out of range",
+                        truncate(&line[at..end], EXCERPT_BYTES)
+                    ),
                 );
             }
         }
@@ -342,7 +347,7 @@ impl Record {
                     at,
                     format!(
                         "tag '{}' has no value: expected '='",
-                        truncate(&line[start..at])
+                        truncate(&line[start..at], EXCERPT_BYTES)
                     ),
                 );
             }
@@ -357,7 +362,7 @@ impl Record {
                     at,
                     format!(
                         "field '{}' has no value: expected '='",
-                        truncate(&line[start..at])
+                        truncate(&line[start..at], EXCERPT_BYTES)
                     ),
                 );
             }
@@ -416,7 +421,10 @@ impl Record {
             _ => {
                 return syntax_error(
                     start,
-                    format!("invalid field value '{}'", truncate(&line[start..end])),
+                    format!(
+                        "invalid field value '{}'",
+                        truncate(&line[start..end], EXCERPT_BYTES)
+                    ),
                 );
             }
         };
@@ -425,13 +433,16 @@ impl Record {
             Ok(value) => Ok((value, end)),
             Err(NumberError::Malformed) => syntax_error(
                 start,
-                format!("invalid {type_name} '{}'", truncate(&line[start..end])),
+                format!(
+                    "invalid {type_name} '{}'",
+                    truncate(&line[start..end], EXCERPT_BYTES)
+                ),
             ),
             Err(NumberError::OutOfRange) => syntax_error(
                 start,
                 format!(
                     "{type_name} '{}' is out of range",
-                    truncate(&line[start..end])
+                    truncate(&line[start..end], EXCERPT_BYTES)
                 ),
             ),
         }
@@ -501,13 +512,4 @@ fn skip_spaces(bytes: &[u8], at: usize) -> usize {
         .iter()
         .take_while(|&&b| is_blank(b) || b == 0)
         .count()
-}
-
-/// Truncates `text` to 64 bytes for use in an error message.
-fn truncate(text: &str) -> &str {
-    let mut end = text.len().min(64);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
 }

@@ -6,7 +6,7 @@
 //! Tags and times are compared in the forms `tag = '…'` and `time >= '…'`, which prune shards
 //! and which the plan cache recognizes.
 
-use model::schema::quote_identifier;
+use model::text::{quote_identifier, quote_literal};
 use model::{TableSchema, Timestamp};
 use query::Result;
 
@@ -71,10 +71,6 @@ pub(crate) fn column(table: &TableSchema, name: &str, kind: Kind) -> Option<Stri
         Kind::Unsigned => Some(format!("CAST({name} AS BIGINT UNSIGNED)")),
         _ => None,
     }
-}
-
-fn quote_string(value: &str) -> String {
-    format!("'{}'", value.replace('\'', "''"))
 }
 
 pub(crate) fn quote_time(time: i64) -> String {
@@ -153,7 +149,7 @@ impl Operand {
     /// as strings.
     fn into_sql(self) -> Option<(String, Kind)> {
         Some(match self {
-            Operand::Constant(Value::String(text)) => (quote_string(&text), Kind::String),
+            Operand::Constant(Value::String(text)) => (quote_literal(&text), Kind::String),
             Operand::Constant(Value::Boolean(value)) => (constant(value), Kind::Boolean),
             Operand::Constant(value) => (Number::constant(&value)?.sql, Kind::Float),
             Operand::Sql(sql, Kind::Tag) => (format!("coalesce({sql}, '')"), Kind::String),
@@ -245,7 +241,7 @@ fn comparison(operator: Operator, left: Operand, right: Operand) -> String {
             if is_equality =>
         {
             let is_negated = operator == Operator::NotEqual;
-            let test = format!("= {}", quote_string(&text));
+            let test = format!("= {}", quote_literal(&text));
             string_test(&tag, &test, is_negated, text.is_empty() != is_negated)
         }
         (left, right) => match (left.into_sql(), right.into_sql()) {
@@ -264,11 +260,11 @@ fn regex_match(operand: Operand, pattern: &Pattern, is_negated: bool) -> String 
         Operand::Constant(Value::String(text)) => constant(pattern.matches(&text) != is_negated),
         Operand::Sql(column, kind @ (Kind::Tag | Kind::String)) => {
             let values = pattern.literals().into_iter().flatten();
-            let values: Vec<String> = values.map(|value| quote_string(value)).collect();
+            let values: Vec<String> = values.map(|value| quote_literal(value)).collect();
             let test = match &values[..] {
                 [value] => format!("= {value}"),
                 [_, ..] => format!("IN ({})", values.join(", ")),
-                [] => format!("~ {}", quote_string(pattern.as_str())),
+                [] => format!("~ {}", quote_literal(pattern.as_str())),
             };
             let accepts_null = kind == Kind::Tag && pattern.matches("") != is_negated;
             string_test(&column, &test, is_negated, accepts_null)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use chrono::DateTime;
 use futures::TryStreamExt;
 use model::Catalog;
-use model::schema::quote_identifier;
+use model::text::quote_identifier;
 use query::{Engine, Error, Result, RunOptions};
 use sql::runtime::cancel::check_current;
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use cluster::{Permission, PolicyRole, Removal};
 use model::policy::{FIRST_POLICY, policy_database, split_policy};
-use model::schema::quote_identifier;
 use model::schema::{DEFAULT_DATABASE, validate_database_name};
+use model::text::quote_identifier;
 use model::time::{DAY, HOUR};
-use model::{Catalog, DatabaseSchema, RetentionPolicy, Timestamp};
+use model::{Catalog, DatabaseSchema, RetentionPolicy};
 use query::{AccessMode, Error, Result};
 
 use crate::context::Context;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use model::Catalog;
 use model::policy::split_policy;
 use model::schema::DEFAULT_DATABASE;
-use model::schema::quote_identifier;
+use model::text::quote_identifier;
 use query::{Error, Result};
 use sql::runtime::cancel::check_current;
 

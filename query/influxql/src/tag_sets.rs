@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::schema::quote_identifier;
+use model::text::quote_identifier;
 use query::Result;
 use sql::runtime::cancel::check_current;
 

@@ -12,7 +12,8 @@ use datafusion::arrow::array::{
 };
 use datafusion::arrow::datatypes::{Int64Type, TimestampNanosecondType};
 use datafusion::execution::memory_pool::MemoryReservation;
-use model::schema::{ALERT_HISTORY_TABLE, TIME_COLUMN, quote_identifier};
+use model::schema::{ALERT_HISTORY_TABLE, TIME_COLUMN};
+use model::text::quote_identifier;
 use model::time::SECOND;
 use model::{DatabaseSchema, Timestamp};
 

@@ -6,6 +6,7 @@ use datafusion::arrow::array::{Array, RecordBatch};
 use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
 use datafusion::common::DataFusionError;
 use datafusion::execution::memory_pool::MemoryReservation;
+use model::text::truncate;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::transitions::{Instance, Match, Matches};
@@ -111,6 +112,6 @@ fn shorten(value: String) -> String {
     if value.len() <= MAX_VALUE_BYTES {
         return value;
     }
-    let start = &value[..value.floor_char_boundary(MAX_VALUE_BYTES)];
+    let start = truncate(&value, MAX_VALUE_BYTES);
     format!("{start}… {:032x}", xxh3_128(value.as_bytes()))
 }

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use datafusion::arrow::datatypes::DataType;
+use model::text::quote_literal;
 use serde::{Deserialize, Serialize};
 use sql::session_zone::is_wall_clock;
 
@@ -191,7 +192,7 @@ fn literal(parameter: &Parameter) -> String {
     let number = match parameter {
         Parameter::Null => return "NULL".to_owned(),
         Parameter::Bool(flag) => return flag.to_string(),
-        Parameter::Text(text) => return format!("'{}'", text.replace('\'', "''")),
+        Parameter::Text(text) => return quote_literal(text),
         Parameter::Int(number) => number.to_string(),
         Parameter::UInt(number) => number.to_string(),
         // With a point or an exponent, so that it stays a float.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{Fields, Schema, SchemaRef};
 use model::schema::DEFAULT_ROUTING_TAG;
+use model::text::quote_identifier;
 use model::{ColumnType, TableSchema};
 use sql::syntax::source_table::find_source_table;
 
@@ -196,7 +197,7 @@ impl Session {
                 Role::Field(ColumnType::Bool) => "BOOLEAN",
                 Role::Field(ColumnType::Str) => "TEXT",
             };
-            format!("{} {sql_type}", quote(&column.name))
+            format!("{} {sql_type}", quote_identifier(&column.name))
         });
         Ok((kind, texts.collect::<Vec<_>>().join(", ")))
     }
@@ -211,14 +212,16 @@ pub(super) fn select_text(table: &CopyTable) -> String {
 
 fn table_text(name: &TableName) -> String {
     let parts = name.database.iter().chain([&name.table]);
-    parts.map(|part| quote(part)).collect::<Vec<_>>().join(".")
+    parts
+        .map(|part| quote_identifier(part))
+        .collect::<Vec<_>>()
+        .join(".")
 }
 
 fn list_text<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
-    let quoted: Vec<String> = names.into_iter().map(|name| quote(name)).collect();
+    let quoted: Vec<String> = names
+        .into_iter()
+        .map(|name| quote_identifier(name))
+        .collect();
     quoted.join(", ")
-}
-
-fn quote(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }

@@ -32,6 +32,7 @@ use datafusion::catalog::information_schema::{INFORMATION_SCHEMA, INFORMATION_SC
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use model::policy::system_table_filter;
 use model::schema::DEFAULT_DATABASE;
+use model::text::quote_literal;
 use model::{Catalog, DatabaseOption};
 
 use super::alert_syntax::{CreateAlert, parse_create_alert};
@@ -491,7 +492,7 @@ pub(crate) fn parse(
             }
             let name = cursor.parse_table_name()?;
             let target_database = name.database.unwrap_or_else(|| database.to_owned());
-            let table = quote_string(&name.table);
+            let table = quote_literal(&name.table);
 
             let sql = match target_database.as_str() {
                 // `information_schema` does not list its own columns.
@@ -569,10 +570,6 @@ pub(crate) fn parse(
 
 fn show(sql: String, target: Option<ShowTarget>) -> Command {
     Command::Show { sql, target }
-}
-
-fn quote_string(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
-use model::schema::quote_identifier;
+use model::text::quote_identifier;
 
 use super::cursor::{TableName, TokenCursor};
 use super::delete_syntax::check_intervals;

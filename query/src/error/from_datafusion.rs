@@ -7,6 +7,7 @@
 use arrow::error::ArrowError;
 use datafusion::common::{DataFusionError, SchemaError};
 use model::ErrorKind;
+use model::text::truncate;
 
 use super::wire::WireError;
 use super::{Error, SqlErrorCause, SqlPosition, hints, suggestions};
@@ -387,7 +388,7 @@ fn first_line(message: &str) -> String {
     }
     format!(
         "{} … {}",
-        &line[..line.floor_char_boundary(END_BYTES)],
+        truncate(line, END_BYTES),
         &line[line.ceil_char_boundary(line.len() - END_BYTES)..]
     )
 }

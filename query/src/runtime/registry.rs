@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cluster::{Access, ErasedDevices, REDACTED};
+use model::text::truncate;
 use model::{NodeId, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -236,7 +237,7 @@ impl QueryRegistry {
             process_id: request.process_id.unwrap_or_else(|| derive_process_id(id)),
             application: request.application.to_owned(),
             database: request.database.to_owned(),
-            sql: without_erased_ids(truncate(request.sql)),
+            sql: without_erased_ids(truncate(request.sql, MAX_RETAINED_TEXT_BYTES).to_owned()),
             started: request.started,
             admitted_at: Instant::now(),
             stats: stats.clone(),
@@ -328,10 +329,6 @@ fn without_erased_ids(mut sql: String) -> String {
     sql
 }
 
-fn truncate(text: &str) -> String {
-    text[..text.floor_char_boundary(MAX_RETAINED_TEXT_BYTES)].to_owned()
-}
-
 /// A query's slot in the registry, released on drop.
 pub(crate) struct QueryPermit {
     pub id: u64,
@@ -356,7 +353,7 @@ impl QueryPermit {
                 } else {
                     "failed"
                 },
-                Some(truncate(&e.to_string())),
+                Some(truncate(&e.to_string(), MAX_RETAINED_TEXT_BYTES).to_owned()),
             ),
         });
     }

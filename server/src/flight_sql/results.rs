@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use model::ErrorKind;
+use model::text::truncate;
 use query::Error;
 use query::error::SqlErrorCause;
 use tonic::{Code, Status};
@@ -131,8 +132,5 @@ pub(super) fn query_status(error: Error) -> Status {
 }
 
 fn status(code: Code, message: &str) -> Status {
-    Status::new(
-        code,
-        &message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)],
-    )
+    Status::new(code, truncate(message, MAX_MESSAGE_BYTES))
 }

@@ -7,6 +7,7 @@ use axum::response::Response;
 use http::{HeaderValue, StatusCode, header};
 use ingest::Error;
 use model::schema::SchemaError;
+use model::text::{EXCERPT_BYTES, truncate};
 use model::{ErrorKind, ShardId};
 use tracing::Level;
 
@@ -127,7 +128,7 @@ impl ApiError {
     ) -> ApiError {
         ApiError::InvalidParameter {
             name,
-            value: truncate_for_message(value),
+            value: truncate(value, EXCERPT_BYTES).to_owned(),
             hint: hint.into(),
         }
     }
@@ -136,11 +137,6 @@ impl ApiError {
     pub(super) fn is_overload(&self) -> bool {
         matches!(self, ApiError::Ingest(error) if error.is_overload())
     }
-}
-
-/// Truncates untrusted input to 64 bytes for use in an error message.
-pub(super) fn truncate_for_message(text: &str) -> String {
-    text[..text.floor_char_boundary(64)].to_owned()
 }
 
 /// Logs `error` and returns its HTTP response. `operation` names the request in the log, for

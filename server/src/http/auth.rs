@@ -14,9 +14,9 @@ use std::sync::Arc;
 
 use cluster::{Access, AuditEvent, AuthorizationError, Cluster, Permission};
 use http::{HeaderMap, Request, Version, header};
+use model::text::{EXCERPT_BYTES, truncate};
 use thiserror::Error;
 
-use super::api_error::truncate_for_message;
 use super::host_check::{ForeignOriginError, HostAllowlist};
 use super::revocation::ConnectionLogin;
 use super::routes::{self, AuthRequirement, ROUTES};
@@ -118,7 +118,7 @@ impl Authenticator {
 
         let Some((_, requirement)) = route.map(|route| ROUTES[route]) else {
             return Err(RequestRejection::NotFound {
-                path: truncate_for_message(path),
+                path: truncate(path, EXCERPT_BYTES).to_owned(),
             });
         };
         if requirement == AuthRequirement::Public {

@@ -20,11 +20,12 @@ use http::{Method, StatusCode};
 use influxql::latest_or_cached_catalog;
 use model::DatabaseSchema;
 use model::schema::validate_database_name;
+use model::text::{EXCERPT_BYTES, truncate};
 use model::time::SECOND;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::api_error::{ApiError, api_error_response, truncate_for_message};
+use super::api_error::{ApiError, api_error_response};
 use super::dialect::Dialect;
 use super::error::error_response;
 use super::error_body::json_value_response;
@@ -150,7 +151,7 @@ pub(super) async fn get_or_update_bucket(
 ) -> Response {
     let access = access_of(&request);
     let requested = request.uri().path().trim_start_matches(BUCKET_PATH_PREFIX);
-    let requested = truncate_for_message(requested);
+    let requested = truncate(requested, EXCERPT_BYTES).to_owned();
     let databases = visible_databases(&api, &access).await;
     let Some(database) = databases.into_iter().find(|d| bucket_id(d) == requested) else {
         let message = format!("bucket not found: {requested}; list the IDs at /api/v2/buckets");

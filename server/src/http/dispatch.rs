@@ -11,6 +11,7 @@ use axum::body::Body;
 use cluster::{Access, trace};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::body::{Body as _, Incoming};
+use model::text::truncate;
 use tokio::time::Instant;
 use tower::ServiceExt;
 use tracing::field::Empty;
@@ -259,8 +260,8 @@ pub(super) fn request_span<B>(
     is_write: bool,
     id: RequestId,
 ) -> (Span, Option<HeaderValue>) {
-    let method = truncate_for_log(request.method().as_str());
-    let path = truncate_for_log(request.uri().path());
+    let method = truncate(request.method().as_str(), MAX_LOGGED_BYTES);
+    let path = truncate(request.uri().path(), MAX_LOGGED_BYTES);
     let client_traceparent = request
         .headers()
         .get(trace::TRACEPARENT)
@@ -277,10 +278,6 @@ pub(super) fn request_span<B>(
         span.record("trace_id", trace::trace_id(traceparent));
     }
     (span, traceparent.filter(|_| !is_untraced_write))
-}
-
-fn truncate_for_log(text: &str) -> &str {
-    &text[..text.floor_char_boundary(MAX_LOGGED_BYTES)]
 }
 
 /// Returns whether the client's `traceparent` has the sampled flag set.

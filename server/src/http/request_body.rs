@@ -13,8 +13,9 @@ use hyper::body::Body as HttpBody;
 use ingest::Error;
 use ingest::admission::AdmissionController;
 use ingest::body::{self, ChunkSource, Encoding};
+use model::text::{EXCERPT_BYTES, truncate};
 
-use super::api_error::{ApiError, truncate_for_message};
+use super::api_error::ApiError;
 
 /// Maximum body size of requests other than writes, such as InfluxQL statements and database
 /// definitions.
@@ -89,7 +90,7 @@ pub(super) fn parse_encoding(header: &str) -> Result<Encoding, ApiError> {
         Ok(Encoding::Gzip)
     } else {
         Err(ApiError::UnsupportedEncoding {
-            encoding: truncate_for_message(header),
+            encoding: truncate(header, EXCERPT_BYTES).to_owned(),
         })
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use cluster::Access;
 use futures::FutureExt;
+use model::text::truncate;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
@@ -353,7 +354,7 @@ impl Connection<'_> {
 
         let mut levels = Vec::with_capacity(filters.len());
         for filter in filters {
-            let topic = log::truncate(&filter.filter).to_owned();
+            let topic = truncate(&filter.filter, log::MAX_QUOTED_BYTES).to_owned();
             let level = self.subscriptions.add(cluster, &access, filter).await;
             match level.inspect_err(|error| log::rejected_message(&self.client.id, &topic, error)) {
                 Err(error) if error.reason == Reason::ServerBusy => return Err(error),

@@ -4,11 +4,13 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
+use model::text::truncate;
+
 use super::codec::MqttError;
 use crate::telemetry::log_limiter::LogLimiter;
 
 /// Maximum number of bytes of a topic or client id that are quoted.
-const MAX_QUOTED_BYTES: usize = 200;
+pub(super) const MAX_QUOTED_BYTES: usize = 200;
 const LOG_WINDOW: Duration = Duration::from_secs(10);
 
 static MESSAGE_LIMITER: LogLimiter = LogLimiter::new(LOG_WINDOW);
@@ -19,8 +21,8 @@ static LOGIN_LIMITER: LogLimiter = LogLimiter::new(LOG_WINDOW);
 pub(super) fn rejected_message(client_id: &str, topic: &str, error: &MqttError) {
     if let Some(suppressed) = MESSAGE_LIMITER.try_acquire(Instant::now()) {
         tracing::warn!(
-            client = truncate(client_id),
-            topic = truncate(topic),
+            client = truncate(client_id, MAX_QUOTED_BYTES),
+            topic = truncate(topic, MAX_QUOTED_BYTES),
             reason = error.reason_string(),
             suppressed = NonZeroU64::new(suppressed),
             "MQTT message rejected"
@@ -38,9 +40,4 @@ pub(super) fn rejected_login(peer: SocketAddr, error: &MqttError) {
             "MQTT connection rejected"
         );
     }
-}
-
-/// Shortens a topic or client id for quoting.
-pub(super) fn truncate(text: &str) -> &str {
-    &text[..text.floor_char_boundary(MAX_QUOTED_BYTES)]
 }

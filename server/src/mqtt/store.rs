@@ -11,11 +11,12 @@ use ingest::mapping::{Mapping, is_senml_content_type};
 use ingest::timestamps::MICROSECOND;
 use ingest::{Decoder, JsonDecoder, LineProtocolDecoder, WriteRequest, WriteSummary};
 use model::schema::{DEFAULT_DATABASE, validate_database_name, validate_name};
+use model::text::truncate;
 use model::{ErrorKind, Timestamp};
 
 use super::MqttOptions;
 use super::codec::{MqttError, Publish, Reason};
-use super::log::{self, truncate};
+use super::log::{self, MAX_QUOTED_BYTES};
 use super::overload::{Backoff, retryable_error};
 use crate::topic::{Bodies, group_by_topic, wrap_bare_value};
 
@@ -261,7 +262,7 @@ impl MessageWriter<'_> {
                     format!(
                         "unknown topic '{}': publish to alluvium/DB or alluvium/DB/TABLE/DEVICE, \
                          or map the topic with --mqtt-topic",
-                        truncate(topic)
+                        truncate(topic, MAX_QUOTED_BYTES)
                     )
                 });
             }
@@ -304,8 +305,8 @@ impl MessageWriter<'_> {
 
     /// Returns the `request_id` of a message in `system.rejected_lines`.
     fn origin(&self, topic: &str) -> String {
-        let client_id = truncate(self.client_id);
-        let topic = truncate(topic);
+        let client_id = truncate(self.client_id, MAX_QUOTED_BYTES);
+        let topic = truncate(topic, MAX_QUOTED_BYTES);
         format!("mqtt client={client_id} topic={topic}")
     }
 }

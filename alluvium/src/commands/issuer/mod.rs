@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args, Subcommand};
 use cluster::auth::MAX_CLOCK_SKEW_S;
 use http::Method;
-use model::schema::quote_identifier;
+use model::text::quote_identifier;
 use serde_json::{Value, json};
 use server::config::ByteCount;
 use server::http::routes::ISSUER_PATH;

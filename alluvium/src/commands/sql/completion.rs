@@ -11,6 +11,7 @@ use arrow::array::AsArray;
 use arrow::compute::cast;
 use arrow::datatypes::DataType;
 use client::Client;
+use model::text::quote_identifier;
 use reedline::{Completer, CompletionResult, Span, Suggestion};
 
 use super::execute::fetch_rows;
@@ -206,7 +207,7 @@ async fn load_names(client: &Client) -> Option<Vec<CatalogName>> {
 }
 
 /// Quotes an identifier unless it consists only of lowercase letters, digits and underscores.
-fn quote_identifier(name: &str) -> String {
+fn quote_if_needed(name: &str) -> String {
     let is_plain = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
         && name
             .chars()
@@ -214,7 +215,7 @@ fn quote_identifier(name: &str) -> String {
     if is_plain {
         name.to_owned()
     } else {
-        format!("\"{}\"", name.replace('"', "\"\""))
+        quote_identifier(name)
     }
 }
 
@@ -268,7 +269,7 @@ impl Completer for SqlCompleter {
         if let Ok(names) = self.names.read() {
             let qualify = |name: &str, kind: &str| match kind {
                 SYSTEM_TABLE if !before[..span.start].ends_with('.') => format!("system.{name}"),
-                _ => quote_identifier(name),
+                _ => quote_if_needed(name),
             };
             suggestions.extend(
                 names

@@ -13,6 +13,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use client::Client;
+use model::text::quote_literal;
 use reedline::{
     ColumnarMenu, DefaultHinter, Emacs, FileBackedHistory, KeyCode, KeyModifiers, MenuBuilder,
     Prompt, PromptEditMode, PromptHistorySearch, Reedline, ReedlineEvent, ReedlineMenu, Signal,
@@ -388,11 +389,6 @@ async fn fetch_shard_count(client: &Client) -> Option<u64> {
 fn list_tables_sql(database: &str) -> String {
     let filter = model::policy::system_table_filter(database);
     format!("SELECT * FROM system.tables WHERE {filter}")
-}
-
-/// Quotes a name as a SQL string literal.
-fn quote_literal(name: &str) -> String {
-    format!("'{}'", name.replace('\'', "''"))
 }
 
 /// Removes SQL identifier quotes from a name, if present.

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use datafusion::common::ScalarValue;
 use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan};
 use model::schema::TIME_COLUMN;
+use model::text::quote_identifier;
 use model::time::DAY;
 use model::view::{AggregateKind, ViewDefinition, ViewOutput};
-use model::{ColumnId, ColumnKind, TableSchema, Timestamp};
+use model::{ColumnId, ColumnKind, TableSchema};
 use sql::functions::buckets::{Alignment, Buckets};
 use sql::functions::time_bucket::positive_interval;
 
@@ -209,8 +210,11 @@ fn format_seconds(seconds: i128) -> String {
 
 /// Returns the query of a view, with the current names of its table and columns.
 pub(crate) fn view_query(source: &TableSchema, definition: &ViewDefinition) -> String {
-    let quote = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
-    let name_of = |id: ColumnId| source.column_by_id(id).map(|column| quote(&column.name));
+    let name_of = |id: ColumnId| {
+        source
+            .column_by_id(id)
+            .map(|column| quote_identifier(&column.name))
+    };
 
     let mut items = Vec::new();
     let mut keys = Vec::new();
@@ -236,14 +240,14 @@ pub(crate) fn view_query(source: &TableSchema, definition: &ViewDefinition) -> S
             }
         };
 
-        items.push(format!("{value} AS {}", quote(name)));
+        items.push(format!("{value} AS {}", quote_identifier(name)));
         if !matches!(output, ViewOutput::Aggregate(_)) {
             keys.push(items.len().to_string());
         }
     }
 
     let items = items.join(", ");
-    let table = quote(&source.name);
+    let table = quote_identifier(&source.name);
     let keys = keys.join(", ");
     format!("SELECT {items} FROM {table} GROUP BY {keys}")
 }

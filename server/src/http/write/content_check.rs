@@ -2,8 +2,9 @@
 
 use http::{HeaderMap, header};
 use ingest::line_protocol::BYTE_ORDER_MARK;
+use model::text::{EXCERPT_BYTES, truncate};
 
-use crate::http::api_error::{ApiError, truncate_for_message};
+use crate::http::api_error::ApiError;
 use crate::http::request::header_str;
 
 /// Rejects content types and charsets that cannot be line protocol. This is a denylist because most
@@ -38,7 +39,10 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), ApiError> {
     ];
     if other_formats.iter().any(|word| media_type.contains(word)) {
         return Err(ApiError::NotLineProtocol {
-            description: format!("a body of type '{}'", truncate_for_message(&media_type)),
+            description: format!(
+                "a body of type '{}'",
+                truncate(&media_type, EXCERPT_BYTES).to_owned()
+            ),
         });
     }
 
@@ -57,7 +61,7 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), ApiError> {
         Ok(())
     } else {
         Err(ApiError::UnsupportedCharset {
-            charset: truncate_for_message(charset),
+            charset: truncate(charset, EXCERPT_BYTES).to_owned(),
         })
     }
 }
@@ -94,7 +98,7 @@ fn check_header(
     }
     Err(ApiError::UnsupportedVariant {
         name,
-        value: truncate_for_message(value),
+        value: truncate(value, EXCERPT_BYTES).to_owned(),
         remedy,
     })
 }

@@ -1,5 +1,7 @@
 //! PostgreSQL 15's keywords, and the quoting of names.
 
+use model::text::quote_identifier;
+
 /// The keywords that are not always accepted as a name, by their `catcode` in `pg_get_keywords()`.
 const KEYWORDS: [(&str, &str); 3] = [
     (
@@ -43,7 +45,7 @@ pub(crate) fn quote_ident(name: &str) -> String {
     if is_plain {
         name.to_owned()
     } else {
-        format!("\"{}\"", name.replace('"', "\"\""))
+        quote_identifier(name)
     }
 }
 
