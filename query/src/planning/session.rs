@@ -21,14 +21,12 @@ use datafusion::physical_planner::{DefaultPhysicalPlanner, PhysicalPlanner};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sql::asof_join;
-use sql::asof_join::AsOfJoinPlanner;
-use sql::bucket_steps::BucketStepsPlanner;
 use sql::cancellation::{make_cancellable, planner_rules, with_cancellable_window_aggregates};
 use sql::functions;
 use sql::functions::call_budget::insert_budget_checks;
 use sql::functions::operators::{LimitOperators, limit_regex_operators};
 use sql::gap_fill;
-use sql::gap_fill::GapFillPlanner;
+use sql::operator_planner::OperatorPlanner;
 use sql::session_zone::{self, ApplyTimeZone, TimeZone, WallClockTypes};
 use sql::workarounds;
 use sql::workarounds::aggregate::string_accumulators::cast_view_arguments;
@@ -308,11 +306,8 @@ impl AlluviumQueryPlanner {
             let logical = with_cancellable_window_aggregates(logical, cancellation)?;
 
             let max_buckets = self.max_gap_fill_buckets;
-            let planner = DefaultPhysicalPlanner::with_extension_planners(vec![
-                Arc::new(GapFillPlanner { max_buckets }),
-                Arc::new(BucketStepsPlanner),
-                Arc::new(AsOfJoinPlanner),
-            ]);
+            let operators = Arc::new(OperatorPlanner { max_buckets });
+            let planner = DefaultPhysicalPlanner::with_extension_planners(vec![operators]);
             let plan = planner.create_physical_plan(&logical, session).await?;
             make_cancellable(plan, cancellation)
         })

@@ -23,5 +23,6 @@ mod syntax;
 
 pub use self::exec::AsOfJoinExec;
 pub use self::filter_pushdown::PushFilterBelowAsOfJoin;
-pub use self::node::{AsOfJoinPlanner, PlanAsOfJoin};
+pub(crate) use self::node::AsOfJoin;
+pub use self::node::PlanAsOfJoin;
 pub use self::syntax::{register, rewrite_asof_joins};

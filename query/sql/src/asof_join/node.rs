@@ -6,26 +6,23 @@ use std::fmt;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{Field, Schema};
-use datafusion::catalog::Session;
+use datafusion::common::DFSchema;
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchemaRef, FunctionalDependencies, JoinType, Result, plan_err};
-use datafusion::logical_expr::physical_planning_context::PhysicalPlanningContext;
 use datafusion::logical_expr::utils::{find_valid_equijoin_key_pair, split_conjunction};
 use datafusion::logical_expr::{
     BinaryExpr, Expr, ExprSchemable, Extension, Join, LogicalPlan, Operator,
     UserDefinedLogicalNodeCore, build_join_schema, lit,
 };
 use datafusion::optimizer::AnalyzerRule;
+use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion::physical_planner::{ExtensionPlanner, PhysicalPlanner};
-use futures::future::BoxFuture;
 
 use super::exec::AsOfJoinExec;
 use super::index::{JoinCondition, SideExprs};
 use super::syntax::MatchCondition;
 use crate::arrays::sort_keys::SortKeyEncoding;
-use crate::boxed_future::ready;
 use crate::functions::identity::IdentityFunction;
 use crate::walk::WalkPlan;
 
@@ -56,7 +53,7 @@ impl AnalyzerRule for PlanAsOfJoin {
 
 /// Joins each left row with the nearest right row that has equal keys.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) struct AsOfJoin {
+pub(crate) struct AsOfJoin {
     pub(super) left: LogicalPlan,
     pub(super) right: LogicalPlan,
     /// The left operand of the match condition, followed by the left keys.
@@ -208,25 +205,15 @@ impl UserDefinedLogicalNodeCore for AsOfJoin {
     }
 }
 
-/// Plans `AsOfJoin` nodes.
-pub struct AsOfJoinPlanner;
-
-impl AsOfJoinPlanner {
-    fn plan(
+impl AsOfJoin {
+    /// Creates the operator. `plan_expr` creates a physical expression.
+    pub(crate) fn plan(
         &self,
-        planner: &dyn PhysicalPlanner,
-        node: &dyn datafusion::logical_expr::UserDefinedLogicalNode,
-        physical_inputs: &[Arc<dyn ExecutionPlan>],
-        session: &dyn Session,
-        context: &PhysicalPlanningContext,
-    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
-        let (Some(join), [left, right]) =
-            (node.as_any().downcast_ref::<AsOfJoin>(), physical_inputs)
-        else {
-            return Ok(None);
-        };
-
-        let data_type = join.left_exprs[0].get_type(join.left.schema().as_ref())?;
+        left: &Arc<dyn ExecutionPlan>,
+        right: &Arc<dyn ExecutionPlan>,
+        plan_expr: impl Fn(&Expr, &DFSchema) -> Result<Arc<dyn PhysicalExpr>>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let data_type = self.left_exprs[0].get_type(self.left.schema().as_ref())?;
         let Some(encoding) = SortKeyEncoding::for_type(&data_type) else {
             return plan_err!(
                 "MATCH_CONDITION cannot compare values of type {data_type}; cast both sides to \
@@ -237,15 +224,15 @@ impl AsOfJoinPlanner {
         let plan_side = |exprs: &[Expr], input: &LogicalPlan| -> Result<SideExprs> {
             let mut keys = exprs
                 .iter()
-                .map(|expr| planner.create_physical_expr(expr, input.schema(), session, context))
+                .map(|expr| plan_expr(expr, input.schema()))
                 .collect::<Result<Vec<_>>>()?;
             let position = keys.remove(0);
             Ok(SideExprs { position, keys })
         };
         let condition = JoinCondition {
-            left: plan_side(&join.left_exprs, &join.left)?,
-            right: plan_side(&join.right_exprs, &join.right)?,
-            op: join.op,
+            left: plan_side(&self.left_exprs, &self.left)?,
+            right: plan_side(&self.right_exprs, &self.right)?,
+            op: self.op,
             encoding,
         };
 
@@ -256,7 +243,7 @@ impl AsOfJoinPlanner {
             .iter()
             .chain(right_schema.fields().iter());
         let fields: Vec<Field> = input_fields
-            .zip(join.schema.fields().iter())
+            .zip(self.schema.fields().iter())
             .map(|(input, output)| {
                 Field::clone(input)
                     .with_name(output.name().clone())
@@ -264,36 +251,11 @@ impl AsOfJoinPlanner {
             })
             .collect();
 
-        Ok(Some(Arc::new(AsOfJoinExec::new(
+        Ok(Arc::new(AsOfJoinExec::new(
             left.clone(),
             right.clone(),
             Arc::new(condition),
             Arc::new(Schema::new(fields)),
-        ))))
-    }
-}
-
-impl ExtensionPlanner for AsOfJoinPlanner {
-    fn plan_extension<'a, 'b, 'c, 'd, 'e, 'g, 'h, 'i, 'f>(
-        &'a self,
-        planner: &'b dyn PhysicalPlanner,
-        node: &'c dyn datafusion::logical_expr::UserDefinedLogicalNode,
-        _logical_inputs: &'d [&'e LogicalPlan],
-        physical_inputs: &'g [Arc<dyn ExecutionPlan>],
-        session: &'h dyn Session,
-        context: &'i PhysicalPlanningContext,
-    ) -> BoxFuture<'f, Result<Option<Arc<dyn ExecutionPlan>>>>
-    where
-        'a: 'f,
-        'b: 'f,
-        'c: 'f,
-        'd: 'f,
-        'e: 'f,
-        'g: 'f,
-        'h: 'f,
-        'i: 'f,
-        Self: 'f,
-    {
-        ready(self.plan(planner, node, physical_inputs, session, context))
+        )))
     }
 }

@@ -25,5 +25,5 @@ mod node;
 mod rewrite;
 
 pub use self::exec::BucketStepsExec;
-pub use self::node::BucketStepsPlanner;
+pub(crate) use self::node::BucketSteps;
 pub use self::rewrite::PlanBucketSteps;

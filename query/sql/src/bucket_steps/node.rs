@@ -6,22 +6,16 @@ use std::fmt;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, Field};
-use datafusion::catalog::Session;
 use datafusion::common::{Column, DFSchema, DFSchemaRef, Result};
-use datafusion::logical_expr::physical_planning_context::PhysicalPlanningContext;
-use datafusion::logical_expr::{
-    Expr, LogicalPlan, UserDefinedLogicalNode, UserDefinedLogicalNodeCore,
-};
+use datafusion::logical_expr::{Expr, LogicalPlan, UserDefinedLogicalNodeCore};
+use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion::physical_planner::{ExtensionPlanner, PhysicalPlanner};
-use futures::future::BoxFuture;
 
 use super::boundaries::BucketColumn;
 use super::divide::{Division, SummaryColumn};
 use super::exec::BucketStepsExec;
 use super::keys::time_schema;
 use crate::arrays::sort_keys::SortKeyEncoding;
-use crate::boxed_future::ready;
 use crate::functions::time_series::Statistic;
 
 /// A `GROUP BY` key that depends only on the time.
@@ -49,7 +43,7 @@ pub(super) struct Call {
 
 /// Replaces the summaries of buckets with their statistics.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) struct BucketSteps {
+pub(crate) struct BucketSteps {
     input: LogicalPlan,
     grouping: Grouping,
     calls: Vec<Call>,
@@ -131,34 +125,26 @@ impl UserDefinedLogicalNodeCore for BucketSteps {
     }
 }
 
-/// Plans `BucketSteps` nodes.
-pub struct BucketStepsPlanner;
-
-impl BucketStepsPlanner {
-    fn plan(
-        planner: &dyn PhysicalPlanner,
-        node: &dyn UserDefinedLogicalNode,
-        physical_inputs: &[Arc<dyn ExecutionPlan>],
-        session: &dyn Session,
-        context: &PhysicalPlanningContext,
-    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
-        let (Some(node), [input]) = (node.as_any().downcast_ref::<BucketSteps>(), physical_inputs)
-        else {
-            return Ok(None);
-        };
-        let index_of = |column: &Column| node.input.schema().index_of_column(column);
+impl BucketSteps {
+    /// Creates the operator. `plan_expr` creates a physical expression.
+    pub(crate) fn plan(
+        &self,
+        input: &Arc<dyn ExecutionPlan>,
+        plan_expr: impl Fn(&Expr, &DFSchema) -> Result<Arc<dyn PhysicalExpr>>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
+        let index_of = |column: &Column| self.input.schema().index_of_column(column);
 
         let time_schema = DFSchema::try_from(time_schema())?;
         let mut buckets = Vec::new();
-        for BucketKey { column, function } in &node.grouping.buckets {
+        for BucketKey { column, function } in &self.grouping.buckets {
             buckets.push(BucketColumn {
                 index: index_of(column)?,
-                function: planner.create_physical_expr(function, &time_schema, session, context)?,
+                function: plan_expr(function, &time_schema)?,
             });
         }
 
         let mut summaries = Vec::new();
-        for call in &node.calls {
+        for call in &self.calls {
             summaries.push(SummaryColumn {
                 index: index_of(&call.column)?,
                 statistic: call.statistic,
@@ -166,38 +152,13 @@ impl BucketStepsPlanner {
             });
         }
 
-        let series = node.grouping.series.iter().map(index_of);
+        let series = self.grouping.series.iter().map(index_of);
         let division = Division {
             series: series.collect::<Result<_>>()?,
             buckets,
             summaries,
         };
         let exec = BucketStepsExec::new(input.clone(), Arc::new(division));
-        Ok(Some(Arc::new(exec)))
-    }
-}
-
-impl ExtensionPlanner for BucketStepsPlanner {
-    fn plan_extension<'a, 'b, 'c, 'd, 'e, 'g, 'h, 'i, 'f>(
-        &'a self,
-        planner: &'b dyn PhysicalPlanner,
-        node: &'c dyn UserDefinedLogicalNode,
-        _logical_inputs: &'d [&'e LogicalPlan],
-        physical_inputs: &'g [Arc<dyn ExecutionPlan>],
-        session: &'h dyn Session,
-        context: &'i PhysicalPlanningContext,
-    ) -> BoxFuture<'f, Result<Option<Arc<dyn ExecutionPlan>>>>
-    where
-        'a: 'f,
-        'b: 'f,
-        'c: 'f,
-        'd: 'f,
-        'e: 'f,
-        'g: 'f,
-        'h: 'f,
-        'i: 'f,
-        Self: 'f,
-    {
-        ready(Self::plan(planner, node, physical_inputs, session, context))
+        Ok(Arc::new(exec))
     }
 }

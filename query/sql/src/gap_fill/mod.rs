@@ -17,7 +17,7 @@ mod rewrite;
 
 pub use self::exec::GapFillExec;
 pub use self::markers::register;
-pub use self::node::GapFillPlanner;
+pub(crate) use self::node::GapFill;
 pub(crate) use self::rewrite::IN_RANGE;
 pub use self::rewrite::PlanGapFill;
 

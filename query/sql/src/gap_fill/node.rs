@@ -7,19 +7,15 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{Field, Schema};
-use datafusion::catalog::Session;
 use datafusion::common::{Column, DFSchema, DFSchemaRef, Result, ScalarValue, plan_err};
-use datafusion::logical_expr::physical_planning_context::PhysicalPlanningContext;
 use datafusion::logical_expr::{
     ColumnarValue, Expr, LogicalPlan, Operator, UserDefinedLogicalNodeCore,
 };
+use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion::physical_planner::{ExtensionPlanner, PhysicalPlanner};
-use futures::future::BoxFuture;
 
 use super::Fill;
 use super::exec::{GapFillConfig, GapFillExec};
-use crate::boxed_future::ready;
 use crate::error::Error;
 use crate::functions::buckets::{Alignment, Buckets};
 use crate::functions::time_bucket::positive_interval;
@@ -37,7 +33,7 @@ pub(super) struct GapFillSpec {
 
 /// Adds a row for each bucket that a group of its input lacks.
 #[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) struct GapFill {
+pub(crate) struct GapFill {
     input: LogicalPlan,
     spec: GapFillSpec,
     /// The bounds of the range, followed by the width and the optional origin or zone.
@@ -106,15 +102,10 @@ impl UserDefinedLogicalNodeCore for GapFill {
     }
 }
 
-/// Plans `GapFill` nodes.
-pub struct GapFillPlanner {
-    /// Maximum number of buckets in the range.
-    pub max_buckets: usize,
-}
-
-impl GapFillPlanner {
+impl GapFill {
     /// Returns the start of each bucket in the range. `constants` are the node's, evaluated.
-    fn bucket_starts(&self, operators: &[Operator], constants: &[ScalarValue]) -> Result<Vec<i64>> {
+    fn bucket_starts(&self, constants: &[ScalarValue], max_buckets: usize) -> Result<Vec<i64>> {
+        let operators = &self.spec.bound_operators;
         let (bounds, arguments) = constants.split_at(operators.len());
         let mut first = i64::MIN;
         let mut last = i64::MAX;
@@ -139,14 +130,14 @@ impl GapFillPlanner {
 
         let starts: Vec<i64> = Buckets::new(width, alignment)?
             .starts_between(first, last)
-            .take(self.max_buckets.saturating_add(1))
+            .take(max_buckets.saturating_add(1))
             .collect();
-        if starts.len() > self.max_buckets {
+        if starts.len() > max_buckets {
             let error = Error::TooLarge {
                 description: "time_bucket_gapfill would produce too many buckets: use a longer \
                               interval or a shorter time range"
                     .to_owned(),
-                limit: self.max_buckets,
+                limit: max_buckets,
                 setting: " (setting query_max_gap_fill_buckets)",
             };
             return Err(error.into_datafusion());
@@ -155,32 +146,26 @@ impl GapFillPlanner {
         Ok(starts)
     }
 
-    fn plan(
+    /// Creates the operator. `plan_expr` creates a physical expression.
+    pub(crate) fn plan(
         &self,
-        planner: &dyn PhysicalPlanner,
-        node: &dyn datafusion::logical_expr::UserDefinedLogicalNode,
-        physical_inputs: &[Arc<dyn ExecutionPlan>],
-        session: &dyn Session,
-        context: &PhysicalPlanningContext,
-    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
-        let (Some(node), [input]) = (node.as_any().downcast_ref::<GapFill>(), physical_inputs)
-        else {
-            return Ok(None);
-        };
-
+        input: &Arc<dyn ExecutionPlan>,
+        max_buckets: usize,
+        plan_expr: impl Fn(&Expr, &DFSchema) -> Result<Arc<dyn PhysicalExpr>>,
+    ) -> Result<Arc<dyn ExecutionPlan>> {
         let no_rows = RecordBatch::new_empty(Arc::new(Schema::empty()));
         let mut constants = Vec::new();
-        for expr in &node.constants {
-            let value = planner.create_physical_expr(expr, &DFSchema::empty(), session, context)?;
+        for expr in &self.constants {
+            let value = plan_expr(expr, &DFSchema::empty())?;
             let ColumnarValue::Scalar(value) = value.evaluate(&no_rows)? else {
                 return plan_err!("time_bucket_gapfill requires a constant instead of {expr}");
             };
             constants.push(value);
         }
 
-        let spec = &node.spec;
+        let spec = &self.spec;
         let input_schema = input.schema();
-        let index_of = |column: &Column| node.input.schema().index_of_column(column);
+        let index_of = |column: &Column| self.input.schema().index_of_column(column);
         let mut columns = Vec::new();
         let mut fields = Vec::new();
         for (column, fill) in &spec.columns {
@@ -194,34 +179,9 @@ impl GapFillPlanner {
             schema: Arc::new(Schema::new(fields)),
             columns,
             in_range: spec.in_range.as_ref().map(index_of).transpose()?,
-            bucket_starts: self.bucket_starts(&spec.bound_operators, &constants)?,
+            bucket_starts: self.bucket_starts(&constants, max_buckets)?,
         };
         let exec = GapFillExec::new(input.clone(), Arc::new(config));
-        Ok(Some(Arc::new(exec)))
-    }
-}
-
-impl ExtensionPlanner for GapFillPlanner {
-    fn plan_extension<'a, 'b, 'c, 'd, 'e, 'g, 'h, 'i, 'f>(
-        &'a self,
-        planner: &'b dyn PhysicalPlanner,
-        node: &'c dyn datafusion::logical_expr::UserDefinedLogicalNode,
-        _logical_inputs: &'d [&'e LogicalPlan],
-        physical_inputs: &'g [Arc<dyn ExecutionPlan>],
-        session: &'h dyn Session,
-        context: &'i PhysicalPlanningContext,
-    ) -> BoxFuture<'f, Result<Option<Arc<dyn ExecutionPlan>>>>
-    where
-        'a: 'f,
-        'b: 'f,
-        'c: 'f,
-        'd: 'f,
-        'e: 'f,
-        'g: 'f,
-        'h: 'f,
-        'i: 'f,
-        Self: 'f,
-    {
-        ready(self.plan(planner, node, physical_inputs, session, context))
+        Ok(Arc::new(exec))
     }
 }
