@@ -227,7 +227,7 @@ impl Engine {
         options: RunOptions,
     ) -> BoxFuture<'a, Result<ResultStream>> {
         let mut now = (self.executor.options.clock)();
-        if options.time_zone.is_some() {
+        if options.is_postgres_session() {
             // A PostgreSQL client reads microseconds, by which it must find a row stored at `now()`.
             now.0 -= now.0.rem_euclid(1_000);
         }

@@ -279,7 +279,7 @@ impl Session {
         let mut known = statement.known_types(declared);
         for data_type in known.iter_mut().flatten() {
             // This is the type of `$1::timestamp`.
-            if *data_type == session_zone::INSTANT && self.options.time_zone.is_some() {
+            if *data_type == session_zone::INSTANT && self.options.is_postgres_session() {
                 *data_type = session_zone::wall_clock_type();
             }
         }

@@ -137,7 +137,7 @@ impl Session {
             ("consistency", "linearizable") => self.options.consistency = Consistency::Linearizable,
             ("consistency", "stale") => self.options.consistency = Consistency::Stale,
             ("consistency", _) => return Err(invalid("linearizable or stale")),
-            ("timezone", text) if self.options.time_zone.is_some() => {
+            ("timezone", text) if self.options.is_postgres_session() => {
                 let zone = TimeZone::from_setting(text).ok_or_else(|| {
                     invalid("a name such as 'Europe/Vienna', or a number of hours")
                 })?;

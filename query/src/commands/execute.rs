@@ -1,248 +1,274 @@
-//! Execution of administrative statements, which `parser` parses.
+//! The commands that contain no query. Each returns a short status message.
 
 use std::sync::Arc;
 
-use cluster::{Cluster, TaskKind};
+use cluster::{Cluster, Removal, TaskKind};
 use model::schema::{DEFAULT_DATABASE, NewColumn};
-use model::{DatabaseSchema, TableId};
+use model::{DatabaseOption, DatabaseSchema, TableId};
 
 use super::alter_table::{Action, AlterTable, new_columns};
 use super::columns::{self, Role, TableDefinition};
 use super::cursor::TableName;
-use super::parser::Command;
-use super::undo::{self, with_undo_hint};
+use super::undo::with_undo_hint;
 use crate::Result;
 use crate::catalog::materialized_view::materialize;
 use crate::error::Error;
+use crate::execution::command::CommandContext;
 use crate::rpc::client;
-use crate::runtime::registry::QueryRegistry;
 
-/// Executes `command` and returns a short status message. `only_database` is set if the client's
-/// token is restricted to one database.
-pub(crate) async fn execute_command(
-    command: Command,
-    database: &str,
-    only_database: Option<&Arc<str>>,
-    cluster: &Arc<Cluster>,
-    registry: &QueryRegistry,
-) -> Result<String> {
-    match command {
-        Command::Flush { table } => {
-            for table in resolve_tables(cluster, database, only_database, table.as_ref()).await? {
-                cluster.maintenance_service().flush(table).await?;
-            }
-            Ok("flushed".to_owned())
+impl CommandContext<'_> {
+    pub(crate) async fn flush(&self, table: Option<TableName>) -> Result<String> {
+        for table in self.resolve_tables(table.as_ref()).await? {
+            self.cluster.maintenance_service().flush(table).await?;
         }
-        Command::Compact { table } => {
-            for table in resolve_tables(cluster, database, only_database, table.as_ref()).await? {
-                cluster.maintenance_service().compact(table).await?;
-            }
-            Ok("compacted".to_owned())
+        Ok("flushed".to_owned())
+    }
+
+    pub(crate) async fn compact(&self, table: Option<TableName>) -> Result<String> {
+        for table in self.resolve_tables(table.as_ref()).await? {
+            self.cluster.maintenance_service().compact(table).await?;
         }
-        Command::CreateDatabase {
-            name,
-            if_not_exists,
-            routing_tag,
-            retention_ns,
-            options,
-        } => {
-            // The options of an existing database must not change without admin permission.
-            if !options.is_empty() {
-                cluster.metadata().refresh().await?;
-            }
-            if cluster.catalog().database(&name).is_some() {
-                return if if_not_exists {
-                    Ok(format!("database {name} already exists"))
-                } else {
-                    Err(Error::sql(format!(
-                        "database {name} already exists: use CREATE DATABASE IF NOT EXISTS to \
+        Ok("compacted".to_owned())
+    }
+
+    pub(crate) async fn create_database(
+        &self,
+        name: String,
+        if_not_exists: bool,
+        routing_tag: Option<String>,
+        retention_ns: Option<i64>,
+        options: Vec<DatabaseOption>,
+    ) -> Result<String> {
+        let cluster = self.cluster;
+        // The options of an existing database must not change without admin permission.
+        if !options.is_empty() {
+            cluster.metadata().refresh().await?;
+        }
+        if cluster.catalog().database(&name).is_some() {
+            return if if_not_exists {
+                Ok(format!("database {name} already exists"))
+            } else {
+                Err(Error::sql(format!(
+                    "database {name} already exists: use CREATE DATABASE IF NOT EXISTS to \
                          ignore this"
-                    )))
-                };
-            }
+                )))
+            };
+        }
 
-            match cluster
-                .catalog_service()
-                .create_database(&name, routing_tag.as_deref(), retention_ns)
-                .await
-            {
-                // Another node created it concurrently.
-                Err(cluster::Error::DatabaseExists { .. }) if if_not_exists => {
-                    Ok(format!("database {name} already exists"))
-                }
-                result => {
-                    result?;
-                    let catalog = cluster.catalog_service();
-                    catalog.set_database_options(&name, &options).await?;
-                    Ok(format!("created database {name}"))
-                }
+        match cluster
+            .catalog_service()
+            .create_database(&name, routing_tag.as_deref(), retention_ns)
+            .await
+        {
+            // Another node created it concurrently.
+            Err(cluster::Error::DatabaseExists { .. }) if if_not_exists => {
+                Ok(format!("database {name} already exists"))
+            }
+            result => {
+                result?;
+                let catalog = cluster.catalog_service();
+                catalog.set_database_options(&name, &options).await?;
+                Ok(format!("created database {name}"))
             }
         }
-        Command::CreateTable {
-            name,
-            if_not_exists,
-            mut definition,
-        } => {
-            let database = name.database.as_deref().unwrap_or(database);
-            let schema = find_target_database(cluster, database).await?;
-            if let Some(earlier) = schema.latest_table(&name.table) {
-                definition.inherit_attribute_key(earlier);
-            }
-            let kind = if definition.is_attribute_table {
-                "attribute table"
-            } else {
-                "table"
-            };
-            let tags = definition.infer_tags(&schema.routing_tag);
-            if create_table(cluster, database, &name.table, definition).await? {
-                let created = format!("created {kind} {}", name.table);
-                Ok(match &tags[..] {
-                    [] => created,
-                    [tag] => format!("{created} with {tag} as a tag"),
-                    _ => format!("{created} with {} as tags", tags.join(", ")),
-                })
-            } else if if_not_exists {
-                Ok(format!("table {} already exists", name.table))
-            } else {
-                Err(Error::table_exists(&name.table))
-            }
+    }
+
+    pub(crate) async fn create_table(
+        &self,
+        name: TableName,
+        if_not_exists: bool,
+        mut definition: TableDefinition,
+    ) -> Result<String> {
+        let database = name.database.as_deref().unwrap_or(self.database);
+        let schema = find_target_database(self.cluster, database).await?;
+        if let Some(earlier) = schema.latest_table(&name.table) {
+            definition.inherit_attribute_key(earlier);
         }
-        Command::DropDatabase {
-            name,
-            if_exists,
-            removal,
-        } => {
-            match find_database(cluster, &name).await {
-                Err(Error::DatabaseNotFound { .. }) if if_exists => {
-                    return Ok(format!("database {name} does not exist"));
-                }
-                lookup => lookup?,
-            };
-            let dropped = cluster
-                .catalog_service()
-                .drop_database(&name, removal)
+        let kind = if definition.is_attribute_table {
+            "attribute table"
+        } else {
+            "table"
+        };
+        let tags = definition.infer_tags(&schema.routing_tag);
+        if create_table(self.cluster, database, &name.table, definition).await? {
+            let created = format!("created {kind} {}", name.table);
+            Ok(match &tags[..] {
+                [] => created,
+                [tag] => format!("{created} with {tag} as a tag"),
+                _ => format!("{created} with {} as tags", tags.join(", ")),
+            })
+        } else if if_not_exists {
+            Ok(format!("table {} already exists", name.table))
+        } else {
+            Err(Error::table_exists(&name.table))
+        }
+    }
+
+    pub(crate) async fn drop_database(
+        &self,
+        name: String,
+        if_exists: bool,
+        removal: Removal,
+    ) -> Result<String> {
+        match find_database(self.cluster, &name).await {
+            Err(Error::DatabaseNotFound { .. }) if if_exists => {
+                return Ok(format!("database {name} does not exist"));
+            }
+            lookup => lookup?,
+        };
+        let dropped = self
+            .cluster
+            .catalog_service()
+            .drop_database(&name, removal)
+            .await?;
+        Ok(with_undo_hint(format!("dropped database {name}"), dropped))
+    }
+
+    pub(crate) async fn drop_table(
+        &self,
+        name: TableName,
+        if_exists: bool,
+        removal: Removal,
+    ) -> Result<String> {
+        let cluster = self.cluster;
+        let table_database = name.database.as_deref().unwrap_or(self.database);
+        let lookup = find_table(cluster, self.database, &name).await;
+        let is_view = (cluster.catalog().database(table_database))
+            .is_some_and(|database| database.view(&name.table).is_some());
+        if is_view {
+            return Err(Error::sql(format!(
+                "{} is a materialized view: use DROP MATERIALIZED VIEW",
+                name.table
+            )));
+        }
+
+        match lookup {
+            Err(e) if if_exists && e.is_not_found() => {
+                return Ok(format!("table {} does not exist", name.table));
+            }
+            lookup => lookup?,
+        };
+
+        let dropped = cluster
+            .catalog_service()
+            .drop_table(table_database, &name.table, removal)
+            .await?;
+        Ok(with_undo_hint(
+            format!("dropped table {}", name.table),
+            dropped,
+        ))
+    }
+
+    pub(crate) async fn alter_database(
+        &self,
+        database: String,
+        retention_ns: Option<Option<i64>>,
+        options: Vec<DatabaseOption>,
+        removal: Removal,
+    ) -> Result<String> {
+        let cluster = self.cluster;
+        find_database(cluster, &database).await?;
+        let catalog = cluster.catalog_service();
+        catalog.set_database_options(&database, &options).await?;
+        let mut shortening = None;
+        if let Some(retention_ns) = retention_ns {
+            shortening = catalog
+                .set_retention(&database, retention_ns, removal)
                 .await?;
-            Ok(with_undo_hint(format!("dropped database {name}"), dropped))
+            materialize(cluster, &database, |_, _| true).await;
         }
-        Command::DropTable {
-            name,
-            if_exists,
-            removal,
-        } => {
-            let table_database = name.database.as_deref().unwrap_or(database);
-            let lookup = find_table(cluster, database, &name).await;
-            let is_view = (cluster.catalog().database(table_database))
-                .is_some_and(|database| database.view(&name.table).is_some());
-            if is_view {
+
+        let message = if options.is_empty() {
+            format!("set retention of database {database}")
+        } else {
+            format!("altered database {database}")
+        };
+        Ok(with_undo_hint(message, shortening))
+    }
+
+    pub(crate) async fn drop_view(
+        &self,
+        name: TableName,
+        if_exists: bool,
+        removal: Removal,
+    ) -> Result<String> {
+        let cluster = self.cluster;
+        // Another node may just have created the view, or dropped and re-created it.
+        cluster.metadata().refresh().await?;
+        let database = name.database.as_deref().unwrap_or(self.database);
+        let catalog = cluster.catalog();
+        let view = catalog.database(database).and_then(|d| d.view(&name.table));
+        let Some(id) = view.map(|(_, view)| view.id) else {
+            let message = format!("materialized view {} does not exist", name.table);
+            return if if_exists {
+                Ok(message)
+            } else {
+                Err(Error::sql(format!(
+                    "{message}: see system.materialized_views"
+                )))
+            };
+        };
+
+        let dropped = cluster.catalog_service().drop_view(id, removal).await?;
+        let message = format!("dropped materialized view {}", name.table);
+        Ok(with_undo_hint(message, dropped))
+    }
+
+    pub(crate) async fn drop_alert(&self, name: String, if_exists: bool) -> Result<String> {
+        let database = self.database;
+        let tasks = self.cluster.task_service();
+        match tasks.find(database, TaskKind::Alert, &name).await? {
+            Some(_) => tasks.remove(database, TaskKind::Alert, &name).await?,
+            None if if_exists => return Ok(format!("alert {name} does not exist")),
+            None => {
                 return Err(Error::sql(format!(
-                    "{} is a materialized view: use DROP MATERIALIZED VIEW",
-                    name.table
+                    "alert {name} does not exist in database {database}: see system.tasks"
                 )));
             }
+        }
+        Ok(format!("dropped alert {name}"))
+    }
 
-            match lookup {
-                Err(e) if if_exists && e.is_not_found() => {
-                    return Ok(format!("table {} does not exist", name.table));
+    pub(crate) async fn kill_query(&self, id: u64) -> Result<String> {
+        if self.execution.executor.registry.kill(id).is_err() {
+            client::kill_query(self.cluster, id).await?;
+        }
+        Ok(format!("killed query {id}"))
+    }
+
+    /// Resolves the target of `FLUSH` or `COMPACT`: the named table, or else all tables that the client
+    /// may access. `None` stands for all tables.
+    async fn resolve_tables(&self, table_name: Option<&TableName>) -> Result<Vec<Option<TableId>>> {
+        let cluster = self.cluster;
+        let database = self.database;
+        // Another node may just have created a table, or dropped and re-created one.
+        cluster.metadata().refresh().await?;
+        Ok(match (table_name, self.options.access.only_database()) {
+            (Some(table), _) => vec![Some(find_table(cluster, database, table).await?)],
+            (None, None) => {
+                // As for queries, the default database is valid even if a new node has not created it
+                // yet.
+                if database != DEFAULT_DATABASE {
+                    find_database(cluster, database).await?;
                 }
-                lookup => lookup?,
-            };
-
-            let dropped = cluster
-                .catalog_service()
-                .drop_table(table_database, &name.table, removal)
-                .await?;
-            Ok(with_undo_hint(
-                format!("dropped table {}", name.table),
-                dropped,
-            ))
-        }
-        Command::AlterDatabase {
-            database,
-            retention_ns,
-            options,
-            removal,
-        } => {
-            find_database(cluster, &database).await?;
-            let catalog = cluster.catalog_service();
-            catalog.set_database_options(&database, &options).await?;
-            let mut shortening = None;
-            if let Some(retention_ns) = retention_ns {
-                shortening = catalog
-                    .set_retention(&database, retention_ns, removal)
-                    .await?;
-                materialize(cluster, &database, |_, _| true).await;
+                vec![None]
             }
-
-            let message = if options.is_empty() {
-                format!("set retention of database {database}")
-            } else {
-                format!("altered database {database}")
-            };
-            Ok(with_undo_hint(message, shortening))
-        }
-        Command::DropView {
-            name,
-            if_exists,
-            removal,
-        } => {
-            // Another node may just have created the view, or dropped and re-created it.
-            cluster.metadata().refresh().await?;
-            let database = name.database.as_deref().unwrap_or(database);
-            let catalog = cluster.catalog();
-            let view = catalog.database(database).and_then(|d| d.view(&name.table));
-            let Some(id) = view.map(|(_, view)| view.id) else {
-                let message = format!("materialized view {} does not exist", name.table);
-                return if if_exists {
-                    Ok(message)
-                } else {
-                    Err(Error::sql(format!(
-                        "{message}: see system.materialized_views"
-                    )))
-                };
-            };
-
-            let dropped = cluster.catalog_service().drop_view(id, removal).await?;
-            let message = format!("dropped materialized view {}", name.table);
-            Ok(with_undo_hint(message, dropped))
-        }
-        Command::DropAlert { name, if_exists } => {
-            let tasks = cluster.task_service();
-            match tasks.find(database, TaskKind::Alert, &name).await? {
-                Some(_) => tasks.remove(database, TaskKind::Alert, &name).await?,
-                None if if_exists => return Ok(format!("alert {name} does not exist")),
-                None => {
-                    return Err(Error::sql(format!(
-                        "alert {name} does not exist in database {database}: see system.tasks"
-                    )));
-                }
+            (None, Some(only_database)) => {
+                find_database(cluster, only_database).await?;
+                (cluster.catalog().policies(only_database).into_iter())
+                    .flat_map(|policy| policy.tables.values())
+                    .map(|table| Some(table.id))
+                    .collect()
             }
-            Ok(format!("dropped alert {name}"))
-        }
-        Command::Undrop(statement) => {
-            undo::undrop(cluster, database, only_database, statement).await
-        }
-        Command::PurgeDropped { id } => undo::purge(cluster, only_database, id).await,
-        Command::AlterTable(statement) => alter_table(cluster, database, statement).await,
-        Command::KillQuery { id } => {
-            if registry.kill(id).is_err() {
-                client::kill_query(cluster, id).await?;
-            }
-            Ok(format!("killed query {id}"))
-        }
-        Command::Show { .. }
-        | Command::CreateView(_)
-        | Command::CreateAlert(_)
-        | Command::Delete(_)
-        | Command::Update(_)
-        | Command::Erase(_)
-        | Command::Insert(_)
-        | Command::Copy(_) => {
-            unreachable!("the planner runs these")
-        }
+        })
     }
 }
 
-async fn alter_table(cluster: &Cluster, database: &str, statement: AlterTable) -> Result<String> {
+pub(crate) async fn alter_table(
+    cluster: &Cluster,
+    database: &str,
+    statement: AlterTable,
+) -> Result<String> {
     let AlterTable {
         name,
         is_view,
@@ -357,36 +383,6 @@ pub(crate) async fn find_target_database(
         }
         lookup => lookup,
     }
-}
-
-/// Resolves the target of `FLUSH` or `COMPACT`: the named table, or else all tables that the client
-/// may access. `None` stands for all tables.
-async fn resolve_tables(
-    cluster: &Cluster,
-    database: &str,
-    only_database: Option<&Arc<str>>,
-    table_name: Option<&TableName>,
-) -> Result<Vec<Option<TableId>>> {
-    // Another node may just have created a table, or dropped and re-created one.
-    cluster.metadata().refresh().await?;
-    Ok(match (table_name, only_database) {
-        (Some(table), _) => vec![Some(find_table(cluster, database, table).await?)],
-        (None, None) => {
-            // As for queries, the default database is valid even if a new node has not created it
-            // yet.
-            if database != DEFAULT_DATABASE {
-                find_database(cluster, database).await?;
-            }
-            vec![None]
-        }
-        (None, Some(only_database)) => {
-            find_database(cluster, only_database).await?;
-            (cluster.catalog().policies(only_database).into_iter())
-                .flat_map(|policy| policy.tables.values())
-                .map(|table| Some(table.id))
-                .collect()
-        }
-    })
 }
 
 /// Looks up a database. Refreshes the catalog on a miss, because another node may just have created

@@ -99,7 +99,7 @@ pub(super) fn with_undo_hint(message: String, dropped: Option<DroppedObject>) ->
 }
 
 /// Runs `UNDROP` for a client that administers `only_database`, or all databases.
-pub(super) async fn undrop(
+pub(crate) async fn undrop(
     cluster: &Cluster,
     database: &str,
     only_database: Option<&Arc<str>>,
@@ -144,7 +144,7 @@ pub(super) async fn undrop(
 }
 
 /// Runs `PURGE DROPPED` for a client that administers `only_database`, or all databases.
-pub(super) async fn purge(
+pub(crate) async fn purge(
     cluster: &Cluster,
     only_database: Option<&Arc<str>>,
     id: u64,

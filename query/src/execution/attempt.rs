@@ -9,26 +9,23 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cluster::rpc::ConnectionClass;
-use cluster::{AuditEvent, Permission, trace};
+use cluster::trace;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::FutureExt;
 use model::{NodeId, ShardId};
 use sql::limits;
 
-use super::describe::describe_command;
+use super::command::CommandContext;
 use super::output::PlanOutput;
 use super::planner::{CacheKey, PlannedQuery};
-use super::side_effects::Progress;
 use super::{ExecutionScope, QueryExecution};
 use crate::Result;
 use crate::catalog::compat::database_alias;
 use crate::catalog::compat::postgres::reads_catalog;
 use crate::catalog::{is_catalog_query, is_readable};
-use crate::commands::execute::execute_command;
-use crate::commands::parser::{self, Command};
+use crate::commands::parser::{self};
 use crate::error::Error;
-use crate::execution::outcome::CommandOutcome;
-use crate::options::{AccessMode, Consistency, DEFAULT_MAX_LAG, Dialect, PartialResults};
+use crate::options::{Consistency, DEFAULT_MAX_LAG, Dialect, PartialResults};
 use crate::runtime::context::placement::{Exclusions, ExecutionMode, Placement};
 use crate::runtime::context::{ContextParams, QueryContext};
 use crate::runtime::registry::QueryPermit;
@@ -94,7 +91,6 @@ impl QueryExecution {
         query_ctx: &Arc<QueryContext>,
         tokens: &[TokenWithSpan],
     ) -> Result<PlanOutput> {
-        let access = &self.options.access;
         let alias = database_alias(self.options.dialect);
         match parser::parse(tokens, &self.database, alias)
             .inspect_err(|_| self.count_rejection())?
@@ -103,94 +99,15 @@ impl QueryExecution {
                 self.authorize_query(query_ctx, tokens)?;
                 self.start_query(query_ctx, &self.sql, tokens).await
             }
-            Some(Command::Show { sql, target }) => {
-                access.check(Permission::Read, Some(&self.database))?;
-                if let Some(target) = target {
-                    Box::pin(self.ensure_fresh_catalog(query_ctx)).await?;
-                    target.ensure_exists(&query_ctx.catalog)?;
-                }
-                let tokens = limits::tokenize(&sql, self.executor.options.max_sql_bytes)?;
-                self.start_query(query_ctx, &sql, &tokens).await
+            Some(command) => {
+                let context = CommandContext::new(self, query_ctx);
+                context.run(command, tokens).boxed().await
             }
-            Some(command) => self.run_command(query_ctx, command, tokens).boxed().await,
         }
-    }
-
-    /// Executes a command, if the request and the client's token allow it.
-    async fn run_command(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        command: Command,
-        tokens: &[TokenWithSpan],
-    ) -> Result<PlanOutput> {
-        if self.options.access_mode == AccessMode::ReadOnly {
-            return Err(Error::ReadOnly {
-                statement: command.name().to_owned(),
-            });
-        }
-
-        let access = &self.options.access;
-        let only_database = access.only_database();
-        let (permission, database) =
-            command.required_permission(&self.database, only_database.map(|name| &**name));
-        let start_audit = || {
-            let object = command.audited_object(&self.database)?;
-            Some(AuditEvent::start(access, command.name(), &object))
-        };
-        if let Err(forbidden) = access.check(permission, database) {
-            if let Some(event) = start_audit() {
-                event.deny();
-            }
-            return Err(forbidden.into());
-        }
-
-        if self.options.previews_irreversible
-            && let Some(preview) = self.preview(query_ctx, &command).boxed().await?
-        {
-            return Ok(preview);
-        }
-        if !self.options.describe_only {
-            let mut event = self.audit_event.lock();
-            *event = event.take().or_else(start_audit);
-        }
-
-        if let Command::Insert(insert) = &command {
-            return self.run_insert(query_ctx, insert, tokens).boxed().await;
-        }
-        if let Command::Copy(copy) = &command {
-            return self.run_copy(query_ctx, copy).boxed().await;
-        }
-        if let Command::CreateView(create) = &command {
-            return self.create_view(query_ctx, create).boxed().await;
-        }
-        if let Command::CreateAlert(create) = &command {
-            return self.create_alert(query_ctx, create).boxed().await;
-        }
-        if let Command::Delete(delete) = &command {
-            return self.run_delete(query_ctx, delete).boxed().await;
-        }
-        if let Command::Update(update) = &command {
-            return self.run_update(query_ctx, update).boxed().await;
-        }
-        if let Command::Erase(erase) = &command {
-            return self.run_erase(erase).boxed().await;
-        }
-
-        if self.options.describe_only {
-            let outcome = CommandOutcome::Message(String::new());
-            return Ok(describe_command(&outcome, Vec::new()));
-        }
-
-        self.side_effects.set(Progress::Started);
-        let cluster = &self.executor.cluster;
-        let registry = &self.executor.registry;
-        let message =
-            execute_command(command, &self.database, only_database, cluster, registry).await?;
-        Ok(CommandOutcome::Message(message).into())
     }
 
     /// Plans a query, chooses where to run it and starts it.
-    async fn start_query(
+    pub(super) async fn start_query(
         &self,
         query_ctx: &Arc<QueryContext>,
         sql: &str,

@@ -1,46 +1,32 @@
 //! `CREATE ALERT`: checks the query as the alert would run it, finds its labels and commits the task.
 
-use std::sync::Arc;
-
 use cluster::TaskKind;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
 use super::alert_columns::AlertColumns;
-use super::describe::describe_command;
-use super::outcome::CommandOutcome;
-use super::output::PlanOutput;
 use super::side_effects::Progress;
-use super::{ExecutionScope, QueryExecution, QueryRequest};
+use super::{ExecutionScope, QueryRequest};
 use crate::Result;
 use crate::catalog::alert::{AlertDefinition, ensure_history};
 use crate::commands::alert_syntax::CreateAlert;
 use crate::commands::execute::find_target_database;
 use crate::commands::table_syntax::text_from;
 use crate::error::Error;
+use crate::execution::command::CommandContext;
 use crate::options::RunOptions;
-use crate::runtime::context::QueryContext;
 
-impl QueryExecution {
-    /// Runs or describes `create`, whose permission has been checked.
-    pub(super) async fn create_alert(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        create: &CreateAlert,
-    ) -> Result<PlanOutput> {
-        if self.options.describe_only {
-            let outcome = CommandOutcome::Message(String::new());
-            return Ok(describe_command(&outcome, Vec::new()));
-        }
-
+impl CommandContext<'_> {
+    /// Runs `create`, and returns its status message.
+    pub(super) async fn create_alert(&self, create: &CreateAlert) -> Result<String> {
         let name = &create.name;
-        let cluster = &self.executor.cluster;
+        let cluster = self.cluster;
         let tasks = cluster.task_service();
-        let existing = tasks.find(&self.database, TaskKind::Alert, name).await?;
+        let existing = tasks.find(self.database, TaskKind::Alert, name).await?;
         if existing.is_some() && !create.or_replace {
             let message = format!("alert {name} already exists");
             return if create.if_not_exists {
-                Ok(CommandOutcome::Message(message).into())
+                Ok(message)
             } else {
                 Err(Error::sql(format!(
                     "{message}: use CREATE OR REPLACE ALERT to change it"
@@ -57,27 +43,25 @@ impl QueryExecution {
             )));
         }
         self.check_alert_scope(create)?;
-        self.ensure_fresh_catalog(query_ctx).await?;
-        let database = find_target_database(cluster, &self.database).await?;
-        let definition = self
-            .define_alert(query_ctx, create, &database.routing_tag)
-            .await?;
+        self.ensure_fresh_catalog().await?;
+        let database = find_target_database(cluster, self.database).await?;
+        let definition = self.define_alert(create, &database.routing_tag).await?;
 
         self.side_effects.set(Progress::Started);
-        ensure_history(cluster, &self.database).await?;
+        ensure_history(cluster, self.database).await?;
         let stored = serde_json::to_string(&definition).expect("a definition serializes to JSON");
         match &existing {
             Some(task) => tasks.redefine(task, &stored).await?,
             None => {
                 tasks
-                    .create(&self.database, TaskKind::Alert, name, &stored)
+                    .create(self.database, TaskKind::Alert, name, &stored)
                     .await?
             }
         }
 
         let verb = existing.map_or("created", |_| "replaced");
         let message = format!("{verb} alert {name} BY ({})", definition.labels.join(", "));
-        Ok(CommandOutcome::Message(message).into())
+        Ok(message)
     }
 
     /// Checks the database and the target of a new alert.
@@ -90,7 +74,7 @@ impl QueryExecution {
             )));
         }
 
-        let known = &self.executor.options.alert_targets;
+        let known = &self.execution.executor.options.alert_targets;
         match &create.target {
             Some(target) if !known.contains(target) => Err(Error::sql(format!(
                 "unknown alert target '{target}' (known: {}): start all nodes with --alert-target \
@@ -108,14 +92,13 @@ impl QueryExecution {
     /// Checks the query, and returns the definition.
     async fn define_alert(
         &self,
-        query_ctx: &Arc<QueryContext>,
         create: &CreateAlert,
         routing_tag: &str,
     ) -> Result<AlertDefinition> {
-        let sql = text_from(&self.sql, create.query_start);
+        let sql = text_from(self.sql, create.query_start);
         let time_zone = self.options.time_zone.as_ref();
         let mut definition = AlertDefinition {
-            text: text_from(&self.sql, create.clauses_start).trim().to_owned(),
+            text: text_from(self.sql, create.clauses_start).trim().to_owned(),
             every_ns: create.every_ns,
             for_ns: create.for_ns,
             target: create.target.clone(),
@@ -126,10 +109,11 @@ impl QueryExecution {
         };
 
         let columns = self
-            .column_names(&sql, definition.run_options(&create.name, &self.database))
+            .column_names(&sql, definition.run_options(&create.name, self.database))
             .await?;
         let plan = self
-            .logical_plan(&self.new_session(query_ctx), &sql)
+            .execution
+            .logical_plan(&self.new_session(), &sql)
             .await?;
         let roles = AlertColumns::of(&plan, &columns, routing_tag);
         if let Some(column) = roles.beyond_erasure.first() {
@@ -161,17 +145,21 @@ impl QueryExecution {
         options: RunOptions,
     ) -> BoxFuture<'a, Result<Vec<String>>> {
         let request = QueryRequest {
-            database: &self.database,
+            database: self.database,
             sql,
             options: RunOptions {
                 describe_only: true,
                 ..options
             },
-            now: self.now,
+            now: self.execution.now,
             scope: ExecutionScope::Cluster,
         };
         Box::pin(async move {
-            let described = self.executor.run(request, &Handle::current()).await?;
+            let described = self
+                .execution
+                .executor
+                .run(request, &Handle::current())
+                .await?;
             let fields = described.schema().fields().iter();
             let names = fields.map(|field| field.name().clone()).collect();
             described.collect().await?;

@@ -1,10 +1,5 @@
 //! `CREATE MATERIALIZED VIEW`: plans the view's query, checks its form and commits the definition.
 
-use std::sync::Arc;
-
-use super::QueryExecution;
-use super::describe::describe_command;
-use super::output::PlanOutput;
 use super::side_effects::Progress;
 use crate::Result;
 use crate::catalog::materialized_view::definition::define_view;
@@ -12,28 +7,19 @@ use crate::catalog::materialized_view::materialize;
 use crate::commands::table_syntax::text_from;
 use crate::commands::view_syntax::CreateView;
 use crate::error::Error;
-use crate::execution::outcome::CommandOutcome;
-use crate::runtime::context::QueryContext;
+use crate::execution::command::CommandContext;
 
-impl QueryExecution {
-    /// Runs or describes `create`, whose permission has been checked.
-    pub(super) async fn create_view(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        create: &CreateView,
-    ) -> Result<PlanOutput> {
-        if self.options.describe_only {
-            let outcome = CommandOutcome::Message(String::new());
-            return Ok(describe_command(&outcome, Vec::new()));
-        }
-        self.ensure_fresh_catalog(query_ctx).await?;
+impl CommandContext<'_> {
+    /// Runs `create`, and returns its status message.
+    pub(super) async fn create_view(&self, create: &CreateView) -> Result<String> {
+        self.ensure_fresh_catalog().await?;
         let name = create.name.table.as_str();
-        let database = create.name.database.as_deref().unwrap_or(&self.database);
-        let schema = query_ctx.catalog.database(database);
+        let database = create.name.database.as_deref().unwrap_or(self.database);
+        let schema = self.query_ctx.catalog.database(database);
         if schema.is_some_and(|schema| schema.view(name).is_some()) {
             let message = format!("materialized view {name} already exists");
             return if create.if_not_exists {
-                Ok(CommandOutcome::Message(message).into())
+                Ok(message)
             } else {
                 Err(Error::sql(format!(
                     "{message}: drop it, or use CREATE MATERIALIZED VIEW IF NOT EXISTS"
@@ -41,9 +27,9 @@ impl QueryExecution {
             };
         }
 
-        let session = self.new_session(query_ctx);
-        let sql = text_from(&self.sql, create.query_start);
-        let query = self.logical_plan(&session, &sql).await?;
+        let session = self.new_session();
+        let sql = text_from(self.sql, create.query_start);
+        let query = self.execution.logical_plan(&session, &sql).await?;
         let (source, definition) = define_view(name, create.retention_ns, &query)?;
         if schema.is_none_or(|schema| schema.id != source.database) {
             return Err(Error::sql(format!(
@@ -54,7 +40,7 @@ impl QueryExecution {
         }
 
         self.side_effects.set(Progress::Started);
-        let cluster = &self.executor.cluster;
+        let cluster = self.cluster;
         let catalog = cluster.catalog_service();
         let id = catalog.create_view(&source, definition).await?;
         materialize(cluster, database, |_, view| view.id == id).await;
@@ -74,6 +60,6 @@ impl QueryExecution {
                 shortening.id
             );
         }
-        Ok(CommandOutcome::Message(message).into())
+        Ok(message)
     }
 }

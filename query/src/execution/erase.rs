@@ -7,17 +7,18 @@ use std::sync::Arc;
 use cluster::{ErasedDevices, ErasureListener};
 use model::DatabaseId;
 
+use super::Executor;
 use super::describe::describe_command;
 use super::output::PlanOutput;
 use super::side_effects::Progress;
-use super::{Executor, QueryExecution};
 use crate::Result;
 use crate::commands::erase::{DeviceId, Erase};
 use crate::error::Error;
+use crate::execution::command::CommandContext;
 use crate::execution::outcome::CommandOutcome;
 use crate::options::Parameter;
 
-impl QueryExecution {
+impl CommandContext<'_> {
     /// Starts the erasure and returns its id. The erasure continues if the statement is cancelled.
     pub(super) async fn run_erase(&self, erase: &Erase) -> Result<PlanOutput> {
         if self.options.describe_only {
@@ -28,8 +29,8 @@ impl QueryExecution {
             devices.push(self.resolve_device(device)?);
         }
         self.side_effects.set(Progress::Started);
-        let erasures = self.executor.cluster.erasure_service();
-        let id = erasures.erase(&self.database, &devices).await?;
+        let erasures = self.cluster.erasure_service();
+        let id = erasures.erase(self.database, &devices).await?;
         if erase.should_wait {
             erasures.wait(id).await?;
         }

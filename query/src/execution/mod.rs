@@ -29,6 +29,7 @@
 
 mod alert_columns;
 mod attempt;
+pub(crate) mod command;
 mod create_alert;
 mod create_view;
 mod delete;
@@ -183,8 +184,8 @@ impl Executor {
 }
 
 /// One statement being executed.
-struct QueryExecution {
-    executor: Arc<Executor>,
+pub(crate) struct QueryExecution {
+    pub executor: Arc<Executor>,
     database: Arc<str>,
     sql: String,
     options: RunOptions,

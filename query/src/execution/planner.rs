@@ -357,7 +357,7 @@ impl QueryExecution {
 
     /// Gives a statement of a PostgreSQL session its column names and its time zone syntax.
     fn rewrite_for_session(&self, statement: &mut ast::Statement, sql: &str) {
-        if self.options.time_zone.is_none() {
+        if !self.options.is_postgres_session() {
             return;
         }
         // The columns of the query inside a command may be stored, and need plain names.

@@ -15,13 +15,12 @@ use datafusion::logical_expr::{Expr, LogicalPlanBuilder, ident, lit};
 use datafusion::physical_plan::stream::EmptyRecordBatchStream;
 use model::{DatabaseSchema, TableSchema};
 
-use super::QueryExecution;
 use super::output::PlanOutput;
 use crate::Result;
 use crate::commands::alter_table::{Action, AlterTable};
 use crate::commands::erase::Erase;
 use crate::commands::parser::Command;
-use crate::runtime::context::QueryContext;
+use crate::execution::command::CommandContext;
 use crate::runtime::result_stream::EFFECT_KEY;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
@@ -43,22 +42,18 @@ pub(super) fn format_rows(rows: Option<u64>) -> String {
     }
 }
 
-impl QueryExecution {
+impl CommandContext<'_> {
     /// Returns the preview of `command`, or `None` if it is to run.
-    pub(super) async fn preview(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        command: &Command,
-    ) -> Result<Option<PlanOutput>> {
+    pub(super) async fn preview(&self, command: &Command) -> Result<Option<PlanOutput>> {
         let effect = match command {
-            Command::Erase(erase) => self.erase_effect(query_ctx, erase).await?,
+            Command::Erase(erase) => self.erase_effect(erase).await?,
             Command::AlterTable(AlterTable {
                 name,
                 action: Action::DropColumn { column, .. },
                 ..
             }) => {
-                let database = name.database.as_deref().unwrap_or(&self.database);
-                self.drop_column_effect(query_ctx, database, &name.table, column)
+                let database = name.database.as_deref().unwrap_or(self.database);
+                self.drop_column_effect(database, &name.table, column)
                     .await?
             }
             _ if is_purge(command) => Some("PURGE removes the rows at once".to_owned()),
@@ -67,21 +62,17 @@ impl QueryExecution {
         Ok(effect.as_deref().map(preview_of))
     }
 
-    async fn erase_effect(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        erase: &Erase,
-    ) -> Result<Option<String>> {
-        self.ensure_fresh_catalog(query_ctx).await?;
+    async fn erase_effect(&self, erase: &Erase) -> Result<Option<String>> {
+        self.ensure_fresh_catalog().await?;
         let mut devices = Vec::new();
         for device in &erase.devices {
             devices.push(lit(self.resolve_device(device)?));
         }
 
-        let catalog = &query_ctx.catalog;
-        let named = catalog.database(&self.database);
+        let catalog = &self.query_ctx.catalog;
+        let named = catalog.database(self.database);
         let mut total = Some(0);
-        for database in catalog.policies(&self.database) {
+        for database in catalog.policies(self.database) {
             // A retention policy may route by another tag than its database.
             let tags = [
                 &*database.routing_tag,
@@ -91,7 +82,7 @@ impl QueryExecution {
                 if let Some(earlier) = total
                     && let Some(filter) = device_filter(table, tags, &devices)
                 {
-                    let rows = self.count_rows(query_ctx, database, table, filter).await;
+                    let rows = self.count_rows(database, table, filter).await;
                     total = rows.ok().map(|rows| earlier + rows);
                 }
             }
@@ -106,13 +97,12 @@ impl QueryExecution {
     /// Returns `None` if there is no such field, so that the statement itself reports that.
     async fn drop_column_effect(
         &self,
-        query_ctx: &Arc<QueryContext>,
         database: &str,
         table: &str,
         column: &str,
     ) -> Result<Option<String>> {
-        self.ensure_fresh_catalog(query_ctx).await?;
-        let Some(database) = query_ctx.catalog.database(database) else {
+        self.ensure_fresh_catalog().await?;
+        let Some(database) = self.query_ctx.catalog.database(database) else {
             return Ok(None);
         };
         let Some(table) = database.tables.get(table) else {
@@ -123,7 +113,7 @@ impl QueryExecution {
         }
 
         let filter = ident(column).is_not_null();
-        let rows = self.count_rows(query_ctx, database, table, filter).await;
+        let rows = self.count_rows(database, table, filter).await;
         Ok(Some(format!(
             "DROP COLUMN removes a value from {}",
             format_rows(rows.ok())
@@ -134,12 +124,11 @@ impl QueryExecution {
     /// statements work even if some file cannot be read.
     async fn count_rows(
         &self,
-        query_ctx: &Arc<QueryContext>,
         database: &Arc<DatabaseSchema>,
         table: &Arc<TableSchema>,
         filter: Expr,
     ) -> Result<u64> {
-        let session = self.new_session(query_ctx);
+        let session = self.new_session();
         let provider = ShardedTable::new(database.clone(), table.clone(), ScanKind::All);
         let source = provider_as_source(Arc::new(provider));
         let count = session.aggregate_functions()["count"].call(vec![lit(1_i64)]);
@@ -149,7 +138,12 @@ impl QueryExecution {
                 .aggregate(Vec::<Expr>::new(), [count])?
                 .build()?;
 
-        let rows: ScalarValue = Box::pin(self.evaluate_scalar(query_ctx, &session, plan)).await?;
+        let rows: ScalarValue = Box::pin(self.execution.evaluate_scalar(
+            self.query_ctx,
+            &session,
+            plan,
+        ))
+        .await?;
         Ok(i64::try_from(rows)?.unsigned_abs())
     }
 }

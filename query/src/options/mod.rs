@@ -199,6 +199,11 @@ pub struct RunOptions {
 }
 
 impl RunOptions {
+    /// Returns whether the statement belongs to a PostgreSQL session. Only those have a time zone.
+    pub(crate) fn is_postgres_session(&self) -> bool {
+        self.time_zone.is_some()
+    }
+
     /// Returns the default options for a statement that needs no authorization, such as one that
     /// another node has authorized and forwarded.
     pub fn unrestricted() -> RunOptions {

@@ -23,7 +23,6 @@ mod update;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use datafusion::common::ScalarValue;
 use datafusion::execution::session_state::SessionState;
@@ -38,7 +37,6 @@ use storage::{Condition, DeletePredicate, DeleteScope, FieldUpdate};
 use xxhash_rust::xxh3::xxh3_128;
 
 use self::matches::Matches;
-use super::QueryExecution;
 use super::describe::{describe_command, parameter_fields};
 use super::insert::lineage::reads_table;
 use super::output::PlanOutput;
@@ -49,9 +47,9 @@ use crate::commands::cursor::TableName;
 use crate::commands::delete_syntax::Delete;
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
+use crate::execution::command::CommandContext;
 use crate::execution::outcome::CommandOutcome;
 use crate::options::{Consistency, PartialResults};
-use crate::runtime::context::QueryContext;
 use crate::scan::plan_util::scanned_shards;
 
 /// The kind of a statement.
@@ -102,20 +100,15 @@ impl Selection<'_> {
     }
 }
 
-impl QueryExecution {
+impl CommandContext<'_> {
     /// Runs or describes `delete`, whose permission has been checked. The result is the number of
     /// matching rows.
-    pub(super) async fn run_delete(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        delete: &Delete,
-    ) -> Result<PlanOutput> {
-        self.ensure_complete_view(query_ctx, Change::Delete).await?;
-        let session = self.new_session(query_ctx);
-        let sql = delete.query_text(&self.sql);
-        let plan = self.logical_plan(&session, &sql).await?;
-        let selection =
-            self.selection_of(query_ctx, Change::Delete, &delete.table, session, &plan)?;
+    pub(super) async fn run_delete(&self, delete: &Delete) -> Result<PlanOutput> {
+        self.ensure_complete_view(Change::Delete).await?;
+        let session = self.new_session();
+        let sql = delete.query_text(self.sql);
+        let plan = self.execution.logical_plan(&session, &sql).await?;
+        let selection = self.selection_of(Change::Delete, &delete.table, session, &plan)?;
         if self.options.describe_only {
             let parameters = parameter_fields(&selection.filtered(&selection.conjuncts)?)?;
             return Ok(describe_command(&CommandOutcome::Rows(0), parameters));
@@ -125,12 +118,12 @@ impl QueryExecution {
 
         let table = selection.table;
         let mut matched = if table.as_view().is_some() {
-            Box::pin(self.match_frozen_buckets(query_ctx, &selection)).await
+            Box::pin(self.match_frozen_buckets(&selection)).await
         } else {
-            self.match_rows(query_ctx, selection.clone()).await
+            self.match_rows(selection.clone()).await
         };
         if !matches!(matched, Ok((1.., _)))
-            && let Ok(Some(lost)) = Box::pin(self.match_lost_rows(query_ctx, selection)).await
+            && let Ok(Some(lost)) = Box::pin(self.match_lost_rows(selection)).await
         {
             matched = Ok(lost);
         }
@@ -147,15 +140,16 @@ impl QueryExecution {
     }
 
     /// Fails unless the statement would see every row and column.
-    async fn ensure_complete_view(&self, query_ctx: &QueryContext, change: Change) -> Result<()> {
-        if query_ctx.consistency == Consistency::Stale || query_ctx.partial == PartialResults::Allow
+    async fn ensure_complete_view(&self, change: Change) -> Result<()> {
+        if self.query_ctx.consistency == Consistency::Stale
+            || self.query_ctx.partial == PartialResults::Allow
         {
             return Err(Error::sql(format!(
                 "{} must see every row: remove consistency=stale and partial=allow",
                 change.keyword()
             )));
         }
-        self.ensure_fresh_catalog(query_ctx).await
+        self.ensure_fresh_catalog().await
     }
 
     /// Deletes the `rows` rows that meet `condition`, or applies `update` to them.
@@ -176,7 +170,7 @@ impl QueryExecution {
                 update,
             };
             self.side_effects.set(Progress::Started);
-            let service = self.executor.cluster.delete_service();
+            let service = self.cluster.delete_service();
             service
                 .delete(id, DeleteScope::VisibleRows, vec![predicate])
                 .await?;
@@ -185,19 +179,14 @@ impl QueryExecution {
     }
 
     /// Returns the number of rows of a table that `selection` matches, and their condition.
-    async fn match_rows(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        mut selection: Selection<'_>,
-    ) -> Result<(u64, Condition)> {
+    async fn match_rows(&self, mut selection: Selection<'_>) -> Result<(u64, Condition)> {
         // Only a PostgreSQL session has a time zone.
-        if query_ctx.time_zone.is_some() {
-            Box::pin(self.check_cut_times(query_ctx, &selection)).await?;
+        if self.query_ctx.time_zone.is_some() {
+            Box::pin(self.check_cut_times(&selection)).await?;
         }
-        self.resolve_rounded_times(query_ctx, &mut selection)
-            .await?;
-        let mut matches = self.choose_form(query_ctx, &selection).await?;
-        let rows = self.find(query_ctx, &selection, &mut matches).await?;
+        self.resolve_rounded_times(&mut selection).await?;
+        let mut matches = self.choose_form(&selection).await?;
+        let rows = self.find(&selection, &mut matches).await?;
         Ok((rows, matches.into_condition()))
     }
 
@@ -205,7 +194,6 @@ impl QueryExecution {
     /// reaches a lost object. Such a delete accepts the loss, so it must not depend on a count.
     async fn match_lost_rows(
         &self,
-        query_ctx: &Arc<QueryContext>,
         mut selection: Selection<'_>,
     ) -> Result<Option<(u64, Condition)>> {
         let table = selection.table;
@@ -213,11 +201,11 @@ impl QueryExecution {
             return Ok(None);
         }
         if let Some((source, view)) = table.as_view() {
-            selection = view::frozen_state(query_ctx, &selection, source, view)?;
+            selection = view::frozen_state(self.query_ctx, &selection, source, view)?;
         }
 
         let conjuncts = &selection.conjuncts;
-        let condition = self.translate(query_ctx, &selection, conjuncts).await?;
+        let condition = self.translate(&selection, conjuncts).await?;
         let condition = match (condition, table.as_view()) {
             (Some(condition), Some((_, view))) => Some(view::to_stored_times(condition, view)?),
             (condition, _) => condition,
@@ -226,22 +214,21 @@ impl QueryExecution {
             return Ok(None);
         };
 
-        let status = self.executor.cluster.status_service();
+        let status = self.cluster.status_service();
         let rows = status.estimate_rows_with_lost(table.id, &times).await;
         Ok(rows.zip(condition))
     }
 
     /// Returns the rows that `plan`, the query of the statement, selects from `table`.
     fn selection_of<'a>(
-        &self,
-        query_ctx: &'a QueryContext,
+        &'a self,
         change: Change,
         table: &TableName,
         session: SessionState,
         plan: &LogicalPlan,
     ) -> Result<Selection<'a>> {
         let name = table.table.as_str();
-        let database = table.database.as_deref().unwrap_or(&self.database);
+        let database = table.database.as_deref().unwrap_or(self.database);
         limits::check_plan(plan)?;
         read_only::ensure_read_only(plan)?;
 
@@ -251,7 +238,7 @@ impl QueryExecution {
                 change.keyword()
             ))
         })?;
-        let catalog = &query_ctx.catalog;
+        let catalog = &self.query_ctx.catalog;
         let table = (catalog.database(database))
             .and_then(|database| match database.view(name) {
                 Some((_, view)) => catalog.table(view.id).map(|(_, state)| state),
@@ -271,21 +258,11 @@ impl QueryExecution {
     }
 
     /// Fails if the result depends on digits of a time that the client does not show.
-    async fn check_cut_times(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        selection: &Selection<'_>,
-    ) -> Result<()> {
+    async fn check_cut_times(&self, selection: &Selection<'_>) -> Result<()> {
         let Some(rows) = microseconds::ambiguous_rows(selection)? else {
             return Ok(());
         };
-        let first = self.aggregate(
-            query_ctx,
-            &selection.session,
-            rows,
-            "min",
-            ident(TIME_COLUMN),
-        );
+        let first = self.aggregate(&selection.session, rows, "min", ident(TIME_COLUMN));
         let ScalarValue::TimestampNanosecond(Some(time), _) = first.await? else {
             return Ok(());
         };
@@ -300,11 +277,7 @@ impl QueryExecution {
 
     /// Replaces terms such as `time::DATE = '2026-01-31'` by the range from the first to the last
     /// matching row. The terms hold at both ends, and thus throughout it.
-    async fn resolve_rounded_times(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        selection: &mut Selection<'_>,
-    ) -> Result<()> {
+    async fn resolve_rounded_times(&self, selection: &mut Selection<'_>) -> Result<()> {
         if !selection.conjuncts.iter().any(terms::selects_an_interval) {
             return Ok(());
         }
@@ -312,9 +285,7 @@ impl QueryExecution {
         let mut plain = selection.conjuncts.clone();
         plain.retain(terms::is_plain);
         let rows = selection.filtered(&plain)?;
-        let (first, last) = self
-            .time_bounds(query_ctx, &selection.session, &rows)
-            .await?;
+        let (first, last) = self.time_bounds(&selection.session, &rows).await?;
 
         let conjuncts = &mut selection.conjuncts;
         conjuncts.retain(|conjunct| !terms::selects_an_interval(conjunct));
@@ -325,19 +296,16 @@ impl QueryExecution {
     /// Returns the first and the last time of `rows`, which are NULL if there are none.
     async fn time_bounds(
         &self,
-        query_ctx: &Arc<QueryContext>,
         session: &SessionState,
         rows: &LogicalPlan,
     ) -> Result<(ScalarValue, ScalarValue)> {
-        let bound =
-            |name| self.aggregate(query_ctx, session, rows.clone(), name, ident(TIME_COLUMN));
+        let bound = |name| self.aggregate(session, rows.clone(), name, ident(TIME_COLUMN));
         Ok((bound("min").await?, bound("max").await?))
     }
 
     /// Returns the aggregate `function` of `argument` over `rows`.
     async fn aggregate(
         &self,
-        query_ctx: &Arc<QueryContext>,
         session: &SessionState,
         rows: LogicalPlan,
         function: &str,
@@ -348,18 +316,19 @@ impl QueryExecution {
             .aggregate(Vec::<Expr>::new(), [call])?
             .build()?;
         // This rewrites and inlines the subqueries of the condition.
-        let (plan, ..) = Box::pin(self.physical_plan(query_ctx, session, plan)).await?;
-        Box::pin(self.evaluate_scalar(query_ctx, session, plan)).await
+        let (plan, ..) =
+            Box::pin(self.execution.physical_plan(self.query_ctx, session, plan)).await?;
+        Box::pin(
+            self.execution
+                .evaluate_scalar(self.query_ctx, session, plan),
+        )
+        .await
     }
 
     /// Chooses the most compact form that selects exactly the matching rows.
-    async fn choose_form(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        selection: &Selection<'_>,
-    ) -> Result<Matches> {
+    async fn choose_form(&self, selection: &Selection<'_>) -> Result<Matches> {
         let all = &selection.conjuncts;
-        if let Some(condition) = self.translate(query_ctx, selection, all).await? {
+        if let Some(condition) = self.translate(selection, all).await? {
             return Ok(Matches::Condition(condition));
         }
         if selection.table.is_attribute_table {
@@ -371,7 +340,7 @@ impl QueryExecution {
         let mut others = all.clone();
         others.retain(|conjunct| !terms::depends_only_on_tags(conjunct, selection.table));
         if others.len() < all.len()
-            && let Some(condition) = self.translate(query_ctx, selection, &others).await?
+            && let Some(condition) = self.translate(selection, &others).await?
         {
             return Ok(Matches::Series(condition, BTreeSet::new()));
         }
@@ -381,37 +350,44 @@ impl QueryExecution {
     /// Returns the condition that is equivalent to `conjuncts`, if there is one.
     async fn translate(
         &self,
-        query_ctx: &Arc<QueryContext>,
         selection: &Selection<'_>,
         conjuncts: &[Expr],
     ) -> Result<Option<Condition>> {
         let session = &selection.session;
         let plan = selection.filtered(conjuncts)?;
         // This inlines scalar subqueries. The optimizer then folds constants such as `now()`.
-        let (plan, ..) = Box::pin(self.physical_plan(query_ctx, session, plan)).await?;
+        let (plan, ..) =
+            Box::pin(self.execution.physical_plan(self.query_ctx, session, plan)).await?;
         let optimized = session.optimize(&plan)?;
         Ok(condition::of_plan(&optimized, selection.table))
     }
 
     /// Adds the matching rows to `matches` and returns their number.
-    async fn find(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        selection: &Selection<'_>,
-        matches: &mut Matches,
-    ) -> Result<u64> {
+    async fn find(&self, selection: &Selection<'_>, matches: &mut Matches) -> Result<u64> {
         let table = selection.table;
         let session = &selection.session;
-        let limit = self.executor.options.max_delete_rows;
+        let limit = self.execution.executor.options.max_delete_rows;
         let filtered = selection.filtered(&selection.conjuncts)?;
         let query = matches.query(filtered, table, session, limit)?;
-        let (query, physical, _) = Box::pin(self.physical_plan(query_ctx, session, query)).await?;
+        let (query, physical, _) =
+            Box::pin(self.execution.physical_plan(self.query_ctx, session, query)).await?;
 
         let shards = scanned_shards(&physical);
-        let mode = self.execution_mode(query_ctx, &shards).await?;
+        let mode = self
+            .execution
+            .execution_mode(self.query_ctx, &shards)
+            .await?;
         let session = Some(session.clone());
         let mut output = self
-            .run_plan(query_ctx, session, physical, Some(&query), &shards, mode)
+            .execution
+            .run_plan(
+                self.query_ctx,
+                session,
+                physical,
+                Some(&query),
+                &shards,
+                mode,
+            )
             .await?;
 
         let mut rows = 0;
@@ -422,7 +398,7 @@ impl QueryExecution {
 
         drop(output.stream);
         if let Some(plan) = output.distributed_plan {
-            collect_remote_stats(plan, query_ctx).await;
+            collect_remote_stats(plan, self.query_ctx).await;
         }
         Ok(rows)
     }
@@ -430,7 +406,7 @@ impl QueryExecution {
     /// Returns the id by which shards recognize a repeat of a request with an idempotency key.
     fn delete_id(&self, table: &TableSchema) -> Option<u128> {
         let key = self.options.idempotency_key.as_ref()?;
-        let request = (key, table.id, &self.sql, &self.options.parameters);
+        let request = (key, table.id, self.sql, &self.options.parameters);
         let bytes = serde_json::to_vec(&request).expect("serializing to memory cannot fail");
         Some(xxh3_128(&bytes))
     }

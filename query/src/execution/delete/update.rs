@@ -17,7 +17,7 @@ use crate::Result;
 use crate::commands::columns::{self, ColumnDef};
 use crate::commands::update_syntax::Update;
 use crate::error::{Error, SqlErrorCause};
-use crate::execution::QueryExecution;
+use crate::execution::command::CommandContext;
 use crate::execution::describe::{describe_command, parameter_fields};
 use crate::execution::insert::convert::convert_batch;
 use crate::execution::insert::target::{assign_literal_type, assigned_parameters};
@@ -25,7 +25,6 @@ use crate::execution::outcome::CommandOutcome;
 use crate::execution::output::PlanOutput;
 use crate::execution::planner::StatementRewrite;
 use crate::execution::preview::{format_rows, preview_of};
-use crate::runtime::context::QueryContext;
 
 /// A field and its new value, where `None` is NULL.
 struct Assignment<'a> {
@@ -33,28 +32,26 @@ struct Assignment<'a> {
     value: Option<FieldValue>,
 }
 
-impl QueryExecution {
+impl CommandContext<'_> {
     /// Runs or describes `update`, whose permission has been checked. The result is the number of
     /// matching rows.
-    pub(in crate::execution) async fn run_update(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        update: &Update,
-    ) -> Result<PlanOutput> {
-        self.ensure_complete_view(query_ctx, Change::Update).await?;
-        let database = update.table.database.as_deref().unwrap_or(&self.database);
-        let table = find_table(&query_ctx.catalog, database, &update.table.table)?;
+    pub(in crate::execution) async fn run_update(&self, update: &Update) -> Result<PlanOutput> {
+        self.ensure_complete_view(Change::Update).await?;
+        let database = update.table.database.as_deref().unwrap_or(self.database);
+        let table = find_table(&self.query_ctx.catalog, database, &update.table.table)?;
         let fields = update.fields.iter().map(|name| find_field(table, name));
         let fields: Vec<&Column> = fields.collect::<Result<_>>()?;
         let targets = Targets(fields.iter().copied().map(ColumnDef::from).collect());
         columns::ensure_distinct(&targets.0)?;
 
-        let session = self.new_session(query_ctx);
-        let sql = update.query_text(&self.sql);
-        let plan = (self.rewritten_logical_plan(&session, &sql, Some(&targets))).await?;
+        let session = self.new_session();
+        let sql = update.query_text(self.sql);
+        let plan = (self
+            .execution
+            .rewritten_logical_plan(&session, &sql, Some(&targets)))
+        .await?;
         let constants = constants_of(&plan, table, &fields)?;
-        let selection =
-            self.selection_of(query_ctx, Change::Update, &update.table, session, &plan)?;
+        let selection = self.selection_of(Change::Update, &update.table, session, &plan)?;
         if self.options.describe_only {
             let mut parameters = parameter_fields(&plan)?;
             parameters.extend(assigned_parameters(&plan, &targets.0));
@@ -66,11 +63,11 @@ impl QueryExecution {
         ambiguity::check(&selected, session, Change::Update.outcome())?;
         let mut assignments = Vec::new();
         for (field, constant) in fields.into_iter().zip(constants) {
-            let value = self.evaluate(query_ctx, session, constant, field).await?;
+            let value = self.evaluate(session, constant, field).await?;
             assignments.push(Assignment { field, value });
         }
 
-        let (rows, condition) = self.match_rows(query_ctx, selection).await?;
+        let (rows, condition) = self.match_rows(selection).await?;
         if self.options.previews_irreversible {
             let rows = format_rows(Some(rows));
             return Ok(preview_of(&format!("UPDATE changes {rows}")));
@@ -88,7 +85,6 @@ impl QueryExecution {
     /// Returns the value of `constant` in the type of `field`.
     async fn evaluate(
         &self,
-        query_ctx: &Arc<QueryContext>,
         session: &SessionState,
         constant: Expr,
         field: &Column,
@@ -96,7 +92,11 @@ impl QueryExecution {
         let plan = LogicalPlanBuilder::empty(true)
             .project([constant])?
             .build()?;
-        let value = Box::pin(self.evaluate_scalar(query_ctx, session, plan)).await?;
+        let value = Box::pin(
+            self.execution
+                .evaluate_scalar(self.query_ctx, session, plan),
+        )
+        .await?;
         let batch = RecordBatch::try_from_iter([("value", value.to_array()?)]);
 
         let target = ColumnDef::from(field);
@@ -158,7 +158,7 @@ impl QueryExecution {
                 alteration,
             });
         }
-        let cluster = &self.executor.cluster;
+        let cluster = self.cluster;
         (cluster.catalog_service().alter_columns(database, &changes)).await?;
 
         // A write may have widened a column first.

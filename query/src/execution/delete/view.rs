@@ -18,15 +18,16 @@ use sql::walk::WalkTree;
 use storage::Condition;
 use storage::scan::BucketScope;
 
+use super::Selection;
 use super::matches::Matches;
-use super::{QueryExecution, Selection};
 use crate::Result;
 use crate::catalog::materialized_view::provider::{bucket_key, state_provider};
 use crate::error::Error;
+use crate::execution::command::CommandContext;
 use crate::runtime::context::QueryContext;
 use crate::scan::pruning::timestamp_ns;
 
-impl QueryExecution {
+impl CommandContext<'_> {
     /// Returns the number of frozen rows of the view that `selection` matches, and the condition
     /// that selects them in its state table.
     ///
@@ -35,15 +36,14 @@ impl QueryExecution {
     /// Fails if the condition is not on tags and time, or matches only rows that are not frozen.
     pub(super) async fn match_frozen_buckets(
         &self,
-        query_ctx: &Arc<QueryContext>,
         selection: &Selection<'_>,
     ) -> Result<(u64, Condition)> {
         let (source, view) = selection.table.as_view().expect("the target is a view");
         let session = &selection.session;
-        let mut stored = frozen_state(query_ctx, selection, source, view)?;
+        let mut stored = frozen_state(self.query_ctx, selection, source, view)?;
 
         // Only a refresh freezes the buckets that retention has passed.
-        let maintenance = self.executor.cluster.maintenance_service();
+        let maintenance = self.cluster.maintenance_service();
         maintenance.flush(Some(source.id)).await?;
         maintenance.compact(Some(view.id)).await?;
 
@@ -51,28 +51,27 @@ impl QueryExecution {
             scan: with_view_times(&stored, view)?,
             ..stored.clone()
         };
-        self.resolve_rounded_times(query_ctx, &mut buckets).await?;
+        self.resolve_rounded_times(&mut buckets).await?;
         stored.conjuncts.clone_from(&buckets.conjuncts);
-        let mut matches = self.choose_form(query_ctx, &stored).await?;
+        let mut matches = self.choose_form(&stored).await?;
         match matches {
             Matches::Condition(_) => {}
             Matches::Series(..) => {
-                self.find(query_ctx, &buckets, &mut matches).await?;
+                self.find(&buckets, &mut matches).await?;
             }
             Matches::Rows(_) => return Err(unsupported_condition(view)),
         }
 
         let matching = buckets.filtered(&buckets.conjuncts)?;
-        let (first, last) = self.time_bounds(query_ctx, session, &matching).await?;
+        let (first, last) = self.time_bounds(session, &matching).await?;
         let (Some(first), Some(last)) = (timestamp_ns(&first), timestamp_ns(&last)) else {
-            self.ensure_no_live_match(query_ctx, selection, source)
-                .await?;
+            self.ensure_no_live_match(selection, source).await?;
             return Ok((0, Condition::Or(Vec::new())));
         };
         let rows = LogicalPlanBuilder::from(matching)
             .aggregate(view_keys(source, view), Vec::<Expr>::new())?
             .build()?;
-        let rows = self.count_plan(query_ctx, session, rows).await?;
+        let rows = self.count_plan(session, rows).await?;
 
         // The bounds spare the buckets that are not frozen, and those that the view's retention hides.
         let times = Condition::Time(clamp(first)..=clamp(last));
@@ -83,12 +82,11 @@ impl QueryExecution {
     /// Fails if `selection`, which matches no frozen bucket, matches any row of the view.
     async fn ensure_no_live_match(
         &self,
-        query_ctx: &Arc<QueryContext>,
         selection: &Selection<'_>,
         source: &TableSchema,
     ) -> Result<()> {
         let rows = selection.filtered(&selection.conjuncts)?;
-        if self.count_plan(query_ctx, &selection.session, rows).await? == 0 {
+        if self.count_plan(&selection.session, rows).await? == 0 {
             return Ok(());
         }
         Err(Error::sql(format!(
@@ -98,13 +96,8 @@ impl QueryExecution {
         )))
     }
 
-    async fn count_plan(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        session: &SessionState,
-        rows: LogicalPlan,
-    ) -> Result<u64> {
-        let count = self.aggregate(query_ctx, session, rows, "count", lit(1_i64));
+    async fn count_plan(&self, session: &SessionState, rows: LogicalPlan) -> Result<u64> {
+        let count = self.aggregate(session, rows, "count", lit(1_i64));
         match count.await? {
             ScalarValue::Int64(Some(count)) => Ok(count.unsigned_abs()),
             other => Err(DataFusionError::Internal(format!("invalid count {other}")).into()),

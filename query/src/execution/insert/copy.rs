@@ -3,8 +3,6 @@
 //! A batch is decoded and checked while the one before it is written. The writes are sequential, so
 //! the rows that a failed statement has stored are the first ones of its data.
 
-use std::sync::Arc;
-
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{Field, Schema};
 use futures::StreamExt;
@@ -14,13 +12,12 @@ use super::{find_table, target};
 use crate::Result;
 use crate::commands::columns::{ColumnDef, Role};
 use crate::commands::copy_syntax::{CopyTable, wrong_protocol_error};
-use crate::execution::QueryExecution;
+use crate::execution::command::CommandContext;
 use crate::execution::describe::describe_command;
 use crate::execution::outcome::CommandOutcome;
 use crate::execution::output::PlanOutput;
 use crate::execution::side_effects::Progress;
 use crate::options::row_input::{InputColumns, InputStream};
-use crate::runtime::context::QueryContext;
 
 /// Rows that are ready to be written.
 struct CheckedRows {
@@ -28,13 +25,9 @@ struct CheckedRows {
     row_origin: RowOrigin,
 }
 
-impl QueryExecution {
+impl CommandContext<'_> {
     /// Runs or describes a `COPY` into `copy`, whose write permission has been checked.
-    pub(in crate::execution) async fn run_copy(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        copy: &CopyTable,
-    ) -> Result<PlanOutput> {
+    pub(in crate::execution) async fn run_copy(&self, copy: &CopyTable) -> Result<PlanOutput> {
         if self.options.describe_only {
             return Ok(describe_command(&CommandOutcome::Rows(0), Vec::new()));
         }
@@ -42,14 +35,14 @@ impl QueryExecution {
         let input = input.ok_or_else(wrong_protocol_error)?;
 
         // The columns are fixed once the client starts to send.
-        self.ensure_fresh_catalog(query_ctx).await?;
-        let database = copy.name.database.as_deref().unwrap_or(&self.database);
-        let table = find_table(&query_ctx.catalog, database, &copy.name.table)?;
+        self.ensure_fresh_catalog().await?;
+        let database = copy.name.database.as_deref().unwrap_or(self.database);
+        let table = find_table(&self.query_ctx.catalog, database, &copy.name.table)?;
         let columns = target::Candidates::new(table, &copy.columns)?.into_all()?;
 
-        let session = self.new_session(query_ctx);
+        let session = self.new_session();
         let pool = &session.runtime_env().memory_pool;
-        let sink = Sink::new(self, database, &copy.name.table, &columns, pool)?;
+        let sink = Sink::new(self.execution, database, &copy.name.table, &columns, pool)?;
 
         // The input cannot be read twice, so this ends the retries.
         self.side_effects.set(Progress::Started);

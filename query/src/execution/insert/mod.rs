@@ -34,7 +34,6 @@ use sql::syntax::read_only;
 
 use self::sink::{RowOrigin, Sink};
 use self::source::SourceRows;
-use super::QueryExecution;
 use super::describe::{describe_command, parameter_fields};
 use super::output::PlanOutput;
 use super::planner::StatementRewrite;
@@ -45,8 +44,8 @@ use crate::commands::execute::create_table;
 use crate::commands::table_syntax::{Destination, Insert};
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
+use crate::execution::command::CommandContext;
 use crate::execution::outcome::CommandOutcome;
-use crate::runtime::context::QueryContext;
 use crate::scan::plan_util::scanned_shards;
 
 /// The query of an [`Insert`], and the table that its rows go to.
@@ -84,50 +83,48 @@ fn find_table<'a>(catalog: &'a Catalog, database: &str, name: &str) -> Result<&'
     table.ok_or_else(|| Error::table_not_found(database, name))
 }
 
-impl QueryExecution {
+impl CommandContext<'_> {
     /// Runs or describes `insert`, whose write permission has been checked.
     pub(super) async fn run_insert(
         &self,
-        query_ctx: &Arc<QueryContext>,
         insert: &Insert,
         tokens: &[TokenWithSpan],
     ) -> Result<PlanOutput> {
         if !insert.is_values {
             let access = &self.options.access;
-            access.check(Permission::Read, Some(&self.database))?;
-            self.check_catalog(query_ctx, tokens).await?;
+            access.check(Permission::Read, Some(self.database))?;
+            self.execution.check_catalog(self.query_ctx, tokens).await?;
         }
-        let plan = self.plan_insert(query_ctx, insert).await?;
+        let plan = self.plan_insert(insert).await?;
         if self.options.describe_only {
             let mut parameters = parameter_fields(&plan.query)?;
             parameters.extend(target::assigned_parameters(&plan.query, &plan.columns));
             return Ok(describe_command(&CommandOutcome::Rows(0), parameters));
         }
-        let rows = self.store_rows(query_ctx, plan).await?;
+        let rows = self.store_rows(plan).await?;
         Ok(CommandOutcome::Rows(rows).into())
     }
 
-    async fn plan_insert<'a>(
-        &'a self,
-        query_ctx: &Arc<QueryContext>,
-        insert: &'a Insert,
-    ) -> Result<InsertPlan<'a>> {
-        let database = insert.table.database.as_deref().unwrap_or(&self.database);
+    async fn plan_insert<'a>(&'a self, insert: &'a Insert) -> Result<InsertPlan<'a>> {
+        let database = insert.table.database.as_deref().unwrap_or(self.database);
         let existing = match &insert.destination {
             Destination::Existing { columns } => {
-                let table = find_table(&query_ctx.catalog, database, &insert.table.table)?;
+                let table = find_table(&self.query_ctx.catalog, database, &insert.table.table)?;
                 Some(target::Candidates::new(table, columns)?)
             }
             Destination::New { .. } => {
-                ensure_database_exists(&query_ctx.catalog, database)?;
+                ensure_database_exists(&self.query_ctx.catalog, database)?;
                 None
             }
         };
 
-        let session = self.new_session(query_ctx);
-        let sql = insert.query_text(&self.sql);
+        let session = self.new_session();
+        let sql = insert.query_text(self.sql);
         let rewrite = existing.as_ref().map(|c| c as &dyn StatementRewrite);
-        let query = self.rewritten_logical_plan(&session, &sql, rewrite).await?;
+        let query = self
+            .execution
+            .rewritten_logical_plan(&session, &sql, rewrite)
+            .await?;
         limits::check_plan(&query)?;
         read_only::ensure_read_only(&query)?;
 
@@ -142,7 +139,7 @@ impl QueryExecution {
     }
 
     /// Runs the query, creates the table if it is new, and returns the number of rows written.
-    async fn store_rows(&self, query_ctx: &Arc<QueryContext>, plan: InsertPlan<'_>) -> Result<u64> {
+    async fn store_rows(&self, plan: InsertPlan<'_>) -> Result<u64> {
         let InsertPlan {
             insert,
             database,
@@ -151,7 +148,7 @@ impl QueryExecution {
             mut columns,
         } = plan;
         let table = insert.table.table.as_str();
-        let schema = query_ctx.catalog.database(database);
+        let schema = self.query_ctx.catalog.database(database);
         let existing = schema.and_then(|schema| schema.tables.get(table));
 
         let already_exists = |if_not_exists: bool| {
@@ -162,25 +159,34 @@ impl QueryExecution {
             }
         };
         if let Destination::New { if_not_exists } = insert.destination {
-            self.ensure_fresh_catalog(query_ctx).await?;
+            self.ensure_fresh_catalog().await?;
             if existing.is_some() {
                 return already_exists(if_not_exists);
             }
         }
 
         let reads_target = existing.is_some_and(|table| lineage::reads_table(&query, table.id));
-        let query = match &query_ctx.time_zone {
+        let query = match &self.query_ctx.time_zone {
             Some(zone) if !zone.is_utc() => target::with_instants(query, &columns)?,
             _ => query,
         };
-        let (query, physical, _) = self.physical_plan(query_ctx, &session, query).await?;
+        let (query, physical, _) = self
+            .execution
+            .physical_plan(self.query_ctx, &session, query)
+            .await?;
         if existing.is_none() {
             let routing_tag = schema.map_or(DEFAULT_ROUTING_TAG, |schema| &*schema.routing_tag);
             let derived = target::new_columns(&physical.schema(), &lineage::tag_columns(&query))?;
             columns = columns::declare(derived, routing_tag)?;
         }
         let runtime = session.runtime_env().clone();
-        let sink = Sink::new(self, database, table, &columns, &runtime.memory_pool)?;
+        let sink = Sink::new(
+            self.execution,
+            database,
+            table,
+            &columns,
+            &runtime.memory_pool,
+        )?;
         let row_origin = if insert.is_values {
             RowOrigin::Listed
         } else {
@@ -188,10 +194,14 @@ impl QueryExecution {
         };
 
         let shards = scanned_shards(&physical);
-        let mode = self.execution_mode(query_ctx, &shards).await?;
+        let mode = self
+            .execution
+            .execution_mode(self.query_ctx, &shards)
+            .await?;
         let output = self
+            .execution
             .run_plan(
-                query_ctx,
+                self.query_ctx,
                 Some(session),
                 physical,
                 Some(&query),
@@ -214,7 +224,7 @@ impl QueryExecution {
                 columns: columns.clone(),
                 ..TableDefinition::default()
             };
-            if !create_table(&self.executor.cluster, database, table, definition).await? {
+            if !create_table(self.cluster, database, table, definition).await? {
                 return already_exists(if_not_exists);
             }
             self.side_effects.set(Progress::Rows(0));
@@ -230,7 +240,7 @@ impl QueryExecution {
 
         drop(source);
         if let Some(plan) = output.distributed_plan {
-            collect_remote_stats(plan, query_ctx).await;
+            collect_remote_stats(plan, self.query_ctx).await;
         }
         Ok(sink.rows())
     }

@@ -1,0 +1,200 @@
+//! Authorizes a command and selects the code that runs it.
+
+use std::sync::Arc;
+
+use cluster::{AuditEvent, Cluster};
+use datafusion::execution::session_state::SessionState;
+use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use sql::limits;
+
+use super::QueryExecution;
+use super::describe::describe_command;
+use super::outcome::CommandOutcome;
+use super::output::PlanOutput;
+use super::side_effects::{Progress, SideEffects};
+use crate::Result;
+use crate::commands::execute::alter_table;
+use crate::commands::parser::{Command, ShowTarget};
+use crate::commands::undo::{purge, undrop};
+use crate::error::Error;
+use crate::options::{AccessMode, RunOptions};
+use crate::runtime::context::QueryContext;
+
+/// One attempt of a command.
+pub(crate) struct CommandContext<'a> {
+    /// Plans and runs the queries inside the command.
+    pub(crate) execution: &'a QueryExecution,
+    pub(crate) query_ctx: &'a Arc<QueryContext>,
+    pub(crate) cluster: &'a Arc<Cluster>,
+    /// The database of unqualified table names.
+    pub(crate) database: &'a str,
+    pub(crate) sql: &'a str,
+    pub(crate) options: &'a RunOptions,
+    pub(super) side_effects: &'a SideEffects,
+}
+
+impl<'a> CommandContext<'a> {
+    pub(crate) fn new(execution: &'a QueryExecution, query_ctx: &'a Arc<QueryContext>) -> Self {
+        CommandContext {
+            execution,
+            query_ctx,
+            cluster: &execution.executor.cluster,
+            database: &execution.database,
+            sql: &execution.sql,
+            options: &execution.options,
+            side_effects: &execution.side_effects,
+        }
+    }
+
+    /// Runs, previews or describes `command`, if the request and the client's token allow it.
+    pub(super) async fn run(
+        &self,
+        command: Command,
+        tokens: &[TokenWithSpan],
+    ) -> Result<PlanOutput> {
+        self.authorize(&command)?;
+        if self.options.previews_irreversible
+            && let Some(preview) = self.preview(&command).boxed().await?
+        {
+            return Ok(preview);
+        }
+        if !self.options.describe_only {
+            let mut event = self.execution.audit_event.lock();
+            *event = event.take().or_else(|| self.start_audit(&command));
+        }
+
+        let cluster = self.cluster;
+        let only_database = self.options.access.only_database();
+        let running = match command {
+            Command::Show { sql, target } => self.show(sql, target).boxed(),
+            Command::Insert(ref insert) => self.run_insert(insert, tokens).boxed(),
+            Command::Copy(ref copy) => self.run_copy(copy).boxed(),
+            Command::Delete(ref delete) => self.run_delete(delete).boxed(),
+            Command::Update(ref update) => self.run_update(update).boxed(),
+            Command::Erase(ref erase) => self.run_erase(erase).boxed(),
+            Command::CreateView(ref create) => self.respond(self.create_view(create)),
+            Command::CreateAlert(ref create) => self.respond(self.create_alert(create)),
+            Command::AlterTable(alter) => self.apply(alter_table(cluster, self.database, alter)),
+            Command::Undrop(statement) => {
+                self.apply(undrop(cluster, self.database, only_database, statement))
+            }
+            Command::PurgeDropped { id } => self.apply(purge(cluster, only_database, id)),
+            Command::Flush { table } => self.apply(self.flush(table)),
+            Command::Compact { table } => self.apply(self.compact(table)),
+            Command::CreateDatabase {
+                name,
+                if_not_exists,
+                routing_tag,
+                retention_ns,
+                options,
+            } => self.apply(self.create_database(
+                name,
+                if_not_exists,
+                routing_tag,
+                retention_ns,
+                options,
+            )),
+            Command::CreateTable {
+                name,
+                if_not_exists,
+                definition,
+            } => self.apply(self.create_table(name, if_not_exists, definition)),
+            Command::DropDatabase {
+                name,
+                if_exists,
+                removal,
+            } => self.apply(self.drop_database(name, if_exists, removal)),
+            Command::DropTable {
+                name,
+                if_exists,
+                removal,
+            } => self.apply(self.drop_table(name, if_exists, removal)),
+            Command::AlterDatabase {
+                database,
+                retention_ns,
+                options,
+                removal,
+            } => self.apply(self.alter_database(database, retention_ns, options, removal)),
+            Command::DropView {
+                name,
+                if_exists,
+                removal,
+            } => self.apply(self.drop_view(name, if_exists, removal)),
+            Command::DropAlert { name, if_exists } => self.apply(self.drop_alert(name, if_exists)),
+            Command::KillQuery { id } => self.apply(self.kill_query(id)),
+        };
+        running.await
+    }
+
+    fn authorize(&self, command: &Command) -> Result<()> {
+        let is_read = matches!(command, Command::Show { .. });
+        if self.options.access_mode == AccessMode::ReadOnly && !is_read {
+            return Err(Error::ReadOnly {
+                statement: command.name().to_owned(),
+            });
+        }
+
+        let access = &self.options.access;
+        let only_database = access.only_database().map(|name| &**name);
+        let (permission, database) = command.required_permission(self.database, only_database);
+        access.check(permission, database).map_err(|forbidden| {
+            if let Some(event) = self.start_audit(command) {
+                event.deny();
+            }
+            forbidden.into()
+        })
+    }
+
+    fn start_audit(&self, command: &Command) -> Option<AuditEvent> {
+        let object = command.audited_object(self.database)?;
+        Some(AuditEvent::start(
+            &self.options.access,
+            command.name(),
+            &object,
+        ))
+    }
+
+    /// Runs or describes a command whose result is a status message.
+    fn respond<'f>(
+        &'f self,
+        command: impl Future<Output = Result<String>> + Send + 'f,
+    ) -> BoxFuture<'f, Result<PlanOutput>> {
+        if self.options.describe_only {
+            let outcome = CommandOutcome::Message(String::new());
+            return std::future::ready(Ok(describe_command(&outcome, Vec::new()))).boxed();
+        }
+        command
+            .map(|message| Ok(CommandOutcome::Message(message?).into()))
+            .boxed()
+    }
+
+    /// Like [`respond`](Self::respond), for a command that must not be retried once it has started.
+    fn apply<'f>(
+        &'f self,
+        command: impl Future<Output = Result<String>> + Send + 'f,
+    ) -> BoxFuture<'f, Result<PlanOutput>> {
+        self.side_effects.set(Progress::Started);
+        self.respond(command)
+    }
+
+    async fn show(&self, sql: String, target: Option<ShowTarget>) -> Result<PlanOutput> {
+        if let Some(target) = target {
+            self.ensure_fresh_catalog().await?;
+            target.ensure_exists(&self.query_ctx.catalog)?;
+        }
+        let tokens = limits::tokenize(&sql, self.execution.executor.options.max_sql_bytes)?;
+        self.execution
+            .start_query(self.query_ctx, &sql, &tokens)
+            .await
+    }
+
+    pub(crate) fn new_session(&self) -> SessionState {
+        self.execution.new_session(self.query_ctx)
+    }
+
+    pub(crate) async fn ensure_fresh_catalog(&self) -> Result<()> {
+        self.execution.ensure_fresh_catalog(self.query_ctx).await
+    }
+}
