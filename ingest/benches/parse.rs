@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use divan::Bencher;
 use divan::counter::{BytesCount, ItemsCount};
-use ingest::line_protocol::{LineLimits, ParseOptions, Parser, Precision};
+use ingest::rows::{LineLimits, ParseOptions, Parser, Precision};
 use model::schema::MAX_COLUMNS_PER_TABLE;
 use model::{DatabaseId, DatabaseSchema, TableId, TableSchema, Timestamp};
 use simulator::{DeviceKind, Fleet, FleetOptions};

@@ -7,12 +7,13 @@
 //! results of `bench` is the cost of HTTP and of the client process.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cluster::{Cluster, ClusterOptions};
-use ingest::line_protocol::Precision;
+use ingest::rows::Precision;
 use ingest::{Ingest, IngestOptions, WriteRequest};
 use model::Timestamp;
 use simulator::{DeviceKind, Fleet, FleetOptions};

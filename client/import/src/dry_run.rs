@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ingest::line_protocol::{LineLimits, ParseOptions, Parser, Precision};
+use ingest::rows::{LineLimits, ParseOptions, Parser, Precision};
 use ingest::{ArrowDecoder, Decoder, JsonDecoder, LineProtocolDecoder};
 use model::schema::{DEFAULT_ROUTING_TAG, NewColumn, TIME_COLUMN, validate_database_name};
 use model::{DatabaseId, DatabaseSchema, TableId, TableSchema, Timestamp};

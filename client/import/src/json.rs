@@ -6,8 +6,9 @@
 use std::collections::HashMap;
 use std::io::Read;
 
-use ingest::json::{FALLBACK_TIME_KEY, Role, Row, RowValue, Rows, SenmlTime, ValueKind};
+use ingest::formats::json::{Role, Row, RowValue, Rows, SenmlTime, ValueKind};
 use ingest::mapping::{Mapping, is_placeholder, is_plain_number};
+use ingest::rows::FALLBACK_TIME_KEY;
 use model::schema::TIME_COLUMN;
 use model::{ColumnType, Timestamp};
 

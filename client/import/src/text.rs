@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use ingest::line_protocol::BYTE_ORDER_MARK;
+use ingest::rows::BYTE_ORDER_MARK;
 
 /// Maximum number of bytes that are examined to detect the format.
 const MAX_HEAD_BYTES: u64 = 64 << 10;

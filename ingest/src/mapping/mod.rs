@@ -8,20 +8,18 @@
 //! | `time` | [`TimeParser`]: numbers, ISO 8601 and time zones |
 //! | `time_format` | [`TimeFormat`], a strftime pattern |
 //! | `repeated_hour` | [`RepeatedHour`] resolves the local times that occur twice in autumn |
-//! | `values` | placeholders, and numbers in text |
 
 mod repeated_hour;
 mod time;
 mod time_format;
 #[cfg(test)]
 mod time_tests;
-mod values;
 
 pub use self::repeated_hour::RepeatedHour;
 pub(crate) use self::time::scale_decimal;
 pub use self::time::{ParsedTime, TimeError, TimeParser, TimeZone};
 pub use self::time_format::TimeFormat;
-pub use self::values::{is_placeholder, is_plain_number};
+pub use crate::rows::text_values::{is_placeholder, is_plain_number};
 
 /// The names of the options, as [`Mapping::set`] takes them.
 pub const OPTION_NAMES: [&str; 6] = [

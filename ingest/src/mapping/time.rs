@@ -7,9 +7,9 @@ use model::Timestamp;
 use model::time::{CivilTime, Zone, ZoneNames, parse_iso};
 
 use super::{Mapping, TimeFormat};
-use crate::line_protocol::Precision;
-use crate::line_protocol::line_error::LineError;
-use crate::line_protocol::numbers::{parse_float, parse_integer};
+use crate::rows::Precision;
+use crate::rows::line_error::LineError;
+use crate::rows::numbers::{parse_float, parse_integer};
 
 /// The start of the year 2000.
 const EARLIEST_PLAUSIBLE: Timestamp = Timestamp(946_684_800 * 1_000_000_000);

@@ -5,7 +5,7 @@ use model::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::line_protocol::Precision;
+use crate::rows::Precision;
 
 const NOW: &str = "2026-12-31T12:00:00Z";
 const VIENNA: (&str, &str) = ("time_zone", "Europe/Vienna");

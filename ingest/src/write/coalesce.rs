@@ -27,7 +27,7 @@ use super::service::Ingest;
 use super::target::StaleRanges;
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
-use crate::line_protocol::{AcceptedBody, BodyInput, Decoder, ParsedBodies, Precision};
+use crate::rows::{AcceptedBody, BodyInput, Decoder, ParsedBodies, Precision};
 
 /// Maximum size of a body that is coalesced. A larger one amortizes its own shard writes.
 const MAX_COALESCED_BODY_BYTES: usize = 16 << 10;

@@ -90,7 +90,7 @@ mod tests {
     use cluster::ShardMap;
 
     use super::*;
-    use crate::line_protocol::Precision;
+    use crate::rows::Precision;
 
     const DATABASE: DatabaseId = DatabaseId(1);
 

@@ -40,9 +40,9 @@ pub use self::request::{BatchOptions, WriteRequest, WriteSummary};
 pub use self::service::{Ingest, IngestOptions};
 use self::target::WriteTarget;
 use crate::admission::AdmissionPermit;
-use crate::arrow_stream;
 use crate::error::Error;
-use crate::line_protocol::{Decoder, MAX_APPEND_BODY_BYTES, Precision};
+use crate::formats;
+use crate::rows::{Decoder, MAX_APPEND_BODY_BYTES, Precision};
 
 /// Delay after a body that was parsed but stored nothing.
 ///
@@ -135,7 +135,7 @@ impl Ingest {
         options: BatchOptions,
     ) -> Result<WriteSummary, Error> {
         self.ensure_not_draining()?;
-        let body = arrow_stream::encode(batch)?;
+        let body = formats::arrow::encode(batch)?;
         let bytes = body.len() as u64;
         let limit = self.max_body_bytes();
         if bytes > limit {

@@ -11,7 +11,7 @@ use super::request::WriteRequest;
 use super::service::Ingest;
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
-use crate::line_protocol::{Decoder, LineLimits, ParseOptions, ParsedBody, Precision};
+use crate::rows::{Decoder, LineLimits, ParseOptions, ParsedBody, Precision};
 
 /// Bodies larger than this are parsed on the blocking thread pool.
 const LARGE_BODY_BYTES: usize = 4 << 20;

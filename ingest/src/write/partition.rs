@@ -7,7 +7,7 @@ use cluster::ShardMap;
 use cluster::shard_map::ShardRange;
 use model::{DatabaseId, PointBatch, TableId, routing_hash};
 
-use crate::line_protocol::ParsedBatch;
+use crate::rows::ParsedBatch;
 
 /// The batches for one shard.
 #[derive(Clone, Debug, PartialEq)]

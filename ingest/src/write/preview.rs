@@ -9,7 +9,7 @@ use super::request::WriteRequest;
 use super::service::Ingest;
 use crate::admission::AdmissionPermit;
 use crate::error::Error;
-use crate::line_protocol::{ParseOptions, ParsedBody, Parser};
+use crate::rows::{ParseOptions, ParsedBody, Parser};
 
 /// The outcome that a write would have.
 #[derive(Debug)]

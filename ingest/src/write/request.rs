@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cluster::{Access, Permission};
 use model::Timestamp;
 
-use crate::line_protocol::{Decoder, ParsedBody, Precision, RejectedLine};
+use crate::rows::{Decoder, ParsedBody, Precision, RejectedLine};
 
 /// The parameters of a write, independent of the protocol that delivered it.
 #[derive(Clone, Copy, Debug)]

@@ -12,7 +12,7 @@ use super::request::{WriteRequest, WriteSummary};
 use super::service::Ingest;
 use super::target::WriteTarget;
 use crate::error::Error;
-use crate::line_protocol::ParsedBody;
+use crate::rows::ParsedBody;
 
 /// Maximum number of attempts to add columns. The request fails if concurrent changes to the same
 /// tables outlast them.

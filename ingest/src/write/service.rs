@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use cluster::{Clock, Cluster, ErasedDevices, ErasureListener};
 use model::{DatabaseId, Timestamp};
@@ -11,12 +12,12 @@ use super::coalesce::WriteCoalescer;
 use super::request::WriteSummary;
 use crate::admission::AdmissionController;
 use crate::error::Error;
-use crate::line_protocol::line_error::reported_text;
-use crate::line_protocol::pool::ParserPool;
-use crate::line_protocol::{RejectedLine, RejectionKind};
 use crate::metrics::Metrics;
 use crate::rejected_lines::{RejectedLineLog, RejectedLineRecord};
-use crate::timestamps::TimestampAllocator;
+use crate::rows::line_error::reported_text;
+use crate::rows::pool::ParserPool;
+use crate::rows::timestamps::TimestampAllocator;
+use crate::rows::{RejectedLine, RejectionKind};
 
 /// Configuration of the write path.
 #[derive(Clone)]

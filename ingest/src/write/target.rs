@@ -12,7 +12,7 @@ use super::partition::{RowFilter, ShardBatches, partition_by_shard};
 use super::request::{WriteRequest, WriteSummary};
 use super::service::Ingest;
 use crate::error::Error;
-use crate::line_protocol::ParsedBatch;
+use crate::rows::ParsedBatch;
 
 /// Maximum time to wait for the new shard map during a split.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -11,7 +11,7 @@ use governor::clock::{Clock, MonotonicClock};
 use governor::middleware::StateInformationMiddleware;
 use governor::state::{InMemoryState, NotKeyed};
 use governor::{Quota, RateLimiter};
-use ingest::line_protocol::MAX_APPEND_BODY_BYTES;
+use ingest::rows::MAX_APPEND_BODY_BYTES;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 

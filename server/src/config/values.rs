@@ -90,7 +90,7 @@ const MAX_SHARDS: u32 = 1024;
 const LINE_BYTES_LIMIT: u64 = 8 << 20;
 
 /// Upper limit for `max_body_bytes`: the largest input that the parser supports.
-const BODY_BYTES_LIMIT: u64 = ingest::line_protocol::MAX_BODY_BYTES as u64;
+const BODY_BYTES_LIMIT: u64 = ingest::rows::MAX_BODY_BYTES as u64;
 
 pub(super) fn parse_line_bytes(text: &str) -> Result<ByteCount, String> {
     parse_bytes_up_to(LINE_BYTES_LIMIT, "line size", text)

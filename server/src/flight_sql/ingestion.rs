@@ -13,7 +13,7 @@ use arrow::error::ArrowError;
 use arrow_flight::FlightData;
 use arrow_flight::sql::{CommandStatementIngest, TableExistsOption, TableNotExistOption};
 use futures::{StreamExt, stream};
-use ingest::arrow_stream::read_batch;
+use ingest::formats::arrow::read_batch;
 use query::client_session::{IfExists, LoadTarget};
 use query::options::row_input::{InputBatch, InputStream};
 use tonic::{Status, Streaming};

@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use ingest::WriteSummary;
-use ingest::line_protocol::{RejectedLine, RejectionKind};
+use ingest::rows::{RejectedLine, RejectionKind};
 use serde::Serialize;
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Reads HTTP request bodies through [`ingest::body`], and discards those that are rejected.
+//! Reads HTTP request bodies through [`ingest::admission::body`], and discards those that are rejected.
 
 use std::error::Error as StdError;
 use std::io;
@@ -12,7 +12,7 @@ use http_body_util::BodyExt;
 use hyper::body::Body as HttpBody;
 use ingest::Error;
 use ingest::admission::AdmissionController;
-use ingest::body::{self, ChunkSource, Encoding};
+use ingest::admission::body::{self, ChunkSource, Encoding};
 use model::text::{EXCERPT_BYTES, truncate};
 
 use super::api_error::ApiError;

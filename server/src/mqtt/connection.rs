@@ -421,8 +421,10 @@ impl Connection<'_> {
             if let Some(will) = will
                 && let Ok(mut writer) = client.message_writer()
             {
-                writer.base_timestamp =
-                    Some(ingest::timestamps::align_base(client.activity.latest(), 1));
+                writer.base_timestamp = Some(ingest::rows::timestamps::align_base(
+                    client.activity.latest(),
+                    1,
+                ));
                 will.store(&writer).await;
             }
             // A demoted connection can be evicted, which would lose the will.

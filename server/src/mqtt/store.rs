@@ -1,14 +1,15 @@
 //! Routes messages by their topic and writes them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use cluster::{Access, Permission};
 use futures::future::join_all;
-use ingest::line_protocol::{JoinedMessages, Precision, RejectionKind};
 use ingest::mapping::{Mapping, is_senml_content_type};
-use ingest::timestamps::MICROSECOND;
+use ingest::rows::timestamps::MICROSECOND;
+use ingest::rows::{JoinedMessages, Precision, RejectionKind};
 use ingest::{Decoder, JsonDecoder, LineProtocolDecoder, WriteRequest, WriteSummary};
 use model::schema::{DEFAULT_DATABASE, validate_database_name, validate_name};
 use model::text::truncate;

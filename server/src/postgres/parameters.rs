@@ -6,7 +6,7 @@ use arrow::datatypes::{DataType, IntervalUnit, TimeUnit};
 use arrow::temporal_conversions::timestamp_us_to_datetime;
 use arrow_pg::datatypes::into_pg_type;
 use bytes::{Buf, Bytes};
-use ingest::copy::binary_numeric;
+use ingest::formats::copy::binary_numeric;
 use pgwire::api::Type;
 use query::Parameter;
 use query::client_session::{Value, split_array};

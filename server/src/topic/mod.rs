@@ -8,8 +8,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use ingest::line_protocol::Precision;
 use ingest::mapping::Mapping;
+use ingest::rows::Precision;
 use model::schema::{TIME_COLUMN, validate_database_name, validate_name};
 
 pub use self::bodies::{Bodies, group_by_topic};

@@ -4,8 +4,8 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
-use ingest::framed::{Frame, FramedDecoder};
-use ingest::line_protocol::{LineLimits, ParseOptions, ParsedBody, Parser, Precision};
+use ingest::formats::framed::{Frame, FramedDecoder};
+use ingest::rows::{LineLimits, ParseOptions, ParsedBody, Parser, Precision};
 use ingest::{Error, JsonDecoder};
 use model::schema::DEFAULT_ROUTING_TAG;
 use model::{DatabaseId, DatabaseSchema, Timestamp};

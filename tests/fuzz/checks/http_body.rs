@@ -13,7 +13,7 @@ use flate2::read::MultiGzDecoder;
 use futures::executor::block_on;
 use ingest::Error;
 use ingest::admission::AdmissionController;
-use ingest::body::{Encoding, read};
+use ingest::admission::body::{Encoding, read};
 
 /// Admission capacity of the server; larger than any body limit used here.
 const ADMISSION_CAPACITY: u64 = 1 << 20;

@@ -5,10 +5,8 @@
 use std::sync::Arc;
 
 use ingest::JsonDecoder;
-use ingest::line_protocol::{
-    BYTE_ORDER_MARK, LineLimits, ParseOptions, ParsedBody, Parser, Precision,
-};
 use ingest::mapping::{is_placeholder, is_plain_number};
+use ingest::rows::{BYTE_ORDER_MARK, LineLimits, ParseOptions, ParsedBody, Parser, Precision};
 use model::schema::DEFAULT_ROUTING_TAG;
 use model::{DatabaseId, DatabaseSchema, TableSchema, Timestamp, Values};
 use serde_json::{Deserializer, Map, Value};

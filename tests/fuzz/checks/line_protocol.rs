@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use influxdb_line_protocol::{FieldValue, parse_lines};
-use ingest::line_protocol::{BodyInput, LineLimits, ParseOptions, ParsedBody, Parser, Precision};
+use ingest::rows::{BodyInput, LineLimits, ParseOptions, ParsedBody, Parser, Precision};
 use model::schema::NewColumn;
 use model::{DatabaseId, DatabaseSchema, PointBatch, TableId, TableSchema, Timestamp, Values};
 

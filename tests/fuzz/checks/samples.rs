@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use ingest::line_protocol::{LineLimits, ParseOptions, ParsedBody, Parser, Precision};
+use ingest::rows::{LineLimits, ParseOptions, ParsedBody, Parser, Precision};
 use ingest::{Decoder, Error, OtlpDecoder, RemoteWriteDecoder};
 use model::schema::DEFAULT_ROUTING_TAG;
 use model::{DatabaseId, DatabaseSchema, Timestamp, Values};

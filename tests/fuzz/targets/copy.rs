@@ -1,6 +1,6 @@
 #![no_main]
 
-use ingest::copy::{CopyDecoder, DataError, Format, Header, Options};
+use ingest::formats::copy::{CopyDecoder, DataError, Format, Header, Options};
 
 #[path = "../checks/copy.rs"]
 mod checks;

@@ -12,8 +12,8 @@ mod dates;
 mod tests;
 
 use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, Timelike, Weekday};
-use ingest::line_protocol::Precision;
 use ingest::mapping::{ParsedTime, RepeatedHour, TimeError, TimeParser, TimeZone};
+use ingest::rows::Precision;
 use model::Timestamp;
 use model::time::DAY;
 

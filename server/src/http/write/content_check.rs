@@ -1,7 +1,7 @@
 //! Rejects bodies that cannot be in the format of their route, by their headers or first bytes.
 
 use http::{HeaderMap, header};
-use ingest::line_protocol::BYTE_ORDER_MARK;
+use ingest::rows::BYTE_ORDER_MARK;
 use model::text::{EXCERPT_BYTES, truncate};
 
 use crate::http::api_error::ApiError;

@@ -26,8 +26,8 @@ use cluster::{Access, Permission};
 use http::{HeaderMap, Method, StatusCode, Version, header};
 use http_body_util::Full;
 use hyper::body::Body as HttpBody;
-use ingest::body::{self, Encoding};
-use ingest::line_protocol::MAX_APPEND_BODY_BYTES;
+use ingest::admission::body::{self, Encoding};
+use ingest::rows::MAX_APPEND_BODY_BYTES;
 use ingest::{
     Decoder, Ingest, LineProtocolDecoder, OtlpDecoder, RemoteWriteDecoder, WriteRequest,
     WriteSummary,

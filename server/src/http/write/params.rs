@@ -10,9 +10,9 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use http::HeaderMap;
-use ingest::framed::FramedDecoder;
-use ingest::line_protocol::Precision;
+use ingest::formats::framed::FramedDecoder;
 use ingest::mapping::{Mapping, OPTION_NAMES, is_senml_content_type};
+use ingest::rows::Precision;
 use ingest::{ArrowDecoder, Decoder, JsonDecoder};
 use model::policy::policy_database;
 use model::schema::{DEFAULT_DATABASE, TIME_COLUMN, validate_database_name, validate_name};

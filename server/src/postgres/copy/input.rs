@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use ingest::copy::{CopyDecoder, Options};
+use ingest::formats::copy::{CopyDecoder, Options};
 use model::{ErrorKind, Timestamp};
 use pgwire::messages::copy::CopyInResponse;
 use query::Error;

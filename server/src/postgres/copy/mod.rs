@@ -8,7 +8,7 @@
 mod input;
 mod output;
 
-use ingest::copy::{Format, OptionError, Options};
+use ingest::formats::copy::{Format, OptionError, Options};
 use query::client_session::{Bound, CopyStatement, PreparedStatement};
 
 pub(super) use self::input::{DataRequests, watch_client};

@@ -4,8 +4,8 @@
 //! rely on both.
 
 use bytes::{BufMut, BytesMut};
-use ingest::copy::{BINARY_SIGNATURE, Format, Header, Options};
-use ingest::line_protocol::BYTE_ORDER_MARK;
+use ingest::formats::copy::{BINARY_SIGNATURE, Format, Header, Options};
+use ingest::rows::BYTE_ORDER_MARK;
 use model::escape::is_padded;
 use pgwire::messages::copy::{CopyData, CopyDone, CopyOutResponse};
 use query::ResultStream;

@@ -6,7 +6,7 @@ use std::pin::pin;
 use futures::future::{join_all, try_join_all};
 use futures::poll;
 use ingest::WriteRequest;
-use ingest::line_protocol::Precision::{Auto, Minute, Second};
+use ingest::rows::Precision::{Auto, Minute, Second};
 use model::{SeriesKey, ShardId, routing_hash};
 
 use super::node::two_nodes::{TIMEOUT, TwoNodeCluster};

@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::str::FromStr;
 
-use ingest::line_protocol::Precision;
 use ingest::mapping::Mapping;
+use ingest::rows::Precision;
 use model::schema::{TIME_COLUMN, validate_database_name, validate_name};
 
 const MAX_TOPIC_BYTES: usize = 249;

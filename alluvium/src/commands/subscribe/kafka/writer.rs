@@ -1,4 +1,4 @@
-//! Writes fetched records as [framed](ingest::framed) bodies, in order within each partition.
+//! Writes fetched records as [framed](ingest::formats::framed) bodies, in order within each partition.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,9 +7,9 @@ use std::io;
 use bytes::Bytes;
 use client::{Error, RejectedLines};
 use http::StatusCode;
-use ingest::framed::Frame;
-use ingest::line_protocol::MAX_ORIGINAL_LINE_BYTES;
-use ingest::record_origin::RecordOrigin;
+use ingest::formats::framed::Frame;
+use ingest::rows::MAX_ORIGINAL_LINE_BYTES;
+use ingest::rows::record_origin::RecordOrigin;
 use kafka::{Batch, PartitionFetch};
 
 use super::route::Route;

@@ -18,19 +18,19 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::{DrainPermit, PreparedWrite, Sender};
 use axum::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
 use cluster::trace;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use ingest::Ingest;
-use ingest::body::buffer_capacity;
+use ingest::admission::body::buffer_capacity;
 use model::Timestamp;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 use tracing::Instrument;
 
 use self::header_cache::{HeaderTemplate, RequestLengths};
+use super::{DrainPermit, PreparedWrite, Sender};
 use crate::auth::verifier::Credential;
 use crate::http::dispatch::{is_sampled, log_completion, request_span};
 use crate::http::error::{dialect_for_uri, error_response_in_dialect, write_common_headers};

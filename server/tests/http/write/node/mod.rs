@@ -4,11 +4,12 @@
 pub(crate) mod two_nodes;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use arrow::util::pretty::pretty_format_batches;
 use cluster::{Clock, Cluster, ClusterOptions};
-use ingest::line_protocol::Precision;
+use ingest::rows::Precision;
 use ingest::{Ingest, IngestOptions, WriteRequest, WriteSummary};
 use model::Timestamp;
 use prometheus_client::registry::Registry;

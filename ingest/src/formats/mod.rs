@@ -1,0 +1,16 @@
+//! The wire formats. Each passes the records of a body to [`rows`](crate::rows).
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `line_protocol` | the line protocols of InfluxDB and QuestDB |
+//! | [`json`], [`arrow`] | JSON and SenML; Arrow IPC streams |
+//! | [`samples`] | Prometheus remote write and OTLP metrics |
+//! | [`copy`] | the data of PostgreSQL's `COPY`, which becomes Arrow batches |
+//! | [`framed`] | the records of a log such as Kafka |
+
+pub mod arrow;
+pub mod copy;
+pub mod framed;
+pub mod json;
+mod line_protocol;
+pub mod samples;

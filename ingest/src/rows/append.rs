@@ -1,0 +1,218 @@
+//! The rules for a sender that has only the permission `append` (decision 0058).
+//!
+//! It changes no schema, and a device writes only its own rows. Every row is checked against the
+//! sender of its own body, because coalesced bodies share the parser and its cached series.
+
+use cluster::Access;
+use hashbrown::{HashMap, HashSet};
+use model::schema::{Alteration, sql_name};
+use model::{ColumnType, TableSchema};
+
+use super::conflicts::Resolution;
+use super::line_error::{LineError, RejectionKind};
+use super::record::{Record, Span, Value};
+use super::{FALLBACK_TIME_KEY, ParseOptions, Parser};
+use crate::error::Error;
+
+/// Maximum size in bytes of the decoded body of such a sender.
+pub const MAX_APPEND_BODY_BYTES: u64 = 1 << 20;
+/// Maximum number of cells (16 MiB) of such a body. A dense one needs far fewer.
+pub(super) const MAX_APPEND_CELLS: usize = 1 << 21;
+/// Length in bytes beyond which an error lists no further columns.
+const MAX_LISTED_BYTES: usize = 1_000;
+
+impl Parser {
+    /// Returns whether `appender` may write to a cached series of a cached table.
+    #[inline(never)]
+    pub(crate) fn may_append(&mut self, appender: &Access, series: usize, table: usize) -> bool {
+        let key = self.series.key(series);
+        let is_own =
+            (appender.device()).is_none_or(|token| key.starts_with(token.key_prefix.as_bytes()));
+        is_own && appender.may_append_to(&self.tables.get(table).schema.name)
+    }
+
+    /// Fails the body once its strings exceed the size limit. One that occurs once in a message can be
+    /// stored in each of its rows.
+    #[inline(never)]
+    pub(super) fn limit_appended_text(&mut self) {
+        for (_, value) in &self.record.fields {
+            if let Value::Str(text) = value {
+                self.appended_text_bytes += text.bytes() as u64;
+            }
+        }
+        if self.appended_text_bytes > MAX_APPEND_BODY_BYTES {
+            self.body_error.get_or_insert(Error::AppendTooLarge);
+        }
+    }
+
+    /// Checks the table and the device of the current record, before any error can show the schema.
+    #[inline(never)]
+    pub(super) fn check_append_target(
+        &self,
+        appender: &Access,
+        source: &str,
+        options: &ParseOptions<'_>,
+    ) -> Result<(), LineError> {
+        let text = |span: Span| self.record.text(source, span);
+        let name = text(self.record.table);
+        if !appender.may_append_to(name) {
+            let error = appender.refuse(&format!(
+                "write to table '{name:.255}': see the tables in 'alluvium issuer list'"
+            ));
+            return Err(LineError::limit(error.to_string()));
+        }
+        let found = options
+            .schema
+            .and_then(|database| Some((database, database.tables.get(name)?)));
+        let Some((database, table)) = found else {
+            return Err(needs_schema_change(format!(
+                "table '{name:.255}' not found, and the permission append cannot create it: run CREATE TABLE"
+            )));
+        };
+        let Some(token) = appender.device() else {
+            return Ok(());
+        };
+
+        let tag = &*database.routing_tag;
+        let has_own_tag = (self.record.tags.iter())
+            .any(|&(name, value)| text(name) == tag && text(value) == token.device);
+        // A payload that names another device than its topic has that id as a field.
+        let names_other_device = self
+            .record
+            .fields
+            .iter()
+            .any(|&(name, _)| text(name) == tag)
+            && table.column(&format!("{tag}_field")).is_none();
+        if has_own_tag && !names_other_device {
+            Ok(())
+        } else {
+            Err(wrong_device(
+                appender,
+                &format!("write the rows of another device: set the tag {tag} to the token's sub"),
+            ))
+        }
+    }
+}
+
+/// Returns the error for a row that is not of the device `appender`.
+pub(super) fn wrong_device(appender: &Access, action: &str) -> LineError {
+    LineError {
+        kind: RejectionKind::WrongDevice,
+        reason: appender.refuse(action).to_string(),
+        depends_on_schema: false,
+    }
+}
+
+fn needs_schema_change(reason: String) -> LineError {
+    LineError {
+        depends_on_schema: true,
+        ..LineError::limit(reason)
+    }
+}
+
+/// Removes the fields of `record` for which `resolution` would change `table`, and returns the error
+/// that names them, if there are any.
+///
+/// # Errors
+///
+/// Rejects the record if it has typed fields or nothing else to store, or if it has an unknown tag,
+/// without which it could overwrite another row.
+pub(super) fn omit_unknown_fields(
+    record: &mut Record,
+    source: &str,
+    table: &TableSchema,
+    resolution: &Resolution,
+) -> Result<Option<LineError>, LineError> {
+    let changes = required_changes(resolution);
+    if changes.is_empty() {
+        return Ok(None);
+    }
+
+    let unknown: HashSet<&str> = changes.iter().map(|change| change.column).collect();
+    let renames: HashMap<usize, &str> = (resolution.renames.iter())
+        .map(|(index, name)| (*index, name.as_str()))
+        .collect();
+    let mut known = Vec::new();
+    for (index, field) in (record.tags.len()..).zip(&record.fields) {
+        let stored_name = renames
+            .get(&index)
+            .copied()
+            .unwrap_or(record.text(source, field.0));
+        if !unknown.contains(stored_name) {
+            known.push(*field);
+        }
+    }
+
+    let reason = describe(&table.name, &changes);
+    let has_unknown_tag = resolution
+        .new_columns
+        .iter()
+        .any(|column| column.field.is_none());
+    if !record.is_untyped || has_unknown_tag || known.is_empty() {
+        return Err(needs_schema_change(reason));
+    }
+    record.fields = known;
+    Ok(Some(LineError {
+        kind: RejectionKind::OmittedFields,
+        ..needs_schema_change(format!("field left out: {reason}"))
+    }))
+}
+
+/// A change that a column needs before it takes a value.
+struct RequiredChange<'a> {
+    column: &'a str,
+    /// The action of `ALTER TABLE` that makes the change, if there is one.
+    action: Option<String>,
+}
+
+fn required_changes(resolution: &Resolution) -> Vec<RequiredChange<'_>> {
+    let additions = resolution.new_columns.iter().map(|column| {
+        let sql_type = column.field.map_or("TAG", ColumnType::sql_name);
+        RequiredChange {
+            column: &column.name,
+            action: Some(format!("ADD COLUMN {} {sql_type}", sql_name(&column.name))),
+        }
+    });
+    let alterations = resolution
+        .alterations
+        .iter()
+        .filter_map(|(column, alteration)| {
+            let action = match alteration {
+                Alteration::WidenToFloat => {
+                    Some(format!("ALTER COLUMN {} TYPE DOUBLE", sql_name(column)))
+                }
+                Alteration::RecordLargeValue(_) => None,
+                // These only change how InfluxQL reads the column.
+                Alteration::RecordGeneratedName | Alteration::RecordClearing => return None,
+            };
+            Some(RequiredChange { column, action })
+        });
+    additions.chain(alterations).collect()
+}
+
+/// Names the columns of `changes`, and the remedy for the first.
+fn describe(table: &str, changes: &[RequiredChange<'_>]) -> String {
+    let first = &changes[0];
+    let mut names = format!("'{}'", first.column);
+    for (index, change) in changes.iter().enumerate().skip(1) {
+        if names.len() > MAX_LISTED_BYTES {
+            names += &format!(" and {} more", changes.len() - index);
+            break;
+        }
+        names += &format!(", '{}'", change.column);
+    }
+    if changes
+        .iter()
+        .any(|change| change.column == FALLBACK_TIME_KEY)
+    {
+        names += " (in JSON, timestamp is the time only between 2000 and tomorrow, and no longer for \
+                  any device once it is a column)";
+    }
+
+    let remedy = match &first.action {
+        _ if first.column == FALLBACK_TIME_KEY => "check the device's clock".to_owned(),
+        Some(action) => format!("run ALTER TABLE {} {action}", sql_name(table)),
+        None => "write the column's first integer beyond 2^53 with the permission write".to_owned(),
+    };
+    format!("the permission append cannot change table '{table}' for {names}; {remedy}")
+}

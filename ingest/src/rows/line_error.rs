@@ -1,0 +1,129 @@
+//! Errors for individual lines.
+
+use model::schema::{MAX_NAME_BYTES, SchemaError};
+
+/// Maximum number of bytes of a rejected line that are reported.
+pub const MAX_ORIGINAL_LINE_BYTES: usize = 1_024;
+
+/// A line that was rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RejectedLine {
+    /// The 1-based line number, counting newlines inside strings. For JSON and Arrow, the number of
+    /// the record.
+    pub line_number: usize,
+    /// The text of the line, truncated to [`MAX_ORIGINAL_LINE_BYTES`] bytes, with invalid UTF-8
+    /// replaced.
+    pub original_line: String,
+    /// A one-sentence description of the error.
+    pub reason: String,
+    /// The error category.
+    pub kind: RejectionKind,
+}
+
+/// The category of a line error. It selects the wording of the error response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RejectionKind {
+    /// The line or record is malformed.
+    Parse,
+    /// A column already exists with a different kind or type.
+    TypeConflict,
+    /// A limit was exceeded.
+    Limit,
+    /// The point is older than the retention cutoff.
+    Retention,
+    /// The sender is a device, and the row is not its own.
+    WrongDevice,
+    /// The row is valid without some of its fields, for which the sender may not change the schema.
+    OmittedFields,
+}
+
+/// The reason why a line is rejected.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
+pub struct LineError {
+    pub(crate) kind: RejectionKind,
+    pub(crate) reason: String,
+    /// Whether a newer schema might accept the line.
+    pub(super) depends_on_schema: bool,
+}
+
+impl LineError {
+    pub(crate) fn limit(reason: String) -> LineError {
+        LineError {
+            kind: RejectionKind::Limit,
+            reason,
+            depends_on_schema: false,
+        }
+    }
+
+    pub(crate) fn record_too_long(limit: usize) -> LineError {
+        LineError::limit(format!(
+            "record is longer than {limit} bytes (setting max_line_bytes)"
+        ))
+    }
+
+    /// Returns an error that only a database with `strict_schema` has.
+    pub(crate) fn strict(reason: String) -> LineError {
+        LineError {
+            depends_on_schema: true,
+            ..LineError::parse(reason)
+        }
+    }
+
+    pub(crate) fn parse(reason: String) -> LineError {
+        LineError {
+            kind: RejectionKind::Parse,
+            reason,
+            depends_on_schema: false,
+        }
+    }
+}
+
+impl From<SchemaError> for LineError {
+    fn from(error: SchemaError) -> LineError {
+        let kind = match error {
+            SchemaError::Conflict { .. } | SchemaError::CannotAlter { .. } => {
+                RejectionKind::TypeConflict
+            }
+            SchemaError::TooManyColumns { .. }
+            | SchemaError::TooManyTables { .. }
+            | SchemaError::TooManyDatabases { .. }
+            | SchemaError::TooManyDroppedObjects { .. }
+            | SchemaError::SchemaTooLarge { .. } => RejectionKind::Limit,
+            SchemaError::InvalidName { .. }
+            | SchemaError::InvalidView { .. }
+            | SchemaError::CannotUndo { .. }
+            | SchemaError::HasView { .. } => RejectionKind::Parse,
+        };
+        LineError {
+            kind,
+            reason: error.to_string(),
+            depends_on_schema: kind != RejectionKind::Parse,
+        }
+    }
+}
+
+/// Validates a table or column name.
+pub(super) fn validate_name(object_kind: &str, name: &str) -> Result<(), LineError> {
+    model::schema::validate_name(object_kind, name).map_err(|error| {
+        let kind = if name.len() > MAX_NAME_BYTES {
+            RejectionKind::Limit
+        } else {
+            RejectionKind::Parse
+        };
+        LineError {
+            kind,
+            reason: error.to_string(),
+            depends_on_schema: false,
+        }
+    })
+}
+
+/// Returns `raw` as it is reported: truncated, and with invalid UTF-8 replaced.
+pub(crate) fn reported_text(raw: &[u8]) -> String {
+    let mut len = raw.len().min(MAX_ORIGINAL_LINE_BYTES);
+    while len < raw.len() && len > 0 && raw[len] & 0xc0 == 0x80 {
+        len -= 1;
+    }
+    String::from_utf8_lossy(&raw[..len]).into_owned()
+}

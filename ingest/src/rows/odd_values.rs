@@ -1,0 +1,156 @@
+//! The rules for fields of a format without types, such as JSON, that do not match their columns.
+//! One odd value never costs the others: it is absent, converted, or stored under another name.
+//!
+//! The rules are specified in `docs/reference/json.md`.
+
+use hashbrown::HashSet;
+use model::schema::{MAX_NAME_BYTES, TIME_COLUMN};
+use model::{Column, ColumnKind, ColumnType, TableSchema};
+
+use super::conflicts::ConflictRules;
+use super::record::{Record, Value};
+use super::text_values::{is_placeholder, is_plain_number};
+
+const STRING_SUFFIX: &str = "_string";
+
+impl ConflictRules {
+    /// Changes the fields of `record` so that none conflicts with `table`. With `strict_schema`, it
+    /// only reads the text for new columns.
+    pub(super) fn adapt_odd_values(
+        self,
+        record: &mut Record,
+        source: &str,
+        table: Option<&TableSchema>,
+    ) {
+        let mut fields = std::mem::take(&mut record.fields);
+        let mut renames = Vec::new();
+        let mut kept = 0;
+        let before = fields.len();
+        let tags = record.tags.iter().map(|tag| record.text(source, tag.0));
+        let tags: HashSet<&str> = tags.collect();
+        let target = Target {
+            rules: self,
+            table,
+            tags: &tags,
+        };
+
+        fields.retain_mut(|(name, value)| {
+            let text = match *value {
+                Value::Str(span) => Some(record.text(source, span)),
+                _ => None,
+            };
+            let Some((generated, adapted)) = target.place(record.text(source, *name), *value, text)
+            else {
+                return false;
+            };
+            *value = adapted;
+            renames.extend(generated.map(|generated| (kept, generated)));
+            kept += 1;
+            true
+        });
+
+        if !renames.is_empty() {
+            let names = fields.iter().map(|field| record.text(source, field.0));
+            let names: HashSet<&str> = names.collect();
+            for (index, generated) in &mut renames {
+                target.avoid_names(generated, fields[*index].1, &names);
+            }
+        }
+        drop(tags);
+
+        for (index, generated) in renames {
+            fields[index].0 = record.copy(&generated);
+        }
+        record.absent_values += before - fields.len();
+        record.fields = fields;
+    }
+
+    fn can_store(self, column: &Column, value: Value) -> bool {
+        let ColumnKind::Field(kind) = column.kind else {
+            return false;
+        };
+        self.convert(value, kind).is_some()
+            || (column.can_widen() && value.kind() == ColumnType::F64)
+    }
+}
+
+/// The columns that the fields of a record must fit.
+struct Target<'a> {
+    rules: ConflictRules,
+    table: Option<&'a TableSchema>,
+    /// The tags of the record.
+    tags: &'a HashSet<&'a str>,
+}
+
+impl Target<'_> {
+    /// Returns the value to store for the field `name`, and its name if that is another one.
+    /// Returns `None` if it is absent. `text` is the contents of a string.
+    fn place(
+        &self,
+        name: &str,
+        value: Value,
+        text: Option<&str>,
+    ) -> Option<(Option<String>, Value)> {
+        let is_strict = self.rules.is_strict;
+        let mut generated = (self.is_reserved(name) && !is_strict).then(|| format!("{name}_field"));
+        let name = generated.as_deref().unwrap_or(name);
+        let column = self.column(name);
+
+        let is_numeric = |kind: ColumnType| kind == ColumnType::F64 || kind.is_integer();
+        let value = match (text, column.map(|column| column.kind)) {
+            (Some(_), None) if name.ends_with(STRING_SUFFIX) => value,
+            (Some(text), None) if is_placeholder(text) => return None,
+            (Some(text), None) if is_plain_number(text) => parse_text(text).unwrap_or(value),
+            (Some(text), Some(ColumnKind::Field(kind))) if is_numeric(kind) && !is_strict => {
+                if is_placeholder(text) {
+                    return None;
+                }
+                parse_text(text).unwrap_or(value)
+            }
+            _ => value,
+        };
+
+        if !is_strict && column.is_some_and(|column| !self.rules.can_store(column, value)) {
+            generated = Some(format!("{name}{}", suffix_of(value)));
+        }
+        Some((generated, value))
+    }
+
+    /// Extends a generated name until neither the record nor the table uses it for something else.
+    fn avoid_names(&self, generated: &mut String, value: Value, names: &HashSet<&str>) {
+        let is_taken = |name: &str| {
+            let column = self.column(name);
+            names.contains(name)
+                || self.tags.contains(name)
+                || column.is_some_and(|column| !self.rules.can_store(column, value))
+        };
+        while generated.len() <= MAX_NAME_BYTES && is_taken(generated) {
+            generated.push_str(suffix_of(value));
+        }
+    }
+
+    /// Returns whether `name` is the time or a tag.
+    fn is_reserved(&self, name: &str) -> bool {
+        match self.column(name) {
+            Some(column) => matches!(column.kind, ColumnKind::Tag { .. }),
+            None => name == TIME_COLUMN || self.tags.contains(name),
+        }
+    }
+
+    fn column(&self, name: &str) -> Option<&Column> {
+        self.table?.column(name)
+    }
+}
+
+fn parse_text(text: &str) -> Option<Value> {
+    let text = text.trim_ascii();
+    Value::parse_number(text.strip_prefix('+').unwrap_or(text), true)
+}
+
+fn suffix_of(value: Value) -> &'static str {
+    match value {
+        Value::Str(_) => STRING_SUFFIX,
+        Value::Bool(_) => "_boolean",
+        Value::F64(_) | Value::I64(_) | Value::U64(_) => "_float",
+    }
+}
