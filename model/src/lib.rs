@@ -22,6 +22,7 @@
 //! | [`escape`] | Escaping for programs that write line protocol |
 //! | [`keyed_hash`](mod@keyed_hash) | Flooding-resistant hash for in-memory hash tables |
 //! | [`prefetch`](mod@prefetch) | Software prefetch for batched hash table lookups |
+//! | [`log_limiter`] | A rate limit for log lines |
 //! | [`error`] | [`ErrorKind`] and [`DecodeError`] |
 
 pub mod batch;
@@ -33,6 +34,7 @@ pub mod error;
 pub mod escape;
 pub mod ids;
 pub mod keyed_hash;
+pub mod log_limiter;
 pub mod point;
 pub mod policy;
 pub mod prefetch;

@@ -19,7 +19,6 @@
 //! | [`admin`] | cluster status and the planning of admin operations |
 //! | [`auth`] | access tokens, independent of the protocol |
 //! | [`config`] | settings from flags, environment, file and defaults |
-//! | [`topic`] | MQTT topic templates and the batching of messages |
 //! | [`telemetry`] | logging, `/metrics` and OTLP trace export |
 //! | [`net`] | connection limits and timeouts, TLS, and the runtime for client connections |
 //! | [`os`] | allocator, file descriptor limits and host resources |
@@ -46,4 +45,3 @@ mod postgres;
 mod result_cast;
 mod scheduler;
 pub mod telemetry;
-pub mod topic;

@@ -5,6 +5,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
+//! | [`topic`] | MQTT topic templates and the batching of messages |
 //! | `time` | [`TimeParser`]: numbers, ISO 8601 and time zones |
 //! | `time_format` | [`TimeFormat`], a strftime pattern |
 //! | `repeated_hour` | [`RepeatedHour`] resolves the local times that occur twice in autumn |
@@ -14,6 +15,7 @@ mod time;
 mod time_format;
 #[cfg(test)]
 mod time_tests;
+pub mod topic;
 
 pub use self::repeated_hour::RepeatedHour;
 pub(crate) use self::time::scale_decimal;

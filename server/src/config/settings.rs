@@ -11,9 +11,8 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use clap::Args;
-use cluster::ClusterVersion;
-use cluster::ObjectStoreUrl;
-use cluster::Roles;
+use cluster::{ClusterVersion, ObjectStoreUrl, Roles};
+use ingest::mapping::topic::TemplateList;
 
 use super::alert_target::{AlertTarget, TargetList};
 use super::memory::{default_memory_bytes, parse_memory_bytes};
@@ -24,7 +23,6 @@ use super::values::{
 };
 use crate::os::host;
 use crate::telemetry::LogFormat;
-use crate::topic::TemplateList;
 
 /// Settings of a node.
 #[derive(Args, Clone, Debug)]

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use axum::response::Response;
 use http::{HeaderValue, StatusCode, header};
 use ingest::Error;
+use model::log_limiter::LogLimiter;
 use model::schema::SchemaError;
 use model::text::{EXCERPT_BYTES, truncate};
 use model::{ErrorKind, ShardId};
@@ -15,7 +16,6 @@ use super::dialect::Dialect;
 use super::error_body::request_error_response;
 use super::request_id::RequestId;
 use crate::auth::quota::QuotaError;
-use crate::telemetry::log_limiter::LogLimiter;
 
 /// Rate limiter for warnings. It is global, like the log itself.
 static WARNING_LIMITER: LogLimiter = LogLimiter::new(Duration::from_secs(1));

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
+use model::log_limiter::LogLimiter;
 use model::text::truncate;
 
 use super::codec::MqttError;
-use crate::telemetry::log_limiter::LogLimiter;
 
 /// Maximum number of bytes of a topic or client id that are quoted.
 pub(super) const MAX_QUOTED_BYTES: usize = 200;

@@ -32,6 +32,7 @@ use std::sync::atomic::AtomicU64;
 
 use cluster::Cluster;
 use ingest::Ingest;
+use ingest::mapping::topic::TopicTemplate;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -44,7 +45,6 @@ use crate::net::accept::{Shutdown, accept_connections};
 use crate::net::slots::ConnectionSlots;
 use crate::net::tls::ReloadableTls;
 use crate::net::tls_handshake::HandshakeLimiter;
-use crate::topic::TopicTemplate;
 
 /// Metrics of the MQTT port.
 #[derive(Clone, Default)]

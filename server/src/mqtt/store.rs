@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use cluster::{Access, Permission};
 use futures::future::join_all;
+use ingest::mapping::topic::{Bodies, group_by_topic, wrap_bare_value};
 use ingest::mapping::{Mapping, is_senml_content_type};
 use ingest::rows::timestamps::MICROSECOND;
 use ingest::rows::{JoinedMessages, Precision, RejectionKind};
@@ -19,7 +20,6 @@ use super::MqttOptions;
 use super::codec::{MqttError, Publish, Reason};
 use super::log::{self, MAX_QUOTED_BYTES};
 use super::overload::{Backoff, retryable_error};
-use crate::topic::{Bodies, group_by_topic, wrap_bare_value};
 
 /// The result of writing one message.
 #[derive(Clone)]

@@ -5,7 +5,6 @@
 //! scrape.
 
 pub(crate) mod ingest_history;
-pub mod log_limiter;
 pub mod otlp;
 pub(crate) mod shard_metrics;
 

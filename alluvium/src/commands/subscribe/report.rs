@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use server::telemetry::log_limiter::LogLimiter;
+use model::log_limiter::LogLimiter;
 
 /// The window of the limiters for lines that can recur at a high rate.
 pub(crate) const LOG_WINDOW: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use client::RejectedLines;
 use kafka::{Event, KafkaUrl, PartitionFetch};
-use server::telemetry::log_limiter::LogLimiter;
+use model::log_limiter::LogLimiter;
 
 use crate::commands::subscribe::report::{LOG_WINDOW, Reporter};
 

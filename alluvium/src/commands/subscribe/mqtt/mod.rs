@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use anyhow::bail;
 use client::{CertificateProblem, MqttUrl, root_cause};
+use ingest::mapping::topic::TopicTemplate;
+use model::log_limiter::LogLimiter;
 use rumqttc::{
     AsyncClient, ConnectReturnCode, ConnectionError, Event, EventLoop, MqttOptions, Packet,
     Publish, QoS, SubscribeFilter, SubscribeReasonCode, TlsConfiguration, Transport,
 };
-use server::telemetry::log_limiter::LogLimiter;
-use server::topic::TopicTemplate;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use self::writer::Writer;

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use client::{Error, ErrorResponse, RejectedLines};
 use futures::{StreamExt, TryStreamExt};
+use ingest::mapping::topic::{Bodies, TopicTemplate, group_by_topic, wrap_bare_value};
 use rumqttc::Publish;
-use server::topic::{Bodies, TopicTemplate, group_by_topic, wrap_bare_value};
 
 use super::REJECTION_LIMITER;
 use crate::commands::subscribe::destination::{Destination, JSON_PATH};

@@ -8,11 +8,11 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use ingest::mapping::Mapping;
-use ingest::rows::Precision;
 use model::schema::{TIME_COLUMN, validate_database_name, validate_name};
 
 pub use self::bodies::{Bodies, group_by_topic};
+use crate::mapping::Mapping;
+use crate::rows::Precision;
 
 /// A rule such as `tele/{device_id}/SENSOR=home.tasmota`: a topic pattern, a database and a table.
 /// A query string may follow, with the options of a [`Mapping`] and `precision`.
