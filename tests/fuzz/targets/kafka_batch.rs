@@ -2,7 +2,7 @@
 
 // Including the decoder avoids an instrumented build of Kafka's messages.
 #[allow(dead_code)]
-#[path = "../../../client/kafka/src/batch.rs"]
+#[path = "../../../alluvium/subscribe/src/kafka/protocol/batch.rs"]
 mod batch;
 
 #[path = "../checks/kafka_batch.rs"]

@@ -7,12 +7,12 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use client::{Client, Error, read_body};
 use http::Method;
-use kafka::{PartitionFetch, Position};
 use model::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::protocol::{PartitionFetch, Position};
 use super::route::Route;
-use crate::commands::subscribe::destination::{Destination, JSON_PATH};
+use crate::destination::{Destination, JSON_PATH};
 
 const TABLE: &str = "kafka_offsets";
 const COLUMNS: &str = "topic TAG, partition_id TAG, target TAG, cluster_id TAG, next_offset BIGINT, \

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use client::{Client, Error, Retrier, RetryEvent, WriteRequest};
 
-use super::report::Reporter;
+use crate::report::Reporter;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 

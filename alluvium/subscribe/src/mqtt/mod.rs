@@ -20,9 +20,9 @@ use rumqttc::{
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 use self::writer::Writer;
-use super::destination::Destination;
-use super::error::BrokerError;
-use super::report::{LOG_WINDOW, Reporter};
+use crate::destination::Destination;
+use crate::error::BrokerError;
+use crate::report::{LOG_WINDOW, Reporter};
 
 /// The largest packet that MQTT can encode. A message that the client refused to read would be
 /// delivered again for ever, whereas one that the server rejects is acknowledged.

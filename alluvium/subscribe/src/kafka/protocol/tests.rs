@@ -1,9 +1,9 @@
 //! Replays the fuzzing corpus, which has log segments of a real broker. The tests against a running
 //! broker are in `tests/python/clients/test_kafka.py`.
 
-use crate::batch;
+use super::batch;
 
-#[path = "../../../tests/fuzz/checks/kafka_batch.rs"]
+#[path = "../../../../../tests/fuzz/checks/kafka_batch.rs"]
 mod checks;
 
 #[test]

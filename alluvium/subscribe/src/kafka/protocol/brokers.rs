@@ -12,9 +12,9 @@ use kafka_protocol::messages::{
     BrokerId, FetchRequest, ListOffsetsRequest, MetadataRequest, MetadataResponse, TopicName,
 };
 
-use crate::connection::{Connection, Request};
-use crate::error::{Error, check_code};
-use crate::options::{KafkaUrl, Security};
+use super::connection::{Connection, Request};
+use super::error::{Error, check_code};
+use super::options::{KafkaUrl, Security};
 
 /// The newest versions that are used. Metadata and fetches have topic ids in them.
 const METADATA_VERSION: i16 = 12;

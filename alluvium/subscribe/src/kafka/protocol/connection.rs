@@ -17,8 +17,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::error::Error;
-use crate::options::{Sasl, Security};
+use super::error::Error;
+use super::options::{Sasl, Security};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time without progress. A large response may take longer as a whole.

@@ -10,11 +10,11 @@ use http::StatusCode;
 use ingest::formats::framed::Frame;
 use ingest::rows::MAX_ORIGINAL_LINE_BYTES;
 use ingest::rows::record_origin::RecordOrigin;
-use kafka::{Batch, PartitionFetch};
 
+use super::protocol::{Batch, PartitionFetch};
 use super::route::Route;
 use super::status::Status;
-use crate::commands::subscribe::destination::{Destination, JSON_PATH};
+use crate::destination::{Destination, JSON_PATH};
 
 /// A body is sent once it has this size.
 const BODY_BYTES: usize = 1 << 20;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use client::RejectedLines;
-use kafka::{Event, KafkaUrl, PartitionFetch};
 use model::log_limiter::LogLimiter;
 
-use crate::commands::subscribe::report::{LOG_WINDOW, Reporter};
+use super::protocol::{Event, KafkaUrl, PartitionFetch};
+use crate::report::{LOG_WINDOW, Reporter};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -8,7 +8,7 @@ use ingest::mapping::topic::{Bodies, TopicTemplate, group_by_topic, wrap_bare_va
 use rumqttc::Publish;
 
 use super::REJECTION_LIMITER;
-use crate::commands::subscribe::destination::{Destination, JSON_PATH};
+use crate::destination::{Destination, JSON_PATH};
 
 /// Maximum number of topics that are written at the same time.
 const MAX_CONCURRENT_REQUESTS: usize = 64;

@@ -10,10 +10,10 @@ use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use kafka_protocol::messages::{BrokerId, TopicName};
 
-use crate::batch::{AbortedTransaction, Batch, split_batches};
-use crate::brokers::Brokers;
-use crate::error::{Error, check_code};
-use crate::options::PartitionSet;
+use super::batch::{AbortedTransaction, Batch, split_batches};
+use super::brokers::Brokers;
+use super::error::{Error, check_code};
+use super::options::PartitionSet;
 
 const METADATA_MAX_AGE: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);

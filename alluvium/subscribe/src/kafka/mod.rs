@@ -4,6 +4,7 @@
 //! fetched. After a crash the last round is repeated, which writes the same rows again.
 
 mod offsets;
+pub mod protocol;
 mod route;
 mod status;
 mod writer;
@@ -12,15 +13,15 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
-use kafka::{Brokers, Consumer, Event, KafkaUrl, PartitionSet, Security};
 use model::Timestamp;
 
 use self::offsets::OffsetTable;
+use self::protocol::{Brokers, Consumer, Event, KafkaUrl, PartitionSet, Security};
 pub use self::route::Route;
 use self::status::Status;
 use self::writer::Writer;
-use super::destination::Destination;
-use super::error::BrokerError;
+use crate::destination::Destination;
+use crate::error::BrokerError;
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
@@ -91,12 +92,12 @@ async fn copy_topic(
 }
 
 /// Adds the topic to a permanent error.
-fn explain(route: &Route, error: &kafka::Error) -> anyhow::Error {
+fn explain(route: &Route, error: &protocol::Error) -> anyhow::Error {
     let reason = format!("could not read topic '{}': {error}", route.topic);
     match error {
-        kafka::Error::Connection { .. } => BrokerError::Certificate(reason).into(),
-        kafka::Error::Authentication(_) => BrokerError::Authentication(reason).into(),
-        kafka::Error::Unreadable { .. } => anyhow!(
+        protocol::Error::Connection { .. } => BrokerError::Certificate(reason).into(),
+        protocol::Error::Authentication(_) => BrokerError::Authentication(reason).into(),
+        protocol::Error::Unreadable { .. } => anyhow!(
             "{reason}\n  hint: to skip it, raise next_offset and clear leader_epoch in the table \
              kafka_offsets"
         ),

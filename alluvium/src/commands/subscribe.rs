@@ -7,13 +7,12 @@ use std::sync::Arc;
 
 use clap::Args;
 use client::MqttUrl;
-use kafka::{KafkaUrl, PartitionSet, Sasl, Security};
 use model::Timestamp;
+use subscribe::kafka::protocol::{KafkaUrl, PartitionSet, Sasl, Security};
+use subscribe::kafka::{self, KafkaSource, Route};
+use subscribe::mqtt::{self, MqttSource};
+use subscribe::{BrokerError, Destination};
 
-use super::destination::Destination;
-use super::error::BrokerError;
-use super::kafka::{KafkaSource, Route};
-use super::mqtt::MqttSource;
 use crate::commands::connection::ConnectionArgs;
 use crate::commands::{ShutdownSignals, now_ns, print_line, random_run_id};
 use crate::exit::ExitError;
@@ -75,12 +74,8 @@ pub(crate) async fn run(args: SubscribeArgs) -> anyhow::Result<()> {
     let destination = Destination::new(args.server.client()?, random_run_id(), print_status);
     let subscribe = async {
         match &args.broker {
-            Broker::Mqtt(url) => {
-                super::mqtt::subscribe(&args.mqtt_source(url)?, &destination).await
-            }
-            Broker::Kafka(url) => {
-                super::kafka::subscribe(&args.kafka_source(url)?, &destination).await
-            }
+            Broker::Mqtt(url) => mqtt::subscribe(&args.mqtt_source(url)?, &destination).await,
+            Broker::Kafka(url) => kafka::subscribe(&args.kafka_source(url)?, &destination).await,
         }
     };
 

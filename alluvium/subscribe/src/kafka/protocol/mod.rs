@@ -1,7 +1,7 @@
 //! A Kafka consumer without groups, for `alluvium subscribe` (decision 0061).
 //!
 //! It reads committed records only, and leaves the storage of its positions to the caller. The
-//! `kafka-protocol` crate encodes the messages. This crate knows nothing about tables.
+//! `kafka-protocol` crate encodes the messages. This module knows nothing about tables.
 //!
 //! | Module | Responsibility |
 //! |---|---|
