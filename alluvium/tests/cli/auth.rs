@@ -1332,7 +1332,7 @@ fn log_names_the_kind_of_rejected_request() {
             "--admin-token",
             ROOT,
             "--log",
-            "server::http::api_error=debug",
+            "server::http::errors::api_error=debug",
         ],
     );
 

@@ -397,7 +397,7 @@ fn query_without_traceparent_has_one_trace_id_in_logs_and_spans() {
         let rpc = format!("127.0.0.1:{}", free_port());
         let log = [
             "--log",
-            "info,server::http::dispatch=debug,cluster::trace=debug",
+            "info,server::http::connection::dispatch=debug,cluster::trace=debug",
         ];
 
         let start = |name: &str, rpc_listen: &str, extra_args: &[&str]| {

@@ -10,7 +10,7 @@ use ingest::admission::AdmissionController;
 use model::Timestamp;
 use query::Engine;
 
-use super::auth::Authenticator;
+use super::access::auth::Authenticator;
 use super::metrics::HttpMetrics;
 use super::request_id::RequestIdGenerator;
 use crate::config::OriginList;
@@ -38,7 +38,7 @@ pub struct HttpServices {
 }
 
 /// State of the probe, InfluxQL and database handlers.
-pub(super) struct ApiState {
+pub(crate) struct ApiState {
     pub(super) ingest: Arc<Ingest>,
     pub(super) engine: Arc<Engine>,
     pub(super) cluster: Arc<Cluster>,

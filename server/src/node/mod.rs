@@ -37,7 +37,8 @@ use self::ports::OptionalPort;
 use self::services::ClientEndpoint;
 use crate::auth::tokens::{self, LocalToken};
 use crate::config::{LoadedConfig, MemoryBudgets, Settings};
-use crate::http::{RequestIdGenerator, startup_responder};
+use crate::http::RequestIdGenerator;
+use crate::http::connection::startup_responder;
 use crate::os::fd_limit::{self, ConnectionBudget};
 use crate::peer::PeerListener;
 

@@ -30,7 +30,9 @@ use crate::os::host;
 use crate::peer::PeerListener;
 use crate::postgres::{self, PostgresMetrics, PostgresOptions};
 use crate::scheduler::{self, TaskMetrics};
-use crate::telemetry::{self, ingest_history::IngestHistory, shard_metrics::ShardMetrics};
+use crate::telemetry;
+use crate::telemetry::ingest_history::IngestHistory;
+use crate::telemetry::shard_metrics::ShardMetrics;
 
 /// Bound client socket with its connection, TLS and authentication settings.
 pub(super) struct ClientEndpoint {
@@ -187,7 +189,7 @@ pub(super) fn start_services(
         endpoint.local_tokens.clone(),
         registry,
         endpoint.advertised_http.clone(),
-        crate::http::console::router(
+        crate::http::api::console::router(
             settings.map_tile_url.0.as_ref(),
             settings.map_attribution.0.as_deref(),
         ),

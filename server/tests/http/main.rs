@@ -28,5 +28,5 @@ fn start_engine(cluster: &Arc<Cluster>, dir: &Path, clock: Clock) -> Arc<Engine>
 
 /// Returns the SQL endpoints for a client that may do everything.
 fn sql_router(engine: Arc<Engine>) -> axum::Router {
-    server::http::sql::router(engine).layer(axum::Extension(Access::UNRESTRICTED))
+    server::http::api::query::sql::router(engine).layer(axum::Extension(Access::UNRESTRICTED))
 }

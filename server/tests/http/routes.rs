@@ -40,7 +40,7 @@ async fn every_route_has_an_access_rule() {
         Vec::new(),
         server::telemetry::registry(),
         String::new(),
-        server::http::console::router(None, None),
+        server::http::api::console::router(None, None),
     );
 
     let debug_output = format!("{router:?}");

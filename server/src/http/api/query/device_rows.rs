@@ -1,0 +1,338 @@
+//! `GET /api/v1/devices/{id}/{table}`: the rows or bucket averages of one device, without SQL.
+//!
+//! The statement is built from names in the schema, numbers and one bound parameter, so no text of
+//! the client is parsed as SQL. A result that exceeds a limit is refused, never shortened.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::rejection::{PathRejection, QueryRejection};
+use axum::extract::{Extension, Path, Query, Request, State};
+use axum::response::Response;
+use axum::routing::get;
+use cluster::{Access, AuthorizationError, Permission};
+use http::{HeaderValue, StatusCode, header};
+use ingest::mapping::{Mapping, TimeParser};
+use ingest::rows::Precision;
+use model::schema::DEFAULT_DATABASE;
+use model::text::quote_identifier;
+use model::time::{SECOND, Units, parse_duration};
+use model::{Column, ColumnKind, ColumnType, TableSchema, Timestamp};
+use query::{AccessMode, Engine, Format, Parameter, ResultStream, RunOptions};
+use serde::Deserialize;
+
+use super::sql::{HandlerError, RequestError};
+use crate::auth::quota::DeviceQuota;
+use crate::http::errors::error_body::json_response;
+use crate::http::errors::responses::status_for_forbidden;
+use crate::http::request::access_of;
+use crate::http::request_id::RequestId;
+use crate::http::routes::DEVICE_PATH_PREFIX;
+
+/// Maximum number of rows in a response.
+const MAX_ROWS: usize = 10_000;
+/// Maximum size of a response in bytes.
+const MAX_BYTES: usize = 8 << 20;
+/// Number of rows that are encoded between two checks of the size.
+const SLICE_ROWS: usize = 16;
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Builds the router.
+pub(crate) fn router(engine: Arc<Engine>) -> Router {
+    Router::new()
+        .route(
+            &format!("{DEVICE_PATH_PREFIX}{{device}}/{{table}}"),
+            get(handle_read),
+        )
+        .with_state(engine)
+}
+
+#[derive(Deserialize)]
+struct Target {
+    device: String,
+    table: String,
+}
+
+/// The query string. An empty value counts as absent. A misspelled name would widen the result, so it
+/// is an error.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Params {
+    /// The credentials of InfluxDB 1, which authentication has read.
+    #[serde(rename = "u")]
+    _user: String,
+    #[serde(rename = "p")]
+    _password: String,
+    db: String,
+    from: String,
+    to: String,
+    fields: String,
+    every: String,
+}
+
+async fn handle_read(
+    State(engine): State<Arc<Engine>>,
+    Extension(id): Extension<RequestId>,
+    target: Result<Path<Target>, PathRejection>,
+    params: Result<Query<Params>, QueryRejection>,
+    request: Request,
+) -> Response {
+    let access = access_of(&request);
+    let quota = request.extensions().get::<Arc<DeviceQuota>>().cloned();
+    let operation = async {
+        let Path(target) = target.map_err(|error| bad_request(error.body_text()))?;
+        let Query(params) = params.map_err(|error| bad_request(error.body_text()))?;
+        let _turn = match &quota {
+            Some(quota) => Some(quota.start_read().await),
+            None => None,
+        };
+        read(&engine, &access, target, &params).await
+    };
+
+    match operation.await {
+        Ok(json) => {
+            let mut response = json_response(StatusCode::OK, json);
+            response
+                .headers_mut()
+                .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+            response
+        }
+        Err(error) => error.into_response(id.as_str()),
+    }
+}
+
+async fn read(
+    engine: &Engine,
+    access: &Access,
+    target: Target,
+    params: &Params,
+) -> Result<Vec<u8>, HandlerError> {
+    let database = match params.db.as_str() {
+        "" => access.only_database().map_or(DEFAULT_DATABASE, |name| name),
+        name => name,
+    };
+    let earliest = authorize(access, database, &target)
+        .map_err(|error| RequestError(status_for_forbidden(&error), error.to_string()))?;
+
+    // An acknowledged write may have added the table or a column through another node.
+    engine
+        .cluster()
+        .metadata()
+        .refresh()
+        .await
+        .map_err(query::Error::from)?;
+    let catalog = engine.cluster().catalog();
+    let found = catalog.database(database).and_then(|schema| {
+        let table = schema.tables.get(target.table.as_str())?;
+        Some((table, table.column(&schema.routing_tag)?))
+    });
+    let found = found.filter(|(table, _)| !table.is_attribute_table);
+    let Some((table, routing_tag)) = found else {
+        let message = format!(
+            "table '{:.255}' not found among the tables of devices in database '{database:.255}'",
+            target.table
+        );
+        return Err(RequestError(StatusCode::NOT_FOUND, message).into());
+    };
+
+    let sql = build_statement(
+        table,
+        routing_tag,
+        params,
+        earliest,
+        (engine.options().clock)(),
+    )?;
+    let options = RunOptions {
+        access: match access.device() {
+            Some(token) => Access::internal(
+                &format!("issuer {}", token.issuer),
+                database,
+                &[Permission::Read],
+            ),
+            None => access.clone(),
+        },
+        access_mode: AccessMode::ReadOnly,
+        parameters: [("device".to_owned(), Parameter::Text(target.device))].into(),
+        timeout: Some(TIMEOUT),
+        ..RunOptions::default()
+    };
+    encode(engine.run(database, &sql, options).await?).await
+}
+
+/// Checks that the client may read `target`. Returns the time from which it may, if there is one.
+fn authorize(
+    access: &Access,
+    database: &str,
+    target: &Target,
+) -> Result<Option<Timestamp>, AuthorizationError> {
+    let Some(token) = access.device() else {
+        return access
+            .check(Permission::Read, Some(database))
+            .map(|()| None);
+    };
+
+    if !access.allows(Permission::Append, Some(database)) {
+        access.check(Permission::Read, Some(database))?;
+    }
+    if token.device != target.device {
+        Err(access.refuse("read another device"))
+    } else if !access.may_append_to(&target.table) {
+        Err(access.refuse("read a table that its issuer does not list"))
+    } else if token.read_from.is_none_or(|time| time.0 == i64::MAX) {
+        Err(access.refuse("read without the claim read_from, in Unix seconds"))
+    } else {
+        Ok(token.read_from)
+    }
+}
+
+/// Returns the query for the device `$device`, which reads no row before `earliest`.
+fn build_statement(
+    table: &TableSchema,
+    routing_tag: &Column,
+    params: &Params,
+    earliest: Option<Timestamp>,
+    now: Timestamp,
+) -> Result<String, RequestError> {
+    let width_ns = parse_width(&params.every)?;
+    let tags: Vec<String> = table
+        .tags()
+        .iter()
+        .map(|tag| quote_identifier(&tag.name))
+        .collect();
+    let tags = tags.join(", ");
+    let fields = select_fields(table, &params.fields, width_ns.is_some())?;
+
+    let mut conditions = vec![format!("{} = $device", quote_identifier(&routing_tag.name))];
+    let from = parse_time("from", &params.from, now)?.max(earliest);
+    let to = parse_time("to", &params.to, now)?;
+    conditions
+        .extend(from.map(|time| format!("time >= to_timestamp_nanos({})", time.0.max(-i64::MAX))));
+    conditions.extend(to.map(|time| format!("time < to_timestamp_nanos({})", time.0)));
+    if !params.fields.is_empty() {
+        let present: Vec<String> = fields
+            .iter()
+            .map(|field| format!("{field} IS NOT NULL"))
+            .collect();
+        conditions.push(format!("({})", present.join(" OR ")));
+    }
+
+    let rows = format!(
+        "FROM {} WHERE {}",
+        quote_identifier(&table.name),
+        conditions.join(" AND ")
+    );
+    let select = match width_ns {
+        None => format!("time, {tags}, {} {rows}", fields.join(", ")),
+        Some(width_ns) => {
+            let averages: Vec<String> = fields
+                .iter()
+                .map(|field| format!("avg({field}) AS {field}"))
+                .collect();
+            format!(
+                "time_bucket(INTERVAL '{} seconds', time) AS time, {tags}, {} {rows} GROUP BY 1, {tags}",
+                width_ns / SECOND,
+                averages.join(", ")
+            )
+        }
+    };
+    Ok(format!(
+        "SELECT {select} ORDER BY 1, {tags} LIMIT {}",
+        MAX_ROWS + 1
+    ))
+}
+
+/// Returns the quoted names of the fields in `list`, or of all if it is empty.
+fn select_fields(
+    table: &TableSchema,
+    list: &str,
+    is_averaged: bool,
+) -> Result<Vec<String>, RequestError> {
+    let is_usable = |column: &&Column| match column.kind {
+        ColumnKind::Field(kind) => !is_averaged || kind.is_integer() || kind == ColumnType::F64,
+        ColumnKind::Tag { .. } => false,
+    };
+    let kind = if is_averaged {
+        "numeric field"
+    } else {
+        "field"
+    };
+
+    let mut fields = Vec::new();
+    for name in list.split(',').filter(|name| !name.is_empty()) {
+        let column = table.column(name).filter(is_usable).ok_or_else(|| {
+            bad_request(format!(
+                "table '{}' has no {kind} '{name:.255}': remove it from fields",
+                table.name
+            ))
+        })?;
+        if !fields.contains(&column) {
+            fields.push(column);
+        }
+    }
+    if fields.is_empty() {
+        fields.extend(table.fields().filter(is_usable));
+    }
+
+    if fields.is_empty() {
+        return Err(bad_request(format!(
+            "table '{}' has no {kind}: omit every",
+            table.name
+        )));
+    }
+    Ok(fields
+        .iter()
+        .map(|field| quote_identifier(&field.name))
+        .collect())
+}
+
+/// Parses `every` into nanoseconds.
+fn parse_width(text: &str) -> Result<Option<i64>, RequestError> {
+    match parse_duration(text, Units::Fixed) {
+        _ if text.is_empty() => Ok(None),
+        Ok(nanos) if nanos > 0 && nanos % SECOND == 0 => Ok(Some(nanos)),
+        _ => Err(bad_request(format!(
+            "invalid every '{text:.64}': use whole seconds, such as 30s, 5m, 1h or 1d"
+        ))),
+    }
+}
+
+fn parse_time(name: &str, text: &str, now: Timestamp) -> Result<Option<Timestamp>, RequestError> {
+    match TimeParser::new(&Mapping::default(), Precision::Auto, now).parse(text) {
+        _ if text.is_empty() => Ok(None),
+        Ok(time) => Ok(Some(time.earliest())),
+        Err(_) => Err(bad_request(format!(
+            "invalid {name} '{text:.64}': use a Unix time or RFC 3339, with + written as %2B"
+        ))),
+    }
+}
+
+/// Returns the rows as a JSON array.
+async fn encode(mut results: ResultStream) -> Result<Vec<u8>, HandlerError> {
+    let mut encoder = Format::Json.encoder(results.schema())?;
+    let mut json = Vec::new();
+    let mut rows = 0;
+
+    while let Some(batch) = results.next().await.transpose()? {
+        rows += batch.num_rows();
+        for start in (0..batch.num_rows()).step_by(SLICE_ROWS) {
+            let slice = batch.slice(start, SLICE_ROWS.min(batch.num_rows() - start));
+            json.extend(encoder.encode_batch(&slice)?);
+            if rows > MAX_ROWS || json.len() > MAX_BYTES {
+                return Err(bad_request(format!(
+                    "result too large: the limit is {MAX_ROWS} rows and {MAX_BYTES} bytes; narrow \
+                     from and to, or request averages with a longer every"
+                ))
+                .into());
+            }
+            tokio::task::consume_budget().await;
+        }
+    }
+
+    json.extend(encoder.finish()?);
+    Ok(json)
+}
+
+fn bad_request(message: String) -> RequestError {
+    RequestError(StatusCode::BAD_REQUEST, message)
+}

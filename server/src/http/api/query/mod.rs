@@ -1,0 +1,7 @@
+//! The endpoints that read: SQL, InfluxQL, a device's own rows, live rows (`tail`) and Flight (`grpc`).
+
+pub(crate) mod device_rows;
+pub(crate) mod grpc;
+pub(crate) mod influxql;
+pub mod sql;
+pub(crate) mod tail;

@@ -1,0 +1,443 @@
+//! Parses the path and query string of a write request into its dialect, database, format and
+//! precision.
+//!
+//! The path determines the dialect, except on `/write`, where InfluxDB 1 clients always send `db`
+//! and QuestDB clients never do. Empty parameters count as absent. Unknown ones are ignored,
+//! because clients send many that do not apply here (`org`, `consistency`, `no_sync`). Parameters
+//! are never read from the body.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use http::HeaderMap;
+use ingest::formats::framed::FramedDecoder;
+use ingest::mapping::{Mapping, OPTION_NAMES, is_senml_content_type};
+use ingest::rows::Precision;
+use ingest::{ArrowDecoder, Decoder, JsonDecoder};
+use model::policy::policy_database;
+use model::schema::{DEFAULT_DATABASE, TIME_COLUMN, validate_database_name, validate_name};
+
+use crate::http::errors::api_error::ApiError;
+use crate::http::errors::dialect::{ARROW_PATH, Dialect, JSON_PATH};
+use crate::http::request::check_encoding;
+
+/// The validated parameters of a write request.
+#[derive(Clone, Debug)]
+pub(super) struct WriteParams<'a> {
+    /// The write API that the client uses.
+    pub(super) dialect: Dialect,
+    /// The target database, which may not exist.
+    pub(super) database: Cow<'a, str>,
+    /// The format of the body; `None` if the dialect determines it.
+    pub(super) records: Option<Records>,
+    /// The unit of timestamps.
+    pub(super) precision: Precision,
+    /// Whether valid lines are stored when others are rejected.
+    pub(super) accept_partial: bool,
+    /// Whether the response lists the rows, and nothing is stored.
+    pub(super) is_dry_run: bool,
+    /// Whether the body has rows of attribute tables, instead of points.
+    pub(super) has_attribute_rows: bool,
+}
+
+/// The decoder of a format other than plain line protocol.
+#[derive(Clone, Debug)]
+pub(super) enum Records {
+    Framed(Arc<FramedDecoder>),
+    Json(Arc<JsonDecoder>),
+    Arrow(Arc<ArrowDecoder>),
+}
+
+impl Records {
+    /// Returns the decoder for a body with the header `Content-Type: content_type`.
+    pub(super) fn decoder(&self, content_type: &str) -> Arc<dyn Decoder> {
+        match self {
+            Records::Framed(decoder) => decoder.clone(),
+            Records::Json(decoder) if is_senml_content_type(content_type) => {
+                let mut decoder = JsonDecoder::clone(decoder);
+                decoder.mapping.is_senml = true;
+                Arc::new(decoder)
+            }
+            Records::Json(decoder) => decoder.clone(),
+            Records::Arrow(decoder) => decoder.clone(),
+        }
+    }
+}
+
+/// The header that names the database of metrics, as it does in Flight.
+const DATABASE_HEADER: &str = "database";
+
+const PRECISION_HINT: &str =
+    "use ns, us, ms, s, m, h, nanosecond, microsecond, millisecond, second or auto";
+
+impl<'a> WriteParams<'a> {
+    /// Parses the URL and the headers of a `POST`. Returns `None` if `path` is not a write
+    /// endpoint. An error is paired with the dialect in which to report it.
+    pub(crate) fn parse(
+        path: &str,
+        query: &'a str,
+        headers: &HeaderMap,
+    ) -> Option<Result<WriteParams<'a>, (Dialect, ApiError)>> {
+        let dialect = Dialect::detect(path, query)?;
+        if let Err(error) = check_encoding(query.as_bytes()) {
+            return Some(Err((dialect, error)));
+        }
+
+        let mut raw = RawWriteParams::default();
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            // A bare `dry_run` must not count as absent, because the body would be stored.
+            if value.is_empty() && name != "dry_run" {
+                continue;
+            }
+            match &*name {
+                "db" if dialect != Dialect::InfluxV2 => raw.database = Some(value),
+                "bucket" if dialect == Dialect::InfluxV2 => raw.database = Some(value),
+                "rp" if path == "/write" => raw.retention_policy = Some(value),
+                "precision" => raw.precision = Some(value),
+                "table" => raw.table = Some(value),
+                "tag" => raw.constant_tags.push(value),
+                "framed" if dialect == Dialect::InfluxV3 => raw.framed = Some(value),
+                "key_tag" if dialect == Dialect::InfluxV3 => raw.key_tag = Some(value),
+                "dry_run" => raw.dry_run = Some(value),
+                "attributes" if !dialect.is_metrics() => raw.attributes = Some(value),
+                "accept_partial" if dialect == Dialect::InfluxV3 => {
+                    raw.accept_partial = Some(value)
+                }
+                _ if matches!(path, JSON_PATH | ARROW_PATH) => raw.others.push((name, value)),
+                _ => {}
+            }
+        }
+
+        // Some exporters drop the query string of their endpoint.
+        if dialect.is_metrics()
+            && raw.database.is_none()
+            && let Some(name) = headers.get(DATABASE_HEADER)
+        {
+            let Ok(name) = str::from_utf8(name.as_bytes()) else {
+                let name = String::from_utf8_lossy(name.as_bytes());
+                let error = ApiError::invalid_parameter(DATABASE_HEADER, &name, "use UTF-8");
+                return Some(Err((dialect, error)));
+            };
+            raw.database = Some(name.to_owned().into());
+        }
+
+        Some(
+            raw.validate(path, dialect)
+                .map_err(|error| (dialect, error)),
+        )
+    }
+}
+
+#[derive(Default)]
+struct RawWriteParams<'a> {
+    database: Option<Cow<'a, str>>,
+    retention_policy: Option<Cow<'a, str>>,
+    precision: Option<Cow<'a, str>>,
+    accept_partial: Option<Cow<'a, str>>,
+    table: Option<Cow<'a, str>>,
+    dry_run: Option<Cow<'a, str>>,
+    attributes: Option<Cow<'a, str>>,
+    framed: Option<Cow<'a, str>>,
+    key_tag: Option<Cow<'a, str>>,
+    /// Each is `NAME=VALUE`.
+    constant_tags: Vec<Cow<'a, str>>,
+    /// The parameters that may be mapping options, as (name, value).
+    others: Vec<(Cow<'a, str>, Cow<'a, str>)>,
+}
+
+impl<'a> RawWriteParams<'a> {
+    /// Returns the decoder for an endpoint whose records do not name their table and tags.
+    fn records(&self, path: &str) -> Result<Option<Records>, ApiError> {
+        if !matches!(path, JSON_PATH | ARROW_PATH) {
+            return Ok(None);
+        }
+
+        let table = self.table.as_deref().unwrap_or_default().to_owned();
+        if validate_name("table", &table).is_err() {
+            let hint =
+                "name the table for the records, in 1 to 255 bytes without control characters";
+            return Err(ApiError::invalid_parameter("table", &table, hint));
+        }
+
+        let mut constant_tags = Vec::new();
+        for tag in &self.constant_tags {
+            let pair = tag.split_once('=').filter(|_| path == JSON_PATH);
+            let (name, value) = pair.ok_or_else(|| {
+                ApiError::invalid_parameter("tag", tag, "use NAME=VALUE, with JSON only")
+            })?;
+            constant_tags.push((name.to_owned(), value.to_owned()));
+        }
+
+        let mapping = self.mapping(path)?;
+        Ok(Some(if path == JSON_PATH {
+            Records::Json(Arc::new(JsonDecoder {
+                table,
+                mapping,
+                constant_tags,
+            }))
+        } else {
+            Records::Arrow(Arc::new(ArrowDecoder {
+                table,
+                tag_columns: mapping.tags,
+                time_column: mapping.time_key.unwrap_or_else(|| TIME_COLUMN.to_owned()),
+                first_field: None,
+            }))
+        }))
+    }
+
+    /// Applies `framed` and `key_tag` to the format of the route.
+    fn frame(&self, records: Option<Records>) -> Result<Option<Records>, ApiError> {
+        let is_framed = parse_flag("framed", self.framed.as_deref(), false)?;
+        let decoder = match (records, self.key_tag.as_deref()) {
+            (records, None) if !is_framed => return Ok(records),
+            (None, None) => FramedDecoder::LineProtocol,
+            (Some(Records::Json(decoder)), key_tag) if is_framed => FramedDecoder::Json {
+                decoder,
+                key_tag: key_tag.map(str::to_owned),
+            },
+            (_, Some(tag)) => {
+                let hint = "it applies only to framed JSON";
+                return Err(ApiError::invalid_parameter("key_tag", tag, hint));
+            }
+            (_, None) => {
+                let hint = "it applies only to line protocol and JSON";
+                return Err(ApiError::invalid_parameter("framed", "true", hint));
+            }
+        };
+        Ok(Some(Records::Framed(Arc::new(decoder))))
+    }
+
+    fn mapping(&self, path: &str) -> Result<Mapping, ApiError> {
+        let mut mapping = Mapping::default();
+        for (name, value) in &self.others {
+            let Some(option) = option_meant_by(name) else {
+                continue;
+            };
+            let result = if option != name {
+                Err(format!("the parameter is called '{option}', not '{name}'"))
+            } else if path != JSON_PATH && !matches!(option, "tags" | "time_key") {
+                Err("it applies only to JSON".to_owned())
+            } else {
+                mapping.set(option, value)
+            };
+            result.map_err(|hint| ApiError::invalid_parameter(option, value, hint))?;
+        }
+        Ok(mapping)
+    }
+
+    fn validate(self, path: &str, dialect: Dialect) -> Result<WriteParams<'a>, ApiError> {
+        let records = self.records(path)?;
+        let is_dry_run = match self
+            .dry_run
+            .as_deref()
+            .map(|value| (value, parse_bool(value)))
+        {
+            None | Some((_, Some(false))) => false,
+            Some((_, Some(true))) if records.is_some() => true,
+            Some((value, _)) => {
+                let hint = "use true or false, with JSON or Arrow only";
+                return Err(ApiError::invalid_parameter("dry_run", value, hint));
+            }
+        };
+
+        let records = self.frame(records)?;
+        let precision = match self.precision.as_deref() {
+            None if dialect == Dialect::InfluxV3 => Precision::Auto,
+            None => Precision::Nanosecond,
+            Some(name) => Precision::from_name(name)
+                .ok_or_else(|| ApiError::invalid_parameter("precision", name, PRECISION_HINT))?,
+        };
+        let accept_partial = parse_flag("accept_partial", self.accept_partial.as_deref(), true)?;
+        let has_attribute_rows = parse_flag("attributes", self.attributes.as_deref(), false)?;
+
+        let mut database = self.database.unwrap_or(Cow::Borrowed(DEFAULT_DATABASE));
+        if let Some(policy) = self.retention_policy.filter(|policy| !policy.is_empty()) {
+            database = policy_database(&database, &policy).into();
+        }
+        validate_database_name(&database).map_err(ApiError::InvalidDatabaseName)?;
+
+        Ok(WriteParams {
+            dialect,
+            database,
+            records,
+            precision,
+            accept_partial,
+            is_dry_run,
+            has_attribute_rows,
+        })
+    }
+}
+
+fn parse_flag(name: &'static str, value: Option<&str>, default: bool) -> Result<bool, ApiError> {
+    value.map_or(Ok(default), |value| {
+        parse_bool(value)
+            .ok_or_else(|| ApiError::invalid_parameter(name, value, "use true or false"))
+    })
+}
+
+/// Returns the mapping option that `name` is, or is a misspelling of. Ignoring `timezone` like the
+/// parameters that webhooks add would store wrong times.
+fn option_meant_by(name: &str) -> Option<&'static str> {
+    let letters = |text: &str| text.replace(['_', '-'], "").to_ascii_lowercase();
+    match letters(name).as_str() {
+        "tz" => Some("time_zone"),
+        "timecolumn" => Some("time_key"),
+        "dryrun" => Some("dry_run"),
+        name => OPTION_NAMES
+            .into_iter()
+            .find(|option| letters(option) == name),
+    }
+}
+
+fn parse_bool(value: &str) -> Option<bool> {
+    match value {
+        "true" | "True" | "TRUE" | "t" | "1" => Some(true),
+        "false" | "False" | "FALSE" | "f" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse<'a>(path: &str, query: &'a str) -> WriteParams<'a> {
+        WriteParams::parse(path, query, &HeaderMap::new())
+            .expect("an endpoint")
+            .expect("good parameters")
+    }
+
+    fn parse_error(path: &str, query: &str) -> String {
+        WriteParams::parse(path, query, &HeaderMap::new())
+            .expect("an endpoint")
+            .expect_err("bad parameters")
+            .1
+            .to_string()
+    }
+
+    #[test]
+    fn path_and_db_parameter_determine_the_dialect() {
+        for (path, query, dialect) in [
+            ("/write", "db=x", Dialect::InfluxV1),
+            ("/write", "db=", Dialect::InfluxV1),
+            ("/write", "", Dialect::QuestDb),
+            ("/write", "precision=n", Dialect::QuestDb),
+            ("/api/v2/write", "db=x", Dialect::InfluxV2),
+            ("/api/v3/write_lp", "", Dialect::InfluxV3),
+        ] {
+            assert_eq!(parse(path, query).dialect, dialect, "{path}?{query}");
+        }
+        assert!(WriteParams::parse("/api/v3/write", "db=x", &HeaderMap::new()).is_none());
+    }
+
+    #[test]
+    fn empty_parameters_count_as_absent() {
+        let request = parse("/write", "db=&rp=&precision=&consistency=&u=&p=");
+        assert_eq!(
+            (
+                request.dialect,
+                &*request.database,
+                request.precision,
+                request.accept_partial
+            ),
+            (Dialect::InfluxV1, "default", Precision::Nanosecond, true)
+        );
+        assert_eq!(
+            parse("/api/v2/write", "org=&bucket=&precision=").database,
+            "default"
+        );
+        assert_eq!(
+            parse(
+                "/api/v3/write_lp",
+                "db=&precision=&accept_partial=&no_sync="
+            )
+            .precision,
+            Precision::Auto
+        );
+    }
+
+    #[test]
+    fn each_endpoint_has_its_own_name_for_the_database() {
+        assert_eq!(
+            parse("/api/v2/write", "org=o&bucket=home%20office").database,
+            "home office"
+        );
+        assert_eq!(
+            parse("/api/v3/write_lp", "db=fleet&bucket=x").database,
+            "fleet"
+        );
+        assert_eq!(parse("/write", "db=fleet").database, "fleet");
+    }
+
+    #[test]
+    fn retention_policy_qualifies_the_database() {
+        for (path, query, database) in [
+            ("/write", "rp=&db=d", "d"),
+            ("/write", "db=d&rp=autogen", "d/autogen"),
+            ("/write", "rp=two_weeks&db=d", "d/two_weeks"),
+            ("/write", "rp=two_weeks&db=d/day", "d/two_weeks"),
+            ("/api/v2/write", "bucket=d/autogen", "d/autogen"),
+            ("/api/v3/write_lp", "db=d/autogen", "d/autogen"),
+        ] {
+            assert_eq!(parse(path, query).database, database, "{query}");
+        }
+    }
+
+    #[test]
+    fn invalid_percent_encoding_is_rejected() {
+        for query in [
+            "db=%ff",
+            "db=%fe",
+            "db=%zz",
+            "db=%",
+            "db=%4",
+            "precision=s&db=a%c3",
+            "&rp=%ff&db=d",
+            "d%62=%zz",
+        ] {
+            let error = parse_error("/write", query);
+            assert!(
+                error.contains("use percent-encoded UTF-8"),
+                "{query}: {error}"
+            );
+        }
+        assert_eq!(
+            parse_error("/api/v2/write", "bucket=%zz"),
+            "invalid value '%zz' for parameter 'bucket': use percent-encoded UTF-8, with a \
+             literal % as %25"
+        );
+        assert_eq!(parse("/write", "db=%25zz").database, "%zz");
+        assert_eq!(parse("/write", "db=a+b%20c%C3%BC").database, "a b c\u{fc}");
+        // Passwords are not validated.
+        assert_eq!(parse("/write", "db=d&u=any&p=100%").database, "d");
+    }
+
+    #[test]
+    fn invalid_values_are_named_in_the_error() {
+        assert_eq!(
+            parse_error("/write", "db=d&precision=d"),
+            "invalid value 'd' for parameter 'precision': use ns, us, ms, s, m, h, nanosecond, \
+             microsecond, millisecond, second or auto"
+        );
+        assert_eq!(
+            parse_error("/api/v3/write_lp", "accept_partial=maybe"),
+            "invalid value 'maybe' for parameter 'accept_partial': use true or false"
+        );
+        assert_eq!(
+            parse_error("/write", "db=system"),
+            "database name 'system' is reserved"
+        );
+        assert_eq!(
+            parse_error("/write", "db=a%00b"),
+            "database name 'a\0b' has a control character"
+        );
+        let long = "x".repeat(256);
+        assert_eq!(
+            parse_error("/api/v2/write", &format!("bucket={long}")),
+            format!(
+                "database name '{}' is longer than 255 bytes (limit max_name_bytes, fixed)",
+                "x".repeat(64)
+            )
+        );
+    }
+}
