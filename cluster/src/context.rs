@@ -23,7 +23,7 @@ use crate::disk_history::DiskHistories;
 use crate::health::Health;
 use crate::metrics::Metrics;
 use crate::node_info::NodeInfo;
-use crate::raft::group::{GroupId, GroupMember};
+use crate::raft::types::{GroupId, GroupMember};
 use crate::rpc::{PeerClient, Timeouts};
 
 /// Resources shared by all Raft groups of this node.

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use model::{Catalog, Epoch, LogIndex, NodeId, TableId};
 use openraft::async_runtime::WatchReceiver;
-use storage::CatchUpResult;
-use storage::Shard;
 use storage::log_entry::{ApplyOutcome, Entry};
+use storage::{CatchUpResult, Shard};
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::time::Instant;
 
@@ -648,7 +647,7 @@ impl MaintenanceContext {
 
         let result = async {
             raft.trigger().snapshot().await.map_err(|e| e.to_string())?;
-            let covers = |m: &openraft::RaftMetrics<crate::raft::group::TypeConfig>| {
+            let covers = |m: &openraft::RaftMetrics<crate::raft::types::TypeConfig>| {
                 m.snapshot.as_ref().is_some_and(|s| s.index >= upto)
             };
             raft.wait(Some(SNAPSHOT_TIMEOUT))

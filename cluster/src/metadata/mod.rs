@@ -41,10 +41,11 @@ pub(crate) use self::state_machine::{MetadataSnapshot, MetadataStateMachine, Pub
 use self::watch::WatchMetadata;
 use crate::error::Component;
 use crate::node_info::{NodeInfo, NodeState};
-use crate::raft::group::{self, ApplyResponse, METADATA_GROUP_NAME, Proposal, TypeConfig};
+use crate::raft::group;
 use crate::raft::lag::{LagTracker, VoterLag};
 use crate::raft::log_store::RaftLog;
 use crate::raft::read_index::LeadershipChecker;
+use crate::raft::types::{ApplyResponse, METADATA_GROUP_NAME, Proposal, TypeConfig};
 use crate::rpc::alive::Alive;
 use crate::rpc::call::{Json, peer_calls};
 use crate::rpc::transport_error::is_peer_down;

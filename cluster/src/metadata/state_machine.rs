@@ -29,11 +29,11 @@ use tokio::time::Instant;
 use super::delta::{CommandCache, CommittedEntries, MetadataDelta};
 use crate::data_dir::blocking::{run_blocking, run_blocking_in_place};
 use crate::data_dir::state_file::{self, StateFileKind};
-use crate::raft::group::{
+use crate::raft::log_codec::{MEMBERSHIP, NORMAL, decode_membership, encode_membership};
+use crate::raft::types::{
     ApplyResponse, LogId, ProposalContent, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
     log_id,
 };
-use crate::raft::log_codec::{MEMBERSHIP, NORMAL, decode_membership, encode_membership};
 use crate::state::ClusterState;
 use crate::state::command::Command;
 use crate::{ClusterVersion, Result};

@@ -33,9 +33,7 @@ use openraft::raft::{
 use openraft::vote::RaftLeaderId;
 use storage::wal::Record;
 
-use crate::raft::group::{
-    GroupKind, LogId, RaftEntry, Snapshot, SnapshotMeta, TypeConfig, Vote, log_id,
-};
+use super::types::{GroupKind, LogId, RaftEntry, Snapshot, SnapshotMeta, TypeConfig, Vote, log_id};
 use crate::raft::lease::ShardHeartbeat;
 use crate::raft::log_codec::{decode_entry, decode_membership, encode_membership, encode_payload};
 use crate::raft::log_store::entry_trace;
@@ -410,7 +408,7 @@ mod tests {
     use storage::log_entry::Entry;
 
     use super::*;
-    use crate::raft::group::{GroupMember, Membership, Proposal, StoredMembership};
+    use crate::raft::types::{GroupMember, Membership, Proposal, StoredMembership};
 
     fn request(sizes: &[usize]) -> AppendEntriesRequest<TypeConfig> {
         let entry = |(i, &rows): (usize, &usize)| {

@@ -22,9 +22,10 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::codec;
-use super::group::{GroupId, TypeConfig, Vote, is_quorum, membership};
+use super::group::membership;
 use super::log_store::RaftLog;
 use super::network::{call_member, required_replica, rpc_path};
+use super::types::{GroupId, TypeConfig, Vote, is_quorum};
 use crate::raft::method::RaftMethod;
 use crate::rpc::{PeerClient, Timeouts};
 

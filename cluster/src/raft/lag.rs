@@ -8,7 +8,7 @@ use openraft::RaftMetrics;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::raft::group::TypeConfig;
+use super::types::TypeConfig;
 use crate::raft::lease::NodeLease;
 
 /// A voter is unhealthy if it has not responded for this long, or has not reached the index at

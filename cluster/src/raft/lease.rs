@@ -16,7 +16,7 @@ use openraft::RaftMetrics;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::group::{LogId, TypeConfig, Vote};
+use super::types::{LogId, TypeConfig, Vote};
 use crate::rpc::Timeouts;
 
 /// Time after a request at which a leader sends openraft's heartbeats, unless a quorum has

@@ -20,7 +20,7 @@ use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 use storage::wal::Record;
 
-use crate::raft::group::{
+use super::types::{
     GroupKind, GroupMember, LogId, Membership, Proposal, RaftEntry, StoredMembership, Vote, log_id,
 };
 

@@ -32,11 +32,11 @@ use tracing::Span;
 use super::election::ElectionTimer;
 use super::lease::NodeLease;
 use super::log_codec::{HardState, decode_entry, encode_payload};
-use crate::data_dir::blocking::run_blocking_in_place;
-use crate::health::{GroupHealth, Health};
-use crate::raft::group::{
+use super::types::{
     GroupKind, LogId, PLACEHOLDER_NODE_ID, ProposalContent, RaftEntry, TypeConfig, Vote, log_id,
 };
+use crate::data_dir::blocking::run_blocking_in_place;
+use crate::health::{GroupHealth, Health};
 use crate::{Error, Result, trace};
 
 /// Maximum bytes of entries per read. Limits the memory used by one replication request or by
@@ -475,7 +475,7 @@ impl RaftLog {
     }
 
     /// Records the membership in effect.
-    pub(crate) fn record_membership(&self, membership: &crate::raft::group::Membership) {
+    pub(crate) fn record_membership(&self, membership: &super::types::Membership) {
         let is_only_voter = membership
             .get_joint_config()
             .iter()
@@ -490,7 +490,7 @@ impl RaftLog {
 
     /// Returns whether `membership` contains this replica, as opposed to an earlier replica of this
     /// node. A replica that receives the log from the start encounters such old memberships.
-    pub(crate) fn is_in_membership(&self, membership: &crate::raft::group::Membership) -> bool {
+    pub(crate) fn is_in_membership(&self, membership: &super::types::Membership) -> bool {
         membership
             .get_node(&self.node)
             .is_some_and(|member| member.replica == self.replica)
@@ -867,7 +867,7 @@ mod tests {
                 retry_window,
                 batches,
             };
-            let proposal = crate::raft::group::Proposal::shard(
+            let proposal = crate::raft::types::Proposal::shard(
                 Bytes::new(),
                 Entry::Write(vec![write; writes]),
             );

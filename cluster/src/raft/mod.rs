@@ -12,3 +12,4 @@ pub(crate) mod network;
 pub(crate) mod read_index;
 mod replication;
 pub(crate) mod status;
+pub(crate) mod types;

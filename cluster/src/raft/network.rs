@@ -25,7 +25,6 @@ use http::Request;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use model::{NodeId, ReplicaId};
-use openraft::AnyError;
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -34,12 +33,12 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{Instant, OptionalSend, RaftMetrics};
+use openraft::{AnyError, Instant, OptionalSend, RaftMetrics};
 use tokio::sync::{oneshot, watch};
 
-use super::group::{GroupId, GroupMember, Membership, Snapshot, TypeConfig, Vote, voter_sets};
 use super::lease::NodeLease;
 use super::replication::AppendPipeline;
+use super::types::{GroupId, GroupMember, Membership, Snapshot, TypeConfig, Vote, voter_sets};
 use crate::Error;
 use crate::raft::codec;
 use crate::raft::method::RaftMethod;

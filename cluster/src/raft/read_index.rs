@@ -24,8 +24,9 @@ use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 
-use super::group::{GroupId, TypeConfig, Vote, is_quorum, leader_term};
+use super::group::leader_term;
 use super::network::{required_replica, rpc_path};
+use super::types::{GroupId, TypeConfig, Vote, is_quorum};
 use crate::raft::codec;
 use crate::raft::log_store::RaftLog;
 use crate::raft::method::RaftMethod;

@@ -17,7 +17,7 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use storage::log_entry::Entry;
 
 use super::codec;
-use super::group::{ProposalContent, RaftEntry, TypeConfig};
+use super::types::{ProposalContent, RaftEntry, TypeConfig};
 use crate::rpc::link::LinkCall;
 use crate::{Error, Result};
 
@@ -128,7 +128,7 @@ mod tests {
     use model::{LogIndex, Term};
 
     use super::*;
-    use crate::raft::group::{Proposal, Vote, log_id};
+    use crate::raft::types::{Proposal, Vote, log_id};
 
     #[test]
     fn only_commits_of_writes_are_left_to_the_heartbeat() {

@@ -6,7 +6,7 @@ use model::{Epoch, LogIndex, NodeId, ReplicaId, Term};
 use openraft::RaftMetrics;
 use serde::{Deserialize, Serialize};
 
-use crate::raft::group::TypeConfig;
+use super::types::TypeConfig;
 
 /// Maximum lag, in log entries, at which a member may be promoted to voter or become the leader.
 const MAX_LAG_ENTRIES: u64 = 64;

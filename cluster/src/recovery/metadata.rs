@@ -36,12 +36,13 @@ use crate::metadata::{
     METADATA_SEGMENT_BYTES, MetadataClient, MetadataReplica, MetadataStateMachine,
 };
 use crate::node_info::NodeInfo;
-use crate::raft::group::{
-    self, GroupId, GroupKind, METADATA_GROUP_NAME, Membership, PLACEHOLDER_NODE_ID,
-    ProposalContent, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id,
-};
+use crate::raft::group;
 use crate::raft::log_store::{HealthHandles, LogStore};
 use crate::raft::status::ReplicaStatus;
+use crate::raft::types::{
+    GroupId, GroupKind, GroupMember, METADATA_GROUP_NAME, Membership, PLACEHOLDER_NODE_ID,
+    ProposalContent, Snapshot, SnapshotMeta, StoredMembership, Vote, log_id, voter_sets,
+};
 use crate::recovery::UnsafeRecovery;
 use crate::recovery::pause_detector::{PAUSE_THRESHOLD, abort_on_pause};
 use crate::recovery::shard::{assess_quorum, force_single_voter};
@@ -217,7 +218,7 @@ pub(crate) fn local_member_status(metadata: &MetadataClient) -> ReplicaStatus {
         term: Term(metrics.current_term),
         replica: Some(log.replica()),
         voters: raft.voter_ids().map(NodeId).collect(),
-        voter_sets: group::voter_sets(&group::membership(raft)),
+        voter_sets: voter_sets(&group::membership(raft)),
         is_in_membership: log.is_in_membership(&group::membership(raft)),
         last_log_id: log
             .last()
@@ -261,7 +262,7 @@ pub(crate) async fn recover_local_member(
     }
 
     let next_index = next_index.max(end);
-    let member = group::GroupMember {
+    let member = GroupMember {
         name: me.name.clone(),
         replica: log.replica(),
         rpc: me.rpc.clone(),
@@ -441,7 +442,7 @@ pub async fn recover_metadata_offline(
         .get(&me)
         .map(|node| node.rpc.clone())
         .unwrap_or_default();
-    let member = group::GroupMember {
+    let member = GroupMember {
         name: identity.name,
         replica,
         rpc,

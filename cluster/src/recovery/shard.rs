@@ -38,12 +38,13 @@ use storage::log_entry::Entry;
 use super::pause_detector::{PAUSE_THRESHOLD, abort_on_pause};
 use crate::data_dir::blocking::run_blocking;
 use crate::error::Component;
-use crate::raft::group::{
-    self, GroupId, GroupMember, Membership, PLACEHOLDER_NODE_ID, TypeConfig, Vote, log_id,
-};
+use crate::raft::group;
 use crate::raft::log_store::RaftLog;
 use crate::raft::network::may_vote_after_wipe;
 use crate::raft::status::{ReplicaStatus, TERMS_PER_GENERATION};
+use crate::raft::types::{
+    GroupId, GroupMember, Membership, PLACEHOLDER_NODE_ID, TypeConfig, Vote, log_id,
+};
 use crate::recovery::UnsafeRecovery;
 use crate::replica::Replica;
 use crate::rpc::call::{Json, peer_calls};

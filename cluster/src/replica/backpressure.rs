@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Replica;
-use crate::raft::group::LogId;
+use crate::raft::types::LogId;
 use crate::{Error, Result};
 
 /// Maximum time for which a write waits for a flush before it is rejected.

@@ -27,12 +27,12 @@ use crate::data_dir::blocking::run_blocking_in_place;
 use crate::error::Component;
 use crate::feed::RowFeed;
 use crate::health::GroupHealth;
-use crate::raft::group::{
+use crate::raft::log_codec::{decode_membership, encode_membership};
+use crate::raft::log_store::payload_bytes;
+use crate::raft::types::{
     ApplyResponse, LogId, ProposalContent, RaftEntry, Snapshot, SnapshotMeta, StoredMembership,
     TypeConfig, log_id,
 };
-use crate::raft::log_codec::{decode_membership, encode_membership};
-use crate::raft::log_store::payload_bytes;
 use crate::replica::write_buffer_manager::WriteBufferShare;
 
 /// Bytes of entries applied between yields, which takes a few milliseconds. After a restart there
@@ -346,8 +346,8 @@ mod tests {
 
     use super::*;
     use crate::health::Health;
-    use crate::raft::group::{GroupKind, Proposal};
     use crate::raft::log_store::{HealthHandles, LogStore};
+    use crate::raft::types::{GroupKind, Proposal};
     use crate::replica::write_buffer_manager::WriteBufferManager;
 
     const ENTRIES: u64 = 100;

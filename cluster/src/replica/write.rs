@@ -19,10 +19,9 @@ use super::chunked_write::{
 use super::write_queue::{
     CompletionGuard, PendingWrite, ResultReceiver, WritePayload, form_group_when_ready,
 };
-use crate::ClusterVersion;
 use crate::error::Component;
-use crate::raft::group::{ApplyResponse, Proposal, TypeConfig};
-use crate::{Error, Result};
+use crate::raft::types::{ApplyResponse, Proposal, TypeConfig};
+use crate::{ClusterVersion, Error, Result};
 
 /// Proof that a write is durable on a quorum, committed and applied. Only this value can produce an
 /// HTTP 204.

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use super::Replica;
 use super::batching::{BatchItem, PipelineLimit, take_batch};
 use super::chunked_write::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES};
-use crate::raft::group::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
+use crate::raft::types::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
 use crate::replica::write::ApplyResult;
 use crate::{Error, Result, trace};
 

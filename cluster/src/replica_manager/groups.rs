@@ -7,8 +7,8 @@ use openraft::Raft;
 use parking_lot::{Mutex, RwLock};
 
 use crate::metadata::MetadataStateMachine;
-use crate::raft::group::{GroupId, LogId, TypeConfig};
 use crate::raft::log_store::RaftLog;
+use crate::raft::types::{GroupId, LogId, TypeConfig};
 use crate::replica::staleness::StalenessTracker;
 use crate::replica::state_machine::ShardStateMachine;
 
@@ -89,7 +89,7 @@ mod tests {
     use model::{LogIndex, Term};
 
     use super::*;
-    use crate::raft::group::log_id;
+    use crate::raft::types::log_id;
 
     #[test]
     fn admitted_entries_are_counted_until_appended_or_replaced() {

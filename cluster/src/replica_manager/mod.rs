@@ -27,12 +27,11 @@ use crate::context::NodeContext;
 use crate::error::Component;
 use crate::maintenance::{JobLimiter, ShardMaintenance};
 use crate::metadata::MetadataClient;
-use crate::raft::group::GroupId;
-use crate::replica::MAX_GROUPS_IN_FLIGHT;
-use crate::replica::Replica;
+use crate::raft::types::GroupId;
 use crate::replica::batching::PipelineLimit;
 use crate::replica::throttle::MoveBandwidth;
 use crate::replica::write_buffer_manager::WriteBufferManager;
+use crate::replica::{MAX_GROUPS_IN_FLIGHT, Replica};
 use crate::state::{ClusterState, Placement};
 use crate::{Error, Result};
 

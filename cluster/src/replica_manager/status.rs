@@ -5,8 +5,9 @@ use std::sync::Arc;
 use model::{LogIndex, ShardId, Term};
 
 use crate::data_dir::blocking::run_blocking;
-use crate::raft::group::{self, GroupId};
+use crate::raft::group;
 use crate::raft::status::{RangeStatus, ReplicaStatus};
+use crate::raft::types::{GroupId, voter_sets};
 use crate::replica::Replica;
 use crate::replica::staleness::StalenessTracker;
 use crate::replica_manager::ReplicaManager;
@@ -53,7 +54,7 @@ impl ReplicaManager {
                 term: replica.term(),
                 replica: Some(replica.store().replica()),
                 voters: replica.committed_voters(),
-                voter_sets: group::voter_sets(&group::membership(replica.raft())),
+                voter_sets: voter_sets(&group::membership(replica.raft())),
                 members: replica.members(),
                 is_in_membership: replica.is_in_membership(),
                 last_log_id: replica

@@ -13,8 +13,8 @@ use super::handlers::PeerHandlers;
 use super::router::malformed_request;
 use crate::Result;
 use crate::raft::codec;
-use crate::raft::group::{GroupId, Vote};
 use crate::raft::lease::ShardHeartbeat;
+use crate::raft::types::{GroupId, Vote};
 use crate::replica_manager::groups::{GroupHandle, RegisteredGroup};
 use crate::rpc::server::PeerIdentity;
 

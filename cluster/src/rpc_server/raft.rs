@@ -26,8 +26,8 @@ use tokio::time::Instant;
 
 use super::handlers::PeerHandlers;
 use crate::error::Component;
-use crate::raft::group::{GroupId, GroupKind, Snapshot, TypeConfig, Vote};
 use crate::raft::method::RaftMethod;
+use crate::raft::types::{GroupId, GroupKind, Snapshot, TypeConfig, Vote};
 use crate::raft::{codec, election};
 use crate::replica::file_transfer;
 use crate::replica_manager::groups::{GroupHandle, RegisteredGroup};

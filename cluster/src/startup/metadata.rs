@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use model::NodeId;
 use openraft::Raft;
-
 use tokio::time::Instant;
 
 use crate::context::{NodeContext, create_dir_durably, is_dir_empty};
@@ -22,13 +21,12 @@ use crate::metadata::{
     self, METADATA_SEGMENT_BYTES, MetadataClient, MetadataStateMachine, PublishedState,
 };
 use crate::node_info::{NodeInfo, NodeState};
-use crate::raft::group::{
-    self, BootstrapMode, GroupId, GroupKind, METADATA_GROUP_NAME, TypeConfig,
-};
+use crate::raft::group::{self, BootstrapMode};
 use crate::raft::lag::LagTracker;
 use crate::raft::log_store::{HealthHandles, LogStore};
 use crate::raft::network::GroupNetwork;
 use crate::raft::read_index::LeadershipChecker;
+use crate::raft::types::{GroupId, GroupKind, METADATA_GROUP_NAME, TypeConfig};
 use crate::replica_manager::groups::GroupHandle;
 use crate::rpc::transport_error::{describe_with_hint, is_peer_response};
 use crate::rpc_server::handlers::PeerHandlers;
