@@ -27,7 +27,6 @@ use crate::config::ClusterOptions;
 use crate::maintenance::ShardMaintenance;
 use crate::metadata::MetadataClient;
 use crate::metrics::Metrics;
-use crate::node_info::NodeInfo;
 use crate::recovery::UnsafeRecovery;
 use crate::routing::ShardRouter;
 use crate::routing::probe::PeerProbe;
@@ -42,7 +41,8 @@ use crate::service::placement::PlacementService;
 use crate::service::status::StatusService;
 use crate::service::tasks::TaskService;
 use crate::service::tokens::TokenService;
-use crate::shard_map::ShardMap;
+use crate::state::node_info::NodeInfo;
+use crate::state::shard_map::ShardMap;
 use crate::{Result, startup};
 
 /// Maximum time to wait for Raft tasks when a node is dropped without [`Cluster::shutdown`].

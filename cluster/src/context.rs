@@ -22,9 +22,9 @@ use crate::data_dir::watchdog::DiskWatchdog;
 use crate::disk_history::DiskHistories;
 use crate::health::Health;
 use crate::metrics::Metrics;
-use crate::node_info::NodeInfo;
 use crate::raft::types::{GroupId, GroupMember};
 use crate::rpc::{PeerClient, Timeouts};
+use crate::state::node_info::NodeInfo;
 
 /// Resources shared by all Raft groups of this node.
 pub(crate) struct NodeContext {

@@ -33,11 +33,11 @@ use storage::fs::FileSystem;
 
 use crate::data_dir::identity::Identity;
 use crate::metadata::MetadataSnapshot;
-use crate::node_info::NodeInfo;
 use crate::rpc::PeerClient;
 use crate::rpc::call::{Json, PeerCall, peer_calls};
 use crate::rpc::client::Endpoint;
 use crate::rpc::transport_error::describe_with_hint;
+use crate::state::node_info::NodeInfo;
 use crate::{Error, Result};
 
 peer_calls! {

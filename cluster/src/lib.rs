@@ -9,17 +9,16 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `cluster` | the facade: start, stop and access to the services |
-//! | `startup`, `verify` | startup stages and wiring; offline checks |
+//! | `startup` | startup stages and wiring |
 //! | `rpc_server` | handlers for inbound peer RPC |
 //! | `service` | catalog, token, task, placement, maintenance and status operations; live rows |
 //! | `backup` | snapshots and files for backups; offline restore |
-//! | `recovery` | operator-initiated recovery after quorum loss |
+//! | `recovery` | operator-initiated recovery after quorum loss; offline checks |
 //! | `controller` | replicas, membership, balancing, splits, retention, failure detection |
 //! | `tier` | the connection to the object store; lost and unreferenced objects |
 //! | `routing` | leader lookup, request forwarding, reads, peer probes |
 //! | `replica_manager` | opening and closing local replicas |
-//! | `maintenance` | seal, flush, log purge, compaction, file repair |
-//! | `claimed_store` | detection of other copies of the cluster that use its object store |
+//! | `maintenance` | seal, flush, log purge, compaction, file repair, claims of the object store |
 //! | `replica` | group commit, reads, shard state machine, file transfer |
 //! | `feed` | the rows that a replica stores, for live subscriptions |
 //! | `discovery`, `metadata` | peer discovery and bootstrap; the metadata group |
@@ -27,16 +26,13 @@
 //! | `disk_history` | detection of data directories that were rolled back |
 //! | `raft` | openraft types, log store, network, read index, replica status |
 //! | `state`, `data_dir`, `rpc` | replicated state; identity and disk monitoring; peer transport |
-//! | `shard_map`, `node_info`, `auth` | hash ranges, node records, tokens, issuers, the audit log |
-//! | `erased_devices` | keyed hashes of the devices of an erasure |
+//! | `auth` | tokens, issuers, the audit log |
 //! | `version` | the cluster version, for rolling upgrades |
 //! | `health`, `clock`, `trace` | fatal-error state; the clock for retention; trace propagation |
-//! | `object_store_url` | opening an object store from a URL |
 //! | `error`, `metrics` | the error type; Prometheus metrics |
 
 pub mod auth;
 pub mod backup;
-mod claimed_store;
 mod clock;
 mod cluster;
 mod config;
@@ -45,15 +41,12 @@ mod controller;
 mod data_dir;
 mod discovery;
 mod disk_history;
-mod erased_devices;
 pub mod error;
 mod feed;
 mod health;
 mod maintenance;
 mod metadata;
 pub mod metrics;
-pub mod node_info;
-mod object_store_url;
 mod raft;
 mod recovery;
 mod replica;
@@ -62,34 +55,31 @@ mod routing;
 pub mod rpc;
 mod rpc_server;
 mod service;
-pub mod shard_map;
 mod startup;
 mod state;
 mod tier;
 pub mod trace;
-mod verify;
 mod version;
 
 pub use auth::{Access, AuditEvent, AuthorizationError, Identity, Permission, Token, TokenHash};
-pub use claimed_store::StoreConflict;
 pub use clock::Clock;
 pub use cluster::Cluster;
+pub use config::object_store_url::ObjectStoreUrl;
 pub use config::{
     ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_ELECTION_TIMEOUT,
     DEFAULT_RETAINED_LOG_BYTES, MemoryOptions, MoveOptions, PeerOptions, SplitOptions, TierOptions,
 };
 pub use disk_history::accept_rollback;
-pub use erased_devices::{ErasedDevices, ErasureListener, REDACTED};
 pub use error::{Component, Error, TransportFailure};
 pub use feed::filter::RowFilter;
 pub use feed::queue::Gap;
+pub use maintenance::claimed_store::StoreConflict;
 pub use metadata::MetadataClient;
 pub use metrics::Metrics;
-pub use node_info::{NodeInfo, NodeState, Roles};
-pub use object_store_url::ObjectStoreUrl;
 pub use recovery::UnsafeRecovery;
 pub use recovery::metadata::{RecoveredMetadata, recover_metadata_offline};
 pub use recovery::shard::{RecoveredLog, ShardRecoveryReport};
+pub use recovery::verify::{check_data_dir, find_shards_without_manifest, read_catalog};
 pub use replica::read::LinearizableRead;
 pub use replica::write::ApplyResult;
 pub use routing::ShardRouter;
@@ -105,13 +95,15 @@ pub use service::replication::{Replication, VoterProblem, VoterStatus};
 pub use service::status::{ClusterHealth, ShardStatus, StatusService};
 pub use service::tasks::{ListedTask, TaskService};
 pub use service::tokens::{CredentialSnapshot, TokenService};
-pub use shard_map::ShardMap;
+pub use state::erased_devices::{ErasedDevices, ErasureListener, REDACTED};
+pub use state::node_info::{NodeInfo, NodeState, Roles};
 pub use state::operations::{OperationKind, OperationState, ShardOperation};
 pub use state::policies::PolicyRole;
+pub use state::shard_map::ShardMap;
 pub use state::tasks::{DeliveryProgress, Task, TaskId, TaskKind, TaskProgress, TaskRun};
+pub use state::{node_info, shard_map};
 pub use storage::log_entry::{ApplyOutcome, RetryWindow, ShardWrite};
 pub use tier::{LostObject, StoreReport, check_object_store};
-pub use verify::{check_data_dir, find_shards_without_manifest, read_catalog};
 pub use version::ClusterVersion;
 
 /// The result type of this crate.

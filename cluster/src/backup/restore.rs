@@ -20,13 +20,13 @@ use crate::data_dir::identity::{
 };
 use crate::data_dir::state_file::{self, StateFileKind};
 use crate::metadata::{METADATA_SEGMENT_BYTES, MetadataStateMachine};
-use crate::node_info::{NodeInfo, NodeState, Roles};
 use crate::raft::log_codec::{HardState, encode_membership};
 use crate::raft::types::{
     GroupId, GroupMember, LogId, Membership, SnapshotMeta, StoredMembership, log_id,
 };
 use crate::state::ClusterState;
 use crate::state::erasures::Erasure;
+use crate::state::node_info::{NodeInfo, NodeState, Roles};
 use crate::{ClusterVersion, Error, Result};
 
 const FS: &dyn FileSystem = &LocalFileSystem;

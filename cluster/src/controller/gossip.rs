@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use crate::context::NodeContext;
 use crate::disk_history::DiskHistories;
 use crate::metadata::MetadataClient;
-use crate::node_info::NodeState;
 use crate::rpc::client::PeerGate;
+use crate::state::node_info::NodeState;
 
 /// Interval between checks for appends and for changed copies.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -29,7 +29,6 @@ use crate::controller::node_health::NodeHealth;
 use crate::controller::split::is_membership_frozen;
 use crate::error::Component;
 use crate::metadata::{self, MetadataClient};
-use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::group;
 use crate::raft::status::{is_caught_up, is_superseded};
 use crate::raft::types::{GroupId, GroupMember, Membership, TypeConfig};
@@ -37,6 +36,7 @@ use crate::replica::Replica;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::probe::PeerProbe;
 use crate::state::command::Command;
+use crate::state::node_info::{NodeInfo, NodeState};
 use crate::state::{ClusterState, placement_policy};
 use crate::{Error, Result};
 

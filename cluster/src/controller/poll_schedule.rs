@@ -87,9 +87,9 @@ mod tests {
     use std::iter;
 
     use super::*;
-    use crate::node_info::NodeInfo;
-    use crate::shard_map::ShardMap;
     use crate::state::command::{Command, CommandResult};
+    use crate::state::node_info::NodeInfo;
+    use crate::state::shard_map::ShardMap;
 
     /// Builds a cluster with `storage` storage nodes, numbered from 1, followed by `query`
     /// query-only nodes.

@@ -18,10 +18,10 @@ use tokio::time::Instant;
 use crate::clock::SteadyClock;
 use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
-use crate::node_info::NodeState;
 use crate::routing::ShardRouter;
 use crate::rpc::call::{Json, peer_calls};
 use crate::state::command::{Command, CommandResult};
+use crate::state::node_info::NodeState;
 use crate::state::retention::RetentionCommand;
 use crate::{Error, Result};
 

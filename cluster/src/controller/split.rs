@@ -41,8 +41,8 @@ use crate::raft::log_codec::{decode_membership, encode_membership};
 use crate::raft::types::{GroupId, GroupMember, Membership, log_id};
 use crate::replica::Replica;
 use crate::replica_manager::{ReplicaManager, ReplicaSlot};
-use crate::shard_map::ShardRange;
 use crate::state::command::{Command, CommandResult};
+use crate::state::shard_map::ShardRange;
 use crate::state::{ClusterState, PendingSplit, Placement};
 use crate::{Error, Result};
 

@@ -13,9 +13,9 @@ use model::{Epoch, NodeId, ShardId};
 
 use crate::config::SplitOptions;
 use crate::replica_manager::load::{NodeLoad, ReplicaLoad};
-use crate::shard_map::ShardRange;
 use crate::state::ClusterState;
 use crate::state::operations::OperationKind;
+use crate::state::shard_map::ShardRange;
 
 /// Maximum number of splits that start in one interval. Metadata recovery relies on shard ids being
 /// allocated slowly.
@@ -255,9 +255,9 @@ mod tests {
     use model::Timestamp;
 
     use super::*;
-    use crate::node_info::NodeInfo;
-    use crate::shard_map::ShardMap;
     use crate::state::command::{Command, CommandResult};
+    use crate::state::node_info::NodeInfo;
+    use crate::state::shard_map::ShardMap;
 
     const OPTIONS: SplitOptions = SplitOptions {
         bytes: 1_000,

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use storage::fs::FileSystem;
 
 use super::state_file::{StateFileKind, load, load_and_sync, parse_shard_dir, path_exists, save};
-use crate::node_info::NodeInfo;
+use crate::state::node_info::NodeInfo;
 use crate::{Error, Result};
 
 /// Persistent identity of this node, stored in `DIR/identity`.

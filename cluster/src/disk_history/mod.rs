@@ -35,10 +35,10 @@ use tokio::sync::watch;
 use self::history::{History, RunId};
 use crate::data_dir::blocking::run_blocking;
 use crate::data_dir::state_file::{self, StateFileKind};
-use crate::node_info::NodeInfo;
 use crate::rpc::PeerClient;
 use crate::rpc::call::{Json, peer_calls};
 use crate::rpc::client::PeerGate;
+use crate::state::node_info::NodeInfo;
 use crate::{Error, Result};
 
 peer_calls! {

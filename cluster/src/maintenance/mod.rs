@@ -17,6 +17,7 @@
 //! Retention cutoffs are determined per database in `controller::retention`.
 
 mod backoff;
+pub(crate) mod claimed_store;
 mod compaction;
 mod flush;
 mod idle;
@@ -47,9 +48,9 @@ use tokio::time::Instant;
 
 use self::backoff::Backoff;
 pub(crate) use self::backoff::RetryDelays;
+use self::claimed_store::ClaimedStore;
 use self::flush::FlushAndRepairWorker;
 pub(crate) use self::limiter::JobLimiter;
-use crate::claimed_store::ClaimedStore;
 use crate::config::{ClusterOptions, DEFAULT_RETAINED_LOG_BYTES};
 use crate::data_dir::blocking::{run_blocking, run_with_priority};
 use crate::metadata::MetadataClient;

@@ -40,7 +40,6 @@ use self::read_barrier::ReadBarrier;
 pub(crate) use self::state_machine::{MetadataSnapshot, MetadataStateMachine, PublishedState};
 use self::watch::WatchMetadata;
 use crate::error::Component;
-use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::group;
 use crate::raft::lag::{LagTracker, VoterLag};
 use crate::raft::log_store::RaftLog;
@@ -54,6 +53,7 @@ use crate::state::ClusterState;
 use crate::state::command::{
     Command, CommandResult, MAX_ENTRY_NAME_BYTES, estimated_size, split_columns,
 };
+use crate::state::node_info::{NodeInfo, NodeState};
 use crate::{Error, Result};
 
 peer_calls! {

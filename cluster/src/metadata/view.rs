@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use crate::ClusterVersion;
 use crate::metadata::MetadataClient;
-use crate::node_info::NodeInfo;
-use crate::shard_map::{ShardMap, ShardRange};
+use crate::state::node_info::NodeInfo;
 use crate::state::operations::ShardOperation;
+use crate::state::shard_map::{ShardMap, ShardRange};
 
 impl MetadataClient {
     /// Returns the current local catalog of databases, tables and columns. Cheap to call.

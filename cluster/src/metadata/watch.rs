@@ -21,9 +21,9 @@ use super::delta::MetadataDelta;
 use super::{MetadataClient, MetadataSnapshot, PublishedState};
 use crate::Error;
 use crate::data_dir::blocking::run_blocking;
-use crate::node_info::{NodeInfo, NodeState};
 use crate::rpc::PeerClient;
 use crate::rpc::call::{Json, peer_calls};
+use crate::state::node_info::{NodeInfo, NodeState};
 
 peer_calls! {
     /// Waits for the changes from this index on. `metadata::delta` describes the response.
@@ -162,9 +162,9 @@ mod tests {
     use super::*;
     use crate::rpc::PeerSecurity;
     use crate::rpc::client::Runtimes;
-    use crate::shard_map::ShardMap;
     use crate::state::ClusterState;
     use crate::state::command::Command;
+    use crate::state::shard_map::ShardMap;
 
     /// Creates a watcher whose state was last confirmed `age` ago.
     fn new_watcher(age: Duration) -> (Arc<PublishedState>, Arc<MetadataClient>) {

@@ -35,7 +35,6 @@ use crate::metadata::watch::fetch_snapshot;
 use crate::metadata::{
     METADATA_SEGMENT_BYTES, MetadataClient, MetadataReplica, MetadataStateMachine,
 };
-use crate::node_info::NodeInfo;
 use crate::raft::group;
 use crate::raft::log_store::{HealthHandles, LogStore};
 use crate::raft::status::ReplicaStatus;
@@ -48,6 +47,7 @@ use crate::recovery::pause_detector::{PAUSE_THRESHOLD, abort_on_pause};
 use crate::recovery::shard::{assess_quorum, force_single_voter};
 use crate::rpc::call::{Json, peer_calls};
 use crate::state::ClusterState;
+use crate::state::node_info::NodeInfo;
 use crate::{Error, Result};
 
 peer_calls! {

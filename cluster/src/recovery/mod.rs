@@ -4,6 +4,7 @@
 pub(crate) mod metadata;
 pub(crate) mod pause_detector;
 pub(crate) mod shard;
+pub(crate) mod verify;
 
 use std::sync::Arc;
 

@@ -22,9 +22,9 @@ use storage::compaction::CompactionBudget;
 use storage::memory::{ShardMemory, SharedBudget};
 
 use self::groups::GroupRegistry;
-use crate::claimed_store::ClaimedStore;
 use crate::context::NodeContext;
 use crate::error::Component;
+use crate::maintenance::claimed_store::ClaimedStore;
 use crate::maintenance::{JobLimiter, ShardMaintenance};
 use crate::metadata::MetadataClient;
 use crate::raft::types::GroupId;

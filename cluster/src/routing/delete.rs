@@ -12,7 +12,7 @@ use storage::{Delete, DeletePredicate, DeleteScope, Entry, HashRange};
 
 use super::{LeaderLocation, ShardRouter, with_deadline};
 use crate::rpc::call::{Json, peer_calls};
-use crate::shard_map::ShardRange;
+use crate::state::shard_map::ShardRange;
 use crate::{Error, Result};
 
 peer_calls! {

@@ -9,12 +9,12 @@ use model::{NodeId, ShardId};
 
 use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
-use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::status::ReplicaStatus;
 use crate::replica_manager::ReplicaManager;
 use crate::replica_manager::load::{GetLoad, NodeLoad};
 use crate::rpc::alive::{Alive, Liveness};
 use crate::rpc::call::{Json, peer_calls};
+use crate::state::node_info::{NodeInfo, NodeState};
 use crate::{Error, Result};
 
 peer_calls! {

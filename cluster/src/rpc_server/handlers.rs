@@ -10,13 +10,13 @@ use crate::data_dir::disk_space::DiskSpaceMonitor;
 use crate::discovery::{Discovery, HelloRequest, HelloResponse};
 use crate::disk_history::DiskHistories;
 use crate::metadata::{LOG_SLACK_BYTES, MetadataClient};
-use crate::node_info::NodeInfo;
 use crate::raft::log_store::payload_bytes;
 use crate::raft::types::{GroupId, RaftEntry};
 use crate::replica_manager::groups::{GroupRegistry, RegisteredGroup};
 use crate::rpc::PeerClient;
 use crate::rpc::alive::Liveness;
 use crate::service::Services;
+use crate::state::node_info::NodeInfo;
 use crate::{Error, Result};
 
 /// The targets of peer requests.

@@ -9,13 +9,13 @@ use model::{Catalog, ColumnKind, DatabaseSchema, Epoch, Timestamp};
 
 use crate::context::NodeContext;
 use crate::controller::erasure::ErasureController;
-use crate::erased_devices::{ErasedDevices, ErasureListener};
 use crate::metadata::MetadataClient;
-use crate::shard_map::ShardMap;
 use crate::state::command::{Command, CommandResult};
+use crate::state::erased_devices::{ErasedDevices, ErasureListener};
 use crate::state::erasures::{
     Erasure, ErasureCommand, ErasureRequest, ErasureTarget, MAX_PENDING_ERASURES,
 };
+use crate::state::shard_map::ShardMap;
 use crate::{Error, Result};
 
 /// Maximum number of devices in one erasure, which keeps its metadata entry small.

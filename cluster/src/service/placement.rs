@@ -8,9 +8,9 @@ use model::{NodeId, ShardId};
 
 use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
-use crate::node_info::NodeState;
 use crate::routing::probe::PeerProbe;
 use crate::state::command::{Command, CommandResult};
+use crate::state::node_info::NodeState;
 use crate::{Error, Result};
 
 /// Starts drains, replica moves and shard splits.

@@ -15,14 +15,14 @@ use crate::context::NodeContext;
 use crate::controller::node_health::NodeHealth;
 use crate::data_dir::blocking::run_blocking;
 use crate::metadata::MetadataClient;
-use crate::node_info::NodeState;
 use crate::replica_manager::{ReplicaManager, ReplicaSlot, RunningReplica};
 use crate::routing::ShardRouter;
 use crate::rpc::call::{Json, peer_calls};
 use crate::service::replication::{Replication, VoterProblem};
-use crate::shard_map::{ShardMap, ShardRange};
 use crate::state::ClusterState;
+use crate::state::node_info::NodeState;
 use crate::state::operations::OperationKind;
+use crate::state::shard_map::{ShardMap, ShardRange};
 use crate::{LostObject, Result, StoreConflict};
 
 peer_calls! {

@@ -20,7 +20,6 @@ use crate::health::Health;
 use crate::metadata::{
     self, METADATA_SEGMENT_BYTES, MetadataClient, MetadataStateMachine, PublishedState,
 };
-use crate::node_info::{NodeInfo, NodeState};
 use crate::raft::group::{self, BootstrapMode};
 use crate::raft::lag::LagTracker;
 use crate::raft::log_store::{HealthHandles, LogStore};
@@ -30,9 +29,10 @@ use crate::raft::types::{GroupId, GroupKind, METADATA_GROUP_NAME, TypeConfig};
 use crate::replica_manager::groups::GroupHandle;
 use crate::rpc::transport_error::{describe_with_hint, is_peer_response};
 use crate::rpc_server::handlers::PeerHandlers;
-use crate::shard_map::ShardMap;
 use crate::startup::rejoin::{ROLLED_BACK, rejoin};
 use crate::state::command::Command;
+use crate::state::node_info::{NodeInfo, NodeState};
+use crate::state::shard_map::ShardMap;
 use crate::{ClusterVersion, Error, Result};
 
 /// Default replication factor. A cluster with fewer nodes has fewer replicas.

@@ -39,12 +39,12 @@ use crate::disk_history::DiskHistories;
 use crate::health::Health;
 use crate::metadata::MetadataClient;
 use crate::metrics::Metrics;
-use crate::node_info::{NodeInfo, NodeState, Roles};
 use crate::replica_manager::ReplicaManager;
 use crate::rpc::client::Runtimes;
 use crate::rpc::{PeerClient, Timeouts};
 use crate::rpc_server::handlers::PeerHandlers;
 use crate::service::Services;
+use crate::state::node_info::{NodeInfo, NodeState, Roles};
 use crate::{ClusterVersion, Error, Result};
 
 /// Writes are rejected when free disk space falls below this size.

@@ -7,8 +7,8 @@ use model::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::command::CommandResult;
+use super::node_info::NodeInfo;
 use super::{ClusterState, Placement};
-use crate::node_info::NodeInfo;
 
 /// Number of backups in the history.
 const MAX_BACKUP_RECORDS: usize = 100;

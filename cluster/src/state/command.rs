@@ -15,17 +15,16 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::ClusterVersion;
+use super::node_info::{NodeInfo, NodeState};
+use super::shard_map::ShardMap;
 use crate::auth::{Issuer, IssuerChange, IssuerError, Token};
-use crate::node_info::{NodeInfo, NodeState};
-use crate::shard_map::ShardMap;
 use crate::state::backups::BackupProgress;
 use crate::state::claims::Claim;
 use crate::state::erasures::ErasureCommand;
 use crate::state::policies::PolicyCommand;
 use crate::state::retention::RetentionCommand;
 use crate::state::tasks::{MAX_TASKS, MAX_TASKS_PER_DATABASE, TaskCommand};
-use crate::{Error, Result};
+use crate::{ClusterVersion, Error, Result};
 
 const FORMAT: u8 = 2;
 /// Approximate maximum bytes of names per entry. With JSON overhead, the entry stays below the size

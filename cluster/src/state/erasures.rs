@@ -13,7 +13,7 @@ use storage::{Condition, DeletePredicate};
 
 use super::ClusterState;
 use super::command::CommandResult;
-use crate::erased_devices::ErasedDevices;
+use super::erased_devices::ErasedDevices;
 
 /// Maximum number of pending erasures. Shards recognize the repeats of that many.
 pub(crate) const MAX_PENDING_ERASURES: usize = storage::idempotency::REMEMBERED_ERASURES;
@@ -284,8 +284,8 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node_info::{NodeInfo, NodeState};
     use crate::state::command::Command;
+    use crate::state::node_info::{NodeInfo, NodeState};
     use crate::{ClusterVersion, ShardMap};
 
     /// Returns a cluster of the nodes 1 to 3 with one replica of one shard, and a deleted erasure.

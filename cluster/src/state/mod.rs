@@ -23,20 +23,20 @@ mod views;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use command::{Command, CommandResult};
 use model::schema::MAX_COLUMNS_PER_TABLE;
 use model::{Catalog, Cutoffs, DatabaseId, Expiries, NodeId, ShardId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use self::erasures::Erasures;
+use self::node_info::{NodeInfo, NodeState};
 use self::schema::database_size;
 pub(crate) use self::schema::{alterable_column, missing_columns};
+use self::shard_map::ShardMap;
 pub(crate) use self::shards::{PendingSplit, Placement};
 use crate::ClusterVersion;
 use crate::auth::{MAX_TOKENS, Token};
-use crate::node_info::{NodeInfo, NodeState};
-use crate::shard_map::ShardMap;
 use crate::state::operations::{OperationHistory, OperationKind, OperationState};
-use command::{Command, CommandResult};
 
 /// Number of database and table ids to skip in recovery, when the last allocated id is unknown.
 /// Fewer shard ids are skipped, because operators type them and splits happen at most a few times
@@ -556,5 +556,8 @@ impl ClusterState {
     }
 }
 
+pub(crate) mod erased_devices;
+pub mod node_info;
+pub mod shard_map;
 #[cfg(test)]
 mod tests;

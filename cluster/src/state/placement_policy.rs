@@ -23,8 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{NodeId, ShardId};
 
-use crate::node_info::{NodeInfo, NodeState};
-use crate::shard_map::ShardMap;
+use super::node_info::{NodeInfo, NodeState};
+use super::shard_map::ShardMap;
 use crate::state::Placement;
 use crate::state::move_slots::MoveSlots;
 use crate::state::operations::OperationHistory;

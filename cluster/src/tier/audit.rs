@@ -17,8 +17,8 @@ use storage::{LostFile, Shard};
 use tokio::time::Instant;
 
 use super::listing::ObjectLister;
-use crate::claimed_store::ClaimedStore;
 use crate::data_dir::blocking::run_blocking;
+use crate::maintenance::claimed_store::ClaimedStore;
 use crate::replica_manager::ReplicaManager;
 use crate::{Error, ObjectStoreUrl, Result};
 

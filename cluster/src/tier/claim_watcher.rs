@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::ObjectSweeper;
 use crate::Result;
-use crate::claimed_store::{CLAIM_POLL_INTERVAL, ClaimedStore, StoreConflict};
+use crate::maintenance::claimed_store::{CLAIM_POLL_INTERVAL, ClaimedStore, StoreConflict};
 use crate::metadata::MetadataClient;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);

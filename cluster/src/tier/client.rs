@@ -16,7 +16,7 @@ use storage::tier::{ObjectClient, UploadSource};
 use tokio::runtime::Runtime;
 
 use crate::ObjectStoreUrl;
-use crate::claimed_store::{CLAIMS_DIR, RETRY_PERIOD};
+use crate::maintenance::claimed_store::{CLAIMS_DIR, RETRY_PERIOD};
 
 /// A request may take this long, plus one second for each `MIN_BYTES_PER_S` that it transfers.
 const BASE_TIMEOUT: Duration = Duration::from_secs(5);

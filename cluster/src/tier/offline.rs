@@ -14,9 +14,9 @@ use storage::tombstone::is_file_deleted;
 
 use super::LostObject;
 use super::listing::ObjectLister;
-use crate::claimed_store::{RETRY_PERIOD, StoreConflict, list_claims};
 use crate::data_dir::identity::Identity;
 use crate::data_dir::store_owner::recall_url;
+use crate::maintenance::claimed_store::{RETRY_PERIOD, StoreConflict, list_claims};
 use crate::metadata::MetadataStateMachine;
 use crate::{Error, ObjectStoreUrl, Result};
 

@@ -33,15 +33,15 @@ use tokio::time::Instant;
 use super::audit::Auditor;
 use super::claim_watcher::ClaimWatcher;
 use super::listing::{BATCH_KEYS, ObjectLister};
-use crate::claimed_store::ClaimedStore;
 use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
 use crate::maintenance::RetryDelays;
+use crate::maintenance::claimed_store::ClaimedStore;
 use crate::metadata::MetadataClient;
-use crate::node_info::NodeState;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::{LeaderLocation, ShardRouter};
 use crate::rpc::call::{Json, peer_calls};
+use crate::state::node_info::NodeState;
 use crate::{Error, Result};
 
 peer_calls! {

@@ -26,14 +26,14 @@ use crate::context::NodeContext;
 use crate::data_dir::blocking::run_blocking;
 use crate::data_dir::set_aside::SET_ASIDE_DIR;
 use crate::data_dir::state_file::parse_shard_dir;
-use crate::erased_devices::ErasureListener;
 use crate::maintenance::RetryDelays;
 use crate::metadata::MetadataClient;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
-use crate::shard_map::ShardRange;
 use crate::state::command::Command;
+use crate::state::erased_devices::ErasureListener;
 use crate::state::erasures::{Erasure, ErasureCommand};
+use crate::state::shard_map::ShardRange;
 use crate::tier::ObjectSweeper;
 use crate::{Error, Result};
 

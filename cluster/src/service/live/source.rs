@@ -19,7 +19,7 @@ use crate::feed::filter::RowFilter;
 use crate::feed::queue::RowQueue;
 use crate::replica::Replica;
 use crate::routing::LeaderLocation;
-use crate::shard_map::ShardRange;
+use crate::state::shard_map::ShardRange;
 use crate::{Error, Result};
 
 /// Interval between checks that a tap's replica is current.

@@ -17,7 +17,7 @@ use super::LiveService;
 use super::source::Source;
 use crate::feed::filter::{RowFilter, TableMatch};
 use crate::feed::queue::{Gap, RowQueue};
-use crate::shard_map::ShardRange;
+use crate::state::shard_map::ShardRange;
 use crate::{Error, Result};
 
 /// Maximum time to open the sources of a hash range; long enough for an election or a split.

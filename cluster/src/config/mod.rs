@@ -1,5 +1,7 @@
 //! Configuration of a node's participation in the cluster.
 
+pub(crate) mod object_store_url;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +9,8 @@ use std::time::Duration;
 use storage::fs::{FileSystem, LocalFileSystem};
 
 use crate::clock::Clock;
-use crate::node_info::Roles;
 use crate::rpc::{Network, PeerServer};
+use crate::state::node_info::Roles;
 use crate::{ClusterVersion, ObjectStoreUrl};
 
 /// Options for starting a [`Cluster`](crate::Cluster) node.
