@@ -5,9 +5,10 @@
 //! also see their database under the name that they expect (see `crate::catalog::compat`).
 
 pub(crate) mod alert;
+mod ast_util;
 pub(crate) mod compat;
 pub(crate) mod materialized_view;
-pub(crate) mod pg_catalog;
+pub(crate) mod postgres;
 pub(crate) mod system;
 
 use std::sync::Arc;
@@ -22,10 +23,10 @@ use model::policy::is_default_database;
 use model::{Catalog, DatabaseSchema};
 use sql::boxed_future::ready;
 
-use self::pg_catalog::PgCatalog;
+use self::postgres::PG_CATALOG;
+use self::postgres::pg_catalog::PgCatalog;
 use self::system::SystemTables;
 use crate::catalog::compat::database_alias;
-use crate::catalog::compat::postgres::PG_CATALOG;
 use crate::catalog::materialized_view::provider::view_provider;
 use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
 use crate::options::{Dialect, Optimizations};

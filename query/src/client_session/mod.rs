@@ -30,6 +30,8 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use sql::runtime::cancel::AbortOnDrop;
+use sql::session_zone::{self, TimeZone};
 use tokio::sync::{Notify, mpsc};
 
 pub use self::bind::{Bound, Value};
@@ -38,9 +40,8 @@ pub use self::kind::{Control, StatementKind};
 pub use self::prepared::PreparedStatement;
 pub use self::settings::{DEFAULT_READ_ONLY, TRANSACTION_READ_ONLY};
 use crate::Result;
-use crate::catalog::compat;
-pub use crate::catalog::compat::postgres::arrays::split_array;
-use crate::catalog::is_readable;
+pub use crate::catalog::postgres::rewrite::arrays::split_array;
+use crate::catalog::{compat, is_readable};
 pub use crate::commands::copy_syntax::{CopyOption, CopyStatement};
 pub use crate::commands::transfer_syntax::{Declare, Direction, Fetch, Transfer};
 use crate::engine::Engine;
@@ -51,8 +52,6 @@ use crate::options::{Dialect, RunOptions};
 use crate::planning::batch_limits;
 use crate::runtime::result_stream::ResultStream;
 use crate::scan::table_provider::sql_schema;
-use sql::runtime::cancel::AbortOnDrop;
-use sql::session_zone::{self, TimeZone};
 
 /// Number of items that [`Session::offload`] computes ahead of the client.
 const OFFLOAD_CHANNEL_CAPACITY: usize = 2;

@@ -22,7 +22,8 @@ use super::QueryExecution;
 use super::planner::{parse_one, sql_statement};
 use crate::Result;
 use crate::catalog::compat;
-use crate::catalog::compat::postgres::{PG_CATALOG, reads_catalog};
+use crate::catalog::postgres::PG_CATALOG;
+use crate::catalog::postgres::rewrite::reads_catalog;
 use crate::options::Dialect;
 use crate::runtime::context::QueryContext;
 

@@ -8,12 +8,12 @@ use datafusion::sql::sqlparser::ast::{Expr, Statement};
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use sql::walk::visit_expressions_mut;
 
-use super::{as_call, as_column, as_string, string};
+use crate::catalog::ast_util::{as_call, as_column, as_string, string};
 
 /// The schema in which InfluxDB 3 lists the tables of the request's database.
 pub(super) const IOX: &str = "iox";
 
-pub(super) fn needs_rewrite(tokens: &[TokenWithSpan]) -> bool {
+pub(crate) fn needs_rewrite(tokens: &[TokenWithSpan]) -> bool {
     tokens.iter().any(|token| match &token.token {
         Token::Word(word) => [IOX, "information_schema", "database"]
             .iter()
@@ -22,7 +22,7 @@ pub(super) fn needs_rewrite(tokens: &[TokenWithSpan]) -> bool {
     })
 }
 
-pub(super) fn rewrite_statement(statement: &mut Statement, database: &str) {
+pub(crate) fn rewrite_statement(statement: &mut Statement, database: &str) {
     let _ = visit_expressions_mut(statement, |expr| {
         if as_call(expr).is_some_and(|(name, _)| name == "database") {
             *expr = string(database);

@@ -5,17 +5,15 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `postgres` | catalog queries and session functions of PostgreSQL clients |
+//! | `catalog::postgres` | catalog queries and session functions of PostgreSQL clients |
 //! | `influxdb` | the schema `iox` and the function `database()` |
 
 mod influxdb;
-pub(crate) mod postgres;
 
-use datafusion::sql::sqlparser::ast::{
-    Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Value,
-};
+use datafusion::sql::sqlparser::ast::Statement;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 
+use super::postgres::{PUBLIC, rewrite as postgres};
 use crate::Result;
 use crate::options::Dialect;
 use crate::runtime::context::QueryContext;
@@ -24,7 +22,7 @@ use crate::runtime::context::QueryContext;
 pub(crate) fn database_alias(dialect: Dialect) -> Option<&'static str> {
     match dialect {
         Dialect::Native => None,
-        Dialect::Postgres => Some(postgres::PUBLIC),
+        Dialect::Postgres => Some(PUBLIC),
         Dialect::InfluxDb => Some(influxdb::IOX),
     }
 }
@@ -58,46 +56,4 @@ pub(crate) fn rewrite_statement(
         Dialect::InfluxDb => influxdb::rewrite_statement(statement, &query_ctx.database),
     }
     Ok(())
-}
-
-fn string(text: &str) -> Expr {
-    Expr::value(Value::SingleQuotedString(text.to_owned()))
-}
-
-/// Returns the string literal that `expr` consists of, ignoring casts and parentheses.
-fn as_string(expr: &Expr) -> Option<&str> {
-    match expr {
-        Expr::Nested(inner) | Expr::Cast { expr: inner, .. } => as_string(inner),
-        Expr::Value(literal) => match &literal.value {
-            Value::SingleQuotedString(text) => Some(text.as_str()),
-            _ => None,
-        },
-        _ => None,
-    }
-}
-
-/// Returns the lower-case name and the positional arguments of a function call.
-fn as_call(expr: &Expr) -> Option<(String, Vec<&Expr>)> {
-    let Expr::Function(call) = expr else {
-        return None;
-    };
-    let name = call.name.0.last()?.as_ident()?.value.to_ascii_lowercase();
-    let mut arguments = Vec::new();
-    if let FunctionArguments::List(list) = &call.args {
-        for argument in &list.args {
-            if let FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) = argument {
-                arguments.push(value);
-            }
-        }
-    }
-    Some((name, arguments))
-}
-
-/// Returns the name of a column reference, without its qualifier.
-fn as_column(expr: &Expr) -> Option<&str> {
-    match expr {
-        Expr::Identifier(name) => Some(name.value.as_str()),
-        Expr::CompoundIdentifier(parts) => parts.last().map(|name| name.value.as_str()),
-        _ => None,
-    }
 }

@@ -4,7 +4,7 @@ use datafusion::sql::sqlparser::ast::{Array, BinaryOperator, DataType, Expr, Val
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
 use super::{is_word, take};
-use crate::catalog::compat::string;
+use crate::catalog::ast_util::string;
 
 /// Returns whether a statement has a string in braces where [`rewrite`] may expect an array.
 pub(super) fn has_literal(tokens: &[TokenWithSpan]) -> bool {
@@ -56,7 +56,7 @@ pub(super) fn rewrite(expr: &mut Expr) {
     }
 }
 
-pub(super) fn array(elem: Vec<Expr>) -> Expr {
+pub(crate) fn array(elem: Vec<Expr>) -> Expr {
     Expr::Array(Array { elem, named: false })
 }
 

@@ -2,10 +2,10 @@
 
 use datafusion::sql::sqlparser::ast::Expr;
 
-use super::keywords::quote_ident_template;
 use super::{apply_template, call, take};
 use crate::Result;
-use crate::catalog::compat::{as_column, string};
+use crate::catalog::ast_util::{as_column, string};
+use crate::catalog::postgres::keywords::quote_ident_template;
 use crate::error::Error;
 
 /// Maximum number of specifiers in all format strings of a statement.

@@ -11,14 +11,15 @@ use datafusion::sql::sqlparser::ast::{
 use sql::walk::WalkSyntaxMut;
 
 use super::arrays::{self, array};
-use super::keywords::{parse_ident, quote_ident_template};
 use super::{
-    OWNER, PG_CATALOG, PUBLIC, apply_template, arguments_mut, call, format, identifiers,
-    is_placeholder, parse_template, take, typed_null,
+    apply_template, arguments_mut, call, format, identifiers, is_placeholder, parse_template, take,
+    typed_null,
 };
 use crate::Result;
-use crate::catalog::compat::{as_call, as_string, string};
-use crate::catalog::pg_catalog::names::{Lookup, ObjectKind};
+use crate::catalog::ast_util::{as_call, as_string, string};
+use crate::catalog::postgres::keywords::{parse_ident, quote_ident_template};
+use crate::catalog::postgres::pg_catalog::names::{Lookup, ObjectKind};
+use crate::catalog::postgres::{OWNER, PG_CATALOG, PUBLIC};
 use crate::error::Error;
 use crate::runtime::context::QueryContext;
 

@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 use super::rows::Rows;
 use super::server::database_oid;
 use super::{OWNER_OID, PgCatalog};
-use crate::catalog::compat::postgres::OWNER;
+use crate::catalog::postgres::OWNER;
 use crate::error::Error;
 use crate::rpc::client;
 use crate::runtime::registry::QueryInfo;

@@ -1,5 +1,5 @@
 //! Rewrites of PostgreSQL's syntax, mainly for the catalog queries of drivers and tools.
-//! `catalog::pg_catalog` provides the relations.
+//! `pg_catalog` provides the relations.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -7,15 +7,12 @@
 //! | `functions`, `format` | catalog functions, session functions and `format()` |
 //! | `identifiers` | casts to `regclass` and the other object identifier types |
 //! | `arrays` | array literals |
-//! | `types`, `keywords` | the data types and the keywords that the catalog lists |
 
 pub(crate) mod arrays;
 mod format;
 mod functions;
 mod identifiers;
-pub(crate) mod keywords;
 mod relations;
-pub(crate) mod types;
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -31,16 +28,11 @@ use datafusion::sql::sqlparser::parser::Parser;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use sql::walk::{WalkSyntaxMut, visit_expressions_mut};
 
-use super::{as_call, as_column};
+use super::{PG_CATALOG, PUBLIC};
 use crate::Result;
+use crate::catalog::ast_util::{as_call, as_column};
 use crate::runtime::context::QueryContext;
 
-/// The schema in which PostgreSQL clients see the tables of their database.
-pub(crate) const PUBLIC: &str = "public";
-/// The schema of the catalog relations.
-pub(crate) const PG_CATALOG: &str = "pg_catalog";
-/// The owner of all objects. Clients are identified by their token, not by a user name.
-pub(crate) const OWNER: &str = "alluvium";
 /// PostgreSQL's name for a result column that is computed by an expression.
 const UNNAMED_COLUMN: &str = "?column?";
 
@@ -49,7 +41,7 @@ fn is_word(token: &Token, name: &str) -> bool {
 }
 
 /// Returns the lower-case words of a statement, each with the token that follows it.
-fn words(tokens: &[TokenWithSpan]) -> impl Iterator<Item = (String, Option<&Token>)> {
+pub(crate) fn words(tokens: &[TokenWithSpan]) -> impl Iterator<Item = (String, Option<&Token>)> {
     tokens.iter().enumerate().filter_map(move |(index, token)| {
         let Token::Word(word) = &token.token else {
             return None;
@@ -59,7 +51,7 @@ fn words(tokens: &[TokenWithSpan]) -> impl Iterator<Item = (String, Option<&Toke
     })
 }
 
-pub(super) fn needs_rewrite(tokens: &[TokenWithSpan]) -> bool {
+pub(crate) fn needs_rewrite(tokens: &[TokenWithSpan]) -> bool {
     reads_catalog(tokens)
         || arrays::has_literal(tokens)
         || words(tokens).any(|(word, next)| match next {
@@ -76,7 +68,7 @@ pub(crate) fn reads_catalog(tokens: &[TokenWithSpan]) -> bool {
 
 /// Removes the qualifier `pg_catalog.`, `COLLATE` clauses and the `OPERATOR(…)` notation. In
 /// catalog queries, also folds unquoted names to lower case as PostgreSQL does.
-pub(super) fn rewrite_tokens(tokens: &[TokenWithSpan]) -> Vec<TokenWithSpan> {
+pub(crate) fn rewrite_tokens(tokens: &[TokenWithSpan]) -> Vec<TokenWithSpan> {
     let should_fold = reads_catalog(tokens);
     let mut output: Vec<TokenWithSpan> = Vec::with_capacity(tokens.len());
     for token in tokens {
@@ -119,7 +111,7 @@ pub(super) fn rewrite_tokens(tokens: &[TokenWithSpan]) -> Vec<TokenWithSpan> {
     output
 }
 
-pub(super) fn rewrite_statement(
+pub(crate) fn rewrite_statement(
     statement: &mut Statement,
     tokens: &[TokenWithSpan],
     query_ctx: &QueryContext,
@@ -222,7 +214,7 @@ fn unique_name(name: String, position: usize, used: &mut HashSet<String>) -> Ide
 }
 
 /// Moves `expr` out of its tree. Cloning would recurse over it without growing the stack.
-fn take(expr: &mut Expr) -> Expr {
+pub(crate) fn take(expr: &mut Expr) -> Expr {
     std::mem::replace(expr, Expr::value(Value::Null))
 }
 

@@ -8,10 +8,10 @@ use model::{DatabaseSchema, TableSchema};
 
 use super::rows::Rows;
 use super::{OWNER_OID, PUBLIC_OID};
-use crate::catalog::compat::postgres::types::{PgType, column_type, table_oid};
-use crate::catalog::compat::postgres::{OWNER, PG_CATALOG, PUBLIC};
 use crate::catalog::materialized_view::definition::view_query;
 use crate::catalog::materialized_view::provider::view_provider;
+use crate::catalog::postgres::types::{PgType, column_type, table_oid};
+use crate::catalog::postgres::{OWNER, PG_CATALOG, PUBLIC};
 use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::sql_schema;
 

@@ -6,9 +6,9 @@ use model::DatabaseSchema;
 
 use super::rows::Rows;
 use super::{OWNER_OID, PG_CATALOG_OID, PUBLIC_OID};
-use crate::catalog::compat::postgres::keywords::keywords;
-use crate::catalog::compat::postgres::types::{FIRST_USER_OID, TYPES, io_functions};
-use crate::catalog::compat::postgres::{OWNER, PG_CATALOG, PUBLIC};
+use crate::catalog::postgres::keywords::keywords;
+use crate::catalog::postgres::types::{FIRST_USER_OID, TYPES, io_functions};
+use crate::catalog::postgres::{OWNER, PG_CATALOG, PUBLIC};
 use crate::runtime::context::QueryContext;
 
 const TABLESPACE_OID: i64 = 1_663;

@@ -13,9 +13,9 @@ use sql::walk::WalkSyntaxMut;
 
 use super::{arguments_mut, call, is_placeholder, only_column, take, typed_null};
 use crate::Result;
-use crate::catalog::compat::{as_call, as_column, as_string, string};
-use crate::catalog::pg_catalog::definitions::is_regproc_column;
-use crate::catalog::pg_catalog::names::{Lookup, ObjectKind, ObjectNames};
+use crate::catalog::ast_util::{as_call, as_column, as_string, string};
+use crate::catalog::postgres::pg_catalog::definitions::is_regproc_column;
+use crate::catalog::postgres::pg_catalog::names::{Lookup, ObjectKind, ObjectNames};
 use crate::error::Error;
 use crate::runtime::context::QueryContext;
 

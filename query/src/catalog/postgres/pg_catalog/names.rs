@@ -16,10 +16,10 @@ use datafusion::logical_expr::{
 use super::server::SCHEMAS;
 use super::tables::database;
 use super::{OWNER_OID, PgCatalog, definitions};
-use crate::catalog::compat::postgres::keywords::{parse_ident, quote_ident};
-use crate::catalog::compat::postgres::types::{TYPES, io_functions, table_oid};
-use crate::catalog::compat::postgres::{OWNER, PG_CATALOG, PUBLIC};
 use crate::catalog::materialized_view::definition::view_query;
+use crate::catalog::postgres::keywords::{parse_ident, quote_ident};
+use crate::catalog::postgres::types::{TYPES, io_functions, table_oid};
+use crate::catalog::postgres::{OWNER, PG_CATALOG, PUBLIC};
 use crate::runtime::context::QueryContext;
 
 /// The name of the object with the identifier 0, which stands for none.

@@ -20,10 +20,11 @@ use datafusion::sql::sqlparser::ast::{
 use sql::syntax::ast_util::table_alias;
 use sql::walk::{WalkSyntaxMut, visit_expressions};
 
-use super::{PG_CATALOG, apply_template, item_name, parse_template, typed_null, unique_name};
-use crate::catalog::compat::{as_call, as_string};
-use crate::catalog::pg_catalog::definitions::{self, Relation};
-use crate::catalog::pg_catalog::has_rows;
+use super::{apply_template, item_name, parse_template, typed_null, unique_name};
+use crate::catalog::ast_util::{as_call, as_string};
+use crate::catalog::postgres::PG_CATALOG;
+use crate::catalog::postgres::pg_catalog::definitions::{self, Relation};
+use crate::catalog::postgres::pg_catalog::has_rows;
 
 /// Aggregates that return NULL for no rows.
 const NULL_AGGREGATES: [&str; 9] = [
