@@ -5,6 +5,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | [`pipeline`] | the checks and rewrites of a syntax tree, in order |
 //! | [`operator_planner`] | the physical operators of this crate's logical nodes |
 //! | [`bucket_steps`] | division of the steps of `increase` and its relatives between time buckets |
 //! | [`asof_join`], [`gap_fill`] | `ASOF JOIN`; `time_bucket_gapfill`, `locf` and `interpolate` |
@@ -28,6 +29,7 @@ pub mod functions;
 pub mod gap_fill;
 pub mod limits;
 pub mod operator_planner;
+pub mod pipeline;
 pub mod runtime;
 pub mod session_zone;
 pub mod syntax;

@@ -20,19 +20,13 @@ use datafusion::sql::sqlparser::ast;
 use datafusion::sql::sqlparser::tokenizer::{TokenWithSpan, Tokenizer};
 use futures::TryStreamExt;
 use futures::future::try_join_all;
-use sql::asof_join;
-use sql::limits;
-use sql::session_zone;
 use sql::syntax::dialect::AlluviumDialect;
 use sql::syntax::names::quote_keyword_names;
-use sql::syntax::{column_names, date_formats, fetch, function_aliases, parameters, read_only};
+use sql::syntax::{column_names, fetch, parameters, read_only};
 use sql::walk::{WalkPlan, WalkTree};
 use sql::workarounds::name_resolution::named_casts;
-use sql::workarounds::name_resolution::{aliases, natural, using};
-use sql::workarounds::numeric::floats;
-use sql::workarounds::subquery::{correlated_limit, not_in, row_in};
-use sql::workarounds::window::named_windows;
-use sql::workarounds::{unsupported_syntax, varchar_length};
+use sql::workarounds::subquery::{correlated_limit, not_in};
+use sql::{limits, session_zone};
 
 use super::QueryExecution;
 use super::attempt::can_forward;
@@ -543,19 +537,7 @@ fn parse(
     if let Some(ast) = sql_statement(&mut statement) {
         limits::check_lists(ast)?;
         rewrite(ast)?;
-        row_in::rewrite_row_subqueries(ast);
-        function_aliases::resolve(ast);
-        date_formats::translate_date_formats(ast)?;
-        floats::widen_float_casts(ast);
-        varchar_length::truncate_varchar_casts(ast);
-        unsupported_syntax::ensure_supported(ast, session)?;
-        natural::check(ast)?;
-        asof_join::rewrite_asof_joins(ast)?;
-        named_windows::inline_named_windows(ast)?;
-        limits::expr_expansion::check(ast)?;
-        limits::name_expansion::check(ast)?;
-        using::resolve_join_columns(ast)?;
-        aliases::resolve_shadowed_names(ast, session);
+        sql::pipeline::rewrite(ast, session)?;
     }
     Ok(statement)
 }

@@ -1,0 +1,34 @@
+//! The checks and rewrites of a syntax tree, in the order in which they apply.
+
+use datafusion::execution::session_state::SessionState;
+use datafusion::sql::sqlparser::ast;
+
+use crate::syntax::{date_formats, function_aliases};
+use crate::workarounds::name_resolution::{aliases, natural, using};
+use crate::workarounds::numeric::floats;
+use crate::workarounds::subquery::row_in;
+use crate::workarounds::window::named_windows;
+use crate::workarounds::{unsupported_syntax, varchar_length};
+use crate::{Result, asof_join, limits};
+
+/// Prepares a parsed statement for planning.
+///
+/// # Errors
+///
+/// Fails if the statement is unsupported or exceeds a limit.
+pub fn rewrite(ast: &mut ast::Statement, session: &SessionState) -> Result<()> {
+    row_in::rewrite_row_subqueries(ast);
+    function_aliases::resolve(ast);
+    date_formats::translate_date_formats(ast)?;
+    floats::widen_float_casts(ast);
+    varchar_length::truncate_varchar_casts(ast);
+    unsupported_syntax::ensure_supported(ast, session)?;
+    natural::check(ast)?;
+    asof_join::rewrite_asof_joins(ast)?;
+    named_windows::inline_named_windows(ast)?;
+    limits::expr_expansion::check(ast)?;
+    limits::name_expansion::check(ast)?;
+    using::resolve_join_columns(ast)?;
+    aliases::resolve_shadowed_names(ast, session);
+    Ok(())
+}
