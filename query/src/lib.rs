@@ -1,7 +1,7 @@
 //! SQL query engine: DataFusion on top of the shards' read views.
 //!
 //! This crate knows nothing about client protocols, ingestion or Raft. The SQL dialect itself is in
-//! the crate [`sql`]. [`Engine::run`] passes a statement to `execution`, which admits it, runs it as
+//! the crate [`sql`]. [`Engine::run`] passes a statement to `driver`, which admits it, runs it as
 //! a command or plans it as a query, and streams the result.
 //!
 //! The modules are layered: each imports only modules that are listed below it.
@@ -12,10 +12,11 @@
 //! | [`client_session`] | sessions and prepared statements for the PostgreSQL and Flight protocols |
 //! | [`output`] | results as JSON, CSV, Arrow, Parquet, line protocol or a table |
 //! | `engine` | entry point: owns the query runtime and wires the parts together |
-//! | `execution` | the query path of one statement, including retries and `INSERT` |
+//! | `driver` | the admission, the attempts and the retries of one statement |
+//! | `commands` | statements other than queries: `INSERT`, `DELETE`, `CREATE TABLE` and the like |
+//! | `execution` | plans and starts one query |
 //! | `distributed` | plans that run on several nodes, and the server side of the query RPCs |
 //! | `planning` | DataFusion's configuration, the optimizer rules and the plan cache |
-//! | `commands` | statements other than queries: `FLUSH`, `CREATE TABLE` and the like |
 //! | `catalog` | tables, materialized views, system tables, and the catalogs of other systems |
 //! | `scan` | table provider, pruning, the shard scan operator and `latest()` |
 //! | `rpc` | client side and wire formats of the query RPCs |
@@ -33,6 +34,7 @@ pub mod output;
 mod catalog;
 mod commands;
 mod distributed;
+mod driver;
 mod engine;
 mod execution;
 mod names;

@@ -13,8 +13,8 @@ use super::bulk::select_text;
 use super::kind::{self, StatementKind};
 use crate::Result;
 use crate::catalog::compat;
-use crate::commands::copy_syntax::{CopyStatement, CopySubject};
-use crate::commands::transfer_syntax::{self, Transfer};
+use crate::commands::syntax::copy::{CopyStatement, CopySubject};
+use crate::commands::syntax::transfer::{self, Transfer};
 use crate::error::{Error, SqlPosition};
 use crate::options::Dialect;
 
@@ -177,8 +177,7 @@ pub(super) fn split(
     for tokens in tokens.split(|token| token.token == Token::SemiColon) {
         if !tokens.is_empty() {
             let statement = if dialect == Dialect::Postgres
-                && let Some(transfer) =
-                    transfer_syntax::parse(tokens, compat::database_alias(dialect))?
+                && let Some(transfer) = transfer::parse(tokens, compat::database_alias(dialect))?
             {
                 prepare_transfer(sql, tokens, transfer, &mut cursor)?
             } else {

@@ -1,6 +1,5 @@
-//! One attempt of a statement, from its text to a stream of rows.
+//! One attempt of a query, from its text to a stream of rows.
 //!
-//! [`QueryExecution::start_attempt`] separates commands from queries, and
 //! [`QueryExecution::start_query`] takes a query through its stages.
 
 use std::collections::BTreeSet;
@@ -11,19 +10,14 @@ use std::time::Duration;
 use cluster::rpc::ConnectionClass;
 use cluster::trace;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
-use futures::FutureExt;
 use model::{NodeId, ShardId};
-use sql::limits;
 
-use super::command::CommandContext;
 use super::output::PlanOutput;
 use super::planner::{CacheKey, PlannedQuery};
 use super::{ExecutionScope, QueryExecution};
 use crate::Result;
-use crate::catalog::compat::database_alias;
 use crate::catalog::postgres::rewrite::reads_catalog;
 use crate::catalog::{is_catalog_query, is_readable};
-use crate::commands::parser;
 use crate::error::Error;
 use crate::options::{Consistency, DEFAULT_MAX_LAG, Dialect, PartialResults};
 use crate::runtime::context::placement::{Exclusions, ExecutionMode, Placement};
@@ -33,7 +27,7 @@ use crate::scan::plan_util::{reads_only_shards, scanned_shards};
 
 impl QueryExecution {
     /// Creates the context for one attempt.
-    pub(super) fn new_context(
+    pub(crate) fn new_context(
         &self,
         permit: &QueryPermit,
         attempt: u32,
@@ -72,42 +66,8 @@ impl QueryExecution {
         QueryContext::new(cluster.clone(), params, &self.options)
     }
 
-    /// Runs one attempt: checks the limits, then executes a command or plans and starts a query.
-    pub(super) async fn start_attempt(&self, query_ctx: &Arc<QueryContext>) -> Result<PlanOutput> {
-        let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes)
-            .inspect_err(|_| self.count_rejection())?;
-        self.start_statement(query_ctx, &tokens)
-            .await
-            .map_err(|e| e.with_hint(&tokens, &query_ctx.catalog, &self.database))
-    }
-
-    fn count_rejection(&self) {
-        self.executor.metrics.rejected.inc();
-    }
-
-    /// Checks the client's permission, and starts the statement as a query or as a command.
-    async fn start_statement(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        tokens: &[TokenWithSpan],
-    ) -> Result<PlanOutput> {
-        let alias = database_alias(self.options.dialect);
-        match parser::parse(tokens, &self.database, alias)
-            .inspect_err(|_| self.count_rejection())?
-        {
-            None => {
-                self.authorize_query(query_ctx, tokens)?;
-                self.start_query(query_ctx, &self.sql, tokens).await
-            }
-            Some(command) => {
-                let context = CommandContext::new(self, query_ctx);
-                context.run(command, tokens).boxed().await
-            }
-        }
-    }
-
     /// Plans a query, chooses where to run it and starts it.
-    pub(super) async fn start_query(
+    pub(crate) async fn start_query(
         &self,
         query_ctx: &Arc<QueryContext>,
         sql: &str,
@@ -147,7 +107,7 @@ impl QueryExecution {
 
     /// Checks that the database exists, and that the catalog is current if the query may read
     /// nothing else.
-    pub(super) async fn check_catalog(
+    pub(crate) async fn check_catalog(
         &self,
         query_ctx: &QueryContext,
         tokens: &[TokenWithSpan],
@@ -168,7 +128,7 @@ impl QueryExecution {
 
     /// Fails with a retryable error if the attempt's catalog is missing changes that were committed
     /// before the statement arrived.
-    pub(super) async fn ensure_fresh_catalog(&self, query_ctx: &QueryContext) -> Result<()> {
+    pub(crate) async fn ensure_fresh_catalog(&self, query_ctx: &QueryContext) -> Result<()> {
         if query_ctx.consistency == Consistency::Stale || self.has_refreshed.load(Ordering::Relaxed)
         {
             return Ok(());

@@ -27,7 +27,7 @@ pub(crate) const PARAMETER_KEY: &str = "alluvium.parameter";
 impl QueryExecution {
     /// Returns a result without rows. Its schema has the query's columns, followed by the
     /// parameters whose types could be inferred.
-    pub(super) async fn describe(
+    pub(crate) async fn describe(
         &self,
         query_ctx: &Arc<QueryContext>,
         sql: &str,
@@ -52,7 +52,7 @@ impl QueryExecution {
 }
 
 /// Returns the description of a command whose result is of the same kind as `outcome`.
-pub(super) fn describe_command(outcome: &CommandOutcome, parameters: Vec<FieldRef>) -> PlanOutput {
+pub(crate) fn describe_command(outcome: &CommandOutcome, parameters: Vec<FieldRef>) -> PlanOutput {
     description(&outcome.to_batch().schema(), parameters)
 }
 
@@ -64,7 +64,7 @@ fn description(columns: &Schema, parameters: Vec<FieldRef>) -> PlanOutput {
 }
 
 /// Returns the parameters whose types DataFusion has inferred.
-pub(super) fn parameter_fields(plan: &LogicalPlan) -> Result<Vec<FieldRef>> {
+pub(crate) fn parameter_fields(plan: &LogicalPlan) -> Result<Vec<FieldRef>> {
     collect_parameters(plan, |expr, types| {
         if let Expr::Placeholder(placeholder) = expr
             && let Some(field) = &placeholder.field
@@ -114,7 +114,7 @@ fn collect_parameters(
 }
 
 /// Returns the field that describes the parameter `placeholder`.
-pub(super) fn parameter_field(placeholder: &str, data_type: DataType) -> FieldRef {
+pub(crate) fn parameter_field(placeholder: &str, data_type: DataType) -> FieldRef {
     let metadata = HashMap::from([(PARAMETER_KEY.to_owned(), String::new())]);
     Arc::new(Field::new(placeholder, data_type, true).with_metadata(metadata))
 }

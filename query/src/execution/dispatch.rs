@@ -20,7 +20,7 @@ use crate::runtime::context::placement::ExecutionMode;
 
 impl QueryExecution {
     /// Chooses the execution mode for a plan that reads `shards`.
-    pub(super) async fn execution_mode(
+    pub(crate) async fn execution_mode(
         &self,
         query_ctx: &QueryContext,
         shards: &BTreeSet<ShardId>,
@@ -57,7 +57,7 @@ impl QueryExecution {
     }
 
     /// Executes a plan that this node coordinates.
-    pub(super) async fn run_plan(
+    pub(crate) async fn run_plan(
         &self,
         query_ctx: &Arc<QueryContext>,
         session: Option<SessionState>,

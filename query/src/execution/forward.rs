@@ -33,7 +33,7 @@ impl QueryExecution {
     /// shards. This needs neither local planning nor a query thread.
     ///
     /// Returns `None` if the cache has no such prediction.
-    pub(super) async fn try_forward(
+    pub(crate) async fn try_forward(
         &self,
         permit: &mut QueryPermit,
     ) -> Option<Result<StartedQuery, FailedAttempt>> {

@@ -144,7 +144,7 @@ impl Target {
 }
 
 /// The rows of a [`KeySource`].
-pub(super) struct SourceRows {
+pub(crate) struct SourceRows {
     schema: DFSchemaRef,
     pub max_rows: usize,
     rows: Vec<Vec<ScalarValue>>,

@@ -37,13 +37,13 @@ const SMALL_RESULT_ROWS: usize = 100;
 const SMALL_RESULT_BYTES: usize = 64 << 10;
 
 /// The channels to the client: one for the result header and one for the rows.
-pub(super) type ResultSenders = (
+pub(crate) type ResultSenders = (
     oneshot::Sender<Result<ResultHeader>>,
     mpsc::Sender<ResultMessage>,
 );
 
 /// The first message to the client.
-pub(super) struct ResultHeader {
+pub(crate) struct ResultHeader {
     pub schema: SchemaRef,
     pub query_ctx: Arc<QueryContext>,
     /// Whether the result is already complete and has only a few rows.
@@ -52,7 +52,7 @@ pub(super) struct ResultHeader {
 
 /// Releases a query context's read views when its attempt ends. Finished stages may be cached for a
 /// while and keep the context itself alive.
-pub(super) struct ContextGuard(pub Arc<QueryContext>);
+pub(crate) struct ContextGuard(pub Arc<QueryContext>);
 
 impl Deref for ContextGuard {
     type Target = Arc<QueryContext>;
@@ -69,7 +69,7 @@ impl Drop for ContextGuard {
 }
 
 /// The output of one attempt.
-pub(super) struct PlanOutput {
+pub(crate) struct PlanOutput {
     pub stream: SendableRecordBatchStream,
     /// The plan, if it is distributed. The remote statistics are collected from it at the end.
     pub distributed_plan: Option<Arc<dyn ExecutionPlan>>,
@@ -96,7 +96,7 @@ impl From<CommandOutcome> for PlanOutput {
 }
 
 /// A query whose first rows are available.
-pub(super) struct StartedQuery {
+pub(crate) struct StartedQuery {
     query_ctx: ContextGuard,
     output: PlanOutput,
     first: Option<RecordBatch>,
@@ -110,7 +110,7 @@ impl StartedQuery {
     ///
     /// Most results are complete by then, even if each shard returns its few rows as a separate
     /// batch and an unreadable shard fails after the others.
-    pub(super) async fn buffer_first_rows(
+    pub(crate) async fn buffer_first_rows(
         query_ctx: ContextGuard,
         mut output: PlanOutput,
     ) -> Result<StartedQuery> {
@@ -147,7 +147,7 @@ impl StartedQuery {
     }
 
     /// Returns whether the result is already complete and has only a few rows.
-    pub(super) fn is_small(&self) -> bool {
+    pub(crate) fn is_small(&self) -> bool {
         self.is_complete
             && self.first.as_ref().is_none_or(|b| {
                 b.num_rows() <= SMALL_RESULT_ROWS && b.get_array_memory_size() <= SMALL_RESULT_BYTES
@@ -156,7 +156,7 @@ impl StartedQuery {
 
     /// Sends the result to the client. Does not wait for the client if the result [is
     /// small](StartedQuery::is_small).
-    pub(super) async fn send_results(
+    pub(crate) async fn send_results(
         self,
         mut permit: QueryPermit,
         (header_sender, sender): ResultSenders,
@@ -241,10 +241,10 @@ impl StartedQuery {
 }
 
 /// Runs futures until the query is killed or its deadline passes.
-pub(super) struct CancellableRunner(pub Arc<QueryCancellation>);
+pub(crate) struct CancellableRunner(pub Arc<QueryCancellation>);
 
 impl CancellableRunner {
-    pub(super) async fn run<T>(
+    pub(crate) async fn run<T>(
         &self,
         permit: &mut QueryPermit,
         work: impl Future<Output = T>,
@@ -258,7 +258,7 @@ impl CancellableRunner {
 }
 
 /// Logs a failed query at the level that matches the error's kind.
-pub(super) fn log_failure(e: &Error) {
+pub(crate) fn log_failure(e: &Error) {
     match e.kind() {
         _ if matches!(e, Error::Abandoned) => tracing::debug!("query abandoned"),
         ErrorKind::InvalidRequest => tracing::debug!(error = %e, "query failed"),
@@ -268,7 +268,7 @@ pub(super) fn log_failure(e: &Error) {
 }
 
 /// Extends a lost-node error with the shards that the node was to read.
-pub(super) fn with_affected_shards(query_ctx: &QueryContext, e: Error) -> Error {
+pub(crate) fn with_affected_shards(query_ctx: &QueryContext, e: Error) -> Error {
     let Error::NodeLost {
         node: Some(node),
         reason,

@@ -52,7 +52,7 @@ const MAX_KEY_SOURCES: usize = 4;
 pub(super) type CacheKey = (Fingerprint, LiteralValues);
 
 /// A change to the syntax tree of a query, applied after its parameters are bound.
-pub(super) trait StatementRewrite: Sync {
+pub(crate) trait StatementRewrite: Sync {
     fn rewrite(&self, statement: &mut ast::Statement);
 }
 
@@ -141,7 +141,7 @@ impl QueryExecution {
     }
 
     /// Creates the DataFusion session for one attempt.
-    pub(super) fn new_session(&self, query_ctx: &Arc<QueryContext>) -> SessionState {
+    pub(crate) fn new_session(&self, query_ctx: &Arc<QueryContext>) -> SessionState {
         self.executor
             .sessions
             .session(query_ctx, &self.executor.system_tables)
@@ -162,7 +162,7 @@ impl QueryExecution {
     }
 
     /// Continues [`QueryExecution::plan`] with a logical plan that has passed its checks.
-    pub(super) async fn physical_plan(
+    pub(crate) async fn physical_plan(
         &self,
         query_ctx: &Arc<QueryContext>,
         session: &SessionState,
@@ -256,7 +256,7 @@ impl QueryExecution {
     }
 
     /// Returns the unoptimized logical plan of `sql`.
-    pub(super) async fn logical_plan(
+    pub(crate) async fn logical_plan(
         &self,
         session: &SessionState,
         sql: &str,
@@ -265,7 +265,7 @@ impl QueryExecution {
     }
 
     /// Like [`QueryExecution::logical_plan`], but applies `rewrite` first.
-    pub(super) async fn rewritten_logical_plan(
+    pub(crate) async fn rewritten_logical_plan(
         &self,
         session: &SessionState,
         sql: &str,
@@ -387,7 +387,7 @@ impl QueryExecution {
     }
 
     /// Executes `plan` and returns its single value.
-    pub(super) async fn evaluate_scalar(
+    pub(crate) async fn evaluate_scalar(
         &self,
         query_ctx: &Arc<QueryContext>,
         session: &SessionState,

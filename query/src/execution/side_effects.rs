@@ -7,7 +7,7 @@ use crate::error::Error;
 
 /// The changes that a statement has made so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(crate) enum Progress {
     /// None.
     #[default]
     Unchanged,
@@ -19,19 +19,19 @@ pub(super) enum Progress {
 
 /// The [`Progress`] of one statement. It outlives the attempt, which a timeout or a kill drops.
 #[derive(Default)]
-pub(super) struct SideEffects(Mutex<Progress>);
+pub(crate) struct SideEffects(Mutex<Progress>);
 
 impl SideEffects {
-    pub(super) fn get(&self) -> Progress {
+    pub(crate) fn get(&self) -> Progress {
         *self.0.lock()
     }
 
-    pub(super) fn set(&self, progress: Progress) {
+    pub(crate) fn set(&self, progress: Progress) {
         *self.0.lock() = progress;
     }
 
     /// Adds the changed rows to the error that ends the statement.
-    pub(super) fn annotate(&self, error: Error) -> Error {
+    pub(crate) fn annotate(&self, error: Error) -> Error {
         match self.get() {
             Progress::Rows(rows) => error.after_rows(rows),
             Progress::Unchanged | Progress::Started => error,

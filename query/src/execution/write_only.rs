@@ -45,7 +45,7 @@ const GENERATING_FUNCTIONS: [&str; 6] = [
 
 impl QueryExecution {
     /// Checks that the client may run the statement, which is a query with these `tokens`.
-    pub(super) fn authorize_query(
+    pub(crate) fn authorize_query(
         &self,
         query_ctx: &QueryContext,
         tokens: &[TokenWithSpan],

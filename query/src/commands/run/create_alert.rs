@@ -4,21 +4,21 @@ use cluster::TaskKind;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
+use super::CommandContext;
+use super::admin::find_target_database;
 use super::alert_columns::AlertColumns;
-use super::side_effects::Progress;
-use super::{ExecutionScope, QueryRequest};
 use crate::Result;
 use crate::catalog::alert::{AlertDefinition, ensure_history};
-use crate::commands::alert_syntax::CreateAlert;
-use crate::commands::execute::find_target_database;
-use crate::commands::table_syntax::text_from;
+use crate::commands::syntax::alert::CreateAlert;
+use crate::commands::syntax::table::text_from;
 use crate::error::Error;
-use crate::execution::command::CommandContext;
+use crate::execution::side_effects::Progress;
+use crate::execution::{ExecutionScope, QueryRequest};
 use crate::options::RunOptions;
 
 impl CommandContext<'_> {
     /// Runs `create`, and returns its status message.
-    pub(super) async fn create_alert(&self, create: &CreateAlert) -> Result<String> {
+    pub(crate) async fn create_alert(&self, create: &CreateAlert) -> Result<String> {
         let name = &create.name;
         let cluster = self.cluster;
         let tasks = cluster.task_service();

@@ -4,7 +4,7 @@
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 
 use super::cursor::{TableName, TokenCursor};
-use super::table_syntax::text_from;
+use super::table::text_from;
 use crate::Result;
 use crate::error::Error;
 

@@ -37,18 +37,18 @@ use storage::{Condition, DeletePredicate, DeleteScope, FieldUpdate};
 use xxhash_rust::xxh3::xxh3_128;
 
 use self::matches::Matches;
-use super::describe::{describe_command, parameter_fields};
+use super::CommandContext;
 use super::insert::lineage::reads_table;
-use super::output::PlanOutput;
 use super::preview::{format_rows, preview_of};
-use super::side_effects::Progress;
 use crate::Result;
-use crate::commands::cursor::TableName;
-use crate::commands::delete_syntax::Delete;
+use crate::commands::syntax::cursor::TableName;
+use crate::commands::syntax::delete::Delete;
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
-use crate::execution::command::CommandContext;
+use crate::execution::describe::{describe_command, parameter_fields};
 use crate::execution::outcome::CommandOutcome;
+use crate::execution::output::PlanOutput;
+use crate::execution::side_effects::Progress;
 use crate::options::{Consistency, PartialResults};
 use crate::scan::plan_util::scanned_shards;
 

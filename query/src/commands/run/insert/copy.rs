@@ -11,8 +11,8 @@ use super::sink::{RowOrigin, Sink};
 use super::{find_table, target};
 use crate::Result;
 use crate::commands::columns::{ColumnDef, Role};
-use crate::commands::copy_syntax::{CopyTable, wrong_protocol_error};
-use crate::execution::command::CommandContext;
+use crate::commands::run::CommandContext;
+use crate::commands::syntax::copy::{CopyTable, wrong_protocol_error};
 use crate::execution::describe::describe_command;
 use crate::execution::outcome::CommandOutcome;
 use crate::execution::output::PlanOutput;
@@ -27,7 +27,7 @@ struct CheckedRows {
 
 impl CommandContext<'_> {
     /// Runs or describes a `COPY` into `copy`, whose write permission has been checked.
-    pub(in crate::execution) async fn run_copy(&self, copy: &CopyTable) -> Result<PlanOutput> {
+    pub(crate) async fn run_copy(&self, copy: &CopyTable) -> Result<PlanOutput> {
         if self.options.describe_only {
             return Ok(describe_command(&CommandOutcome::Rows(0), Vec::new()));
         }

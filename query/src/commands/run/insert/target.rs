@@ -134,7 +134,7 @@ fn name_repeated_items(items: &mut [SelectItem]) {
 }
 
 /// Gives a string or number literal the type of its column, so that it fits with the other rows.
-pub(in crate::execution) fn assign_literal_type(value: &mut ast::Expr, role: Role) {
+pub(crate) fn assign_literal_type(value: &mut ast::Expr, role: Role) {
     let literal = match value {
         ast::Expr::Value(literal) => literal,
         // Otherwise the instants in other rows would become wall-clock times, which may be ambiguous.
@@ -207,10 +207,7 @@ pub(super) fn with_instants(query: LogicalPlan, columns: &[ColumnDef]) -> Result
 }
 
 /// Returns the parameters that are whole values of `query`, with the types of their `columns`.
-pub(in crate::execution) fn assigned_parameters(
-    query: &LogicalPlan,
-    columns: &[ColumnDef],
-) -> Vec<FieldRef> {
+pub(crate) fn assigned_parameters(query: &LogicalPlan, columns: &[ColumnDef]) -> Vec<FieldRef> {
     let rows = match query {
         LogicalPlan::Values(values) => values.values.as_slice(),
         LogicalPlan::Projection(projection) => std::slice::from_ref(&projection.expr),

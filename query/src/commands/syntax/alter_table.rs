@@ -15,12 +15,12 @@ use datafusion::sql::sqlparser::tokenizer::Token;
 use model::schema::{NewColumn, TIME_COLUMN};
 use model::{ColumnId, ColumnType, TableChange, TableRetention, TableSchema};
 
-use super::columns::{ColumnDef, Role};
 use super::cursor::{TableName, TokenCursor};
-use super::database_syntax::{consume_name, parse_retention_period};
-use super::table_syntax::{parse_added_column, role_of_type};
+use super::database::{consume_name, parse_retention_period};
+use super::table::{parse_added_column, role_of_type};
 use super::undo::parse_removal;
 use crate::Result;
+use crate::commands::columns::{ColumnDef, Role};
 use crate::error::{Error, SqlErrorCause};
 
 /// An `ALTER TABLE` or `ALTER MATERIALIZED VIEW` statement.
@@ -136,7 +136,7 @@ fn parse_retention(cursor: &mut TokenCursor<'_>) -> Result<Option<TableRetention
 
 impl Action {
     /// Returns the change to `table`, or `None` for `DROP COLUMN IF EXISTS` of a missing column.
-    pub(super) fn resolve(self, table: &TableSchema) -> Result<Option<TableChange>> {
+    pub(crate) fn resolve(self, table: &TableSchema) -> Result<Option<TableChange>> {
         Ok(Some(match self {
             Action::DropColumn { column, if_exists } => match column_id(table, &column) {
                 Err(error) if if_exists && error.is_not_found() => return Ok(None),
@@ -155,7 +155,7 @@ impl Action {
 }
 
 /// Returns those of `added` that `table` lacks. The routing tag is a tag whatever its declared type.
-pub(super) fn new_columns(
+pub(crate) fn new_columns(
     table: &TableSchema,
     routing_tag: &str,
     added: Vec<AddedColumn>,

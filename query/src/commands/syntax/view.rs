@@ -3,8 +3,8 @@
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 
 use super::cursor::{TableName, TokenCursor};
-use super::database_syntax::{consume_name, parse_retention_period};
-use super::table_syntax::is_at_query;
+use super::database::{consume_name, parse_retention_period};
+use super::table::is_at_query;
 use crate::Result;
 
 /// A `CREATE MATERIALIZED VIEW` statement.

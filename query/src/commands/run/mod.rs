@@ -1,5 +1,15 @@
 //! Authorizes a command and selects the code that runs it.
 
+mod admin;
+mod alert_columns;
+mod create_alert;
+mod create_view;
+mod delete;
+mod erase;
+mod insert;
+mod preview;
+mod undo;
+
 use std::sync::Arc;
 
 use cluster::{AuditEvent, Cluster};
@@ -9,30 +19,30 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use sql::limits;
 
-use super::QueryExecution;
-use super::describe::describe_command;
-use super::outcome::CommandOutcome;
-use super::output::PlanOutput;
-use super::side_effects::{Progress, SideEffects};
+use self::admin::alter_table;
+use self::undo::{purge, undrop};
+use super::syntax::parser::{Command, ShowTarget};
 use crate::Result;
-use crate::commands::execute::alter_table;
-use crate::commands::parser::{Command, ShowTarget};
-use crate::commands::undo::{purge, undrop};
 use crate::error::Error;
+use crate::execution::QueryExecution;
+use crate::execution::describe::describe_command;
+use crate::execution::outcome::CommandOutcome;
+use crate::execution::output::PlanOutput;
+use crate::execution::side_effects::{Progress, SideEffects};
 use crate::options::{AccessMode, RunOptions};
 use crate::runtime::context::QueryContext;
 
 /// One attempt of a command.
 pub(crate) struct CommandContext<'a> {
     /// Plans and runs the queries inside the command.
-    pub(crate) execution: &'a QueryExecution,
-    pub(crate) query_ctx: &'a Arc<QueryContext>,
-    pub(crate) cluster: &'a Arc<Cluster>,
+    execution: &'a QueryExecution,
+    query_ctx: &'a Arc<QueryContext>,
+    cluster: &'a Arc<Cluster>,
     /// The database of unqualified table names.
-    pub(crate) database: &'a str,
-    pub(crate) sql: &'a str,
-    pub(crate) options: &'a RunOptions,
-    pub(super) side_effects: &'a SideEffects,
+    database: &'a str,
+    sql: &'a str,
+    options: &'a RunOptions,
+    side_effects: &'a SideEffects,
 }
 
 impl<'a> CommandContext<'a> {
@@ -49,7 +59,7 @@ impl<'a> CommandContext<'a> {
     }
 
     /// Runs, previews or describes `command`, if the request and the client's token allow it.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         &self,
         command: Command,
         tokens: &[TokenWithSpan],
@@ -190,11 +200,11 @@ impl<'a> CommandContext<'a> {
             .await
     }
 
-    pub(crate) fn new_session(&self) -> SessionState {
+    fn new_session(&self) -> SessionState {
         self.execution.new_session(self.query_ctx)
     }
 
-    pub(crate) async fn ensure_fresh_catalog(&self) -> Result<()> {
+    async fn ensure_fresh_catalog(&self) -> Result<()> {
         self.execution.ensure_fresh_catalog(self.query_ctx).await
     }
 }

@@ -4,9 +4,9 @@ use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 use model::ColumnType;
 
-use super::columns::{ColumnDef, Role, TableDefinition};
 use super::cursor::{TableName, TokenCursor};
 use crate::Result;
+use crate::commands::columns::{ColumnDef, Role, TableDefinition};
 use crate::error::Error;
 
 /// The keywords with which a query can start.

@@ -15,16 +15,16 @@ use storage::FieldUpdate;
 use super::{Change, ambiguity, terms};
 use crate::Result;
 use crate::commands::columns::{self, ColumnDef};
-use crate::commands::update_syntax::Update;
+use crate::commands::run::CommandContext;
+use crate::commands::run::insert::convert::convert_batch;
+use crate::commands::run::insert::target::{assign_literal_type, assigned_parameters};
+use crate::commands::run::preview::{format_rows, preview_of};
+use crate::commands::syntax::update::Update;
 use crate::error::{Error, SqlErrorCause};
-use crate::execution::command::CommandContext;
 use crate::execution::describe::{describe_command, parameter_fields};
-use crate::execution::insert::convert::convert_batch;
-use crate::execution::insert::target::{assign_literal_type, assigned_parameters};
 use crate::execution::outcome::CommandOutcome;
 use crate::execution::output::PlanOutput;
 use crate::execution::planner::StatementRewrite;
-use crate::execution::preview::{format_rows, preview_of};
 
 /// A field and its new value, where `None` is NULL.
 struct Assignment<'a> {
@@ -35,7 +35,7 @@ struct Assignment<'a> {
 impl CommandContext<'_> {
     /// Runs or describes `update`, whose permission has been checked. The result is the number of
     /// matching rows.
-    pub(in crate::execution) async fn run_update(&self, update: &Update) -> Result<PlanOutput> {
+    pub(crate) async fn run_update(&self, update: &Update) -> Result<PlanOutput> {
         self.ensure_complete_view(Change::Update).await?;
         let database = update.table.database.as_deref().unwrap_or(self.database);
         let table = find_table(&self.query_ctx.catalog, database, &update.table.table)?;

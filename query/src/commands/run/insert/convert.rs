@@ -18,10 +18,7 @@ use crate::commands::columns::{ColumnDef, Role};
 use crate::error::Error;
 
 /// Returns `batch` with the names and types of `columns`.
-pub(in crate::execution) fn convert_batch(
-    batch: &RecordBatch,
-    columns: &[ColumnDef],
-) -> Result<RecordBatch> {
+pub(crate) fn convert_batch(batch: &RecordBatch, columns: &[ColumnDef]) -> Result<RecordBatch> {
     let mut converted = Vec::with_capacity(columns.len());
     for (values, column) in batch.columns().iter().zip(columns) {
         let invalid = |reason: String| {

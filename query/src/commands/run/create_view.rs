@@ -1,17 +1,17 @@
 //! `CREATE MATERIALIZED VIEW`: plans the view's query, checks its form and commits the definition.
 
-use super::side_effects::Progress;
+use super::CommandContext;
 use crate::Result;
 use crate::catalog::materialized_view::definition::define_view;
 use crate::catalog::materialized_view::materialize;
-use crate::commands::table_syntax::text_from;
-use crate::commands::view_syntax::CreateView;
+use crate::commands::syntax::table::text_from;
+use crate::commands::syntax::view::CreateView;
 use crate::error::Error;
-use crate::execution::command::CommandContext;
+use crate::execution::side_effects::Progress;
 
 impl CommandContext<'_> {
     /// Runs `create`, and returns its status message.
-    pub(super) async fn create_view(&self, create: &CreateView) -> Result<String> {
+    pub(crate) async fn create_view(&self, create: &CreateView) -> Result<String> {
         self.ensure_fresh_catalog().await?;
         let name = create.name.table.as_str();
         let database = create.name.database.as_deref().unwrap_or(self.database);

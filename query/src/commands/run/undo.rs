@@ -1,82 +1,18 @@
-//! The statements that undo or purge a drop or a shortened retention (decision 0045).
-//!
-//! ```text
-//! UNDROP TABLE [d.]t | [MATERIALIZED] VIEW [d.]v | DATABASE d | id   [AS name]
-//! PURGE DROPPED id
-//! ```
+//! Undoes or purges a drop or a shortened retention (decision 0045).
 
 use std::sync::Arc;
 
-use cluster::{Cluster, Removal};
+use cluster::Cluster;
 use model::policy::{covers, split_policy};
 use model::{Catalog, DroppedKind, DroppedObject};
 
-use super::cursor::{TableName, TokenCursor};
 use crate::Result;
 use crate::catalog::materialized_view::materialize;
+use crate::commands::syntax::undo::{Undrop, UndropTarget};
 use crate::error::Error;
 
 /// Maximum number of ids that the error for an ambiguous name lists.
 const MAX_LISTED_IDS: usize = 5;
-
-/// An `UNDROP` statement.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Undrop {
-    pub target: UndropTarget,
-    pub new_name: Option<String>,
-}
-
-/// The object of an `UNDROP` statement.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum UndropTarget {
-    /// An id of `system.dropped`.
-    Id(u64),
-    Database(String),
-    /// A table or a view.
-    Table(DroppedKind, TableName),
-}
-
-/// Consumes an optional `PURGE` clause.
-pub(super) fn parse_removal(cursor: &mut TokenCursor<'_>) -> Removal {
-    if cursor.consume_keyword("PURGE") {
-        Removal::Immediate
-    } else {
-        Removal::AfterUndoWindow
-    }
-}
-
-/// Parses what follows `UNDROP`.
-pub(super) fn parse_undrop(cursor: &mut TokenCursor<'_>) -> Result<Undrop> {
-    let target = if cursor.consume_keyword("TABLE") {
-        UndropTarget::Table(DroppedKind::Table, cursor.parse_table_name()?)
-    } else if cursor.consume_keyword("VIEW") || cursor.consume_keywords(&["MATERIALIZED", "VIEW"]) {
-        UndropTarget::Table(DroppedKind::View, cursor.parse_table_name()?)
-    } else if cursor.consume_keyword("DATABASE") {
-        UndropTarget::Database(cursor.parse_identifier("a database name")?)
-    } else {
-        let expected = "TABLE, VIEW, DATABASE or an id of system.dropped";
-        UndropTarget::Id(parse_id(cursor, expected)?)
-    };
-
-    let has_name = cursor.consume_keyword("AS");
-    let new_name = has_name.then(|| cursor.parse_identifier("a new name"));
-    Ok(Undrop {
-        target,
-        new_name: new_name.transpose()?,
-    })
-}
-
-/// Parses what follows `PURGE`.
-pub(super) fn parse_purge(cursor: &mut TokenCursor<'_>) -> Result<u64> {
-    cursor.expect_keyword("DROPPED")?;
-    parse_id(cursor, "an id of system.dropped")
-}
-
-fn parse_id(cursor: &mut TokenCursor<'_>, expected: &str) -> Result<u64> {
-    let error = cursor.expected_error(expected);
-    let id = cursor.parse_literal().and_then(|id| id.parse().ok());
-    id.ok_or(error)
-}
 
 /// Appends the way back to the `message` of a statement, if it can be undone.
 pub(super) fn with_undo_hint(message: String, dropped: Option<DroppedObject>) -> String {
@@ -99,7 +35,7 @@ pub(super) fn with_undo_hint(message: String, dropped: Option<DroppedObject>) ->
 }
 
 /// Runs `UNDROP` for a client that administers `only_database`, or all databases.
-pub(crate) async fn undrop(
+pub(super) async fn undrop(
     cluster: &Cluster,
     database: &str,
     only_database: Option<&Arc<str>>,
@@ -144,7 +80,7 @@ pub(crate) async fn undrop(
 }
 
 /// Runs `PURGE DROPPED` for a client that administers `only_database`, or all databases.
-pub(crate) async fn purge(
+pub(super) async fn purge(
     cluster: &Cluster,
     only_database: Option<&Arc<str>>,
     id: u64,

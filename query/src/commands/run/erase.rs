@@ -1,21 +1,13 @@
-//! `ERASE DEVICE`, and the removal of erased ids from the engine's memory (decision 0034).
+//! `ERASE DEVICE` (decision 0034).
 
-use std::collections::BTreeSet;
-use std::path::Path;
-use std::sync::Arc;
-
-use cluster::{ErasedDevices, ErasureListener};
-use model::DatabaseId;
-
-use super::Executor;
-use super::describe::describe_command;
-use super::output::PlanOutput;
-use super::side_effects::Progress;
+use super::CommandContext;
 use crate::Result;
-use crate::commands::erase::{DeviceId, Erase};
+use crate::commands::syntax::erase::{DeviceId, Erase};
 use crate::error::Error;
-use crate::execution::command::CommandContext;
+use crate::execution::describe::describe_command;
 use crate::execution::outcome::CommandOutcome;
+use crate::execution::output::PlanOutput;
+use crate::execution::side_effects::Progress;
 use crate::options::Parameter;
 
 impl CommandContext<'_> {
@@ -49,23 +41,4 @@ impl CommandContext<'_> {
             ))),
         }
     }
-}
-
-impl ErasureListener for Executor {
-    fn forget_devices(&self, _databases: &BTreeSet<DatabaseId>, devices: &Arc<ErasedDevices>) {
-        // A statement can name the tables of any database.
-        self.registry.redact_devices(devices);
-        self.plan_cache.clear();
-        self.sessions.clear_page_cache();
-    }
-
-    fn has_temporary_files(&self) -> bool {
-        has_files(&self.options.spill_dir)
-    }
-}
-
-/// Returns whether there is a file at any depth below `dir`.
-fn has_files(dir: &Path) -> bool {
-    let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.any(|entry| entry.path().is_file() || has_files(&entry.path()))
 }

@@ -15,11 +15,13 @@ use std::time::{Duration, Instant};
 use model::{NodeId, ShardId};
 use sql::runtime::accounting::MemoryAccount;
 
-use super::output::{CancellableRunner, ContextGuard, StartedQuery, with_affected_shards};
-use super::side_effects::Progress;
-use super::{ExecutionScope, FailedAttempt, QueryExecution};
 use crate::Result;
 use crate::error::Error;
+use crate::execution::output::{
+    CancellableRunner, ContextGuard, StartedQuery, with_affected_shards,
+};
+use crate::execution::side_effects::Progress;
+use crate::execution::{ExecutionScope, FailedAttempt, QueryExecution};
 use crate::options::{Consistency, PartialResults};
 use crate::planning::batch_limits;
 use crate::runtime::context::QueryContext;

@@ -4,7 +4,7 @@ use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 use model::time::{self, DAY, DurationError, SECOND, Units};
 
 use super::cursor::TokenCursor;
-use super::table_syntax::is_at_query;
+use super::table::is_at_query;
 use crate::Result;
 use crate::error::Error;
 

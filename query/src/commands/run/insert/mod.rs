@@ -19,7 +19,7 @@ pub(super) mod lineage;
 mod overwrites;
 mod sink;
 mod source;
-pub(super) mod target;
+pub(crate) mod target;
 
 use std::sync::Arc;
 
@@ -34,18 +34,18 @@ use sql::syntax::read_only;
 
 use self::sink::{RowOrigin, Sink};
 use self::source::SourceRows;
-use super::describe::{describe_command, parameter_fields};
-use super::output::PlanOutput;
-use super::planner::StatementRewrite;
-use super::side_effects::Progress;
+use super::CommandContext;
+use super::admin::create_table;
 use crate::Result;
 use crate::commands::columns::{self, ColumnDef, TableDefinition};
-use crate::commands::execute::create_table;
-use crate::commands::table_syntax::{Destination, Insert};
+use crate::commands::syntax::table::{Destination, Insert};
 use crate::distributed::collect_remote_stats;
 use crate::error::Error;
-use crate::execution::command::CommandContext;
+use crate::execution::describe::{describe_command, parameter_fields};
 use crate::execution::outcome::CommandOutcome;
+use crate::execution::output::PlanOutput;
+use crate::execution::planner::StatementRewrite;
+use crate::execution::side_effects::Progress;
 use crate::scan::plan_util::scanned_shards;
 
 /// The query of an [`Insert`], and the table that its rows go to.

@@ -23,7 +23,7 @@ fn with_table<T>(plan: &LogicalPlan, inspect: impl FnOnce(&TableSchema) -> T) ->
 }
 
 /// Returns whether `plan` or one of its subqueries scans the table `id`.
-pub(in crate::execution) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool {
+pub(crate) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool {
     // A scan of a materialized view also reads its source table.
     let source_id = |table: &TableSchema| {
         table
@@ -48,7 +48,7 @@ pub(super) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
 }
 
 /// Returns the columns from which `expr` is computed within one row. An aggregate has none.
-pub(in crate::execution) fn computed_from(expr: &Expr) -> Vec<&Column> {
+pub(crate) fn computed_from(expr: &Expr) -> Vec<&Column> {
     match expr {
         Expr::Alias(alias) => computed_from(&alias.expr),
         Expr::AggregateFunction(_) => Vec::new(),
@@ -58,7 +58,7 @@ pub(in crate::execution) fn computed_from(expr: &Expr) -> Vec<&Column> {
 
 /// Returns for each column of `plan` whether it comes only from tags with these `positions` in the
 /// series key. An expression is followed to its `sources`, unless it has none.
-pub(in crate::execution) fn trace_tags(
+pub(crate) fn trace_tags(
     plan: &LogicalPlan,
     positions: RangeInclusive<u16>,
     sources: fn(&Expr) -> Vec<&Column>,

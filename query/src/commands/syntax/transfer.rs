@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
-use super::copy_syntax::{CopyStatement, CopySubject, parse_copy};
+use super::copy::{CopyStatement, CopySubject, parse_copy};
 use super::cursor::TokenCursor;
 use crate::Result;
 use crate::error::Error;

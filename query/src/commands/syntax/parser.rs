@@ -35,21 +35,21 @@ use model::schema::DEFAULT_DATABASE;
 use model::text::quote_literal;
 use model::{Catalog, DatabaseOption};
 
-use super::alert_syntax::{CreateAlert, parse_create_alert};
+use super::alert::{CreateAlert, parse_create_alert};
 use super::alter_table::{self, AlterTable};
-use super::columns::TableDefinition;
-use super::copy_syntax::{self, CopySubject, CopyTable};
+use super::copy::{self, CopySubject, CopyTable};
 use super::cursor::{TableName, TokenCursor};
-use super::database_syntax::{DatabaseSettings, parse_settings};
-use super::delete_syntax::{self, Delete};
+use super::database::{DatabaseSettings, parse_settings};
+use super::delete::{self, Delete};
 use super::erase::{Erase, parse_erase};
-use super::table_syntax::{self, Destination, Insert};
+use super::table::{self, Destination, Insert};
 use super::undo::{Undrop, UndropTarget, parse_purge, parse_removal, parse_undrop};
 use super::unsupported;
-use super::update_syntax::{self, Update};
-use super::view_syntax::{CreateView, parse_create_view};
+use super::update::{self, Update};
+use super::view::{CreateView, parse_create_view};
 use crate::Result;
 use crate::catalog::is_readable;
+use crate::commands::columns::TableDefinition;
 use crate::error::Error;
 use crate::names::{SYSTEM, SYSTEM_TABLES};
 
@@ -357,24 +357,24 @@ pub(crate) fn parse(
             let name = cursor.parse_table_name()?;
             if cursor.consume_keyword("AS") {
                 let destination = Destination::New { if_not_exists };
-                Command::Insert(table_syntax::parse_query(&mut cursor, name, destination)?)
+                Command::Insert(table::parse_query(&mut cursor, name, destination)?)
             } else {
                 Command::CreateTable {
                     name,
                     if_not_exists,
-                    definition: table_syntax::parse_definition(&mut cursor, false)?,
+                    definition: table::parse_definition(&mut cursor, false)?,
                 }
             }
         }
         "CREATE" if cursor.consume_keywords(&["ATTRIBUTE", "TABLE"]) => Command::CreateTable {
             if_not_exists: cursor.parse_if_not_exists()?,
             name: cursor.parse_table_name()?,
-            definition: table_syntax::parse_definition(&mut cursor, true)?,
+            definition: table::parse_definition(&mut cursor, true)?,
         },
         "DROP" | "ALTER" if cursor.peek_keyword("ATTRIBUTE") => {
             return Err(cursor.expected_error("TABLE, which also covers attribute tables"));
         }
-        "INSERT" => Command::Insert(table_syntax::parse_insert(&mut cursor)?),
+        "INSERT" => Command::Insert(table::parse_insert(&mut cursor)?),
         "DROP" if cursor.consume_keyword("DATABASE") => {
             let if_exists = cursor.consume_keyword("IF") && cursor.expect_keyword("EXISTS")?;
             Command::DropDatabase {
@@ -535,8 +535,8 @@ pub(crate) fn parse(
                 None => Ok(None),
             };
         }
-        "DELETE" => Command::Delete(delete_syntax::parse(&mut cursor)?),
-        "UPDATE" => Command::Update(update_syntax::parse(&mut cursor)?),
+        "DELETE" => Command::Delete(delete::parse(&mut cursor)?),
+        "UPDATE" => Command::Update(update::parse(&mut cursor)?),
         "ERASE" => Command::Erase(parse_erase(&mut cursor)?),
         "ALTER" if cursor.consume_keyword("TABLE") => {
             Command::AlterTable(alter_table::parse(&mut cursor, false)?)
@@ -555,10 +555,10 @@ pub(crate) fn parse(
             });
         }
         "COPY" => {
-            let copy = copy_syntax::parse_copy(&mut cursor)?;
+            let copy = copy::parse_copy(&mut cursor)?;
             match copy.subject {
                 CopySubject::Table(table) if copy.is_input => Command::Copy(table),
-                _ => return Err(copy_syntax::wrong_protocol_error()),
+                _ => return Err(copy::wrong_protocol_error()),
             }
         }
         _ => return unsupported::rejection(&cursor).map_or(Ok(None), Err),

@@ -6,32 +6,32 @@ use cluster::{Cluster, Removal, TaskKind};
 use model::schema::{DEFAULT_DATABASE, NewColumn};
 use model::{DatabaseOption, DatabaseSchema, TableId};
 
-use super::alter_table::{Action, AlterTable, new_columns};
-use super::columns::{self, Role, TableDefinition};
-use super::cursor::TableName;
+use super::CommandContext;
 use super::undo::with_undo_hint;
 use crate::Result;
 use crate::catalog::materialized_view::materialize;
+use crate::commands::columns::{self, Role, TableDefinition};
+use crate::commands::syntax::alter_table::{Action, AlterTable, new_columns};
+use crate::commands::syntax::cursor::TableName;
 use crate::error::Error;
-use crate::execution::command::CommandContext;
 use crate::rpc::client;
 
 impl CommandContext<'_> {
-    pub(crate) async fn flush(&self, table: Option<TableName>) -> Result<String> {
+    pub(super) async fn flush(&self, table: Option<TableName>) -> Result<String> {
         for table in self.resolve_tables(table.as_ref()).await? {
             self.cluster.maintenance_service().flush(table).await?;
         }
         Ok("flushed".to_owned())
     }
 
-    pub(crate) async fn compact(&self, table: Option<TableName>) -> Result<String> {
+    pub(super) async fn compact(&self, table: Option<TableName>) -> Result<String> {
         for table in self.resolve_tables(table.as_ref()).await? {
             self.cluster.maintenance_service().compact(table).await?;
         }
         Ok("compacted".to_owned())
     }
 
-    pub(crate) async fn create_database(
+    pub(super) async fn create_database(
         &self,
         name: String,
         if_not_exists: bool,
@@ -73,7 +73,7 @@ impl CommandContext<'_> {
         }
     }
 
-    pub(crate) async fn create_table(
+    pub(super) async fn create_table(
         &self,
         name: TableName,
         if_not_exists: bool,
@@ -104,7 +104,7 @@ impl CommandContext<'_> {
         }
     }
 
-    pub(crate) async fn drop_database(
+    pub(super) async fn drop_database(
         &self,
         name: String,
         if_exists: bool,
@@ -124,7 +124,7 @@ impl CommandContext<'_> {
         Ok(with_undo_hint(format!("dropped database {name}"), dropped))
     }
 
-    pub(crate) async fn drop_table(
+    pub(super) async fn drop_table(
         &self,
         name: TableName,
         if_exists: bool,
@@ -159,7 +159,7 @@ impl CommandContext<'_> {
         ))
     }
 
-    pub(crate) async fn alter_database(
+    pub(super) async fn alter_database(
         &self,
         database: String,
         retention_ns: Option<Option<i64>>,
@@ -186,7 +186,7 @@ impl CommandContext<'_> {
         Ok(with_undo_hint(message, shortening))
     }
 
-    pub(crate) async fn drop_view(
+    pub(super) async fn drop_view(
         &self,
         name: TableName,
         if_exists: bool,
@@ -214,7 +214,7 @@ impl CommandContext<'_> {
         Ok(with_undo_hint(message, dropped))
     }
 
-    pub(crate) async fn drop_alert(&self, name: String, if_exists: bool) -> Result<String> {
+    pub(super) async fn drop_alert(&self, name: String, if_exists: bool) -> Result<String> {
         let database = self.database;
         let tasks = self.cluster.task_service();
         match tasks.find(database, TaskKind::Alert, &name).await? {
@@ -229,7 +229,7 @@ impl CommandContext<'_> {
         Ok(format!("dropped alert {name}"))
     }
 
-    pub(crate) async fn kill_query(&self, id: u64) -> Result<String> {
+    pub(super) async fn kill_query(&self, id: u64) -> Result<String> {
         if self.execution.executor.registry.kill(id).is_err() {
             client::kill_query(self.cluster, id).await?;
         }
@@ -264,7 +264,7 @@ impl CommandContext<'_> {
     }
 }
 
-pub(crate) async fn alter_table(
+pub(super) async fn alter_table(
     cluster: &Cluster,
     database: &str,
     statement: AlterTable,
@@ -335,7 +335,7 @@ pub(crate) async fn alter_table(
 }
 
 /// Creates a table. Returns `false` if one of that name exists.
-pub(crate) async fn create_table(
+pub(super) async fn create_table(
     cluster: &Cluster,
     database: &str,
     table: &str,
@@ -371,7 +371,7 @@ pub(crate) async fn create_table(
 }
 
 /// Looks up the database of a new table.
-pub(crate) async fn find_target_database(
+pub(super) async fn find_target_database(
     cluster: &Cluster,
     name: &str,
 ) -> Result<Arc<DatabaseSchema>> {

@@ -22,8 +22,8 @@ use super::Selection;
 use super::matches::Matches;
 use crate::Result;
 use crate::catalog::materialized_view::provider::{bucket_key, state_provider};
+use crate::commands::run::CommandContext;
 use crate::error::Error;
-use crate::execution::command::CommandContext;
 use crate::runtime::context::QueryContext;
 use crate::scan::pruning::timestamp_ns;
 

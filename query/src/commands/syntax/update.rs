@@ -7,8 +7,8 @@ use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 use model::text::quote_identifier;
 
 use super::cursor::{TableName, TokenCursor};
-use super::delete_syntax::check_intervals;
-use super::table_syntax::text_from;
+use super::delete::check_intervals;
+use super::table::text_from;
 use crate::Result;
 use crate::error::Error;
 

@@ -15,12 +15,12 @@ use datafusion::logical_expr::{Expr, LogicalPlanBuilder, ident, lit};
 use datafusion::physical_plan::stream::EmptyRecordBatchStream;
 use model::{DatabaseSchema, TableSchema};
 
-use super::output::PlanOutput;
+use super::CommandContext;
 use crate::Result;
-use crate::commands::alter_table::{Action, AlterTable};
-use crate::commands::erase::Erase;
-use crate::commands::parser::Command;
-use crate::execution::command::CommandContext;
+use crate::commands::syntax::alter_table::{Action, AlterTable};
+use crate::commands::syntax::erase::Erase;
+use crate::commands::syntax::parser::Command;
+use crate::execution::output::PlanOutput;
 use crate::runtime::result_stream::EFFECT_KEY;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
@@ -44,7 +44,7 @@ pub(super) fn format_rows(rows: Option<u64>) -> String {
 
 impl CommandContext<'_> {
     /// Returns the preview of `command`, or `None` if it is to run.
-    pub(super) async fn preview(&self, command: &Command) -> Result<Option<PlanOutput>> {
+    pub(crate) async fn preview(&self, command: &Command) -> Result<Option<PlanOutput>> {
         let effect = match command {
             Command::Erase(erase) => self.erase_effect(erase).await?,
             Command::AlterTable(AlterTable {

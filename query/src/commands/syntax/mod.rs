@@ -1,0 +1,19 @@
+//! The syntax of commands. `parser` lists them all, and `cursor` reads their tokens.
+//!
+//! `transfer` has the statements of PostgreSQL's cursors, and `unsupported` the errors for statements
+//! of other systems. The other modules are named after their statement.
+
+pub(crate) mod alert;
+pub(crate) mod alter_table;
+pub(crate) mod copy;
+pub(crate) mod cursor;
+mod database;
+pub(crate) mod delete;
+pub(crate) mod erase;
+pub(crate) mod parser;
+pub(crate) mod table;
+pub(crate) mod transfer;
+pub(crate) mod undo;
+mod unsupported;
+pub(crate) mod update;
+pub(crate) mod view;

@@ -1,0 +1,213 @@
+//! Drives one statement from its admission to its result stream.
+//!
+//! [`Executor::run`] admits a statement and starts its task. Each attempt runs it as a command or as
+//! a query. Nothing is sent to the client until more than one batch of rows, or the end, is
+//! available, because until then `retry` can start another attempt.
+
+mod retry;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use cluster::trace;
+use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
+use futures::FutureExt;
+use sql::limits;
+use sql::runtime::accounting::MemoryAccount;
+use sql::runtime::cancel::{AbandonOnDrop, AbortOnDrop};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tracing::Instrument;
+
+use crate::Result;
+use crate::catalog::compat::database_alias;
+use crate::commands::run::CommandContext;
+use crate::commands::syntax::parser;
+use crate::error::Error;
+use crate::execution::output::{PlanOutput, ResultSenders, StartedQuery, log_failure};
+use crate::execution::{Executor, FailedAttempt, QueryExecution, QueryRequest};
+use crate::runtime::context::QueryContext;
+use crate::runtime::panic_guard::{self, PanicGuard};
+use crate::runtime::registry::{AdmissionRequest, QueryPermit};
+use crate::runtime::result_stream::{RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation};
+
+impl Executor {
+    /// Runs one statement on `runtime`, and returns once its first rows are available.
+    pub(crate) async fn run(
+        self: &Arc<Executor>,
+        request: QueryRequest<'_>,
+        runtime: &Handle,
+    ) -> Result<ResultStream> {
+        let started = Instant::now();
+        let permit = self.admit(&request)?;
+        let id = permit.id;
+        let cancellation = permit.cancellation.clone();
+        let mut killed = permit.killed.clone();
+        let abandon_guard = AbandonOnDrop(cancellation.clone());
+
+        let (sender, receiver) = mpsc::channel(RESULT_CHANNEL_CAPACITY);
+        let (header_sender, header_receiver) = oneshot::channel();
+        let execution = QueryExecution::new(self.clone(), request);
+        let driver = execution
+            .start(permit, (header_sender, sender), runtime)
+            .await;
+
+        let header = tokio::select! {
+            biased;
+            header = header_receiver => header,
+            e = wait_for_cancellation(&cancellation, &mut killed) => return Err(e),
+        };
+        let header = header.map_err(|_| Error::Internal {
+            message: "the query ended without a result".to_owned(),
+        })??;
+        Ok(ResultStream {
+            id,
+            schema: header.schema,
+            is_small: header.is_small,
+            receiver,
+            query_ctx: header.query_ctx,
+            killed,
+            started,
+            finished: false,
+            _abandon_guard: abandon_guard,
+            _driver: driver,
+        })
+    }
+
+    /// Registers the statement with its timeout. Fails if a concurrency limit is reached.
+    fn admit(&self, request: &QueryRequest<'_>) -> Result<QueryPermit> {
+        let timeout = match request.options.timeout {
+            Some(requested) => requested.min(self.options.max_timeout),
+            None if parser::is_maintenance(request.sql) => self.options.max_timeout,
+            None => self.options.default_timeout,
+        };
+        let request = AdmissionRequest {
+            database: request.database,
+            sql: request.sql,
+            access: &request.options.access,
+            process_id: request.options.process_id,
+            application: request
+                .options
+                .settings
+                .get("application_name")
+                .map_or("", String::as_str),
+            started: request.now,
+            timeout,
+            is_query_management: parser::is_query_management(request.sql),
+        };
+        self.registry.admit(request).inspect_err(|_| {
+            self.metrics.rejected.inc();
+        })
+    }
+}
+
+impl QueryExecution {
+    /// Starts the statement and returns the task that drives it. There is none if a forwarded
+    /// statement has a small result, which is sent from the caller's thread.
+    async fn start(
+        self,
+        mut permit: QueryPermit,
+        senders: ResultSenders,
+        runtime: &Handle,
+    ) -> Option<AbortOnDrop<()>> {
+        let span = tracing::info_span!("query", id = permit.id, database = &*self.database);
+        let forwarded = Box::pin(self.try_forward(&mut permit).instrument(span.clone())).await;
+        let driver = match forwarded {
+            Some(Ok(query)) if query.is_small() => {
+                let sending = query.send_results(permit, senders, PanicGuard::new(None));
+                Box::pin(sending.instrument(span)).await;
+                return None;
+            }
+            Some(Ok(query)) => {
+                let query_key = panic_guard::next_query_key();
+                let guard = PanicGuard::new(Some(query_key.clone()));
+                let sending = query.send_results(permit, senders, guard).instrument(span);
+                runtime.spawn(panic_guard::with_query_key(query_key, sending))
+            }
+            not_forwarded => {
+                let failure = not_forwarded.and_then(Result::err);
+                let driving = self.drive(failure, permit, senders).instrument(span);
+                runtime.spawn(trace::with_trace(trace::current(), driving))
+            }
+        };
+        Some(AbortOnDrop(driver))
+    }
+
+    /// Runs the statement and sends its result to the client. `previous_failure` is an attempt that
+    /// has already failed.
+    async fn drive(
+        self,
+        previous_failure: Option<FailedAttempt>,
+        mut permit: QueryPermit,
+        senders: ResultSenders,
+    ) {
+        let query_key = panic_guard::next_query_key();
+        let guard = PanicGuard::new(Some(query_key.clone()));
+        let work = async move {
+            match self.first_rows(previous_failure, &mut permit).await {
+                Ok(query) => query.send_results(permit, senders, guard).await,
+                Err(e) => {
+                    log_failure(&e);
+                    permit.finish(Err(&e));
+                    let _ = senders.0.send(Err(e)); // The client may have disconnected.
+                }
+            }
+        };
+        panic_guard::with_query_key(query_key, work).await;
+    }
+
+    /// Runs the statement up to its first rows, charged to its memory account. That includes
+    /// planning, which folds constants that may be large.
+    async fn first_rows(
+        &self,
+        previous_failure: Option<FailedAttempt>,
+        permit: &mut QueryPermit,
+    ) -> Result<StartedQuery> {
+        let pool = self.executor.sessions.pool();
+        let account = MemoryAccount::current_or_new(pool, &permit.cancellation)?;
+        let started = account
+            .charge_future(pin!(self.start_with_retries(previous_failure, permit)))
+            .await
+            .map_err(|e| self.side_effects.annotate(e));
+
+        match self.audit_event.lock().take() {
+            Some(event) => event.finish(started),
+            None => started,
+        }
+    }
+
+    /// Runs one attempt: checks the limits, then executes a command or plans and starts a query.
+    async fn start_attempt(&self, query_ctx: &Arc<QueryContext>) -> Result<PlanOutput> {
+        let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes)
+            .inspect_err(|_| self.count_rejection())?;
+        self.start_statement(query_ctx, &tokens)
+            .await
+            .map_err(|e| e.with_hint(&tokens, &query_ctx.catalog, &self.database))
+    }
+
+    fn count_rejection(&self) {
+        self.executor.metrics.rejected.inc();
+    }
+
+    /// Checks the client's permission, and starts the statement as a query or as a command.
+    async fn start_statement(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        tokens: &[TokenWithSpan],
+    ) -> Result<PlanOutput> {
+        let alias = database_alias(self.options.dialect);
+        match parser::parse(tokens, &self.database, alias)
+            .inspect_err(|_| self.count_rejection())?
+        {
+            None => {
+                self.authorize_query(query_ctx, tokens)?;
+                self.start_query(query_ctx, &self.sql, tokens).await
+            }
+            Some(command) => {
+                let context = CommandContext::new(self, query_ctx);
+                context.run(command, tokens).boxed().await
+            }
+        }
+    }
+}
