@@ -58,7 +58,9 @@ impl DatabaseSchema {
     /// Returns the table called `name`, or else the newest dropped one that can still be restored.
     pub fn latest_table(&self, name: &str) -> Option<&Arc<TableSchema>> {
         let mut dropped = self.hidden_tables.values().rev();
-        (self.tables.get(name)).or_else(|| dropped.find(|table| &*table.name == name))
+        self.tables
+            .get(name)
+            .or_else(|| dropped.find(|table| &*table.name == name))
     }
 
     /// Returns the visible materialized views, each with its source table.
@@ -210,13 +212,17 @@ impl fmt::Debug for TableIndex {
 impl Catalog {
     /// Returns the default policy of the database `D`, or the policy `D/P`.
     pub fn database(&self, name: &str) -> Option<&Arc<DatabaseSchema>> {
-        (self.databases.get(name)).or_else(|| self.aliased_default_policy(name))
+        self.databases
+            .get(name)
+            .or_else(|| self.aliased_default_policy(name))
     }
 
     /// Returns the databases that have rows in the shards: the visible ones, and then the hidden
     /// ones.
     pub fn stored_databases(&self) -> impl Iterator<Item = &Arc<DatabaseSchema>> {
-        (self.databases.values()).chain(self.hidden_databases.values())
+        self.databases
+            .values()
+            .chain(self.hidden_databases.values())
     }
 
     /// Returns the visible or hidden database with the given id.
@@ -227,7 +233,8 @@ impl Catalog {
     /// Returns the hidden policy `id` and, if it stands for a dropped database, the other policies
     /// of that.
     pub fn hidden_policies(&self, id: DatabaseId) -> impl Iterator<Item = &Arc<DatabaseSchema>> {
-        (self.hidden_databases.values())
+        self.hidden_databases
+            .values()
             .filter(move |policy| policy.id == id || self.hidden_with.get(&policy.id) == Some(&id))
     }
 

@@ -98,7 +98,8 @@ impl<T: Copy + Ord> ScopeMap<T> {
     }
 
     fn get_or_inherit(&self, database: DatabaseId, table: TableId) -> Option<T> {
-        (self.get(database, Some(table))).or_else(|| self.get(database, None))
+        self.get(database, Some(table))
+            .or_else(|| self.get(database, None))
     }
 
     /// Sets a value, unless the current one is later.
@@ -126,7 +127,9 @@ impl<T: Copy + Ord> ScopeMap<T> {
 
     /// Returns all values, ordered by database and then by table.
     pub fn iter(&self) -> impl Iterator<Item = (DatabaseId, Option<TableId>, T)> {
-        (self.0.iter()).map(|(scope, value)| (scope.0, scope.1, *value))
+        self.0
+            .iter()
+            .map(|(scope, value)| (scope.0, scope.1, *value))
     }
 
     /// Returns whether there is no value.
@@ -162,7 +165,8 @@ impl<T: Copy + Ord> ScopeMap<T> {
 impl Cutoffs {
     /// Returns the cutoff that applies to a table, or the minimum timestamp if there is none.
     pub fn of(&self, database: DatabaseId, table: TableId) -> Timestamp {
-        (self.get_or_inherit(database, table)).unwrap_or(Timestamp(i64::MIN))
+        self.get_or_inherit(database, table)
+            .unwrap_or(Timestamp(i64::MIN))
     }
 }
 

@@ -87,19 +87,23 @@ impl DroppedObject {
         catalog: &'a Catalog,
     ) -> Option<(&'a Arc<DatabaseSchema>, &'a Arc<str>)> {
         match self.table {
-            Some(id) => (catalog.table(id)).map(|(database, table)| (database, &table.name)),
-            None => {
-                (catalog.stored_database(self.database)).map(|database| (database, &database.name))
-            }
+            Some(id) => catalog
+                .table(id)
+                .map(|(database, table)| (database, &table.name)),
+            None => catalog
+                .stored_database(self.database)
+                .map(|database| (database, &database.name)),
         }
     }
 
     /// Returns whether the change concerns only the database or retention policy `scope`.
     pub fn is_within(&self, catalog: &Catalog, scope: &str) -> bool {
-        (catalog.stored_database(self.database)).is_some_and(|database| match self.kind {
-            DroppedKind::Database => *database.name == *scope,
-            _ => database.is_within(scope),
-        })
+        catalog
+            .stored_database(self.database)
+            .is_some_and(|database| match self.kind {
+                DroppedKind::Database => *database.name == *scope,
+                _ => database.is_within(scope),
+            })
     }
 
     /// Returns whether a visible object has the `name` under which this one would come back.
@@ -109,9 +113,9 @@ impl DroppedObject {
                 (database, Some(policy)) => catalog.policy(database, policy).is_some(),
                 (database, None) => catalog.databases.contains_key(database),
             },
-            DroppedKind::Table | DroppedKind::View => {
-                (catalog.stored_database(self.database)).is_some_and(|d| d.has_name(name))
-            }
+            DroppedKind::Table | DroppedKind::View => catalog
+                .stored_database(self.database)
+                .is_some_and(|d| d.has_name(name)),
             DroppedKind::Retention { .. } => false,
         }
     }

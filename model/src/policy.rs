@@ -204,7 +204,9 @@ impl Catalog {
         };
         for policy in self.policies(scope) {
             if covers(scope, &policy.name) {
-                (restricted.databases).insert(policy.name.clone(), policy.clone());
+                restricted
+                    .databases
+                    .insert(policy.name.clone(), policy.clone());
             }
         }
 

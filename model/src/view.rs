@@ -307,7 +307,9 @@ impl TableSchema {
         for view in self.views.iter_mut().filter(|view| view.is_hidden) {
             let view = Arc::make_mut(view);
             view.states.retain(|state| state.field != Some(field));
-            (view.definition.columns).retain(|(_, output)| !uses_field(output));
+            view.definition
+                .columns
+                .retain(|(_, output)| !uses_field(output));
         }
     }
 

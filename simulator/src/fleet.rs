@@ -128,7 +128,10 @@ impl Fleet {
 
     /// Returns the ids of all devices.
     pub fn device_ids(&self) -> impl Iterator<Item = String> {
-        (self.devices.iter().zip(0..)).map(|(state, index)| state.device.kind.device_id(index))
+        self.devices
+            .iter()
+            .zip(0..)
+            .map(|(state, index)| state.device.kind.device_id(index))
     }
 
     /// Creates a fleet at its start time.

@@ -602,7 +602,7 @@ mod tests {
             let name = format!("{a:032x}{b:032x}").repeat(3);
             let key = |n: u128| {
                 (0..16u128)
-                    .flat_map(|i| (n.wrapping_mul(2 * i + 3)).to_le_bytes())
+                    .flat_map(|i| n.wrapping_mul(2 * i + 3).to_le_bytes())
                     .collect::<Vec<u8>>()
             };
             FileMeta {

@@ -178,7 +178,10 @@ pub(crate) fn select_versions(
     let mut replaced: Vec<Vec<u32>> = vec![Vec::new(); sources];
     let mut partial: Vec<(&SourceLink, &SharedRow)> = Vec::new();
     for link in links {
-        let visible = (link.rows.iter()).filter(|row| (row.newer as usize) < link.newer_end);
+        let visible = link
+            .rows
+            .iter()
+            .filter(|row| (row.newer as usize) < link.newer_end);
         for row in visible {
             if row.fields.contains_all(fields) {
                 replaced[link.older].push(row.older);

@@ -427,7 +427,13 @@ impl<'a> Reader<'a> {
     fn time_key(&self) -> &'a str {
         match self.source {
             Some(TimeSource::Fallback) => FALLBACK_TIME_KEY,
-            _ => (self.context.options.mapping.time_keys().next()).unwrap_or(TIME_COLUMN),
+            _ => self
+                .context
+                .options
+                .mapping
+                .time_keys()
+                .next()
+                .unwrap_or(TIME_COLUMN),
         }
     }
 

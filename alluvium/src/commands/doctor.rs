@@ -66,7 +66,8 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     for log in &logs {
         checker.check_wal(log)?;
     }
-    let manifests: Vec<Manifest> = (shards.iter())
+    let manifests: Vec<Manifest> = shards
+        .iter()
         .filter_map(|shard| shard.manifest.as_ref().ok().cloned())
         .collect();
     for shard in shards {

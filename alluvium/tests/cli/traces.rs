@@ -245,7 +245,9 @@ fn write_trace_extends_from_client_to_follower_sync() {
     ];
     let names = ["storage-one", "storage-two", "storage-three"];
     let nodes: Vec<RunningNode> = std::thread::scope(|scope| {
-        let starting: Vec<_> = (names.iter().zip(&ports))
+        let starting: Vec<_> = names
+            .iter()
+            .zip(&ports)
             .map(|(name, port)| {
                 scope.spawn(move || start(name, &format!("127.0.0.1:{port}"), &storage))
             })

@@ -170,7 +170,9 @@ impl Token {
     /// Returns whether the token grants `permission` on `database`. `None` stands for all databases
     /// and for cluster-wide operations.
     pub fn allows(&self, permission: Permission, database: Option<&str>) -> bool {
-        let is_in_scope = (self.database.as_deref())
+        let is_in_scope = self
+            .database
+            .as_deref()
             .is_none_or(|scope| database.is_some_and(|name| model::policy::covers(scope, name)));
         is_in_scope && self.permissions.iter().any(|own| own.implies(permission))
     }

@@ -124,7 +124,9 @@ impl RestoreTarget {
             // The snapshot may be older than an erasure. Deleting now precedes every query and
             // every new write.
             for Erasure { request, .. } in index.metadata.erasures.pending() {
-                (shard.manifest).append_erasure(request.request_id, request.predicates(id))?;
+                shard
+                    .manifest
+                    .append_erasure(request.request_id, request.predicates(id))?;
             }
 
             let replica = initial_replica_id(cluster, GroupId::Shard(id), node.id);

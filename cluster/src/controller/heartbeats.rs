@@ -83,7 +83,9 @@ impl HeartbeatSender {
         for number in 0u64.. {
             timeouts.record_wakeup(ticks.tick().await);
             timeouts.update(previous_started_at.elapsed());
-            (metrics.election_timeout_seconds).set(timeouts.election().as_secs_f64());
+            metrics
+                .election_timeout_seconds
+                .set(timeouts.election().as_secs_f64());
             while tasks.try_join_next().is_some() {}
 
             let mut round = Round {
@@ -230,7 +232,8 @@ impl HeartbeatSender {
             ..
         }) = connected.await
         {
-            (self.groups).for_each(|_, member| member.log.lease().record_exit(node, attempted_at));
+            self.groups
+                .for_each(|_, member| member.log.lease().record_exit(node, attempted_at));
         }
     }
 }

@@ -301,7 +301,10 @@ impl MembershipController {
             };
 
             // Only the expected replica confirms node heartbeats.
-            let confirmed_at = (replica.log().lease()).confirmed_at(metrics.current_term, node.0);
+            let confirmed_at = replica
+                .log()
+                .lease()
+                .confirmed_at(metrics.current_term, node.0);
             if confirmed_at.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
                 continue;
             }

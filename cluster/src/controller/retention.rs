@@ -78,7 +78,10 @@ impl RetentionController {
         let is_time_persisted = state.persisted_time.is_some_and(|persisted| {
             self.local_time().0.saturating_sub(persisted.0) < PERSIST_INTERVAL_NS
         });
-        let can_expire = (state.catalog.stored_databases()).any(|d| state.can_expire(d));
+        let can_expire = state
+            .catalog
+            .stored_databases()
+            .any(|d| state.can_expire(d));
 
         if can_expire || !is_time_persisted {
             let now = self.quorum_time().await?;
@@ -139,7 +142,9 @@ impl RetentionController {
             return Ok(());
         };
 
-        let predicates: Vec<DeletePredicate> = (state.tables_to_clear(schema, now).into_iter())
+        let predicates: Vec<DeletePredicate> = state
+            .tables_to_clear(schema, now)
+            .into_iter()
             .map(|(table, removed_before)| DeletePredicate {
                 database,
                 table: Some(table),
@@ -237,7 +242,11 @@ impl RetentionController {
 
             // Leave the other clocks of the quorum time to reach the end of a window.
             let time = Timestamp(self.local_time().0 - CHECK_INTERVAL.as_nanos() as i64 / 4);
-            let has_window_ended = (self.metadata.catalog().dropped.values())
+            let has_window_ended = self
+                .metadata
+                .catalog()
+                .dropped
+                .values()
                 .any(|dropped| (last_time..time).contains(&dropped.window.purge_at));
             if !has_window_ended && last_round.elapsed() < ADVANCE_INTERVAL {
                 continue;

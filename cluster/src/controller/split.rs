@@ -511,7 +511,9 @@ impl SplitController {
             .unwrap_or_default();
 
         let group = GroupId::Shard(split.child);
-        let nodes: BTreeMap<u64, GroupMember> = (parent_membership.membership().nodes())
+        let nodes: BTreeMap<u64, GroupMember> = parent_membership
+            .membership()
+            .nodes()
             .filter(|(id, _)| voters.contains(id))
             .map(|(id, member)| {
                 (

@@ -89,7 +89,9 @@ pub(super) fn plan_splits(
         return Vec::new();
     };
 
-    let loads: Vec<ShardLoad> = (map.ranges.iter())
+    let loads: Vec<ShardLoad> = map
+        .ranges
+        .iter()
         .map(|range| {
             shard_load(
                 range,
@@ -103,20 +105,28 @@ pub(super) fn plan_splits(
     let mut candidates = find_candidates(options, &map.ranges, &loads);
 
     // Each node takes part in one split at a time.
-    let mut busy_nodes: BTreeSet<NodeId> = (state.splits.keys())
+    let mut busy_nodes: BTreeSet<NodeId> = state
+        .splits
+        .keys()
         .flat_map(|shard| nodes_of(state, *shard).iter().copied())
         .collect();
     let mut started = 0;
     for (range, candidate) in &mut candidates {
         let nodes = nodes_of(state, range.shard);
         let is_changing = state.splits.contains_key(&range.shard)
-            || (state.operations.running(OperationKind::Move, range.shard)).is_some();
+            || state
+                .operations
+                .running(OperationKind::Move, range.shard)
+                .is_some();
         let must_wait = started == MAX_SPLITS_PER_INTERVAL
             || nodes.iter().any(|node| busy_nodes.contains(node));
-        candidate.obstacle = (candidate.obstacle)
+        candidate.obstacle = candidate
+            .obstacle
             .or(is_changing.then_some(Obstacle::Queued))
             .or_else(|| {
-                (nodes.iter()).find_map(|node| node_obstacle(options, range, current.get(node)))
+                nodes
+                    .iter()
+                    .find_map(|node| node_obstacle(options, range, current.get(node)))
             })
             .or(must_wait.then_some(Obstacle::Queued));
         if candidate.obstacle.is_none() {
@@ -151,19 +161,23 @@ fn shard_load(
     current: &Loads,
     elapsed: Duration,
 ) -> ShardLoad {
-    let sizes =
-        (nodes.iter()).filter_map(|node| Some(replica_load(current.get(node), range)?.own_bytes));
+    let sizes = nodes
+        .iter()
+        .filter_map(|node| Some(replica_load(current.get(node), range)?.own_bytes));
     // A replica that replays its log applies rows faster than they are written. One that was opened
     // again has restarted its count.
     let new_rows = nodes.iter().map(|node| {
         let before = replica_load(previous.get(node), range)?.applied_rows;
-        (replica_load(current.get(node), range)?.applied_rows).checked_sub(before)
+        replica_load(current.get(node), range)?
+            .applied_rows
+            .checked_sub(before)
     });
     let rows = new_rows.min().flatten().unwrap_or(0);
     ShardLoad {
         bytes: sizes.max().unwrap_or(0),
         rows_per_second: (rows as f64 / elapsed.as_secs_f64()) as u64,
-        has_shared_files: (nodes.iter())
+        has_shared_files: nodes
+            .iter()
             .filter_map(|node| replica_load(current.get(node), range))
             .any(|replica| replica.shared_bytes > 0),
     }
@@ -196,7 +210,9 @@ fn find_candidates<'a>(
         usage(i)[measure] / ((ranges[i].last - ranges[i].start) as f64 + 1.0)
     };
     let neighbors = |i: usize| {
-        (i.checked_sub(1).into_iter()).chain(Some(i + 1).filter(|next| *next < ranges.len()))
+        i.checked_sub(1)
+            .into_iter()
+            .chain(Some(i + 1).filter(|next| *next < ranges.len()))
     };
 
     // The first split of a shard shows whether its load can be divided.
@@ -351,7 +367,8 @@ mod tests {
         let mut state = cluster(3, 1, 3);
         loop {
             let current = sample(&state, |range| {
-                (devices.iter())
+                devices
+                    .iter()
                     .filter(|device| (range.start..=range.last).contains(&device.0))
                     .fold((0, 0), |sum, device| (sum.0 + device.1, sum.1 + device.2))
             });

@@ -150,7 +150,12 @@ impl ClaimedStore {
         context: &Arc<NodeContext>,
         metadata: &Arc<MetadataClient>,
     ) -> Option<Arc<ClaimedStore>> {
-        let url = (context.options.tier.as_ref()?.url).for_cluster(context.cluster_id);
+        let url = context
+            .options
+            .tier
+            .as_ref()?
+            .url
+            .for_cluster(context.cluster_id);
         Some(Arc::new(ClaimedStore {
             tier: context.tier.clone()?,
             // The tier was opened with the same settings.
@@ -199,8 +204,10 @@ impl ClaimedStore {
     /// before the call. May first wait for a few seconds after the start of the node.
     pub(crate) async fn claim_for_deletion(&self) -> Result<()> {
         loop {
-            let is_uncontested =
-                (self.deletable_from.get()).is_some_and(|at| *at <= Instant::now());
+            let is_uncontested = self
+                .deletable_from
+                .get()
+                .is_some_and(|at| *at <= Instant::now());
             self.claim().await?;
             if is_uncontested {
                 return self.ensure_no_original().await;

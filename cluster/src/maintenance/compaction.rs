@@ -216,7 +216,10 @@ impl MaintenanceContext {
 
             self.refresh_views_in_background(&mut refresh_schedule, &mut pending_edit)
                 .await;
-            if (tiering_backoff.as_ref()).is_none_or(TieringBackoff::has_elapsed) {
+            if tiering_backoff
+                .as_ref()
+                .is_none_or(TieringBackoff::has_elapsed)
+            {
                 tiering_backoff = self.tier_files(tiering_backoff, should_continue).await;
             }
         }

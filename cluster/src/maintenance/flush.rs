@@ -251,7 +251,10 @@ impl FlushAndRepairWorker {
     async fn observe_load(&mut self) {
         let replica = &self.context.replica;
         let tables = replica.store().active_tables();
-        match (self.load_detector).observe(Instant::now(), replica.applied_rows(), tables) {
+        match self
+            .load_detector
+            .observe(Instant::now(), replica.applied_rows(), tables)
+        {
             Some(LoadEvent::Ending) => {
                 // A full disk changes nothing, and the next append reports any other error.
                 self.with_log(|log| drop(log.space().leave_large_segment()))
@@ -691,7 +694,9 @@ impl MaintenanceContext {
         }
 
         let fences = self.replica.store().schema_fences();
-        let missed_fences: Vec<(TableId, u32)> = (state.catalog.stored_databases())
+        let missed_fences: Vec<(TableId, u32)> = state
+            .catalog
+            .stored_databases()
             .flat_map(|database| database.stored_tables())
             .filter(|table| table.min_version > fences.min_version(table.id))
             .map(|table| (table.id, table.min_version))

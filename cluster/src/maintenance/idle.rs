@@ -42,7 +42,11 @@ impl IdleDetector {
     /// Starts a round, and returns whether it may skip its disk work.
     pub(super) fn start_round(&mut self, stats: ShardStats, is_leader: bool, now: Instant) -> bool {
         let files = |stats: &ShardStats| (stats.flushed, stats.files, stats.file_bytes);
-        if (self.last_seen.as_ref()).is_some_and(|last| files(&last.stats) != files(&stats)) {
+        if self
+            .last_seen
+            .as_ref()
+            .is_some_and(|last| files(&last.stats) != files(&stats))
+        {
             self.busy_until = now + DISK_ROUND_INTERVAL;
         }
         let seen = Some(ReplicaSample { stats, is_leader });

@@ -124,7 +124,10 @@ impl LoadDetector {
     }
 
     fn min_rows(&self, now: Instant, tables: usize) -> u64 {
-        if (self.previous).is_some_and(|previous| now < previous.active_at + REPEAT_WINDOW) {
+        if self
+            .previous
+            .is_some_and(|previous| now < previous.active_at + REPEAT_WINDOW)
+        {
             MIN_REPEAT_ROWS.max(MIN_REPEAT_ROWS_PER_TABLE * tables as u64)
         } else {
             MIN_ROWS

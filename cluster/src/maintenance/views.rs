@@ -38,7 +38,8 @@ impl MaintenanceContext {
     /// cutoff, which would otherwise remove their source rows.
     pub(super) async fn propose_missed_views(&self, catalog: &Catalog) -> Result<()> {
         let tracked = self.replica.store().views();
-        let missed: Vec<ViewSpec> = (catalog.stored_databases())
+        let missed: Vec<ViewSpec> = catalog
+            .stored_databases()
             .flat_map(|database| database.stored_tables())
             .flat_map(|table| table.views.iter().map(move |view| (table, view)))
             .filter(|(_, view)| tracked.get(view.id).is_none())

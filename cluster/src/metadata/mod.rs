@@ -151,7 +151,9 @@ impl MetadataClient {
     ) -> Arc<MetadataClient> {
         Arc::new(MetadataClient {
             member,
-            timeouts: (peers.as_ref()).map_or_else(Arc::default, |peers| peers.timeouts().clone()),
+            timeouts: peers
+                .as_ref()
+                .map_or_else(Arc::default, |peers| peers.timeouts().clone()),
             peers,
             leader: Mutex::default(),
             next_candidate: AtomicUsize::new(0),

@@ -84,7 +84,9 @@ impl TimerState {
 impl ObservedVote {
     /// Returns the node for which this process has voted, if that may still be waiting for votes.
     fn candidate(&self) -> Option<u64> {
-        let vote = (self.vote).filter(|vote| !vote.committed && !self.is_restored)?;
+        let vote = self
+            .vote
+            .filter(|vote| !vote.committed && !self.is_restored)?;
         Some(vote.leader_id.voted_for)
     }
 }

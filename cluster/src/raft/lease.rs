@@ -109,7 +109,11 @@ impl NodeLease {
     /// Returns the end of the lease that this member has granted to the leader of its current
     /// `vote`.
     pub(crate) fn granted_until(&self, vote: Option<Vote>, timeouts: &Timeouts) -> Option<Instant> {
-        let grant = (self.state.lock().granted).filter(|grant| Some(grant.vote) == vote)?;
+        let grant = self
+            .state
+            .lock()
+            .granted
+            .filter(|grant| Some(grant.vote) == vote)?;
         Some(if grant.has_exited {
             grant.at + timeouts.min_election()
         } else {
@@ -197,7 +201,9 @@ impl NodeLease {
     ) -> bool {
         let needs_quorum = metrics.state.is_leader() && !is_sole_voter;
         let is_lost = needs_quorum
-            && (self.quorum_ack_age(metrics)).is_some_and(|age| age > timeouts.election());
+            && self
+                .quorum_ack_age(metrics)
+                .is_some_and(|age| age > timeouts.election());
         self.has_lost_quorum.store(is_lost, Ordering::Relaxed);
 
         // Node heartbeats bypass the Raft tasks, so only openraft's messages show that those work.

@@ -64,7 +64,9 @@ pub(crate) struct GroupNetwork {
 impl GroupNetwork {
     /// Returns the node's timeouts.
     pub(crate) fn timeouts(&self) -> Arc<Timeouts> {
-        (self.peers.as_ref()).map_or_else(Arc::default, |peers| peers.timeouts().clone())
+        self.peers
+            .as_ref()
+            .map_or_else(Arc::default, |peers| peers.timeouts().clone())
     }
 }
 
@@ -191,7 +193,8 @@ impl MemberNetwork {
             .local
             .get()
             .and_then(|local| local.metrics.borrow_watched().last_quorum_acked);
-        (acknowledged.zip(self.peers.as_ref()))
+        acknowledged
+            .zip(self.peers.as_ref())
             .is_some_and(|(at, peers)| at.into_inner().elapsed() < peers.timeouts().min_election())
     }
 
@@ -321,7 +324,11 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         // Reads trigger heartbeats too, which would keep the followers from electing a leader.
-        if (self.local.get()).is_some_and(|local| local.lease.should_stay_silent()) {
+        if self
+            .local
+            .get()
+            .is_some_and(|local| local.lease.should_stay_silent())
+        {
             return Err(unreachable("this leader has lost its quorum"));
         }
 

@@ -276,7 +276,11 @@ impl Replica {
     /// Reserves log space for the groups in flight, including the one that is being proposed.
     /// Inside openraft, a full disk would be fatal.
     fn reserve_log_space(&self) -> Result<()> {
-        let in_flight = (self.queue.lock().bytes).min(MAX_GROUPS_IN_FLIGHT * MAX_ENTRY_BYTES);
+        let in_flight = self
+            .queue
+            .lock()
+            .bytes
+            .min(MAX_GROUPS_IN_FLIGHT * MAX_ENTRY_BYTES);
         let overhead = MAX_GROUPS_IN_FLIGHT * WRITE_OVERHEAD_BYTES;
         let reserved = self.parts.log.reserve_with_slack(in_flight + overhead);
         if matches!(

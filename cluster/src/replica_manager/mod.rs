@@ -263,7 +263,9 @@ impl ReplicaManager {
                 && self.context.has_replica_of(shard)
         };
 
-        let missing: Vec<(ShardId, Placement)> = (state.placements.iter())
+        let missing: Vec<(ShardId, Placement)> = state
+            .placements
+            .iter()
             .filter(|(shard, _)| is_closed(**shard))
             // A replica that is assigned elsewhere remains a member until its group removes it,
             // even across a restart.

@@ -46,12 +46,16 @@ impl ShardRouter {
             // not have.
             self.metadata.refresh().await?;
             let state = self.metadata.state().clone();
-            let parents: Vec<_> = (state.shards.iter().flat_map(|map| &map.ranges))
+            let parents: Vec<_> = state
+                .shards
+                .iter()
+                .flat_map(|map| &map.ranges)
                 .filter(|range| state.splits.contains_key(&range.shard))
                 .cloned()
                 .collect();
             if let Some(parent) = parents.first()
-                && !(self.metadata)
+                && !self
+                    .metadata
                     .wait_for_range_change(&parents, SPLIT_TIMEOUT)
                     .await
             {
@@ -59,7 +63,12 @@ impl ShardRouter {
                 return Err(Error::RangeChanged { shard });
             }
 
-            if (self.metadata.shards().iter()).all(|shard| reached.contains(shard)) {
+            if self
+                .metadata
+                .shards()
+                .iter()
+                .all(|shard| reached.contains(shard))
+            {
                 return Ok(());
             }
         }

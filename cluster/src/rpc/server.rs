@@ -111,7 +111,9 @@ impl PeerServer {
 
     /// Returns the node's timeouts, or the defaults until it has a handler.
     pub(crate) fn timeouts(&self) -> Arc<Timeouts> {
-        (self.handler.get()).map_or_else(Arc::default, |handler| handler.timeouts())
+        self.handler
+            .get()
+            .map_or_else(Arc::default, |handler| handler.timeouts())
     }
 
     pub(crate) fn track_connection(self: &Arc<PeerServer>) -> ConnectionGuard {

@@ -95,7 +95,8 @@ impl Timeouts {
     /// election timeout is taken for an outage, which says nothing about speed.
     pub(crate) fn record_delay(&self, delay: Duration) {
         if delay <= self.election() {
-            (self.delay_us).fetch_max(delay.as_micros() as u64, Ordering::Relaxed);
+            self.delay_us
+                .fetch_max(delay.as_micros() as u64, Ordering::Relaxed);
         }
     }
 
@@ -128,8 +129,11 @@ impl Timeouts {
         let delay = Duration::from_micros(self.delay_us.swap(0, Ordering::Relaxed));
         let needed = (delay * DELAYS_PER_TIMEOUT).min(previous * 2);
 
-        let next = (decayed.max(needed)).clamp(self.configured, self.max_election());
-        (self.current_us).store(next.as_micros() as u64, Ordering::Relaxed);
+        let next = decayed
+            .max(needed)
+            .clamp(self.configured, self.max_election());
+        self.current_us
+            .store(next.as_micros() as u64, Ordering::Relaxed);
     }
 
     /// Runs `work` for the [scaled](Self::scale) `timeout`, and returns `None` if it takes longer.

@@ -97,7 +97,10 @@ pub(crate) async fn route(
             let is_rejected = Arc::new(AtomicBool::new(false));
             let rejected_flag = is_rejected.clone();
             let appends = decode_append_stream(group.kind(), body).take_while(move |request| {
-                (member.log.lease()).grant(request.vote, admission.peers().timeouts());
+                member
+                    .log
+                    .lease()
+                    .grant(request.vote, admission.peers().timeouts());
                 let is_admitted = admission
                     .admit_entries(group, &member, &request.entries)
                     .is_ok();

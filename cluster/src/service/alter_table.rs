@@ -37,7 +37,8 @@ impl CatalogService {
     /// Failures are only logged, because the change is committed, and a shard that is unavailable
     /// now gets the entry from its next leader.
     pub(super) async fn fence_old_schemas(&self, tables: Vec<&Arc<TableSchema>>) {
-        let fences: Vec<_> = (tables.into_iter())
+        let fences: Vec<_> = tables
+            .into_iter()
             .map(|table| table.view_source.as_ref().unwrap_or(table))
             .map(|table| (table.id, table.min_version))
             .collect();

@@ -191,7 +191,8 @@ impl CatalogService {
         if let Some(dropped) = dropped.filter(|dropped| !dropped.kind.is_retention()) {
             let tables: Vec<_> = match dropped.table {
                 Some(id) => Vec::from_iter(catalog.table(id).map(|(_, table)| table)),
-                None => (catalog.hidden_policies(dropped.database))
+                None => catalog
+                    .hidden_policies(dropped.database)
                     .flat_map(|database| database.tables.values())
                     .collect(),
             };

@@ -89,7 +89,9 @@ impl ErasureService {
         }
 
         let erasures = self.metadata.state().erasures.clone();
-        let recorded = (erasures.all()).find(|job| job.request.request_id == request_id);
+        let recorded = erasures
+            .all()
+            .find(|job| job.request.request_id == request_id);
         let id = recorded.map(|job| job.id).ok_or_else(|| {
             Error::Unavailable("the erasure is not listed in system.erasures: retry".to_owned())
         })?;
@@ -121,7 +123,8 @@ impl ErasureService {
             completed_at: job.completed_at,
             pending_nodes: match job.completed_at {
                 Some(_) => Vec::new(),
-                None => (state.unconfirmed_nodes(job.id))
+                None => state
+                    .unconfirmed_nodes(job.id)
                     .map(|node| state.display_name(node))
                     .collect(),
             },
@@ -132,7 +135,9 @@ impl ErasureService {
     /// Returns the epoch of the database `D`, from the local copy of the metadata.
     pub fn epoch(&self, database: &str) -> ErasureEpoch {
         let state = self.metadata.state();
-        let jobs = (state.erasures.all())
+        let jobs = state
+            .erasures
+            .all()
             .filter(|job| model::policy::covers(database, &job.request.database_name));
         jobs.last()
             .map_or_else(ErasureEpoch::default, |job| ErasureEpoch {

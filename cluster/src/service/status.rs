@@ -272,7 +272,9 @@ impl StatusService {
             .await;
 
         // The halves of a split share files.
-        let rows_by_path: BTreeMap<&str, u64> = (stats.files.iter())
+        let rows_by_path: BTreeMap<&str, u64> = stats
+            .files
+            .iter()
             .filter(|(_, file)| file.table == table)
             .map(|(_, file)| (file.path.as_str(), file.estimate_rows_in(times)))
             .filter(|(_, rows)| *rows > 0)
@@ -308,7 +310,10 @@ impl StatusService {
                     (state.display_name(node), state.display_name(rolled_back))
                 })
                 .collect(),
-            object_store_conflict: (self.replicas.object_store.as_ref())
+            object_store_conflict: self
+                .replicas
+                .object_store
+                .as_ref()
                 .and_then(|store| store.conflict()),
             lost_objects: self.lost_objects(&state),
         }
@@ -327,7 +332,9 @@ impl StatusService {
             files.extend(lost.map(|lost| (lost.file.path.clone(), lost)));
         }
 
-        (files.into_values().take(MAX_LOST_OBJECTS))
+        files
+            .into_values()
+            .take(MAX_LOST_OBJECTS)
             .map(|lost| LostObject::new(&store.url, lost, &state.catalog))
             .collect()
     }
@@ -456,8 +463,9 @@ impl StatusService {
             health.unready.extend(stats.health.unready);
             health.diverged.extend(stats.health.diverged);
             health.lost_objects.extend(stats.health.lost_objects);
-            health.object_store_conflict =
-                (health.object_store_conflict).or(stats.health.object_store_conflict);
+            health.object_store_conflict = health
+                .object_store_conflict
+                .or(stats.health.object_store_conflict);
         }
         health.lost_objects.sort_by(|a, b| a.object.cmp(&b.object));
         health.lost_objects.dedup_by(|a, b| a.object == b.object);

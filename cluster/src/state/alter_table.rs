@@ -9,8 +9,10 @@ use super::command::CommandResult;
 impl ClusterState {
     /// Alters a table. For the id of a view, the only possible change is a new name.
     pub(super) fn alter_table(&mut self, id: TableId, change: &TableChange) -> CommandResult {
-        let Some((database, old)) =
-            (self.catalog.table(id)).filter(|_| self.catalog.is_visible(id))
+        let Some((database, old)) = self
+            .catalog
+            .table(id)
+            .filter(|_| self.catalog.is_visible(id))
         else {
             return CommandResult::TableNotFound;
         };

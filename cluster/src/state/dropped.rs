@@ -127,7 +127,9 @@ impl ClusterState {
     /// those that are hidden already.
     fn hide_database(&mut self, id: DatabaseId) {
         let name = self.stored_database_mut(id).name.clone();
-        let others: Vec<DatabaseId> = (self.catalog.stored_databases())
+        let others: Vec<DatabaseId> = self
+            .catalog
+            .stored_databases()
             .filter(|policy| policy.is_within(&name) && !policy.is_default_policy())
             .map(|policy| policy.id)
             .filter(|policy| !self.catalog.hidden_with.contains_key(policy))
@@ -152,7 +154,9 @@ impl ClusterState {
         let name = database.name.clone();
         let catalog = self.catalog_mut();
         let hidden = catalog.databases.remove(&name);
-        (catalog.hidden_databases).extend(hidden.map(|database| (id, database)));
+        catalog
+            .hidden_databases
+            .extend(hidden.map(|database| (id, database)));
     }
 
     /// Hides a table or a view. The fence rejects the requests of nodes that still use its name.
@@ -166,7 +170,9 @@ impl ClusterState {
 
         let database = self.stored_database_mut(database);
         let hidden = database.tables.extract_if(.., |_, table| table.id == id);
-        (database.hidden_tables).extend(hidden.map(|(_, table)| (id, table)));
+        database
+            .hidden_tables
+            .extend(hidden.map(|(_, table)| (id, table)));
     }
 
     /// Returns an error if no further change can be kept for undoing.
@@ -247,7 +253,10 @@ impl ClusterState {
         let table = dropped.table.and_then(|id| catalog.table(id));
         let source = table.and_then(|(_, table)| table.view_source.as_ref());
         let leaves_database = dropped.kind == DroppedKind::Policy && name.is_some();
-        let default_policy = (catalog.hidden_with.get(&database.id)).filter(|_| !leaves_database);
+        let default_policy = catalog
+            .hidden_with
+            .get(&database.id)
+            .filter(|_| !leaves_database);
         let containers = [
             (*default_policy.unwrap_or(&database.id), None),
             (database.id, None),
@@ -320,7 +329,10 @@ impl ClusterState {
 
         for policy in policies {
             let qualified_name = policy_database(&name, policy.policy_name());
-            let was_dropped_before = (self.catalog.dropped.values())
+            let was_dropped_before = self
+                .catalog
+                .dropped
+                .values()
                 .any(|other| other.kind == DroppedKind::Policy && other.database == policy.id);
             if was_dropped_before {
                 self.stored_database_mut(policy.id).name = qualified_name.into();
@@ -380,7 +392,10 @@ impl ClusterState {
 
     /// Purges the changes whose window has ended, and returns the purged tables.
     pub(super) fn purge_due(&mut self, now: Timestamp) -> Vec<TableId> {
-        let due: Vec<DroppedObject> = (self.catalog.dropped.values())
+        let due: Vec<DroppedObject> = self
+            .catalog
+            .dropped
+            .values()
             .filter(|dropped| dropped.window.purge_at <= now)
             .filter(|dropped| !self.paused_retention.contains(&dropped.database))
             .copied()
@@ -423,7 +438,8 @@ impl ClusterState {
 
         let policies = self.catalog.hidden_policies(database);
         let policies: Vec<DatabaseId> = policies.map(|policy| policy.id).collect();
-        (policies.into_iter())
+        policies
+            .into_iter()
             .flat_map(|policy| self.purge_in_policy(policy, None))
             .collect()
     }
@@ -468,7 +484,9 @@ impl ClusterState {
         };
         Arc::make_mut(&mut self.expiries).retain(is_kept);
         Arc::make_mut(&mut self.write_cutoffs).retain(is_kept);
-        (self.catalog_mut().dropped).retain(|_, other| is_kept(other.database, other.table));
+        self.catalog_mut()
+            .dropped
+            .retain(|_, other| is_kept(other.database, other.table));
         purged
     }
 }

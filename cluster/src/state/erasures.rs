@@ -88,7 +88,9 @@ impl ErasureCommand {
         const SHARD_BYTES: usize = 5;
         match self {
             ErasureCommand::Request(request) => {
-                let targets = (request.targets.iter())
+                let targets = request
+                    .targets
+                    .iter()
                     .map(|target| TARGET_BYTES + target.unaffected_shards.len() * SHARD_BYTES);
                 request.hash_count() * HASH_BYTES + targets.sum::<usize>()
             }
@@ -115,7 +117,9 @@ impl ErasureRequest {
             update: None,
         };
 
-        let mut predicates: Vec<DeletePredicate> = (self.targets.iter())
+        let mut predicates: Vec<DeletePredicate> = self
+            .targets
+            .iter()
             .filter(|target| !target.unaffected_shards.contains(&shard))
             .map(|target| predicate(target, devices.hashes.clone()))
             .collect();

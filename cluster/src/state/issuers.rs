@@ -35,7 +35,9 @@ impl Issuers {
         token: &DeviceToken,
         now_s: i64,
     ) -> Result<&Arc<Issuer>, DeviceTokenError> {
-        let issuer = (self.by_name.get(&token.issuer))
+        let issuer = self
+            .by_name
+            .get(&token.issuer)
             .filter(|issuer| issuer.database == token.database)
             .filter(|issuer| issuer.keys.iter().any(|key| key.id == token.key_id))
             .ok_or(DeviceTokenError::Revoked)?;

@@ -463,11 +463,17 @@ impl ClusterState {
         let next_table = self.next_table;
         let catalog = self.catalog_mut();
         catalog.next_table = next_table;
-        for database in
-            (catalog.databases.values_mut()).chain(catalog.hidden_databases.values_mut())
+        for database in catalog
+            .databases
+            .values_mut()
+            .chain(catalog.hidden_databases.values_mut())
         {
             let database = Arc::make_mut(database);
-            for table in (database.tables.values_mut()).chain(database.hidden_tables.values_mut()) {
+            for table in database
+                .tables
+                .values_mut()
+                .chain(database.hidden_tables.values_mut())
+            {
                 // The limit that other nodes were configured with is unknown.
                 let limit =
                     MAX_COLUMNS_PER_TABLE.max(table.columns().len() + MIN_SKIPPED_COLUMN_IDS);

@@ -60,7 +60,9 @@ impl MoveSlots {
         is_repair: bool,
     ) -> bool {
         self.moving_shards.contains(&shard)
-            || (self.participants(shard, from, to).into_iter())
+            || self
+                .participants(shard, from, to)
+                .into_iter()
                 .all(|node| self.has_free_slot(node, is_repair))
     }
 

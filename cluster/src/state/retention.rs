@@ -198,7 +198,10 @@ impl ClusterState {
                 .retention_ns));
         };
 
-        let (database, table) = (self.catalog.table(id)).filter(|_| self.catalog.is_visible(id))?;
+        let (database, table) = self
+            .catalog
+            .table(id)
+            .filter(|_| self.catalog.is_visible(id))?;
         let period_ns = database.retention_of(table);
         Some(match table.view_source {
             Some(_) => own(period_ns),
@@ -253,7 +256,8 @@ impl ClusterState {
         scope: RetentionScope,
         is_over: impl Fn(u64, Option<i64>) -> bool,
     ) {
-        let ids: Vec<u64> = (self.shortenings())
+        let ids: Vec<u64> = self
+            .shortenings()
             .filter(|&(other, id, period_ns)| other == scope && is_over(id, period_ns))
             .map(|(_, id, _)| id)
             .collect();
@@ -339,7 +343,9 @@ impl ClusterState {
         for rule in rules {
             let is_view = rule.source.is_some();
             let inherited = |value| if is_view { None } else { value };
-            let old = (self.expiries.get(id, rule.table))
+            let old = self
+                .expiries
+                .get(id, rule.table)
                 .or(inherited(self.expiries.get(id, None)))
                 .unwrap_or(Expiry::NONE);
 
@@ -404,7 +410,9 @@ impl ClusterState {
     /// Returns whether the passing of time can remove rows of `database`.
     pub(crate) fn can_expire(&self, database: &DatabaseSchema) -> bool {
         let mut dropped = self.catalog.dropped.values();
-        (self.scope_rules(database).iter()).any(|rule| rule.period_ns.is_some())
+        self.scope_rules(database)
+            .iter()
+            .any(|rule| rule.period_ns.is_some())
             || dropped.any(|dropped| dropped.database == database.id)
     }
 }

@@ -236,8 +236,10 @@ impl ClusterState {
 
     pub(super) fn stored_database_mut(&mut self, id: DatabaseId) -> &mut DatabaseSchema {
         let catalog = self.catalog_mut();
-        let mut databases =
-            (catalog.databases.values_mut()).chain(catalog.hidden_databases.values_mut());
+        let mut databases = catalog
+            .databases
+            .values_mut()
+            .chain(catalog.hidden_databases.values_mut());
         let database = databases.find(|database| database.id == id);
         Arc::make_mut(database.expect("the caller checked that the database exists"))
     }

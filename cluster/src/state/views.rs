@@ -9,8 +9,10 @@ use super::command::CommandResult;
 
 impl ClusterState {
     pub(super) fn create_view(&mut self, source: TableId, view: &ViewDefinition) -> CommandResult {
-        let Some((database, old)) =
-            (self.catalog.table(source)).filter(|_| self.catalog.is_visible(source))
+        let Some((database, old)) = self
+            .catalog
+            .table(source)
+            .filter(|_| self.catalog.is_visible(source))
         else {
             return CommandResult::TableNotFound;
         };

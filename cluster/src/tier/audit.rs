@@ -55,7 +55,9 @@ impl LostObject {
         let LostFile { file, reason } = lost;
         let key = object_key(&file.path).expect("the entry is tiered");
         let names = catalog.table(file.table).map(|(database, table)| {
-            let name = (table.as_view()).map_or(&table.name, |(_, view)| &view.definition.name);
+            let name = table
+                .as_view()
+                .map_or(&table.name, |(_, view)| &view.definition.name);
             (database.name.clone(), name.clone())
         });
 
@@ -174,7 +176,8 @@ impl Auditor {
         let shards = self.ready_shards();
         let mut expected = run_blocking(move || Ok(expected_objects(&shards))).await?;
         store.tier.retain_losses(|key| expected.contains_key(key));
-        (self.failed_versions).retain(|key, _| expected.contains_key(key));
+        self.failed_versions
+            .retain(|key, _| expected.contains_key(key));
         if expected.is_empty() {
             return Ok(0);
         }

@@ -50,7 +50,9 @@ impl<'a> ClaimWatcher<'a> {
 
     async fn poll(&mut self) -> Result<()> {
         let store = self.store;
-        let is_due = (self.checked_at).is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL);
+        let is_due = self
+            .checked_at
+            .is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL);
         let needs_listing = is_due || store.conflict().is_some() || store.may_be_contested();
         if !needs_listing && store.has_latest_claim().await? {
             return Ok(());

@@ -50,8 +50,14 @@ pub(crate) fn open(
 ) -> Result<Option<Arc<Tier>>> {
     // Do this even without a store, because the ranges may hold rows that have since been erased.
     let cache_dir = options.data_dir.join(CACHE_DIR);
-    if (options.fs.list(&cache_dir)).is_ok_and(|files| !files.is_empty()) {
-        (options.fs.remove_dir_all(&cache_dir))
+    if options
+        .fs
+        .list(&cache_dir)
+        .is_ok_and(|files| !files.is_empty())
+    {
+        options
+            .fs
+            .remove_dir_all(&cache_dir)
             .map_err(|e| storage::Error::io("remove", &cache_dir, e))?;
     }
 

@@ -64,7 +64,9 @@ pub async fn check_object_store(
     }
 
     let claims = tokio::time::timeout(CLAIMS_TIMEOUT, list_claims(&*client)).await;
-    let claims = (claims.map_err(|e| list_error(&url, e))?).map_err(|e| list_error(&url, e))?;
+    let claims = claims
+        .map_err(|e| list_error(&url, e))?
+        .map_err(|e| list_error(&url, e))?;
     // A node outside the metadata group has no metadata.
     let metadata = MetadataStateMachine::read_offline(fs, &data_dir.join("meta")).ok();
     let state = metadata.map(|metadata| metadata.state).unwrap_or_default();
@@ -72,7 +74,7 @@ pub async fn check_object_store(
 
     let mut sizes = BTreeMap::new();
     let mut lister = ObjectLister::start(&*client);
-    while let Some(objects) = (lister.next_batch().await).map_err(|e| list_error(&url, e))? {
+    while let Some(objects) = lister.next_batch().await.map_err(|e| list_error(&url, e))? {
         sizes.extend(objects.iter().map(|o| (o.location.to_string(), o.size)));
     }
 

@@ -226,7 +226,11 @@ impl ObjectSweeper {
             .boxed();
         deleted.await?;
 
-        (self.context.metrics.tier.deleted_objects).inc_by(objects as u64);
+        self.context
+            .metrics
+            .tier
+            .deleted_objects
+            .inc_by(objects as u64);
         tracing::info!(objects, "deleted unreferenced objects");
         Ok(())
     }
@@ -246,7 +250,7 @@ impl ObjectSweeper {
             let mut unused = partial.iter().filter(|(key, _)| garbage.contains(key));
             Ok(unused.try_for_each(|(_, path)| ignore_missing(std::fs::remove_file(path))))
         });
-        (removed.await?).map_err(|e| store.error("delete from", e))
+        removed.await?.map_err(|e| store.error("delete from", e))
     }
 
     /// Runs the two rounds, and returns those of `keys` that nothing references.
@@ -279,7 +283,10 @@ impl ObjectSweeper {
     fn other_nodes(&self) -> Vec<NodeId> {
         let state = self.metadata.state();
         let is_alive = |node: &NodeId| {
-            (state.nodes.get(node)).is_some_and(|info| info.state != NodeState::Gone)
+            state
+                .nodes
+                .get(node)
+                .is_some_and(|info| info.state != NodeState::Gone)
         };
         let holders = state.replica_holders().into_iter();
         holders
@@ -290,7 +297,9 @@ impl ObjectSweeper {
     /// Returns every shard with the version of its hash range.
     fn range_versions(&self) -> Result<Vec<(ShardId, Epoch)>> {
         let map = self.metadata.shard_map();
-        let versions: Vec<(ShardId, Epoch)> = (map.ranges.iter())
+        let versions: Vec<(ShardId, Epoch)> = map
+            .ranges
+            .iter()
             .map(|range| (range.shard, range.version))
             .collect();
         if versions.is_empty() {
@@ -370,7 +379,10 @@ impl ObjectSweeper {
 }
 
 async fn next_keys(store: &ClaimedStore, lister: &mut ObjectLister) -> Result<Option<Vec<String>>> {
-    let objects = (lister.next_batch().await).map_err(|e| store.error("list", e))?;
+    let objects = lister
+        .next_batch()
+        .await
+        .map_err(|e| store.error("list", e))?;
     Ok(objects.map(|objects| objects.iter().map(|o| o.location.to_string()).collect()))
 }
 

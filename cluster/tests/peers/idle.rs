@@ -61,7 +61,10 @@ async fn silent_leader_of_an_idle_shard_is_replaced_and_serves_no_reads() {
     let follower = cluster.node(others[0]);
     let old_leader = cluster.node(leader);
     wait_for("a new leader", || async {
-        (follower.router().leader(ShardId(0))).filter(|node| *node != old_leader.node_id())
+        follower
+            .router()
+            .leader(ShardId(0))
+            .filter(|node| *node != old_leader.node_id())
     })
     .await;
     write_points(follower, &table, 1, 0..40, &mut rows).await;

@@ -26,8 +26,9 @@ impl Parser {
     #[inline(never)]
     pub(crate) fn may_append(&mut self, appender: &Access, series: usize, table: usize) -> bool {
         let key = self.series.key(series);
-        let is_own =
-            (appender.device()).is_none_or(|token| key.starts_with(token.key_prefix.as_bytes()));
+        let is_own = appender
+            .device()
+            .is_none_or(|token| key.starts_with(token.key_prefix.as_bytes()));
         is_own && appender.may_append_to(&self.tables.get(table).schema.name)
     }
 
@@ -74,7 +75,10 @@ impl Parser {
         };
 
         let tag = &*database.routing_tag;
-        let has_own_tag = (self.record.tags.iter())
+        let has_own_tag = self
+            .record
+            .tags
+            .iter()
             .any(|&(name, value)| text(name) == tag && text(value) == token.device);
         // A payload that names another device than its topic has that id as a field.
         let names_other_device = self
@@ -129,7 +133,9 @@ pub(super) fn omit_unknown_fields(
     }
 
     let unknown: HashSet<&str> = changes.iter().map(|change| change.column).collect();
-    let renames: HashMap<usize, &str> = (resolution.renames.iter())
+    let renames: HashMap<usize, &str> = resolution
+        .renames
+        .iter()
         .map(|(index, name)| (*index, name.as_str()))
         .collect();
     let mut known = Vec::new();

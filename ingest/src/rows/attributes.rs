@@ -83,9 +83,10 @@ impl Parser {
         let tags = table.tags();
         let key = tags.first().expect("an attribute table has a tag");
         let has_key = match key.kind {
-            ColumnKind::Tag { position: 0 } => {
-                (record.tags.iter()).any(|(tag, _)| record.text(source, *tag) == &*key.name)
-            }
+            ColumnKind::Tag { position: 0 } => record
+                .tags
+                .iter()
+                .any(|(tag, _)| record.text(source, *tag) == &*key.name),
             _ => !record.tags.is_empty(),
         };
         if has_key {

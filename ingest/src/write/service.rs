@@ -128,7 +128,9 @@ impl Ingest {
     pub fn rejected_lines(&self) -> Vec<RejectedLineRecord> {
         let catalog = self.cluster.catalog();
         let mut rows = self.rejected_log.snapshot();
-        let names: BTreeMap<DatabaseId, &Arc<str>> = (catalog.databases.values())
+        let names: BTreeMap<DatabaseId, &Arc<str>> = catalog
+            .databases
+            .values()
             .map(|database| (database.id, &database.name))
             .collect();
         rows.retain_mut(|row| {

@@ -61,7 +61,8 @@ impl FromStr for Algorithm {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Algorithm, String> {
-        (Algorithm::ALL.into_iter())
+        Algorithm::ALL
+            .into_iter()
             .find(|algorithm| algorithm.name().eq_ignore_ascii_case(text))
             .ok_or_else(|| "use ES256 or EdDSA".to_owned())
     }

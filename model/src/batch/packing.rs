@@ -54,7 +54,9 @@ impl Decimals {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let (min, max) = (self.integers.iter())
+        let (min, max) = self
+            .integers
+            .iter()
             .fold((i32::MAX, i32::MIN), |(min, max), &integer| {
                 (min.min(integer), max.max(integer))
             });
@@ -162,7 +164,9 @@ impl<'a> SplitKeys<'a> {
         let mut keys = Vec::with_capacity(key_bytes);
         let mut ends = Vec::with_capacity(series);
         for (prefix, &index) in prefixes.into_iter().zip(suffix_indexes.iter()) {
-            let suffix = (suffixes.get(index).copied())
+            let suffix = suffixes
+                .get(index)
+                .copied()
                 .filter(|suffix| keys.len() + prefix.len() + suffix.len() <= key_bytes)
                 .ok_or(reader.error("key suffix"))?;
             keys.extend_from_slice(prefix);

@@ -171,7 +171,9 @@ fn parse_time(name: &str, text: &str) -> Result<i64> {
 async fn find_tables(context: &Context, sources: &[Measurement]) -> Result<Vec<Table>> {
     let catalog = latest_catalog(context).await?;
     let access = &context.options.access;
-    (context.scope).tables_in_all_policies(&catalog, access, sources)
+    context
+        .scope
+        .tables_in_all_policies(&catalog, access, sources)
 }
 
 async fn latest_catalog(context: &Context) -> Result<Arc<Catalog>> {

@@ -46,7 +46,8 @@ pub(crate) async fn create_database(
     check_names(name, policy)?;
     check_duration(settings)?;
     let is_described = |catalog: &Catalog| {
-        (catalog.policy(name, policy))
+        catalog
+            .policy(name, policy)
             .is_some_and(|found| found.is_default_policy() && has_settings(found, settings))
     };
 
@@ -242,8 +243,9 @@ async fn has_rows(context: &Context, policy: &DatabaseSchema) -> bool {
     for table in policy.tables.keys() {
         let sql = format!("SELECT '' FROM {} LIMIT 1", quote_identifier(table));
         let batches = async { context.run_sql(&database, &sql).await?.collect().await };
-        let is_empty =
-            (batches.await).is_ok_and(|batches| batches.iter().all(|b| b.num_rows() == 0));
+        let is_empty = batches
+            .await
+            .is_ok_and(|batches| batches.iter().all(|b| b.num_rows() == 0));
         if !is_empty {
             return true;
         }
@@ -255,11 +257,13 @@ async fn has_rows(context: &Context, policy: &DatabaseSchema) -> bool {
 fn has_settings(policy: &DatabaseSchema, settings: PolicySettings) -> bool {
     let own = &policy.options.policy;
     let has_shard_duration = |requested_ns| {
-        (own.shard_duration_ns)
+        own.shard_duration_ns
             .is_none_or(|own_ns| own_ns == shard_duration(requested_ns, policy.retention_ns))
     };
     (settings.duration_ns.is_none() || settings.retention_ns() == policy.retention_ns)
-        && (settings.replication).is_none_or(|count| count == own.replication)
+        && settings
+            .replication
+            .is_none_or(|count| count == own.replication)
         && settings.shard_duration_ns.is_none_or(has_shard_duration)
 }
 

@@ -224,7 +224,9 @@ impl<'a> ShowExecutor<'a> {
     /// only field keys and cardinalities.
     fn find_tables(&self, catalog: &Catalog, show: &Show) -> Result<Vec<Table>> {
         let scope = &self.context.scope;
-        let names_policy = (show.sources.iter())
+        let names_policy = show
+            .sources
+            .iter()
             .any(|source| scope.database_of(source) != scope.whole_database_of(source));
         if names_policy && matches!(show.kind, ShowKind::FieldKeys | ShowKind::Cardinality(_)) {
             return scope.tables(catalog, &show.sources);

@@ -127,7 +127,8 @@ pub(crate) fn has_history(database: &DatabaseSchema) -> bool {
         .tables
         .get(ALERT_HISTORY_TABLE)
         .is_some_and(|table| {
-            (HISTORY_COLUMNS.iter())
+            HISTORY_COLUMNS
+                .iter()
                 .all(|(name, _)| table.column(&history_column(database, name)).is_some())
         })
 }

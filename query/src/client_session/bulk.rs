@@ -149,7 +149,9 @@ impl Session {
         };
         let source = self.process_input(sql.len(), find).await?;
 
-        let marked = (fields.iter()).map(|field| mark_role(field.clone(), source.as_ref()));
+        let marked = fields
+            .iter()
+            .map(|field| mark_role(field.clone(), source.as_ref()));
         Ok(Arc::new(Schema::new(marked.collect::<Fields>())))
     }
 

@@ -162,7 +162,8 @@ impl Session {
     /// apply the statements that follow, such as a `DELETE`, to tables that were not meant.
     fn check_search_path(&self, path: &str) -> Result<()> {
         let catalog = self.engine.catalog();
-        let other = (path.split(','))
+        let other = path
+            .split(',')
             .map(|schema| schema.trim().trim_matches(['"', '\'']))
             .take_while(|&schema| schema != "public" && schema != self.database)
             .filter(|&schema| self.options.access.allows(Permission::Read, Some(schema)))

@@ -124,7 +124,10 @@ impl QueryExecution {
                 .or_insert_with(|| FailureHistory {
                     count: 0,
                     since: Instant::now(),
-                    leader_timeout: (self.executor.cluster.timeouts())
+                    leader_timeout: self
+                        .executor
+                        .cluster
+                        .timeouts()
                         .for_request(LEADER_WAIT_TIMEOUT),
                 });
 

@@ -122,7 +122,11 @@ impl QueryExecution {
         let request = client::RunRequest {
             sql: sql.to_owned(),
             parameters: self.options.parameters.clone(),
-            time_zone: (self.options.time_zone.as_ref()).map(|zone| zone.name().to_owned()),
+            time_zone: self
+                .options
+                .time_zone
+                .as_ref()
+                .map(|zone| zone.name().to_owned()),
         };
         let (schema, rows) =
             client::run_statement(query_ctx.clone(), node, class, &request).await?;

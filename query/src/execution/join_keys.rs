@@ -125,7 +125,9 @@ impl KeySource {
         for target in &self.targets {
             let keys = rows.rows.iter().map(|row| &row[target.source_column]);
             if let Some(filter) = key_filter(&target.column, keys) {
-                plan = (target.path).edit_scan(plan, &|scan| scan.filters.push(filter.clone()))?;
+                plan = target
+                    .path
+                    .edit_scan(plan, &|scan| scan.filters.push(filter.clone()))?;
             }
         }
         let mut values = rows.into_plan();
@@ -285,9 +287,12 @@ fn benefits_from_keys(scan: &TableScan, column: &str) -> bool {
         return kind == ScanKind::All;
     }
 
-    let is_tag = (table.column(column)).is_some_and(|c| matches!(c.kind, ColumnKind::Tag { .. }));
+    let is_tag = table
+        .column(column)
+        .is_some_and(|c| matches!(c.kind, ColumnKind::Tag { .. }));
     let tags = ScanBounds::from_filters(&scan.filters, table).tags();
-    let has_devices = (table.column(&database.routing_tag))
+    let has_devices = table
+        .column(&database.routing_tag)
         .is_some_and(|device| tags.iter().any(|tag| tag.column == device.id));
     is_tag && !has_devices && provider.may_read_history()
 }

@@ -219,8 +219,9 @@ impl QueryExecution {
         let mut tried = Vec::new();
         let mut is_changed = false;
         while tried.len() < MAX_KEY_SOURCES
-            && let Some(source) =
-                (find_key_sources(&plan).into_iter()).find(|source| !tried.contains(&source.path))
+            && let Some(source) = find_key_sources(&plan)
+                .into_iter()
+                .find(|source| !tried.contains(&source.path))
         {
             if let Some(rows) = self.evaluate_keys(query_ctx, session, &source).await? {
                 plan = source.inline(plan, rows)?;

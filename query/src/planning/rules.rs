@@ -167,7 +167,9 @@ impl<R: ?Sized> RuleList<R> {
     }
 
     fn add_builtin_before(&mut self, name: &str) {
-        let position = (self.builtin.iter())
+        let position = self
+            .builtin
+            .iter()
             .position(|rule| (self.name_of)(rule) == name)
             .expect("DataFusion has this rule");
         self.list.extend(self.builtin.drain(..position));

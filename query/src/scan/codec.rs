@@ -97,7 +97,10 @@ impl ScanSpec {
             latest: scan_config.kind == ScanKind::Latest,
             latest_rows: (scan_config.kind == ScanKind::LatestIfCached)
                 .then(|| LatestRows::clone(&scan_config.latest_rows)),
-            series_filter: (scan_config.series_filter.as_ref()).and_then(SeriesFilter::encode),
+            series_filter: scan_config
+                .series_filter
+                .as_ref()
+                .and_then(SeriesFilter::encode),
             buckets: match scan_config.kind {
                 ScanKind::Buckets(scope) => Some(scope),
                 _ => None,
@@ -239,7 +242,10 @@ impl ScanSpec {
             !statistics.is_empty() && statistics.iter().all(|s| s.is_valid_for(&table))
         };
         if !self.fields.iter().all(|(id, ..)| is_projected_field(id))
-            || !(self.latest_rows.iter().flat_map(LatestRows::fields))
+            || !self
+                .latest_rows
+                .iter()
+                .flat_map(LatestRows::fields)
                 .all(|id| is_projected_field(&id))
             || !self.summary.as_deref().is_none_or(is_valid_summary)
         {
@@ -271,7 +277,8 @@ impl ScanSpec {
                 (false, false) => self.buckets.map_or(ScanKind::All, ScanKind::Buckets),
             },
             latest_rows: Arc::new(self.latest_rows.unwrap_or_default()),
-            series_filter: (self.series_filter)
+            series_filter: self
+                .series_filter
                 .and_then(|bytes| SeriesFilter::decode(&bytes, &table, context)),
             request: ScanRequest {
                 table,

@@ -630,7 +630,9 @@ impl ExecutionPlan for ShardScanExec {
     ) -> Result<Arc<Statistics>> {
         let mut statistics = Statistics::new_unknown(&self.schema());
         let rows: Option<u64> = match args.partition() {
-            Some(partition) => (self.config.shards_of(partition))
+            Some(partition) => self
+                .config
+                .shards_of(partition)
                 .map(|i| self.config.row_estimates.get(i).copied().flatten())
                 .sum(),
             None if self.config.row_estimates.len() == self.config.shards.len() => {
@@ -692,7 +694,9 @@ impl ExecutionPlan for ShardScanExec {
         partition: usize,
         context: Arc<TaskContext>,
     ) -> Result<SendableRecordBatchStream> {
-        let shards = (self.config.shards_of(partition))
+        let shards = self
+            .config
+            .shards_of(partition)
             .map(|i| self.scan_shard(self.config.shards[i], partition, &context))
             .collect::<Result<Vec<_>>>()?;
         let rows = stream::iter(shards).flatten();

@@ -36,7 +36,9 @@ impl FromStr for TileUrl {
             return Err(invalid("{z}, {x} or {y} is missing"));
         }
         let known = ["{z}", "{x}", "{y}", "{-y}", "{r}"];
-        let rest = (known.iter()).fold(text.to_owned(), |rest, name| rest.replace(name, ""));
+        let rest = known
+            .iter()
+            .fold(text.to_owned(), |rest, name| rest.replace(name, ""));
         if rest.contains('{') {
             return Err(invalid("unknown placeholder"));
         }

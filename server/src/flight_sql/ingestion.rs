@@ -190,7 +190,8 @@ impl ArrowInput {
                 }
             }
             let half = rows / 2;
-            (self.pending).extend([batch.slice(half, rows - half), batch.slice(0, half)]);
+            self.pending
+                .extend([batch.slice(half, rows - half), batch.slice(0, half)]);
         }
         Ok(None)
     }

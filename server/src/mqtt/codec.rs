@@ -342,7 +342,10 @@ fn from_v3(packet: v3::Packet) -> Option<Request> {
             client_id: connect.client_id.to_string(),
             password: connect.password.clone(),
             keep_alive_secs: connect.keep_alive,
-            will: (connect.last_will.as_ref()).map(|will| Will::new(&will.topic, &will.message)),
+            will: connect
+                .last_will
+                .as_ref()
+                .map(|will| Will::new(&will.topic, &will.message)),
         },
         v3::Packet::Publish(publish) => Request::Publish(publish),
         v3::Packet::PublishRelease { packet_id } => Request::Release(packet_id),
@@ -376,7 +379,10 @@ fn from_v5(packet: v5::Packet) -> Option<Request> {
             client_id: connect.client_id.to_string(),
             password: connect.password.clone(),
             keep_alive_secs: connect.keep_alive,
-            will: (connect.last_will.as_ref()).map(|will| Will::new(&will.topic, &will.message)),
+            will: connect
+                .last_will
+                .as_ref()
+                .map(|will| Will::new(&will.topic, &will.message)),
         },
         v5::Packet::Publish(publish) => Request::Publish(publish),
         v5::Packet::PublishRelease(release) => Request::Release(release.packet_id),

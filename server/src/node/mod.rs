@@ -411,10 +411,14 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         undo_window: settings.undo_window.0,
         max_columns_per_table: usize::from(settings.max_columns_per_table),
         max_cluster_version: settings.max_cluster_version,
-        tier: (settings.object_store.0.clone()).map(|url| cluster::TierOptions {
-            url,
-            cache_bytes: settings.object_cache_bytes.0,
-        }),
+        tier: settings
+            .object_store
+            .0
+            .clone()
+            .map(|url| cluster::TierOptions {
+                url,
+                cache_bytes: settings.object_cache_bytes.0,
+            }),
         splits: cluster::SplitOptions {
             bytes: settings.split_bytes.0,
             rows_per_second: settings.split_rows_per_second,

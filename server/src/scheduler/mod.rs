@@ -234,7 +234,9 @@ impl Scheduler {
             .map(|(id, entry)| (*id, entry.progress.next_run))
             .collect();
 
-        let mut waiting: Vec<&mut Entry> = (self.entries.values_mut())
+        let mut waiting: Vec<&mut Entry> = self
+            .entries
+            .values_mut()
             .filter(|entry| entry.running.is_none() && entry.not_before <= started_at)
             .collect();
         waiting.sort_by_key(|entry| entry.not_before);
@@ -266,7 +268,8 @@ impl Scheduler {
             };
             let (handle, registration) = AbortHandle::new_pair();
             entry.running = Some(handle);
-            (self.running).push(Abortable::new(Box::pin(run), registration));
+            self.running
+                .push(Abortable::new(Box::pin(run), registration));
         }
     }
 
@@ -295,11 +298,16 @@ impl Scheduler {
 
     /// Starts to record the progress that the metadata lacks. A failed record is thereby repeated.
     fn record_progress(&mut self) {
-        let is_busy = (self.recording.as_ref()).is_some_and(|task| !task.is_finished());
+        let is_busy = self
+            .recording
+            .as_ref()
+            .is_some_and(|task| !task.is_finished());
         if is_busy || Instant::now() < self.next_record {
             return;
         }
-        let changed: Vec<(TaskId, TaskProgress)> = (self.entries.iter())
+        let changed: Vec<(TaskId, TaskProgress)> = self
+            .entries
+            .iter()
             .filter(|(_, entry)| entry.progress != entry.listed.task.progress)
             .map(|(id, entry)| (*id, entry.progress.clone()))
             .collect();
@@ -372,8 +380,9 @@ impl Entry {
                 run.started_at + MIN_RUN_INTERVAL
             };
         } else {
-            let mut delay =
-                (self.retry_delay).map_or(MIN_RETRY_DELAY, |d| MAX_RETRY_DELAY.min(2 * d));
+            let mut delay = self
+                .retry_delay
+                .map_or(MIN_RETRY_DELAY, |d| MAX_RETRY_DELAY.min(2 * d));
             if let Ok(Job::Alert(running)) = &self.job {
                 delay = delay.min(Duration::from_nanos(
                     running.alert.definition.every_ns as u64,

@@ -26,7 +26,9 @@ pub use self::progress::{ViewProgress, ViewRefresh, ViewSpec, Views};
 /// Rounds `time` down to a bucket of the view whose state is `table`, so that retention never leaves
 /// a part of one. Returns the minimum, which expires nothing, if the buckets are unknown.
 pub(crate) fn view_bucket_start(table: &TableSchema, time: i64) -> i64 {
-    let calendar = (table.as_view()).and_then(|(_, view)| Calendar::of_view(&view.definition));
+    let calendar = table
+        .as_view()
+        .and_then(|(_, view)| Calendar::of_view(&view.definition));
     let start = calendar.and_then(|calendar| i64::try_from(calendar.start_of(time.into())).ok());
     start.unwrap_or(i64::MIN)
 }

@@ -64,7 +64,9 @@ impl ViewSpec {
         if erasures.any(|predicate| predicate.targets(self.database, self.id)) {
             return TimeSet::default();
         }
-        (tombstone.predicates.iter())
+        tombstone
+            .predicates
+            .iter()
             .filter(|predicate| self.is_target_of(predicate))
             .map(|predicate| predicate.condition.time_bounds())
             .collect()

@@ -101,7 +101,10 @@ impl SeriesIndex {
 /// earlier stores, and those to a large index miss the CPU cache.
 fn append_keys(blocks: &mut Vec<Arc<KeyBlock>>, mut keys: &[&[u8]]) {
     while !keys.is_empty() {
-        if (blocks.last()).is_none_or(|last| last.ends.len() == KEYS_PER_BLOCK) {
+        if blocks
+            .last()
+            .is_none_or(|last| last.ends.len() == KEYS_PER_BLOCK)
+        {
             // The keys of a table have similar lengths.
             let next = blocks.last().map(|full| KeyBlock {
                 keys: Vec::with_capacity(MAX_RESERVED_KEY_BYTES.min(full.keys.len() * 9 / 8)),

@@ -112,7 +112,7 @@ mod tests {
             let mut index = SeriesIndex::default();
             let mut blocks = Vec::new();
             let mut ids = Vec::new();
-            let keys: Vec<SeriesKey> = (series.iter())
+            let keys: Vec<SeriesKey> = series.iter()
                 .map(|tags| SeriesKey::new(tags.iter().map(|tag| tag.as_deref())))
                 .collect();
             let keys = keys.iter().map(|key| {

@@ -172,7 +172,9 @@ impl UnsortedScan {
         }
         let mut kept = BooleanBufferBuilder::new(passes.len());
         kept.append_buffer(&passes);
-        (skipped.flatten()).for_each(|position| kept.set_bit(position - start, false));
+        skipped
+            .flatten()
+            .for_each(|position| kept.set_bit(position - start, false));
         kept.finish()
     }
 

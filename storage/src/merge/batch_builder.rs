@@ -210,7 +210,8 @@ impl MergeBatchBuilder {
             );
         }
 
-        (self.column_indices.iter())
+        self.column_indices
+            .iter()
             .map(|&column| {
                 let arrays: Vec<&dyn Array> = self
                     .batches

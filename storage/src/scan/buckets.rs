@@ -109,7 +109,9 @@ impl ReadView {
                 let hidden_before = own.map_or(i64::MIN, |own| own.0.min(cutoff));
                 let first_visible = view_bucket_start(&request.table, hidden_before);
                 (
-                    (requested.overlapping_buckets(width)).within(first_visible..=i64::MAX),
+                    requested
+                        .overlapping_buckets(width)
+                        .within(first_visible..=i64::MAX),
                     progress.map_or(cutoff, |progress| progress.frozen_before),
                 )
             }

@@ -93,7 +93,8 @@ impl ReadView {
     ) -> Result<SharedRows> {
         let table = &request.table;
         let files = self.files.get(&table.id).into_iter().flatten();
-        let live = (files.map(|file| SourceId::of_file(file)))
+        let live = files
+            .map(|file| SourceId::of_file(file))
             .chain(self.memtable_rows(table.id).map(|rows| rows.id()));
         let keys = || ScanRequest {
             projection: layout(table, []),

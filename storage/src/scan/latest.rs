@@ -214,7 +214,9 @@ impl BackwardSearch {
 
             is_returned[row] = time <= end && self.conditions.iter().any(accepts);
             let progress = self.conditions.iter().map(|condition| Progress {
-                missing: (self.count).saturating_sub(u32::from(time <= end && accepts(condition))),
+                missing: self
+                    .count
+                    .saturating_sub(u32::from(time <= end && accepts(condition))),
                 found: 0,
                 is_sparse: !accepts(condition),
             });

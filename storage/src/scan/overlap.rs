@@ -83,12 +83,18 @@ impl ReadView {
         let mut merges: BTreeMap<usize, Vec<(SourceRef, RowSet)>> = BTreeMap::new();
         for ((source, label), selection) in sources.into_iter().zip(labels).zip(selections) {
             if is_merged[label] {
-                (merges.entry(label).or_default()).push((source, RowSet::default()));
+                merges
+                    .entry(label)
+                    .or_default()
+                    .push((source, RowSet::default()));
                 continue;
             }
             if !selection.merged.is_empty() {
                 let others = selection.merged.complement();
-                (merges.entry(label).or_default()).push((source.clone(), others));
+                merges
+                    .entry(label)
+                    .or_default()
+                    .push((source.clone(), others));
             }
             unique.push(SourceGroup {
                 sources: vec![(source, selection.skipped)],
@@ -111,7 +117,8 @@ impl ReadView {
         let memtables = self.memtables[..memtables].iter().enumerate();
         let memtables = memtables.filter_map(|(index, memtable)| {
             let rows = memtable.tables.get(&request.table.id)?;
-            (rows.may_match(request)).then(|| SourceRef::Memtable(index, rows.clone()))
+            rows.may_match(request)
+                .then(|| SourceRef::Memtable(index, rows.clone()))
         });
         files.chain(memtables).collect()
     }
@@ -241,7 +248,8 @@ impl ReadView {
         let files = self.files.get(&table.id).into_iter().flatten();
         let in_files = files.map(|file| file.max_time).max();
         let last_expired = self.cutoffs.of(table.database, table.id).0.checked_sub(1);
-        let elsewhere = (self.memtables[..index].iter())
+        let elsewhere = self.memtables[..index]
+            .iter()
             .filter_map(|memtable| Some(memtable.tables.get(&table.id)?.time_range().1))
             .max()
             .max(last_expired);

@@ -103,7 +103,9 @@ impl ReadView {
         let is_eligible = group.is_unique
             && rows.rows() > request.batch_rows
             && !self.range.is_narrower_than(memtable.range_version)
-            && (self.memtable_tombstones(memtable.sealed_at, request)).is_empty();
+            && self
+                .memtable_tombstones(memtable.sealed_at, request)
+                .is_empty();
         is_eligible.then(|| (rows.clone(), skipped.clone()))
     }
 }

@@ -434,7 +434,10 @@ impl ReadView {
             .map(|rows| rows.schema_version());
         let fence = self.schema_fences.min_version(table.id);
         let updates = updates_of(&self.tombstones, table.id).map(|update| update.schema_version);
-        let newest = (in_files.chain(in_memory).chain(updates)).fold(fence, u32::max);
+        let newest = in_files
+            .chain(in_memory)
+            .chain(updates)
+            .fold(fence, u32::max);
 
         let is_dropped = self.dropped_tables.contains_key(&table.id.0);
         if is_dropped || newest > table.version {

@@ -499,7 +499,9 @@ impl Shard {
             let table_entry = files.first().and_then(|file| catalog.table(file.table));
             table_entry.is_some_and(|(_, schema)| {
                 let updates = updates_of(&view.tombstones, schema.id);
-                (files.iter().map(|file| file.schema_version))
+                files
+                    .iter()
+                    .map(|file| file.schema_version)
                     .chain(updates.map(|update| update.schema_version))
                     .all(|version| version <= schema.version)
             })

@@ -64,8 +64,11 @@ impl Shard {
     /// live.
     fn unused_paths(&self) -> Result<BTreeSet<String>> {
         let incoming = self.options.dir.join(INCOMING_DIR);
-        let partial_files =
-            (self.options.fs.list(&incoming)).map_err(|e| Error::io("list", &incoming, e))?;
+        let partial_files = self
+            .options
+            .fs
+            .list(&incoming)
+            .map_err(|e| Error::io("list", &incoming, e))?;
         let mut paths: BTreeSet<String> = partial_files
             .iter()
             .filter_map(|path| path.file_name()?.to_str())

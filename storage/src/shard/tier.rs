@@ -73,7 +73,9 @@ impl Shard {
         if tier.is_some_and(|tier| !tier.has_lost_objects()) {
             return Vec::new();
         }
-        (view.files.values().flatten())
+        view.files
+            .values()
+            .flatten()
             .filter(|file| file.is_tiered() && tier.is_none_or(|tier| tier.loss_of(file).is_some()))
             .map(|file| file.path.clone())
             .collect()
@@ -172,7 +174,11 @@ impl Shard {
     /// Returns the live files that are in the object store.
     pub fn tiered_files(&self) -> Vec<FileMeta> {
         let view = self.capture_files(&self.state.lock());
-        let tiered = (view.files.values().flatten()).filter(|file| file.is_tiered());
+        let tiered = view
+            .files
+            .values()
+            .flatten()
+            .filter(|file| file.is_tiered());
         tiered.map(|file| FileMeta::clone(file)).collect()
     }
 
@@ -222,8 +228,12 @@ impl Shard {
 
     /// Returns the times of the lost files of which `predicate` deletes every row.
     pub(super) fn lost_times_deleted_by(&self, predicate: &DeletePredicate) -> TimeSet {
-        let deleted = (predicate.condition.times_in_all_series()).unwrap_or_default();
-        (self.lost_files().into_iter())
+        let deleted = predicate
+            .condition
+            .times_in_all_series()
+            .unwrap_or_default();
+        self.lost_files()
+            .into_iter()
             .filter(|_| predicate.update.is_none())
             .filter(|lost| predicate.targets(lost.file.database, lost.file.table))
             .map(|lost| lost.file.time_ranges())

@@ -84,13 +84,13 @@ pub fn inspect(fs: &dyn FileSystem, path: &Path) -> Result<FileReport> {
         parsed.map_err(|e| format!("invalid footer: {e}"))
     })?;
 
-    let key_values: Vec<(String, String)> = (metadata
+    let key_values: Vec<(String, String)> = metadata
         .file_metadata()
         .key_value_metadata()
         .into_iter()
-        .flatten())
-    .map(|pair| (pair.key.clone(), pair.value.clone().unwrap_or_default()))
-    .collect();
+        .flatten()
+        .map(|pair| (pair.key.clone(), pair.value.clone().unwrap_or_default()))
+        .collect();
 
     // Tools that rewrite our files (pyarrow) copy the key-value metadata, which is then stale.
     // Identify our files by writer or name instead.

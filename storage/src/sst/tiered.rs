@@ -37,7 +37,10 @@ impl ParquetFiles {
     /// Returns the manifest entry for a tiered copy of the local file `meta`. Each call yields a
     /// new name, because a sweep may be about to delete the object of a failed attempt.
     pub(crate) fn tiered_entry(&self, meta: &FileMeta) -> FileMeta {
-        let (dir, _) = (meta.path.rsplit_once('/')).expect("a file path has a parent");
+        let (dir, _) = meta
+            .path
+            .rsplit_once('/')
+            .expect("a file path has a parent");
         let partition = dir.strip_prefix(PARQUET_DIR).expect("the file is local");
         let number = self.allocate_file_number();
         let name = path::file_name(meta.level, meta.from, meta.to, self.replica, number);

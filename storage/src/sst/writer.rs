@@ -604,7 +604,9 @@ impl Encoder {
         let writers = self
             .factory
             .create_column_writers(self.parquet.flushed_row_groups().len())?;
-        self.group = (writers.into_iter().enumerate())
+        self.group = writers
+            .into_iter()
+            .enumerate()
             .map(|(leaf, writer)| {
                 if (1..=self.tags).contains(&leaf) {
                     ColumnWriter::Tag(TagEncoder::new(schema.column(leaf), self.tag_compression))
@@ -619,8 +621,9 @@ impl Encoder {
     /// Returns whether the row group has reached a size limit.
     fn is_full(&self) -> bool {
         let has_large_dictionary = |writer: &ColumnWriter| matches!(writer, ColumnWriter::Tag(tag) if tag.dictionary_bytes() >= MAX_TAG_BYTES);
-        let max_rows =
-            (self.tiles).map_or(ROW_GROUP_ROWS, |shape| shape.band_rows * BANDS_PER_GROUP);
+        let max_rows = self
+            .tiles
+            .map_or(ROW_GROUP_ROWS, |shape| shape.band_rows * BANDS_PER_GROUP);
         self.group_rows == max_rows
             || self.group.iter().any(has_large_dictionary)
             || self.group_bytes() >= ROW_GROUP_BYTES
@@ -682,7 +685,9 @@ impl Encoder {
             ("alluvium.table", spec.table.name.to_string()),
             ("alluvium.log", format!("{}..={}", spec.from, spec.to)),
         ];
-        let bands = (self.tiles).map(|shape| (tiling::FOOTER_KEY, shape.band_rows.to_string()));
+        let bands = self
+            .tiles
+            .map(|shape| (tiling::FOOTER_KEY, shape.band_rows.to_string()));
         for (key, value) in key_values.into_iter().chain(bands) {
             self.parquet
                 .append_key_value_metadata(KeyValue::new(key.to_owned(), value));

@@ -122,7 +122,9 @@ impl RangeCache {
 
     /// Returns the number of bytes that are worth reading ahead, or 0 if nothing may be added.
     pub(super) fn max_range_bytes(&self) -> u64 {
-        let free_bytes = (self.fs.create_dir_all(&self.dir))
+        let free_bytes = self
+            .fs
+            .create_dir_all(&self.dir)
             .and_then(|()| self.fs.free_bytes(&self.dir))
             .unwrap_or(0);
         if free_bytes >= MIN_FREE_BYTES {
@@ -142,7 +144,9 @@ impl RangeCache {
     ) -> Option<Bytes> {
         let (key, file) = self.index.lock().find(object, &range)?;
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        let read = (self.fs.open(&file.path))
+        let read = self
+            .fs
+            .open(&file.path)
             .and_then(|handle| handle.read_exact_at(&mut bytes, range.start - key.1));
         if read.is_ok() && is_intact(&bytes) {
             return Some(bytes.into());
@@ -196,7 +200,9 @@ impl RangeCache {
     pub(super) fn evict(&self, owner: u64, key: Option<&str>) {
         let mut index = self.index.lock();
         let first: RangeKey = ((owner, key.unwrap_or_default().into()), 0);
-        let keys: Vec<RangeKey> = (index.ranges.range(first..))
+        let keys: Vec<RangeKey> = index
+            .ranges
+            .range(first..)
             .map(|(range, _)| range.clone())
             .take_while(|((id, name), _)| *id == owner && key.is_none_or(|key| key == &**name))
             .collect();

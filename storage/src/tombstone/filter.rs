@@ -118,7 +118,10 @@ impl TombstoneFilter {
     /// Returns whether every row that `file` has in `times` is known to be hidden. The filter must be
     /// [that of the file](TombstoneFilter::for_file).
     pub(crate) fn hides_all(&self, file: &FileMeta, times: &RangeInclusive<i64>) -> bool {
-        let certain = (self.predicates.iter()).map(|(tombstone, i)| &tombstone.bounds[*i].certain);
+        let certain = self
+            .predicates
+            .iter()
+            .map(|(tombstone, i)| &tombstone.bounds[*i].certain);
         if certain.clone().all(TimeSet::is_empty) {
             return false;
         }

@@ -215,7 +215,9 @@ impl Tombstone {
             let times = file.min_time..=file.max_time;
             predicate.targets(file.database, file.table)
                 && self.bounds[position].possible.overlaps(&times)
-                && (predicate.condition).may_match_keys(&file.min_key, &file.max_key)
+                && predicate
+                    .condition
+                    .may_match_keys(&file.min_key, &file.max_key)
         })
     }
 }

@@ -149,7 +149,8 @@ impl SegmentPool {
             .iter()
             .map(|free| (free.file.len(), free.path.clone()));
         let mut files: Vec<(u64, PathBuf)> = ready.collect();
-        let backing = (files.iter())
+        let backing = files
+            .iter()
             .filter(|(len, _)| reserved.is_some_and(|reserved| *len >= reserved))
             .min()
             .cloned();
@@ -220,7 +221,10 @@ impl WalInner {
     pub(super) fn leave_large_segment(&self) -> Result<()> {
         let len = self.smallest_segment_bytes();
         let next_if_large = |tail: &WalTail| {
-            let is_large = (tail.active.as_ref()).is_some_and(|active| active.len() > 2 * len);
+            let is_large = tail
+                .active
+                .as_ref()
+                .is_some_and(|active| active.len() > 2 * len);
             tail.next.filter(|_| is_large && tail.end > HEADER_BYTES)
         };
         if next_if_large(&self.tail.lock()).is_none() {

@@ -47,7 +47,10 @@ impl WalSpace {
         log.recycle_purged();
         log.ensure_running()?;
         let discard_through = log.pool.lock().discard_through;
-        let paths = (log.fs.list(&log.dir)).map_err(|e| Error::io("list", &log.dir, e))?;
+        let paths = log
+            .fs
+            .list(&log.dir)
+            .map_err(|e| Error::io("list", &log.dir, e))?;
         let mut numbers = paths.iter().filter_map(|path| parse_segment_number(path));
         if numbers.any(|number| number <= discard_through) {
             return Ok(false);

@@ -23,7 +23,9 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
         *occurrences.entry(to_text(row)).or_default() += 1;
     }
 
-    let fields: Vec<ColumnId> = (request.table.fields())
+    let fields: Vec<ColumnId> = request
+        .table
+        .fields()
         .map(|field| field.id)
         .filter(|id| request.projection.contains(&ScanColumn::Column(*id)))
         .collect();
@@ -50,8 +52,11 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
         }
 
         for required in &wanted.conditions {
-            let matches =
-                |row: &Row| (required.iter()).all(|any| any.iter().any(|id| row.contains_key(id)));
+            let matches = |row: &Row| {
+                required
+                    .iter()
+                    .all(|any| any.iter().any(|id| row.contains_key(id)))
+            };
             let matching: Vec<_> = rows.iter().rev().filter(|(_, row)| matches(row)).collect();
             for series in matching.chunk_by(|a, b| a.0.0 == b.0.0) {
                 for (key, row) in series.iter().take(count as usize) {

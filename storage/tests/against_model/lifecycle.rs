@@ -292,9 +292,9 @@ fn is_match(condition: &Condition, tags: &Tags, time: i64) -> bool {
             tag(position).is_some_and(|value| value.starts_with(PATTERN_PREFIX))
         }
         Condition::Series(keys) => keys.contains(&key_of(tags)),
-        Condition::Rows(rows) => {
-            (rows.get(&key_of(tags))).is_some_and(|times| times.contains(&time))
-        }
+        Condition::Rows(rows) => rows
+            .get(&key_of(tags))
+            .is_some_and(|times| times.contains(&time)),
         other => panic!("the test does not generate {other:?}"),
     }
 }

@@ -51,7 +51,10 @@ fn stock_reader_sees_the_declared_names_types_order_and_rows() {
         assert_eq!(types, expected.map(|(name, kind)| (name.to_owned(), kind)));
 
         let group = builder.metadata().row_group(0);
-        let sorting: Vec<(i32, bool, bool)> = (group.sorting_columns().unwrap().iter())
+        let sorting: Vec<(i32, bool, bool)> = group
+            .sorting_columns()
+            .unwrap()
+            .iter()
             .map(
                 |SortingColumn {
                      column_idx,

@@ -119,7 +119,11 @@ fn last_value_cache_is_reloaded_only_if_one_of_its_rows_is_deleted() {
 #[test]
 fn background_compaction_drops_a_deleted_file_at_once_and_defers_a_rewrite() {
     let shard = new_replica(1);
-    let compact = || (shard.compact(&catalog(), None, CompactionMode::Incremental)).unwrap();
+    let compact = || {
+        shard
+            .compact(&catalog(), None, CompactionMode::Incremental)
+            .unwrap()
+    };
     flush_rows_and_delete(&[&shard]);
     assert_eq!(compact(), None);
 

@@ -76,7 +76,9 @@ fn writable_rows(node: &Cluster, rng: &mut SmallRng, sequence: usize) -> Rows {
 
     let device = format!("a{}", rng.random_range(0..8));
     let times = AGES.map(|age| Timestamp(now().0 - age * DAY));
-    (times.into_iter().filter(|time| Some(*time) >= cutoff))
+    times
+        .into_iter()
+        .filter(|time| Some(*time) >= cutoff)
         .map(|time| ((device.clone(), time.0), sequence as f64))
         .collect()
 }
@@ -96,7 +98,11 @@ async fn change_retention(shared: &Shared, node: &Cluster, rng: &mut SmallRng) {
 
 async fn set_retention(node: &Cluster, period: Option<i64>, removal: Removal) {
     let service = node.catalog_service();
-    while (service.set_retention(ARCHIVE, period, removal).await).is_err() {
+    while service
+        .set_retention(ARCHIVE, period, removal)
+        .await
+        .is_err()
+    {
         sleep(RETRY_DELAY).await;
     }
 }

@@ -254,10 +254,19 @@ async fn send_requests(shared: &Shared, node: &Cluster, seed: u64) -> Result<()>
                     },
                     below: sequence as f64,
                 };
-                (shared.borrow_mut().ledger.sent_deletions).push(deletion.clone());
+                shared
+                    .borrow_mut()
+                    .ledger
+                    .sent_deletions
+                    .push(deletion.clone());
                 let request = Request::Delete(sequence, deletion.clone());
                 request.send(node, seed).await?;
-                (shared.borrow_mut().ledger.acknowledged.deletions).push(deletion);
+                shared
+                    .borrow_mut()
+                    .ledger
+                    .acknowledged
+                    .deletions
+                    .push(deletion);
                 history.push(request);
             }
             _ => {

@@ -68,7 +68,9 @@ impl Ledger {
         for (key, value) in &expected.rows {
             match found.get(key) {
                 None => ensure!(
-                    (self.sent_deletions.iter()).any(|deletion| deletion.removes(key, *value)),
+                    self.sent_deletions
+                        .iter()
+                        .any(|deletion| deletion.removes(key, *value)),
                     "acknowledged point {key:?} is missing"
                 ),
                 Some(found) => ensure!(

@@ -91,7 +91,11 @@ pub(crate) fn check_attribute_columns<'a>(
     }
 
     let stored = || names.iter().map(|name| stored_name(name));
-    let missing = || (columns.iter()).filter(|(column, _)| stored().all(|name| name != *column));
+    let missing = || {
+        columns
+            .iter()
+            .filter(|(column, _)| stored().all(|name| name != *column))
+    };
     let unknown = stored().find(|name| !name.is_empty() && !columns.contains_key(*name));
     if let Some((tag, _)) = missing().find(|(_, field)| field.is_none()) {
         return Err(Error::refused(format!(

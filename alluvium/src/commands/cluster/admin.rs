@@ -338,9 +338,15 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
 
 fn describe_object_store_problems(health: &ClusterHealth) -> Vec<String> {
     let conflict = health.object_store_conflict.iter().map(ToString::to_string);
-    let lost = (health.lost_objects.iter().take(MAX_PRINTED_OBJECTS))
+    let lost = health
+        .lost_objects
+        .iter()
+        .take(MAX_PRINTED_OBJECTS)
         .map(|lost| escape_control_chars(&lost.to_string()));
-    let omitted = (health.lost_objects.len()).saturating_sub(MAX_PRINTED_OBJECTS);
+    let omitted = health
+        .lost_objects
+        .len()
+        .saturating_sub(MAX_PRINTED_OBJECTS);
     let omitted =
         (omitted > 0).then(|| format!("{omitted} more objects are lost: see --format json"));
     conflict.chain(lost).chain(omitted).collect()

@@ -111,10 +111,9 @@ impl ErasureController {
 
             let request = &job.request;
             let predicates_for = |range: &ShardRange| request.predicates(range.shard);
-            (self
-                .router
-                .delete_with(request.request_id, DeleteScope::AllRows, predicates_for))
-            .await?;
+            self.router
+                .delete_with(request.request_id, DeleteScope::AllRows, predicates_for)
+                .await?;
             self.propose(ErasureCommand::MarkDeleted { id: job.id })
                 .await?;
         }

@@ -60,7 +60,9 @@ impl ErasureController {
         // A split suspends compaction.
         slot.running()?.maintenance.wake_compaction();
         let is_rewritten = || {
-            !(jobs.iter()).any(|job| store.has_tombstone(job.request.request_id))
+            !jobs
+                .iter()
+                .any(|job| store.has_tombstone(job.request.request_id))
                 && !store.is_splitting()
                 && store.stats().edits_behind == 0
         };
@@ -75,7 +77,10 @@ impl ErasureController {
         // An erasure cannot name a purged database, whose files this shard may not have dropped yet.
         let has_purged_files = || {
             let catalog = self.metadata.catalog();
-            (store.files().iter()).any(|file| catalog.is_dropped(file.table))
+            store
+                .files()
+                .iter()
+                .any(|file| catalog.is_dropped(file.table))
         };
         let mut wait = self.start_wait(slot, "the files of purged tables to be dropped");
         while has_purged_files() {

@@ -145,8 +145,9 @@ impl FrameDecoder {
     /// later chunk.
     fn decode(&mut self, chunk: &mut Bytes) -> io::Result<Option<LinkFrame>> {
         loop {
-            let wanted =
-                (self.header).map_or(HEADER_BYTES, |header| header.path_bytes + header.body_bytes);
+            let wanted = self
+                .header
+                .map_or(HEADER_BYTES, |header| header.path_bytes + header.body_bytes);
             let missing = wanted - self.buffer.len();
             let count = missing.min(chunk.len());
             self.buffer.reserve_exact(missing);

@@ -161,8 +161,11 @@ fn parse_padded<T: FromStr>(text: &[u8]) -> Option<T> {
 
 fn parse_boolean(text: &[u8]) -> Option<bool> {
     let text = text.trim_ascii();
-    let is_any =
-        |words: [&str; 6]| (words.iter()).any(|word| text.eq_ignore_ascii_case(word.as_bytes()));
+    let is_any = |words: [&str; 6]| {
+        words
+            .iter()
+            .any(|word| text.eq_ignore_ascii_case(word.as_bytes()))
+    };
     if is_any(["t", "true", "1", "y", "yes", "on"]) {
         Some(true)
     } else {

@@ -207,7 +207,10 @@ impl CopyDecoder {
     }
 
     fn apply_header(&mut self, data: &[u8]) -> Result<(), DataError> {
-        let names: Vec<&[u8]> = (self.record.cells.iter())
+        let names: Vec<&[u8]> = self
+            .record
+            .cells
+            .iter()
             .map(|cell| self.record.value(cell, data))
             .collect();
         let find = |column: &Column| {

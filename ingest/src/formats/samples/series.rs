@@ -77,7 +77,10 @@ impl Series<'_> {
 
     #[inline(always)]
     fn span_of(&self, text: &[u8], record: &mut Record) -> Result<Span, LineError> {
-        let start = (text.as_ptr().addr()).wrapping_sub(self.source.as_ptr().addr());
+        let start = text
+            .as_ptr()
+            .addr()
+            .wrapping_sub(self.source.as_ptr().addr());
         let end = start.saturating_add(text.len());
         match self.source.get(start..end) {
             Some(_) => Ok(Span::new(start, end)),

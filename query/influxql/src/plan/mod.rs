@@ -192,7 +192,10 @@ impl<'a> Planner<'a> {
                     depends_on_new_names(select, measurements, &tables, &tags);
 
                 // The series of one measurement in several policies are merged like subqueries.
-                if (tables.windows(2)).any(|pair| pair[0].schema.name == pair[1].schema.name) {
+                if tables
+                    .windows(2)
+                    .any(|pair| pair[0].schema.name == pair[1].schema.name)
+                {
                     let condition = condition.take();
                     for table in tables.drain(..) {
                         merged.push(table.to_subquery(condition.clone(), timeline.is_descending));

@@ -56,7 +56,10 @@ fn push_down(predicate: &Expr, join: &AsOfJoin) -> Result<Option<LogicalPlan>> {
         return Ok(None);
     }
 
-    let right_keys: HashMap<&Column, &Expr> = (join.left_exprs.iter().zip(&join.right_exprs))
+    let right_keys: HashMap<&Column, &Expr> = join
+        .left_exprs
+        .iter()
+        .zip(&join.right_exprs)
         .skip(1)
         .filter_map(|(left, right)| Some((left.try_as_col()?, right)))
         .collect();

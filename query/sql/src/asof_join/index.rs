@@ -119,7 +119,9 @@ impl RightIndex {
             key_fields.push(SortField::new(key.data_type(&schema)?));
         }
 
-        let null_row: Vec<ArrayRef> = (schema.fields().iter())
+        let null_row: Vec<ArrayRef> = schema
+            .fields()
+            .iter()
             .map(|field| new_null_array(field.data_type(), 1))
             .collect();
         let mut index = RightIndex {
@@ -190,7 +192,9 @@ impl RightIndex {
 
         let mut columns = Vec::new();
         for column in 0..self.batches[0].len() {
-            let arrays: Vec<&dyn Array> = (self.batches.iter())
+            let arrays: Vec<&dyn Array> = self
+                .batches
+                .iter()
                 .map(|batch| batch[column].as_ref())
                 .collect();
             columns.push(interleave(&arrays, &matches)?);

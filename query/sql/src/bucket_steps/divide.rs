@@ -56,7 +56,8 @@ impl Division {
         series: &[Range<usize>],
     ) -> Result<Float64Array> {
         let encoded = input.column(column.index).as_binary::<i64>();
-        let summaries: Vec<Option<Summary<'_>>> = (encoded.iter())
+        let summaries: Vec<Option<Summary<'_>>> = encoded
+            .iter()
             .map(|bytes| Summary::decode(bytes?))
             .collect();
 
@@ -68,7 +69,8 @@ impl Division {
         }
         find_boundaries(&mut crossings, &self.buckets, input)?;
 
-        let inner: Vec<Option<Totals>> = (summaries.iter())
+        let inner: Vec<Option<Totals>> = summaries
+            .iter()
             .map(|summary| summary.as_ref()?.inner)
             .collect();
         let mut totals: Vec<Totals> = inner.iter().map(|sum| sum.unwrap_or_default()).collect();

@@ -163,7 +163,10 @@ fn trace(expr: &Expr, plan: &LogicalPlan, input: &LogicalPlan) -> Result<Option<
                 Some(Expr::Column(input.schema().qualified_field(index).into()))
             }
             LogicalPlan::RecursiveQuery(_) => None,
-            _ => (input.schema().has_column(column)).then(|| Expr::Column(column.clone())),
+            _ => input
+                .schema()
+                .has_column(column)
+                .then(|| Expr::Column(column.clone())),
         }
     };
 

@@ -56,7 +56,9 @@ impl BucketSteps {
         grouping: Grouping,
         calls: Vec<Call>,
     ) -> Result<BucketSteps> {
-        let mut fields: Vec<_> = (input.schema().iter())
+        let mut fields: Vec<_> = input
+            .schema()
+            .iter()
             .map(|(table, field)| (table.cloned(), field.clone()))
             .collect();
         for call in &calls {

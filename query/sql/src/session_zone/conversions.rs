@@ -92,7 +92,8 @@ impl ApplyTimeZone {
             // The function casts its default itself.
             Expr::WindowFunction(call) if ["lag", "lead"].contains(&call.fun.name()) => {
                 match &mut call.params.args[..] {
-                    [value, _, default] => (value.get_type(schema))
+                    [value, _, default] => value
+                        .get_type(schema)
                         .is_ok_and(|target| self.prepare_cast(default, &target, schema)),
                     _ => false,
                 }

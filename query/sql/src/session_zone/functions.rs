@@ -133,7 +133,10 @@ impl ScalarUDFImpl for ConversionUdf {
             argument: &args.args[0],
             last: None,
         };
-        let is_constant = (args.args.iter()).all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
+        let is_constant = args
+            .args
+            .iter()
+            .all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
         let rows = if is_constant { 1 } else { args.number_rows };
         let values = args.args[1..].iter().map(|values| values.to_array(rows));
         let values = values.collect::<Result<Vec<ArrayRef>>>()?;

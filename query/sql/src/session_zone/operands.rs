@@ -167,7 +167,9 @@ fn unify_bucket_arguments(arguments: &mut [Expr], schema: &DFSchema) -> bool {
 
     let is_origin = |argument: &&mut Expr| match argument.as_literal() {
         Some(value) if let Some(Some(text)) = value.try_as_str() => Alignment::is_origin(text),
-        _ => (argument.get_type(schema)).is_ok_and(|data_type| data_type.is_temporal()),
+        _ => argument
+            .get_type(schema)
+            .is_ok_and(|data_type| data_type.is_temporal()),
     };
     let Some(origin) = rest.first_mut().filter(is_origin) else {
         return is_date(&time_type);

@@ -125,7 +125,9 @@ fn name_items(select: &mut Select, sort_keys: &mut [&mut Expr], is_nested: bool)
 
 /// Returns the position of the item without an alias that `key` repeats.
 fn position_of(key: &Expr, items: &[SelectItem]) -> Option<usize> {
-    (items.iter()).position(|item| matches!(item, SelectItem::UnnamedExpr(expr) if expr == key))
+    items
+        .iter()
+        .position(|item| matches!(item, SelectItem::UnnamedExpr(expr) if expr == key))
 }
 
 /// Replaces the sort keys that repeat an item with its position. Returns whether all keys are then

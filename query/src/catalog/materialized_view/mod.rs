@@ -35,7 +35,10 @@ pub(crate) async fn materialize(
     database: &str,
     is_selected: impl Fn(&TableSchema, &MaterializedView) -> bool,
 ) {
-    let views: Vec<(TableId, TableId)> = (cluster.catalog().database(database).into_iter())
+    let views: Vec<(TableId, TableId)> = cluster
+        .catalog()
+        .database(database)
+        .into_iter()
         .flat_map(|database| database.views())
         .filter(|(source, view)| is_selected(source, view))
         .map(|(source, view)| (source.id, view.id))

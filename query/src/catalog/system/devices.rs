@@ -31,7 +31,9 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
     };
 
     // Neither an alert about a silent device nor its description is a sign of its life.
-    let tables: Vec<_> = (database.tables.values())
+    let tables: Vec<_> = database
+        .tables
+        .values()
         .filter(|table| &*table.name != ALERT_HISTORY_TABLE && !table.is_attribute_table)
         .filter(|table| {
             table

@@ -278,7 +278,9 @@ pub(crate) fn tables(catalog: &Catalog) -> Columns {
 }
 
 pub(crate) fn materialized_views(catalog: &Catalog) -> Columns {
-    let all: Vec<_> = (catalog.databases.values())
+    let all: Vec<_> = catalog
+        .databases
+        .values()
         .flat_map(|d| d.views().map(move |(t, view)| (d, t, &view.definition)))
         .collect();
     let views = || all.iter().map(|(.., view)| *view);
@@ -307,7 +309,9 @@ pub(crate) fn materialized_views(catalog: &Catalog) -> Columns {
 
 /// Lists the changes that can be undone within `scope`, or else in all databases.
 pub(crate) fn dropped(catalog: &Catalog, scope: Option<&str>) -> Columns {
-    let all: Vec<_> = (catalog.dropped.values())
+    let all: Vec<_> = catalog
+        .dropped
+        .values()
         .filter(|dropped| scope.is_none_or(|scope| dropped.is_within(catalog, scope)))
         .filter_map(|dropped| {
             let (database, name) = dropped.resolve(catalog)?;

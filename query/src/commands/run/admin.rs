@@ -133,7 +133,9 @@ impl CommandContext<'_> {
         let cluster = self.cluster;
         let table_database = name.database.as_deref().unwrap_or(self.database);
         let lookup = find_table(cluster, self.database, &name).await;
-        let is_view = (cluster.catalog().database(table_database))
+        let is_view = cluster
+            .catalog()
+            .database(table_database)
             .is_some_and(|database| database.view(&name.table).is_some());
         if is_view {
             return Err(Error::sql(format!(
@@ -255,7 +257,10 @@ impl CommandContext<'_> {
             }
             (None, Some(only_database)) => {
                 find_database(cluster, only_database).await?;
-                (cluster.catalog().policies(only_database).into_iter())
+                cluster
+                    .catalog()
+                    .policies(only_database)
+                    .into_iter()
                     .flat_map(|policy| policy.tables.values())
                     .map(|table| Some(table.id))
                     .collect()

@@ -151,7 +151,10 @@ impl CommandContext<'_> {
 /// Returns the filter for the rows that have one of `devices` in one of `tags`, or `None` if `table`
 /// has none of these tags.
 fn device_filter(table: &TableSchema, tags: [&str; 2], devices: &[Expr]) -> Option<Expr> {
-    let present = (table.tags().into_iter()).filter(|tag| tags.contains(&&*tag.name));
+    let present = table
+        .tags()
+        .into_iter()
+        .filter(|tag| tags.contains(&&*tag.name));
     let tests = present.map(|tag| ident(&*tag.name).in_list(devices.to_vec(), false));
     tests.reduce(Expr::or)
 }

@@ -121,7 +121,11 @@ fn find_by_name(
         let names = dropped.resolve(catalog);
         names.is_some_and(|(schema, own)| schema.is_named(database) && &**own == name)
     };
-    let of_kind = (catalog.dropped.values().rev()).filter(|dropped| dropped.kind == kind);
+    let of_kind = catalog
+        .dropped
+        .values()
+        .rev()
+        .filter(|dropped| dropped.kind == kind);
     let newest_first: Vec<&DroppedObject> = of_kind.filter(has_name).collect();
 
     let kind = kind.name();
@@ -130,7 +134,9 @@ fn find_by_name(
         [] => Err(not_listed(&format!("{kind} {database}.{name}"))),
         [only] => Ok(*only),
         [newest, ..] => {
-            let ids: Vec<String> = (newest_first.iter().take(MAX_LISTED_IDS))
+            let ids: Vec<String> = newest_first
+                .iter()
+                .take(MAX_LISTED_IDS)
                 .map(|d| format!("id {} at {}", d.id, d.window.dropped_at.to_rfc3339()))
                 .collect();
             Err(Error::sql(format!(

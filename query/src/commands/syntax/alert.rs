@@ -111,5 +111,7 @@ fn parse_labels(cursor: &mut TokenCursor<'_>) -> Result<Vec<String>> {
 }
 
 fn parse_target(cursor: &mut TokenCursor<'_>) -> Result<String> {
-    (cursor.parse_literal()).map_or_else(|| cursor.parse_identifier("the name of a target"), Ok)
+    cursor
+        .parse_literal()
+        .map_or_else(|| cursor.parse_identifier("the name of a target"), Ok)
 }

@@ -67,7 +67,9 @@ impl Transfer {
     /// Returns the approximate size of its names and options in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         match self {
-            Transfer::Copy(copy) => (copy.options.iter())
+            Transfer::Copy(copy) => copy
+                .options
+                .iter()
                 .flat_map(|option| option.arguments.iter().chain([&option.name]))
                 .map(|text| size_of::<String>() + text.len())
                 .sum(),

@@ -32,7 +32,8 @@ impl Update {
     /// Returns the query for the new values in the rows that the statement `sql` changes. Errors in
     /// its condition have their original positions if the text before it is long enough.
     pub(crate) fn query_text(&self, sql: &str) -> String {
-        let values: Vec<String> = (slices(sql, &self.values).iter())
+        let values: Vec<String> = slices(sql, &self.values)
+            .iter()
             .map(|value| format!("({value})"))
             .collect();
         let name = self.table.database.iter().chain([&self.table.table]);
@@ -45,7 +46,9 @@ impl Update {
             alias.unwrap_or_default()
         );
 
-        let rest = (self.condition).map_or_else(String::new, |at| text_from(sql, at));
+        let rest = self
+            .condition
+            .map_or_else(String::new, |at| text_from(sql, at));
         let padding = rest.bytes().take_while(|byte| *byte == b' ').count();
         format!("{start}{}", &rest[padding.min(start.chars().count())..])
     }

@@ -147,7 +147,9 @@ pub(crate) fn reduced_batch_rows(row_bytes: u64, batch_rows: usize) -> Option<us
 pub(crate) fn split_batch(batch: RecordBatch) -> Vec<RecordBatch> {
     // Short strings are stored in their views, whose size is counted below.
     let is_inline = |column: &ArrayRef| {
-        (column.as_string_view_opt()).is_some_and(|strings| strings.data_buffers().is_empty())
+        column
+            .as_string_view_opt()
+            .is_some_and(|strings| strings.data_buffers().is_empty())
     };
     let view_bytes: usize = batch
         .columns()

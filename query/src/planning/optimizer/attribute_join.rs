@@ -159,7 +159,8 @@ impl<'a> AttributeJoins<'a> {
 
         let keys = groups.schema().columns().into_iter().map(Expr::Column);
         let values = keys.take(aggregate.group_expr.len()).chain(results);
-        let named = (values.zip(aggregate.schema.columns()))
+        let named = values
+            .zip(aggregate.schema.columns())
             .map(|(value, name)| value.alias_qualified(name.relation, name.name));
         let projection = Projection::try_new(named.collect(), Arc::new(groups))?;
         Ok(Some(LogicalPlan::Projection(projection)))
@@ -301,7 +302,10 @@ fn filtered_table(plan: &LogicalPlan) -> Option<Arc<TableSchema>> {
 }
 
 fn only_selects(projection: &Projection) -> bool {
-    (projection.expr.iter()).all(|expr| matches!(expr, Expr::Column(_)))
+    projection
+        .expr
+        .iter()
+        .all(|expr| matches!(expr, Expr::Column(_)))
 }
 
 fn reads_only_attributes(plan: &LogicalPlan) -> bool {

@@ -76,5 +76,7 @@ fn passes_most_series(term: &Arc<dyn PhysicalExpr>) -> bool {
     let binary = term.downcast_ref::<BinaryExpr>();
     term.is::<IsNotNullExpr>()
         || binary.is_some_and(|binary| *binary.op() == Operator::NotEq)
-        || (term.downcast_ref::<InListExpr>()).is_some_and(InListExpr::negated)
+        || term
+            .downcast_ref::<InListExpr>()
+            .is_some_and(InListExpr::negated)
 }

@@ -29,7 +29,9 @@ impl Connection {
         statement: &PreparedStatement,
         bound: &Bound,
     ) -> Result<()> {
-        let listed: Vec<(&str, &[String])> = (copy.options.iter())
+        let listed: Vec<(&str, &[String])> = copy
+            .options
+            .iter()
             .map(|option| (option.name.as_str(), option.arguments.as_slice()))
             .collect();
         let options = Options::parse(&listed, copy.is_input)?;

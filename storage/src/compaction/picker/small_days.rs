@@ -37,7 +37,9 @@ pub(super) fn pick_small_days(
         _ => (mode.idle_since()?, MIN_IDLE_INPUTS),
     };
 
-    let (small, others): (Vec<&FileMeta>, Vec<&FileMeta>) = (files.iter().copied())
+    let (small, others): (Vec<&FileMeta>, Vec<&FileMeta>) = files
+        .iter()
+        .copied()
         .filter(|file| !is_after_request(file, mode))
         .partition(|file| file.to <= last_index && is_small(file) && is_eligible(file));
     let other_days: BTreeSet<i32> = others

@@ -26,7 +26,10 @@ pub(super) fn pick_for_tier(
 
     let mut unmerged = files.iter().filter(|file| !file.has_merged_days());
     let late = unmerged.find_map(|&file| {
-        let days = (file.days.as_deref()).filter(|_| file.day.is_none() && is_due(file))?;
+        let days = file
+            .days
+            .as_deref()
+            .filter(|_| file.day.is_none() && is_due(file))?;
         let (old, recent) = days.split_at(days.partition_point(|&day| day < first_local_day));
         let separate = if old.len() <= MAX_DAYS_TO_SPLIT.max(recent.len()) {
             old

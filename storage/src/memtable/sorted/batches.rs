@@ -269,7 +269,7 @@ impl SortedBatchIter {
             .collect();
 
         // Fast path: devices usually send all their fields, so no per-row null check is needed.
-        let has_no_nulls = (chunks.iter().zip(&chunk_columns)).all(|(c, column)| {
+        let has_no_nulls = chunks.iter().zip(&chunk_columns).all(|(c, column)| {
             column.is_some_and(|p| p.valid.is_none() && p.values.len() == c.rows())
         });
 

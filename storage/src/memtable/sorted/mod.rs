@@ -131,11 +131,9 @@ impl TableRows {
             let first = RowAddress(positions.start as u32);
             let chunk = &self.chunks[first.chunk()];
             let rows = first.row()..first.row() + positions.len();
-            (request.overlaps_time(chunk.min_time(), chunk.max_time())).then_some((
-                first.chunk(),
-                chunk,
-                rows,
-            ))
+            request
+                .overlaps_time(chunk.min_time(), chunk.max_time())
+                .then_some((first.chunk(), chunk, rows))
         });
 
         // Count the matching rows of each series. Unselected series count zero.
@@ -175,7 +173,9 @@ impl TableRows {
         let mut rows = vec![RowAddress::new(0, 0); end as usize];
         let mut times = vec![0i64; end as usize];
         for (c, chunk, part) in parts.take_while(|_| end > 0) {
-            let keys = (chunk.series()[part.clone()].iter()).zip(&chunk.times()[part.clone()]);
+            let keys = chunk.series()[part.clone()]
+                .iter()
+                .zip(&chunk.times()[part.clone()]);
             for (row, (&series, &time)) in part.zip(keys) {
                 let series = series as usize;
                 if request.times.contains(&time) && selected.as_ref().is_none_or(|w| w[series]) {

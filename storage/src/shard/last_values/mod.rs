@@ -90,7 +90,10 @@ impl Shard {
         let corruption = self.parquet.corruption();
         let mut unreadable = corruption.paths();
         unreadable.extend(self.unavailable_files(view));
-        let tables: BTreeSet<TableId> = (view.files.keys().chain(view.last_values.keys()))
+        let tables: BTreeSet<TableId> = view
+            .files
+            .keys()
+            .chain(view.last_values.keys())
             .copied()
             .filter(|&id| only.is_none_or(|only| only == id) && !history.retry_at.contains_key(&id))
             .collect();

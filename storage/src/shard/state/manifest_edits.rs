@@ -541,6 +541,10 @@ impl ShardState {
             .flushed
             .is_none_or(|(_, flushed)| file.to > flushed)
             || replaces_live_inputs()
-            || (self.manifest.views.get(file.table)).is_some_and(|view| view.may_adopt(file))
+            || self
+                .manifest
+                .views
+                .get(file.table)
+                .is_some_and(|view| view.may_adopt(file))
     }
 }

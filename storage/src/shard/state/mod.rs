@@ -413,7 +413,9 @@ impl ShardState {
         if !self.is_in_manifest(index) {
             let flushed = self.manifest.flushed.map(|(_, index)| index);
             for &(table, version) in fences {
-                (self.manifest.schema_fences).raise(table, version, index, flushed);
+                self.manifest
+                    .schema_fences
+                    .raise(table, version, index, flushed);
             }
         }
         ApplyOutcome::Applied

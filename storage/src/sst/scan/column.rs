@@ -55,7 +55,9 @@ impl ColumnReader {
     ) -> Result<ColumnReader> {
         let file = &context.file;
         let locations = page_locations(file, group, leaf);
-        let bounds: Vec<usize> = (locations.iter().map(|page| page.first_row_index))
+        let bounds: Vec<usize> = locations
+            .iter()
+            .map(|page| page.first_row_index)
             .chain([file.arrow.metadata().row_group(group).num_rows()])
             .map(|row| row as usize)
             .collect();

@@ -43,7 +43,10 @@ fn next_runs(group: &mut RowGroupScan, tags: KeyColumns) -> Result<Vec<SeriesRow
     let ranges = group.take_ranges();
     let batch = group.read_ranges(&ranges)?;
     let times = batch.column(0).as_primitive::<TimestampNanosecondType>();
-    let mut positions = (ranges.into_iter().flatten()).map(|row| (group.first_row + row) as u32);
+    let mut positions = ranges
+        .into_iter()
+        .flatten()
+        .map(|row| (group.first_row + row) as u32);
 
     let runs = SeriesRuns::with_keys(&batch, tags);
     let rows_of = |run: usize| {

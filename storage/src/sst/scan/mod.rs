@@ -140,7 +140,10 @@ impl ParquetFile {
             schema: projected_schema(&request.table, &request.projection),
             leaves: leaves.map(|column| self.leaf_index(*column)).collect(),
             tag_leaves,
-            tick: (request.page_cache.as_ref()).map_or(0, |cache| cache.next_tick()),
+            tick: request
+                .page_cache
+                .as_ref()
+                .map_or(0, |cache| cache.next_tick()),
             request,
         });
 

@@ -113,8 +113,9 @@ fn to_text(message: &[u8]) -> Result<Cow<'_, [u8]>, InvalidMessage> {
 }
 
 fn to_json(message: &[u8], depth: usize) -> Result<Value, InvalidMessage> {
-    let depth =
-        (depth.checked_sub(1)).ok_or(InvalidMessage("an attribute has more than 16 levels"))?;
+    let depth = depth
+        .checked_sub(1)
+        .ok_or(InvalidMessage("an attribute has more than 16 levels"))?;
 
     let mut value = Value::Null;
     let mut fields = Fields(message);

@@ -148,7 +148,9 @@ impl Ring {
 
         let first_turn = ((min.x - position.x) / TURN).ceil();
         let longitudes = [first_turn, first_turn + 1.0].map(|turns| position.x + turns * TURN);
-        (longitudes.into_iter().filter(|x| *x <= max.x))
+        longitudes
+            .into_iter()
+            .filter(|x| *x <= max.x)
             .map(|x| coord_pos_relative_to_ring(Coord { x, ..position }, &self.line))
             .find(|found| *found != CoordPos::Outside)
             .unwrap_or(CoordPos::Outside)

@@ -136,7 +136,10 @@ impl ScalarUDFImpl for GeoFunction {
 fn positions(lat: &ColumnarValue, lon: &ColumnarValue, rows: usize) -> Result<Vec<Option<Coord>>> {
     let lat = lat.to_array(rows)?;
     let lon = lon.to_array(rows)?;
-    let pairs = (lat.as_primitive::<Float64Type>().iter()).zip(lon.as_primitive::<Float64Type>());
+    let pairs = lat
+        .as_primitive::<Float64Type>()
+        .iter()
+        .zip(lon.as_primitive::<Float64Type>());
     let position = |(lat, lon): (Option<f64>, Option<f64>)| {
         Some(Coord { x: lon?, y: lat? }).filter(|position| is_on_earth(*position))
     };

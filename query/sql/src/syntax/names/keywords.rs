@@ -79,7 +79,8 @@ pub(super) fn can_follow_operand(tokens: &[&TokenWithSpan]) -> bool {
     };
 
     match keyword_of(next) {
-        NOT => (rest.first())
+        NOT => rest
+            .first()
             .is_some_and(|word| matches!(keyword_of(word), IN | BETWEEN | LIKE | ILIKE)),
         AS | FROM | JOIN | WHERE | GROUP | HAVING | WINDOW | QUALIFY | ORDER | LIMIT | OFFSET
         | UNION | EXCEPT | INTERSECT | ASC | DESC | NULLS | AND | OR | IS | IN | BETWEEN | LIKE

@@ -39,7 +39,9 @@ pub(super) fn find_operand_keywords(
 ) -> Result<OperandKeywords> {
     use Keyword::{AS, BY, DISTINCT, FROM, ON, SELECT};
     // The options of `EXPLAIN` are no operands.
-    let start = (tokens.iter()).position(|token| matches!(keyword_of(token), SELECT | FROM));
+    let start = tokens
+        .iter()
+        .position(|token| matches!(keyword_of(token), SELECT | FROM));
 
     let mut keywords = OperandKeywords::default();
     let mut expects_operand = false;
@@ -151,8 +153,9 @@ fn ambiguous_keyword(token: &TokenWithSpan) -> Error {
 /// read as a difference or an alias.
 fn reject_compound_name(tokens: &[&TokenWithSpan], columns: &KnownColumns<'_>) -> Result<()> {
     // A table may have a column that is named after a valid `max(v)` or `t.v`.
-    let is_call_or_path =
-        (tokens.get(1)).is_some_and(|next| matches!(next.token, Token::LParen | Token::Period));
+    let is_call_or_path = tokens
+        .get(1)
+        .is_some_and(|next| matches!(next.token, Token::LParen | Token::Period));
     if !columns.has_compound_names || is_call_or_path {
         return Ok(());
     }

@@ -37,7 +37,11 @@ fn name_in_single_quotes(rows: &LogicalPlan) -> Result<Option<String>> {
     let mut found = None;
     let mut visit_constant = |part: &Expr| {
         if let Some(text) = part.as_literal().and_then(|value| value.try_as_str()?)
-            && (rows.schema().fields().iter()).any(|field| field.name().eq_ignore_ascii_case(text))
+            && rows
+                .schema()
+                .fields()
+                .iter()
+                .any(|field| field.name().eq_ignore_ascii_case(text))
         {
             found = Some(text.to_owned());
         }

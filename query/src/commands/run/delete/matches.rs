@@ -52,7 +52,10 @@ impl Matches {
 
     /// Adds a batch of the query's result, and returns the number of rows that it stands for.
     pub(super) fn add(&mut self, batch: &RecordBatch, table: &TableSchema) -> Result<u64> {
-        let (last, tags) = (batch.columns().split_last()).expect("the query has a column");
+        let (last, tags) = batch
+            .columns()
+            .split_last()
+            .expect("the query has a column");
         let numbers = cast(last, &DataType::Int64).map_err(DataFusionError::from)?;
         let numbers = numbers.as_primitive::<Int64Type>().values();
         match self {

@@ -19,7 +19,10 @@ use crate::scan::pruning::{as_literal, time_precision, timestamp_ns};
 /// Returns the plan of the rows that `selection` would treat differently if their times were as a
 /// client shows them. Returns `None` if its condition can have no such rows.
 pub(super) fn ambiguous_rows(selection: &Selection<'_>) -> crate::Result<Option<LogicalPlan>> {
-    let (on_time, mut conjuncts): (Vec<Expr>, Vec<Expr>) = (selection.conjuncts.iter().cloned())
+    let (on_time, mut conjuncts): (Vec<Expr>, Vec<Expr>) = selection
+        .conjuncts
+        .iter()
+        .cloned()
         .partition(|term| terms::is_plain(term) && term.column_refs().into_iter().any(is_time));
     let optimized = selection.session.optimize(&selection.filtered(&on_time)?)?;
     let starts = divided_microseconds(&optimized)?;
@@ -77,7 +80,9 @@ fn divided_microseconds(plan: &LogicalPlan) -> Result<BTreeSet<i64>> {
                         compare(right, op.swap(), left);
                     }
                     Expr::InList(test) => {
-                        (test.list.iter()).for_each(|value| compare(&test.expr, None, value));
+                        test.list
+                            .iter()
+                            .for_each(|value| compare(&test.expr, None, value));
                     }
                     _ => {}
                 }

@@ -239,10 +239,14 @@ impl CommandContext<'_> {
             ))
         })?;
         let catalog = &self.query_ctx.catalog;
-        let table = (catalog.database(database))
+        let table = catalog
+            .database(database)
             .and_then(|database| match database.view(name) {
                 Some((_, view)) => catalog.table(view.id).map(|(_, state)| state),
-                None => (database.tables.get(name)).filter(|table| reads_table(&scan, table.id)),
+                None => database
+                    .tables
+                    .get(name)
+                    .filter(|table| reads_table(&scan, table.id)),
             })
             .ok_or_else(|| Error::NotAllowed {
                 statement: format!("DELETE FROM {name}"),

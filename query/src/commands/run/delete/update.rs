@@ -46,10 +46,10 @@ impl CommandContext<'_> {
 
         let session = self.new_session();
         let sql = update.query_text(self.sql);
-        let plan = (self
+        let plan = self
             .execution
-            .rewritten_logical_plan(&session, &sql, Some(&targets)))
-        .await?;
+            .rewritten_logical_plan(&session, &sql, Some(&targets))
+            .await?;
         let constants = constants_of(&plan, table, &fields)?;
         let selection = self.selection_of(Change::Update, &update.table, session, &plan)?;
         if self.options.describe_only {
@@ -159,7 +159,10 @@ impl CommandContext<'_> {
             });
         }
         let cluster = self.cluster;
-        (cluster.catalog_service().alter_columns(database, &changes)).await?;
+        cluster
+            .catalog_service()
+            .alter_columns(database, &changes)
+            .await?;
 
         // A write may have widened a column first.
         let catalog = cluster.catalog();
@@ -187,7 +190,9 @@ fn find_table<'a>(catalog: &'a Catalog, database: &str, name: &str) -> Result<&'
         )));
     }
     let table = schema.and_then(|schema| schema.tables.get(name));
-    (table.map(Arc::as_ref)).ok_or_else(|| Error::table_not_found(database, name))
+    table
+        .map(Arc::as_ref)
+        .ok_or_else(|| Error::table_not_found(database, name))
 }
 
 fn find_field<'a>(table: &'a TableSchema, name: &str) -> Result<&'a Column> {

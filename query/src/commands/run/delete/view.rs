@@ -132,7 +132,10 @@ pub(super) fn frozen_state<'a>(
         return Err(unsupported_condition(view));
     }
 
-    let (database, _) = (query_ctx.catalog.table(view.id)).expect("the view is in the catalog");
+    let (database, _) = query_ctx
+        .catalog
+        .table(view.id)
+        .expect("the view is in the catalog");
     let states = state_provider(database, source, view, BucketScope::Frozen);
     let name = TableReference::bare(view.definition.name.clone());
     Ok(Selection {

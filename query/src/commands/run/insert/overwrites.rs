@@ -156,7 +156,9 @@ fn describe_identity(
     row: usize,
     time: Option<Timestamp>,
 ) -> String {
-    let tags = (arrays.iter().zip(columns))
+    let tags = arrays
+        .iter()
+        .zip(columns)
         .filter(|(values, column)| column.role == Role::Tag && values.is_valid(row));
     let mut parts = Vec::from_iter(time.map(|time| time.to_rfc3339()));
     for (values, column) in tags.take(MAX_LISTED_COLUMNS) {

@@ -185,12 +185,14 @@ pub(super) fn with_instants(query: LogicalPlan, columns: &[ColumnDef]) -> Result
     let mut values = Vec::new();
     for (position, (table, field)) in query.schema().iter().enumerate() {
         let is_time = match field.data_type() {
-            DataType::Timestamp(..) | DataType::Date32 | DataType::Date64 => {
-                (columns.get(position)).is_none_or(|column| column.role == Role::Time)
-            }
+            DataType::Timestamp(..) | DataType::Date32 | DataType::Date64 => columns
+                .get(position)
+                .is_none_or(|column| column.role == Role::Time),
             data_type => {
                 data_type.is_string()
-                    && (columns.get(position)).is_some_and(|column| column.role == Role::Time)
+                    && columns
+                        .get(position)
+                        .is_some_and(|column| column.role == Role::Time)
             }
         };
         let value = Expr::Column((table, field).into());
@@ -230,7 +232,10 @@ pub(crate) fn assigned_parameters(query: &LogicalPlan, columns: &[ColumnDef]) ->
 
 /// Returns the columns of a table for rows with `schema`. `from_tags` has a flag for each column.
 pub(super) fn new_columns(schema: &Schema, from_tags: &[bool]) -> Result<Vec<ColumnDef>> {
-    (schema.fields().iter().zip(from_tags))
+    schema
+        .fields()
+        .iter()
+        .zip(from_tags)
         .map(|(field, &is_tag)| ColumnDef::for_field(field, is_tag))
         .collect()
 }

@@ -184,7 +184,10 @@ impl Lineage {
             let mut columns = filter.column_refs().into_iter();
             columns.all(|column| matches!(kind_of(&column.name), ExprKind::Tag(_)))
         };
-        let tag_filters = (scan.filters.iter().filter(is_on_tags))
+        let tag_filters = scan
+            .filters
+            .iter()
+            .filter(is_on_tags)
             .filter_map(|filter| rename_columns(filter, &|column| Some(column.name.clone())));
 
         let fields = scan.projected_schema.fields().iter();
@@ -218,7 +221,9 @@ impl Lineage {
                 self.required.push(fields);
             } else if !self.is_applied_by_scan(term) {
                 self.keeps_latest &= self.passes_later_rows(term);
-                let tag_filter = (self.classify(term).is_series_constant())
+                let tag_filter = self
+                    .classify(term)
+                    .is_series_constant()
                     .then(|| self.in_table_terms(term))
                     .flatten();
                 self.is_direct &= tag_filter.is_some();
@@ -310,7 +315,9 @@ impl Lineage {
     }
 
     pub(super) fn are_series_constant(&self, exprs: &[Expr]) -> bool {
-        (exprs.iter()).all(|expr| self.classify(expr).is_series_constant())
+        exprs
+            .iter()
+            .all(|expr| self.classify(expr).is_series_constant())
     }
 
     /// Returns whether `keys` order the rows of a series by time. Keys before the time choose between
@@ -385,7 +392,9 @@ impl Lineage {
     /// Returns whether `term` is a bound on the time that all rows of the scan satisfy.
     fn is_applied_by_scan(&self, term: &Expr) -> bool {
         let table = self.provider.table();
-        let range = (self.in_table_terms(term)).and_then(|t| pruning::exact_time_range(&t, table));
+        let range = self
+            .in_table_terms(term)
+            .and_then(|t| pruning::exact_time_range(&t, table));
         range.is_some_and(|range| {
             range.contains(self.times.start()) && range.contains(self.times.end())
         })

@@ -103,7 +103,9 @@ pub(crate) fn use_latest_rows(
             _ => Vec::new(),
         };
         let is_changed = !demands.is_empty();
-        let node = (demands.into_iter()).try_fold(node, |node, demand| demand.apply(node))?;
+        let node = demands
+            .into_iter()
+            .try_fold(node, |node, demand| demand.apply(node))?;
         Ok(Transformed::new_transformed(node, is_changed))
     })?;
     Ok(plan.data)

@@ -110,7 +110,9 @@ async fn read_request(
             return Err(ApiError::invalid_parameter("bucket", "", hint));
         }
     };
-    (options.access.check(Permission::Admin, Some(&database)))
+    options
+        .access
+        .check(Permission::Admin, Some(&database))
         .inspect_err(|_| AuditEvent::start(&options.access, "DELETE", &database).deny())?;
 
     let body = read_small(&mut request.into_body(), api.ingest.admission()).await?;

@@ -124,7 +124,9 @@ fn decode_request(uri: &Uri, form: &[u8], encoding: Encoding) -> Result<QueryReq
     }
 
     let is_for_writes = |level: &mut String| {
-        (WRITE_CONSISTENCY_LEVELS.iter()).any(|known| level.eq_ignore_ascii_case(known))
+        WRITE_CONSISTENCY_LEVELS
+            .iter()
+            .any(|known| level.eq_ignore_ascii_case(known))
     };
     params.consistency.take_if(is_for_writes);
 
