@@ -65,8 +65,9 @@ impl DatabaseSchema {
 
     /// Returns the visible materialized views, each with its source table.
     pub fn views(&self) -> impl Iterator<Item = (&Arc<TableSchema>, &Arc<MaterializedView>)> {
-        let tables = self.tables.values();
-        tables.flat_map(|table| table.visible_views().map(move |view| (table, view)))
+        self.tables
+            .values()
+            .flat_map(|table| table.visible_views().map(move |view| (table, view)))
     }
 
     /// Returns the materialized view with the given name, and its source table.

@@ -155,8 +155,9 @@ impl<T: Copy + Ord> ScopeMap<T> {
         }
 
         let is_new = |update: &ScopeMap<T>| {
-            let mut values = update.iter();
-            values.any(|(database, table, value)| applied.get(database, table) < Some(value))
+            update
+                .iter()
+                .any(|(database, table, value)| applied.get(database, table) < Some(value))
         };
         by_database.into_values().filter(is_new).collect()
     }

@@ -124,8 +124,11 @@ impl DroppedObject {
     /// gives it a free one.
     pub fn undo_statement(&self, catalog: &Catalog) -> String {
         let id = self.id;
-        let name = self.resolve(catalog).map(|(_, name)| name);
-        let Some(name) = name.filter(|name| self.is_name_taken(catalog, name)) else {
+        let Some(name) = self
+            .resolve(catalog)
+            .map(|(_, name)| name)
+            .filter(|name| self.is_name_taken(catalog, name))
+        else {
             return format!("UNDROP {id}");
         };
 

@@ -179,8 +179,10 @@ pub struct MaterializedView {
 impl MaterializedView {
     /// Returns the id of the column that holds this partial aggregate, if the view stores it.
     pub fn state(&self, kind: StateKind, field: Option<ColumnId>) -> Option<ColumnId> {
-        let mut states = self.states.iter();
-        let state = states.find(|state| state.kind == kind && state.field == field)?;
+        let state = self
+            .states
+            .iter()
+            .find(|state| state.kind == kind && state.field == field)?;
         Some(state.id)
     }
 
@@ -285,12 +287,14 @@ impl TableSchema {
             return Err(invalid(reason));
         }
 
-        let states = needed.into_iter().map(|(kind, field)| StateColumn {
-            id: self.allocate_id(),
-            kind,
-            field,
-        });
-        let states = states.collect();
+        let states = needed
+            .into_iter()
+            .map(|(kind, field)| StateColumn {
+                id: self.allocate_id(),
+                kind,
+                field,
+            })
+            .collect();
         self.views.push(Arc::new(MaterializedView {
             id,
             definition,

@@ -108,8 +108,9 @@ impl Row<'_> {
         }
 
         for (field, index) in table.fields().zip(&self.cursor.field_indexes) {
-            let column = index.map(|index| &batch.columns[index]);
-            let column = column.filter(|column| column.is_valid(row));
+            let column = index
+                .map(|index| &batch.columns[index])
+                .filter(|column| column.is_valid(row));
             let is_float = field.kind == ColumnKind::Field(ColumnType::F64);
             let name = &field.name;
             match column.map(|column| &column.values) {

@@ -206,8 +206,10 @@ pub(crate) fn parse_urls(options: &SendOptions) -> Result<Vec<MqttUrl>, SendErro
         let parsed = parsed.filter(|parsed| !parsed.uses_tls || options.tls.is_some());
         parsed.ok_or_else(|| SendError::InvalidUrl { url: url.clone() })
     };
-    let urls = options.urls.iter();
-    urls.filter(|url| MqttUrl::has_mqtt_scheme(url))
+    options
+        .urls
+        .iter()
+        .filter(|url| MqttUrl::has_mqtt_scheme(url))
         .map(parse)
         .collect()
 }

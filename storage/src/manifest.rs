@@ -212,8 +212,8 @@ impl FileMeta {
     /// days. The result is exact if `times` contains all of them or none.
     pub fn estimate_rows_in(&self, times: &TimeSet) -> u64 {
         let duration = |set: &TimeSet| -> u128 {
-            let ranges = set.ranges().iter();
-            ranges
+            set.ranges()
+                .iter()
                 .map(|range| u128::from(range.end().abs_diff(*range.start())) + 1)
                 .sum()
         };

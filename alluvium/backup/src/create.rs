@@ -257,7 +257,8 @@ impl<'a> Backup<'a> {
 
 /// Returns the next bytes of a response, or `None` at its end.
 async fn next_chunk(body: &mut Body) -> Result<Option<Bytes>> {
-    let frame = timeout(IDLE_TIMEOUT, client::next_frame(body)).await;
-    let frame = frame.map_err(|_| Error::Timeout)??;
+    let frame = timeout(IDLE_TIMEOUT, client::next_frame(body))
+        .await
+        .map_err(|_| Error::Timeout)??;
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }

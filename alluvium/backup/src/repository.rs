@@ -243,8 +243,11 @@ impl Repository {
         let mut hash = Box::new(Xxh3::new());
         for start in (0..size).step_by(PART_BYTES as usize) {
             let range = start..size.min(start + PART_BYTES);
-            let part = self.store.get_range(&key, range).await;
-            let part = part.map_err(|error| self.read_error(&key, error))?;
+            let part = self
+                .store
+                .get_range(&key, range)
+                .await
+                .map_err(|error| self.read_error(&key, error))?;
             hash.update(&part);
             out.write_all(&part).await?;
             on_event(Event::Transferred(part.len() as u64));

@@ -30,11 +30,14 @@ impl DryRun {
         if self.databases.contains_key(database) {
             return Ok(());
         }
-        let columns = existing.columns.iter().map(|(name, field)| NewColumn {
-            name: name.as_str().into(),
-            field: *field,
-        });
-        let columns: Vec<NewColumn> = columns.collect();
+        let columns: Vec<NewColumn> = existing
+            .columns
+            .iter()
+            .map(|(name, field)| NewColumn {
+                name: name.as_str().into(),
+                field: *field,
+            })
+            .collect();
         let schema = get_or_create(&mut self.databases, database, &existing.routing_tag);
         add_columns(schema, table, &columns)?;
 

@@ -118,8 +118,12 @@ impl<'a> Reader<'a> {
         'a: 'b,
     {
         let existing = &self.context.existing;
-        let tags = existing.columns.iter().filter(|(_, field)| field.is_none());
-        let tags = tags.map(|(name, _)| name).chain([&existing.routing_tag]);
+        let tags = existing
+            .columns
+            .iter()
+            .filter(|(_, field)| field.is_none())
+            .map(|(name, _)| name)
+            .chain([&existing.routing_tag]);
         let mapping = &self.context.options.mapping;
         Rows::new(text, mapping, tags.map(String::as_str), MAX_ROW_BYTES)
     }
@@ -254,8 +258,11 @@ impl<'a> Reader<'a> {
 
     /// Returns the parts of the time, joined by a space. A time that lacks a part is no time.
     fn time_text(&self, row: &Row<'_>) -> Option<String> {
-        let parts = row.values().filter(|value| self.is_time_part(value));
-        let mut parts: Vec<RowValue<'_>> = parts.filter(|v| v.kind != ValueKind::Null).collect();
+        let mut parts: Vec<RowValue<'_>> = row
+            .values()
+            .filter(|value| self.is_time_part(value))
+            .filter(|v| v.kind != ValueKind::Null)
+            .collect();
         parts.sort_by_key(|part| part.role);
 
         let expected = self.context.options.mapping.time_keys().count().max(1);

@@ -361,8 +361,8 @@ impl ReportFile {
             .write(true)
             .create(true)
             .truncate(false)
-            .open(&path);
-        let file = file.with_context(|| format!("could not create {}", path.display()))?;
+            .open(&path)
+            .with_context(|| format!("could not create {}", path.display()))?;
         Ok(ReportFile { path, file, is_new })
     }
 

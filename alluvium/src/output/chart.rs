@@ -114,8 +114,11 @@ impl TextChart {
     }
 
     fn series_mut(&mut self, name: String) -> anyhow::Result<&mut Series> {
-        let index = self.series.iter().position(|series| series.name == name);
-        let index = index.unwrap_or(self.series.len());
+        let index = self
+            .series
+            .iter()
+            .position(|series| series.name == name)
+            .unwrap_or(self.series.len());
         if index == self.series.len() {
             ensure!(
                 index < MAX_SERIES,
@@ -148,8 +151,10 @@ impl TextChart {
             for line in plot.lines() {
                 writeln!(out, "{}", line.trim_end())?;
             }
-            let indent = plot.chars().position(|c| matches!(c, '┤' | '┼'));
-            let indent = indent.unwrap_or(0);
+            let indent = plot
+                .chars()
+                .position(|c| matches!(c, '┤' | '┼'))
+                .unwrap_or(0);
             let from = format_time(start);
             let to = format_time(end);
             let rest = columns.saturating_sub(from.len() + 1);

@@ -1132,8 +1132,8 @@ fn token_may_have_a_trailing_newline() {
         let output = alluvium(arguments)
             .env("ALLUVIUM_URL", &node.url)
             .env("ALLUVIUM_TOKEN", format!("{ROOT}\n"))
-            .output();
-        let output = output.expect("failed to run the binary");
+            .output()
+            .expect("failed to run the binary");
         assert!(
             output.status.success(),
             "{arguments:?}: {}",

@@ -407,8 +407,7 @@ fn slow_simulation_honors_rate_and_duration() {
 fn ctrl_c_stops_simulation_writing_to_a_file() {
     // Repeat because this is a regression test for a race in signal handling.
     for _ in 0..8 {
-        let mut simulate = alluvium(&["simulate", "--duration", "1h", "--out", "-"]);
-        let mut simulate = simulate
+        let mut simulate = alluvium(&["simulate", "--duration", "1h", "--out", "-"])
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
@@ -441,7 +440,7 @@ fn interrupted_simulation_reports_acknowledged_points() {
         ("phone", rustix::process::Signal::INT),
         ("watch", rustix::process::Signal::TERM),
     ] {
-        let mut simulate = alluvium(&[
+        let simulate = alluvium(&[
             "simulate",
             "--duration",
             "1h",
@@ -452,13 +451,12 @@ fn interrupted_simulation_reports_acknowledged_points() {
             "--url",
             &node.url,
             "--report",
-        ]);
-        let simulate = simulate
-            .arg(&report)
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("failed to run the binary");
+        ])
+        .arg(&report)
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("failed to run the binary");
 
         let tables = format!(
             "SELECT count(*) AS n FROM information_schema.tables WHERE table_name = '{kind}'"

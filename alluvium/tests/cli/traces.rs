@@ -261,12 +261,15 @@ fn write_trace_extends_from_client_to_follower_sync() {
 
     traced_write(&ingest.url);
     // Pending spans are exported at shutdown.
-    let logs = nodes.into_iter().chain([ingest]).map(|node| {
-        let (status, rest) = node.terminate();
-        assert!(status.success(), "{rest}");
-        rest
-    });
-    let logs: Vec<String> = logs.collect();
+    let logs: Vec<String> = nodes
+        .into_iter()
+        .chain([ingest])
+        .map(|node| {
+            let (status, rest) = node.terminate();
+            assert!(status.success(), "{rest}");
+            rest
+        })
+        .collect();
 
     for span_prefix in ["INFO request{", "INFO peer request{"] {
         let is_logged = |line: &str| {

@@ -433,8 +433,8 @@ fn empty_environment_variable_counts_as_unset() {
     let printed = alluvium(&["config", "show"])
         .env("ALLUVIUM_SHARDS", "")
         .env("ALLUVIUM_LISTEN", "")
-        .output();
-    let printed = printed.expect("failed to run the binary");
+        .output()
+        .expect("failed to run the binary");
     assert!(
         printed.status.success(),
         "{}",

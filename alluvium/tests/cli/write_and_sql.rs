@@ -190,11 +190,10 @@ fn query_blocked_on_stdout_can_be_interrupted() {
             "--url",
             &node.url,
             "SELECT * FROM generate_series(1, 3000000)",
-        ]);
-        let mut sql = sql
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("failed to run the binary");
+        ])
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("failed to run the binary");
         // Keep the pipe open so that the process blocks on its output.
         let mut rows = sql.stdout.take().expect("piped");
         rows.read_exact(&mut [0; 10]).expect("failed to read rows");
@@ -402,8 +401,7 @@ fn ctrl_c_stops_query_with_slow_output() {
     let rows = vec![b'\n'; 32 << 20];
     let headers = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", rows.len());
     let url = stub_server(vec![[headers.into_bytes(), rows].concat()]);
-    let mut sql = alluvium(&["sql", "--url", &url, "SELECT 1"]);
-    let mut sql = sql
+    let mut sql = alluvium(&["sql", "--url", &url, "SELECT 1"])
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -772,8 +770,7 @@ fn interrupted_write_reports_unsent_lines() {
         ("a", rustix::process::Signal::INT),
         ("b", rustix::process::Signal::TERM),
     ] {
-        let mut write = alluvium(&["write", "--url", &node.url, "--batch", "2"]);
-        let mut write = write
+        let mut write = alluvium(&["write", "--url", &node.url, "--batch", "2"])
             .stdin(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()

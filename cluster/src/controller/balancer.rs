@@ -377,8 +377,7 @@ impl Balancer {
             .nodes
             .values()
             .filter(|info| info.roles.storage && info.state == NodeState::Active)
-            .map(|info| info.id);
-        let candidates = candidates
+            .map(|info| info.id)
             .filter(|node| {
                 reachable.contains(node) && balancer_state.last_reachable.contains_key(node)
             })

@@ -136,8 +136,10 @@ impl RetentionController {
     async fn move_back(&self, database: DatabaseId, generation: u64) -> Result<()> {
         let now = self.quorum_time().await?;
         let state = self.metadata.state().clone();
-        let schema = state.catalog.stored_database(database);
-        let Some(schema) = schema.filter(|_| state.lengthened.get(&database) == Some(&generation))
+        let Some(schema) = state
+            .catalog
+            .stored_database(database)
+            .filter(|_| state.lengthened.get(&database) == Some(&generation))
         else {
             return Ok(());
         };

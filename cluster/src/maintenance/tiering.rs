@@ -89,13 +89,14 @@ impl MaintenanceContext {
         let store = self.replica.store().clone();
         let path = file.path.clone();
         let bytes = file.bytes;
-        let upload = self.wait_for(async {
-            let _permit = self.limiter.acquire_upload().await;
-            let name = format!("tier-{}", self.replica.shard());
-            let upload = move || Ok(store.upload_to_tier(&file)?);
-            run_with_priority(name, ThreadPriority::Background, upload).await
-        });
-        let upload = upload.await?;
+        let upload = self
+            .wait_for(async {
+                let _permit = self.limiter.acquire_upload().await;
+                let name = format!("tier-{}", self.replica.shard());
+                let upload = move || Ok(store.upload_to_tier(&file)?);
+                run_with_priority(name, ThreadPriority::Background, upload).await
+            })
+            .await?;
 
         // An edit that fails is not proposed again, because a sweep may delete its object.
         let outcome = self.propose_edit(upload.edit().clone(), &mut None).await?;

@@ -448,8 +448,8 @@ impl RaftStateMachine<TypeConfig> for MetadataStateMachine {
         let payload = run_blocking_in_place(|| {
             state_file::load(&*self.fs, &self.path, StateFileKind::Metadata)
         })
-        .map_err(io::Error::other)?;
-        let payload = payload.ok_or_else(|| {
+        .map_err(io::Error::other)?
+        .ok_or_else(|| {
             io::Error::new(io::ErrorKind::NotFound, "the metadata snapshot is missing")
         })?;
         Ok(Some(Snapshot {

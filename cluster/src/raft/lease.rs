@@ -179,8 +179,11 @@ impl NodeLease {
         }
         let voter_sets = metrics.membership_config.get_joint_config();
         let confirmed_at = self.quorum_confirmed_at(metrics.current_term, metrics.id, voter_sets);
-        let ages = confirmed_at.map(|at| at.elapsed()).into_iter();
-        ages.chain(raft_ack_age(metrics)).min()
+        confirmed_at
+            .map(|at| at.elapsed())
+            .into_iter()
+            .chain(raft_ack_age(metrics))
+            .min()
     }
 
     /// Records that a request needs a quorum, and returns whether the leader still has one.

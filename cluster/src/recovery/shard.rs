@@ -192,12 +192,11 @@ impl UnsafeRecovery {
             });
         }
 
-        let unresponsive = state
+        let unresponsive: BTreeSet<NodeId> = state
             .nodes
             .values()
             .filter(|node| !node.is_removed && !statuses.contains_key(&node.id))
-            .map(|node| node.id);
-        let unresponsive: BTreeSet<NodeId> = unresponsive
+            .map(|node| node.id)
             .filter(|node| storage_nodes.contains(node) || lost.contains(node))
             .collect();
 

@@ -196,20 +196,20 @@ impl ShardRouter {
         let replica = slot.replica()?;
         let writes = decode_message(body, &self.metadata.catalog())?;
         self.apply_missed_drops(replica, &writes).await?;
-        let results =
-            futures::future::join_all(writes.into_iter().map(|write| replica.write(write))).await;
-        let results: Vec<ForwardedWriteResult> = results
-            .into_iter()
-            .map(|result| match result.map(|applied| applied.outcome) {
-                Ok(ApplyOutcome::Stored { rows }) => ForwardedWriteResult::Stored { rows },
-                Ok(ApplyOutcome::WrongRange { current }) => {
-                    ForwardedWriteResult::WrongRange { current }
-                }
-                Ok(ApplyOutcome::TableDropped) => ForwardedWriteResult::Dropped,
-                Ok(other) => unreachable!("unexpected outcome for a write: {other:?}"),
-                Err(error) => ForwardedWriteResult::Rejected(RpcError::from(&error)),
-            })
-            .collect();
+        let results: Vec<ForwardedWriteResult> =
+            futures::future::join_all(writes.into_iter().map(|write| replica.write(write)))
+                .await
+                .into_iter()
+                .map(|result| match result.map(|applied| applied.outcome) {
+                    Ok(ApplyOutcome::Stored { rows }) => ForwardedWriteResult::Stored { rows },
+                    Ok(ApplyOutcome::WrongRange { current }) => {
+                        ForwardedWriteResult::WrongRange { current }
+                    }
+                    Ok(ApplyOutcome::TableDropped) => ForwardedWriteResult::Dropped,
+                    Ok(other) => unreachable!("unexpected outcome for a write: {other:?}"),
+                    Err(error) => ForwardedWriteResult::Rejected(RpcError::from(&error)),
+                })
+                .collect();
         Ok(serde_json::to_vec(&results)
             .expect("serializing to memory cannot fail")
             .into())

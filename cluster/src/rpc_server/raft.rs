@@ -110,9 +110,8 @@ pub(crate) async fn route(
 
             // Send an explicit rejection. If the stream simply ended, the leader would treat it as
             // still open and retain its entire log for this member.
-            let rejection = stream::once(async move { is_rejected.load(Ordering::Relaxed) });
-            let rejection =
-                rejection.filter_map(|rejected| std::future::ready(rejected.then_some(None)));
+            let rejection = stream::once(async move { is_rejected.load(Ordering::Relaxed) })
+                .filter_map(|rejected| std::future::ready(rejected.then_some(None)));
 
             let responses = handle
                 .stream_append(appends)

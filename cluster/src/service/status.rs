@@ -212,17 +212,18 @@ impl StatusService {
             .unwrap_or_default();
 
         let slot = self.replicas.get(shard);
-        let voters = slot.and_then(|slot| {
-            Some(
-                slot.replica()
-                    .ok()?
-                    .raft()
-                    .voter_ids()
-                    .map(NodeId)
-                    .collect(),
-            )
-        });
-        let mut voters: Vec<NodeId> = voters.unwrap_or_default();
+        let mut voters: Vec<NodeId> = slot
+            .and_then(|slot| {
+                Some(
+                    slot.replica()
+                        .ok()?
+                        .raft()
+                        .voter_ids()
+                        .map(NodeId)
+                        .collect(),
+                )
+            })
+            .unwrap_or_default();
         if voters.is_empty() {
             return state
                 .operations

@@ -108,8 +108,12 @@ impl TaskService {
     /// Returns the tasks in the local metadata, oldest first, without those of dropped databases.
     pub fn list(&self) -> Vec<ListedTask> {
         let state = self.metadata.state();
-        let databases = state.catalog.databases.values();
-        let names: BTreeMap<DatabaseId, &Arc<str>> = databases.map(|d| (d.id, &d.name)).collect();
+        let names: BTreeMap<DatabaseId, &Arc<str>> = state
+            .catalog
+            .databases
+            .values()
+            .map(|d| (d.id, &d.name))
+            .collect();
         let listed = state.tasks.values().filter_map(|task| {
             Some(ListedTask {
                 database: Arc::clone(names.get(&task.database)?),

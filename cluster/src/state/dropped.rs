@@ -436,8 +436,11 @@ impl ClusterState {
             return self.purge_in_policy(database, table);
         }
 
-        let policies = self.catalog.hidden_policies(database);
-        let policies: Vec<DatabaseId> = policies.map(|policy| policy.id).collect();
+        let policies: Vec<DatabaseId> = self
+            .catalog
+            .hidden_policies(database)
+            .map(|policy| policy.id)
+            .collect();
         policies
             .into_iter()
             .flat_map(|policy| self.purge_in_policy(policy, None))
@@ -453,8 +456,11 @@ impl ClusterState {
 
         let purged = match table {
             None => {
-                let schema = self.catalog_mut().hidden_databases.remove(&database);
-                let schema = schema.expect("the database is hidden");
+                let schema = self
+                    .catalog_mut()
+                    .hidden_databases
+                    .remove(&database)
+                    .expect("the database is hidden");
                 self.catalog_mut().hidden_with.remove(&database);
                 self.schema_bytes -= database_size(&schema);
                 Arc::make_mut(&mut self.lengthened).remove(&database);

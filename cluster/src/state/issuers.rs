@@ -95,8 +95,11 @@ impl Issuers {
             }
             IssuerChange::AddKey(key) => issuer.keys.push(key.clone()),
             IssuerChange::RemoveKey(id) => {
-                let position = issuer.keys.iter().position(|key| key.id == *id);
-                let position = position.ok_or(IssuerError::KeyNotFound)?;
+                let position = issuer
+                    .keys
+                    .iter()
+                    .position(|key| key.id == *id)
+                    .ok_or(IssuerError::KeyNotFound)?;
                 if issuer.keys.len() == 1 {
                     return Err(IssuerError::LastKey);
                 }

@@ -381,8 +381,11 @@ impl ClusterState {
             Arc::make_mut(&mut self.expiries).replace(id, rule.table, expiry);
 
             let write_cutoffs = Arc::make_mut(&mut self.write_cutoffs);
-            let followed = rule.table.map(|table| write_cutoffs.of(id, table));
-            let followed = followed.filter(|_| !is_view).unwrap_or(hidden_before);
+            let followed = rule
+                .table
+                .map(|table| write_cutoffs.of(id, table))
+                .filter(|_| !is_view)
+                .unwrap_or(hidden_before);
             write_cutoffs.advance(id, rule.table, hidden_before.max(followed));
         }
     }

@@ -163,8 +163,9 @@ impl Auditor {
 
     /// Returns the replicas to audit. One that has yet to catch up may list deleted objects.
     fn ready_shards(&self) -> Vec<Arc<Shard>> {
-        let running = self.replicas.running().into_iter();
-        running
+        self.replicas
+            .running()
+            .into_iter()
             .filter(|replica| self.replicas.has_caught_up(replica))
             .map(|replica| replica.store().clone())
             .collect()
@@ -236,8 +237,9 @@ fn expected_objects(shards: &[Arc<Shard>]) -> BTreeMap<String, ExpectedObject> {
     let mut expected = BTreeMap::new();
     for shard in shards {
         for file in shard.tiered_files() {
-            let key = object_key(&file.path).expect("the entry is tiered");
-            let key = key.to_owned();
+            let key = object_key(&file.path)
+                .expect("the entry is tiered")
+                .to_owned();
             let shard = shard.clone();
             expected.insert(key, ExpectedObject { shard, file });
         }

@@ -63,8 +63,8 @@ pub async fn check_object_store(
         std::fs::metadata(directory).map_err(|e| list_error(&url, e))?;
     }
 
-    let claims = tokio::time::timeout(CLAIMS_TIMEOUT, list_claims(&*client)).await;
-    let claims = claims
+    let claims = tokio::time::timeout(CLAIMS_TIMEOUT, list_claims(&*client))
+        .await
         .map_err(|e| list_error(&url, e))?
         .map_err(|e| list_error(&url, e))?;
     // A node outside the metadata group has no metadata.

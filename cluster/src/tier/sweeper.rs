@@ -288,8 +288,9 @@ impl ObjectSweeper {
                 .get(node)
                 .is_some_and(|info| info.state != NodeState::Gone)
         };
-        let holders = state.replica_holders().into_iter();
-        holders
+        state
+            .replica_holders()
+            .into_iter()
             .filter(|node| *node != self.context.node_id() && is_alive(node))
             .collect()
     }

@@ -8,26 +8,32 @@ use super::*;
 async fn read_view_contains_all_previously_acknowledged_writes() {
     let disk = FaultInjectionFileSystem::new(1);
     let (node, table) = start_with_table(&disk).await;
-    let writers = (0..8).map(|writer| {
-        let node = node.clone();
-        let table = table.clone();
-        tokio::spawn(async move {
-            let device = format!("d{writer}");
-            for i in 0..60 {
-                node.router()
-                    .write(
-                        SHARD,
-                        shard_write(&table, writer * 1_000 + i, &device, &[(i as i64, i as f64)]),
-                    )
-                    .await
-                    .unwrap();
-                let visible = read_rows(&node, &table).await;
-                let own_rows = visible.keys().filter(|(d, _)| *d == device).count() as u64;
-                assert_eq!(own_rows, i + 1, "{device} does not see its own write");
-            }
+    let writers: Vec<_> = (0..8)
+        .map(|writer| {
+            let node = node.clone();
+            let table = table.clone();
+            tokio::spawn(async move {
+                let device = format!("d{writer}");
+                for i in 0..60 {
+                    node.router()
+                        .write(
+                            SHARD,
+                            shard_write(
+                                &table,
+                                writer * 1_000 + i,
+                                &device,
+                                &[(i as i64, i as f64)],
+                            ),
+                        )
+                        .await
+                        .unwrap();
+                    let visible = read_rows(&node, &table).await;
+                    let own_rows = visible.keys().filter(|(d, _)| *d == device).count() as u64;
+                    assert_eq!(own_rows, i + 1, "{device} does not see its own write");
+                }
+            })
         })
-    });
-    let writers: Vec<_> = writers.collect();
+        .collect();
     // Concurrent flushes and compactions must not affect the result.
     for _ in 0..5 {
         node.maintenance_service().flush(None).await.unwrap();

@@ -255,8 +255,9 @@ async fn running_query_completes_after_its_shard_moves_away() {
             .then_some(())
     })
     .await;
-    let older_rows = (1..time_ranges.len()).map(|index| rows_in(&view, index));
-    let older_rows: storage::Result<usize> = older_rows.sum();
+    let older_rows: storage::Result<usize> = (1..time_ranges.len())
+        .map(|index| rows_in(&view, index))
+        .sum();
     assert_eq!(older_rows.expect("the files still exist"), 1);
 
     drop(view);

@@ -85,8 +85,8 @@ impl Mapping {
             ("time_zone", self.time_zone.as_ref().map(TimeZone::as_str)),
             ("records", self.records.as_deref()),
             ("format", self.is_senml.then_some("senml")),
-        ];
-        let others = others.into_iter();
+        ]
+        .into_iter();
         tags.chain(others.filter_map(|(name, value)| Some((name, value?))))
     }
 

@@ -100,8 +100,10 @@ impl RepeatedHour {
             self.passes.clear();
         }
 
-        let earlier = self.passes.remove(&series);
-        let earlier = earlier.filter(|pass| pass.latest.0.abs_diff(first.0) < MAX_PASS_NS);
+        let earlier = self
+            .passes
+            .remove(&series)
+            .filter(|pass| pass.latest.0.abs_diff(first.0) < MAX_PASS_NS);
         // Equal times are not a turn, because a file that is sorted by local time alternates.
         let is_repeated = earlier.as_ref().is_some_and(|pass| pass.latest == first);
         let has_turned = earlier.is_some_and(|pass| {

@@ -212,8 +212,10 @@ impl<'a> TimeParser<'a> {
             // Meters label an interval with its end, which may be the moment of the change.
             LocalResult::None => {
                 let step = TimeDelta::seconds(1);
-                let before = rules.from_local_datetime(&(local - step)).single();
-                let before = before.ok_or(TimeError::Skipped)?;
+                let before = rules
+                    .from_local_datetime(&(local - step))
+                    .single()
+                    .ok_or(TimeError::Skipped)?;
                 to_timestamp(Some(before.naive_utc() + step)).map(ParsedTime::Unique)
             }
         }

@@ -103,8 +103,9 @@ impl FromStr for TimeFormat {
             .ok_or("use a strftime pattern, such as %d.%m.%Y %H:%M:%S")?;
 
         let has = |wanted: &[Numeric]| {
-            let mut items = items.iter();
-            items.any(|item| matches!(item, Item::Numeric(part, _) if wanted.contains(part)))
+            items
+                .iter()
+                .any(|item| matches!(item, Item::Numeric(part, _) if wanted.contains(part)))
         };
         let has_fixed = |wanted: Fixed| items.contains(&Item::Fixed(wanted));
         let has_half_day = has_fixed(Fixed::UpperAmPm) || has_fixed(Fixed::LowerAmPm);

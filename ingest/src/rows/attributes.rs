@@ -50,8 +50,10 @@ impl Parser {
             })
         };
 
-        let table = table.map(|table| &self.tables.get(table).schema);
-        let Some(table) = table.filter(|table| table.is_attribute_table) else {
+        let Some(table) = table
+            .map(|table| &self.tables.get(table).schema)
+            .filter(|table| table.is_attribute_table)
+        else {
             return reject(format!(
                 "attribute table '{name:.255}' not found: run CREATE ATTRIBUTE TABLE"
             ));

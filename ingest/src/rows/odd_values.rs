@@ -26,8 +26,11 @@ impl ConflictRules {
         let mut renames = Vec::new();
         let mut kept = 0;
         let before = fields.len();
-        let tags = record.tags.iter().map(|tag| record.text(source, tag.0));
-        let tags: HashSet<&str> = tags.collect();
+        let tags: HashSet<&str> = record
+            .tags
+            .iter()
+            .map(|tag| record.text(source, tag.0))
+            .collect();
         let target = Target {
             rules: self,
             table,
@@ -50,8 +53,10 @@ impl ConflictRules {
         });
 
         if !renames.is_empty() {
-            let names = fields.iter().map(|field| record.text(source, field.0));
-            let names: HashSet<&str> = names.collect();
+            let names: HashSet<&str> = fields
+                .iter()
+                .map(|field| record.text(source, field.0))
+                .collect();
             for (index, generated) in &mut renames {
                 target.avoid_names(generated, fields[*index].1, &names);
             }

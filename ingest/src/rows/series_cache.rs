@@ -243,11 +243,15 @@ impl SeriesCache {
 
         // A device has the same key in each of its tables, and these must not collide.
         let key_hash = keyed_hash(key) ^ (table as u64).wrapping_mul(TABLE_HASH_FACTOR);
-        let existing = self.by_key.find(key_hash, |&i| {
-            let entry = &self.entries[i as usize];
-            entry.key_hash == key_hash && entry.table == table as u32 && self.key(i as usize) == key
-        });
-        let existing = existing.copied();
+        let existing = self
+            .by_key
+            .find(key_hash, |&i| {
+                let entry = &self.entries[i as usize];
+                entry.key_hash == key_hash
+                    && entry.table == table as u32
+                    && self.key(i as usize) == key
+            })
+            .copied();
         self.hits += usize::from(existing.is_some());
 
         let series = existing.unwrap_or_else(|| {

@@ -90,11 +90,13 @@ impl Ingest {
             .iter_mut()
             .filter(|(_, write)| write.retry_window == RetryWindow::Day)
             .collect();
-        let empty_writes = keyed.iter().map(|(shard, write)| {
-            let batches = Vec::new();
-            (*shard, ShardWrite { batches, ..*write })
-        });
-        let empty_writes = empty_writes.collect();
+        let empty_writes = keyed
+            .iter()
+            .map(|(shard, write)| {
+                let batches = Vec::new();
+                (*shard, ShardWrite { batches, ..*write })
+            })
+            .collect();
         let results = self.cluster.router().write_all(empty_writes).await;
 
         // After any other outcome, the write is a duplicate or misrouted, and will learn that.

@@ -144,8 +144,11 @@ mod tests {
 
     #[test]
     fn only_the_signing_key_and_the_audience_verify_a_token() {
-        let keys = [Algorithm::Es256, Algorithm::EdDsa].repeat(2);
-        let keys: Vec<PrivateKey> = keys.into_iter().map(PrivateKey::generate).collect();
+        let keys: Vec<PrivateKey> = [Algorithm::Es256, Algorithm::EdDsa]
+            .repeat(2)
+            .into_iter()
+            .map(PrivateKey::generate)
+            .collect();
         let claims = Claims::new("vendor", "w1", UnixTime(10), 60);
 
         for key in &keys {

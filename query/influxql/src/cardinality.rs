@@ -47,8 +47,11 @@ impl<'a> Counter<'a> {
         tables: &[Table],
     ) -> Result<Counter<'a>> {
         let stored = tables.iter().flat_map(|table| {
-            let tags = table.schema.tags().into_iter();
-            tags.map(|tag| written_name(&table.schema, tag))
+            table
+                .schema
+                .tags()
+                .into_iter()
+                .map(|tag| written_name(&table.schema, tag))
         });
 
         let mut tags: BTreeSet<&str> = BTreeSet::new();

@@ -181,8 +181,10 @@ fn operand(table: &TableSchema, expr: &Expr) -> Result<Operand> {
         Expr::Call(name, arguments) => {
             let function = Math::from_name(name).ok_or_else(|| invalid_condition(expr))?;
             function.check_argument_count(arguments.len())?;
-            let operands = arguments.iter().map(|argument| operand(table, argument));
-            let operands: Vec<Operand> = operands.collect::<Result<_>>()?;
+            let operands: Vec<Operand> = arguments
+                .iter()
+                .map(|argument| operand(table, argument))
+                .collect::<Result<_>>()?;
 
             let values: Option<Vec<Value>> = operands.iter().map(Operand::as_constant).collect();
             if let Some(values) = values {
@@ -259,8 +261,12 @@ fn regex_match(operand: Operand, pattern: &Pattern, is_negated: bool) -> String 
     match operand {
         Operand::Constant(Value::String(text)) => constant(pattern.matches(&text) != is_negated),
         Operand::Sql(column, kind @ (Kind::Tag | Kind::String)) => {
-            let values = pattern.literals().into_iter().flatten();
-            let values: Vec<String> = values.map(|value| quote_literal(value)).collect();
+            let values: Vec<String> = pattern
+                .literals()
+                .into_iter()
+                .flatten()
+                .map(|value| quote_literal(value))
+                .collect();
             let test = match &values[..] {
                 [value] => format!("= {value}"),
                 [_, ..] => format!("IN ({})", values.join(", ")),

@@ -143,8 +143,9 @@ async fn delete_matches(context: &Context, predicate: &str, range: TimeRange) ->
         }
     }
 
-    let comparisons = comparisons.into_iter();
-    let condition = comparisons.reduce(|left, right| Expr::binary(Operator::And, left, right));
+    let condition = comparisons
+        .into_iter()
+        .reduce(|left, right| Expr::binary(Operator::And, left, right));
     delete_rows(context, &tables, condition.as_ref(), range).await
 }
 

@@ -63,8 +63,10 @@ pub(crate) async fn prepare(
             .collect();
         syntax::parse(&text, &parameters)
     };
-    let request = engine.process_input(input_bytes, parse).await?;
-    let request = request.map_err(|reason| parse_error(&reason))?;
+    let request = engine
+        .process_input(input_bytes, parse)
+        .await?
+        .map_err(|reason| parse_error(&reason))?;
 
     let context = Context {
         engine: engine.clone(),

@@ -90,8 +90,10 @@ impl Selection {
     /// Returns the SQL conditions for the series of `table`, or `None` if it has none to list.
     fn filters(&self, table: &Table) -> Result<Option<Vec<String>>> {
         check_current()?;
-        let condition = self.condition.as_ref();
-        let condition = condition.map(|condition| series_condition(&table.schema, condition));
+        let condition = self
+            .condition
+            .as_ref()
+            .map(|condition| series_condition(&table.schema, condition));
         conjuncts(&table.schema, condition.as_ref(), self.range)
     }
 

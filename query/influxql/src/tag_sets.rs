@@ -50,8 +50,11 @@ pub(crate) async fn for_each_tag_set(
         return Ok(());
     }
 
-    let keys = columns.iter().map(|column| written_name(schema, column));
-    let keys: Vec<Arc<str>> = keys.map(Arc::from).collect();
+    let keys: Vec<Arc<str>> = columns
+        .iter()
+        .map(|column| written_name(schema, column))
+        .map(Arc::from)
+        .collect();
     let quoted: Vec<String> = columns.iter().map(|c| quote_identifier(&c.name)).collect();
     let source = from_where(schema, filters);
     let sql = format!("SELECT DISTINCT {}{source}", quoted.join(", "));

@@ -255,8 +255,10 @@ fn predicate_values_are_text_as_written() {
         ("id=a--b AND on=TRUE AND t=60s", "id=a--b on=TRUE t=60s"),
         (r#""a b"="x\"y" AND c='z'"#, r#"a b=x"y c=z"#),
     ] {
-        let terms = syntax::parse_predicate(text).unwrap().into_iter();
-        let terms = terms.map(|term| format!("{}{}{}", term.key, term.operator.text(), term.value));
+        let terms = syntax::parse_predicate(text)
+            .unwrap()
+            .into_iter()
+            .map(|term| format!("{}{}{}", term.key, term.operator.text(), term.value));
         assert_eq!(terms.collect::<Vec<_>>().join(" "), expected);
     }
     for text in [

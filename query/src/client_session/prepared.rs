@@ -162,8 +162,9 @@ pub(super) fn split(
         return Err(too_many_bytes(max_bytes));
     }
 
-    let tokens = Tokenizer::new(&AlluviumDialect::default(), sql).tokenize_with_location();
-    let mut tokens = tokens.map_err(|e| Error::sql_at(e.message, e.location))?;
+    let mut tokens = Tokenizer::new(&AlluviumDialect::default(), sql)
+        .tokenize_with_location()
+        .map_err(|e| Error::sql_at(e.message, e.location))?;
     tokens.retain(|token| !matches!(token.token, Token::Whitespace(_)));
 
     let mut cursor = OffsetCursor {

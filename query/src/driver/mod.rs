@@ -57,8 +57,8 @@ impl Executor {
             biased;
             header = header_receiver => header,
             e = wait_for_cancellation(&cancellation, &mut killed) => return Err(e),
-        };
-        let header = header.map_err(|_| Error::Internal {
+        }
+        .map_err(|_| Error::Internal {
             message: "the query ended without a result".to_owned(),
         })??;
         Ok(ResultStream {

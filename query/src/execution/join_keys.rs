@@ -166,9 +166,11 @@ impl SourceRows {
         }
 
         for row in 0..batch.num_rows() {
-            let values = batch.columns().iter();
-            let values = values.map(|values| ScalarValue::try_from_array(values, row));
-            let values: Vec<ScalarValue> = values.collect::<Result<_>>()?;
+            let values: Vec<ScalarValue> = batch
+                .columns()
+                .iter()
+                .map(|values| ScalarValue::try_from_array(values, row))
+                .collect::<Result<_>>()?;
             self.bytes += values.iter().map(ScalarValue::size).sum::<usize>();
             if self.bytes > MAX_BYTES {
                 return Ok(false);
@@ -224,9 +226,12 @@ fn column_index(plan: &LogicalPlan, expr: &Expr) -> Option<usize> {
 /// Returns the scans that can apply a filter on output column `index` of `plan`.
 fn find_targets(plan: &LogicalPlan, index: usize, source_column: usize) -> Vec<Target> {
     let in_input = |input: usize, index: Option<usize>| -> Vec<Target> {
-        let found = index.map(|index| find_targets(plan.inputs()[input], index, source_column));
-        let found = found.into_iter().flatten();
-        found.map(|target| target.below_input(input)).collect()
+        index
+            .map(|index| find_targets(plan.inputs()[input], index, source_column))
+            .into_iter()
+            .flatten()
+            .map(|target| target.below_input(input))
+            .collect()
     };
 
     match plan {

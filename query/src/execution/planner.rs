@@ -240,8 +240,9 @@ impl QueryExecution {
         source: &KeySource,
     ) -> Result<Option<SourceRows>> {
         let mut rows = source.new_rows();
-        let plan = LogicalPlanBuilder::from(source.plan.clone());
-        let plan = plan.limit(0, Some(rows.max_rows + 1))?.build()?;
+        let plan = LogicalPlanBuilder::from(source.plan.clone())
+            .limit(0, Some(rows.max_rows + 1))?
+            .build()?;
         let planner = session.query_planner();
         let physical = planner.create_physical_plan(&plan, session).await?;
 
@@ -311,8 +312,9 @@ impl QueryExecution {
         }
 
         let query_ctx = QueryContext::from_config(session.config())?;
-        let tokens = Tokenizer::new(&AlluviumDialect::default(), sql).tokenize_with_location();
-        let mut tokens = tokens.map_err(|e| Error::sql_at(e.message, e.location))?;
+        let mut tokens = Tokenizer::new(&AlluviumDialect::default(), sql)
+            .tokenize_with_location()
+            .map_err(|e| Error::sql_at(e.message, e.location))?;
         quote_keyword_names(&mut tokens, &query_ctx.catalog, &self.database)?;
 
         let mut statement = parse(session, sql, ParserInput::Tokens(tokens), |ast| {

@@ -269,10 +269,12 @@ impl BatchDecoder {
 
     async fn decode_next(&mut self) -> Result<Option<RecordBatch>> {
         while !self.buffer.is_empty() {
-            let decoded = self.decoder.decode(&mut self.buffer);
-            let decoded = decoded.map_err(|e| Error::Internal {
-                message: format!("failed to decode rows from {}: {e}", self.node_name),
-            })?;
+            let decoded = self
+                .decoder
+                .decode(&mut self.buffer)
+                .map_err(|e| Error::Internal {
+                    message: format!("failed to decode rows from {}: {e}", self.node_name),
+                })?;
             if decoded.is_some() {
                 return Ok(decoded);
             }

@@ -114,8 +114,7 @@ async fn post(
     let status = response.status();
     let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
-        .await;
-    let body = body
+        .await
         .map_err(|e| node_lost_error(&query_ctx.cluster, node, &e))?
         .to_bytes();
 

@@ -434,8 +434,10 @@ impl ShardScanExec {
             Some(node) if node == query_ctx.placement().local_node() => {
                 let lag = MetricBuilder::new(&self.metrics).gauge(LAG_MS, partition);
                 let version = self.config.versions.get(&shard).copied();
-                let resources = context.session_config().get_extension::<ScanResources>();
-                let resources = resources.unwrap_or_default();
+                let resources = context
+                    .session_config()
+                    .get_extension::<ScanResources>()
+                    .unwrap_or_default();
                 let optimizations = query_ctx.optimizations;
                 let page_cache = resources.page_cache.clone();
                 let read = LocalScan {
@@ -533,8 +535,10 @@ fn constant_tags(config: &ScanConfig) -> Vec<ConstExpr> {
         let [value] = &filter.values[..] else {
             return None;
         };
-        let mut projection = request.projection.iter();
-        let index = projection.position(|column| *column == ScanColumn::Column(filter.column))?;
+        let index = request
+            .projection
+            .iter()
+            .position(|column| *column == ScanColumn::Column(filter.column))?;
         Some(ConstExpr::new(
             Arc::new(Column::new(config.schema.field(index).name(), index)),
             AcrossPartitions::Uniform(Some(ScalarValue::Utf8View(Some(value.clone()?)))),

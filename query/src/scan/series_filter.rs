@@ -130,15 +130,22 @@ impl SeriesFilter {
     /// Returns the rows that pass, or `None` if the predicate fails. It may be guarded by another
     /// one, or fail only for series that have no rows in the time range.
     fn matching_rows(&self, tags: &RecordBatch) -> Option<RecordBatch> {
-        let passes = self.0.evaluate(tags).ok()?;
-        let passes = passes.into_array(tags.num_rows()).ok()?;
+        let passes = self
+            .0
+            .evaluate(tags)
+            .ok()?
+            .into_array(tags.num_rows())
+            .ok()?;
         filter_record_batch(tags, passes.as_boolean_opt()?).ok()
     }
 }
 
 fn tag_columns(table: &TableSchema) -> Vec<ScanColumn> {
-    let tags = table.tags().into_iter();
-    tags.map(|tag| ScanColumn::Column(tag.id)).collect()
+    table
+        .tags()
+        .into_iter()
+        .map(|tag| ScanColumn::Column(tag.id))
+        .collect()
 }
 
 fn tag_schema(table: &TableSchema) -> SchemaRef {

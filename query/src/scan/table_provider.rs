@@ -204,8 +204,10 @@ impl ShardedTable {
             };
 
             let name = format!("{}.{}", self.database.name, self.table.name);
-            let resources = state.config().get_extension::<ScanResources>();
-            let resources = resources.unwrap_or_default();
+            let resources = state
+                .config()
+                .get_extension::<ScanResources>()
+                .unwrap_or_default();
             let scan = ShardScanExec::plan(
                 &query_ctx, &resources, name, self.kind, request, schema, shards,
             )

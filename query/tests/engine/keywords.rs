@@ -55,13 +55,14 @@ async fn keyword_works_as_a_name_or_the_error_shows_it_in_quotes() {
     for keyword in keywords.filter(|keyword| !keyword.contains('-') && keyword != "time") {
         // Only the queries that parse differently for a plain name need to run. The trees contain
         // positions, so that name has the same length.
-        let plain = plain_trees.entry(keyword.len());
-        let plain = plain.or_insert_with(|| parse_all(&"q".repeat(keyword.len())));
+        let plain = plain_trees
+            .entry(keyword.len())
+            .or_insert_with(|| parse_all(&"q".repeat(keyword.len())));
         let trees = parse_all(&keyword).into_iter().zip(plain.iter());
         let templates = COMMON.iter().chain(&AMBIGUOUS).zip(trees);
-        let special =
-            templates.filter_map(|(template, (tree, plain))| (tree != *plain).then_some(template));
-        let special: Vec<_> = special.collect();
+        let special: Vec<_> = templates
+            .filter_map(|(template, (tree, plain))| (tree != *plain).then_some(template))
+            .collect();
         if special.is_empty() {
             continue;
         }

@@ -138,8 +138,11 @@ async fn write_days(node: &TestNode, days: Range<i64>) {
 
 /// Returns the result of `sql` and the number of rows that it scanned.
 async fn run_with(node: &TestNode, sql: &str, options: RunOptions) -> (String, i64) {
-    let result = node.engine.run("default", sql, options).await;
-    let mut result = result.unwrap_or_else(|e| panic!("{sql}: {e}"));
+    let mut result = node
+        .engine
+        .run("default", sql, options)
+        .await
+        .unwrap_or_else(|e| panic!("{sql}: {e}"));
     let mut batches = Vec::new();
     while let Some(batch) = result.next().await {
         batches.push(batch.unwrap_or_else(|e| panic!("{sql}: {e}")));

@@ -44,17 +44,16 @@ impl TestRng {
     }
 
     fn fields(&mut self, field_mask: u64) -> String {
-        let fields = [
+        let fields: Vec<String> = [
             format!("v={}", self.below(100)),
             format!("n={}i", self.below(100)),
             format!("s=\"x{}\"", self.below(9)),
-        ];
-        let fields: Vec<String> = fields
-            .into_iter()
-            .enumerate()
-            .filter(|(i, _)| field_mask >> i & 1 == 1)
-            .map(|(_, f)| f)
-            .collect();
+        ]
+        .into_iter()
+        .enumerate()
+        .filter(|(i, _)| field_mask >> i & 1 == 1)
+        .map(|(_, f)| f)
+        .collect();
         fields.join(",")
     }
 
@@ -208,8 +207,11 @@ async fn optimized_and_unoptimized_plans_agree_after_every_step() {
             });
             // Each step runs a third of these, to keep the test short.
             let present = PRESENT_QUERIES.map(str::to_owned).into_iter();
-            let present = present.chain(present::device_queries());
-            let present: Vec<String> = present.skip(step as usize % 3).step_by(3).collect();
+            let present: Vec<String> = present
+                .chain(present::device_queries())
+                .skip(step as usize % 3)
+                .step_by(3)
+                .collect();
             for sql in QUERIES
                 .into_iter()
                 .chain(present.iter().map(String::as_str))

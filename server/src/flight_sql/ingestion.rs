@@ -198,8 +198,12 @@ impl ArrowInput {
 
     /// Receives and decodes one message. Returns the number of bytes that its rows were read from.
     async fn receive(&mut self) -> Result<usize, String> {
-        let message = self.messages.message().await;
-        let Some(message) = message.map_err(|status| status.message().to_owned())? else {
+        let Some(message) = self
+            .messages
+            .message()
+            .await
+            .map_err(|status| status.message().to_owned())?
+        else {
             self.is_done = true;
             return Ok(0);
         };

@@ -92,9 +92,11 @@ pub(crate) async fn call(
 
 impl Flight {
     fn caller<T>(&self, request: &Request<T>) -> Result<Caller> {
-        let access = request.extensions().get::<Access>().cloned();
-        let access =
-            access.ok_or_else(|| Status::unauthenticated("the request is not authenticated"))?;
+        let access = request
+            .extensions()
+            .get::<Access>()
+            .cloned()
+            .ok_or_else(|| Status::unauthenticated("the request is not authenticated"))?;
         let header = DATABASE_HEADERS
             .iter()
             .find_map(|name| request.metadata().get(*name));

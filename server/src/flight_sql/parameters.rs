@@ -72,10 +72,9 @@ fn decode(mut messages: Vec<FlightData>) -> Result<Vec<RecordBatch>> {
     let batches =
         FlightRecordBatchStream::new_from_flight_data(stream::iter(messages.into_iter().map(Ok)));
     // Arrow's reader panics if a buffer lies outside the message.
-    let batches = AssertUnwindSafe(batches.try_collect::<Vec<RecordBatch>>())
+    let mut batches = AssertUnwindSafe(batches.try_collect::<Vec<RecordBatch>>())
         .catch_unwind()
-        .now_or_never();
-    let mut batches = batches
+        .now_or_never()
         .and_then(|batches| batches.ok()?.ok())
         .ok_or_else(invalid)?;
 

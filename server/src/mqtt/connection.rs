@@ -177,8 +177,9 @@ async fn accept_client<'a>(
     let credential = Credential::from_access(&access);
     options.verifier.check_connection_limit(&credential)?;
 
-    let will = will.map(|will| services.wills.admit(will, max_packet_bytes));
-    let will = will.transpose()?;
+    let will = will
+        .map(|will| services.wills.admit(will, max_packet_bytes))
+        .transpose()?;
     slot.promote().map_err(|PortFullError { limit }| {
         let message = format!(
             "too many connections: the limit is {limit} (setting mqtt_max_connections); retry later"

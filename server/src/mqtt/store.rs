@@ -313,8 +313,10 @@ impl MessageWriter<'_> {
 }
 
 fn is_senml(message: &Publish) -> bool {
-    let properties = message.properties.as_ref();
-    let content_type = properties.and_then(|properties| properties.content_type.as_deref());
+    let content_type = message
+        .properties
+        .as_ref()
+        .and_then(|properties| properties.content_type.as_deref());
     content_type.is_some_and(is_senml_content_type)
 }
 

@@ -221,8 +221,8 @@ fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error>
         path: path.to_owned(),
         reason,
     };
-    let certs = CertificateDer::pem_file_iter(path).map_err(|e| to_error(e.to_string()))?;
-    let certs: Vec<_> = certs
+    let certs: Vec<_> = CertificateDer::pem_file_iter(path)
+        .map_err(|e| to_error(e.to_string()))?
         .collect::<Result<_, _>>()
         .map_err(|e| to_error(e.to_string()))?;
     if certs.is_empty() {
@@ -307,13 +307,11 @@ fn build_peer_client_config(files: &TlsFiles) -> Result<Option<Arc<ClientConfig>
         .build()
         .map_err(|e| invalid_certificate(&e))?;
 
-    let config = ClientConfig::builder_with_provider(provider())
+    let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .map_err(|e| invalid_certificate(&e))?;
-    let config = config
+        .map_err(|e| invalid_certificate(&e))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PeerCertVerifier { inner }));
-    let mut config = config
+        .with_custom_certificate_verifier(Arc::new(PeerCertVerifier { inner }))
         .with_client_auth_cert(
             load_certificates(&files.cert)?,
             load_private_key(&files.key)?,

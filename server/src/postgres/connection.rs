@@ -154,8 +154,12 @@ impl Connection {
 
     /// Verifies the credential again, since the notification of a revocation may still be pending.
     fn refresh_access(&mut self) -> Result<()> {
-        let access = self.services.options.verifier.verify(&self.credential);
-        let access = access.map_err(|error| revoked_error(&error))?;
+        let access = self
+            .services
+            .options
+            .verifier
+            .verify(&self.credential)
+            .map_err(|error| revoked_error(&error))?;
         self.session.set_identity(access.identity);
         Ok(())
     }
@@ -202,8 +206,11 @@ impl Connection {
                     .await?;
             } else if statement.kind().returns_rows() {
                 self.ensure_allowed_in_transaction(statement)?;
-                let results = self.session.execute(&bound).await;
-                let results = results.map_err(|error| PgError::in_statement(error, statement))?;
+                let results = self
+                    .session
+                    .execute(&bound)
+                    .await
+                    .map_err(|error| PgError::in_statement(error, statement))?;
                 let schema = wire_schema(results.schema());
                 let mut rows = Rows::new(
                     results,

@@ -115,8 +115,9 @@ impl Connection {
     }
 
     pub(super) fn has_changes(&self) -> bool {
-        let block = self.transaction.as_ref();
-        block.is_some_and(|block| block.has_changes)
+        self.transaction
+            .as_ref()
+            .is_some_and(|block| block.has_changes)
     }
 
     pub(super) fn set_has_changes(&mut self, has_changes: bool) {

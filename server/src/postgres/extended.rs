@@ -399,9 +399,10 @@ impl Portal {
         if let Some(rows) = self.rows.take() {
             return Ok(rows);
         }
-        let results = session.execute(&self.bound).await;
-        let results =
-            results.map_err(|error| PgError::in_statement(error, &self.statement.prepared))?;
+        let results = session
+            .execute(&self.bound)
+            .await
+            .map_err(|error| PgError::in_statement(error, &self.statement.prepared))?;
         let mut columns = wire_schema(results.schema());
         let mut described = self.statement.described_columns.lock();
         if will_describe {

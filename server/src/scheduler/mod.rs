@@ -229,8 +229,9 @@ impl Scheduler {
     fn start_due_runs(&mut self) {
         let started = (self.engine.options().clock)();
         let started_at = Instant::now();
-        let entries = self.entries.iter();
-        let next_runs: BTreeMap<TaskId, Timestamp> = entries
+        let next_runs: BTreeMap<TaskId, Timestamp> = self
+            .entries
+            .iter()
             .map(|(id, entry)| (*id, entry.progress.next_run))
             .collect();
 

@@ -80,7 +80,7 @@ pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
     // although the caller is notified and retries elsewhere. h2 warns about every call that was
     // cancelled while this process was paused. DataFusion and sqlparser log hundreds of lines per
     // query at debug level.
-    let quiet = [
+    let quiet: String = [
         (
             "openraft",
             "openraft=error,openraft::raft=off,openraft::core::heartbeat=off,",
@@ -88,12 +88,11 @@ pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
         ("h2", "h2=error,"),
         ("datafusion", "datafusion=warn,"),
         ("sqlparser", "sqlparser=warn,"),
-    ];
-    let quiet: String = quiet
-        .into_iter()
-        .filter(|(name, _)| !text.contains(name))
-        .map(|(_, directives)| directives)
-        .collect();
+    ]
+    .into_iter()
+    .filter(|(name, _)| !text.contains(name))
+    .map(|(_, directives)| directives)
+    .collect();
 
     EnvFilter::try_new(format!("{quiet}{}", parts.join(",")))
         .map_err(|e| invalid_filter(&e.to_string()))

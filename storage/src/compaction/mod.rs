@@ -214,11 +214,10 @@ fn count_rows_per_day(
     for meta in &plan.inputs {
         for batch in files.scan(meta, &request)? {
             let batch = batch?;
-            let times = batch
+            batch
                 .column(0)
                 .as_primitive::<TimestampNanosecondType>()
-                .values();
-            times
+                .values()
                 .iter()
                 .for_each(|&time| *days.entry(Timestamp(time).day()).or_default() += 1);
         }
@@ -251,16 +250,19 @@ fn merge_into(
         ..full_scan_request(files, &table)
     };
 
-    let sources = plan.inputs.iter().map(|meta| {
-        let deleted = TombstoneFilter::for_file(criteria.tombstones, meta);
-        let rows = deleted.apply(&table, files.scan(meta, &request)?);
-        Ok(if range.is_narrower_than(meta.range_version) {
-            filter_by_hash_range(range, &table, rows)
-        } else {
-            rows
+    let sources = plan
+        .inputs
+        .iter()
+        .map(|meta| {
+            let deleted = TombstoneFilter::for_file(criteria.tombstones, meta);
+            let rows = deleted.apply(&table, files.scan(meta, &request)?);
+            Ok(if range.is_narrower_than(meta.range_version) {
+                filter_by_hash_range(range, &table, rows)
+            } else {
+                rows
+            })
         })
-    });
-    let sources = sources.collect::<Result<Vec<BatchIter>>>()?;
+        .collect::<Result<Vec<BatchIter>>>()?;
 
     let mut writer = DayPartitionedWriter::with_days(files, new_file, separate_days);
     for batch in merge::merge(

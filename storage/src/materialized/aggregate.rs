@@ -28,11 +28,16 @@ use crate::series_keys::KeyColumns;
 /// Returns the state columns that `request` projects, in its order.
 fn projected_states(request: &ScanRequest, view: &MaterializedView) -> Vec<StateColumn> {
     let state_of = |column: &ScanColumn| {
-        let mut states = view.states.iter();
-        states.find(|state| ScanColumn::Column(state.id) == *column)
+        view.states
+            .iter()
+            .find(|state| ScanColumn::Column(state.id) == *column)
     };
-    let projected = request.projection.iter();
-    projected.filter_map(state_of).copied().collect()
+    request
+        .projection
+        .iter()
+        .filter_map(state_of)
+        .copied()
+        .collect()
 }
 
 /// Returns the request for the rows of `source` from which the state in `request` is computed.
@@ -239,9 +244,10 @@ fn combine(kind: StateKind, values: &ArrayRef, runs: &[Range<usize>]) -> ArrayRe
 fn sum<T: ArrowPrimitiveType>(values: &ArrayRef, runs: &[Range<usize>]) -> ArrayRef {
     let values = values.as_primitive::<T>();
     let sums = runs.iter().map(|run| {
-        let valid = run.clone().filter(|&row| values.is_valid(row));
-        let valid = valid.map(|row| values.value(row));
-        valid.reduce(ArrowNativeTypeOp::add_wrapping)
+        run.clone()
+            .filter(|&row| values.is_valid(row))
+            .map(|row| values.value(row))
+            .reduce(ArrowNativeTypeOp::add_wrapping)
     });
     Arc::new(sums.collect::<PrimitiveArray<T>>())
 }
@@ -252,7 +258,11 @@ fn select(
     runs: &[Range<usize>],
     choose: impl Fn(Range<usize>) -> Option<usize>,
 ) -> ArrayRef {
-    let rows = runs.iter().cloned().map(choose);
-    let rows: UInt32Array = rows.map(|row| row.map(|row| row as u32)).collect();
+    let rows: UInt32Array = runs
+        .iter()
+        .cloned()
+        .map(choose)
+        .map(|row| row.map(|row| row as u32))
+        .collect();
     take(values.as_ref(), &rows, None).expect("the chosen rows are in the array")
 }

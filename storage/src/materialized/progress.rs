@@ -332,8 +332,10 @@ impl Views {
 
     /// Records a refresh. Returns `false`, without changes, if it is outdated.
     pub(crate) fn record_refresh(&mut self, edit: &ViewRefresh, flushed: Option<LogIndex>) -> bool {
-        let view = Arc::make_mut(&mut self.0).get_mut(&edit.view);
-        let Some(view) = view.filter(|view| edit.version >= view.min_version) else {
+        let Some(view) = Arc::make_mut(&mut self.0)
+            .get_mut(&edit.view)
+            .filter(|view| edit.version >= view.min_version)
+        else {
             return false;
         };
         view.mark_clean(&edit.times, edit.version);

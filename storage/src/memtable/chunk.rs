@@ -111,8 +111,8 @@ impl Chunk {
 
     /// Returns the ids of the fields for which `row` has a value.
     pub(super) fn fields_of(&self, row: usize) -> impl Iterator<Item = ColumnId> {
-        let columns = self.columns.iter();
-        columns
+        self.columns
+            .iter()
             .filter(move |column| row < column.values.len() && column.is_valid(row))
             .map(|column| column.id)
     }

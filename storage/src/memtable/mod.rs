@@ -279,8 +279,9 @@ impl TableRows {
 
     /// Returns the time range and the number of rows of each chunk, in arrival order.
     pub(crate) fn chunk_extents(&self) -> impl Iterator<Item = (RangeInclusive<i64>, usize)> {
-        let chunks = self.chunks.iter();
-        chunks.map(|chunk| (chunk.min_time()..=chunk.max_time(), chunk.rows()))
+        self.chunks
+            .iter()
+            .map(|chunk| (chunk.min_time()..=chunk.max_time(), chunk.rows()))
     }
 
     /// Returns the range from the first to the last timestamp of each UTC day that has rows.

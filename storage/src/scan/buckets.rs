@@ -67,8 +67,8 @@ impl ReadView {
             let rows = plan.view.scan_by_time(&with_times(&plan.source, times))?;
             let input = &plan.source.projection;
             Ok(aggregate_buckets(rows, input, &plan.state, &view))
-        }));
-        let rows = rows.map(move |batch| {
+        }))
+        .map(move |batch| {
             batch.map(|batch| batch.project(&output).expect("the layout has every column"))
         });
         Ok(coalesce_batches(Box::new(rows), request.batch_rows))
@@ -128,8 +128,9 @@ impl ReadView {
         let stored = match progress {
             Some(progress) if self.edits_behind == 0 => {
                 let dirty = [progress.dirty(), self.unflushed_buckets(progress)];
-                let dirty = TimeSet::union(dirty.into_iter()).within(times.hull());
-                let dirty = dirty.joined_to(MAX_COMPUTED_RANGES);
+                let dirty = TimeSet::union(dirty.into_iter())
+                    .within(times.hull())
+                    .joined_to(MAX_COMPUTED_RANGES);
                 times.whole_buckets(width).without(&dirty)
             }
             // The state files here may be older than the manifest, and frozen buckets have no
@@ -157,10 +158,12 @@ impl ReadView {
 
     /// Returns the buckets that writes and deletes after the flushed index have changed.
     pub(crate) fn unflushed_buckets(&self, progress: &ViewProgress) -> TimeSet {
-        let writes = self.memtable_rows(progress.spec.source);
-        let writes = writes.map(|rows| TimeSet::from_iter(rows.time_range_per_day()));
-        let deletes = self.tombstones.iter();
-        let deletes = deletes
+        let writes = self
+            .memtable_rows(progress.spec.source)
+            .map(|rows| TimeSet::from_iter(rows.time_range_per_day()));
+        let deletes = self
+            .tombstones
+            .iter()
             .filter(|tombstone| Some(tombstone.index) > self.flushed)
             .map(|tombstone| progress.spec.times_changed_by(tombstone));
         progress.live_buckets(&TimeSet::union(writes.chain(deletes)))

@@ -226,8 +226,9 @@ impl LookupPass {
     fn add(&mut self, run: SeriesRows, request: &ScanRequest) {
         let first_tag = request.table.tags().first().map(|tag| tag.kind);
         if let Some(ColumnKind::Tag { position }) = first_tag {
-            let value = KeyTags::new(&run.key).nth(usize::from(position));
-            let value = value.and_then(|tag| tag.expect("series keys are well-formed"));
+            let value = KeyTags::new(&run.key)
+                .nth(usize::from(position))
+                .and_then(|tag| tag.expect("series keys are well-formed"));
             self.devices.insert(value.map(String::from));
         }
         self.rows += run.times.len();

@@ -114,8 +114,9 @@ impl ReadView {
         request: &ScanRequest,
     ) -> Result<Option<Vec<Arc<FileMeta>>>> {
         let table = &request.table;
-        let stored = self.last_value_file(table.id);
-        let Some(stored) = stored.filter(|file| !self.parquet.corruption().contains(&file.path))
+        let Some(stored) = self
+            .last_value_file(table.id)
+            .filter(|file| !self.parquet.corruption().contains(&file.path))
         else {
             return Ok(None);
         };
@@ -189,8 +190,11 @@ impl ReadView {
         }
 
         restrict_to_devices(&mut keys, series.keys().map(Vec::as_slice));
-        let files = self.matching_files(&keys).filter(|file| file.to <= covered);
-        let mut files: Vec<(usize, &Arc<FileMeta>)> = files.enumerate().collect();
+        let mut files: Vec<(usize, &Arc<FileMeta>)> = self
+            .matching_files(&keys)
+            .filter(|file| file.to <= covered)
+            .enumerate()
+            .collect();
         files.sort_by_key(|(_, file)| Reverse(file.max_time));
 
         let tags = KeyColumns::for_table(&keys.table);
@@ -237,8 +241,11 @@ pub(super) fn restrict_to_devices<'a>(
     request: &mut ScanRequest,
     keys: impl ExactSizeIterator<Item = &'a [u8]>,
 ) {
-    let mut columns = request.table.columns().iter();
-    let routing_tag = columns.find(|column| column.kind == ColumnKind::Tag { position: 0 });
+    let routing_tag = request
+        .table
+        .columns()
+        .iter()
+        .find(|column| column.kind == ColumnKind::Tag { position: 0 });
     let Some(column) = routing_tag.map(|tag| tag.id) else {
         return;
     };

@@ -114,12 +114,15 @@ impl ReadView {
     /// `request`, in write order.
     fn matching_sources(&self, request: &ScanRequest, memtables: usize) -> Vec<SourceRef> {
         let files = self.matching_files(request).cloned().map(SourceRef::File);
-        let memtables = self.memtables[..memtables].iter().enumerate();
-        let memtables = memtables.filter_map(|(index, memtable)| {
-            let rows = memtable.tables.get(&request.table.id)?;
-            rows.may_match(request)
-                .then(|| SourceRef::Memtable(index, rows.clone()))
-        });
+        let memtables =
+            self.memtables[..memtables]
+                .iter()
+                .enumerate()
+                .filter_map(|(index, memtable)| {
+                    let rows = memtable.tables.get(&request.table.id)?;
+                    rows.may_match(request)
+                        .then(|| SourceRef::Memtable(index, rows.clone()))
+                });
         files.chain(memtables).collect()
     }
 
@@ -186,8 +189,10 @@ impl ReadView {
         catalog: &Catalog,
         files: &mut [FileMeta],
     ) {
-        let mut memtables = self.memtables.iter();
-        let Some(index) = memtables.position(|memtable| memtable.sealed_at == Some(sealed_at))
+        let Some(index) = self
+            .memtables
+            .iter()
+            .position(|memtable| memtable.sealed_at == Some(sealed_at))
         else {
             return;
         };
@@ -295,8 +300,9 @@ fn intersecting_pairs(spans: &[(i64, i64)]) -> Vec<(usize, usize)> {
     by_start.sort_unstable_by_key(|&source| spans[source]);
     let mut pairs = Vec::new();
     for (position, &a) in by_start.iter().enumerate() {
-        let following = by_start[position + 1..].iter();
-        let intersecting = following.take_while(|&&b| spans[b].0 <= spans[a].1);
+        let intersecting = by_start[position + 1..]
+            .iter()
+            .take_while(|&&b| spans[b].0 <= spans[a].1);
         pairs.extend(intersecting.map(|&b| (a.min(b), a.max(b))));
     }
     pairs

@@ -47,8 +47,10 @@ impl ReadView {
         }
         let view = self.clone();
         let statistics = statistics.clone();
-        let groups = self.independent_groups(&request).into_iter();
-        let parts = groups.map(move |group| view.summarize_group(&group, &request, &statistics));
+        let parts = self
+            .independent_groups(&request)
+            .into_iter()
+            .map(move |group| view.summarize_group(&group, &request, &statistics));
         Ok(coalesce_batches(chain_streams(parts), PARTS_PER_BATCH))
     }
 

@@ -78,8 +78,9 @@ impl ReadView {
 
     /// Returns the extents of the files and memtable chunks that may have rows for `request`.
     fn extents(&self, request: &ScanRequest, direction: ScanDirection) -> Vec<Extent> {
-        let files = self.matching_files(request);
-        let files = files.map(|file| (file.min_time..=file.max_time, file.rows));
+        let files = self
+            .matching_files(request)
+            .map(|file| (file.min_time..=file.max_time, file.rows));
         let chunks = self
             .memtable_rows(request.table.id)
             .flat_map(|rows| rows.chunk_extents())
@@ -132,8 +133,9 @@ fn cuts_by_density(extents: &[Extent], start: i128, min_interval: i128) -> Vec<i
     // One late row stretches a source, so its rows are assumed to end where the next source of a
     // similar size begins.
     let span = |extent: &Extent| {
-        let next = extents.get(extents.partition_point(|other| other.near <= extent.near));
-        let next = next.filter(|next| 2 * next.rows >= extent.rows);
+        let next = extents
+            .get(extents.partition_point(|other| other.near <= extent.near))
+            .filter(|next| 2 * next.rows >= extent.rows);
         let far = next.map_or(extent.far, |next| next.near.min(extent.far));
         (far - extent.near).max(MIN_SPAN_NS)
     };
@@ -148,8 +150,10 @@ fn cuts_by_density(extents: &[Extent], start: i128, min_interval: i128) -> Vec<i
             let length = length.max(min_interval * i128::from(rows)).max(1);
             (position.max(extent.near) + length, extent.rows)
         };
-        let remaining = extents.iter().zip(&spans);
-        let remaining = remaining.filter(|(extent, _)| extent.far >= position);
+        let remaining = extents
+            .iter()
+            .zip(&spans)
+            .filter(|(extent, _)| extent.far >= position);
         let Some((next, source_rows)) = remaining.map(cut).min() else {
             break;
         };

@@ -79,14 +79,16 @@ pub(crate) fn select_values<T: Copy>(values: &[T], passes: impl Fn(T) -> bool) -
     let bit = |value: &T| u64::from(passes(*value));
     let pack = |block: &[T]| block.iter().rev().fold(0, |word, v| word << 1 | bit(v));
     let (blocks, rest) = values.as_chunks::<64>();
-    let words = blocks
+    let words: Vec<u64> = blocks
         .iter()
         .map(|block| match block.iter().map(bit).sum() {
             0_u64 => 0,
             64 => u64::MAX,
             _ => pack(block),
-        });
-    let words: Vec<u64> = words.chain([pack(rest)]).map(u64::to_le).collect();
+        })
+        .chain([pack(rest)])
+        .map(u64::to_le)
+        .collect();
     BooleanBuffer::new(Buffer::from_vec(words), 0, values.len())
 }
 

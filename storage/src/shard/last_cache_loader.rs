@@ -196,9 +196,8 @@ impl Shard {
                     counter.fetch_add(rows, Ordering::Relaxed) + rows <= max_rows
                 }));
 
-                let extended = build_cache(vec![rows, cached.read(full_request)])?;
-                let Some(extended) =
-                    extended.filter(|_| rows_read.load(Ordering::Relaxed) <= max_rows)
+                let Some(extended) = build_cache(vec![rows, cached.read(full_request)])?
+                    .filter(|_| rows_read.load(Ordering::Relaxed) <= max_rows)
                 else {
                     return Ok(None);
                 };

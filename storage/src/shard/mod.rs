@@ -543,21 +543,21 @@ impl Shard {
             };
 
             let next = |mode| {
-                let tables = round_robin
+                round_robin
                     .iter()
                     .map(|id| &view.files[id])
-                    .filter(is_schema_current);
-                let mut tables = tables.map(|files| files.iter().map(|file| &**file));
-                tables.find_map(|files| {
-                    compaction::pick_compaction(
-                        files,
-                        &view.cutoffs,
-                        &view.range,
-                        table,
-                        mode,
-                        &obstacles,
-                    )
-                })
+                    .filter(is_schema_current)
+                    .map(|files| files.iter().map(|file| &**file))
+                    .find_map(|files| {
+                        compaction::pick_compaction(
+                            files,
+                            &view.cutoffs,
+                            &view.range,
+                            table,
+                            mode,
+                            &obstacles,
+                        )
+                    })
             };
 
             match mode {

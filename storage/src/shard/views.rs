@@ -87,8 +87,8 @@ impl Shard {
         let still_dirty = [progress.dirty().without(&refreshed), unflushed];
         let first_dirty = *TimeSet::union(still_dirty.into_iter()).hull().start();
         let source = expiries.of(spec.database, spec.source);
-        let frozen_before = bucket_start(source.hidden_before.0.min(first_dirty), spec.width);
-        let frozen_before = frozen_before.max(progress.frozen_before);
+        let frozen_before = bucket_start(source.hidden_before.0.min(first_dirty), spec.width)
+            .max(progress.frozen_before);
 
         // A bucket that may still thaw must not expire.
         let own = expiries

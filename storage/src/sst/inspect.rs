@@ -139,15 +139,15 @@ fn verify_pages(raw: &RawFile, key_values: &[(String, String)]) -> Result<(u64, 
     let table_offset = key_values
         .iter()
         .find(|(key, _)| key == page_checksums::FOOTER_KEY)
-        .and_then(|(_, offset)| offset.parse::<u64>().ok());
-    let table_offset = table_offset.filter(|&offset| offset <= bytes);
-    let table_offset = table_offset.ok_or_else(|| {
-        corrupt(
-            path,
-            bytes,
-            "the footer has no valid offset of the page checksum table",
-        )
-    })?;
+        .and_then(|(_, offset)| offset.parse::<u64>().ok())
+        .filter(|&offset| offset <= bytes)
+        .ok_or_else(|| {
+            corrupt(
+                path,
+                bytes,
+                "the footer has no valid offset of the page checksum table",
+            )
+        })?;
 
     let table = page_checksums::decode(&raw.read(table_offset, (bytes - table_offset) as usize)?)
         .map_err(|error| error.into_error(path, table_offset))?;

@@ -103,8 +103,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<PageChecksum>, ChecksumTableErr
     let end = count
         .checked_mul(ENTRY_BYTES)
         .map(|n| n + 16)
-        .filter(|&n| n + 8 <= bytes.len());
-    let end = end.ok_or(TRUNCATED)?;
+        .filter(|&n| n + 8 <= bytes.len())
+        .ok_or(TRUNCATED)?;
     if xxh3_64(&bytes[..end]) != u64_at(bytes, end) {
         return Err(ChecksumTableError::Corrupt(
             "checksum mismatch in the page checksum table",

@@ -115,8 +115,11 @@ fn to_float(bits: i64, chunk: &ColumnChunkMetaData) -> f64 {
 }
 
 fn sorted_values(filter: &TagFilter) -> Vec<Option<&[u8]>> {
-    let values = filter.values.iter();
-    let mut values: Vec<_> = values.map(|v| v.as_deref().map(str::as_bytes)).collect();
+    let mut values: Vec<_> = filter
+        .values
+        .iter()
+        .map(|v| v.as_deref().map(str::as_bytes))
+        .collect();
     values.sort_unstable();
     values
 }
@@ -171,12 +174,12 @@ pub(crate) fn prune_pages(
             .map(|p| p.first_row_index as usize)
             .collect();
         let chunk = meta.row_group(group).column(leaf);
-        let matching = (0..starts.len()).filter(|&page| match field {
-            Some(field) => field_page_may_match(chunk, index, page, field),
-            None => page_may_match(index, page, predicate, tag.as_deref()),
-        });
-        let matching =
-            matching.map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
+        let matching = (0..starts.len())
+            .filter(|&page| match field {
+                Some(field) => field_page_may_match(chunk, index, page, field),
+                None => page_may_match(index, page, predicate, tag.as_deref()),
+            })
+            .map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
         selected = intersect(&selected, &coalesce(matching));
     }
 

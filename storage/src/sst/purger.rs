@@ -75,8 +75,11 @@ impl FilePurger {
     /// Removes and returns the paths of dropped files that are unpinned and satisfy `can_delete`.
     pub(crate) fn take_dropped(&mut self, can_delete: impl Fn(&str) -> bool) -> Vec<String> {
         let is_deletable = |dropped: &mut DroppedFile| {
-            let file = dropped.file.as_ref();
-            file.is_none_or(|file| Arc::strong_count(file) == 1) && can_delete(&dropped.path)
+            dropped
+                .file
+                .as_ref()
+                .is_none_or(|file| Arc::strong_count(file) == 1)
+                && can_delete(&dropped.path)
         };
         let deletable = self.dropped.extract_if(.., is_deletable);
         deletable.map(|dropped| dropped.path).collect()

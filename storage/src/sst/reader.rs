@@ -318,8 +318,7 @@ impl ParquetFile {
     /// Returns the tags and fields that may have non-null values.
     pub(super) fn columns(&self) -> impl Iterator<Item = ColumnId> {
         let is_empty = |leaf: usize| {
-            let mut groups = self.arrow.metadata().row_groups().iter();
-            groups.all(|group| {
+            self.arrow.metadata().row_groups().iter().all(|group| {
                 group
                     .column(leaf)
                     .statistics()
@@ -336,8 +335,7 @@ impl ParquetFile {
     /// Returns the tags and fields for which every row has a value.
     pub(crate) fn columns_without_nulls(&self) -> impl Iterator<Item = ColumnId> {
         let is_full = |leaf: usize| {
-            let mut groups = self.arrow.metadata().row_groups().iter();
-            groups.all(|group| {
+            self.arrow.metadata().row_groups().iter().all(|group| {
                 let statistics = group.column(leaf).statistics();
                 statistics.and_then(|statistics| statistics.null_count_opt()) == Some(0)
             })
@@ -494,8 +492,13 @@ impl ParquetFile {
 
 /// Returns the value of a key in the footer.
 fn footer_value<'a>(metadata: &'a ParquetMetaData, key: &str) -> Option<&'a str> {
-    let mut entries = metadata.file_metadata().key_value_metadata()?.iter();
-    entries.find(|entry| entry.key == key)?.value.as_deref()
+    metadata
+        .file_metadata()
+        .key_value_metadata()?
+        .iter()
+        .find(|entry| entry.key == key)?
+        .value
+        .as_deref()
 }
 
 fn load_arrow_metadata(

@@ -139,19 +139,19 @@ impl Condition {
             } => series.tag(*position).as_ref().is_some_and(|value| {
                 RangeBounds::<String>::contains::<String>(&(start.as_ref(), end.as_ref()), value)
             }),
-            Condition::TagMatches { position, pattern } => {
-                let value = series.tag(*position).as_deref();
-                value.is_some_and(|value| pattern.0.is_match(value))
-            }
+            Condition::TagMatches { position, pattern } => series
+                .tag(*position)
+                .as_deref()
+                .is_some_and(|value| pattern.0.is_match(value)),
             Condition::Series(keys) => keys.contains(series.key),
             Condition::DeviceHashes {
                 position,
                 key,
                 hashes,
-            } => {
-                let device = series.tag(*position).as_deref();
-                device.is_some_and(|device| hashes.contains(&device_hash(*key, device)))
-            }
+            } => series
+                .tag(*position)
+                .as_deref()
+                .is_some_and(|device| hashes.contains(&device_hash(*key, device))),
         };
 
         TimeSet::full_if(is_match)
@@ -267,8 +267,9 @@ impl Condition {
             } => {
                 let mut values = values.clone();
                 values.retain(|value| {
-                    let device = value.as_deref();
-                    device.is_none_or(|id| range.contains(routing_hash_of_tag(database, id)))
+                    value
+                        .as_deref()
+                        .is_none_or(|id| range.contains(routing_hash_of_tag(database, id)))
                 });
                 (!values.is_empty()).then_some(Condition::TagIn {
                     position: 0,

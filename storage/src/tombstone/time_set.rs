@@ -62,8 +62,8 @@ impl TimeSet {
     /// Returns the timestamps that are also in `times`.
     pub(crate) fn within(&self, times: RangeInclusive<i64>) -> TimeSet {
         let (first, last) = times.into_inner();
-        let ranges = self.ranges.iter();
-        ranges
+        self.ranges
+            .iter()
             .map(|range| first.max(*range.start())..=last.min(*range.end()))
             .collect()
     }
@@ -85,8 +85,8 @@ impl TimeSet {
 
     /// Returns the buckets of `width` nanoseconds that contain a timestamp of the set.
     pub(crate) fn overlapping_buckets(&self, width: i64) -> TimeSet {
-        let ranges = self.ranges.iter();
-        ranges
+        self.ranges
+            .iter()
             .map(|range| bucket_start(*range.start(), width)..=bucket_last(*range.end(), width))
             .collect()
     }

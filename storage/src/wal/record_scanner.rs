@@ -177,8 +177,9 @@ impl<'a> RecordScanner<'a> {
         };
 
         loop {
-            let next = self.read_record(result.end)?;
-            let next = next.and_then(|record| chain.advance(&record).map(|()| record));
+            let next = self
+                .read_record(result.end)?
+                .and_then(|record| chain.advance(&record).map(|()| record));
             match next {
                 Ok(record) => {
                     let size = record.size as u64;

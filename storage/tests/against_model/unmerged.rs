@@ -40,8 +40,9 @@ impl Harness {
 
     /// Checks that every row that passes a filter is returned, and no outdated version of a row.
     fn check_field_filter(&mut self, view: &ReadView, model: &Model, mut request: ScanRequest) {
-        let fields = request.table.fields();
-        let fields: Vec<ColumnId> = fields
+        let fields: Vec<ColumnId> = request
+            .table
+            .fields()
             .filter(|c| field_type(c.kind) != ColumnType::Str)
             .map(|c| c.id)
             .collect();
@@ -56,8 +57,9 @@ impl Harness {
         let max = bounds[last];
         request.fields = vec![FieldFilter { column, min, max }];
 
-        let mut projection = request.projection.iter();
-        let index = projection
+        let index = request
+            .projection
+            .iter()
             .position(|c| *c == ScanColumn::Column(column))
             .unwrap();
         let passing = |mut rows: Vec<Cells>| {

@@ -24,8 +24,10 @@ fn write_with(files: &Arc<ParquetFiles>, rows: &Model, tiling: TilingPolicy) -> 
 
 fn is_tiled(disk: &FaultInjectionFileSystem, meta: &FileMeta) -> bool {
     let report = inspect(disk, &Path::new(DIR).join(&meta.path)).unwrap();
-    let mut keys = report.key_values.into_iter();
-    keys.any(|(key, _)| key == "alluvium.band_rows")
+    report
+        .key_values
+        .into_iter()
+        .any(|(key, _)| key == "alluvium.band_rows")
 }
 
 fn device_filter(device: u32) -> TagFilter {

@@ -147,39 +147,40 @@ fn many_tables(tables: u32) -> (Catalog, Vec<PointBatch>) {
     let mut database = DatabaseSchema::clone(catalog.database("fleet").unwrap());
     database.tables.clear();
 
-    let batches = (1..=tables).map(|id| {
-        let name = format!("table-{id:05}-").repeat(15);
-        let mut table = TableSchema::new(TableId(id), DATABASE, name.as_str().into());
-        for (name, field) in [("device_id", None), ("a", Some(ColumnType::I64))] {
-            table
-                .add(
-                    &NewColumn {
-                        name: name.into(),
-                        field,
-                    },
-                    "device_id",
-                    100,
-                )
-                .unwrap();
-        }
+    let batches = (1..=tables)
+        .map(|id| {
+            let name = format!("table-{id:05}-").repeat(15);
+            let mut table = TableSchema::new(TableId(id), DATABASE, name.as_str().into());
+            for (name, field) in [("device_id", None), ("a", Some(ColumnType::I64))] {
+                table
+                    .add(
+                        &NewColumn {
+                            name: name.into(),
+                            field,
+                        },
+                        "device_id",
+                        100,
+                    )
+                    .unwrap();
+            }
 
-        let mut batch = PointBatch::new(TableId(id), table.version);
-        let series = batch.push_series(
-            SeriesKey::new([Some(format!("device-{id}").repeat(40).as_str())]).as_bytes(),
-        );
-        batch.row_series.push(series);
-        batch.times.push(i64::from(id));
-        let a = table.fields().next().unwrap().id;
-        batch.columns.push(FieldColumn {
-            id: a,
-            values: Values::I64(vec![i64::from(id)].into()),
-            valid: None,
-        });
+            let mut batch = PointBatch::new(TableId(id), table.version);
+            let series = batch.push_series(
+                SeriesKey::new([Some(format!("device-{id}").repeat(40).as_str())]).as_bytes(),
+            );
+            batch.row_series.push(series);
+            batch.times.push(i64::from(id));
+            let a = table.fields().next().unwrap().id;
+            batch.columns.push(FieldColumn {
+                id: a,
+                values: Values::I64(vec![i64::from(id)].into()),
+                valid: None,
+            });
 
-        database.tables.insert(name.into(), Arc::new(table));
-        batch
-    });
-    let batches = batches.collect();
+            database.tables.insert(name.into(), Arc::new(table));
+            batch
+        })
+        .collect();
 
     catalog.databases.insert("fleet".into(), Arc::new(database));
     catalog.next_table = tables + 1;

@@ -327,13 +327,15 @@ fn dropping_a_table_frees_cache_capacity_for_another() {
             .unwrap()
             .is_some()
     };
-    let uncached_table = TABLES.into_iter().find(|&table| {
-        let index = u64::from(table - 1) * 3;
-        let edit = write_and_flush(&[&shard], index, &write(index + 1, table, &many));
-        apply(&shard, index + 2, &Entry::Manifest(edit));
-        !is_cached(table)
-    });
-    let uncached_table = uncached_table.expect("not all tables fit in the cache");
+    let uncached_table = TABLES
+        .into_iter()
+        .find(|&table| {
+            let index = u64::from(table - 1) * 3;
+            let edit = write_and_flush(&[&shard], index, &write(index + 1, table, &many));
+            apply(&shard, index + 2, &Entry::Manifest(edit));
+            !is_cached(table)
+        })
+        .expect("not all tables fit in the cache");
     apply(
         &shard,
         u64::from(uncached_table) * 3,

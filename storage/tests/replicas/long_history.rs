@@ -138,8 +138,9 @@ fn sweep_removes_the_keys_of_replaced_files_from_the_manifest_file() {
         .shard
         .files()
         .into_iter()
-        .find(|file| file.level == 0);
-    let replaced = replaced.unwrap().path;
+        .find(|file| file.level == 0)
+        .unwrap()
+        .path;
     history.compact();
     let is_listed = || {
         let bytes = history.disk.bytes(&Path::new(DIR).join("MANIFEST"));

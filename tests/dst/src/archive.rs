@@ -84,8 +84,10 @@ fn writable_rows(node: &Cluster, rng: &mut SmallRng, sequence: usize) -> Rows {
 }
 
 async fn change_retention(shared: &Shared, node: &Cluster, rng: &mut SmallRng) {
-    let period = PERIODS.choose(rng).expect("there are choices");
-    let period = period.map(|days| days * DAY);
+    let period = PERIODS
+        .choose(rng)
+        .expect("there are choices")
+        .map(|days| days * DAY);
     if rng.random_bool(0.6) {
         return set_retention(node, period, Removal::AfterUndoWindow).await;
     }
@@ -119,8 +121,11 @@ async fn drop_and_restore(node: &Cluster, rng: &mut SmallRng) {
     loop {
         refresh(node).await;
         let catalog = node.catalog();
-        let mut dropped = catalog.dropped.values();
-        let Some(table) = dropped.find(|dropped| dropped.kind == DroppedKind::Table) else {
+        let Some(table) = catalog
+            .dropped
+            .values()
+            .find(|dropped| dropped.kind == DroppedKind::Table)
+        else {
             return;
         };
         if node.catalog_service().undrop(table.id, None).await.is_err() {

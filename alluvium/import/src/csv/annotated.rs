@@ -145,8 +145,12 @@ impl Annotations {
 
         let is_query_result = names.starts_with(&["", "result", "table"]);
         let has_field_column = names.contains(&"_field");
-        let time_name = context.options.mapping.time_key.as_deref();
-        let time_name = time_name.or(names.contains(&"_time").then_some("_time"));
+        let time_name = context
+            .options
+            .mapping
+            .time_key
+            .as_deref()
+            .or(names.contains(&"_time").then_some("_time"));
 
         let mut columns: Vec<Column> = Vec::new();
         for (index, [datatype, name, default]) in cells.chain(self.constants.clone()).enumerate() {

@@ -186,8 +186,10 @@ impl Fields {
         };
 
         decimal.ok_or_else(|| {
-            let examples = [survey.with_point.as_deref(), survey.with_comma.as_deref()];
-            let examples = examples.into_iter().chain([survey.ambiguous()]).flatten();
+            let examples = [survey.with_point.as_deref(), survey.with_comma.as_deref()]
+                .into_iter()
+                .chain([survey.ambiguous()])
+                .flatten();
             Error::refused(format!(
                 "ambiguous number '{}' in column '{name}': specify its decimal separator with \
                  --decimal point or --decimal comma",

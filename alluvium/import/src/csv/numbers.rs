@@ -80,8 +80,10 @@ impl<'a> Number<'a> {
             return false;
         }
 
-        let mut bytes = self.digits.bytes();
-        let point = bytes.position(|byte| char::from(byte) == decimal.separator());
+        let point = self
+            .digits
+            .bytes()
+            .position(|byte| char::from(byte) == decimal.separator());
         let (whole, fraction) = self.digits.split_at(point.unwrap_or(self.digits.len()));
         let whole = whole.trim_start_matches('0');
         let fraction = fraction.get(1..).unwrap_or_default().trim_end_matches('0');

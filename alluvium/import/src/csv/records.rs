@@ -97,9 +97,10 @@ pub(super) fn trimmed<'a>(row: &'a [Cell<'_>], index: usize) -> &'a str {
 fn split_cells<'a>(mut rest: &'a str, delimiter: u8, tags: &[usize], cells: &mut Vec<Cell<'a>>) {
     for column in 0_usize.. {
         let quoted_length = quoted_length(rest.as_bytes());
-        let mut unquoted = rest.as_bytes()[quoted_length..].iter();
-        let end = unquoted.position(|byte| *byte == delimiter);
-        let end = end.map_or(rest.len(), |end| quoted_length + end);
+        let end = rest.as_bytes()[quoted_length..]
+            .iter()
+            .position(|byte| *byte == delimiter)
+            .map_or(rest.len(), |end| quoted_length + end);
 
         let mut cell = &rest[..end];
         if tags.contains(&column) {
@@ -142,8 +143,12 @@ mod tests {
     fn records(text: &str) -> Vec<String> {
         let records = Records::split(text, 1, b',');
         let described = records.iter().map(|record| {
-            let cells = record.cells.unwrap_or_default().iter();
-            let cells: Vec<&str> = cells.map(|c| c.as_deref().unwrap_or("NULL")).collect();
+            let cells: Vec<&str> = record
+                .cells
+                .unwrap_or_default()
+                .iter()
+                .map(|c| c.as_deref().unwrap_or("NULL"))
+                .collect();
             format!("{}: {}", record.position, cells.join("|"))
         });
         described.collect()

@@ -74,8 +74,10 @@ impl Survey {
 
     /// Returns a number whose value depends on the decimal separator.
     pub(super) fn ambiguous(&self) -> Option<&str> {
-        let number = self.ambiguous_comma.as_ref();
-        number.or(self.ambiguous_point.as_ref()).map(String::as_str)
+        self.ambiguous_comma
+            .as_ref()
+            .or(self.ambiguous_point.as_ref())
+            .map(String::as_str)
     }
 
     #[inline]

@@ -178,8 +178,9 @@ impl Sample<'_> {
     }
 
     fn cells(&self, column: usize) -> impl Iterator<Item = &str> {
-        let rows = self.rows.iter();
-        rows.filter_map(move |row| row[column].as_deref())
+        self.rows
+            .iter()
+            .filter_map(move |row| row[column].as_deref())
     }
 
     fn has_only_numbers(&self, column: usize) -> bool {
@@ -207,8 +208,9 @@ impl Sample<'_> {
             before_every_last = 1;
         }
         let before_any_last = last_values.max().unwrap_or(0);
-        let doubtful = candidates[before_every_last..before_any_last].iter();
-        let texts = doubtful.take_while(|column| self.contents[**column] == Content::Text);
+        let texts = candidates[before_every_last..before_any_last]
+            .iter()
+            .take_while(|column| self.contents[**column] == Content::Text);
         tags.truncate(before_every_last + texts.count());
 
         let can_be_tag = |column: &&usize| {
@@ -295,8 +297,10 @@ impl Sample<'_> {
     }
 
     fn count_distinct(&self, columns: &[usize]) -> usize {
-        let rows = self.rows.iter();
-        let keys = rows.map(|row| columns.iter().map(|c| &row[*c]).collect::<Vec<_>>());
+        let keys = self
+            .rows
+            .iter()
+            .map(|row| columns.iter().map(|c| &row[*c]).collect::<Vec<_>>());
         keys.collect::<HashSet<_>>().len()
     }
 }

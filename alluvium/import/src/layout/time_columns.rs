@@ -83,11 +83,11 @@ impl<'a> TimeColumns<'a> {
         let column = match named.filter(is_usable) {
             Some(column) => column,
             None if options.allows_arrival_time => return Ok(Vec::new()),
-            None => {
-                let found = self.find_by_values();
-                let found = found.filter(|found| named.is_none() || !self.is_label(*found));
-                found.or(named).ok_or_else(|| self.missing_time())?
-            }
+            None => self
+                .find_by_values()
+                .filter(|found| named.is_none() || !self.is_label(*found))
+                .or(named)
+                .ok_or_else(|| self.missing_time())?,
         };
         if !self.is_date(column) {
             return Ok(vec![column]);
@@ -109,12 +109,12 @@ impl<'a> TimeColumns<'a> {
     fn requested(&self, name: &str, context: &ReadContext) -> Result<Vec<usize>> {
         let columns = match self.sample.column(name) {
             Ok(column) => vec![column],
-            Err(_) => {
-                let parts = context.options.mapping.time_keys();
-                parts
-                    .map(|part| self.sample.column(part))
-                    .collect::<Result<_>>()?
-            }
+            Err(_) => context
+                .options
+                .mapping
+                .time_keys()
+                .map(|part| self.sample.column(part))
+                .collect::<Result<_>>()?,
         };
 
         match columns[..] {
@@ -178,8 +178,8 @@ impl<'a> TimeColumns<'a> {
     /// Returns the column that may hold the time of day, or the hour, of the column `date`.
     fn time_of_day(&self, date: usize) -> Option<usize> {
         let is_clock = |column: usize| self.kinds[column] == Some(TimeKind::Clock);
-        let others = (date + 1..self.kinds.len()).chain(0..date);
-        let others: Vec<usize> = others
+        let others: Vec<usize> = (date + 1..self.kinds.len())
+            .chain(0..date)
             .filter(|column| is_clock(*column) || self.kinds[*column].is_none())
             .collect();
 
@@ -217,8 +217,10 @@ impl<'a> TimeColumns<'a> {
 
     fn varies_within_a_day(&self, date: usize, column: usize) -> bool {
         let mut by_date = HashMap::new();
-        let mut rows = self.sample.rows.iter();
-        rows.any(|row| *by_date.entry(&row[date]).or_insert(&row[column]) != &row[column])
+        self.sample
+            .rows
+            .iter()
+            .any(|row| *by_date.entry(&row[date]).or_insert(&row[column]) != &row[column])
     }
 
     fn distinct_values(&self, column: usize) -> usize {
@@ -243,8 +245,11 @@ impl<'a> TimeColumns<'a> {
         let minute = names
             .get(clock + 1)
             .filter(|name| has_word(name, "minute min mm"));
-        let parts = [&names[date], &names[clock]].into_iter().chain(minute);
-        let parts: Vec<&str> = parts.map(String::as_str).collect();
+        let parts: Vec<&str> = [&names[date], &names[clock]]
+            .into_iter()
+            .chain(minute)
+            .map(String::as_str)
+            .collect();
         let date = parts[0];
         let clock = parts[1];
         Error::refused(format!(

@@ -108,8 +108,8 @@ impl<'a> Source<'a> {
     fn open_row_group(&self, index: usize) -> Result<ParquetRecordBatchReader> {
         let file = self.file.try_clone()?;
         let builder =
-            ParquetRecordBatchReaderBuilder::new_with_metadata(file, self.metadata.clone());
-        let builder = builder.with_row_groups(vec![index]);
+            ParquetRecordBatchReaderBuilder::new_with_metadata(file, self.metadata.clone())
+                .with_row_groups(vec![index]);
         Ok(builder.with_batch_size(self.batch_rows).build()?)
     }
 

@@ -207,8 +207,12 @@ impl<'a> ClockText<'a> {
 
     /// Returns whether the text is like `12:00-12:15`, with an end that is at most an hour later.
     pub(super) fn is_short_interval(&self) -> bool {
-        let end = self.rest.strip_prefix('-').and_then(ClockText::split);
-        let Some(end) = end.filter(|_| self.seconds.is_none()) else {
+        let Some(end) = self
+            .rest
+            .strip_prefix('-')
+            .and_then(ClockText::split)
+            .filter(|_| self.seconds.is_none())
+        else {
             return false;
         };
 

@@ -130,8 +130,11 @@ pub(crate) struct Times<'a> {
 
 impl<'a> Times<'a> {
     pub(crate) fn new(options: &'a ReadOptions) -> Times<'a> {
-        let precision = options.precision.as_deref().and_then(Precision::from_name);
-        let precision = precision.unwrap_or(Precision::Auto);
+        let precision = options
+            .precision
+            .as_deref()
+            .and_then(Precision::from_name)
+            .unwrap_or(Precision::Auto);
         Times {
             parser: TimeParser::new(&options.mapping, precision, options.now),
             has_precision: options.precision.is_some(),
@@ -280,8 +283,9 @@ impl<'a> Times<'a> {
     #[inline]
     pub(crate) fn resolve(&mut self, position: u64, text: &str, series: u64) -> Result<Timestamp> {
         let text = text.trim();
-        let time = self.parse(text, self.parser);
-        let time = time.map_err(|failure| failure.into_error(position, text))?;
+        let time = self
+            .parse(text, self.parser)
+            .map_err(|failure| failure.into_error(position, text))?;
 
         if self.is_local.is_none() {
             let zones = ["+01:00", "+02:00"].map(|name| name.parse::<TimeZone>().ok());
@@ -395,8 +399,9 @@ impl<'a> Times<'a> {
             zone: None,
             ..self.parser
         };
-        let compact = compact_digits(text).and_then(|d| parser.parse(&compact_to_iso(d)).ok());
-        let compact = compact.map(ParsedTime::earliest);
+        let compact = compact_digits(text)
+            .and_then(|d| parser.parse(&compact_to_iso(d)).ok())
+            .map(ParsedTime::earliest);
         let unix = parse_unix(text, parser).ok().map(ParsedTime::earliest);
 
         let is_plausible = |time: Option<Timestamp>| time.is_some_and(|t| parser.is_plausible(t));
@@ -432,8 +437,11 @@ impl<'a> Times<'a> {
             return parser.parse(text).map_err(Failure::Invalid);
         };
         let dates = self.dates(&written);
-        let any_date = dates.into_iter().flatten().next();
-        let any_date = any_date.ok_or(Failure::Invalid(TimeError::Unrecognized))?;
+        let any_date = dates
+            .into_iter()
+            .flatten()
+            .next()
+            .ok_or(Failure::Invalid(TimeError::Unrecognized))?;
         let date = if written.has_own_order() {
             any_date
         } else {
@@ -611,6 +619,7 @@ fn pattern(text: &str, order: Order) -> String {
     }
     pattern.push_str(rest);
 
-    let half_days = ["AM", "PM", "am", "pm"].into_iter();
-    half_days.fold(pattern, |pattern, word| pattern.replace(word, "%p"))
+    ["AM", "PM", "am", "pm"]
+        .into_iter()
+        .fold(pattern, |pattern, word| pattern.replace(word, "%p"))
 }

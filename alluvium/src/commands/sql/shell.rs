@@ -321,8 +321,9 @@ impl Shell<'_> {
             loop {
                 // Move the cursor home and clear the screen, so that the table is redrawn in place.
                 out.write_all(b"\x1b[H\x1b[2J")?;
-                let summary = execute_and_print(&self.client, sql, self.display, &mut out).await?;
-                let summary = summary.with_total_shards(self.total_shards);
+                let summary = execute_and_print(&self.client, sql, self.display, &mut out)
+                    .await?
+                    .with_total_shards(self.total_shards);
                 writeln!(
                     std::io::stderr(),
                     "{summary} · every {} s, Ctrl-C to stop",

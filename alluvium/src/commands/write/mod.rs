@@ -183,8 +183,11 @@ fn print_schemas(databases: &[&DatabaseSchema]) -> std::io::Result<()> {
     let mut rows = Vec::new();
     for database in databases {
         for table in database.tables.values() {
-            let columns = table.tags().into_iter().chain(table.fields());
-            let columns = columns.map(|column| (&*column.name, column.kind.name()));
+            let columns = table
+                .tags()
+                .into_iter()
+                .chain(table.fields())
+                .map(|column| (&*column.name, column.kind.name()));
             let time = (!table.is_attribute_table).then_some((TIME_COLUMN, "timestamp"));
             for (name, kind) in time.into_iter().chain(columns) {
                 let row = [&*database.name, &*table.name, name, kind];

@@ -181,8 +181,10 @@ fn describe(summary: &Summary) -> Vec<String> {
     }
 
     if !summary.fields.is_empty() {
-        let fields = summary.fields.iter();
-        let fields = fields.map(|(name, kind)| format!("{name} ({})", kind.name()));
+        let fields = summary
+            .fields
+            .iter()
+            .map(|(name, kind)| format!("{name} ({})", kind.name()));
         lines.push(format!("tags: {}", format_list(summary.tags.clone())));
         lines.push(format!("fields: {}", format_list(fields.collect())));
     }

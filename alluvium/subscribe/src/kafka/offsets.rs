@@ -175,8 +175,9 @@ impl<'a> OffsetTable<'a> {
 async fn cluster_hash(destination: &Destination) -> anyhow::Result<String> {
     let ping = || destination.client.send(Method::GET, "/ping", &[], &[], "");
     let response = destination.retry("ping", ping).await?;
-    let hash = response.headers().get("alluvium-cluster-hash");
-    let hash =
-        hash.context("unexpected response to /ping: check that --url is an alluvium node")?;
+    let hash = response
+        .headers()
+        .get("alluvium-cluster-hash")
+        .context("unexpected response to /ping: check that --url is an alluvium node")?;
     Ok(hash.to_str()?.to_owned())
 }

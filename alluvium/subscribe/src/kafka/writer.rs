@@ -198,11 +198,14 @@ fn count_by_partition(rejected: &RejectedLines, parts: &[(i32, Bytes)]) -> Optio
         return Some(vec![(*partition, rejected.count())]);
     }
 
-    let counts = rejected.listed.iter().filter_map(|line| {
-        let (_, origin) = line.error_message.rsplit_once("(partition ")?;
-        Some((origin.split_once(',')?.0.parse().ok()?, 1))
-    });
-    let counts: Vec<(i32, u64)> = counts.collect();
+    let counts: Vec<(i32, u64)> = rejected
+        .listed
+        .iter()
+        .filter_map(|line| {
+            let (_, origin) = line.error_message.rsplit_once("(partition ")?;
+            Some((origin.split_once(',')?.0.parse().ok()?, 1))
+        })
+        .collect();
     (counts.len() as u64 == rejected.count()).then_some(counts)
 }
 

@@ -170,8 +170,11 @@ async fn receive_messages<'a>(
                 reporter.report(&format!("reconnected to {}", source.url));
             }
             Packet::ConnAck(_) => {
-                let filters = source.templates.iter().map(TopicTemplate::filter);
-                let filters = filters.map(|filter| SubscribeFilter::new(filter, QoS::AtLeastOnce));
+                let filters = source
+                    .templates
+                    .iter()
+                    .map(TopicTemplate::filter)
+                    .map(|filter| SubscribeFilter::new(filter, QoS::AtLeastOnce));
                 client.subscribe_many(filters).await?;
             }
             Packet::SubAck(ack) => {

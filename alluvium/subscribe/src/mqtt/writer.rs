@@ -43,8 +43,10 @@ impl<'a> Writer<'a> {
     }
 
     async fn write_topic(&self, topic: &str, payloads: Vec<Bytes>) -> Result<(), Error> {
-        let mut templates = self.templates.iter();
-        let Some((template, tags)) = templates.find_map(|t| Some((t, t.extract_tags(topic)?)))
+        let Some((template, tags)) = self
+            .templates
+            .iter()
+            .find_map(|t| Some((t, t.extract_tags(topic)?)))
         else {
             // The session may still hold the subscriptions of an earlier run.
             let count = payloads.len();

@@ -99,8 +99,11 @@ impl LiveService {
         let mut current_at = Instant::now();
         while current_at.elapsed() < self.context.timeouts.scale(MAX_STALENESS) {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let replica = self.replicas.running_replica(shard);
-            let Some(replica) = replica.filter(|replica| tap.is_on(replica.feed())) else {
+            let Some(replica) = self
+                .replicas
+                .running_replica(shard)
+                .filter(|replica| tap.is_on(replica.feed()))
+            else {
                 return;
             };
 

@@ -66,8 +66,11 @@ impl BatchMessage<'_> {
 
     /// Sums the lengths of the views in the buffer with this index, if there is one.
     fn sum_lengths(&self, index: usize) -> u64 {
-        let buffers = self.header.buffers();
-        let Some(buffers) = buffers.filter(|buffers| index < buffers.len()) else {
+        let Some(buffers) = self
+            .header
+            .buffers()
+            .filter(|buffers| index < buffers.len())
+        else {
             return 0;
         };
         let buffer = buffers.get(index);

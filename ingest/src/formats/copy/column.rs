@@ -118,8 +118,9 @@ impl ColumnBuilder {
         match self {
             ColumnBuilder::Time(values) => {
                 let micros = bytes.try_into().map_err(|_| invalid("timestamptz"))?;
-                let time = i64::from_be_bytes(micros).checked_add(EPOCH_MICROS);
-                let time = time.and_then(|micros| micros.checked_mul(1_000));
+                let time = i64::from_be_bytes(micros)
+                    .checked_add(EPOCH_MICROS)
+                    .and_then(|micros| micros.checked_mul(1_000));
                 values.append_value(time.ok_or_else(|| TimeError::OutOfRange.to_string())?);
             }
             ColumnBuilder::Float(_) if is_float4(bytes) == Some(false) => {

@@ -158,8 +158,10 @@ impl CopyDecoder {
         buffer.drain(..decoded_bytes);
         self.buffer = buffer;
 
-        let columns = self.columns.iter_mut();
-        let arrays = columns.map(|column| (&column.name, column.values.finish(), true));
+        let arrays = self
+            .columns
+            .iter_mut()
+            .map(|column| (&column.name, column.values.finish(), true));
         let batch = RecordBatch::try_from_iter_with_nullable(arrays);
         Ok(DecodedRows {
             batch: batch.expect("every column has a value in each row"),

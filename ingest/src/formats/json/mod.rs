@@ -63,8 +63,10 @@ impl JsonDecoder {
     /// Returns the value of the constant tag `name`.
     #[inline]
     fn constant(&self, name: &str) -> Option<&str> {
-        let mut tags = self.constant_tags.iter();
-        let (_, value) = tags.find(|(tag, value)| tag == name && !value.is_empty())?;
+        let (_, value) = self
+            .constant_tags
+            .iter()
+            .find(|(tag, value)| tag == name && !value.is_empty())?;
         Some(value)
     }
 

@@ -111,8 +111,10 @@ impl Parser {
             .map_err(|f| {
                 LineError::parse(format!("{} at column {}", f.reason, column + f.offset + 1))
             })?;
-        let series_text = line.as_bytes().get(..=series_len);
-        let series_text = series_text.filter(|_| !syntax.has_questdb_escapes);
+        let series_text = line
+            .as_bytes()
+            .get(..=series_len)
+            .filter(|_| !syntax.has_questdb_escapes);
         self.append_record(line, series_text, line_number, options)
     }
 

@@ -65,9 +65,11 @@ impl TopicTemplate {
 
     /// Returns the MQTT topic filter that selects the matching topics.
     pub fn filter(&self) -> String {
-        let levels = self.pattern.split('/');
-        let levels = levels.map(|level| tag_name(level).map_or(level, |_| "+"));
-        levels.collect::<Vec<_>>().join("/")
+        self.pattern
+            .split('/')
+            .map(|level| tag_name(level).map_or(level, |_| "+"))
+            .collect::<Vec<_>>()
+            .join("/")
     }
 }
 
@@ -173,9 +175,13 @@ impl FromStr for TemplateList {
             }
         }
 
-        let templates = templates.iter().map(|text| text.trim());
-        let templates = templates.filter(|text| !text.is_empty()).map(str::parse);
-        templates.collect::<Result<_, _>>().map(TemplateList)
+        templates
+            .iter()
+            .map(|text| text.trim())
+            .filter(|text| !text.is_empty())
+            .map(str::parse)
+            .collect::<Result<_, _>>()
+            .map(TemplateList)
     }
 }
 

@@ -215,8 +215,10 @@ impl ContinuousQuery {
 
     /// Returns whether this query may read what `other`, of the same database, writes.
     pub fn may_read_from(&self, other: &ContinuousQuery) -> bool {
-        let target = other.target.as_ref();
-        target.is_some_and(|target| self.sources.iter().any(|source| source.may_overlap(target)))
+        other
+            .target
+            .as_ref()
+            .is_some_and(|target| self.sources.iter().any(|source| source.may_overlap(target)))
     }
 
     /// Returns the latest scheduled time that is not after `time`.

@@ -184,11 +184,16 @@ fn matching_tables<'a>(
     let matcher = &measurement.name;
     let stored = &policy.tables;
     if matcher.is_list() {
-        let names = matcher.listed.iter();
-        names.filter_map(|name| stored.get(name.as_str())).collect()
+        matcher
+            .listed
+            .iter()
+            .filter_map(|name| stored.get(name.as_str()))
+            .collect()
     } else {
-        let tables = stored.values();
-        tables.filter(|t| matcher.matches(&t.name)).collect()
+        stored
+            .values()
+            .filter(|t| matcher.matches(&t.name))
+            .collect()
     }
 }
 

@@ -247,8 +247,11 @@ fn to_input(plan: &Plan, shape: &Shape, series: Series) -> Series {
         rows.retain(|row| condition.evaluate(&row.values, &[]) == Value::Boolean(true));
     }
 
-    let tags = plan.shape.tags.iter();
-    let tags = tags.map(|name| tag_value(name).unwrap_or_else(|| Arc::from("")));
+    let tags = plan
+        .shape
+        .tags
+        .iter()
+        .map(|name| tag_value(name).unwrap_or_else(|| Arc::from("")));
     let key = SeriesKey {
         measurement: key.measurement.clone(),
         tags: tags.collect(),

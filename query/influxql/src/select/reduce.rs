@@ -130,8 +130,10 @@ impl Reducer {
 
         let first_bucket = bucket_of(plan, start);
         let grid = plan.timeline.grid;
-        let boundary = grid.and_then(|grid| grid.next_bucket(first_bucket));
-        let Some(boundary) = boundary.filter(|boundary| *boundary < end) else {
+        let Some(boundary) = grid
+            .and_then(|grid| grid.next_bucket(first_bucket))
+            .filter(|boundary| *boundary < end)
+        else {
             self.add_area(first_bucket, area(start, end));
             return;
         };

@@ -56,8 +56,12 @@ pub(crate) fn table_query(
         return Ok(None);
     }
 
-    let tags = plan.shape.tags.iter();
-    let tags: Vec<Option<String>> = tags.map(|tag| column(table, tag, Kind::Tag)).collect();
+    let tags: Vec<Option<String>> = plan
+        .shape
+        .tags
+        .iter()
+        .map(|tag| column(table, tag, Kind::Tag))
+        .collect();
     let has_tag = tags.iter().map(Option::is_some).collect();
     let mut keys: Vec<String> = tags.into_iter().flatten().collect();
     let tag_count = keys.len();
@@ -94,13 +98,14 @@ pub(crate) fn table_query(
     };
 
     // The aliases are unique, whereas the expressions may repeat.
-    let columns = keys.iter().map(String::as_str);
-    let columns = columns.chain(
-        values
-            .iter()
-            .map(|value| value.as_deref().unwrap_or("NULL")),
-    );
-    let columns: Vec<String> = columns
+    let columns: Vec<String> = keys
+        .iter()
+        .map(String::as_str)
+        .chain(
+            values
+                .iter()
+                .map(|value| value.as_deref().unwrap_or("NULL")),
+        )
         .enumerate()
         .map(|(index, sql)| format!("{sql} AS \"#{index}\""))
         .collect();

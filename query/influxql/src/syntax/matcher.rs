@@ -120,8 +120,10 @@ fn from_go_syntax(text: &str) -> String {
             }
             None if c == '[' && !is_in_class => {
                 // A closing bracket at the start of a class is one of its characters.
-                let start = ["^]", "]"].into_iter().find(|s| rest.starts_with(s));
-                let start = start.unwrap_or_default();
+                let start = ["^]", "]"]
+                    .into_iter()
+                    .find(|s| rest.starts_with(s))
+                    .unwrap_or_default();
                 output.extend(["[", start]);
                 chars = rest[start.len()..].chars();
                 is_in_class = true;

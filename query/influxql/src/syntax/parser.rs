@@ -140,8 +140,9 @@ impl<'a> Parser<'a> {
     /// Fails if a name or a string in the rest of the statement has an unknown escape. Only queries
     /// may read `'web\1'` as `web1`.
     pub(super) fn check_escapes(&self) -> Result<(), String> {
-        let rest = self.lexemes[self.position..].iter();
-        let mut statement = rest.take_while(|lexeme| !matches!(lexeme.token, Token::Symbol(";")));
+        let mut statement = self.lexemes[self.position..]
+            .iter()
+            .take_while(|lexeme| !matches!(lexeme.token, Token::Symbol(";")));
         statement.try_for_each(|lexeme| check_escapes(lexeme.text))
     }
 

@@ -119,11 +119,12 @@ impl Parser<'_> {
 
     /// Parses the rest of `tz('Zone/Name')`.
     fn zone(&mut self) -> Result<String, String> {
-        let zone = self.take(|token| match token {
-            Token::Literal(value) => value.as_str().map(str::to_owned),
-            _ => None,
-        });
-        let zone = zone.ok_or_else(|| self.unexpected("string"))?;
+        let zone = self
+            .take(|token| match token {
+                Token::Literal(value) => value.as_str().map(str::to_owned),
+                _ => None,
+            })
+            .ok_or_else(|| self.unexpected("string"))?;
         self.expect(")")?;
         Ok(zone)
     }

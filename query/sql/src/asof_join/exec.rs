@@ -66,8 +66,10 @@ impl AsOfJoinExec {
             let input = right.execute(0, context)?;
             RightIndex::build(input, condition, memory).await
         };
-        let index = index.map(|index: Result<RightIndex>| index.map(Arc::new).map_err(Arc::new));
-        index.boxed().shared()
+        index
+            .map(|index: Result<RightIndex>| index.map(Arc::new).map_err(Arc::new))
+            .boxed()
+            .shared()
     }
 }
 
@@ -137,8 +139,10 @@ impl ExecutionPlan for AsOfJoinExec {
         partition: usize,
         context: Arc<TaskContext>,
     ) -> Result<SendableRecordBatchStream> {
-        let index = self.index.get_or_init(|| self.build_index(context.clone()));
-        let index = index.clone();
+        let index = self
+            .index
+            .get_or_init(|| self.build_index(context.clone()))
+            .clone();
         let schema = self.schema();
         let left = self.left.execute(partition, context)?;
         let batches = stream::once(async move {

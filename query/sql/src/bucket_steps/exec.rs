@@ -158,8 +158,11 @@ impl SeriesBuffer {
             return Ok(output);
         }
 
-        let last_series = self.division.series_ranges(batch)?.pop();
-        let last_series = last_series.unwrap_or_default();
+        let last_series = self
+            .division
+            .series_ranges(batch)?
+            .pop()
+            .unwrap_or_default();
         if last_series.start > 0 {
             self.append(batch.slice(0, last_series.start))?;
             output = self.flush()?;

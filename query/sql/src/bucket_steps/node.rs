@@ -101,18 +101,28 @@ impl UserDefinedLogicalNodeCore for BucketSteps {
 
     /// Lets only conditions that select whole series pass.
     fn prevent_predicate_push_down_columns(&self) -> HashSet<String> {
-        let columns = self.schema.columns().into_iter();
-        columns
+        self.schema
+            .columns()
+            .into_iter()
             .filter(|column| !self.grouping.series.contains(column))
             .map(|column| column.name)
             .collect()
     }
 
     fn fmt_for_explain(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let series = self.grouping.series.iter().map(Column::flat_name);
-        let series = series.collect::<Vec<_>>().join(", ");
-        let buckets = self.grouping.buckets.iter();
-        let buckets: Vec<String> = buckets.map(|key| key.column.flat_name()).collect();
+        let series = self
+            .grouping
+            .series
+            .iter()
+            .map(Column::flat_name)
+            .collect::<Vec<_>>()
+            .join(", ");
+        let buckets: Vec<String> = self
+            .grouping
+            .buckets
+            .iter()
+            .map(|key| key.column.flat_name())
+            .collect();
         let buckets = buckets.join(", ");
         write!(f, "BucketSteps: series=[{series}], buckets=[{buckets}]")
     }

@@ -110,8 +110,14 @@ fn as_statistic(expr: &Expr) -> Result<Option<(&AggregateFunction, Statistic)>> 
     match expr {
         Expr::Alias(alias) => as_statistic(&alias.expr),
         Expr::AggregateFunction(call) if !call.params.distinct => {
-            let options = call.params.args.iter().skip(2).map(Expr::as_literal);
-            let Some(options) = options.collect::<Option<Vec<&ScalarValue>>>() else {
+            let Some(options) = call
+                .params
+                .args
+                .iter()
+                .skip(2)
+                .map(Expr::as_literal)
+                .collect::<Option<Vec<&ScalarValue>>>()
+            else {
                 return Ok(None);
             };
             let statistic = Statistic::parse(call.func.name(), &options)?;

@@ -89,11 +89,14 @@ pub(crate) fn invoke_in_chunks(
         return invoke_chunks(function, args, &[]);
     }
 
-    let sorted = args.args.iter().map(|arg| match arg {
-        ColumnarValue::Array(values) => Ok(ColumnarValue::Array(take(values, &order, None)?)),
-        constant => Ok(constant.clone()),
-    });
-    let sorted = sorted.collect::<Result<Vec<ColumnarValue>>>()?;
+    let sorted = args
+        .args
+        .iter()
+        .map(|arg| match arg {
+            ColumnarValue::Array(values) => Ok(ColumnarValue::Array(take(values, &order, None)?)),
+            constant => Ok(constant.clone()),
+        })
+        .collect::<Result<Vec<ColumnarValue>>>()?;
     let results = invoke_chunks(
         function,
         ScalarFunctionArgs {
@@ -196,8 +199,9 @@ fn invoke_checked(function: &ScalarUDF, args: ScalarFunctionArgs) -> Result<Colu
 
     let mut previous = None;
     for (row, pattern) in columns[0].as_string_view().iter().enumerate() {
-        let flags = flags.filter(|flags| flags.is_valid(row));
-        let flags = flags.map_or("", |flags| flags.value(row));
+        let flags = flags
+            .filter(|flags| flags.is_valid(row))
+            .map_or("", |flags| flags.value(row));
         if let Some(pattern) = pattern
             && previous.replace((pattern, flags)) != Some((pattern, flags))
         {

@@ -86,8 +86,10 @@ impl UserDefinedLogicalNodeCore for GapFill {
     }
 
     fn fmt_for_explain(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let columns = self.spec.columns.iter();
-        let columns: Vec<String> = columns
+        let columns: Vec<String> = self
+            .spec
+            .columns
+            .iter()
             .map(|(column, fill)| format!("{column}: {fill:?}"))
             .collect();
         write!(f, "GapFill: {}", columns.join(", "))

@@ -140,8 +140,9 @@ pub fn tokenize(sql: &str, max_bytes: usize) -> Result<Vec<TokenWithSpan>> {
             " (setting query_max_sql_bytes)",
         ));
     }
-    let tokens = Tokenizer::new(&AlluviumDialect::default(), sql).tokenize_with_location();
-    let mut tokens = tokens.map_err(|e| Error::sql_at(e.message, e.location))?;
+    let mut tokens = Tokenizer::new(&AlluviumDialect::default(), sql)
+        .tokenize_with_location()
+        .map_err(|e| Error::sql_at(e.message, e.location))?;
     tokens.retain(|t| !matches!(t.token, Token::Whitespace(_)));
     check(&tokens)?;
     Ok(tokens)

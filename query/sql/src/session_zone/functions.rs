@@ -138,8 +138,10 @@ impl ScalarUDFImpl for ConversionUdf {
             .iter()
             .all(|arg| matches!(arg, ColumnarValue::Scalar(_)));
         let rows = if is_constant { 1 } else { args.number_rows };
-        let values = args.args[1..].iter().map(|values| values.to_array(rows));
-        let values = values.collect::<Result<Vec<ArrayRef>>>()?;
+        let values = args.args[1..]
+            .iter()
+            .map(|values| values.to_array(rows))
+            .collect::<Result<Vec<ArrayRef>>>()?;
 
         let result = evaluate(self.conversion, &mut zones, &values)?;
         Ok(if is_constant {

@@ -97,8 +97,10 @@ impl PhysicalOptimizerRule for ResetProperties {
             let Some(null_padded) = null_padded_sides(&operator) else {
                 return Ok(Transformed::no(operator));
             };
-            let inputs = operator.children().into_iter().zip(null_padded);
-            let inputs: Vec<_> = inputs
+            let inputs: Vec<_> = operator
+                .children()
+                .into_iter()
+                .zip(null_padded)
                 .map(|(input, null_padded)| {
                     (input.clone(), join_input_needs_reset(input, null_padded))
                 })

@@ -104,12 +104,14 @@ impl RelationPlanner for TableFunctionPlanner {
 
 /// Returns a name that differs between calls with different arguments.
 fn scan_name(function: &str, arguments: &[Expr]) -> TableReference {
-    let arguments = arguments.iter().map(|argument| match argument {
-        // Without quotes, the table `"d.t"` would equal the table `t` of the database `d`.
-        Expr::Column(column) => column.quoted_flat_name(),
-        other => other.to_string(),
-    });
-    let arguments: Vec<String> = arguments.collect();
+    let arguments: Vec<String> = arguments
+        .iter()
+        .map(|argument| match argument {
+            // Without quotes, the table `"d.t"` would equal the table `t` of the database `d`.
+            Expr::Column(column) => column.quoted_flat_name(),
+            other => other.to_string(),
+        })
+        .collect();
     TableReference::bare(format!("{function}({})", arguments.join(", ")))
 }
 

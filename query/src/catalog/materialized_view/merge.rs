@@ -101,8 +101,11 @@ impl<'a> StateMerge<'a> {
     /// Groups `states`, the rows of the state table, by `keys`. The keys are the first columns of
     /// the result.
     pub(super) fn group_by(self, states: LogicalPlan, keys: Vec<Expr>) -> Result<LogicalPlan> {
-        let calls = self.calls.into_iter().enumerate();
-        let calls = calls.map(|(index, call)| call.alias(call_name(index)));
+        let calls = self
+            .calls
+            .into_iter()
+            .enumerate()
+            .map(|(index, call)| call.alias(call_name(index)));
         LogicalPlanBuilder::from(states)
             .aggregate(keys, calls)?
             .build()
@@ -157,11 +160,14 @@ impl<'a> StateMerge<'a> {
     /// Adds an aggregate call, unless it exists, and returns the column with its result.
     fn add_call(&mut self, function: &str, arguments: Vec<Expr>) -> Result<Expr> {
         let call = aggregate_call(function, arguments)?;
-        let index = self.calls.iter().position(|other| *other == call);
-        let index = index.unwrap_or_else(|| {
-            self.calls.push(call);
-            self.calls.len() - 1
-        });
+        let index = self
+            .calls
+            .iter()
+            .position(|other| *other == call)
+            .unwrap_or_else(|| {
+                self.calls.push(call);
+                self.calls.len() - 1
+            });
         Ok(column(&call_name(index)))
     }
 

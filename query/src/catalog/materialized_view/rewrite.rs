@@ -95,8 +95,11 @@ impl<'a> AggregateQuery<'a> {
             return None;
         }
 
-        let calls = aggregate.aggr_expr.iter();
-        let calls: Option<Vec<_>> = calls.map(|call| as_aggregate(call, &table)).collect();
+        let calls: Option<Vec<_>> = aggregate
+            .aggr_expr
+            .iter()
+            .map(|call| as_aggregate(call, &table))
+            .collect();
 
         let mut first = i64::MIN;
         let mut last = i64::MAX;
@@ -171,8 +174,11 @@ impl<'a> AggregateQuery<'a> {
     fn answer_from(&self, view: &MaterializedView) -> Result<LogicalPlan> {
         let state_table = view.state_table(&self.table);
         let mut merge = StateMerge::new(view, &state_table);
-        let results = self.calls.iter().map(|call| merge.result(*call));
-        let results = results.collect::<Result<Vec<Expr>>>()?;
+        let results = self
+            .calls
+            .iter()
+            .map(|call| merge.result(*call))
+            .collect::<Result<Vec<Expr>>>()?;
 
         let states = self.scan_states(&self.aggregate.input, &state_table)?;
         let keys = &self.aggregate.group_expr;
@@ -220,8 +226,10 @@ impl<'a> AggregateQuery<'a> {
         states: LogicalPlanBuilder,
         filters: &[Expr],
     ) -> Result<LogicalPlanBuilder> {
-        let terms = filters.iter().flat_map(split_conjunction);
-        let terms = terms.filter(|term| exact_time_range(term, &self.table).is_none());
+        let terms = filters
+            .iter()
+            .flat_map(split_conjunction)
+            .filter(|term| exact_time_range(term, &self.table).is_none());
         match conjunction(terms.cloned()) {
             Some(predicate) => states.filter(predicate),
             None => Ok(states),

@@ -160,8 +160,12 @@ impl CommandContext<'_> {
                 .executor
                 .run(request, &Handle::current())
                 .await?;
-            let fields = described.schema().fields().iter();
-            let names = fields.map(|field| field.name().clone()).collect();
+            let names = described
+                .schema()
+                .fields()
+                .iter()
+                .map(|field| field.name().clone())
+                .collect();
             described.collect().await?;
             Ok(names)
         })

@@ -36,8 +36,13 @@ impl Update {
             .iter()
             .map(|value| format!("({value})"))
             .collect();
-        let name = self.table.database.iter().chain([&self.table.table]);
-        let name: Vec<String> = name.map(|part| quote_identifier(part)).collect();
+        let name: Vec<String> = self
+            .table
+            .database
+            .iter()
+            .chain([&self.table.table])
+            .map(|part| quote_identifier(part))
+            .collect();
         let alias = self.alias.as_deref().map(quote_identifier);
         let start = format!(
             "SELECT{}FROM {} {}",

@@ -77,8 +77,10 @@ impl Encoder for LineEncoder {
     fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
         let batch = &to_utc(batch, FORMAT)?;
         ensure_times_in_range(batch)?;
-        let times = self.time_index.map(|index| to_nanos(batch.column(index)));
-        let times = times.transpose()?;
+        let times = self
+            .time_index
+            .map(|index| to_nanos(batch.column(index)))
+            .transpose()?;
 
         let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT));
         let mut columns = Vec::with_capacity(self.columns.len());

@@ -183,8 +183,9 @@ impl<'a> AttributeJoins<'a> {
 
     /// Returns whether `expr` uses no attribute.
     fn supplies(&self, expr: &Expr) -> bool {
-        let mut columns = expr.column_refs().into_iter();
-        columns.all(|column| self.rows.schema().has_column(column))
+        expr.column_refs()
+            .into_iter()
+            .all(|column| self.rows.schema().has_column(column))
     }
 
     /// Returns the columns of the rows that `exprs` use. Returns `None` if the value of one of them

@@ -172,8 +172,11 @@ fn output_index(operator: &Plan, column: usize) -> Option<usize> {
         };
     }
     if let Some(aggregate) = operator.downcast_ref::<AggregateExec>() {
-        let mut keys = aggregate.group_expr().expr().iter();
-        let index = keys.position(|(key, _)| is_column(key, column));
+        let index = aggregate
+            .group_expr()
+            .expr()
+            .iter()
+            .position(|(key, _)| is_column(key, column));
         return index.filter(|_| aggregate.group_expr().is_single());
     }
     let keeps_columns = operator.is::<SortExec>()

@@ -66,8 +66,9 @@ fn summary_scan(aggregate: &AggregateExec) -> Option<ShardScanExec> {
         return None;
     }
 
-    let calls = aggregate.aggr_expr().iter();
-    let statistics: Vec<Statistic> = calls
+    let statistics: Vec<Statistic> = aggregate
+        .aggr_expr()
+        .iter()
         .map(|call| as_statistic(call, request))
         .collect::<Option<_>>()?;
     // A time-ordered scan finds one end of the time range quickly even if sources overlap.
@@ -90,8 +91,9 @@ fn as_statistic(call: &AggregateFunctionExpr, request: &ScanRequest) -> Option<S
     let [argument] = &call.expressions()[..] else {
         return None;
     };
-    let column = argument.downcast_ref::<Column>();
-    let column = column.and_then(|column| request.projection.get(column.index()).copied());
+    let column = argument
+        .downcast_ref::<Column>()
+        .and_then(|column| request.projection.get(column.index()).copied());
     let is_constant = argument
         .downcast_ref::<Literal>()
         .is_some_and(|literal| !literal.value().is_null());

@@ -203,8 +203,10 @@ pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
         let is_window = operator
             .downcast_ref::<BoundedWindowAggExec>()
             .is_some_and(|window| {
-                let mut calls = window.window_expr().iter();
-                calls.all(|call| call.as_any().is::<StandardWindowExpr>())
+                window
+                    .window_expr()
+                    .iter()
+                    .all(|call| call.as_any().is::<StandardWindowExpr>())
             });
         Ok(!has_dynamic_filter
             && (RESETTABLE_OPERATORS.contains(&operator.name())

@@ -110,8 +110,7 @@ impl Placement {
             join_all(unknown.into_iter().map(|shard| async move {
                 Some((shard, cluster.router().find_leader(shard).await?))
             }))
-            .await;
-        let leaders = leaders
+            .await
             .into_iter()
             .flatten()
             .filter(|(_, node)| !self.exclusions.nodes.contains(node));

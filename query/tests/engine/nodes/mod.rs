@@ -393,8 +393,8 @@ async fn scalar_subquery_with_several_rows_is_an_error() {
                      steps < 3)",
                     options,
                 )
-                .await;
-            let e = e.unwrap_err();
+                .await
+                .unwrap_err();
             assert_eq!(e.kind(), model::ErrorKind::InvalidRequest, "{e:?}");
             assert!(e.to_string().contains("returned more than one row"), "{e}");
         }

@@ -204,10 +204,13 @@ pub(crate) fn rewrite_hyper_error(raw_headers: &str, id: RequestId) -> Vec<u8> {
 
     let body = request_error_body(Dialect::InfluxV3, code, message, id);
     let body = String::from_utf8_lossy(&body);
-    let retained_headers = rest.split("\r\n").filter(|line| {
-        !line.is_empty() && !line.to_ascii_lowercase().starts_with("content-length:")
-    });
-    let retained_headers: String = retained_headers.flat_map(|line| [line, "\r\n"]).collect();
+    let retained_headers: String = rest
+        .split("\r\n")
+        .filter(|line| {
+            !line.is_empty() && !line.to_ascii_lowercase().starts_with("content-length:")
+        })
+        .flat_map(|line| [line, "\r\n"])
+        .collect();
 
     let mut output = format!("{line}\r\n").into_bytes();
     write_common_headers(id, &mut output);

@@ -40,8 +40,11 @@ impl Connection {
         let rows = if copy.is_input {
             self.copy_in(options, copy.is_whole_table(), bound).await?
         } else {
-            let results = self.session.copy_out(copy, bound).await;
-            let results = results.map_err(|error| PgError::in_statement(error, statement))?;
+            let results = self
+                .session
+                .copy_out(copy, bound)
+                .await
+                .map_err(|error| PgError::in_statement(error, statement))?;
             self.copy_out(&options, results).await?
         };
         self.send_complete(&format!("COPY {rows}"))

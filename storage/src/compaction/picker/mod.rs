@@ -224,27 +224,25 @@ pub fn pick_compaction<'a>(
             .copied();
 
         let candidate = pick_expired(&files, cutoffs, &constraints.deleted)
-            .or_else(|| pick_unknown_days(&files, is_eligible));
-        let candidate = candidate.or_else(|| {
-            if constraints.view_tables.contains(&table) {
-                return None;
-            }
-            pick_loaded(&files, mode, first_local_day, limits, is_eligible).or_else(|| {
-                small_days::pick_small_days(
-                    &files,
-                    mode,
-                    first_local_day,
-                    limits.bytes,
-                    is_eligible,
-                )
+            .or_else(|| pick_unknown_days(&files, is_eligible))
+            .or_else(|| {
+                if constraints.view_tables.contains(&table) {
+                    return None;
+                }
+                pick_loaded(&files, mode, first_local_day, limits, is_eligible).or_else(|| {
+                    small_days::pick_small_days(
+                        &files,
+                        mode,
+                        first_local_day,
+                        limits.bytes,
+                        is_eligible,
+                    )
+                })
             })
-        });
-        let candidate = candidate.or_else(|| pick_late(&files, mode, limits, is_eligible));
-        let candidate = candidate.or_else(|| pick_day_files(&files, mode, limits, is_eligible));
-        let candidate = candidate.or_else(|| pick_partly_expired(&files, cutoffs, is_eligible));
-        let candidate =
-            candidate.or_else(|| pick_rewrite(&files, range, &constraints.rewrite, is_eligible));
-        let candidate = candidate
+            .or_else(|| pick_late(&files, mode, limits, is_eligible))
+            .or_else(|| pick_day_files(&files, mode, limits, is_eligible))
+            .or_else(|| pick_partly_expired(&files, cutoffs, is_eligible))
+            .or_else(|| pick_rewrite(&files, range, &constraints.rewrite, is_eligible))
             .or_else(|| tier::pick_for_tier(&files, first_local_day?, limits, is_eligible));
 
         let is_eligible_when_idle = |file: &FileMeta| !file.is_tiered() && is_eligible(file);

@@ -87,8 +87,10 @@ impl ShardState {
             let Some(table) = predicate.table else {
                 return self.reset_last_cache();
             };
-            let cached = self.last_cache.get(table);
-            let Some(cached) = cached.filter(|cached| cached.has_match(&predicate.condition))
+            let Some(cached) = self
+                .last_cache
+                .get(table)
+                .filter(|cached| cached.has_match(&predicate.condition))
             else {
                 continue;
             };

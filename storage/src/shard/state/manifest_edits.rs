@@ -187,8 +187,8 @@ impl ShardState {
                 .map(|file| match self.staged.remove(&file.path) {
                     Some(staged) => staged.file,
                     None => Arc::new(file.clone()),
-                });
-            let files = files.collect();
+                })
+                .collect();
             self.add_live(files);
 
             self.retire_files(&removed, FilePurger::add_compacted);
@@ -274,8 +274,10 @@ impl ShardState {
 
     /// Returns all data files in the manifest, whether or not they are present.
     pub(in crate::shard) fn manifest_files(&self) -> impl Iterator<Item = &FileMeta> {
-        let files = self.manifest.files.values();
-        files.filter(|file| !file.is_last_values())
+        self.manifest
+            .files
+            .values()
+            .filter(|file| !file.is_last_values())
     }
 
     /// Returns the path of every file that a read, the saved manifest or the child of a split may

@@ -66,8 +66,11 @@ impl ColumnReader {
         }
 
         let pages = vec![None; locations.len()];
-        let cache = context.request.page_cache.as_ref();
-        let slots = cache.map(|_| file.page_slots(group, leaf, locations.len()));
+        let slots = context
+            .request
+            .page_cache
+            .as_ref()
+            .map(|_| file.page_slots(group, leaf, locations.len()));
         Ok(ColumnReader {
             context,
             group,

@@ -132,8 +132,12 @@ impl ParquetFile {
             filter.values.sort_unstable();
         }
 
-        let tags = request.table.tags().into_iter();
-        let tag_leaves = tags.filter_map(|tag| leaf_of(tag.id)).collect();
+        let tag_leaves = request
+            .table
+            .tags()
+            .into_iter()
+            .filter_map(|tag| leaf_of(tag.id))
+            .collect();
         let leaves = request.projection.iter();
         let context = Arc::new(ScanContext {
             file: self.clone(),

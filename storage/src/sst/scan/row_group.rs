@@ -169,8 +169,11 @@ impl RowGroupScan {
             column.load_before(usize::MAX)?;
         }
 
-        let leaves = context.tag_leaves.iter();
-        let tags: Vec<&ColumnReader> = leaves.map(|leaf| &self.columns[leaf]).collect();
+        let tags: Vec<&ColumnReader> = context
+            .tag_leaves
+            .iter()
+            .map(|leaf| &self.columns[leaf])
+            .collect();
         let mut runs = ranges;
         for tag in &tags {
             let parts = runs.into_iter().flat_map(|rows| tag.runs(rows));

@@ -66,8 +66,12 @@ impl Brokers {
         name: &TopicName,
     ) -> Result<MetadataResponseTopic, Error> {
         let topic = MetadataRequestTopic::default().with_name(Some(name.clone()));
-        let topic = self.metadata(vec![topic]).await?.topics.pop();
-        let topic = topic.ok_or(Error::Broker(ResponseError::UnknownTopicOrPartition))?;
+        let topic = self
+            .metadata(vec![topic])
+            .await?
+            .topics
+            .pop()
+            .ok_or(Error::Broker(ResponseError::UnknownTopicOrPartition))?;
         check_code(topic.error_code).map(|()| topic)
     }
 
@@ -96,9 +100,10 @@ impl Brokers {
                 "the brokers now belong to another cluster, '{id}': start again to read from it"
             )));
         }
-        let brokers = response.brokers.iter();
-        let addresses =
-            brokers.map(|broker| (broker.node_id, format!("{}:{}", broker.host, broker.port)));
+        let addresses = response
+            .brokers
+            .iter()
+            .map(|broker| (broker.node_id, format!("{}:{}", broker.host, broker.port)));
         self.addresses = addresses.collect();
         Ok(response)
     }
@@ -127,8 +132,8 @@ impl Brokers {
         let partition = response
             .topics
             .first()
-            .and_then(|topic| topic.partitions.first());
-        let partition = partition.ok_or(Error::Broker(ResponseError::UnknownTopicOrPartition))?;
+            .and_then(|topic| topic.partitions.first())
+            .ok_or(Error::Broker(ResponseError::UnknownTopicOrPartition))?;
         check_code(partition.error_code).map(|()| partition.offset)
     }
 

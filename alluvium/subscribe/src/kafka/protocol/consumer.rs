@@ -310,18 +310,21 @@ impl<F: FnMut(Event)> Consumer<F> {
 
 /// Returns all batches of a response, and moves `position` past them.
 fn read_batches(data: PartitionData, position: &mut Position) -> Result<Vec<Batch>, Error> {
-    let aborted = data.aborted_transactions.iter().flatten();
-    let aborted = aborted.map(|transaction| AbortedTransaction {
-        producer_id: transaction.producer_id.0,
-        first_offset: transaction.first_offset,
-    });
+    let aborted = data
+        .aborted_transactions
+        .iter()
+        .flatten()
+        .map(|transaction| AbortedTransaction {
+            producer_id: transaction.producer_id.0,
+            first_offset: transaction.first_offset,
+        });
     let offset = position.next_offset;
-    let batches = split_batches(data.records.unwrap_or_default(), offset, aborted.collect());
-    let batches = batches.map_err(|cause| Error::Unreadable {
-        partition: data.partition_index,
-        offset,
-        cause,
-    })?;
+    let batches = split_batches(data.records.unwrap_or_default(), offset, aborted.collect())
+        .map_err(|cause| Error::Unreadable {
+            partition: data.partition_index,
+            offset,
+            cause,
+        })?;
 
     // The header also counts the offsets of markers, and of records that compaction has removed.
     if let Some(last) = batches.last() {

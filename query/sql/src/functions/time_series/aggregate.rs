@@ -109,9 +109,12 @@ impl TimeSeriesUdaf {
         }
 
         let data_type = args.expr_fields[0].data_type().clone();
-        let options = args.exprs.iter().skip(2);
-        let options = options.map(|option| constant(self.name, option));
-        let options = options.collect::<Result<Vec<_>>>()?;
+        let options = args
+            .exprs
+            .iter()
+            .skip(2)
+            .map(|option| constant(self.name, option))
+            .collect::<Result<Vec<_>>>()?;
 
         let selector = |order| Selector::new(order, &data_type).map(Computation::Selector);
         let output = match self.kind {

@@ -109,8 +109,10 @@ fn forecast(mut points: Vec<(i64, f64)>, steps: usize) -> Result<Vec<Prediction>
 
     // MSTL computes with 32-bit floats, which would lose the variation of a large counter.
     let mean = values.iter().sum::<f64>() / values.len() as f64;
-    let amplitude = values.iter().map(|value| (value - mean).abs());
-    let amplitude = amplitude.fold(f64::MIN_POSITIVE, f64::max);
+    let amplitude = values
+        .iter()
+        .map(|value| (value - mean).abs())
+        .fold(f64::MIN_POSITIVE, f64::max);
     for value in &mut values {
         *value = (*value - mean) / amplitude;
     }

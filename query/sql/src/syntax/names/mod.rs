@@ -72,7 +72,10 @@ pub fn quoting_hint(tokens: &[TokenWithSpan], catalog: &Catalog, database: &str)
         .chain(spellings)
         .collect();
 
-    let names = names.iter().take(MAX_HINTED_NAMES);
-    let names: Vec<String> = names.map(|name| format!("\"{name}\"")).collect();
+    let names: Vec<String> = names
+        .iter()
+        .take(MAX_HINTED_NAMES)
+        .map(|name| format!("\"{name}\""))
+        .collect();
     (!names.is_empty()).then(|| format!("as a name, write {} in double quotes", names.join(" or ")))
 }

@@ -79,8 +79,11 @@ struct OrderedArrayAgg {
 impl OrderedArrayAgg {
     /// Returns the indices that sort `keys` in the requested order.
     fn sort_indices(&self, keys: &ArrayRef) -> Result<UInt64Array> {
-        let columns = keys.as_struct().columns().iter().zip(&self.order);
-        let columns: Vec<_> = columns
+        let columns: Vec<_> = keys
+            .as_struct()
+            .columns()
+            .iter()
+            .zip(&self.order)
             .map(|(values, options)| SortColumn {
                 values: values.clone(),
                 options: Some(*options),

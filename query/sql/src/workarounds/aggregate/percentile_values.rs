@@ -120,8 +120,9 @@ impl PercentileValues {
         let rank = quantile * last as f64;
         let index = rank as usize;
         if counted > self.values.len() {
-            let counts = self.counts.iter();
-            let mut pairs: Vec<(f64, usize)> = counts
+            let mut pairs: Vec<(f64, usize)> = self
+                .counts
+                .iter()
                 .map(|(bits, count)| (f64::from_bits(*bits), *count as usize))
                 .chain(self.values.iter().map(|value| (*value, 1)))
                 .collect();

@@ -81,11 +81,11 @@ fn cast_call_arguments(
         _ => false,
     };
 
-    let target_types = arg_types
+    let Some(target_types) = arg_types
         .iter()
         .map(non_view_type)
-        .collect::<Option<Vec<_>>>();
-    let Some(target_types) = target_types.filter(|types| stores_scalars && *types != arg_types)
+        .collect::<Option<Vec<_>>>()
+        .filter(|types| stores_scalars && *types != arg_types)
     else {
         return Ok(Transformed::no(call));
     };

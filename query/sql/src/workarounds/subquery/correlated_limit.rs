@@ -312,13 +312,12 @@ impl PerKeyLimit<'_> {
         let row_number = Expr::from(WindowFunction::new(
             self.functions.udwf("row_number")?,
             Vec::new(),
-        ));
-        let row_number = row_number
-            .partition_by(self.keys.clone())
-            .order_by(order.to_vec())
-            .window_frame(WindowFrame::new(None))
-            .build()?
-            .alias(ROW_NUMBER_ALIAS);
+        ))
+        .partition_by(self.keys.clone())
+        .order_by(order.to_vec())
+        .window_frame(WindowFrame::new(None))
+        .build()?
+        .alias(ROW_NUMBER_ALIAS);
 
         let row_number_column = || Expr::Column(Column::from_name(ROW_NUMBER_ALIAS));
         let last = self

@@ -77,12 +77,13 @@ fn rewrite_frame(mut expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>>
 
     let frame = &call.params.window_frame;
     // Type coercion reports an expression without a valid type.
-    let data_type = call
+    let Some(data_type) = call
         .params
         .order_by
         .first()
-        .and_then(|key| key.expr.get_type(schema).ok());
-    let Some(data_type) = data_type.filter(|_| frame.units == WindowFrameUnits::Range) else {
+        .and_then(|key| key.expr.get_type(schema).ok())
+        .filter(|_| frame.units == WindowFrameUnits::Range)
+    else {
         return Ok(Transformed::no(expr));
     };
 

@@ -98,9 +98,11 @@ pub(super) fn relations() -> impl Iterator<Item = &'static Relation> {
 /// Returns whether the columns with this name have the type `regproc`.
 pub(crate) fn is_regproc_column(name: &str) -> bool {
     static NAMES: LazyLock<Vec<&str>> = LazyLock::new(|| {
-        let columns = relations().flat_map(|relation| &relation.columns);
-        let columns = columns.filter(|column| column.is_regproc);
-        columns.map(|column| column.name).collect()
+        relations()
+            .flat_map(|relation| &relation.columns)
+            .filter(|column| column.is_regproc)
+            .map(|column| column.name)
+            .collect()
     });
     NAMES.contains(&name)
 }

@@ -38,8 +38,9 @@ pub(super) fn database(query_ctx: &QueryContext) -> Option<&Arc<DatabaseSchema>>
 }
 
 fn user_tables(query_ctx: &QueryContext) -> impl Iterator<Item = &Arc<TableSchema>> {
-    let database = database(query_ctx).into_iter();
-    database.flat_map(|database| database.tables.values())
+    database(query_ctx)
+        .into_iter()
+        .flat_map(|database| database.tables.values())
 }
 
 fn classes(query_ctx: &QueryContext) -> Result<Vec<Class<'_>>> {

@@ -255,8 +255,10 @@ fn replace_unnest(table: &mut TableFactor) {
             .push(TableAliasColumnDef::from_name(&alias.name.value));
     }
 
-    let nulls = (0..alias.columns.len()).map(|index| format!("NULL AS c{index}"));
-    let nulls = nulls.collect::<Vec<_>>().join(", ");
+    let nulls = (0..alias.columns.len())
+        .map(|index| format!("NULL AS c{index}"))
+        .collect::<Vec<_>>()
+        .join(", ");
     if let Expr::Subquery(subquery) = parse_template(&format!("(SELECT {nulls} WHERE false)")) {
         *table = TableFactor::Derived {
             lateral: false,
@@ -307,10 +309,11 @@ impl Resolver {
         select.selection = select.having.take();
         if !aggregates.has_any {
             let mut used = HashSet::new();
-            let items = columns.into_iter().enumerate();
-            let items = items.map(|(position, column)| SelectItem::ExprWithAlias {
-                expr: column.null,
-                alias: unique_name(column.name, position, &mut used),
+            let items = columns.into_iter().enumerate().map(|(position, column)| {
+                SelectItem::ExprWithAlias {
+                    expr: column.null,
+                    alias: unique_name(column.name, position, &mut used),
+                }
             });
             select.projection = items.collect();
             select.selection = Some(Expr::value(Value::Boolean(false)));

@@ -163,8 +163,9 @@ fn times(first: i128, last: i128) -> Condition {
 fn equals_any(column: &Expr, values: &[Expr], table: &TableSchema) -> Option<Test> {
     let literals = values.iter().map(as_literal);
     if time_precision(column) == Some(0) {
-        let instants = literals.map(|value| timestamp_ns(value?).map(|time| times(time, time)));
-        let instants: Vec<Condition> = instants.collect::<Option<_>>()?;
+        let instants: Vec<Condition> = literals
+            .map(|value| timestamp_ns(value?).map(|time| times(time, time)))
+            .collect::<Option<_>>()?;
         return Some(Test::new(Condition::Or(instants), None));
     }
     let position = tag_position(column, table)?;

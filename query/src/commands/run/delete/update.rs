@@ -39,8 +39,11 @@ impl CommandContext<'_> {
         self.ensure_complete_view(Change::Update).await?;
         let database = update.table.database.as_deref().unwrap_or(self.database);
         let table = find_table(&self.query_ctx.catalog, database, &update.table.table)?;
-        let fields = update.fields.iter().map(|name| find_field(table, name));
-        let fields: Vec<&Column> = fields.collect::<Result<_>>()?;
+        let fields: Vec<&Column> = update
+            .fields
+            .iter()
+            .map(|name| find_field(table, name))
+            .collect::<Result<_>>()?;
         let targets = Targets(fields.iter().copied().map(ColumnDef::from).collect());
         columns::ensure_distinct(&targets.0)?;
 

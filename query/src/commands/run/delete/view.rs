@@ -120,8 +120,11 @@ pub(super) fn frozen_state<'a>(
             let Expr::Column(column) = &part else {
                 return Ok(Transformed::no(part));
             };
-            let mut columns = view.definition.columns.iter();
-            let output = columns.find(|(name, _)| **name == *column.name);
+            let output = view
+                .definition
+                .columns
+                .iter()
+                .find(|(name, _)| **name == *column.name);
             let key = output.and_then(|(_, output)| key_column(source, *output));
             has_aggregate |= key.is_none();
             Ok(Transformed::yes(key.unwrap_or(part)))

@@ -31,8 +31,11 @@ impl CommandContext<'_> {
         if self.options.describe_only {
             return Ok(describe_command(&CommandOutcome::Rows(0), Vec::new()));
         }
-        let input = self.options.row_input.as_ref();
-        let input = input.ok_or_else(wrong_protocol_error)?;
+        let input = self
+            .options
+            .row_input
+            .as_ref()
+            .ok_or_else(wrong_protocol_error)?;
 
         // The columns are fixed once the client starts to send.
         self.ensure_fresh_catalog().await?;
@@ -46,8 +49,9 @@ impl CommandContext<'_> {
 
         // The input cannot be read twice, so this ends the retries.
         self.side_effects.set(Progress::Started);
-        let stream = input.open(to_input_columns(&columns));
-        let mut stream = stream.ok_or_else(wrong_protocol_error)?;
+        let mut stream = input
+            .open(to_input_columns(&columns))
+            .ok_or_else(wrong_protocol_error)?;
 
         let mut next = read_rows(&mut stream, &sink).await;
         while let Some(rows) = next? {

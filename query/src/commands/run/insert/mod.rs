@@ -78,9 +78,10 @@ fn find_table<'a>(catalog: &'a Catalog, database: &str, name: &str) -> Result<&'
         )));
     }
 
-    let table = schema.and_then(|schema| schema.tables.get(name));
-    let table = table.map(Arc::as_ref);
-    table.ok_or_else(|| Error::table_not_found(database, name))
+    schema
+        .and_then(|schema| schema.tables.get(name))
+        .map(Arc::as_ref)
+        .ok_or_else(|| Error::table_not_found(database, name))
 }
 
 impl CommandContext<'_> {

@@ -52,8 +52,11 @@ impl OverwriteCheck {
         batch: &RecordBatch,
         columns: &[ColumnDef],
     ) -> Result<Option<Overwrite>> {
-        let arrays = batch.columns().iter().map(widen_numbers);
-        let arrays: Vec<ArrayRef> = arrays.collect::<Result<_>>()?;
+        let arrays: Vec<ArrayRef> = batch
+            .columns()
+            .iter()
+            .map(widen_numbers)
+            .collect::<Result<_>>()?;
 
         let mut check = self.window.lock();
         for row in 0..batch.num_rows() {

@@ -153,8 +153,7 @@ pub(super) fn trace(plan: &LogicalPlan) -> Vec<Lineage> {
         LogicalPlan::Join(join) => {
             let sides = [&join.left, &join.right].into_iter().enumerate();
             let lineages = sides.flat_map(|(side, input)| {
-                let lineages = trace(input).into_iter();
-                lineages.filter_map(move |lineage| {
+                trace(input).into_iter().filter_map(move |lineage| {
                     Some(lineage.joined(join, side)?.seen_from(plan, side))
                 })
             });
@@ -181,8 +180,10 @@ impl Lineage {
             None => ExprKind::Other,
         };
         let is_on_tags = |filter: &&Expr| {
-            let mut columns = filter.column_refs().into_iter();
-            columns.all(|column| matches!(kind_of(&column.name), ExprKind::Tag(_)))
+            filter
+                .column_refs()
+                .into_iter()
+                .all(|column| matches!(kind_of(&column.name), ExprKind::Tag(_)))
         };
         let tag_filters = scan
             .filters

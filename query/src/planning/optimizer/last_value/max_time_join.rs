@@ -21,9 +21,11 @@ use crate::planning::plan_paths::drops_unmatched_rows;
 
 /// Returns the demands on those inputs of `join` of which only the latest rows can match.
 pub(super) fn join_demands(join: &Join) -> Vec<Demand> {
-    let sides = [0, 1].into_iter();
-    let sides = sides.filter(|side| drops_unmatched_rows(join, *side));
-    sides.flat_map(|side| side_demands(join, side)).collect()
+    [0, 1]
+        .into_iter()
+        .filter(|side| drops_unmatched_rows(join, *side))
+        .flat_map(|side| side_demands(join, side))
+        .collect()
 }
 
 /// An equality of the join, between an expression over the table's rows and an output of an
@@ -36,16 +38,19 @@ struct Key<'a> {
 
 fn side_demands(join: &Join, side: usize) -> Vec<Demand> {
     let inputs = [&join.left, &join.right];
-    let keys = join.on.iter().filter_map(|(left, right)| {
-        let values = [left, right];
-        let (aggregate, output) = aggregate_output(inputs[1 - side], values[1 - side])?;
-        Some(Key {
-            row_value: values[side],
-            aggregate,
-            output,
+    let keys: Vec<Key<'_>> = join
+        .on
+        .iter()
+        .filter_map(|(left, right)| {
+            let values = [left, right];
+            let (aggregate, output) = aggregate_output(inputs[1 - side], values[1 - side])?;
+            Some(Key {
+                row_value: values[side],
+                aggregate,
+                output,
+            })
         })
-    });
-    let keys: Vec<Key<'_>> = keys.collect();
+        .collect();
 
     let Some((time_key, argument)) = keys.iter().find_map(|key| Some((key, max_argument(key)?)))
     else {

@@ -21,8 +21,8 @@ pub(super) fn filter_demands(filter: &Filter) -> Vec<Demand> {
         Some((column, limit)) => rank_demands(&filter.input, column, limit),
         None => latest_time_demands(&filter.input, term),
     };
-    let terms = split_conjunction(&filter.predicate).into_iter();
-    terms
+    split_conjunction(&filter.predicate)
+        .into_iter()
         .filter_map(demands)
         .min_by_key(|demands| demands[0].count)
         .unwrap_or_default()

@@ -66,8 +66,11 @@ impl Runs {
             expressions.truncate(1);
         }
         let sort_keys = call.order_bys().iter().map(|key| &key.expr);
-        let arguments = expressions.iter().chain(sort_keys).map(evaluate);
-        let arguments = arguments.collect::<Result<Vec<ArrayRef>>>()?;
+        let arguments = expressions
+            .iter()
+            .chain(sort_keys)
+            .map(evaluate)
+            .collect::<Result<Vec<ArrayRef>>>()?;
         if filter.is_none() && batch.num_rows() >= MIN_REDUCED_RUN_ROWS * self.groups.len() {
             if let [values] = &arguments[..]
                 && let Some(states) = self.partial_states(call.fun().name(), values)
@@ -272,8 +275,12 @@ fn are_totally_ordered(values: &ArrayRef) -> bool {
             value.to_bits()
         }
     };
-    let values = values.as_primitive::<Float64Type>().values();
-    values.iter().fold(0, |bits, v| bits | special_bits(v)) == 0
+    values
+        .as_primitive::<Float64Type>()
+        .values()
+        .iter()
+        .fold(0, |bits, v| bits | special_bits(v))
+        == 0
 }
 
 /// Returns whether no sum over a subset of `values` can overflow `i64`.

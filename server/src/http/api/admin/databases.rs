@@ -123,8 +123,10 @@ pub(crate) async fn list_databases(State(api): State<Arc<ApiState>>, request: Re
         }
     }
 
-    let names = visible.iter().map(|name| json!({"iox::database": name}));
-    let names: Vec<Value> = names.collect();
+    let names: Vec<Value> = visible
+        .iter()
+        .map(|name| json!({"iox::database": name}))
+        .collect();
     json_value_response(StatusCode::OK, &Value::Array(names))
 }
 

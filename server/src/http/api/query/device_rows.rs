@@ -123,11 +123,13 @@ async fn read(
         .await
         .map_err(query::Error::from)?;
     let catalog = engine.cluster().catalog();
-    let found = catalog.database(database).and_then(|schema| {
-        let table = schema.tables.get(target.table.as_str())?;
-        Some((table, table.column(&schema.routing_tag)?))
-    });
-    let found = found.filter(|(table, _)| !table.is_attribute_table);
+    let found = catalog
+        .database(database)
+        .and_then(|schema| {
+            let table = schema.tables.get(target.table.as_str())?;
+            Some((table, table.column(&schema.routing_tag)?))
+        })
+        .filter(|(table, _)| !table.is_attribute_table);
     let Some((table, routing_tag)) = found else {
         let message = format!(
             "table '{:.255}' not found among the tables of devices in database '{database:.255}'",

@@ -145,8 +145,9 @@ fn resolve_filter(filter: &mut RowFilter, catalog: &Catalog) -> Result<(), Reque
             "missing parameter 'table': add table=NAME".to_owned(),
         ));
     };
-    let database = catalog.database(&filter.database);
-    let Some(database) = database.filter(|database| name == ALL_TABLES || database.has_name(name))
+    let Some(database) = catalog
+        .database(&filter.database)
+        .filter(|database| name == ALL_TABLES || database.has_name(name))
     else {
         let message = format!(
             "table '{name:.255}' not found in database '{:.255}': create it or write to it first",

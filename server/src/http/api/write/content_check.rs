@@ -50,10 +50,10 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), ApiError> {
         .split(';')
         .skip(1)
         .filter_map(|parameter| parameter.split_once('='))
-        .find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"));
-    let charset = charset.map_or("utf-8", |(_, value)| {
-        value.trim().trim_matches(['"', '\'']).trim()
-    });
+        .find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"))
+        .map_or("utf-8", |(_, value)| {
+            value.trim().trim_matches(['"', '\'']).trim()
+        });
     if ["utf-8", "utf8", "us-ascii", "ascii", ""]
         .iter()
         .any(|supported| charset.eq_ignore_ascii_case(supported))

@@ -29,8 +29,7 @@ impl MediaRange {
         let media_type = parts.next().unwrap_or_default().to_ascii_lowercase();
         let quality = parts
             .filter_map(|part| part.split_once('='))
-            .find(|(name, _)| name.trim().eq_ignore_ascii_case("q"));
-        let quality = quality
+            .find(|(name, _)| name.trim().eq_ignore_ascii_case("q"))
             .and_then(|(_, value)| value.trim().parse::<f32>().ok())
             .map_or(MAX_QUALITY, |q| {
                 (q.clamp(0.0, 1.0) * f32::from(MAX_QUALITY)) as u16
