@@ -64,6 +64,7 @@ impl ShardMap {
     /// Moves the upper part of a shard's range, starting at `at`, to `child`. Both halves get the
     /// next version.
     pub(crate) fn split(&mut self, shard: ShardId, child: ShardId, at: u64) {
+        debug_assert_eq!(self.range_of_shard(child), None, "a shard id was reused");
         let index = self
             .ranges
             .iter()

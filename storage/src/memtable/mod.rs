@@ -106,6 +106,13 @@ impl Memtable {
                 table.count_new_series(key);
             }
 
+            debug_assert_eq!(self.series_ids.len(), batch.series());
+            debug_assert!(
+                self.series_ids
+                    .iter()
+                    .all(|&id| (id as usize) < table.series),
+                "a row refers to a series without a key"
+            );
             table.append(batch, &self.series_ids);
             self.rows += batch.rows();
             self.bytes += table.bytes - before;
@@ -122,6 +129,14 @@ impl Memtable {
                 .collect(),
             ..Memtable::default()
         }
+    }
+
+    /// Panics unless the counts that trigger a seal and size a flush match the chunks.
+    pub(crate) fn assert_counts(&self) {
+        let chunks = self.tables.values().flat_map(|table| &table.chunks);
+        let rows: usize = chunks.map(|chunk| chunk.rows()).sum();
+        let bytes: usize = self.tables.values().map(|table| table.bytes).sum();
+        assert_eq!((self.rows, self.bytes), (rows, bytes));
     }
 
     /// Removes all rows of a table.

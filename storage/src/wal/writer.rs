@@ -189,6 +189,15 @@ impl WalInner {
             tail.ends_with_mark = false;
             tail.next = Some(record.index.next());
             self.index.write().push(offset, tail.end);
+            debug_assert_eq!(
+                self.index
+                    .read()
+                    .segments
+                    .back()
+                    .map(IndexedSegment::next_index),
+                tail.next,
+                "the index must end where the log does"
+            );
             bytes += size;
         }
 
@@ -344,7 +353,8 @@ impl WalInner {
             .unsynced_full
             .retain(|(segment, end)| segment.synced() < *end);
         if let Some(next) = next {
-            self.durable_end.store(next.0, Ordering::Release);
+            let previous = self.durable_end.swap(next.0, Ordering::Release);
+            debug_assert!(previous <= next.0, "a sync moved the durable end back");
         }
 
         if has_new_segment {
@@ -458,6 +468,10 @@ impl WalInner {
         // Publish every segment, so that recovery can find the truncation point.
         self.sync_locked().map_err(|e| self.stopped_error(&e))?;
         let mut tail = self.tail.lock();
+        assert!(
+            tail.unsynced_full.is_empty(),
+            "a truncation needs all segments published"
+        );
         let truncation = self.truncate_index(from);
         let stop = |e| self.stop(e);
 
@@ -709,6 +723,11 @@ impl WalTail {
             .into_iter()
             .fold(active.seed, crc32c::crc32c_append);
         crc_bytes.copy_from_slice(&crc.to_le_bytes());
+
+        debug_assert!(
+            active.synced() <= self.end,
+            "a record would overwrite durable bytes"
+        );
         let mut at = self.end;
         for chunk in [&header, payload, trailer] {
             file.write_at(at, chunk)?;

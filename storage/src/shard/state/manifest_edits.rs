@@ -199,6 +199,7 @@ impl ShardState {
 
         self.retire_files(&dropped, FilePurger::add_dropped);
         self.refresh_tombstones();
+        self.debug_assert_invariants();
         ApplyOutcome::Applied
     }
 
@@ -395,6 +396,7 @@ impl ShardState {
         self.pending_flush = None;
         self.add_live(files);
         self.refresh_tombstones();
+        self.debug_assert_invariants();
     }
 
     /// Marks the staged files of an ignored edit as obsolete, unless an earlier edit references

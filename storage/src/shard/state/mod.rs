@@ -7,6 +7,7 @@
 
 mod chunked_write;
 mod delete;
+mod invariants;
 mod last_cache;
 mod manifest_edits;
 mod save;
@@ -355,6 +356,7 @@ impl ShardState {
     ) {
         // A replica restored from the state at this seal would not have the buffered chunks.
         self.chunks.clear();
+        self.debug_assert_invariants();
         let successor = self.active.successor();
         let memtable = std::mem::replace(&mut self.active, successor);
         self.sealed.push_back(Arc::new(SealedMemtable {

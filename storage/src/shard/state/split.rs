@@ -55,6 +55,8 @@ impl ShardState {
     /// Records the child's initial state once the manifest is flushed up to the split.
     pub(super) fn record_pending_split(&mut self, split: Split, index: LogIndex) {
         let manifest = &mut self.manifest;
+        debug_assert!(manifest.split.is_none(), "another split is still pending");
+
         // The child's log starts from this state and has no term yet.
         let flushed = Some((Term(0), index));
         let child_manifest = Manifest {
