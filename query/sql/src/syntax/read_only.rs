@@ -3,7 +3,7 @@
 //! This blocks everything that writes, changes settings or accesses the server's files (`COPY`,
 //! `CREATE EXTERNAL TABLE`, `INSERT`, `SET`, `PREPARE`), including inside `EXPLAIN`. Tables cannot
 //! be named by path either, because URL tables are disabled and no object store is registered.
-//! `execution::insert` plans only the query of its statement, so the check applies there too.
+//! `INSERT` plans only the query of its statement, so the check applies there too.
 
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::LogicalPlan;

@@ -1,4 +1,4 @@
-//! The syntax of `ERASE DEVICE 'id' [, …] [WAIT]`, which `execution::erase` runs.
+//! The syntax of `ERASE DEVICE 'id' [, …] [WAIT]`, which `commands::run::erase` runs.
 //!
 //! No error quotes the statement, because errors are logged and listed in `system.queries`.
 

@@ -1,5 +1,5 @@
 //! Parser for the statements that alluvium handles itself rather than DataFusion.
-//! `execute` and `execution::insert` run them.
+//! `commands::run` runs them.
 //!
 //! ```text
 //! FLUSH [TABLE t]                          COMPACT [TABLE t]

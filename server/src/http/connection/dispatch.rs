@@ -1,6 +1,6 @@
 //! Dispatch of one HTTP request, from its headers to its response.
 //!
-//! Authentication comes first, as defined by `http::auth` and `http::routes`. Requests that fail
+//! Authentication comes first, as defined by `access::auth` and `http::routes`. Requests that fail
 //! authentication on the fast path are also rejected here. Writes go directly to their handler and
 //! everything else goes through the router. Every response gets the headers that InfluxDB clients
 //! expect.

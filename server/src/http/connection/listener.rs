@@ -7,7 +7,7 @@
 //! A connection counts against the limit from its first authenticated request (see `net::slots`).
 //! Probes are therefore served beyond the limit, so that a busy node is not mistaken for a dead one.
 //!
-//! Plain writes are served by `http::write::fast_path`. The first request of any other kind moves
+//! Plain writes are served by `fast_path`. The first request of any other kind moves
 //! the connection to hyper permanently.
 //!
 //! Every request whose headers have arrived gets a response, even if it is still running at the
