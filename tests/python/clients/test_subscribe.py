@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from harness import BINARY, ROOT, TIMEOUT_S, wait_until
+from harness.lossy_proxy import lossy_proxy
 from harness.mqtt_clients import V3, Publisher, needs_mosquitto
 from harness.ports import free_port
 from harness.server import Server
@@ -67,10 +68,10 @@ def subscribe(node, broker, tmp_path):
     """Starts the guide's command, with another table."""
     started = []
 
-    def start(table, *flags):
+    def start(table, *flags, url=node.url):
         command = re.search(r"^alluvium (subscribe .*)", GUIDE.read_text(), re.MULTILINE)[1]
         command = command.replace(":1883", f":{broker.port}").replace("tasmota", table)
-        command = [BINARY, *shlex.split(command), "--url", node.url, *flags]
+        command = [BINARY, *shlex.split(command), "--url", url, *flags]
         started.append(Process(command, tmp_path / "subscriber.log", "subscribed to"))
         return started[-1]
 
@@ -100,6 +101,18 @@ def test_messages_are_stored_and_invalid_ones_reported(node, broker, subscribe):
     assert select(node, "SELECT count(*) FROM system.rejected_lines") == [1]
     subscriber.process.terminate()
     assert subscriber.process.wait(TIMEOUT_S) == 0
+
+
+def test_lost_response_stores_a_message_without_a_time_once(node, broker, subscribe):
+    failures = [429, 502, 504]
+    with lossy_proxy(node, failures) as url, Publisher(broker.port, V3) as publisher:
+        subscribe("proxied", url=url)
+        sql = "SELECT value FROM proxied ORDER BY time"
+        # The equal messages are sent as equal bodies, and are still two readings.
+        for count, value in enumerate(["1", "1", "2"], start=1):
+            publisher.publish([("tele/a/SENSOR", value)])
+            wait_until("it is stored", lambda count=count: len(select(node, sql)) >= count)
+        assert (select(node, sql), failures) == ([1, 1, 2], [])
 
 
 def test_retained_message_is_not_stored_again_after_a_restart(node, broker, subscribe):
