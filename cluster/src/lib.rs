@@ -66,8 +66,8 @@ pub use clock::Clock;
 pub use cluster::Cluster;
 pub use config::object_store_url::ObjectStoreUrl;
 pub use config::{
-    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_ELECTION_TIMEOUT,
-    DEFAULT_RETAINED_LOG_BYTES, MemoryOptions, MoveOptions, PeerOptions, SplitOptions, TierOptions,
+    ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, MemoryOptions,
+    MoveOptions, PeerOptions, SplitOptions, TierOptions,
 };
 pub use disk_history::accept_rollback;
 pub use error::{Component, Error, TransportFailure};
@@ -84,6 +84,7 @@ pub use replica::read::LinearizableRead;
 pub use replica::write::ApplyResult;
 pub use routing::ShardRouter;
 pub use routing::probe::PeerProbe;
+pub use rpc::DEFAULT_ELECTION_TIMEOUT;
 pub use service::catalog::{AddColumnsResult, CatalogService};
 pub use service::delete::DeleteService;
 pub use service::dropped::Removal;
@@ -96,12 +97,11 @@ pub use service::status::{ClusterHealth, ShardStatus, StatusService};
 pub use service::tasks::{ListedTask, TaskService};
 pub use service::tokens::{CredentialSnapshot, TokenService};
 pub use state::erased_devices::{ErasedDevices, ErasureListener, REDACTED};
-pub use state::node_info::{NodeInfo, NodeState, Roles};
+pub use state::node_info::{self, NodeInfo, NodeState, Roles};
 pub use state::operations::{OperationKind, OperationState, ShardOperation};
 pub use state::policies::PolicyRole;
-pub use state::shard_map::ShardMap;
+pub use state::shard_map::{self, ShardMap};
 pub use state::tasks::{DeliveryProgress, Task, TaskId, TaskKind, TaskProgress, TaskRun};
-pub use state::{node_info, shard_map};
 pub use storage::log_entry::{ApplyOutcome, RetryWindow, ShardWrite};
 pub use tier::{LostObject, StoreReport, check_object_store};
 pub use version::ClusterVersion;

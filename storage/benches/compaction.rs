@@ -30,7 +30,7 @@ fn main() {
     divan::main();
 }
 
-fn write_inputs() -> (fleet::FileFixture, Vec<storage::manifest::FileMeta>) {
+fn write_inputs() -> (fleet::FileFixture, Vec<storage::file_meta::FileMeta>) {
     let fixture = fleet::FileFixture::new();
     let metas = (0..INPUT_FILES)
         .map(|part| {
@@ -45,7 +45,7 @@ fn write_inputs() -> (fleet::FileFixture, Vec<storage::manifest::FileMeta>) {
 
 fn run_compaction(
     fixture: &fleet::FileFixture,
-    metas: &[storage::manifest::FileMeta],
+    metas: &[storage::file_meta::FileMeta],
 ) -> storage::manifest::ManifestEdit {
     let plan = pick_compaction(
         metas,

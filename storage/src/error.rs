@@ -82,7 +82,7 @@ pub enum Error {
         object: String,
         /// The check that failed.
         reason: String,
-        /// The [SQL condition](crate::manifest::FileMeta::time_condition) for its rows.
+        /// The [SQL condition](crate::file_meta::FileMeta::time_condition) for its rows.
         condition: String,
     },
     /// A file has a format version that this binary does not support.

@@ -9,14 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use arrow::array::{AsArray, BooleanArray, RecordBatch};
-use arrow::buffer::BooleanBuffer;
-use arrow::compute::filter_record_batch;
+use arrow::array::{AsArray, RecordBatch};
 use arrow::datatypes::TimestampNanosecondType;
 use model::{ColumnId, Epoch, LogIndex, TableSchema, Timestamp};
 
 use crate::Result;
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
+use crate::row_set::filter_rows;
 use crate::scan_request::BatchIter;
 use crate::sst::{EncodingProfile, FileSpec, FileWriter, ParquetFiles, truncate_bounds};
 
@@ -267,12 +266,6 @@ impl DayPartitionedWriter {
         }
         Ok(())
     }
-}
-
-/// Returns the rows for which `keep` is true.
-pub(crate) fn filter_rows(batch: &RecordBatch, keep: impl FnMut(usize) -> bool) -> RecordBatch {
-    let keep = BooleanArray::new(BooleanBuffer::collect_bool(batch.num_rows(), keep), None);
-    filter_record_batch(batch, &keep).expect("the filter is as long as the batch")
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@
 //! | [`sst`] | Reading and writing Parquet files |
 //! | [`page_cache`] | Decoded pages of files, for queries |
 //! | [`tier`] | Files in an object store, and their local cache |
-//! | [`manifest`] | The set of live files |
+//! | [`manifest`], [`file_meta`] | The set of live files; the description of one |
 //! | `manifest_log` | The manifest file: a checkpoint and the changes since |
 //! | [`overlap`] | The record of which sources may share rows |
 //! | `shared_rows`, `row_set` | The versions of repeated rows, and which of them a scan reads |
@@ -37,6 +37,7 @@
 mod codec;
 pub mod compaction;
 pub mod error;
+pub mod file_meta;
 pub mod flush;
 pub mod fs;
 pub mod hash_range;
@@ -64,6 +65,7 @@ pub mod snapshot;
 pub mod sst;
 pub mod thread_priority;
 pub mod tier;
+mod time_set;
 pub mod tombstone;
 pub mod wal;
 

@@ -541,7 +541,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::manifest::FileMeta;
+    use crate::file_meta::FileMeta;
     use crate::wal::record::MAX_PAYLOAD_BYTES;
 
     fn write_entry() -> Entry {

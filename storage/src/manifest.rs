@@ -15,250 +15,33 @@
 //! Most fields are omitted from the JSON while they are empty. A binary ignores unknown fields, so a
 //! new field needs a new format number.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::time::DAY;
-use model::{DatabaseId, Epoch, Expiries, LogIndex, ReplicaId, ShardId, TableId, Term, Timestamp};
+use model::{DatabaseId, Expiries, LogIndex, ReplicaId, ShardId, TableId, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::frame::{self, HEADER_BYTES};
+use crate::codec::hex;
+use crate::file_meta::FileMeta;
 use crate::fs::FileSystem;
-use crate::hash_range::{FIRST_VERSION, HashRange};
-use crate::manifest_log;
+use crate::hash_range::HashRange;
 use crate::materialized::{ViewRefresh, ViewSpec, Views};
-use crate::overlap::Overlap;
 use crate::schema_fence::SchemaFences;
-use crate::tombstone::{TimeSet, Tombstone};
-use crate::{Error, Result};
+use crate::tombstone::Tombstone;
+use crate::{Error, Result, manifest_log};
 
 /// Name of the manifest file in the shard directory.
 pub const FILE_NAME: &str = "MANIFEST";
-/// The subdirectory of the shard directory that contains the Parquet files.
-pub(crate) const PARQUET_DIR: &str = "parquet";
-/// Takes the place of [`PARQUET_DIR`] in the path of a file that is in the object store.
-pub(crate) const TIER_DIR: &str = "tier";
-/// The extension of a last-value file. It is Parquet too, but must not match `*.parquet`.
-pub(crate) const LAST_VALUES_EXTENSION: &str = ".last";
 /// Temporary name used until the file is complete and durable. A leftover from a crash is ignored.
 const TEMP_FILE_NAME: &str = "MANIFEST.new";
-/// Minimum number of small days that are merged into one file.
-pub(crate) const MIN_MERGED_DAYS: usize = 8;
-/// Maximum number of calendar days that such a file spans.
-pub(crate) const MAX_MERGED_SPAN_DAYS: u32 = 32;
 const FRAME_KIND: frame::FrameKind = frame::FrameKind {
     magic: b"ALLUMANI",
     format: 4,
     name: "a manifest",
 };
-
-/// Metadata of one Parquet file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileMeta {
-    /// Path relative to the shard directory: `parquet/<db>/<table>/day=YYYY-MM-DD/<file>.parquet`.
-    /// A [tiered](FileMeta::is_tiered) file has `tier/` in place of `parquet/`.
-    pub path: String,
-    /// The database.
-    pub database: DatabaseId,
-    /// The table.
-    pub table: TableId,
-    /// The UTC day of its rows, in days since the Unix epoch. `None` for a `late/` file, which
-    /// spans several days.
-    pub day: Option<i32>,
-    /// The sorted days of a `late/` file; empty for a single-day file. `None` if the list was too
-    /// long for the flush edit.
-    #[serde(default = "empty_days", skip_serializing_if = "is_empty_days")]
-    pub days: Option<Vec<i32>>,
-    /// Number of compactions its rows have been through; 0 after a flush.
-    pub level: u8,
-    /// First log index it may contain rows from. `from..=to` defines its position in the write
-    /// order.
-    pub from: LogIndex,
-    /// Last log index it may contain rows from.
-    pub to: LogIndex,
-    /// Number of rows. Each (series, time) pair occurs once.
-    pub rows: u64,
-    /// File size in bytes.
-    pub bytes: u64,
-    /// xxh3-64 of the entire file.
-    pub checksum: u64,
-    /// Size in bytes of the tail: everything after the last row group, loaded with one read on
-    /// open.
-    pub tail_bytes: u64,
-    /// xxh3-64 of the tail.
-    pub tail_checksum: u64,
-    /// Minimum timestamp, in nanoseconds since the Unix epoch.
-    pub min_time: i64,
-    /// Maximum timestamp, in nanoseconds since the Unix epoch.
-    pub max_time: i64,
-    /// Lower bound on the series keys: the smallest key or a prefix of it.
-    #[serde(with = "hex")]
-    pub min_key: Vec<u8>,
-    /// Upper bound on the series keys: the largest key or a shorter key above it.
-    #[serde(with = "hex")]
-    pub max_key: Vec<u8>,
-    /// The table schema version it was written with.
-    pub schema_version: u32,
-    /// The version of the shard's hash range it was written under. If that is older than the
-    /// current version, the file may contain rows of other shards, which reads filter out.
-    #[serde(default = "first_version", skip_serializing_if = "is_first_version")]
-    pub range_version: Epoch,
-    /// The log index up to which deleted rows were removed when the file was written. `None` if no
-    /// delete after `to` was applied. Never above the flushed index.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub deletes_applied: Option<LogIndex>,
-    /// The times at which it may share rows with files that precede it in write order.
-    #[serde(default, skip_serializing_if = "Overlap::is_unknown")]
-    pub overlap: Overlap,
-}
-
-/// Returns the key of the object that a manifest path names, relative to
-/// [`Tier::url`](crate::tier::Tier::url), or `None` if the path is that of a local file.
-pub fn object_key(path: &str) -> Option<&str> {
-    path.strip_prefix(TIER_DIR)?.strip_prefix('/')
-}
-
-fn empty_days() -> Option<Vec<i32>> {
-    Some(Vec::new())
-}
-
-fn is_empty_days(days: &Option<Vec<i32>>) -> bool {
-    *days == empty_days()
-}
-
-fn first_version() -> Epoch {
-    FIRST_VERSION
-}
-
-fn is_first_version(version: &Epoch) -> bool {
-    *version == FIRST_VERSION
-}
-
-impl FileMeta {
-    /// Returns whether the file is in the object store instead of on the local disk.
-    pub fn is_tiered(&self) -> bool {
-        object_key(&self.path).is_some()
-    }
-
-    /// Returns whether it is a table's last-value file instead of a data file (decision 0040). It
-    /// repeats the latest row of each series in the data files whose `to` is not above its own.
-    pub fn is_last_values(&self) -> bool {
-        self.path.ends_with(LAST_VALUES_EXTENSION)
-    }
-
-    /// Returns the path that the file has, or would have, on the local disk.
-    pub fn local_path(&self) -> String {
-        object_key(&self.path)
-            .map_or_else(|| self.path.clone(), |key| format!("{PARQUET_DIR}/{key}"))
-    }
-
-    /// Returns the first day it has rows for.
-    pub(crate) fn first_day(&self) -> i32 {
-        Timestamp(self.min_time).day()
-    }
-
-    /// Returns the last day it has rows for.
-    pub(crate) fn last_day(&self) -> i32 {
-        Timestamp(self.max_time).day()
-    }
-
-    /// Returns the sorted days it has rows for. If they were not recorded, returns every day of its
-    /// time range.
-    pub fn days(&self) -> Cow<'_, [i32]> {
-        match (&self.day, &self.days) {
-            (Some(day), _) => Cow::Borrowed(std::slice::from_ref(day)),
-            (None, Some(days)) => Cow::Borrowed(days),
-            (None, None) => {
-                (Timestamp(self.min_time).day()..=Timestamp(self.max_time).day()).collect()
-            }
-        }
-    }
-
-    /// Returns whether it is a compacted `late/` file with the shape of a run of small days, which
-    /// stays whole (decision 0042).
-    pub(crate) fn has_merged_days(&self) -> bool {
-        let days = self.days.as_deref().unwrap_or_default();
-        self.level > 0
-            && days.len() >= MIN_MERGED_DAYS
-            && days[days.len() - 1].abs_diff(days[0]) < MAX_MERGED_SPAN_DAYS
-    }
-
-    /// Returns one time range for each of its days. Together they contain all its rows.
-    pub(crate) fn time_ranges(&self) -> Vec<RangeInclusive<i64>> {
-        let within_file = |&day: &i32| {
-            let (first, last) = times_of_day(day).into_inner();
-            first.max(self.min_time)..=last.min(self.max_time)
-        };
-        self.days().iter().map(within_file).collect()
-    }
-
-    /// Returns an SQL condition on `time` that all its rows meet. It leaves out the days on which a
-    /// `late/` file has no rows.
-    pub fn time_condition(&self) -> String {
-        let times = TimeSet::from_iter(self.time_ranges());
-        let terms = times.ranges().iter().map(|range| {
-            let first = Timestamp(*range.start()).to_rfc3339();
-            let last = Timestamp(*range.end()).to_rfc3339();
-            format!("time >= '{first}' AND time <= '{last}'")
-        });
-        terms.collect::<Vec<_>>().join(" OR ")
-    }
-
-    /// Estimates the number of its rows in `times`, assuming that they are evenly spread over its
-    /// days. The result is exact if `times` contains all of them or none.
-    pub fn estimate_rows_in(&self, times: &TimeSet) -> u64 {
-        let duration = |set: &TimeSet| -> u128 {
-            set.ranges()
-                .iter()
-                .map(|range| u128::from(range.end().abs_diff(*range.start())) + 1)
-                .sum()
-        };
-
-        let own = TimeSet::from_iter(self.time_ranges());
-        let total = duration(&own);
-        let inside = total - duration(&own.without(times));
-        (u128::from(self.rows) * inside).div_ceil(total.max(1)) as u64
-    }
-
-    /// Returns whether the file may contain rows in `times`. A `late/` file has no rows for most
-    /// days of its time range.
-    pub(crate) fn may_overlap(&self, times: &RangeInclusive<i64>) -> bool {
-        let first = *times.start();
-        let last = *times.end();
-        let has_day_in_range = |days: &Vec<i32>| {
-            let next = days.get(days.partition_point(|&day| day < Timestamp(first).day()));
-            days.is_empty() || next.is_some_and(|&day| day <= Timestamp(last).day())
-        };
-        self.min_time <= last
-            && first <= self.max_time
-            && self.days.as_ref().is_none_or(has_day_in_range)
-    }
-
-    /// Returns whether the path stays inside the shard directory. Files received from peers are
-    /// written to this path.
-    pub(crate) fn has_valid_path(&self) -> bool {
-        let mut components = self.path.split('/');
-        matches!(components.next(), Some(PARQUET_DIR | TIER_DIR))
-            && (self.path.ends_with(".parquet") || (self.is_last_values() && !self.is_tiered()))
-            && components.all(|component| {
-                !component.is_empty()
-                    && component != "."
-                    && component != ".."
-                    && !component.contains(['\\', '\0'])
-            })
-    }
-}
-
-/// Returns the timestamps of a UTC day, given in days since the Unix epoch.
-pub(crate) fn times_of_day(day: i32) -> RangeInclusive<i64> {
-    let midnight = |day: i32| i128::from(day) * i128::from(DAY);
-    let clamp = |time: i128| time.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
-    clamp(midnight(day))..=clamp(midnight(day) + midnight(1) - 1)
-}
 
 /// A change to the set of live files. It is proposed through the log and applied by every replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -765,46 +548,16 @@ pub fn find_manifests(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<ManifestLoc
     Ok(manifests)
 }
 
-/// Serializes bytes as a hex string, which is a third of the size of a JSON array.
-mod hex {
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-
-    pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-        const DIGITS: &[u8; 16] = b"0123456789abcdef";
-        let encoded: String = bytes
-            .iter()
-            .flat_map(|b| [b >> 4, b & 15])
-            .map(|digit| char::from(DIGITS[usize::from(digit)]))
-            .collect();
-        to.serialize_str(&encoded)
-    }
-
-    pub(super) fn deserialize<'de, T: From<Vec<u8>>, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<T, D::Error> {
-        let encoded = String::deserialize(from)?;
-        let digit = |byte: u8| {
-            char::from(byte)
-                .to_digit(16)
-                .map(|d| d as u8)
-                .ok_or(D::Error::custom("not a hexadecimal digit"))
-        };
-        if !encoded.len().is_multiple_of(2) {
-            return Err(D::Error::custom("odd number of hexadecimal digits"));
-        }
-        let bytes: Result<Vec<u8>, _> = encoded
-            .as_bytes()
-            .chunks_exact(2)
-            .map(|pair| Ok(digit(pair[0])? << 4 | digit(pair[1])?))
-            .collect();
-        bytes.map(T::from)
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::ops::RangeInclusive;
+
     use super::*;
     use crate::fs::FaultInjectionFileSystem;
+    use crate::hash_range::FIRST_VERSION;
+    use crate::overlap::Overlap;
+    use model::Timestamp;
+    use model::time::DAY;
 
     /// Returns metadata for a single-day file of table 1 with 100 rows.
     pub(crate) fn file(name: &str, day: i32, indexes: RangeInclusive<u64>) -> FileMeta {
@@ -814,7 +567,7 @@ pub(crate) mod tests {
             database: DatabaseId(1),
             table: TableId(1),
             day: Some(day),
-            days: empty_days(),
+            days: Some(Vec::new()),
             level: 0,
             from: LogIndex(*indexes.start()),
             to: LogIndex(*indexes.end()),

@@ -6,6 +6,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use arrow::array::{BooleanArray, RecordBatch};
+use arrow::buffer::BooleanBuffer;
+use arrow::compute::filter_record_batch;
+
 /// A set of row positions. Clones share it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RowSet {
@@ -88,6 +92,12 @@ pub(crate) fn push_range(ranges: &mut Vec<Range<usize>>, rows: Range<usize>) {
         Some(last) if rows.start <= last.end => last.end = last.end.max(rows.end),
         _ => ranges.push(rows),
     }
+}
+
+/// Returns the rows for which `keep` is true.
+pub(crate) fn filter_rows(batch: &RecordBatch, keep: impl FnMut(usize) -> bool) -> RecordBatch {
+    let keep = BooleanArray::new(BooleanBuffer::collect_bool(batch.num_rows(), keep), None);
+    filter_record_batch(batch, &keep).expect("the filter is as long as the batch")
 }
 
 #[cfg(test)]

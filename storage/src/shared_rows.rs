@@ -9,7 +9,7 @@ use hashbrown::{HashMap, HashSet};
 use model::{ColumnId, LogIndex};
 use parking_lot::Mutex;
 
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 use crate::row_set::RowSet;
 
 /// Maximum number of shared rows that are recorded within a memtable, or between two sources.

@@ -19,8 +19,9 @@ use std::sync::Arc;
 use model::{LogIndex, Term};
 
 use crate::codec::frame;
+use crate::file_meta::FileMeta;
 use crate::idempotency::IdempotencyTable;
-use crate::manifest::{FileMeta, Manifest};
+use crate::manifest::Manifest;
 use crate::tombstone::{DeletePredicate, Tombstone};
 use crate::{Error, Result};
 

@@ -13,7 +13,8 @@ use std::path::Path;
 
 use model::{NodeId, ShardId, Timestamp};
 use serde::{Deserialize, Serialize};
-use storage::manifest::{FileMeta, Manifest};
+use storage::file_meta::FileMeta;
+use storage::manifest::Manifest;
 
 use crate::state::ClusterState;
 use crate::{ClusterVersion, Error, Result};

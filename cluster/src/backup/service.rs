@@ -10,7 +10,8 @@ use futures::future::try_join_all;
 use http_body_util::BodyExt;
 use model::{ShardId, Timestamp};
 use storage::Entry;
-use storage::manifest::{Manifest, object_key};
+use storage::file_meta::object_key;
+use storage::manifest::Manifest;
 use tokio::time::Instant;
 
 use super::index::{BackupFile, BackupIndex, ShardBackup};

@@ -183,7 +183,7 @@ pub struct PeerOptions {
     /// The replication factor of a new cluster.
     pub replicas: Option<u32>,
     /// Time without a message from a leader after which it is replaced, while the node is not slow.
-    /// All timeouts between nodes derive from it; see [`DEFAULT_ELECTION_TIMEOUT`].
+    /// All timeouts between nodes derive from it; see [`crate::DEFAULT_ELECTION_TIMEOUT`].
     pub election_timeout: Duration,
     /// Time after which an unreachable node is considered dead; see [`DEFAULT_DEAD_NODE_TIMEOUT`].
     pub dead_node_timeout: Duration,
@@ -196,8 +196,6 @@ pub struct PeerOptions {
     pub network: Arc<dyn Network>,
 }
 
-/// Default election timeout. A failover takes slightly longer.
-pub const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(700);
 /// Default time after which an unreachable node is considered dead. Its replicas are rebuilt
 /// elsewhere, and a node without replicas is deleted from the metadata.
 pub const DEFAULT_DEAD_NODE_TIMEOUT: Duration = Duration::from_secs(600);

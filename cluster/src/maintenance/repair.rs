@@ -11,15 +11,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use storage::manifest::FileMeta;
-
+use storage::file_meta::FileMeta;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::Error;
 use crate::data_dir::blocking::run_blocking;
-use crate::replica::Replica;
-use crate::replica::file_transfer;
+use crate::replica::{Replica, file_transfer};
 use crate::rpc::PeerClient;
 
 /// Delay before retrying a file that no peer could provide.

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use storage::file_meta::FileMeta;
 use storage::log_entry::ApplyOutcome;
-use storage::manifest::FileMeta;
 use storage::thread_priority::ThreadPriority;
 use tokio::time::Instant;
 

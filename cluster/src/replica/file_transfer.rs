@@ -23,7 +23,7 @@ use hyper::body::Frame;
 use model::{NodeId, ShardId};
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
-use storage::manifest::FileMeta;
+use storage::file_meta::FileMeta;
 use storage::{CatchUpResult, Snapshot};
 use tokio::sync::Notify;
 use tokio::time::Instant;

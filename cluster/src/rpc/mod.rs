@@ -45,7 +45,7 @@ pub use self::client::{ConnectionClass, PeerClient};
 pub use self::link::serve as serve_link;
 pub use self::network::{Connection, Network, TcpNetwork};
 pub use self::server::{PeerIdentity, PeerServer};
-pub use self::timeouts::Timeouts;
+pub use self::timeouts::{DEFAULT_ELECTION_TIMEOUT, Timeouts};
 
 /// The cluster id, in hexadecimal.
 pub(crate) const CLUSTER_HEADER: &str = "alluvium-cluster";

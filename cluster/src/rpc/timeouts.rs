@@ -15,7 +15,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::config::DEFAULT_ELECTION_TIMEOUT;
+/// Default election timeout. A failover takes slightly longer.
+pub const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Maximum interval between heartbeats. It also bounds the delay with which followers apply a write.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);

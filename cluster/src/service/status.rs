@@ -8,7 +8,7 @@ use futures::future::join_all;
 use model::{Epoch, LogIndex, NodeId, ShardId, TableId, Term};
 use serde::{Deserialize, Serialize};
 use storage::HashRange;
-use storage::manifest::{FileMeta, object_key};
+use storage::file_meta::{FileMeta, object_key};
 use storage::tombstone::TimeSet;
 
 use crate::context::NodeContext;

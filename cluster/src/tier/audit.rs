@@ -12,7 +12,7 @@ use std::time::Duration;
 use model::{Catalog, Timestamp};
 use object_store::ObjectMeta;
 use serde::{Deserialize, Serialize};
-use storage::manifest::{FileMeta, object_key};
+use storage::file_meta::{FileMeta, object_key};
 use storage::{LostFile, Shard};
 use tokio::time::Instant;
 

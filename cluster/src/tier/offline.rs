@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use storage::LostFile;
+use storage::file_meta::{FileMeta, object_key};
 use storage::fs::FileSystem;
-use storage::manifest::{FileMeta, Manifest, object_key};
+use storage::manifest::Manifest;
 use storage::tier::{MISSING, TRUNCATED};
 use storage::tombstone::is_file_deleted;
 

@@ -1,8 +1,9 @@
 //! Corruption on one node's disk while other nodes have intact copies.
 
-use super::*;
 use model::ErrorKind;
-use storage::manifest::FileMeta;
+use storage::file_meta::FileMeta;
+
+use super::*;
 
 const SHARD: ShardId = ShardId(0);
 

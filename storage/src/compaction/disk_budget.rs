@@ -63,7 +63,8 @@ impl Drop for CompactionReservation<'_> {
 mod tests {
     use super::*;
     use crate::compaction::CompactionAction;
-    use crate::manifest::{FileMeta, tests::file};
+    use crate::file_meta::FileMeta;
+    use crate::manifest::tests::file;
 
     #[test]
     fn budget_is_shared_with_running_compactions() {

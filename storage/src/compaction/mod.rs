@@ -23,15 +23,16 @@ pub use self::disk_budget::CompactionBudget;
 pub use self::picker::{
     CompactionAction, CompactionConstraints, CompactionMode, CompactionPlan, pick_compaction,
 };
-use crate::Result;
-use crate::flush::{DayPartitionedWriter, file_schema_for, filter_rows};
+use crate::file_meta::FileMeta;
+use crate::flush::{DayPartitionedWriter, file_schema_for};
 use crate::hash_range::HashRange;
-use crate::manifest::{FileMeta, ManifestEdit};
-use crate::merge;
+use crate::manifest::ManifestEdit;
 use crate::overlap::Overlap;
+use crate::row_set::filter_rows;
 use crate::scan::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
 use crate::sst::{EncodingProfile, FileSpec, ParquetFiles};
 use crate::tombstone::{FieldUpdate, Tombstone, TombstoneFilter, updates_of};
+use crate::{Result, merge};
 
 /// Rows per merged batch: large enough to amortize per-column overhead, small enough to fit in the
 /// CPU cache.

@@ -22,7 +22,7 @@ use model::view::{MaterializedView, bucket_start};
 use model::{Cutoffs, DatabaseId, Expiries, LogIndex, ReplicaId, TableId, TableSchema, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::manifest::{FileMeta, times_of_day};
+use crate::file_meta::{FileMeta, times_of_day};
 use crate::tombstone::{DeletePredicate, TimeSet, Tombstone};
 
 /// Maximum number of dirty ranges per view. Beyond it, the closest ones are joined.

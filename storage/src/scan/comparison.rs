@@ -12,7 +12,7 @@ use model::point::KeyTags;
 
 use super::{ReadView, ScanRequest, TagFilter, layout};
 use crate::Result;
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 use crate::memtable::TableRows;
 use crate::row_set::SeriesRows;
 use crate::shared_rows::{Comparison, FieldSet, SharedRow, SharedRows, SourceId};

@@ -21,7 +21,7 @@ use model::{ColumnKind, LogIndex, TableId};
 
 use super::sources::merge_input_rows;
 use super::{BatchIter, ReadView, ScanRequest, TagFilter, layout};
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 use crate::merge::SeriesRuns;
 use crate::scan_request::KeyFilter;
 use crate::series_keys::KeyColumns;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use model::TableId;
 
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 
 /// The live files of each table. Holding a file's `Arc` keeps it on disk.
 pub(crate) type LiveFiles = Arc<HashMap<TableId, TableFiles>>;

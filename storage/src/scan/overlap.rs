@@ -15,7 +15,7 @@ use super::comparison::SourceRef;
 use super::live_files::LiveFiles;
 use super::{BatchIter, ParallelScan, ReadView, ScanColumn, ScanRequest};
 use crate::Result;
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 use crate::memtable::TableRows;
 use crate::overlap::Overlap;
 use crate::row_set::RowSet;

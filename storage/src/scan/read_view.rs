@@ -19,9 +19,9 @@ use super::sources::{
     merge_input_rows, merge_request, read_groups,
 };
 use super::{BatchIter, ScanColumn, ScanRequest};
+use crate::file_meta::FileMeta;
 use crate::hash_range::HashRange;
 use crate::last_cache::{self, LastCache};
-use crate::manifest::FileMeta;
 use crate::materialized::Views;
 use crate::memtable::{MemtableSnapshot, TableRows};
 use crate::merge::{merge, projection_indices};

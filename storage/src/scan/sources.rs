@@ -9,8 +9,8 @@ use arrow_util::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes};
 
 use super::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
 use crate::Result;
+use crate::file_meta::FileMeta;
 use crate::hash_range::HashRange;
-use crate::manifest::FileMeta;
 use crate::memtable::SortedRows;
 use crate::merge::merge;
 use crate::row_set::RowSet;

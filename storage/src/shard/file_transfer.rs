@@ -17,8 +17,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::Shard;
 use super::state::ShardState;
+use crate::file_meta::FileMeta;
 use crate::fs::{FileSystem, ReadAt, WriteFile};
-use crate::manifest::FileMeta;
 use crate::sst::{ParquetFiles, read_error};
 use crate::{Error, Result};
 

@@ -10,7 +10,7 @@ use model::{LogIndex, TableId};
 
 use super::Shard;
 use crate::compaction::CompactionMode;
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 use crate::scan::ReadView;
 use crate::tombstone::{
     Condition, DeletePredicate, MAX_PENDING_TOMBSTONE_BYTES, MAX_PENDING_TOMBSTONES, Tombstone,

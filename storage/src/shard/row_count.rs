@@ -13,8 +13,8 @@ use model::{Catalog, TableSchema};
 
 use super::{Shard, full_scan_request};
 use crate::Result;
+use crate::file_meta::FileMeta;
 use crate::hash_range::HashRange;
-use crate::manifest::FileMeta;
 use crate::scan::{ScanRequest, filter_by_hash_range};
 use crate::scan_request::layout;
 

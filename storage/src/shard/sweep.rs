@@ -9,7 +9,7 @@ use std::io::ErrorKind::{NotADirectory, NotFound};
 
 use super::Shard;
 use super::file_transfer::INCOMING_DIR;
-use crate::manifest::PARQUET_DIR;
+use crate::file_meta::PARQUET_DIR;
 use crate::{Error, Result};
 
 /// The files of one replica that must leave the disk.

@@ -16,7 +16,8 @@ use std::sync::atomic::Ordering;
 use model::{Catalog, DatabaseId, DatabaseSchema};
 
 use super::{FileSender, Shard};
-use crate::manifest::{FileMeta, ManifestEdit, object_key};
+use crate::file_meta::{FileMeta, object_key};
+use crate::manifest::ManifestEdit;
 use crate::scan::ReadView;
 use crate::tier::Tier;
 use crate::tombstone::{DeletePredicate, TimeSet, is_file_deleted};

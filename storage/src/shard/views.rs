@@ -13,8 +13,9 @@ use model::view::bucket_start;
 use model::{Catalog, Expiry, LogIndex, TableId, TableSchema, Timestamp};
 
 use super::{Shard, full_scan_request};
+use crate::file_meta::{FileMeta, times_of_day};
 use crate::flush::DayPartitionedWriter;
-use crate::manifest::{FileMeta, ManifestEdit, times_of_day};
+use crate::manifest::ManifestEdit;
 use crate::materialized::{ViewProgress, ViewRefresh, Views, view_bucket_start};
 use crate::scan::{ReadView, ScanRequest};
 use crate::sst::{EncodingProfile, FileSpec};

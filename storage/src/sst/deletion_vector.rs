@@ -10,7 +10,7 @@ use model::LogIndex;
 
 use super::{FILE_CACHE, FilePart, ParquetFile, ParquetFiles};
 use crate::Result;
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 use crate::row_set::{RowSet, push_range};
 use crate::scan_request::{ScanRequest, layout};
 use crate::series_keys::KeyColumns;

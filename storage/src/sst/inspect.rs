@@ -20,8 +20,9 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::reader::{catch_corruption, corrupt};
 use super::{page_checksums, path};
+use crate::file_meta::FileMeta;
 use crate::fs::{FileSystem, ReadAt};
-use crate::manifest::{self, FileMeta, Manifest};
+use crate::manifest::{self, Manifest};
 use crate::{Error, Result};
 
 /// A summary of one Parquet file.

@@ -31,29 +31,28 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
+pub use encoding::EncodingProfile;
+pub use inspect::{ColumnReport, FileReport, inspect};
 use model::{ColumnId, ReplicaId};
 use parking_lot::Mutex;
+pub(crate) use purger::FilePurger;
+pub(crate) use reader::read_error;
+pub use reader::{ParquetFile, is_catching_decode_panics};
 use rustix::process::{Resource, getrlimit};
+pub(crate) use scan::FilePart;
+pub use tiling::{TileShape, TilingPolicy};
+pub(crate) use writer::truncate_bounds;
+pub use writer::{FileSpec, FileWriter};
 
+use self::corruption::CorruptionTracker;
+use self::file_cache::{FileCache, FileCacheKey};
+use crate::file_meta::{FileMeta, LAST_VALUES_EXTENSION, PARQUET_DIR, object_key};
 use crate::fs::FileSystem;
-use crate::manifest::{FileMeta, LAST_VALUES_EXTENSION, PARQUET_DIR, object_key};
 use crate::row_set::{RowSet, SeriesRows};
 use crate::scan_request::{BatchIter, ScanRequest};
 use crate::tier::Tier;
 use crate::tombstone::TombstoneFilter;
 use crate::{Error, Result};
-
-use self::corruption::CorruptionTracker;
-use self::file_cache::{FileCache, FileCacheKey};
-pub use encoding::EncodingProfile;
-pub use inspect::{ColumnReport, FileReport, inspect};
-pub(crate) use purger::FilePurger;
-pub(crate) use reader::read_error;
-pub use reader::{ParquetFile, is_catching_decode_panics};
-pub(crate) use scan::FilePart;
-pub use tiling::{TileShape, TilingPolicy};
-pub(crate) use writer::truncate_bounds;
-pub use writer::{FileSpec, FileWriter};
 
 /// The file cache may use `1 / FD_LIMIT_DIVISOR` of the process's file descriptors. Connections and
 /// WALs need the rest, and a WAL that cannot open a file cannot continue.

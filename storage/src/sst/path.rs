@@ -17,7 +17,7 @@ use model::{LogIndex, ReplicaId};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::manifest::PARQUET_DIR;
+use crate::file_meta::PARQUET_DIR;
 
 /// Maximum length of an encoded name. With the hash suffix it stays below the 255-byte limit of
 /// common file systems.

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 
 /// Obsolete files awaiting deletion. Holding a clone of a file's `Arc` pins the file.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@ use parquet::arrow::arrow_reader::statistics::StatisticsConverter;
 
 use super::{ParquetFile, ParquetFiles};
 use crate::Result;
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 use crate::scan_request::{Statistic, count_array, widen_to};
 
 impl ParquetFiles {

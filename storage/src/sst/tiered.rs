@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{ParquetFiles, path};
-use crate::manifest::{FileMeta, PARQUET_DIR, TIER_DIR, object_key};
+use crate::file_meta::{FileMeta, PARQUET_DIR, TIER_DIR, object_key};
 use crate::tier::{Tier, TieredFile};
 use crate::{Error, Result};
 

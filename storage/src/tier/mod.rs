@@ -16,13 +16,12 @@ mod file;
 mod metrics;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use model::{DatabaseSchema, Timestamp};
@@ -32,8 +31,8 @@ use xxhash_rust::xxh3::Xxh3;
 use self::cache::RangeCache;
 pub(crate) use self::file::TieredFile;
 pub use self::metrics::TierMetrics;
+use crate::file_meta::{FileMeta, object_key};
 use crate::fs::FileSystem;
-use crate::manifest::{FileMeta, object_key};
 use crate::{Error, Result};
 
 /// Time after a failure for which background work avoids tiered files.

@@ -84,7 +84,7 @@ pub(super) struct SeriesTags<'a> {
 }
 
 impl<'a> SeriesTags<'a> {
-    pub(super) fn new(key: &'a [u8]) -> SeriesTags<'a> {
+    pub(crate) fn new(key: &'a [u8]) -> SeriesTags<'a> {
         let tags = KeyTags::new(key)
             .map(|tag| tag.expect("series keys are well-formed").map(String::from))
             .collect();

@@ -13,9 +13,9 @@ use super::condition::SeriesTags;
 use super::update::apply_updates;
 use super::{Condition, FieldUpdate, TimeSet, Tombstone};
 use crate::Error;
-use crate::flush::filter_rows;
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 use crate::merge::SeriesRuns;
+use crate::row_set::filter_rows;
 use crate::scan_request::{BatchIter, ScanColumn, ScanRequest};
 use crate::series_keys::KeyColumns;
 

@@ -11,8 +11,7 @@
 //! of the earlier sources instead of hiding those rows, and is otherwise treated alike (decision 0060).
 
 mod condition;
-mod filter;
-mod time_set;
+pub(crate) mod filter;
 mod update;
 
 use std::sync::Arc;
@@ -23,10 +22,10 @@ use serde::{Deserialize, Serialize};
 use self::condition::TimeBounds;
 pub use self::condition::{Condition, TagPattern, device_hash};
 pub(crate) use self::filter::TombstoneFilter;
-pub use self::time_set::TimeSet;
 pub use self::update::FieldUpdate;
+use crate::file_meta::FileMeta;
 use crate::hash_range::HashRange;
-use crate::manifest::FileMeta;
+pub use crate::time_set::TimeSet;
 
 /// Number of pending tombstones at which a shard refuses deletes.
 pub const MAX_PENDING_TOMBSTONES: usize = 1_000;

@@ -8,12 +8,12 @@ use arrow::datatypes::TimestampNanosecondType;
 use model::{LogIndex, Timestamp};
 use parquet::file::metadata::ParquetMetaDataReader;
 use proptest::prelude::*;
-use storage::HashRange;
-use storage::Result;
 use storage::compaction::{CompactionAction, CompactionMode, compact, pick_compaction};
+use storage::file_meta::FileMeta;
 use storage::fs::FaultInjectionFileSystem;
-use storage::manifest::{FileMeta, Manifest, ManifestEdit};
+use storage::manifest::{Manifest, ManifestEdit};
 use storage::sst::{EncodingProfile, ParquetFiles};
+use storage::{HashRange, Result};
 
 use crate::files::support::*;
 

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use storage::Error;
+use storage::file_meta::FileMeta;
 use storage::fs::{FaultInjectionFileSystem, FileSystem};
-use storage::manifest::{FileMeta, Manifest};
+use storage::manifest::Manifest;
 use storage::sst::{EncodingProfile, inspect, verify};
 
 use crate::files::support::*;

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use storage::file_meta::FileMeta;
 use storage::fs::FaultInjectionFileSystem;
-use storage::manifest::FileMeta;
 use storage::page_cache::{PageCache, PageCacheMetrics};
 use storage::sst::{EncodingProfile, ParquetFiles};
 use storage::{Error, Result, ScanRequest};

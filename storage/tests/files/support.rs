@@ -18,9 +18,9 @@ use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use storage::Result;
+use storage::file_meta::FileMeta;
 use storage::flush::{FlushTable, flush};
 use storage::fs::{FaultInjectionFileSystem, FileSystem};
-use storage::manifest::FileMeta;
 use storage::scan::{BatchIter, ScanRequest, arrow_schema};
 use storage::sst::{EncodingProfile, FileSpec, ParquetFiles};
 

@@ -7,8 +7,8 @@ use model::ColumnId;
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
+use storage::file_meta::FileMeta;
 use storage::fs::FaultInjectionFileSystem;
-use storage::manifest::FileMeta;
 use storage::sst::{EncodingProfile, ParquetFiles, TileShape, TilingPolicy, inspect};
 use storage::{ScanRequest, TagFilter};
 

@@ -8,8 +8,8 @@ use arrow::array::AsArray;
 use arrow::datatypes::TimestampNanosecondType;
 use model::ErrorKind as Kind;
 use storage::compaction::CompactionMode;
+use storage::file_meta::FileMeta;
 use storage::fs::{FaultInjectionFileSystem, FileSystem};
-use storage::manifest::FileMeta;
 use storage::{Entry, Error, Scrubber, Shard};
 
 use crate::replicas::support::*;

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use model::schema::NewColumn;
 use model::{ColumnType, DatabaseSchema, Epoch, TableId, TableSchema, Timestamp};
 use storage::compaction::CompactionMode;
+use storage::file_meta::FileMeta;
 use storage::fs::FaultInjectionFileSystem;
-use storage::manifest::{FileMeta, ManifestEdit};
+use storage::manifest::ManifestEdit;
 use storage::{
     ApplyOutcome, Condition, Delete, DeletePredicate, Entry, ScanRequest, Shard, Snapshot,
 };

@@ -14,8 +14,9 @@ use model::{TableId, Timestamp};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use storage::compaction::CompactionMode;
+use storage::file_meta::FileMeta;
 use storage::fs::FaultInjectionFileSystem;
-use storage::manifest::{FileMeta, ManifestEdit};
+use storage::manifest::ManifestEdit;
 use storage::shard::CatchUpResult;
 use storage::{ApplyOutcome, Entry, ReadView, Shard, Snapshot};
 

@@ -3,8 +3,8 @@
 use std::io::ErrorKind;
 
 use model::{ErrorKind as Kind, TableId};
+use storage::file_meta::FileMeta;
 use storage::fs::FaultInjectionFileSystem;
-use storage::manifest::FileMeta;
 use storage::{Entry, Error, Shard};
 
 use crate::replicas::support::*;

@@ -15,9 +15,10 @@ use model::{
     Values,
 };
 use storage::compaction::CompactionMode;
+use storage::file_meta::FileMeta;
 use storage::fs::FaultInjectionFileSystem;
 use storage::log_entry::{RetryWindow, WriteChunk};
-use storage::manifest::{FileMeta, ManifestEdit};
+use storage::manifest::ManifestEdit;
 use storage::shard::CatchUpResult;
 use storage::{
     ApplyOutcome, Entry, Error, ReadView, Result, ScanRequest, Shard, ShardOptions, ShardWrite,

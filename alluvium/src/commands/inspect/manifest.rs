@@ -6,8 +6,9 @@ use std::sync::Arc;
 use model::Catalog;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
+use storage::file_meta::FileMeta;
 use storage::fs::{FileSystem, LocalFileSystem};
-use storage::manifest::{self, FileMeta, Manifest, ManifestLocation};
+use storage::manifest::{self, Manifest, ManifestLocation};
 
 use super::{PathArgs, format_timestamp};
 use crate::commands::print_line;

@@ -124,15 +124,14 @@ use datafusion::physical_plan::{
     ReplaceChildrenOptions,
 };
 
-use super::functional_deps;
 use super::name_resolution::duplicate_columns;
 use super::predicate::{commuted_comparison, in_list, short_circuit};
+use super::{LogicalRule, functional_deps};
 use crate::walk::{WalkPlan, WalkTree};
 
 /// Maximum limit of a top-k sort. Larger limits use a full sort, which can spill.
 const MAX_TOP_K_ROWS: usize = 1_000_000;
 
-pub(super) type LogicalRule = Arc<dyn OptimizerRule + Send + Sync>;
 type PhysicalRule = Arc<dyn PhysicalOptimizerRule + Send + Sync>;
 
 /// Returns DataFusion's logical optimizer rules, with the faulty ones wrapped or removed.

@@ -54,7 +54,7 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::{AnalyzerRule, OptimizerConfig};
 use datafusion::sql::sqlparser::ast::TableFactor;
 
-use super::disabled_rules::LogicalRule;
+use super::LogicalRule;
 use super::ordering::ordering_barrier::make_opaque;
 use crate::walk::WalkPlan;
 

@@ -13,7 +13,7 @@ use datafusion::arrow::array::{
 };
 use model::schema::TIME_COLUMN;
 use model::{Catalog, ColumnKind, NodeId, ShardId};
-use storage::manifest::FileMeta;
+use storage::file_meta::FileMeta;
 
 use crate::catalog::alert::AlertDefinition;
 use crate::catalog::materialized_view::definition::view_query;
@@ -163,7 +163,7 @@ pub(crate) fn files(files: &[(ShardId, FileMeta)], catalog: &Catalog, cluster_id
             strings(
                 files
                     .iter()
-                    .map(|(shard, f)| match storage::manifest::object_key(&f.path) {
+                    .map(|(shard, f)| match storage::file_meta::object_key(&f.path) {
                         Some(key) => format!("{cluster_id:032x}/{key}"),
                         None => format!("shards/{shard}/data/{}", f.path),
                     }),

@@ -26,8 +26,8 @@ use std::ops::Range;
 use model::time::DAY;
 use model::{Cutoffs, DatabaseId, LogIndex, TableId};
 
+use crate::file_meta::FileMeta;
 use crate::hash_range::HashRange;
-use crate::manifest::FileMeta;
 
 /// Number of similarly sized files that triggers a compaction.
 const FAN_IN: usize = 6;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Candidate, CompactionAction, CompactionMode, MAX_INPUTS, MIN_OWN_FILE_ROWS, clone_files, weight,
 };
-use crate::manifest::{FileMeta, MAX_MERGED_SPAN_DAYS, MIN_MERGED_DAYS};
+use crate::file_meta::{FileMeta, MAX_MERGED_SPAN_DAYS, MIN_MERGED_DAYS};
 
 /// Number of files that justifies a merge in the background, which may rewrite an earlier one.
 const MIN_IDLE_INPUTS: usize = 8;

@@ -10,7 +10,7 @@ use super::{
     Candidate, CompactionAction, CompactionMode, InputLimits, MAX_DAYS_TO_SPLIT, clone_files,
     pick_idle,
 };
-use crate::manifest::FileMeta;
+use crate::file_meta::FileMeta;
 
 /// Picks local files of one table that have days before `first_local_day` and are not yet in their
 /// final form.

@@ -24,11 +24,12 @@ use model::{Cutoffs, DecodeError, Epoch, Expiries, LogIndex, PointBatch, ShardId
 
 use self::last_cache::PendingFlush;
 use super::ShardStats;
+use crate::file_meta::FileMeta;
 use crate::hash_range::{HashRange, Split};
 use crate::idempotency::{IdempotencySnapshot, IdempotencyTable};
 use crate::last_cache::{LastCache, TableLastCache};
 use crate::log_entry::{ApplyOutcome, RetryWindow, ShardWrite, WriteChunk};
-use crate::manifest::{FileMeta, Manifest, ManifestEdit, SplitChild};
+use crate::manifest::{Manifest, ManifestEdit, SplitChild};
 use crate::memtable::{Memtable, MemtableSnapshot};
 use crate::scan::ReadView;
 use crate::scan::live_files::LiveFiles;

@@ -39,8 +39,7 @@ use datafusion::logical_expr::{
     Signature,
 };
 
-use crate::workarounds::passes_filter;
-use crate::workarounds::window::sliding::PartialAggregate;
+use crate::workarounds::{PartialAggregate, passes_filter};
 
 /// Computes a statistic from the moments of at least one pair. `None` means NULL.
 pub(super) type StatisticFn = fn(Moments) -> Option<f64>;

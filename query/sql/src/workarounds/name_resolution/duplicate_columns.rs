@@ -59,9 +59,9 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::OptimizerConfig;
 
 use crate::walk::{WalkPlan, WalkTree};
-use crate::workarounds::disabled_rules::LogicalRule;
+use crate::workarounds::LogicalRule;
 use crate::workarounds::ordering::ordering_barrier;
-use crate::workarounds::subquery::count_bug::{self, SubqueryUsage};
+use crate::workarounds::subquery::count_bug::{self, SubqueryUsage, correlated_terms};
 
 /// Prefix of the generated aliases. The control character keeps them distinct from user-written
 /// names.
@@ -372,26 +372,6 @@ fn splits_groups(plan_node: &LogicalPlan, is_relevant: fn(&Aggregate) -> bool) -
             .inputs()
             .into_iter()
             .any(|input| splits_groups(input, is_relevant))
-}
-
-/// Returns the correlated filter terms at or below a node, each with its input schema.
-pub(crate) fn correlated_terms(plan_node: &LogicalPlan) -> Vec<(&Expr, &DFSchema)> {
-    if matches!(plan_node, LogicalPlan::Subquery(_)) {
-        return Vec::new();
-    }
-    let mut result: Vec<(&Expr, &DFSchema)> = plan_node
-        .inputs()
-        .into_iter()
-        .flat_map(correlated_terms)
-        .collect();
-    if let LogicalPlan::Filter(filter) = plan_node {
-        let schema: &DFSchema = filter.input.schema();
-        let terms = split_conjunction(&filter.predicate)
-            .into_iter()
-            .filter(|term| term.contains_outer());
-        result.extend(terms.map(|term| (term, schema)));
-    }
-    result
 }
 
 /// Returns whether, for any outer row, `term` holds for at most one value of the inner column.

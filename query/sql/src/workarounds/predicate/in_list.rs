@@ -31,7 +31,7 @@ use datafusion::optimizer::OptimizerConfig;
 
 use crate::expr_util::rewrite_node_exprs;
 use crate::walk::{WalkPlan, WalkTree};
-use crate::workarounds::disabled_rules::LogicalRule;
+use crate::workarounds::LogicalRule;
 
 /// Wraps the `simplify_expressions` rule so that it does not merge `IN` lists.
 pub(crate) fn simplify_without_merging(

@@ -24,10 +24,9 @@
 //! -- stock: no rows
 //! ```
 
-use datafusion::common::{Result, plan_err};
+use datafusion::common::{DFSchema, Result, plan_err};
+use datafusion::logical_expr::utils::split_conjunction;
 use datafusion::logical_expr::{Expr, LogicalPlan};
-
-use crate::workarounds::name_resolution::duplicate_columns::correlated_terms;
 
 /// The way in which the outer query uses a subquery.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -102,4 +101,24 @@ fn has_empty_input_row(plan_node: &LogicalPlan, usage: SubqueryUsage) -> Result<
         ),
         _ => Ok(true),
     }
+}
+
+/// Returns the correlated filter terms at or below a node, each with its input schema.
+pub(crate) fn correlated_terms(plan_node: &LogicalPlan) -> Vec<(&Expr, &DFSchema)> {
+    if matches!(plan_node, LogicalPlan::Subquery(_)) {
+        return Vec::new();
+    }
+    let mut result: Vec<(&Expr, &DFSchema)> = plan_node
+        .inputs()
+        .into_iter()
+        .flat_map(correlated_terms)
+        .collect();
+    if let LogicalPlan::Filter(filter) = plan_node {
+        let schema: &DFSchema = filter.input.schema();
+        let terms = split_conjunction(&filter.predicate)
+            .into_iter()
+            .filter(|term| term.contains_outer());
+        result.extend(terms.map(|term| (term, schema)));
+    }
+    result
 }

@@ -23,7 +23,7 @@ use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Int64Type, UInt64Type};
 use datafusion::common::{Result, ScalarValue};
 
-use super::PartialAggregate;
+use crate::workarounds::PartialAggregate;
 
 /// The bits that are set in all values, in any value, and in an odd number of values.
 #[derive(Clone, Copy, Debug)]

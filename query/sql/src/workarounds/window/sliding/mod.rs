@@ -25,6 +25,7 @@ use datafusion::common::{Result, ScalarValue, not_impl_err};
 use datafusion::logical_expr::Accumulator;
 use datafusion::logical_expr::function::AccumulatorArgs;
 
+use crate::workarounds::PartialAggregate;
 use crate::workarounds::aggregate::variance;
 
 /// Returns a sliding accumulator for `function`, or `None` if it is not implemented here.
@@ -54,15 +55,6 @@ pub(crate) fn sliding_accumulator(
         }
         _ => None,
     }
-}
-
-/// A mergeable partial aggregate of one or more rows.
-pub(crate) trait PartialAggregate: Copy + Debug + Send + Sync + 'static {
-    /// Calls `callback` with the partial aggregate of each row that has no NULL argument.
-    fn for_each_row(values: &[ArrayRef], callback: impl FnMut(Self)) -> Result<()>;
-
-    /// Combines two partial aggregates.
-    fn merge(self, other: Self) -> Self;
 }
 
 fn merge_optional<S: PartialAggregate>(first: Option<S>, other: S) -> S {

@@ -15,7 +15,7 @@ use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
 use datafusion::common::Result;
 
-use super::PartialAggregate;
+use crate::workarounds::PartialAggregate;
 
 /// Scale factor of 2^-64, since a partial sum may overflow even if the sum of the frame does not.
 /// Values below 1e-289 lose precision.
