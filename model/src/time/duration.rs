@@ -103,11 +103,13 @@ fn check_ambiguity(text: &str, units: Units) -> Result<(), DurationError> {
         text.split(|c: char| !c.is_alphabetic())
             .any(|unit| names.contains(&unit))
     };
-    // Next to `H` or `S`, as in `1H30M`, even a setting's `M` is probably not months.
-    if has_any(&["M"]) && (units != Units::Setting || has_any(&["H", "S"])) {
+    let has_clock_units = has_any(&["h", "s", "H", "S"]);
+
+    // Next to those, as in `1h30M`, even a setting's `M` is probably not months.
+    if has_any(&["M"]) && (units != Units::Setting || has_clock_units) {
         return Err(DurationError::Ambiguous('M'));
     }
-    if has_any(&["m"]) && units == Units::Retention && !has_any(&["h", "s", "H", "S"]) {
+    if has_any(&["m"]) && units == Units::Retention && !has_clock_units {
         return Err(DurationError::Ambiguous('m'));
     }
     Ok(())

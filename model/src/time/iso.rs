@@ -29,6 +29,11 @@ pub fn parse_iso(text: &str, names: ZoneNames) -> Option<CivilTime> {
     let day = date_part()?;
     let date = NaiveDate::from_ymd_opt(year as i32, month, day)?;
 
+    // In `2026-07-01_12-10`, the last number is a minute and not an offset.
+    if let [b' ' | b'_', b'0'..=b'9', b'0'..=b'9', b'-', ..] = cursor.0.as_bytes() {
+        return None;
+    }
+
     let is_separated = cursor.consume(&['T', 't', ' ', '\t', '_']);
     cursor.0 = cursor.0.trim_ascii_start();
     let clock = if is_separated {
@@ -116,6 +121,10 @@ impl Cursor<'_> {
             return parse_offset(&text[..text.len() - self.0.len()], names).map(Zone::Offset);
         }
 
+        // PostgreSQL's names include plain numbers, but here those are the rest of a Unix time.
+        if !text.starts_with(|c: char| c.is_ascii_alphabetic()) {
+            return None;
+        }
         self.0 =
             text.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "/_+-:".contains(c));
         Zone::from_name(&text[..text.len() - self.0.len()], names)
@@ -142,9 +151,7 @@ impl Cursor<'_> {
             };
         }
 
-        if has_seconds && self.consume(&['.', ',']) {
-            clock.nanosecond = self.fraction()?;
-        } else if has_seconds && !is_extended {
+        if has_seconds && (self.consume(&['.', ',']) || !is_extended) {
             clock.nanosecond = self.fraction().unwrap_or(0);
         }
         Some(clock)
@@ -165,6 +172,7 @@ mod tests {
     fn conventions_differ_only_in_the_names_of_zones() {
         for text in [
             "2026-03-01T12",
+            "2026-03-01T12:30:00.Z",
             "2026-3-1 1:2:3",
             "20260301T120000Z",
             "2026-03-01T12:00:00,25-0530",
@@ -188,7 +196,15 @@ mod tests {
 
     #[test]
     fn texts_with_another_meaning_are_not_times() {
-        for text in ["1772030112", "2026-03-01 12:30.5", "2026-03-01 12:00+01 BC"] {
+        for text in [
+            "1772030112",
+            "1771011200000",
+            "2026-07-01 130",
+            "2026-07-01_12-10",
+            "2026-07-01T12:30:00 02:00",
+            "2026-03-01 12:30.5",
+            "2026-03-01 12:00+01 BC",
+        ] {
             assert_eq!(parse_iso(text, ZoneNames::Postgres), None, "{text}");
         }
         for period in ["2026-03-01 15:00-16:00", "2026-03-01 09:00:00-09:15:00"] {

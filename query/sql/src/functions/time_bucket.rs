@@ -323,7 +323,7 @@ pub(super) fn fixed_duration_nanos(value: &ScalarValue, function: &str) -> Resul
 /// Parses `5m`, `1h30m`, `60.000s`, `1mo` or Grafana's `1M` (one month), or PostgreSQL interval
 /// syntax.
 fn parse_interval(text: &str) -> Result<IntervalMonthDayNano> {
-    let months = ["M", "mo"]
+    let months = ["M", "mo", " mo"]
         .into_iter()
         .find_map(|unit| text.trim().strip_suffix(unit)?.parse::<i32>().ok());
     let parsed = match (months, parse_duration(text, Units::Fixed)) {
