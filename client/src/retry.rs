@@ -143,9 +143,10 @@ impl Retrier {
             let delay = retry_after(&error)
                 .or_else(|| backoff.next())
                 .expect("the backoff has no attempt limit");
+            // The last delay may end after the limit, so that a `Retry-After` as long as it is followed.
             if self
                 .retry_timeout
-                .is_some_and(|limit| started.elapsed() + delay > limit)
+                .is_some_and(|limit| started.elapsed().max(delay) > limit)
             {
                 return Err(error);
             }

@@ -1,9 +1,10 @@
 //! Looks up the schema of the target table, which decides how CSV and Parquet columns are read.
 
-use client::Client;
+use client::{Client, Retrier};
 use http::StatusCode;
 use model::ColumnType;
 use model::policy::{split_policy, system_table_filter};
+use model::text::quote_literal;
 use serde::Deserialize;
 
 use crate::error::Result;
@@ -18,16 +19,20 @@ struct SchemaRow {
 }
 
 /// Returns the schema of `table` in the client's database. It is empty if the database does not
-/// exist, or if the token may not read it.
-pub(crate) async fn fetch_table(client: &Client, table: &str) -> Result<ExistingTable> {
-    let mut rows = fetch_rows(client, table).await?;
+/// exist, or if the token may not read it. Without a `retrier`, each query has one attempt.
+pub(crate) async fn fetch_table(
+    client: &Client,
+    retrier: Option<&Retrier>,
+    table: &str,
+) -> Result<ExistingTable> {
+    let mut rows = fetch_rows(client, retrier, table).await?;
     if let (database, Some(_)) = split_policy(&client.db)
         && rows.is_empty()
     {
         // A new retention policy inherits the routing tag of its database.
         let mut client = client.clone();
         client.db = database.to_owned();
-        rows = fetch_rows(&client, table).await?;
+        rows = fetch_rows(&client, retrier, table).await?;
         rows.retain(|row| row.kind == "routing");
     }
 
@@ -48,23 +53,30 @@ pub(crate) async fn fetch_table(client: &Client, table: &str) -> Result<Existing
     Ok(existing)
 }
 
-async fn fetch_rows(client: &Client, table: &str) -> Result<Vec<SchemaRow>> {
+async fn fetch_rows(
+    client: &Client,
+    retrier: Option<&Retrier>,
+    table: &str,
+) -> Result<Vec<SchemaRow>> {
     let filter = system_table_filter(&client.db);
-    let table = table.replace('\'', "''");
+    let table = quote_literal(table);
     let sql = format!(
         "SELECT \"column\" AS name, kind, type AS type_name FROM system.columns \
-         WHERE {filter} AND \"table\" = '{table}' UNION ALL \
+         WHERE {filter} AND \"table\" = {table} UNION ALL \
          SELECT routing_tag, 'routing', '' FROM system.databases WHERE {filter}"
     );
 
-    let response = match client.sql(&sql, "json").await {
+    let attempt = || async { client::read_body(client.sql(&sql, "json").await?).await };
+    let result = match retrier {
+        Some(retrier) => retrier.run(client, attempt, |_| {}).await,
+        None => attempt().await,
+    };
+    match result {
         Err(client::Error::Rejected(response))
             if [StatusCode::FORBIDDEN, StatusCode::NOT_FOUND].contains(&response.status) =>
         {
-            return Ok(Vec::new());
+            Ok(Vec::new())
         }
-        response => response?,
-    };
-
-    Ok(serde_json::from_slice(&client::read_body(response).await?)?)
+        body => Ok(serde_json::from_slice(&body?)?),
+    }
 }

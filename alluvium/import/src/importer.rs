@@ -162,7 +162,11 @@ impl Importer {
         let Some(table) = &self.options.table else {
             return Ok(ExistingTable::default());
         };
-        match fetch_table(&self.client, table).await {
+        let retrier = match &self.sink {
+            Sink::Server(sender) => Some(&sender.retrier),
+            Sink::DryRun(_) => None,
+        };
+        match fetch_table(&self.client, retrier, table).await {
             Err(error) if matches!(self.sink, Sink::DryRun(_)) => {
                 on_event(Event::SchemaUnavailable {
                     table,

@@ -31,7 +31,7 @@ pub struct SendOptions {
 /// Sends the requests of one run, one at a time.
 pub(crate) struct Sender {
     client: Client,
-    retrier: Retrier,
+    pub(crate) retrier: Retrier,
     use_gzip: bool,
 }
 

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from harness.lossy_proxy import lossy_proxy
-from harness.protocol_node import failure
+from harness.protocol_node import ADMIN, failure
 
 ISO_TIMES = [
     "2026-03-01T12",
@@ -33,6 +33,16 @@ def test_write_outlasts_the_failures_of_a_proxy_and_stores_once(server):
     assert server.sql("SELECT v FROM m") == [{"v": 1}]
 
 
+def test_import_retries_the_lookup_of_its_table(server, tmp_path):
+    file = tmp_path / "m.csv"
+    file.write_text("time,device_id,v\n2026-01-01T00:00:00Z,a,1\n")
+    with lossy_proxy(server, [429]) as url:
+        result = server.run("write", "--url", url, "--table", "m", "--retry-timeout", "1s", file)
+
+    assert result.returncode == 0, result.stderr
+    assert server.sql("SELECT v FROM m") == [{"v": 1}]
+
+
 @pytest.mark.parametrize(
     "sql",
     [
@@ -48,7 +58,7 @@ def test_capital_m_is_not_minutes_in_sql(node, sql):
 
 
 def test_capital_m_is_not_minutes_in_a_lifetime(node):
-    flags = ["--url", node.url, "--permissions", "read", "--expires", "6M"]
+    flags = ["--url", node.url, "--token", ADMIN, "--permissions", "read", "--expires", "6M"]
     result = node.run("token", "create", "t", *flags)
     assert result.returncode != 0 and "write mo for months or min for minutes" in result.stderr
 

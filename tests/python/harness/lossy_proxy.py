@@ -7,7 +7,7 @@ import threading
 
 @contextlib.contextmanager
 def lossy_proxy(server, failures):
-    """Yields the URL of a proxy for `server`. Each write takes one status from the list `failures`.
+    """Yields the URL of a proxy for `server`. Each POST takes a status from the list `failures`.
 
     After a 5xx, the server has stored the write, and only its response is lost.
     """
@@ -15,7 +15,7 @@ def lossy_proxy(server, failures):
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_POST(self):
             body = self.rfile.read(int(self.headers.get("content-length", 0)))
-            failure = failures.pop(0) if failures and "/write" in self.path else None
+            failure = failures.pop(0) if failures else None
             if failure is None or failure >= 500:
                 status, _, body = server.request(self.path, body, dict(self.headers))
 
