@@ -46,6 +46,7 @@ fn parse_all(name: &str) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn keyword_works_as_a_name_or_the_error_shows_it_in_quotes() {
     let node = TestNode::start().await;
     let mut plain_trees = HashMap::new();

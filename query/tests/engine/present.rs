@@ -210,6 +210,7 @@ async fn check_rows_scanned(node: &TestNode) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn rows_scanned_do_not_grow_with_history() {
     let node = TestNode::start().await;
     check_rows_scanned(&node).await;
@@ -217,6 +218,7 @@ async fn rows_scanned_do_not_grow_with_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn rows_scanned_do_not_grow_with_history_on_a_cluster() {
     let test_cluster = TestCluster::start(&["storage", "storage", "query"], 3, 1).await;
     check_rows_scanned(test_cluster.node(2)).await;

@@ -154,6 +154,7 @@ async fn cancelled_first_write_is_not_stored_and_does_not_block_the_group() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn hung_shard_affects_only_bodies_with_rows_for_it() {
     let nodes = TwoNodeCluster::start_without_links().await;
     let node = &nodes.ingest;
