@@ -270,11 +270,12 @@ async fn row_in_the_far_future_does_not_widen_the_scan_for_the_newest_rows() {
     let in_files = checked_scan(&node, NEWEST).await;
 
     // The faster shard may read one more time range before the other one ends the query. The last
-    // chunk of a memtable has both the future rows and the last day.
+    // chunk of a memtable has both the future rows and the last day. A scan of the files sometimes
+    // reads that whole day too, but must not read the ten before it.
     let day_rows = DEVICES * ROWS_PER_DEVICE_AND_DAY;
     assert!(before < day_rows, "{before}");
     assert!(in_memory < 2 * day_rows, "{in_memory}");
-    assert!(in_files < day_rows, "{in_files}");
+    assert!(in_files < 2 * day_rows, "{in_files}");
     node.cluster.shutdown().await;
 }
 
