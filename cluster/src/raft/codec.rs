@@ -27,8 +27,8 @@ use http::HeaderValue;
 use model::{LogIndex, ReplicaId, ShardId, Term};
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
 use storage::wal::Record;
@@ -224,21 +224,18 @@ pub(crate) fn take_append_request(
 
 /// Encodes a follower's response to one append request. `None` means that it accepts no more
 /// entries, either for now or because its group has stopped.
-pub(crate) fn put_append_response(
-    out: &mut BytesMut,
-    response: Option<&StreamAppendResult<TypeConfig>>,
-) {
+pub(crate) fn put_append_response(out: &mut BytesMut, response: Option<&AppendResult<TypeConfig>>) {
     let end = out.len() + APPEND_RESPONSE_BYTES;
     match response {
         Some(Ok(upto)) => {
             out.put_u8(0);
             put_log_id(out, upto.as_ref());
         }
-        Some(Err(StreamAppendError::Conflict(at))) => {
+        Some(Err(AppendError::Conflict { log_id, .. })) => {
             out.put_u8(1);
-            put_log_id(out, Some(at));
+            put_log_id(out, Some(log_id));
         }
-        Some(Err(StreamAppendError::HigherVote(vote))) => {
+        Some(Err(AppendError::HigherVote(vote))) => {
             out.put_u8(2);
             put_vote(out, vote);
         }
@@ -253,17 +250,19 @@ pub(crate) fn put_append_response(
 /// Removes and decodes the next append response from `bytes`. Returns `None` if it is incomplete.
 pub(crate) fn take_append_response(
     bytes: &mut BytesMut,
-) -> io::Result<Option<StreamAppendResult<TypeConfig>>> {
+) -> io::Result<Option<AppendResult<TypeConfig>>> {
     if bytes.len() < APPEND_RESPONSE_BYTES {
         return Ok(None);
     }
     let mut response = bytes.split_to(APPEND_RESPONSE_BYTES);
     match response.get_u8() {
         0 => Ok(Some(Ok(take_log_id(&mut response)?))),
-        1 => Ok(Some(Err(StreamAppendError::Conflict(
-            take_log_id(&mut response)?.ok_or_else(|| invalid("conflict without a log id"))?,
-        )))),
-        2 => Ok(Some(Err(StreamAppendError::HigherVote(take_vote(
+        1 => Ok(Some(Err(AppendError::Conflict {
+            log_id: take_log_id(&mut response)?
+                .ok_or_else(|| invalid("conflict without a log id"))?,
+            hint: None,
+        }))),
+        2 => Ok(Some(Err(AppendError::HigherVote(take_vote(
             &mut response,
         )?)))),
         3 => Err(io::Error::other(
@@ -277,14 +276,15 @@ pub(crate) fn encode_vote_request(request: &VoteRequest<TypeConfig>) -> Bytes {
     let mut out = BytesMut::with_capacity(VOTE_BYTES + LOG_ID_BYTES + 1);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id.as_ref());
-    out.put_u8(u8::from(request.leadership_transfer));
+    out.put_u8(u8::from(request.leadership_transfer_from.is_some()));
     out.freeze()
 }
 
 pub(crate) fn decode_vote_request(mut bytes: Bytes) -> io::Result<VoteRequest<TypeConfig>> {
     let mut request = VoteRequest::new(take_vote(&mut bytes)?, take_log_id(&mut bytes)?);
     ensure_remaining(&bytes, 1, "flags")?;
-    request.leadership_transfer = bytes.get_u8() != 0;
+    // Only the presence of this vote is sent. The receiver replaces it with its own.
+    request.leadership_transfer_from = (bytes.get_u8() != 0).then_some(request.vote);
     Ok(request)
 }
 
@@ -514,11 +514,14 @@ mod tests {
 
     #[test]
     fn append_responses_round_trip() {
-        let responses: Vec<StreamAppendResult<TypeConfig>> = vec![
+        let responses: Vec<AppendResult<TypeConfig>> = vec![
             Ok(None),
             Ok(Some(log_id(Term(1), LogIndex(2)))),
-            Err(StreamAppendError::Conflict(log_id(Term(1), LogIndex(2)))),
-            Err(StreamAppendError::HigherVote(Vote::new(9, 4))),
+            Err(AppendError::Conflict {
+                log_id: log_id(Term(1), LogIndex(2)),
+                hint: None,
+            }),
+            Err(AppendError::HigherVote(Vote::new(9, 4))),
         ];
         let mut bytes = BytesMut::new();
         responses
@@ -539,7 +542,7 @@ mod tests {
     fn vote_messages_round_trip() {
         let mut vote_request =
             VoteRequest::new(Vote::new(9, 4), Some(log_id(Term(1), LogIndex(2))));
-        vote_request.leadership_transfer = true;
+        vote_request.leadership_transfer_from = Some(vote_request.vote);
         assert_eq!(
             decode_vote_request(encode_vote_request(&vote_request)).unwrap(),
             vote_request

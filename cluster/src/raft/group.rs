@@ -3,7 +3,7 @@
 //!
 //! A single-voter group uses the same openraft core, log, state machine and network as a group of
 //! three; it simply has no peers to call. The disk and wire formats are our own, because openraft's
-//! change between its alpha releases, so its `serde` feature is disabled.
+//! change between its releases, so its `serde` feature is disabled.
 //!
 //! See `raft::network` for the transport, `raft::lease` for heartbeats, `raft::read_index` for
 //! leadership confirmation, and `raft::election` for the replacement of a leader.
@@ -16,8 +16,8 @@ use bytes::Bytes;
 use model::{LogIndex, Term};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
+use openraft::raft::AppendEntriesRequest;
 use openraft::raft::linearizable_read::LinearizerOption;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{Config, EntryPayload, Raft, RaftMetrics, ReadPolicy, SnapshotPolicy};
 
@@ -72,13 +72,14 @@ where
     let rpc_timeout_ms = timeouts.max_election().as_millis() as u64;
     let config = Config {
         cluster_name: name.to_owned(),
-        // `controller::heartbeats` replaces openraft's timers. The next two settings then only limit
+        // `controller::heartbeats` replaces openraft's timers. Their lengths then only limit
         // the wait for the response to a heartbeat and to a vote request.
         enable_tick: false,
+        enable_elect: false,
         heartbeat_interval: rpc_timeout_ms,
         election_timeout_min: rpc_timeout_ms + 1,
         election_timeout_max: ENDLESS_LEASE_MS,
-        backoff: BACKOFF.to_owned(),
+        backoff: Some(BACKOFF.to_owned()),
         max_payload_entries: 64,
         max_append_entries: Some(64),
         snapshot_policy: SnapshotPolicy::Never,
@@ -260,8 +261,8 @@ pub(crate) async fn inject_membership<SM: RaftStateMachine<TypeConfig>>(
         .await
         .map_err(|e| e.to_string())?
     {
-        AppendEntriesResponse::Success => Ok(()),
-        other => Err(format!("the group is still active: {other}")),
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!("the group is still active: {error}")),
     }
 }
 
@@ -490,8 +491,8 @@ mod tests {
             entries: Vec::new(),
         };
         match raft.append_entries(heartbeat).await.unwrap() {
-            AppendEntriesResponse::HigherVote(higher) => higher > vote,
-            response => response.is_success(),
+            Err(openraft::raft::AppendError::HigherVote(higher)) => higher > vote,
+            response => response.is_ok(),
         }
     }
 

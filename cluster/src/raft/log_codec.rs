@@ -134,7 +134,7 @@ pub(crate) fn decode_entry(kind: GroupKind, record: Record) -> io::Result<RaftEn
 }
 
 /// Returns the record kind and bytes of an entry's payload.
-pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, GroupMember>) -> (u8, Bytes) {
+pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, Membership>) -> (u8, Bytes) {
     match payload {
         EntryPayload::Normal(proposal) => (NORMAL, proposal.bytes().clone()),
         EntryPayload::Blank => (BLANK, Bytes::new()),

@@ -31,7 +31,7 @@ use tracing::Span;
 
 use super::election::ElectionTimer;
 use super::lease::NodeLease;
-use super::log_codec::{HardState, decode_entry, encode_payload};
+use super::log_codec::{BLANK, HardState, NORMAL, decode_entry, encode_payload};
 use super::types::{
     GroupKind, LogId, PLACEHOLDER_NODE_ID, ProposalContent, RaftEntry, TypeConfig, Vote, log_id,
 };
@@ -570,6 +570,50 @@ impl RaftLog {
         })
     }
 
+    /// Returns the first entries of `start..end`: at least one, and at most a few megabytes.
+    pub(crate) fn read_committed(&self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
+        let entries = self.read(start, end, MAX_READ_BYTES)?;
+        if entries.is_empty() {
+            return Err(missing_entry(start));
+        }
+        Ok(entries)
+    }
+
+    /// Like [`read_all`](Self::read_all), but with a blank entry in place of each proposal.
+    fn read_without_proposals(&self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
+        let cached = self.cache.lock().get(start, end, usize::MAX);
+        if let Some(mut entries) = cached {
+            for entry in &mut entries {
+                if matches!(entry.payload, EntryPayload::Normal(_)) {
+                    entry.payload = EntryPayload::Blank;
+                }
+            }
+            return Ok(entries);
+        }
+
+        run_blocking_in_place(|| {
+            let mut entries = Vec::new();
+            while let next = start + entries.len() as u64
+                && next < end
+            {
+                let records = self
+                    .reader
+                    .read(LogIndex(next), LogIndex(end), MAX_READ_BYTES)
+                    .map_err(|e| self.report_failure(e))?;
+                if records.is_empty() {
+                    break;
+                }
+                for mut record in records {
+                    if record.kind == NORMAL {
+                        record.kind = BLANK;
+                    }
+                    entries.push(decode_entry(self.kind, record)?);
+                }
+            }
+            Ok(entries)
+        })
+    }
+
     /// Returns all entries in `start..end` that the log contains.
     pub(crate) fn read_all(&self, mut start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
         let mut entries = Vec::new();
@@ -608,8 +652,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.log.read(start, end, MAX_READ_BYTES)
     }
 
-    /// Streams the entries, so that replaying a log of gigabytes holds only a few megabytes at a
-    /// time.
+    /// Returns the entries to apply. openraft collects all of them first, which may be gigabytes, so
+    /// those of a shard lack their proposals. Its state machine reads the log itself.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -618,30 +662,18 @@ impl RaftLogReader<TypeConfig> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        let log = self.log.clone();
-        let read = (VecDeque::new(), start);
-        futures::stream::unfold(Some((log, read)), move |state| {
-            let step = state.and_then(|(log, (mut ready, next))| {
-                if ready.is_empty() && next < end {
-                    match log.read(next, end, MAX_READ_BYTES) {
-                        Ok(batch) if batch.is_empty() => {
-                            let message = format!("log entry {next} is missing");
-                            return Some((
-                                Err(io::Error::new(io::ErrorKind::InvalidData, message)),
-                                None,
-                            ));
-                        }
-                        Ok(batch) => ready.extend(batch),
-                        Err(error) => return Some((Err(error), None)),
-                    }
-                }
-                let entry: RaftEntry = ready.pop_front()?;
-                let next = entry.log_id.index + 1;
-                // `next` is only used once `ready` is empty, at which point it is the first unread
-                // index.
-                Some((Ok(entry), Some((log, (ready, next)))))
-            });
-            std::future::ready(step)
+        let entries = match self.log.kind {
+            GroupKind::Metadata => self.log.read_all(start, end),
+            GroupKind::Shard => self.log.read_without_proposals(start, end),
+        };
+        let complete = entries.and_then(|entries| match start + entries.len() as u64 {
+            next if next < end => Err(missing_entry(next)),
+            _ => Ok(entries),
+        });
+
+        futures::stream::iter(match complete {
+            Ok(entries) => entries.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
         })
     }
 
@@ -769,6 +801,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         run_blocking_in_place(|| self.log.purge(upto))
     }
+}
+
+fn missing_entry(index: u64) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("log entry {index} is missing"),
+    )
 }
 
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {

@@ -30,8 +30,8 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, Instant, OptionalSend, RaftMetrics};
 use tokio::sync::{oneshot, watch};
@@ -229,7 +229,7 @@ impl MemberNetwork {
     async fn replicate_over_link<'s, S>(
         &'s mut self,
         requests: S,
-    ) -> RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>
+    ) -> RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -322,7 +322,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
         &mut self,
         mut rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         // Reads trigger heartbeats too, which would keep the followers from electing a leader.
         if self
             .local
@@ -352,16 +352,14 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
             .await?;
         let response =
             codec::take_append_response(&mut BytesMut::from(&response[..])).map_err(unreachable)?;
-        Ok(response
-            .ok_or_else(|| unreachable("truncated response"))?
-            .into())
+        response.ok_or_else(|| unreachable("truncated response"))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -500,7 +498,7 @@ impl RaftNetworkV2<TypeConfig> for MemberNetwork {
 fn response_stream(
     body: Incoming,
     left_behind: BoxFuture<'static, RPCError<TypeConfig>>,
-) -> impl Stream<Item = RpcResult<StreamAppendResult<TypeConfig>>> {
+) -> impl Stream<Item = RpcResult<AppendResult<TypeConfig>>> {
     stream::try_unfold(
         (body, BytesMut::new(), left_behind),
         |(mut body, mut received, mut left_behind)| async move {

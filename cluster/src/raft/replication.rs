@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::OptionFuture;
 use futures::{Stream, StreamExt};
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use storage::log_entry::Entry;
 
 use super::codec;
@@ -48,7 +48,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
     pub(super) async fn next_response(
         &mut self,
         send: impl Fn(Vec<Bytes>) -> Result<LinkCall>,
-    ) -> Result<Option<StreamAppendResult<TypeConfig>>> {
+    ) -> Result<Option<AppendResult<TypeConfig>>> {
         loop {
             let bytes: usize = self.in_flight.iter().map(|(_, bytes)| bytes).sum();
             let has_room = bytes < WINDOW_BYTES && self.in_flight.len() < WINDOW_REQUESTS;
@@ -78,7 +78,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
     }
 }
 
-fn decode_response(response: Bytes) -> Result<StreamAppendResult<TypeConfig>> {
+fn decode_response(response: Bytes) -> Result<AppendResult<TypeConfig>> {
     codec::take_append_response(&mut BytesMut::from(response))
         .map_err(|error| Error::peer_failed("a follower", error))?
         .ok_or_else(|| Error::peer_failed("a follower", "truncated response"))

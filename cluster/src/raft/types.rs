@@ -29,7 +29,9 @@ impl RaftTypeConfig for TypeConfig {
     // id.
     type LeaderId = LeaderId<u64, u64>;
     type Vote = openraft::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Proposal, u64, GroupMember>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, GroupMember>;
+    type Payload = EntryPayload<Proposal, Membership>;
     type Entry = openraft::Entry<CommittedLeaderId<u64>, Self::Payload>;
     // The type has moved to a separate crate, which openraft depends on but does not re-export.
     #[allow(deprecated)]
@@ -48,12 +50,11 @@ impl RaftTypeConfig for TypeConfig {
 pub(crate) type LogId = openraft::LogId<CommittedLeaderId<u64>>;
 pub(crate) type Vote = openraft::Vote<LeaderId<u64, u64>>;
 pub(crate) type RaftEntry =
-    openraft::Entry<CommittedLeaderId<u64>, EntryPayload<Proposal, u64, GroupMember>>;
+    openraft::Entry<CommittedLeaderId<u64>, EntryPayload<Proposal, Membership>>;
 pub(crate) type Membership = openraft::Membership<u64, GroupMember>;
-pub(crate) type StoredMembership =
-    openraft::StoredMembership<CommittedLeaderId<u64>, u64, GroupMember>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId<u64>, u64, GroupMember>;
-pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId<u64>, u64, GroupMember, Bytes>;
+pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId<u64>, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId<u64>, Membership>;
+pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId<u64>, Membership, Bytes>;
 
 pub(crate) fn log_id(term: Term, index: LogIndex) -> LogId {
     LogId::new(CommittedLeaderId::new(term.0), index.0)

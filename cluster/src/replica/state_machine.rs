@@ -8,6 +8,7 @@
 //! An apply error may not occur on every member, so it stops the local group. The node's other
 //! groups keep running.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -28,7 +29,7 @@ use crate::error::Component;
 use crate::feed::RowFeed;
 use crate::health::GroupHealth;
 use crate::raft::log_codec::{decode_membership, encode_membership};
-use crate::raft::log_store::payload_bytes;
+use crate::raft::log_store::{RaftLog, payload_bytes};
 use crate::raft::types::{
     ApplyResponse, LogId, ProposalContent, RaftEntry, Snapshot, SnapshotMeta, StoredMembership,
     TypeConfig, log_id,
@@ -85,6 +86,7 @@ impl ApplyProgress {
 pub(crate) struct ShardStateMachine {
     name: String,
     shard: Arc<Shard>,
+    log: Arc<RaftLog>,
     applied: Option<LogId>,
     membership: StoredMembership,
     progress: Arc<ApplyProgress>,
@@ -96,6 +98,7 @@ impl ShardStateMachine {
     pub(crate) fn open(
         name: String,
         shard: Arc<Shard>,
+        log: Arc<RaftLog>,
         progress: Arc<ApplyProgress>,
         health: Arc<GroupHealth>,
     ) -> Result<ShardStateMachine> {
@@ -106,6 +109,7 @@ impl ShardStateMachine {
         Ok(ShardStateMachine {
             name,
             shard,
+            log,
             applied: meta.last_log_id,
             membership: meta.last_membership,
             progress,
@@ -222,12 +226,26 @@ impl RaftStateMachine<TypeConfig> for ShardStateMachine {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    /// Takes only the ids and responders from `entries`; see `LogStore::entries_stream`.
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
+        let committed: Vec<_> = entries
+            .map_ok(|(entry, responder)| (entry.log_id, responder))
+            .try_collect()
+            .await?;
+        let end = committed.last().map_or(0, |(id, _)| id.index + 1);
+
+        let mut loaded = VecDeque::new();
         let mut bytes_since_yield = 0;
-        while let Some((entry, responder)) = entries.try_next().await? {
+        for (id, responder) in committed {
+            if loaded.is_empty() {
+                loaded = self.log.read_committed(id.index, end)?.into();
+            }
+            let entry: RaftEntry = loaded.pop_front().expect("at least one entry was read");
+            assert_eq!(entry.log_id, id, "a committed entry never changes");
+
             if bytes_since_yield >= YIELD_INTERVAL_BYTES {
                 tokio::task::yield_now().await;
                 bytes_since_yield = 0;
@@ -406,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn applying_a_long_log_yields_to_other_tasks() {
+    fn long_log_is_applied_in_small_steps() {
         let fs = FaultInjectionFileSystem::new(1);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -440,41 +458,38 @@ mod tests {
                 WriteBufferManager::new(1 << 30, 1 << 30, Default::default()).allocate_share(),
                 Counter::default(),
             );
+            let mut log = open_log(&fs);
             let mut state_machine = ShardStateMachine::open(
                 "shard 0".to_owned(),
                 shard.clone(),
+                log.log(),
                 Arc::new(progress),
                 Arc::default(),
             )
             .unwrap();
 
-            let other_polls = Arc::new(AtomicU64::new(0));
-            let counter = other_polls.clone();
-            let other = tokio::spawn(async move {
-                loop {
-                    counter.fetch_add(1, Ordering::Relaxed);
-                    tokio::task::yield_now().await;
-                }
+            let entries: Vec<RaftEntry> = log
+                .entries_stream(0..ENTRIES)
+                .await
+                .try_collect()
+                .await
+                .unwrap();
+            assert_eq!(entries.iter().map(payload_bytes).sum::<usize>(), 0);
+            let entries = futures::stream::iter(entries.into_iter().map(|entry| Ok((entry, None))));
+
+            // The largest number of entries that one poll has applied.
+            let mut max_entries = 0;
+            let applied = || shard.stats().applied.map_or(0, |index| index.0 + 1);
+            let mut applying = Box::pin(state_machine.apply(entries));
+            let observed = std::future::poll_fn(|cx| {
+                let before = applied();
+                let poll = applying.as_mut().poll(cx);
+                max_entries = max_entries.max(applied() - before);
+                poll
             });
 
-            // Bytes applied since the other task last ran, and the maximum of that value.
-            let mut seen = 0;
-            let mut since = 0;
-            let mut max_bytes = 0;
-            let mut log = open_log(&fs);
-            let entries = log.entries_stream(0..ENTRIES).await.map_ok(|entry| {
-                let now = other_polls.load(Ordering::Relaxed);
-                since = if now == seen {
-                    since + payload_bytes(&entry)
-                } else {
-                    0
-                };
-                (seen, max_bytes) = (now, max_bytes.max(since));
-                (entry, None)
-            });
-
-            state_machine.apply(Box::pin(entries)).await.unwrap();
-            other.abort();
+            observed.await.unwrap();
+            let max_bytes = max_entries as usize * written.bytes().len();
             assert_eq!(shard.stats().applied, Some(LogIndex(ENTRIES - 1)));
             (max_bytes, ENTRIES as usize * written.bytes().len())
         };

@@ -101,6 +101,7 @@ impl ReplicaManager {
         let state_machine = ShardStateMachine::open(
             name.clone(),
             store.clone(),
+            log.log(),
             progress.clone(),
             health.clone(),
         )?;

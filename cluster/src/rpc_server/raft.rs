@@ -19,8 +19,8 @@ use openraft::RaftMetrics;
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use tokio::time::Instant;
 
@@ -183,8 +183,7 @@ pub(crate) async fn call(
             let request = codec::take_append_request(group.kind(), &mut BytesMut::from(body))
                 .map_err(malformed)?
                 .ok_or_else(|| malformed_request(peer, "truncated message"))?;
-            let previous = request.prev_log_id;
-            let last = request.entries.last().map(|e| e.log_id).or(previous);
+
             log.lease().grant(request.vote, timeouts);
             handlers.admit_entries(group, member, &request.entries)?;
 
@@ -192,17 +191,14 @@ pub(crate) async fn call(
             let response = member.handle.append(request).await.map_err(stopped)?;
             // Only a heartbeat vouches for its commit index. That of a deposed leader is stale.
             if method == RaftMethod::Append
-                && matches!(response, AppendEntriesResponse::Success)
+                && response.is_ok()
                 && log.lease().record_arrival(Instant::now(), timeouts)
             {
                 member.staleness.record_heartbeat(committed);
             }
 
             let mut bytes = BytesMut::with_capacity(codec::APPEND_RESPONSE_BYTES);
-            codec::put_append_response(
-                &mut bytes,
-                Some(&response.into_stream_result(previous, last)),
-            );
+            codec::put_append_response(&mut bytes, Some(&response));
             Ok(bytes.freeze())
         }
         RaftMethod::PreVote => {
@@ -213,15 +209,13 @@ pub(crate) async fn call(
             Ok(codec::encode_vote_response(&own_response(is_granted)))
         }
         RaftMethod::Vote => {
-            let mut request = codec::decode_vote_request(body).map_err(malformed)?;
+            let request = codec::decode_vote_request(body).map_err(malformed)?;
             let metrics = member.handle.metrics();
             let has_leader = election::has_leader(&metrics.borrow_watched(), log, timeouts);
-            if has_leader && !request.leadership_transfer {
+            if has_leader && request.leadership_transfer_from.is_none() {
                 return Ok(codec::encode_vote_response(&own_response(false)));
             }
 
-            // This makes openraft ignore its own lease, which never ends.
-            request.leadership_transfer = true;
             let response = member.handle.vote(request).await.map_err(stopped)?;
             Ok(codec::encode_vote_response(&response))
         }
@@ -271,7 +265,7 @@ fn decode_append_stream(
 }
 
 /// The stream of responses to append requests.
-type AppendResponses = BoxStream<'static, Option<StreamAppendResult<TypeConfig>>>;
+type AppendResponses = BoxStream<'static, Option<AppendResult<TypeConfig>>>;
 
 /// Calls the same method on the Raft handle of either group kind.
 macro_rules! either {
@@ -298,14 +292,18 @@ impl GroupHandle {
     async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> std::result::Result<AppendEntriesResponse<TypeConfig>, String> {
+    ) -> std::result::Result<AppendResult<TypeConfig>, String> {
         either!(self, raft => raft.append_entries(request).await.map_err(|e| e.to_string()))
     }
 
+    /// Passes a vote request to openraft as if the current leader had authorized it. openraft then
+    /// ignores its own lease, which never ends.
     async fn vote(
         &self,
-        request: VoteRequest<TypeConfig>,
+        mut request: VoteRequest<TypeConfig>,
     ) -> std::result::Result<VoteResponse<TypeConfig>, String> {
+        let current = either!(self, raft => raft.with_raft_state(|state| *state.vote_ref()).await);
+        request.leadership_transfer_from = Some(current.map_err(|e| e.to_string())?);
         either!(self, raft => raft.vote(request).await.map_err(|e| e.to_string()))
     }
 
