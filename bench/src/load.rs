@@ -5,9 +5,10 @@
 //! thread.
 
 use std::cell::{Cell, RefCell};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{self, BufRead};
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use simulator::LatencyHistogram;
@@ -154,44 +155,73 @@ impl Requests {
         self.ranges.len()
     }
 
-    /// Sends every request once, in a closed loop: each connection sends its next request when it
-    /// has received the previous response.
-    pub(crate) fn send(&self, address: &str, connections: usize) -> Result<LoadResult> {
+    /// Sends every request once.
+    ///
+    /// Without `rate`, the loop is closed: each connection sends its next request when it has
+    /// received the previous response. With `rate`, in requests per second, it is open: each
+    /// connection is a device with a fixed interval and a random phase. A latency then starts when
+    /// its request is due, and a broken connection counts as a failed request.
+    pub(crate) fn send(
+        &self,
+        address: &str,
+        connections: usize,
+        rate: Option<f64>,
+    ) -> Result<LoadResult> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
 
-        let is_mqtt = matches!(self.protocol, Protocol::Mqtt);
         let next = Cell::new(0usize);
         let failed = Cell::new(0u64);
         let latencies = RefCell::new(LatencyHistogram::default());
 
         let cpu_before = thread_cpu_s();
         let started = Instant::now();
-        runtime.block_on(async {
-            let connections = (0..connections).map(|_| async {
-                let mut stream = connect(address, is_mqtt).await?;
-                let mut response = Vec::with_capacity(4096);
-                while let Some(range) = self.ranges.get(next.get()) {
-                    next.set(next.get() + 1);
-                    let sent_at = Instant::now();
-                    stream.write_all(&self.bytes[range.clone()]).await?;
-                    let is_acknowledged = if is_mqtt {
-                        read_mqtt_response(&mut stream).await? == MQTT_PUBACK
-                    } else {
-                        read_response(&mut stream, &mut response).await? == 204
-                    };
-                    if !is_acknowledged {
-                        failed.set(failed.get() + 1);
-                    }
-                    latencies
-                        .borrow_mut()
-                        .record(sent_at.elapsed().as_micros() as u64);
+        let record = |due: Instant, is_acknowledged: bool| {
+            failed.set(failed.get() + u64::from(!is_acknowledged));
+            latencies
+                .borrow_mut()
+                .record(due.elapsed().as_micros() as u64);
+        };
+
+        let run_connection = async |number: usize| {
+            let mut connection = Connection {
+                address,
+                is_mqtt: matches!(self.protocol, Protocol::Mqtt),
+                stream: None,
+                response: Vec::with_capacity(4096),
+            };
+            let Some(rate) = rate else {
+                connection.stream = Some(connect(address, connection.is_mqtt).await?);
+                while let Some(range) = self.ranges.get(next.replace(next.get() + 1)) {
+                    record(
+                        Instant::now(),
+                        connection.send(&self.bytes[range.clone()]).await?,
+                    );
                 }
-                anyhow::Ok(())
-            });
-            futures::future::try_join_all(connections).await
-        })?;
+                return anyhow::Ok(connection);
+            };
+
+            let interval = Duration::from_secs_f64(connections as f64 / rate);
+            let phase = BuildHasherDefault::<DefaultHasher>::new().hash_one((address, number));
+            let mut due = started + interval.mul_f64(phase as f64 / u64::MAX as f64);
+            for range in self.ranges.iter().skip(number).step_by(connections) {
+                tokio::time::sleep_until(due.into()).await;
+                connection.stream.take_if(|stream| is_closed(stream));
+                let sent = connection.send(&self.bytes[range.clone()]).await;
+                record(
+                    due,
+                    sent.inspect_err(|error| eprintln!("{error:#}"))
+                        .unwrap_or(false),
+                );
+                due += interval;
+            }
+            // The connection stays open until all have finished.
+            Ok(connection)
+        };
+        runtime.block_on(futures::future::try_join_all(
+            (0..connections).map(&run_connection),
+        ))?;
 
         Ok(LoadResult {
             seconds: started.elapsed().as_secs_f64(),
@@ -200,6 +230,43 @@ impl Requests {
             failed: failed.get(),
         })
     }
+}
+
+/// A keep-alive connection that is opened again after the server has closed it.
+struct Connection<'a> {
+    address: &'a str,
+    is_mqtt: bool,
+    stream: Option<TcpStream>,
+    response: Vec<u8>,
+}
+
+impl Connection<'_> {
+    /// Sends one request without a retry, and returns whether it was acknowledged.
+    async fn send(&mut self, request: &[u8]) -> Result<bool> {
+        let mut stream = match self.stream.take() {
+            Some(stream) => stream,
+            None => connect(self.address, self.is_mqtt).await?,
+        };
+        stream.write_all(request).await?;
+        let is_acknowledged = if self.is_mqtt {
+            read_mqtt_response(&mut stream).await? == MQTT_PUBACK
+        } else {
+            read_response(&mut stream, &mut self.response).await? == 204
+        };
+
+        // The first letter may have either case.
+        if memchr::memmem::find(&self.response, b"onnection: close\r").is_none() {
+            self.stream = Some(stream);
+        }
+        Ok(is_acknowledged)
+    }
+}
+
+/// Returns whether the server has closed an idle connection.
+fn is_closed(stream: &TcpStream) -> bool {
+    !stream
+        .try_read(&mut [0])
+        .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 
 /// Opens a connection and, for MQTT, a session.

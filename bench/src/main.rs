@@ -62,6 +62,9 @@ struct LoadArguments {
     /// Number of concurrent requests
     #[arg(long)]
     connections: NonZeroUsize,
+    /// Requests per second, sent at random times whatever the responses [default: as fast as possible]
+    #[arg(long)]
+    rate: Option<NonZeroUsize>,
     /// Count rejected requests instead of failing
     #[arg(long)]
     allow_failures: bool,
@@ -114,11 +117,12 @@ fn load_file(arguments: LoadArguments) -> Result<()> {
         .with_context(|| format!("could not read {}", arguments.file.display()))?;
 
     let connections = arguments.connections.get();
+    let rate = arguments.rate.map(|rate| rate.get() as f64);
     let result = match &arguments.address {
-        Some(address) => requests.send(address, connections)?,
+        Some(address) => requests.send(address, connections, rate)?,
         None => {
             let server = NullServer::start()?;
-            requests.send(&server.address(), connections)?
+            requests.send(&server.address(), connections, rate)?
         }
     };
     ensure!(

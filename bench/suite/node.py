@@ -1,4 +1,4 @@
-"""alluvium processes: a standalone node, a cluster of three, and `alluvium cluster dev`.
+"""alluvium processes: a standalone node, a cluster, and `alluvium cluster dev`.
 
 Only long-standing flags and routes are used, so that older binaries can be measured too.
 """
@@ -6,6 +6,7 @@ Only long-standing flags and routes are used, so that older binaries can be meas
 import collections
 import contextlib
 import json
+import re
 import secrets
 import time
 
@@ -54,6 +55,12 @@ class Node(Server):
 
         return self.retry("the start", read)
 
+    def metrics(self):
+        """Returns the values of the metrics without labels, by name without `alluvium_`."""
+        text = self.request("GET", "/metrics")[1].decode()
+        samples = re.findall(r"^alluvium_(\w+) (\S+)$", text, re.MULTILINE)
+        return {name: float(value) for name, value in samples}
+
     def check(self, subject, sql, expected):
         """Returns the seconds that a query took. Its only row must be `expected`."""
         seconds, rows = self.sql(sql)
@@ -100,12 +107,12 @@ def start_node(context, *flags, **options):
 
 
 @contextlib.contextmanager
-def start_cluster(context, *flags, build=None):
-    """Yields three ready nodes. Each has all roles and a replica of every shard."""
+def start_cluster(context, *flags, build=None, size=3):
+    """Yields `size` ready nodes that have all roles."""
     secret = context.directory / "cluster-secret"
     secret.write_text(secrets.token_hex(32))
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
-    common = [*flags, "--bootstrap-expect=3", f"--join={','.join(addresses)}"]
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(size)]
+    common = [*flags, f"--bootstrap-expect={size}", f"--join={','.join(addresses)}"]
     common += [f"--cluster-secret-file={secret}"]
 
     with contextlib.ExitStack() as cleanup:

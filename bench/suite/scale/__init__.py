@@ -1,1 +1,1 @@
-"""`bench scale`: cost as devices, days, shards and tables grow. See `main`."""
+"""`bench scale`: cost as nodes, devices, days, shards and tables grow. See `main`."""

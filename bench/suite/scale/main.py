@@ -1,4 +1,4 @@
-"""Cost as devices, days, shards and tables grow.
+"""Cost as nodes, connections, devices, days, shards and tables grow.
 
 Prints the ratios of each case, and writes CASE.json and CASE.svg to `--out` or TARGET/scale.
 A failure of the baseline does not change the exit code.
@@ -17,11 +17,20 @@ from suite.options import Option, number, positive, subset
 from suite.process import BenchmarkError
 from suite.progress import log
 from suite.report import describe_run, ratio_table, report_header, text_table, write_json
-from suite.scale import history_cases, present_case, shard_cases, write_cases
+from suite.scale import (
+    connection_case,
+    history_cases,
+    node_case,
+    present_case,
+    shard_cases,
+    write_cases,
+)
 from suite.scale.curve import CaseRun
 from suite.scale.plot import curve_chart, curve_table, list_failures
 
 CASES = {
+    "nodes": node_case.NODES,
+    "connections": connection_case.CONNECTIONS,
     "devices": write_cases.DEVICES,
     "latest": history_cases.LATEST,
     "history": present_case.HISTORY,
