@@ -69,6 +69,7 @@ pub use config::{
     ClusterOptions, DEFAULT_DEAD_NODE_TIMEOUT, DEFAULT_RETAINED_LOG_BYTES, MemoryOptions,
     MoveOptions, PeerOptions, SplitOptions, TierOptions,
 };
+pub use controller::growth::GrowthStatus;
 pub use disk_history::accept_rollback;
 pub use error::{Component, Error, TransportFailure};
 pub use feed::filter::RowFilter;

@@ -122,6 +122,15 @@ pub struct SplitOptions {
     pub interval: Duration,
     /// Number of replicas on a node at which its shards are no longer split automatically.
     pub max_shards_per_node: usize,
+    /// Number of storage nodes above which shards are split until there is one for each node.
+    pub follow_nodes_above: usize,
+}
+
+impl SplitOptions {
+    /// Returns whether any shard is split automatically.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.bytes > 0 || self.rows_per_second > 0
+    }
 }
 
 impl Default for SplitOptions {
@@ -131,6 +140,7 @@ impl Default for SplitOptions {
             rows_per_second: 250_000,
             interval: Duration::from_secs(300),
             max_shards_per_node: 256,
+            follow_nodes_above: usize::MAX,
         }
     }
 }

@@ -19,6 +19,7 @@ use crate::state::command::{Command, CommandResult};
 use crate::state::{ClusterState, placement_policy};
 
 /// Starts splits of large and busy shards, while this node leads the metadata group.
+#[derive(Clone)]
 pub(crate) struct AutoSplitController {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) metadata: Arc<MetadataClient>,
@@ -29,7 +30,7 @@ impl AutoSplitController {
     /// Runs until the task is aborted.
     pub(crate) async fn run(self) {
         let options = self.context.options.splits;
-        if options.bytes == 0 && options.rows_per_second == 0 {
+        if !options.is_enabled() {
             return;
         }
 
@@ -68,20 +69,15 @@ impl AutoSplitController {
             .copied()
             .filter(|node| !placement_policy::is_departing(&nodes, node))
             .collect();
-        let mut loads = Loads::new();
-        for batch in storage_nodes.chunks(PROBE_BATCH_SIZE) {
-            let mut probes = Vec::with_capacity(batch.len());
-            for &node in batch {
-                probes.push(self.probe.load(node));
-            }
-            for (&node, load) in batch.iter().zip(join_all(probes).await) {
-                loads.extend(load.map(|load| (node, load)));
-            }
-        }
-        loads
+        probe_loads(&self.probe, &storage_nodes).await
     }
 
-    async fn start_split(&self, state: &ClusterState, candidate: &SplitCandidate) -> Result<()> {
+    /// Proposes to split a shard in the middle of its range.
+    pub(super) async fn start_split(
+        &self,
+        state: &ClusterState,
+        candidate: &SplitCandidate,
+    ) -> Result<()> {
         let shard = candidate.shard;
         let Some(range) = state
             .shards
@@ -129,4 +125,19 @@ impl AutoSplitController {
             );
         }
     }
+}
+
+/// Returns the loads of those of `nodes` that respond.
+pub(super) async fn probe_loads(probe: &PeerProbe, nodes: &[NodeId]) -> Loads {
+    let mut loads = Loads::new();
+    for batch in nodes.chunks(PROBE_BATCH_SIZE) {
+        let mut probes = Vec::with_capacity(batch.len());
+        for &node in batch {
+            probes.push(probe.load(node));
+        }
+        for (&node, load) in batch.iter().zip(join_all(probes).await) {
+            loads.extend(load.map(|load| (node, load)));
+        }
+    }
+    loads
 }

@@ -1,7 +1,7 @@
 //! Balancer, run by the metadata leader. It marks nodes as dead, chooses the voters of the metadata
 //! group and starts replica moves, a few per node at a time. The policy is in
 //! `state/placement_policy.rs`. Each group's leader executes the moves
-//! (`controller/membership.rs`).
+//! (`controller/membership.rs`). When nodes join, splits come first (`controller/growth.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +11,8 @@ use futures::future::join_all;
 use model::{NodeId, ShardId};
 use tokio::time::Instant;
 
+use super::auto_split::AutoSplitController;
+use super::growth::Growth;
 use super::membership::{MembershipController, STEP_TIMEOUT};
 use super::move_progress::{MoveAttempt, MoveProgress};
 use super::poll_schedule::{PROBE_BATCH_SIZE, PollSchedule, SETTLED_BATCH_SIZE};
@@ -66,6 +68,7 @@ struct BalancerState {
     last_stalled: BTreeMap<NodeId, Instant>,
     /// Selects the nodes and shards for each poll.
     schedule: PollSchedule,
+    growth: Growth,
 }
 
 impl BalancerState {
@@ -135,6 +138,7 @@ pub(crate) struct Balancer {
     pub(crate) probe: Arc<PeerProbe>,
     pub(crate) node_health: Arc<NodeHealth>,
     pub(crate) membership: Arc<MembershipController>,
+    pub(crate) splits: AutoSplitController,
 }
 
 impl Balancer {
@@ -150,6 +154,7 @@ impl Balancer {
                 balancer_state.last_reachable.clear();
                 balancer_state.unreachable.clear();
                 balancer_state.moves.clear();
+                balancer_state.growth = Growth::default();
             } else if let Err(error) = self.run_balancer_pass(&mut balancer_state).await {
                 tracing::debug!(%error, "balancer pass failed; retrying");
             }
@@ -267,9 +272,23 @@ impl Balancer {
             })?;
         }
 
-        let Some(active_moves) = self.check_moves(&state, balancer_state, &liveness).await? else {
+        let Some(mut active_moves) = self.check_moves(&state, balancer_state, &liveness).await?
+        else {
             return Ok(());
         };
+
+        let held = balancer_state
+            .growth
+            .advance(&self.splits, &state, &liveness.candidates)
+            .await?;
+        let needs_repair = |replicas: &[NodeId]| {
+            replicas.len() < state.replication as usize
+                || placement_policy::is_repair(replicas, replicas, &state.nodes)
+        };
+        active_moves.movable.retain(|shard| {
+            !held.contains(shard) || needs_repair(&state.placements[shard].replicas)
+        });
+
         self.start_moves(&state, balancer_state, &liveness, active_moves)
             .await
     }

@@ -6,6 +6,7 @@ pub(crate) mod auto_split;
 pub(crate) mod balancer;
 pub(crate) mod erasure;
 pub(crate) mod gossip;
+pub(crate) mod growth;
 pub(crate) mod heartbeats;
 pub(crate) mod membership;
 mod move_progress;

@@ -4,7 +4,10 @@
 //! A shard is split in the middle of its hash range when it exceeds the size or the write rate of
 //! [`SplitOptions`]. Shards are never merged, so every measurement errs on the low side: files from
 //! before a split do not count, and a rate is the lowest that any replica has seen.
+//!
+//! A shard is also split when it is wider than one storage node's share (`controller::growth`).
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
@@ -17,12 +20,14 @@ use crate::state::ClusterState;
 use crate::state::operations::OperationKind;
 use crate::state::shard_map::ShardRange;
 
-/// Maximum number of splits that start in one interval. Metadata recovery relies on shard ids being
+/// Maximum number of splits that start at a time. Metadata recovery relies on shard ids being
 /// allocated slowly.
-const MAX_SPLITS_PER_INTERVAL: usize = 16;
+const MAX_SPLITS_PER_PLAN: usize = 16;
 /// Hashing spreads devices evenly. A shard with more than this many times the load per hash of both
 /// its neighbors is dominated by a few devices, and no split divides a device.
 const MAX_SKEW: f64 = 8.0;
+/// Ranges that differ by fewer hashes are equal: `ShardMap::even` gives its remainder to the last.
+const ROUNDING_HASHES: u64 = 1 << 32;
 
 /// The loads of the storage nodes that responded to one poll.
 pub(super) type Loads = BTreeMap<NodeId, NodeLoad>;
@@ -102,8 +107,64 @@ pub(super) fn plan_splits(
             )
         })
         .collect();
-    let mut candidates = find_candidates(options, &map.ranges, &loads);
+    schedule(
+        options,
+        state,
+        current,
+        find_candidates(options, &map.ranges, &loads),
+    )
+}
 
+/// Returns the number of shards into which `range` must be divided, by repeated halving, so that
+/// none is wider than an even share of `nodes` storage nodes.
+pub(super) fn required_parts(
+    options: &SplitOptions,
+    state: &ClusterState,
+    range: &ShardRange,
+    nodes: usize,
+) -> usize {
+    // Up to the replication factor, every node holds all data whatever the number of shards.
+    if !options.is_enabled() || nodes <= options.follow_nodes_above.max(state.replication as usize)
+    {
+        return 1;
+    }
+    let share = (u64::MAX / nodes as u64).saturating_add(ROUNDING_HASHES);
+    ((range.last - range.start).div_ceil(share) as usize).next_power_of_two()
+}
+
+/// Returns the shards that are too wide for `nodes` storage nodes, the widest first.
+pub(super) fn plan_growth(
+    options: &SplitOptions,
+    state: &ClusterState,
+    current: &Loads,
+    nodes: usize,
+) -> Vec<SplitCandidate> {
+    let mut wide: Vec<&ShardRange> = state
+        .ranges()
+        .iter()
+        .filter(|range| required_parts(options, state, range, nodes) > 1)
+        .collect();
+    wide.sort_by_key(|range| Reverse(range.last - range.start));
+
+    let candidates = wide.into_iter().map(|range| {
+        let holders = nodes_of(state, range.shard);
+        let candidate = SplitCandidate {
+            shard: range.shard,
+            load: shard_load(range, holders, current, current, options.interval),
+            obstacle: None,
+        };
+        (range, candidate)
+    });
+    schedule(options, state, current, candidates.collect())
+}
+
+/// Finds the obstacles of `candidates`, of which the earlier ones take precedence.
+fn schedule(
+    options: &SplitOptions,
+    state: &ClusterState,
+    current: &Loads,
+    mut candidates: Vec<(&ShardRange, SplitCandidate)>,
+) -> Vec<SplitCandidate> {
     // Each node takes part in one split at a time.
     let mut busy_nodes: BTreeSet<NodeId> = state
         .splits
@@ -118,8 +179,8 @@ pub(super) fn plan_splits(
                 .operations
                 .running(OperationKind::Move, range.shard)
                 .is_some();
-        let must_wait = started == MAX_SPLITS_PER_INTERVAL
-            || nodes.iter().any(|node| busy_nodes.contains(node));
+        let must_wait =
+            started == MAX_SPLITS_PER_PLAN || nodes.iter().any(|node| busy_nodes.contains(node));
         candidate.obstacle = candidate
             .obstacle
             .or(is_changing.then_some(Obstacle::Queued))
@@ -280,6 +341,7 @@ mod tests {
         rows_per_second: 100,
         interval: Duration::from_secs(10),
         max_shards_per_node: 64,
+        follow_nodes_above: 0,
     };
 
     fn cluster(nodes: u64, shards: u32, replication: u32) -> ClusterState {
@@ -498,5 +560,65 @@ mod tests {
             plan(&full, &state, &sample(&state, |_| (2_000, 0))),
             [(0, Some(Obstacle::TooManyShards))]
         );
+    }
+
+    /// Executes the splits for `nodes` nodes, and returns the number of shards.
+    fn grow(options: &SplitOptions, state: &mut ClusterState, nodes: usize) -> usize {
+        while let Some(first) =
+            plan_growth(options, state, &sample(state, |_| (0, 0)), nodes).first()
+        {
+            assert_eq!(first.obstacle, None);
+            let shard = first.shard;
+            let child = start_split(state, shard);
+            state.apply(&Command::CompleteSplit {
+                shard,
+                child,
+                at: Timestamp(0),
+            });
+        }
+        ranges(state).len()
+    }
+
+    #[test]
+    fn shards_follow_the_highest_number_of_nodes() {
+        let mut state = cluster(3, 3, 3);
+        let shards = [3, 4, 3, 4, 6, 7, 12, 3, 12].map(|nodes| grow(&OPTIONS, &mut state, nodes));
+        assert_eq!(shards, [3, 6, 6, 6, 6, 12, 12, 12, 12]);
+    }
+
+    #[test]
+    fn rounding_of_even_ranges_causes_no_split() {
+        let state = cluster(3, 1, 3);
+        for count in 4..=1_024 {
+            let parts = |nodes| -> usize {
+                ShardMap::even(count as u32)
+                    .ranges
+                    .iter()
+                    .map(|range| required_parts(&OPTIONS, &state, range, nodes))
+                    .sum()
+            };
+            assert_eq!(
+                [count, count + 1, 2 * count].map(parts),
+                [count, 2 * count, 2 * count]
+            );
+        }
+    }
+
+    #[test]
+    fn shards_stay_while_nodes_are_few_or_splits_are_off() {
+        let founded_with_five = SplitOptions {
+            follow_nodes_above: 5,
+            ..OPTIONS
+        };
+        let off = SplitOptions {
+            bytes: 0,
+            rows_per_second: 0,
+            ..OPTIONS
+        };
+        let mut state = cluster(3, 1, 3);
+        assert_eq!(grow(&OPTIONS, &mut state, 3), 1);
+        assert_eq!(grow(&off, &mut state, 12), 1);
+        assert_eq!(grow(&founded_with_five, &mut state, 5), 1);
+        assert_eq!(grow(&founded_with_five, &mut state, 6), 8);
     }
 }

@@ -63,7 +63,13 @@ impl PeerProbe {
     /// Returns the load of a storage node, or `None` if the probe fails.
     pub(crate) async fn load(&self, node: NodeId) -> Option<NodeLoad> {
         if node == self.context.node_id() {
-            return self.replicas.measure_load().await.ok();
+            let measuring = self.replicas.measure_load();
+            return self
+                .context
+                .timeouts
+                .run(LOAD_TIMEOUT, measuring)
+                .await?
+                .ok();
         }
         let peers = self.context.peers.as_ref()?;
         let call = peers.request(node, GetLoad, &());

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use model::{NodeId, ShardId};
 
 use crate::context::NodeContext;
+use crate::controller::growth::GrowthStatus;
 use crate::metadata::MetadataClient;
 use crate::routing::probe::PeerProbe;
 use crate::state::command::{Command, CommandResult};
@@ -21,6 +22,13 @@ pub struct PlacementService {
 }
 
 impl PlacementService {
+    /// Returns the work that precedes moves to new nodes. `nodes` are the active storage nodes that are
+    /// reachable, each of which receives one request.
+    pub async fn growth(&self, nodes: &[NodeId]) -> GrowthStatus {
+        let state = self.metadata.state().clone();
+        GrowthStatus::collect(&self.context.options.splits, &state, &self.probe, nodes).await
+    }
+
     /// Sets whether shards may be placed on a node. A draining node's replicas are moved to other
     /// nodes.
     pub async fn set_node_state(&self, node: NodeId, state: NodeState) -> Result<()> {

@@ -191,7 +191,7 @@ pub(super) fn spawn_controllers(services: &Services, tasks: &mut JoinSet<()>) {
         metadata: services.metadata.clone(),
         probe: services.probe.clone(),
     };
-    tasks.spawn(auto_splits.run());
+    tasks.spawn(auto_splits.clone().run());
 
     if services.context.peers.is_some() {
         let balancer = Balancer {
@@ -201,6 +201,7 @@ pub(super) fn spawn_controllers(services: &Services, tasks: &mut JoinSet<()>) {
             probe: services.probe.clone(),
             node_health: services.node_health.clone(),
             membership: services.membership.clone(),
+            splits: auto_splits,
         };
 
         tasks.spawn(services.membership.clone().run());

@@ -459,7 +459,8 @@ impl ClusterState {
         self.next_table += SKIPPED_IDS;
         self.last_dropped += u64::from(SKIPPED_IDS);
         self.retention_generation += u64::from(SKIPPED_IDS);
-        self.next_shard = self.next_shard_id() + SKIPPED_SHARD_IDS;
+        // Growth can add two shards per node within minutes.
+        self.next_shard = self.next_shard_id() + SKIPPED_SHARD_IDS.max(2 * self.nodes.len() as u32);
         let next_table = self.next_table;
         let catalog = self.catalog_mut();
         catalog.next_table = next_table;

@@ -415,7 +415,8 @@ pub(crate) fn metadata_voters(
 }
 
 /// Returns the next change of preferred leader, if one node leads at least two more shards than
-/// another node that holds a replica.
+/// another, and a chain of changes leads from the first to the second. The result is the last change
+/// of a shortest chain, so repeated calls complete it.
 fn next_leader_change(
     placements: &BTreeMap<ShardId, Placement>,
     least_recently_moved: &[(&ShardId, &Placement)],
@@ -427,22 +428,42 @@ fn next_leader_change(
         *leader_counts.entry(*leader).or_default() += 1;
     }
 
-    for &(&shard, placement) in least_recently_moved {
-        let Some(leader) = placement.replicas.first() else {
-            continue;
-        };
-        let is_candidate = |i: &usize| candidates.contains(&placement.replicas[*i]);
-        let Some(best_index) = (1..placement.replicas.len())
-            .filter(is_candidate)
-            .min_by_key(|&i| leader_counts[&placement.replicas[i]])
-        else {
-            continue;
-        };
-
-        if leader_counts[leader] >= leader_counts[&placement.replicas[best_index]] + 2 {
-            let mut replicas = placement.replicas.clone();
-            replicas.swap(0, best_index);
-            return Some((shard, replicas));
+    let levels: BTreeSet<usize> = leader_counts.values().copied().collect();
+    let fewest = *levels.first()?;
+    for &level in levels.range(fewest + 2..).rev() {
+        // A breadth-first search from the nodes that lead at least `level` shards.
+        let mut reached: BTreeSet<NodeId> = leader_counts
+            .keys()
+            .copied()
+            .filter(|node| leader_counts[node] >= level)
+            .collect();
+        let mut frontier = reached.clone();
+        while !frontier.is_empty() {
+            let mut next = BTreeSet::new();
+            for &(&shard, Placement { replicas, .. }) in least_recently_moved {
+                if !replicas
+                    .first()
+                    .is_some_and(|leader| frontier.contains(leader))
+                {
+                    continue;
+                }
+                let followers = (1..replicas.len()).filter(|&i| candidates.contains(&replicas[i]));
+                if let Some(best) = followers
+                    .clone()
+                    .min_by_key(|&i| leader_counts[&replicas[i]])
+                    && leader_counts[&replicas[best]] + 2 <= level
+                {
+                    let mut changed = replicas.clone();
+                    changed.swap(0, best);
+                    return Some((shard, changed));
+                }
+                next.extend(
+                    followers
+                        .map(|i| replicas[i])
+                        .filter(|node| reached.insert(*node)),
+                );
+            }
+            frontier = next;
         }
     }
     None
@@ -932,5 +953,26 @@ mod tests {
             &ids(&[1, 2, 3, 4]),
         );
         assert_eq!((voters.len(), zone_count(&nodes, &voters)), (3, 3));
+    }
+
+    #[test]
+    fn leadership_passes_along_a_chain_to_a_node_without_any() {
+        let place = |nodes: [u64; 2]| Placement {
+            replicas: ids(&nodes),
+            ..Placement::default()
+        };
+        let chain = [[1, 2], [1, 2], [2, 3], [3, 4]].map(place);
+        let mut placements: BTreeMap<_, _> = (0..).map(ShardId).zip(chain).collect();
+
+        let mut changed = Vec::new();
+        while let Some((shard, replicas)) = next_leader_change(
+            &placements,
+            &Vec::from_iter(&placements),
+            &ids(&[1, 2, 3, 4]),
+        ) {
+            placements.get_mut(&shard).unwrap().replicas = replicas;
+            changed.push(shard.0);
+        }
+        assert_eq!(changed, [3, 2, 0]);
     }
 }

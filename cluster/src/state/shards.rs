@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::ClusterState;
 use crate::state::command::CommandResult;
 use crate::state::operations::{OperationKind, OperationState, ShardOperation};
+use crate::state::shard_map::ShardRange;
 
 /// The desired placement of a shard's replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +43,11 @@ pub(crate) struct PendingSplit {
 }
 
 impl ClusterState {
+    /// Returns the ranges of all shards. There are none before the cluster is initialized.
+    pub(crate) fn ranges(&self) -> &[ShardRange] {
+        self.shards.as_ref().map_or(&[], |map| &map.ranges)
+    }
+
     /// Returns a shard id that has never been used.
     pub(super) fn next_shard_id(&self) -> u32 {
         let used = self

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{ClusterHealth, Replication, VoterProblem};
+use cluster::{ClusterHealth, GrowthStatus, Replication, VoterProblem};
 use serde::{Deserialize, Serialize};
 
 /// Status of a cluster as seen by one of its nodes.
@@ -29,6 +29,9 @@ pub struct ClusterStatus {
     pub cluster_version: u32,
     /// Health of the metadata group and of the nodes.
     pub health: ClusterHealth,
+    /// The splits and rewrites that precede moves to new nodes.
+    #[serde(default)]
+    pub growth: GrowthStatus,
 }
 
 /// Status of one node.

@@ -246,9 +246,12 @@ fn merge_sources(
     }
     let budgets = MemoryBudgets::new(&settings);
     for setting in effective.iter_mut().filter(|s| s.value.is_empty()) {
-        if let Some(bytes) = budgets.setting(&setting.key) {
-            setting.value = bytes.to_string();
-        }
+        setting.value = match setting.key.as_str() {
+            "shards" => settings.initial_shards().to_string(),
+            key => budgets
+                .setting(key)
+                .map_or(String::new(), |bytes| bytes.to_string()),
+        };
     }
 
     Ok(LoadedConfig {
@@ -352,7 +355,7 @@ mod tests {
         let file = "listen = \"127.0.0.1:1\"\nshards = 3\nauto_create_databases = false\n";
         let loaded = load_with(&["--listen", "127.0.0.1:2"], Some(file)).unwrap();
         assert_eq!(loaded.settings.listen, "127.0.0.1:2");
-        assert_eq!(loaded.settings.shards, 3);
+        assert_eq!(loaded.settings.initial_shards(), 3);
         assert!(!loaded.settings.auto_create_databases);
         assert_eq!(source_of(&loaded, "listen"), SettingSource::Flag);
         assert!(matches!(

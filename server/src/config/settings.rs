@@ -176,14 +176,18 @@ pub struct Settings {
     )]
     pub node_id: String,
 
-    /// Number of shards in a new data directory; ignored for an existing one [default: a quarter
-    /// of the CPU cores, from 2 to 16]
+    /// Number of shards in a new data directory or cluster; more are added when storage nodes join
+    /// [default: a quarter of the CPU cores, from 2 to 16, rounded up to a multiple of
+    /// --bootstrap-expect]
     #[arg(
-        long, env = "ALLUVIUM_SHARDS", value_name = "N", default_value_t = values::default_shard_count(host::cores()),
+        long,
+        env = "ALLUVIUM_SHARDS",
+        value_name = "N",
+        default_value = "",
         hide_default_value = true,
         value_parser = values::parse_shard_count
     )]
-    pub shards: u32,
+    pub shards: OptionalValue<NonZeroU32>,
 
     /// Memory for this node (at least 128MiB). All memory budgets derive from it; 'alluvium config
     /// show' prints them [default: 80% of the memory of the cgroup or machine]
@@ -506,7 +510,7 @@ pub struct Settings {
     pub split_bytes: ByteCount,
 
     /// Write rate of a shard above which it is split, averaged over --split-interval; 0 switches
-    /// this off
+    /// this off. If --split-bytes is 0 too, shards are not split for new nodes either
     #[arg(
         long,
         env = "ALLUVIUM_SPLIT_ROWS_PER_SECOND",
@@ -516,8 +520,8 @@ pub struct Settings {
     )]
     pub split_rows_per_second: u64,
 
-    /// Time between checks for shards to split (at least 1s); a node takes part in one split per
-    /// check
+    /// Time between checks for large and busy shards (at least 1s); a node takes part in one split
+    /// per check
     #[arg(
         long,
         env = "ALLUVIUM_SPLIT_INTERVAL",
@@ -706,6 +710,13 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the number of shards in a new data directory or cluster.
+    pub fn initial_shards(&self) -> u32 {
+        let founders = self.bootstrap_expect.0.map_or(1, NonZeroU32::get);
+        let default = values::default_shard_count(host::cores()).next_multiple_of(founders);
+        self.shards.0.map_or(default, NonZeroU32::get)
+    }
+
     /// Returns the targets of all occurrences of `alert_target`.
     pub fn alert_targets(&self) -> impl Iterator<Item = &AlertTarget> {
         self.alert_target.iter().flat_map(|list| &list.0)

@@ -57,9 +57,9 @@ pub(super) fn default_shard_count(cores: u32) -> u32 {
     (cores / 4).clamp(2, 16)
 }
 
-pub(super) fn parse_shard_count(text: &str) -> Result<u32, String> {
-    match parse_count(text)? {
-        count if count <= MAX_SHARDS => Ok(count),
+pub(super) fn parse_shard_count(text: &str) -> Result<OptionalValue<NonZeroU32>, String> {
+    match parse_optional_count(text)? {
+        count if count.0.is_none_or(|count| count.get() <= MAX_SHARDS) => Ok(count),
         _ => Err(format!(
             "must be at most {MAX_SHARDS}; shards can be split later"
         )),

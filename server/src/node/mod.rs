@@ -394,7 +394,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         node: settings.node_id.clone(),
         data_dir: settings.data_dir.clone(),
         fs: disk,
-        shards: settings.shards,
+        shards: settings.initial_shards(),
         clock,
         seed: seed(),
         flush_bytes: settings.flush_bytes.0 as usize,
@@ -424,6 +424,12 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
             rows_per_second: settings.split_rows_per_second,
             interval: settings.split_interval.0,
             max_shards_per_node: settings.split_max_shards_per_node as usize,
+            // A number of shards that the operator chose for the founding nodes stays until more join.
+            follow_nodes_above: settings
+                .shards
+                .0
+                .and(settings.bootstrap_expect.0)
+                .map_or(0, |nodes| nodes.get() as usize),
         },
         moves: cluster::MoveOptions {
             max_per_node: settings.max_moves_per_node as usize,

@@ -91,7 +91,8 @@ impl Schedule {
     pub fn generate(seed: u64) -> Schedule {
         let mut rng = SmallRng::seed_from_u64(seed);
         let topology = Topology {
-            storage_nodes: rng.random_range(3..=4),
+            // Beyond three nodes, the splits and moves of growth coincide with the first faults.
+            storage_nodes: *[3, 3, 4, 4, 5].choose(&mut rng).expect("there are choices"),
             shards: rng.random_range(1..=2),
             ..Topology::default()
         };
@@ -139,6 +140,7 @@ fn random_split_options(rng: &mut SmallRng) -> SplitOptions {
         },
         interval: Duration::from_millis(rng.random_range(2_000..10_000)),
         max_shards_per_node: rng.random_range(3..=4),
+        follow_nodes_above: 0,
     }
 }
 

@@ -345,6 +345,7 @@ fn split_automatically_with_power_losses(bytes: u64, rows_per_second: u64) -> Re
             rows_per_second,
             interval: 8 * SECOND,
             max_shards_per_node: 3,
+            ..SplitOptions::default()
         },
         ..Topology::default()
     };
@@ -375,6 +376,45 @@ fn automatic_splits_by_size_survive_power_losses() -> Result<()> {
 #[test]
 fn automatic_splits_by_rate_survive_power_losses() -> Result<()> {
     split_automatically_with_power_losses(0, 2)
+}
+
+#[test]
+fn growth_survives_power_losses_and_restarts_add_no_shards() -> Result<()> {
+    let topology = Topology {
+        storage_nodes: 6,
+        shards: 3,
+        splits: SplitOptions {
+            follow_nodes_above: 0,
+            ..SplitOptions::default()
+        },
+        ..Topology::default()
+    };
+    with_topology(topology, |world| {
+        for host in [0, 4] {
+            let splits = world.splits();
+            world.wait_until("a split completes", |world| world.splits() > splits.min(2))?;
+            inject(
+                world,
+                &Fault::PowerLoss {
+                    hosts: vec![host],
+                    after_io: 20,
+                },
+            )?;
+        }
+        world.wait_until("every node leads a shard", |world| {
+            let leaders: BTreeSet<_> = world
+                .leader_reports()
+                .into_values()
+                .map(|shard| shard.leader)
+                .collect();
+            leaders.len() == 6
+        })?;
+
+        inject(world, &Fault::LongAbsence { host: 5 })?;
+        world.run_for(15 * SECOND)?;
+        ensure!(world.splits() == 3, "{} splits", world.splits());
+        Ok(())
+    })
 }
 
 #[test]

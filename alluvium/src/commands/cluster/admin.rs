@@ -221,6 +221,7 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
             "metadata": status.health.metadata,
             "object_store_conflict": status.health.object_store_conflict,
             "lost_objects": status.health.lost_objects,
+            "growth": status.growth,
         });
         writeln!(out, "{}", serde_json::to_string_pretty(&all)?)?;
     } else {
@@ -238,10 +239,67 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
         }
     }
 
+    if let Some(progress) = describe_rebalancing(&status) {
+        writeln!(std::io::stderr(), "{}", escape_control_chars(&progress))?;
+    }
     match describe_problems(&status) {
         None => Ok(()),
         Some(reason) => Err(ExitError::Failed(reason).into()),
     }
+}
+
+/// Describes the splits and moves that are under way. Returns `None` if there are none.
+fn describe_rebalancing(status: &ClusterStatus) -> Option<String> {
+    let growth = &status.growth;
+    let total = status.shards.len();
+    let moving = status
+        .shards
+        .iter()
+        .filter(|s| s.leader.is_some() && sorted(&s.placement) != sorted(&s.replicas))
+        .count();
+
+    let mut steps = Vec::new();
+    if growth.missing_shards > 0 {
+        steps.push(format!(
+            "splitting {total} shards into {}",
+            total + growth.missing_shards
+        ));
+    }
+    if growth.rewriting_shards > 0 {
+        steps.push(format!(
+            "rewriting the files of {} of {total} shards",
+            growth.rewriting_shards
+        ));
+    }
+    if moving > 0 {
+        steps.push(format!("moving {moving} of {total} shards"));
+    }
+    if steps.is_empty() {
+        return None;
+    }
+
+    let nodes = status
+        .nodes
+        .iter()
+        .filter(|node| node.is_storage() && node.state == "active");
+    let holders = nodes.clone().filter(|node| {
+        status
+            .shards
+            .iter()
+            .any(|shard| shard.replicas.contains(&node.name))
+    });
+    steps.push(format!(
+        "{} of {} storage nodes hold data",
+        holders.count(),
+        nodes.count()
+    ));
+    steps.extend(
+        growth
+            .obstacle
+            .iter()
+            .map(|obstacle| format!("the next split waits because {obstacle}")),
+    );
+    Some(format!("rebalancing: {}", steps.join("; ")))
 }
 
 /// Describes the cluster's problems and their remedies. Returns `None` if the cluster is healthy.

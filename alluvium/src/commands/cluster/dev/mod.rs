@@ -60,7 +60,7 @@ pub(super) struct DevArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     replicas: Option<u32>,
 
-    /// Number of shards in a new cluster [default: a quarter of the CPU cores, from 2 to 16]
+    /// Number of shards in a new cluster [default: at least one for each storage node]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     shards: Option<u32>,
 

@@ -97,6 +97,19 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
         voters
     );
 
+    let storage_nodes: Vec<NodeId> = infos
+        .iter()
+        .zip(&responsive)
+        .filter(|(info, responds)| {
+            **responds && info.roles.storage && info.state == NodeState::Active
+        })
+        .map(|(info, _)| info.id)
+        .collect();
+    let growth = cluster.placement_service().growth(&storage_nodes);
+    let growth = tokio::time::timeout(METADATA_TIMEOUT, growth)
+        .await
+        .unwrap_or_default();
+
     let node_name = |node: &NodeId| cluster.metadata().display_name(*node);
     let metadata_voters = voters
         .ok()
@@ -157,6 +170,7 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
         metadata_error,
         cluster_version: cluster.metadata().version().get(),
         health,
+        growth,
     };
     status.clear_unresponsive_leaders();
     status.mark_unresponsive_replicas();
