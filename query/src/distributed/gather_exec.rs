@@ -193,7 +193,7 @@ pub(crate) fn with_gather_exec(
 
 /// Collects the output of a stage. Partition `i` is the output of the task on node `i`.
 #[derive(Debug)]
-struct GatherExec {
+pub(super) struct GatherExec {
     tasks: Vec<GatherTask>,
     /// Properties of the network boundary that this operator replaces.
     properties: Arc<PlanProperties>,

@@ -11,6 +11,7 @@
 //! |---|---|
 //! | `planner` | splits a plan into stages, pins its scans and routes its tasks |
 //! | `gather_exec` | single-stage fast path with one request per node |
+//! | `gather_limit` | detects results that are too large for the coordinator |
 //! | `channels` | gRPC transport for multi-stage plans |
 //! | `stage` | prepares one task of a stage for execution |
 //! | `remote_contexts` | contexts and read views of queries that other nodes coordinate |
@@ -24,6 +25,7 @@
 mod allowlist;
 mod channels;
 mod gather_exec;
+mod gather_limit;
 mod planner;
 mod remote_contexts;
 pub(crate) mod route_cache;

@@ -45,6 +45,7 @@ use sql::gap_fill::GapFillExec;
 use sql::walk::WalkTree;
 
 use crate::distributed::channels::{NodeUrlResolver, PeerChannelResolver, worker_url};
+use crate::distributed::gather_limit::with_gather_limit;
 use crate::distributed::remote_contexts::RemoteContexts;
 use crate::distributed::{DistributedRuntime, gather_exec, stage};
 use crate::error::Error;
@@ -69,9 +70,7 @@ const CONNECTION_BUFFER_BYTES: usize = 16 << 20;
 /// bits of a larger value and would return too few rows (datafusion-physical-plan 55.2,
 /// `try_to_proto`).
 const MAX_SERIALIZABLE_LIMIT: usize = u32::MAX as usize;
-/// Up to this many nodes, the final aggregation runs on the coordinator, because a second round of
-/// stages costs more than it saves (decision 0006). With more nodes it does so only below window
-/// functions, which cannot be sent.
+/// Up to this many nodes, a shuffle saves too little to start a query again (decision 0006).
 const MAX_NODES_WITHOUT_SHUFFLE: usize = 3;
 
 /// The use of a distributed plan.
@@ -139,16 +138,29 @@ fn choose_transport(
     original: &Arc<dyn ExecutionPlan>,
     purpose: PlanPurpose,
 ) -> Result<Arc<dyn ExecutionPlan>> {
-    if query_ctx.optimizations == Optimizations::Off {
-        return Ok(staged);
-    }
     let nodes = query_ctx.placement().nodes_of(&scanned_shards(original));
-    match gather_exec::with_one_partition_per_node(&staged, nodes.len())? {
-        Some(gathering) if purpose == PlanPurpose::Execute => {
-            gather_exec::with_gather_exec(gathering, &nodes, query_ctx)
-        }
-        gathering => Ok(gathering.unwrap_or(staged)),
+    let single_stage = match query_ctx.optimizations {
+        Optimizations::On => gather_exec::with_one_partition_per_node(&staged, nodes.len())?,
+        Optimizations::Off => None,
+    };
+    if purpose == PlanPurpose::Explain {
+        return Ok(single_stage.unwrap_or(staged));
     }
+
+    let plan = match single_stage {
+        Some(plan) => gather_exec::with_gather_exec(plan, &nodes, query_ctx)?,
+        None => staged,
+    };
+    if !query_ctx.shuffles.load(Ordering::Relaxed) && can_shuffle(original, nodes.len())? {
+        with_gather_limit(plan)
+    } else {
+        Ok(plan)
+    }
+}
+
+/// Returns whether a shuffle is an option for `plan`. Window functions cannot be sent to other nodes.
+fn can_shuffle(plan: &Arc<dyn ExecutionPlan>, nodes: usize) -> Result<bool> {
+    Ok(nodes > MAX_NODES_WITHOUT_SHUFFLE && !plan.exists_dyn(is_window)?)
 }
 
 /// Splits `plan` into stages and returns it with the session to run it in.
@@ -221,7 +233,7 @@ async fn split_into_stages(
         .with_distributed_worker_connection_buffer_budget_bytes(CONNECTION_BUFFER_BYTES)?
         .with_distributed_local_worker_context(local);
 
-    if tasks <= MAX_NODES_WITHOUT_SHUFFLE || plan.exists_dyn(is_window)? {
+    if !(query_ctx.shuffles.load(Ordering::Relaxed) && can_shuffle(&plan, tasks)?) {
         // Divide the task count by this factor after each operator that reduces cardinality, such
         // as a filter or a partial aggregate.
         planning =

@@ -9,6 +9,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::mem::Discriminant;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ use crate::execution::output::{
 };
 use crate::execution::side_effects::Progress;
 use crate::execution::{ExecutionScope, FailedAttempt, QueryExecution};
-use crate::options::{Consistency, PartialResults};
+use crate::options::{Consistency, Optimizations, PartialResults};
 use crate::planning::batch_limits;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::{Exclusions, choose_stale_replica};
@@ -61,6 +62,7 @@ impl QueryExecution {
         let mut batch_rows = self.executor.options.batch_rows;
         let mut batch_reductions = 0;
         let mut stale_replica = None;
+        let mut shuffles = self.options.optimizations == Optimizations::Off;
         let mut memory_retry = MemoryRetry::default();
         // Count each kind of failure separately, so that a moved shard does not use up the retries
         // for a lost node.
@@ -72,6 +74,7 @@ impl QueryExecution {
                 None => {
                     let query_ctx =
                         Arc::new(self.new_context(permit, attempt, &exclusions, batch_rows));
+                    query_ctx.shuffles.store(shuffles, Relaxed);
                     let guard = ContextGuard(query_ctx.clone());
                     let start = async {
                         let rows = if self.sql.len() > LONG_SQL_BYTES {
@@ -81,8 +84,16 @@ impl QueryExecution {
                         };
                         StartedQuery::buffer_first_rows(guard, rows).await
                     };
+                    let start = self.unless_gather_overflows(&query_ctx, Box::pin(start));
                     match runner.run(permit, start).await.and_then(|start| start) {
-                        Ok(started_query) => return Ok(started_query),
+                        Ok(Some(started_query)) => return Ok(started_query),
+                        Ok(None) => {
+                            tracing::debug!("retrying query with a shuffle");
+                            self.executor.metrics.retries.inc();
+                            MemoryAccount::current().clear_failure();
+                            shuffles = true;
+                            continue;
+                        }
                         Err(e) => (query_ctx, e),
                     }
                 }
@@ -158,6 +169,24 @@ impl QueryExecution {
             self.executor.metrics.retries.inc();
         }
         unreachable!("the retry loop only exits by returning")
+    }
+
+    /// Awaits `start`. Cancels it and returns `None` if the attempt gathers too many rows and can still
+    /// be repeated (`distributed::gather_limit`).
+    async fn unless_gather_overflows(
+        &self,
+        query_ctx: &QueryContext,
+        start: impl Future<Output = Result<StartedQuery>>,
+    ) -> Result<Option<StartedQuery>> {
+        let overflow = async {
+            query_ctx.gather_overflow.wait().await;
+            self.side_effects.get()
+        };
+        tokio::select! {
+            biased;
+            Progress::Unchanged = overflow => Ok(None),
+            started = start => started.map(Some),
+        }
     }
 
     /// Returns whether `e` is a lack of memory that other queries may have caused.

@@ -19,7 +19,7 @@
 //! `functions::call_budget`.
 
 mod aggregates;
-mod inspect_exec;
+pub(crate) mod inspect_exec;
 mod joins;
 mod repartition;
 mod sorts;

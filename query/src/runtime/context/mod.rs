@@ -96,6 +96,10 @@ pub(crate) struct QueryContext {
     /// The leading keys by which the query sorts rows that are not aggregated. A scan merges its
     /// sources to declare an ordering only if that starts with one of them.
     pub sort_keys: Mutex<BTreeSet<String>>,
+    /// Whether all nodes share final aggregates and joins. Otherwise the coordinator gathers their input.
+    pub shuffles: AtomicBool,
+    /// Set when the coordinator has gathered so much that a shuffle would be better.
+    pub gather_overflow: SetOnce<()>,
     /// The error with which a node rejected its stage of the plan.
     pub plan_rejection: SetOnce<WireError>,
     /// The node that reads each shard.
@@ -171,6 +175,8 @@ impl QueryContext {
             placement: ArcSwap::from_pointee(params.placement),
             is_remote: false,
             users: AtomicUsize::new(1),
+            shuffles: AtomicBool::new(false),
+            gather_overflow: SetOnce::new(),
             plan_rejection: SetOnce::new(),
             shard_reads: Mutex::default(),
             remote_pins: Mutex::default(),

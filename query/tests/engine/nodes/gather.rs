@@ -85,3 +85,38 @@ async fn plan_that_scans_a_node_twice_uses_channels() {
     }
     test_cluster.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn few_groups_are_gathered_and_a_million_are_shuffled() {
+    let roles = ["storage", "storage", "storage", "storage", "query"];
+    let test_cluster =
+        TestCluster::start_with(&roles, 4, 1, |options| options.memory_bytes = 64 << 20).await;
+    let coordinator = test_cluster.node(4);
+    populate(coordinator).await;
+    let needs_one_request_per_node = || async {
+        coordinator.query(BY_OS).await;
+        test_cluster.take_request_paths() == [TASK; 4]
+    };
+    test_cluster
+        .wait_until("the groups are gathered", needs_one_request_per_node)
+        .await;
+
+    let lines: Vec<String> = (0..1_000)
+        .map(|n| format!("meter,device_id=m{n} n={n}i 1"))
+        .collect();
+    coordinator.write(&lines.join("\n")).await;
+    let retries = || metric_value(coordinator, "alluvium_query_retries_total");
+    let before = retries();
+    let keys = Vec::from_iter(0..1_000);
+    let sql = &format!(
+        "SELECT count(*) AS groups, sum(total) AS total FROM (SELECT sum(n) AS total FROM \
+         (SELECT n, unnest({keys:?}) AS k FROM meter) GROUP BY n, k)"
+    );
+    assert_eq!(
+        coordinator.query(sql).await,
+        "groups,total\n1000000,499500000\n"
+    );
+    assert_eq!(retries(), before + 1);
+    test_cluster.shutdown().await;
+}

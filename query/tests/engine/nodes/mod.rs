@@ -256,7 +256,7 @@ async fn every_coordinator_matches_a_standalone_node() {
     standalone.cluster.shutdown().await;
 }
 
-/// With more than a few nodes, groups are shuffled between nodes instead of gathered on one.
+/// With more than a few nodes, groups are shuffled without optimizations and gathered with them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn shuffled_plans_match_a_standalone_node() {
