@@ -1,7 +1,7 @@
 //! Peer RPC listener: HTTP/2 only, authenticated by the cluster secret and, if configured, mutual
 //! TLS.
 //!
-//! It runs on its own small runtime, so that heartbeats never queue behind client requests or
+//! It runs on its own runtime, so that heartbeats never queue behind client requests or
 //! queries. Authentication and request handling are delegated to the `cluster` crate
 //! ([`PeerServer`]). Distributed query requests go to [`PeerService`] once it is registered. None
 //! of this is reachable on the client port.
@@ -25,9 +25,11 @@ use tokio::runtime::Runtime;
 use tokio::sync::{Notify, watch};
 
 use crate::net::tls::ReloadableTls;
+use crate::os::host;
 
-/// Number of worker threads. They only perform I/O; requests are executed elsewhere.
-const WORKER_THREADS: usize = 2;
+/// Minimum number of worker threads. There is one for every two cores, because they decode all appends
+/// and forwarded writes, which is a fifth of the work of a bulk load.
+const MIN_WORKER_THREADS: usize = 2;
 /// Maximum time that a peer's query waits for this node to finish starting. A node can lead shards
 /// shortly before it can serve queries.
 const STARTUP_WAIT: Duration = Duration::from_secs(5);
@@ -112,7 +114,7 @@ impl PeerListener {
         let address = listener.local_addr()?;
         listener.set_nonblocking(true)?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(WORKER_THREADS)
+            .worker_threads(MIN_WORKER_THREADS.max(host::cores() as usize / 2))
             .thread_name("peers")
             .enable_all()
             .build()?;
