@@ -1,54 +1,20 @@
 //! Batching of queued items into one log entry or one message to another node.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use storage::log_entry::MAX_ENTRY_BYTES;
-use tokio::runtime::Handle;
+/// Size from which the fixed costs of a batch are small.
+pub(crate) const LARGE_BATCH_BYTES: usize = 128 << 10;
 
-/// Number of full pipelines per thread of the Raft runtime that keep it busy.
-const PIPELINES_PER_THREAD: usize = 2;
-
-/// Limits the batches that the shards of a node have in flight.
+/// Returns whether a queue with `waiting_bytes` may start a batch beside those `in_flight`.
 ///
-/// A shard with several batches in flight hides the latency of syncs and round trips. Once other
-/// shards keep the node busy, that only makes the batches smaller, and a small one costs almost as
-/// much as a large one. Each shard then has a single batch in flight, unless its backlog is large.
-/// The first batch of a shard never waits, so a stalled shard blocks no other.
-#[derive(Debug)]
-pub(crate) struct PipelineLimit {
-    /// Maximum number of batches in flight per shard.
-    depth: usize,
-    /// Number of batches in flight at which the node is busy.
-    busy_at: usize,
-    in_flight: AtomicUsize,
-}
-
-impl PipelineLimit {
-    /// Creates a limit of `depth` batches per shard, for a node whose Raft groups run on `runtime`.
-    pub(crate) fn new(depth: usize, runtime: &Handle) -> PipelineLimit {
-        PipelineLimit {
-            depth,
-            busy_at: depth * PIPELINES_PER_THREAD * runtime.metrics().num_workers(),
-            in_flight: AtomicUsize::new(0),
-        }
-    }
-
-    /// Returns whether a shard may start a batch. It has `batches` in flight, and `bytes` in flight
-    /// or queued. If not, the shard must check again when one of its batches ends.
-    pub(crate) fn can_start(&self, batches: usize, bytes: usize) -> bool {
-        let is_worthwhile =
-            batches == 0 || bytes >= MAX_ENTRY_BYTES || self.in_flight.load(Relaxed) < self.busy_at;
-        is_worthwhile && batches < self.depth
-    }
-
-    pub(crate) fn record_start(&self) {
-        self.in_flight.fetch_add(1, Relaxed);
-    }
-
-    pub(crate) fn record_end(&self) {
-        self.in_flight.fetch_sub(1, Relaxed);
-    }
+/// Several batches in flight hide the latency of syncs and round trips. They are also smaller, and a
+/// small batch costs almost as much as a large one. So only a large one does not wait for the others.
+pub(crate) fn can_start_batch(
+    in_flight: usize,
+    max_in_flight: usize,
+    waiting_bytes: usize,
+) -> bool {
+    in_flight == 0 || (in_flight < max_in_flight && waiting_bytes >= LARGE_BATCH_BYTES)
 }
 
 /// An item in a batching queue.
@@ -101,17 +67,11 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn busy_node_pipelines_only_large_backlogs() {
-        let limit = PipelineLimit::new(2, &Handle::current());
-        let allowed = |bytes| [0, 1, 2].map(|batches| limit.can_start(batches, bytes));
-        (0..3).for_each(|_| limit.record_start());
-        assert_eq!(allowed(100), [true, true, false]);
-        limit.record_start();
+    #[test]
+    fn only_large_batches_are_pipelined() {
+        let allowed = |bytes| [0, 1, 2].map(|batches| can_start_batch(batches, 2, bytes));
         assert_eq!(allowed(100), [true, false, false]);
-        assert_eq!(allowed(MAX_ENTRY_BYTES), [true, true, false]);
-        limit.record_end();
-        assert_eq!(allowed(100), [true, true, false]);
+        assert_eq!(allowed(LARGE_BATCH_BYTES), [true, true, false]);
     }
 
     #[test]

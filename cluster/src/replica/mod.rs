@@ -32,9 +32,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, RwLock};
 
 use self::backpressure::AppendRejection;
-use self::batching::PipelineLimit;
 use self::throttle::MoveBandwidth;
-pub(crate) use self::write_queue::MAX_GROUPS_IN_FLIGHT;
 use self::write_queue::WriteQueue;
 use crate::clock::Clock;
 use crate::data_dir::disk_space::DiskSpaceMonitor;
@@ -71,8 +69,6 @@ pub(crate) struct ReplicaParts {
     pub(crate) max_queued_bytes: usize,
     /// The limit for the write queues of all local replicas together.
     pub(crate) max_node_queued_bytes: usize,
-    /// Counts the groups of writes that all local replicas have in flight.
-    pub(crate) pipeline: Arc<PipelineLimit>,
     pub(crate) move_bandwidth: Arc<MoveBandwidth>,
     pub(crate) timeouts: Arc<crate::rpc::Timeouts>,
 }

@@ -21,7 +21,7 @@ use storage::log_entry::{Entry, MAX_ENTRY_BYTES, ShardWrite, WriteChunk};
 use tokio::sync::oneshot;
 
 use super::Replica;
-use super::batching::{BatchItem, PipelineLimit, take_batch};
+use super::batching::{BatchItem, LARGE_BATCH_BYTES, can_start_batch, take_batch};
 use super::chunked_write::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES};
 use crate::raft::types::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
 use crate::replica::write::ApplyResult;
@@ -31,14 +31,11 @@ use crate::{Error, Result, trace};
 /// rejection of small ones.
 const RESERVE_DIVISOR: usize = 32;
 /// Maximum number of groups in flight per shard: one is synced while the other is copied and
-/// applied. A busy node allows fewer; see [`PipelineLimit`].
-pub(crate) const MAX_GROUPS_IN_FLIGHT: usize = 2;
+/// applied; see [`can_start_batch`].
+const MAX_GROUPS_IN_FLIGHT: usize = 2;
 /// Number of yields before a group is formed. During the first, the ready tasks respond to the
 /// writers of the previous group; by the second, some of those have sent their next write.
 const YIELDS_BEFORE_GROUP: usize = 2;
-/// Size from which a group is formed without yielding. Its fixed costs are then small, and the ready
-/// tasks can parse their bodies while it is applied.
-const LARGE_GROUP_BYTES: usize = 128 << 10;
 
 #[derive(Default)]
 pub(super) struct WriteQueue {
@@ -51,6 +48,8 @@ pub(super) struct WriteQueue {
     /// Bytes of small writes that were admitted since the queue was last within its limits.
     reserve_used: usize,
     in_flight: usize,
+    /// The part of `bytes` that has been proposed.
+    in_flight_bytes: usize,
     /// Whether a group has been dequeued but not yet submitted to Raft. The next group must not
     /// overtake it.
     is_proposing: bool,
@@ -137,6 +136,10 @@ impl Replica {
             queue.bytes += total;
             queue.pending.extend(pending);
             self.parts.metrics.queued_bytes.inc_by(total as i64);
+            if queue.is_forming && queue.in_flight > 0 && queue.has_free_slot() {
+                // The waiting group has become large.
+                self.slot_freed.notify_one();
+            }
             !std::mem::replace(&mut queue.is_forming, true)
         };
 
@@ -186,7 +189,7 @@ impl Replica {
         let group = if queue.is_forming {
             None
         } else {
-            queue.form_group(&self.parts.pipeline)
+            queue.form_group()
         };
         let abandoned_bytes = std::mem::take(&mut queue.abandoned_bytes);
         if abandoned_bytes > 0 {
@@ -265,6 +268,7 @@ impl Replica {
             senders,
             completion_guards,
             oldest,
+            has_slot: true,
         };
         let entry = match chunk {
             Some(chunk) => Entry::Chunk(chunk),
@@ -327,22 +331,22 @@ impl BatchItem for PendingWrite {
 }
 
 impl WriteQueue {
-    fn has_free_slot(&self, pipeline: &PipelineLimit) -> bool {
-        pipeline.can_start(self.in_flight, self.bytes)
+    fn has_free_slot(&self) -> bool {
+        can_start_batch(
+            self.in_flight,
+            MAX_GROUPS_IN_FLIGHT,
+            self.bytes - self.in_flight_bytes,
+        )
     }
 
     fn has_large_group(&self) -> bool {
-        let mut bytes = 0;
-        self.pending.iter().any(|write| {
-            bytes += write.bytes;
-            bytes >= LARGE_GROUP_BYTES
-        })
+        self.bytes - self.in_flight_bytes >= LARGE_BATCH_BYTES
     }
 
     /// Dequeues the next group, which must be submitted before another is formed. Returns `None`
     /// while too many are in flight.
-    fn form_group(&mut self, pipeline: &PipelineLimit) -> Option<Vec<PendingWrite>> {
-        if !self.has_free_slot(pipeline) || self.is_proposing {
+    fn form_group(&mut self) -> Option<Vec<PendingWrite>> {
+        if !self.has_free_slot() || self.is_proposing {
             return None;
         }
         let (group, abandoned_bytes) = take_batch(&mut self.pending, MAX_WRITE_BYTES);
@@ -352,7 +356,7 @@ impl WriteQueue {
             return None;
         }
         self.in_flight += 1;
-        pipeline.record_start();
+        self.in_flight_bytes += group.iter().map(BatchItem::bytes).sum::<usize>();
         self.is_proposing = true;
         Some(group)
     }
@@ -367,9 +371,25 @@ struct InFlightGroup {
     /// Declared after `senders`, so that they are dropped after them.
     completion_guards: Vec<CompletionGuard>,
     oldest: Instant,
+    has_slot: bool,
 }
 
 impl InFlightGroup {
+    /// Releases the group's bytes and its in-flight slot, unless that has been done.
+    fn release_slot(&mut self) {
+        if std::mem::take(&mut self.has_slot) {
+            self.replica
+                .parts
+                .metrics
+                .queued_bytes
+                .dec_by(self.bytes as i64);
+            let mut queue = self.replica.queue.lock();
+            queue.bytes -= self.bytes;
+            queue.in_flight_bytes -= self.bytes;
+            queue.in_flight -= 1;
+        }
+    }
+
     /// Fails every write with `error`. Nothing was proposed.
     fn reject(mut self, error: &Error) {
         for result_tx in std::mem::take(&mut self.senders) {
@@ -378,6 +398,9 @@ impl InFlightGroup {
     }
 
     fn complete(&mut self, result: ClientWriteResult<TypeConfig>) {
+        // A writer's next write must not wait for the slot of its previous one.
+        self.release_slot();
+
         let senders = std::mem::take(&mut self.senders);
         self.replica
             .parts
@@ -410,6 +433,7 @@ impl InFlightGroup {
 
 impl Drop for InFlightGroup {
     fn drop(&mut self) {
+        self.release_slot();
         let replica = &self.replica;
         if !self.senders.is_empty() && !replica.queue.lock().is_shut_down {
             // openraft dropped the callback without calling it, so its core has stopped.
@@ -426,12 +450,9 @@ impl Drop for InFlightGroup {
             replica.parts.health.stop(&replica.parts.name, reason);
         }
 
-        replica.parts.metrics.queued_bytes.dec_by(self.bytes as i64);
         let is_forming = {
             let mut queue = replica.queue.lock();
-            queue.bytes -= self.bytes;
-            queue.in_flight -= 1;
-            replica.parts.pipeline.record_end();
+
             if queue.is_shut_down || replica.stop_reason().is_some() {
                 // These writes were never proposed. Dropping their senders notifies the writers.
                 let dropped: Vec<PendingWrite> = queue.pending.drain(..).collect();
@@ -471,11 +492,12 @@ pub(super) async fn form_group_when_ready(guard: Option<FormGroupGuard>) {
     loop {
         let replica = &guard.replica;
         let slot_freed = replica.slot_freed.notified();
-        if replica.queue.lock().has_free_slot(&replica.parts.pipeline) {
+        if replica.queue.lock().has_free_slot() {
             break;
         }
         slot_freed.await;
     }
+    // The ready tasks can parse their bodies while a large group is applied.
     for _ in 0..YIELDS_BEFORE_GROUP {
         if guard.replica.queue.lock().has_large_group() {
             break;

@@ -28,10 +28,9 @@ use crate::maintenance::claimed_store::ClaimedStore;
 use crate::maintenance::{JobLimiter, ShardMaintenance};
 use crate::metadata::MetadataClient;
 use crate::raft::types::GroupId;
-use crate::replica::batching::PipelineLimit;
+use crate::replica::Replica;
 use crate::replica::throttle::MoveBandwidth;
 use crate::replica::write_buffer_manager::WriteBufferManager;
-use crate::replica::{MAX_GROUPS_IN_FLIGHT, Replica};
 use crate::state::{ClusterState, Placement};
 use crate::{Error, Result};
 
@@ -106,7 +105,6 @@ pub(crate) struct ReplicaManager {
     shard_memory: ShardMemory,
     log_cache_budget: SharedBudget,
     job_limiter: Arc<JobLimiter>,
-    group_pipeline: Arc<PipelineLimit>,
     move_bandwidth: Arc<MoveBandwidth>,
     /// `None` without an object store.
     pub(crate) object_store: Option<Arc<ClaimedStore>>,
@@ -140,7 +138,6 @@ impl ReplicaManager {
                 maintenance_bytes: context.options.memory.maintenance_bytes,
                 cores,
             },
-            group_pipeline: Arc::new(PipelineLimit::new(MAX_GROUPS_IN_FLIGHT, &context.runtime)),
             log_cache_budget: SharedBudget::new(context.options.memory.log_cache_bytes),
             move_bandwidth: Arc::new(MoveBandwidth::new(context.options.moves.bytes_per_second)),
             object_store: ClaimedStore::new(&context, &metadata),

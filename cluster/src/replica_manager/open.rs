@@ -182,7 +182,6 @@ impl ReplicaManager {
             clock: self.context.options.clock.clone(),
             max_queued_bytes: self.context.options.max_queued_bytes,
             max_node_queued_bytes: self.context.options.memory.write_queue_bytes,
-            pipeline: self.group_pipeline.clone(),
             move_bandwidth: self.move_bandwidth.clone(),
             timeouts: self.context.timeouts.clone(),
         });

@@ -32,13 +32,12 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use self::retry_queue::{RETRY_INTERVAL, RetryQueues};
-use self::write_batcher::{MAX_MESSAGES_IN_FLIGHT, WriteBatcher};
+use self::write_batcher::WriteBatcher;
 use crate::context::NodeContext;
 use crate::error::Component;
 use crate::metadata::MetadataClient;
 use crate::raft::status::ReplicaStatus;
 use crate::replica::Replica;
-use crate::replica::batching::PipelineLimit;
 use crate::replica::chunked_write::{WRITE_OVERHEAD_BYTES, encoded_size};
 use crate::replica::write::ApplyResult;
 use crate::replica_manager::ReplicaManager;
@@ -67,8 +66,6 @@ pub struct ShardRouter {
     /// The last known leader of each shard without a running local replica.
     leaders: RwLock<HashMap<ShardId, NodeId>>,
     batchers: Mutex<HashMap<(ShardId, NodeId), Arc<WriteBatcher>>>,
-    /// Counts the messages that all batchers have in flight.
-    forward_pipeline: PipelineLimit,
     retry_queues: RetryQueues,
 }
 
@@ -80,7 +77,6 @@ impl ShardRouter {
         probe: Arc<PeerProbe>,
     ) -> ShardRouter {
         ShardRouter {
-            forward_pipeline: PipelineLimit::new(MAX_MESSAGES_IN_FLIGHT, &context.runtime),
             context,
             metadata,
             replicas,

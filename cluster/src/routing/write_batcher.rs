@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::ShardRouter;
-use crate::replica::batching::{BatchItem, PipelineLimit, take_batch};
+use crate::replica::batching::{BatchItem, can_start_batch, take_batch};
 use crate::rpc::call::{PeerCall, peer_calls};
 use crate::rpc::error_codec::RpcError;
 use crate::{Error, Result, trace};
@@ -35,9 +35,8 @@ peer_calls! {
 
 /// Interval at which the other nodes are polled for a new leader while a message is outstanding.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of write messages in flight to one leader. A busy node allows fewer; see
-/// [`PipelineLimit`].
-pub(super) const MAX_MESSAGES_IN_FLIGHT: usize = 4;
+/// Maximum number of write messages in flight to one leader; see [`can_start_batch`].
+const MAX_MESSAGES_IN_FLIGHT: usize = 4;
 /// Maximum bytes of writes per message. A single larger write is sent by itself.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
@@ -61,6 +60,8 @@ struct ForwardQueue {
     pending: VecDeque<PendingForward>,
     bytes: usize,
     in_flight: usize,
+    /// The part of `bytes` that has been sent.
+    in_flight_bytes: usize,
 }
 
 struct PendingForward {
@@ -103,7 +104,7 @@ impl ShardRouter {
                 trace: trace::current(),
                 result_tx,
             });
-            queue.next_message(&self.forward_pipeline)
+            queue.next_message()
         };
 
         if let Some(message) = message {
@@ -133,11 +134,11 @@ impl ShardRouter {
             let mut queue = batcher.queue.lock();
             queue.bytes -= bytes;
             queue.in_flight -= 1;
-            self.forward_pipeline.record_end();
+            queue.in_flight_bytes -= bytes;
             if let Some(leader) = new_leader {
                 queue.redirect_pending(shard, leader);
             }
-            next = queue.next_message(&self.forward_pipeline);
+            next = queue.next_message();
         }
     }
 
@@ -308,8 +309,12 @@ impl BatchItem for PendingForward {
 
 impl ForwardQueue {
     /// Takes the next message off the queue, unless too many are in flight.
-    fn next_message(&mut self, pipeline: &PipelineLimit) -> Option<Vec<PendingForward>> {
-        if !pipeline.can_start(self.in_flight, self.bytes) {
+    fn next_message(&mut self) -> Option<Vec<PendingForward>> {
+        if !can_start_batch(
+            self.in_flight,
+            MAX_MESSAGES_IN_FLIGHT,
+            self.bytes - self.in_flight_bytes,
+        ) {
             return None;
         }
         let (message, abandoned) = take_batch(&mut self.pending, MAX_MESSAGE_BYTES);
@@ -318,7 +323,7 @@ impl ForwardQueue {
             return None;
         }
         self.in_flight += 1;
-        pipeline.record_start();
+        self.in_flight_bytes += message.iter().map(BatchItem::bytes).sum::<usize>();
         Some(message)
     }
 
