@@ -161,6 +161,11 @@ impl ShardRouter {
         self.retry_queues.is_stalled(shard, Instant::now())
     }
 
+    /// Returns whether any shard [is stalled](Self::is_stalled).
+    pub fn has_stalled_shard(&self) -> bool {
+        self.retry_queues.has_stalled_shard(Instant::now())
+    }
+
     /// Sets the cached leader of a shard, or clears it if `leader` is `None`.
     pub fn set_cached_leader(&self, shard: ShardId, leader: Option<NodeId>) {
         match leader {

@@ -85,6 +85,18 @@ impl RetryQueues {
             })
     }
 
+    /// Returns whether any shard [is stalled](Self::is_stalled).
+    pub(crate) fn has_stalled_shard(&self, now: Instant) -> bool {
+        let shards: Vec<ShardId> = self
+            .queues
+            .lock()
+            .iter()
+            .filter(|(_, queue)| queue.strong_count() > 0)
+            .map(|(shard, _)| *shard)
+            .collect();
+        shards.into_iter().any(|shard| self.is_stalled(shard, now))
+    }
+
     /// Returns whether requests are still waiting for this shard's leader after more than an
     /// election's duration.
     pub(crate) fn is_stalled(&self, shard: ShardId, now: Instant) -> bool {

@@ -1,4 +1,4 @@
-//! Parses several small bodies into one set of batches.
+//! Parses several bodies into one set of batches.
 //!
 //! [`Parser::parse_bodies`] guarantees that the batches contain, in body order, exactly the rows
 //! that [`Parser::parse`] would return for each accepted body, and nothing from the others. No byte
@@ -17,8 +17,8 @@ use super::{
     Precision, RecordSink,
 };
 
-/// Maximum number of cells, including nulls, in the combined batches (1 MiB). The fields of one
-/// body widen the rows of all others.
+/// Maximum number of cells, including nulls, in the combined batches (1 MiB), unless the
+/// text has more bytes. The fields of one body widen the rows of all others.
 const MAX_COMBINED_CELLS: usize = 1 << 17;
 
 /// One of several bodies that are parsed together. Its settings override the shared
@@ -82,7 +82,7 @@ impl Parser {
         // again without the failed bodies.
         loop {
             self.begin(0, options);
-            self.set_cell_budget(text.len(), MAX_COMBINED_CELLS);
+            self.set_cell_budget(text.len(), MAX_COMBINED_CELLS.max(text.len()));
             let mut accepted = Vec::with_capacity(bodies.len());
             let mut shard_indexes = Vec::with_capacity(bodies.len());
             for (body, range) in bodies.iter().zip(&mut ranges) {

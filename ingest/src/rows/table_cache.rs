@@ -15,8 +15,6 @@ const MAX_CACHED_TABLES: usize = 16_384;
 /// Maximum total capacity in bytes that the builders of a parser retain for reuse. A builder that
 /// would exceed it frees its memory.
 const MAX_RETAINED_BYTES: usize = 8 << 20;
-/// Number of shards whose buffers a table can find without a linear search.
-const SHARD_HINT_SLOTS: usize = 64;
 
 /// Maximum number of cells, including nulls, per non-null value in a batch. It matches the budget
 /// of a body, since a value takes at least four bytes of text. Every batch also gets
@@ -168,9 +166,8 @@ pub(crate) struct CachedTable {
     /// retained for reuse.
     pub(crate) buffers: Vec<ShardBuffer>,
     used: usize,
-    /// Direct-mapped cache from the low bits of a shard index to its buffer. A linear search would
-    /// end at an unpredictable position for each line.
-    buffer_hints: [u8; SHARD_HINT_SLOTS],
+    /// The buffer that each shard index had last. It may since have been given to another shard.
+    buffer_of_shard: Vec<u32>,
 }
 
 impl CachedTable {
@@ -188,7 +185,7 @@ impl CachedTable {
             by_name,
             buffers: Vec::new(),
             used: 0,
-            buffer_hints: [0; _],
+            buffer_of_shard: Vec::new(),
         };
         table.rebuild_columns();
         table
@@ -221,14 +218,8 @@ impl CachedTable {
     /// Returns the buffer for `shard_index`, if it has been started.
     #[inline]
     pub(crate) fn buffer_of(&self, shard_index: u32) -> Option<usize> {
-        let buffers = &self.buffers[..self.used];
-        let last = usize::from(self.buffer_hints[shard_index as usize % SHARD_HINT_SLOTS]);
-        match buffers.get(last) {
-            Some(buffer) if buffer.shard_index == shard_index => Some(last),
-            _ => buffers
-                .iter()
-                .position(|buffer| buffer.shard_index == shard_index),
-        }
+        let last = *self.buffer_of_shard.get(shard_index as usize)? as usize;
+        (self.buffers[..self.used].get(last)?.shard_index == shard_index).then_some(last)
     }
 
     /// Starts a buffer for `shard_index`. Returns its index, which is 0 for the table's first one.
@@ -247,7 +238,12 @@ impl CachedTable {
         buffer
             .slots
             .resize(self.columns.len(), ShardBuffer::NO_SLOT);
-        self.buffer_hints[shard_index as usize % SHARD_HINT_SLOTS] = self.used as u8;
+
+        let shard_index = shard_index as usize;
+        if self.buffer_of_shard.len() <= shard_index {
+            self.buffer_of_shard.resize(shard_index + 1, 0);
+        }
+        self.buffer_of_shard[shard_index] = self.used as u32;
         self.used += 1;
         self.used - 1
     }

@@ -7,7 +7,8 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `service`, `request` | the [`Ingest`] service; the parameters and outcome of a write |
-//! | `coalesce` | the first attempt for a small body, which is shared with other bodies |
+//! | `coalesce` | the first attempt for a body, which is shared with other bodies |
+//! | `rounds` | the time at which such a group starts in a cluster |
 //! | `parse`, `schema`, `partition`, `replicate` | the stages, in order |
 //! | `target` | the rows that remain after a shard was split or a table dropped |
 //! | `preview` | dry runs |
@@ -20,6 +21,7 @@ mod partition;
 mod preview;
 mod replicate;
 mod request;
+mod rounds;
 mod schema;
 mod service;
 mod target;

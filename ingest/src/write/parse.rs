@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::rows::{Decoder, LineLimits, ParseOptions, ParsedBody, Precision};
 
 /// Bodies larger than this are parsed on the blocking thread pool.
-const LARGE_BODY_BYTES: usize = 4 << 20;
+pub(super) const LARGE_BODY_BYTES: usize = 4 << 20;
 
 /// A body that is written without coalescing, with the state that its parses share.
 pub(super) struct DirectWrite<'a> {

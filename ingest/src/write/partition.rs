@@ -59,30 +59,28 @@ impl RowFilter {
 /// Returns one write for each shard that receives rows, in shard map order. `batches` must have
 /// been parsed with `map`.
 pub(super) fn partition_by_shard(
-    batches: Vec<ParsedBatch>,
+    mut batches: Vec<ParsedBatch>,
     map: &ShardMap,
     database: DatabaseId,
     filter: &RowFilter,
 ) -> Vec<ShardBatches> {
+    // The sort is stable, so the batches of a shard keep their order.
+    batches.sort_by_key(|batch| batch.shard_index);
+
     let mut writes: Vec<ShardBatches> = Vec::new();
     for ParsedBatch { batch, shard_index } in batches {
         let Some(batch) = filter.apply(batch, database) else {
             continue;
         };
         let range = &map.ranges[shard_index as usize];
-        let index = writes
-            .iter()
-            .position(|write| write.range.shard == range.shard)
-            .unwrap_or_else(|| {
-                writes.push(ShardBatches {
-                    range: range.clone(),
-                    batches: Vec::new(),
-                });
-                writes.len() - 1
-            });
-        writes[index].batches.push(batch);
+        match writes.last_mut() {
+            Some(write) if write.range.shard == range.shard => write.batches.push(batch),
+            _ => writes.push(ShardBatches {
+                range: range.clone(),
+                batches: vec![batch],
+            }),
+        }
     }
-    writes.sort_unstable_by_key(|write| write.range.start);
     writes
 }
 
