@@ -4,6 +4,8 @@
 //! its memory for queries to work at all. A large one gains most from memtables and caches, so the
 //! memory beyond [`SMALL_NODE_BYTES`] is divided differently.
 
+use std::num::NonZeroU32;
+
 use super::{ByteCount, OptionalValue, Settings};
 use crate::os::host;
 
@@ -28,6 +30,9 @@ const PREFERRED_HEADROOM_BYTES: u64 = 512 * MIB;
 /// concurrent sorts would otherwise take all of it.
 const FULL_BATCH_QUERY_BYTES: u64 = 256 * MIB;
 
+/// Memory of the node for each HTTP and each MQTT connection. An idle one takes up to a quarter of this.
+const BYTES_PER_HTTP_CONNECTION: u64 = 64 << 10;
+const BYTES_PER_MQTT_CONNECTION: u64 = 16 << 10;
 /// Memory of the node for each unauthenticated HTTP connection, which can take a tenth of this.
 const BYTES_PER_UNAUTHENTICATED_CONNECTION: u64 = MIB;
 /// With fewer, a burst of new clients would evict each other.
@@ -162,6 +167,10 @@ pub struct MemoryBudgets {
     pub max_query_threads: usize,
     /// Rows per batch of a query.
     pub query_batch_rows: usize,
+    /// Number of authenticated HTTP connections.
+    pub max_http_connections: u32,
+    /// Number of MQTT connections.
+    pub max_mqtt_connections: u32,
     /// Number of HTTP connections that may be open without having authenticated.
     pub max_unauthenticated_connections: u32,
     /// Number of devices whose verified tokens and quotas are kept.
@@ -179,6 +188,11 @@ impl MemoryBudgets {
         let derived = |share| bytes_of(share, settings.memory_bytes.0, settings.roles.storage);
         let set_or = |setting: &OptionalValue<ByteCount>, default: u64| {
             setting.0.map_or(default, |bytes| bytes.0)
+        };
+
+        let connections = |setting: &OptionalValue<NonZeroU32>, bytes_each: u64| {
+            let default = u32::try_from(settings.memory_bytes.0 / bytes_each).unwrap_or(u32::MAX);
+            setting.0.map_or(default, NonZeroU32::get)
         };
 
         let queries = set_or(&settings.query_memory_bytes, derived(QUERIES));
@@ -213,6 +227,11 @@ impl MemoryBudgets {
                 as usize,
             max_query_threads: query_threads.max(2),
             query_batch_rows,
+            max_http_connections: connections(&settings.max_connections, BYTES_PER_HTTP_CONNECTION),
+            max_mqtt_connections: connections(
+                &settings.mqtt_max_connections,
+                BYTES_PER_MQTT_CONNECTION,
+            ),
             max_unauthenticated_connections: (settings.memory_bytes.0
                 / BYTES_PER_UNAUTHENTICATED_CONNECTION)
                 .clamp(MIN_UNAUTHENTICATED_CONNECTIONS, u32::MAX.into())

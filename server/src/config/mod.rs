@@ -248,6 +248,8 @@ fn merge_sources(
     for setting in effective.iter_mut().filter(|s| s.value.is_empty()) {
         setting.value = match setting.key.as_str() {
             "shards" => settings.initial_shards().to_string(),
+            "max_connections" => budgets.max_http_connections.to_string(),
+            "mqtt_max_connections" => budgets.max_mqtt_connections.to_string(),
             key => budgets
                 .setting(key)
                 .map_or(String::new(), |bytes| bytes.to_string()),

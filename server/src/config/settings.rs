@@ -667,13 +667,29 @@ pub struct Settings {
     )]
     pub drain_timeout: HumanDuration,
 
-    /// Maximum number of authenticated HTTP connections, capped at about half the open file limit; beyond it, only
-    /// /health and other probes are served
+    /// Maximum number of authenticated HTTP connections; further clients are served without keep-alive.
+    /// All ports together use at most about half the open file limit [default: from memory_bytes]
     #[arg(
-        long, env = "ALLUVIUM_MAX_CONNECTIONS", value_name = "N", default_value_t = 10_000, help_heading = "Connections",
-        value_parser = values::parse_count
+        long,
+        env = "ALLUVIUM_MAX_CONNECTIONS",
+        value_name = "N",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = values::parse_optional_count,
+        help_heading = "Connections"
     )]
-    pub max_connections: u32,
+    pub max_connections: OptionalValue<NonZeroU32>,
+
+    /// Age by which a busy HTTP connection is closed after a response, so that a load balancer can send
+    /// its client to a new node; 0s switches this off
+    #[arg(
+        long,
+        env = "ALLUVIUM_MAX_CONNECTION_AGE",
+        value_name = "DURATION",
+        default_value = "5m",
+        help_heading = "Connections"
+    )]
+    pub max_connection_age: HumanDuration,
 
     /// Maximum number of PostgreSQL sessions, in addition to --max-connections
     #[arg(
@@ -686,16 +702,17 @@ pub struct Settings {
     )]
     pub pg_max_connections: u32,
 
-    /// Maximum number of MQTT connections, in addition to --max-connections
+    /// Maximum number of MQTT connections, in addition to --max-connections [default: from memory_bytes]
     #[arg(
         long,
         env = "ALLUVIUM_MQTT_MAX_CONNECTIONS",
         value_name = "N",
-        default_value_t = 100_000,
-        help_heading = "Connections",
-        value_parser = values::parse_count
+        default_value = "",
+        hide_default_value = true,
+        value_parser = values::parse_optional_count,
+        help_heading = "Connections"
     )]
-    pub mqtt_max_connections: u32,
+    pub mqtt_max_connections: OptionalValue<NonZeroU32>,
 
     /// Maximum size of an MQTT packet, up to --max-body-bytes; a larger one closes its connection
     #[arg(

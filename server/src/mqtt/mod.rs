@@ -42,7 +42,7 @@ use self::receipts::Receipts;
 use self::will::WillBudget;
 use crate::auth::verifier::TokenVerifier;
 use crate::net::accept::{Shutdown, accept_connections};
-use crate::net::slots::ConnectionSlots;
+use crate::net::slots::SlotPool;
 use crate::net::tls::ReloadableTls;
 use crate::net::tls_handshake::HandshakeLimiter;
 
@@ -104,6 +104,7 @@ pub(crate) struct MqttOptions {
     pub(crate) templates: Vec<TopicTemplate>,
     /// Maximum number of clients that have logged in.
     pub(crate) max_connections: u32,
+    pub(crate) slot_pool: Arc<SlotPool>,
     /// Maximum size of a packet. The body size limit of `ingest` applies too.
     pub(crate) max_packet_bytes: u64,
     /// The HTTP port of this node, which MQTT 5 clients are told.
@@ -123,7 +124,9 @@ struct Services {
 /// messages that it has read are acknowledged.
 pub(crate) async fn serve(listener: TcpListener, options: MqttOptions, shutdown: Shutdown) {
     let evictions = options.metrics.evicted_connections.clone();
-    let slots = ConnectionSlots::new(options.max_connections, u32::MAX, evictions);
+    let slots = options
+        .slot_pool
+        .add_port(options.max_connections, u32::MAX, evictions);
     let services = Arc::new(Services {
         options,
         handshakes: HandshakeLimiter::new(),

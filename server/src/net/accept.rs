@@ -55,7 +55,7 @@ impl OpenConnections {
 pub(crate) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
     protocol: &'static str,
     listener: TcpListener,
-    slots: Arc<ConnectionSlots>,
+    slots: ConnectionSlots,
     mut shutdown: Shutdown,
     serve: impl Fn(AcceptedConnection) -> F,
 ) -> OpenConnections {
@@ -76,8 +76,7 @@ pub(crate) async fn accept_connections<F: Future<Output = ()> + Send + 'static>(
             }
         };
 
-        let permit = slots.acquire().await;
-        slots.spawn(&mut tasks, permit, |slot| {
+        slots.acquire().await.spawn(&mut tasks, |slot| {
             serve(AcceptedConnection {
                 stream,
                 peer,

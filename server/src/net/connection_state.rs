@@ -31,6 +31,8 @@ pub(crate) const HALF_CLOSE_GRACE: Duration = Duration::from_millis(800);
 #[derive(Debug)]
 pub(crate) struct ConnectionState {
     opened_at: Instant,
+    /// The age in milliseconds from which the next request is the last.
+    max_age_ms: u64,
     /// Number of live [`RequestGuard`]s, which are held by request and response bodies.
     requests: AtomicU32,
     http2: AtomicBool,
@@ -76,6 +78,7 @@ impl ConnectionState {
     pub(crate) fn new(opened_at: Instant) -> ConnectionState {
         ConnectionState {
             opened_at,
+            max_age_ms: u64::MAX,
             requests: AtomicU32::new(0),
             http2: AtomicBool::new(false),
             idle_since: AtomicU64::new(1),
@@ -94,6 +97,15 @@ impl ConnectionState {
         }
     }
 
+    /// Limits the age of the connection, unless `max_age` is zero. It ends after a request, because the
+    /// response can announce that, while closing an idle connection may cross the next request.
+    pub(crate) fn with_max_age(mut self, max_age: Duration) -> ConnectionState {
+        if !max_age.is_zero() {
+            self.max_age_ms = max_age.as_millis() as u64;
+        }
+        self
+    }
+
     /// Records that a request's headers have arrived. The request is in flight until the returned
     /// guard and all its clones are dropped.
     pub(crate) fn begin_request(self: &Arc<Self>, http2: bool) -> RequestGuard {
@@ -101,6 +113,10 @@ impl ConnectionState {
         self.http2.store(http2, Relaxed);
         self.headers_since.store(0, Relaxed);
         self.watch_half_close.store(false, Relaxed);
+        // The end of the previous request saves reading the clock.
+        if self.idle_since.load(Relaxed) > self.max_age_ms {
+            self.close();
+        }
         RequestGuard(self.clone())
     }
 
@@ -123,6 +139,14 @@ impl ConnectionState {
         self.is_between_requests() && !self.has_unsent()
     }
 
+    /// Returns the time since which the connection [is idle](Self::is_idle), unless a request has begun
+    /// to arrive.
+    pub(crate) fn idle_since(&self) -> Option<Instant> {
+        let has_headers = self.headers_since.load(Relaxed) != 0 && !self.http2.load(Relaxed);
+        self.to_instant(&self.idle_since)
+            .filter(|_| self.is_idle() && !has_headers)
+    }
+
     fn has_unsent(&self) -> bool {
         self.stalled_since.load(Relaxed) != 0 || self.has_buffered_output.load(Relaxed)
     }
@@ -139,7 +163,7 @@ impl ConnectionState {
     }
 
     /// Marks the connection to close after the current response, or immediately if there is none.
-    /// Wakes no task: only the connection's own task calls this, and it polls again afterwards.
+    /// Wakes no task: the caller must ensure that the connection's task polls again.
     pub(crate) fn close(&self) {
         self.closing.store(true, Relaxed);
     }
@@ -313,6 +337,11 @@ impl RequestGuard {
     /// Returns whether the request is an HTTP/2 stream.
     pub(crate) fn is_http2(&self) -> bool {
         self.0.http2.load(Relaxed)
+    }
+
+    /// Returns whether the connection closes after this request.
+    pub(crate) fn is_last(&self) -> bool {
+        self.0.is_closing()
     }
 
     /// Records that the response has started.

@@ -4,6 +4,7 @@ pub(crate) mod accept;
 pub(crate) mod connection_state;
 pub mod limits;
 pub mod runtime;
-pub(crate) mod slots;
+mod slot_table;
+pub mod slots;
 pub mod tls;
 pub(crate) mod tls_handshake;

@@ -1,183 +1,107 @@
-//! The connection limit of a client port (decision 0048).
+//! The connection limits of the client ports (decisions 0048 and 0067).
 //!
-//! Only authenticated connections count against the limit. The others use the slots that are free,
-//! and a few spare ones. When all slots are taken, the connection that has been unauthenticated for
-//! longest is evicted, so such connections can neither displace clients nor lock them out.
+//! Each port has its own limit, and all share that of the file descriptors. Only authenticated
+//! connections count. The others use the slots that are free, and a few spare ones. When all slots are
+//! taken, the connection that has been unauthenticated for longest is evicted, so such connections can
+//! neither displace clients nor lock them out.
+//!
+//! HTTP serves more clients than it has slots. When these run short, a new connection closes after its
+//! request. When none is left, the connection that has been idle for longest is closed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
+use super::connection_state::ConnectionState;
+use super::slot_table::SlotTable;
 use crate::os::fd_limit;
 
-/// Time for which a new connection cannot be evicted, so that a flood does not remove it before its
-/// first bytes arrive.
-const EVICTION_GRACE: Duration = Duration::from_millis(100);
-
-/// The slots of one port.
-pub(crate) struct ConnectionSlots {
-    /// Maximum number of authenticated connections.
-    limit: u32,
-    /// Maximum number of other connections, whose buffers no client can be charged for.
-    max_unauthenticated: usize,
-    /// One permit for each open socket, including the spare slots.
-    sockets: Arc<Semaphore>,
+/// The slots that all client ports of a node share.
+#[derive(Debug)]
+pub struct SlotPool {
     table: Mutex<SlotTable>,
-    evictions: Counter,
+    socket_closed: Notify,
 }
 
-#[derive(Default)]
-struct SlotTable {
-    authenticated: u32,
-    next_position: u64,
-    /// The connections that can be evicted, oldest first.
-    unauthenticated: BTreeMap<u64, EvictionCandidate>,
-}
-
-struct EvictionCandidate {
-    since: Instant,
-    eviction: Arc<Notify>,
-}
-
-impl SlotTable {
-    /// Adds an unauthenticated connection and returns its position.
-    fn push(&mut self, eviction: Arc<Notify>) -> u64 {
-        let since = Instant::now();
-        self.next_position += 1;
-        let candidate = EvictionCandidate { since, eviction };
-        self.unauthenticated.insert(self.next_position, candidate);
-        self.next_position
-    }
-}
-
-impl ConnectionSlots {
-    /// Creates the slots for `limit` authenticated connections, of which `max_unauthenticated` can
-    /// be lent to others. Evictions are counted in `evictions`.
-    pub(crate) fn new(
-        limit: u32,
-        max_unauthenticated: u32,
-        evictions: Counter,
-    ) -> Arc<ConnectionSlots> {
-        let sockets = limit as usize + fd_limit::spare_connections();
-        Arc::new(ConnectionSlots {
-            limit,
-            max_unauthenticated: max_unauthenticated as usize,
-            sockets: Arc::new(Semaphore::new(sockets)),
-            table: Mutex::default(),
-            evictions,
+impl SlotPool {
+    /// Creates the slots for `limit` authenticated connections.
+    pub(crate) fn new(limit: u32) -> Arc<SlotPool> {
+        Arc::new(SlotPool {
+            table: Mutex::new(SlotTable::new(
+                limit as usize,
+                fd_limit::spare_connections(),
+            )),
+            socket_closed: Notify::new(),
         })
     }
 
-    /// Returns whether no further connection can authenticate.
-    pub(crate) fn is_full(&self) -> bool {
-        self.table.lock().authenticated >= self.limit
-    }
-
-    /// Waits for room for another socket, and evicts a connection if there is none.
-    pub(super) async fn acquire(&self) -> OwnedSemaphorePermit {
-        while self.table.lock().unauthenticated.len() >= self.max_unauthenticated {
-            let retry_at = self.evict_oldest(Instant::now());
-            if self.table.lock().unauthenticated.len() >= self.max_unauthenticated {
-                tokio::time::sleep_until(retry_at).await;
-            }
-        }
-
-        loop {
-            if let Ok(permit) = self.sockets.clone().try_acquire_owned() {
-                return permit;
-            }
-            let retry_at = self.evict_oldest(Instant::now());
-            if let Ok(Ok(permit)) = timeout_at(retry_at, self.sockets.clone().acquire_owned()).await
-            {
-                return permit;
-            }
-        }
-    }
-
-    /// Evicts the oldest unauthenticated connection if its grace period has ended. Returns the time
-    /// of the next attempt.
-    fn evict_oldest(&self, now: Instant) -> Instant {
-        let mut table = self.table.lock();
-        if let Some(oldest) = table.unauthenticated.first_entry() {
-            let grace_end = oldest.get().since + EVICTION_GRACE;
-            if now < grace_end {
-                return grace_end;
-            }
-            oldest.remove().eviction.notify_one();
-            self.evictions.inc();
-        }
-        now + EVICTION_GRACE
-    }
-
-    /// Spawns the task of a new connection. It runs `serve` until that ends or the connection is
-    /// evicted, and then releases the slot.
-    ///
-    /// An evicted task is polled once more, and stays if it authenticates. On a busy node, a request
-    /// may have waited in its socket for the whole grace period.
-    pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
+    /// Adds a port with up to `limit` authenticated connections and `max_unauthenticated` others. Its
+    /// evictions are counted in `evictions`.
+    pub(crate) fn add_port(
         self: &Arc<Self>,
-        tasks: &mut JoinSet<()>,
-        permit: OwnedSemaphorePermit,
-        serve: impl FnOnce(Arc<ConnectionSlot>) -> F,
-    ) {
-        let eviction = Arc::new(Notify::new());
-        let position = self.table.lock().push(eviction.clone());
-        let slot = Arc::new(ConnectionSlot {
-            slots: self.clone(),
-            state: Mutex::new(SlotState::Unauthenticated { position }),
-            is_authenticated: AtomicBool::new(false),
-            eviction,
-        });
-
-        let guard = SlotGuard {
-            slot: slot.clone(),
-            _permit: permit,
-        };
-        // On the heap, because the task would otherwise hold the large future twice.
-        let mut serving = Box::pin(serve(slot));
-        tasks.spawn(async move {
-            let guard = guard;
-            loop {
-                tokio::select! {
-                    biased;
-                    () = &mut serving => break,
-                    () = guard.slot.eviction.notified() => {}
-                }
-                if !guard.slot.is_authenticated() {
-                    break;
-                }
-            }
-            // The socket must be closed before its permit is released.
-            drop(serving);
-        });
+        limit: u32,
+        max_unauthenticated: u32,
+        evictions: Counter,
+    ) -> ConnectionSlots {
+        ConnectionSlots {
+            pool: self.clone(),
+            port: self
+                .table
+                .lock()
+                .add_port(limit, max_unauthenticated, evictions),
+        }
     }
 }
 
-#[derive(Clone, Copy)]
-enum SlotState {
-    /// The connection is being evicted if the table no longer contains `position`.
-    Unauthenticated {
-        position: u64,
-    },
-    Authenticated,
-    Closed,
+/// The slots of one port.
+#[derive(Clone)]
+pub(crate) struct ConnectionSlots {
+    pool: Arc<SlotPool>,
+    port: usize,
+}
+
+impl ConnectionSlots {
+    fn table(&self) -> MutexGuard<'_, SlotTable> {
+        self.pool.table.lock()
+    }
+
+    /// Returns whether all slots for authenticated connections are taken.
+    pub(crate) fn is_full(&self) -> bool {
+        self.table().is_full(self.port)
+    }
+
+    /// Waits for room for another socket, and evicts a connection if there is none.
+    pub(super) async fn acquire(&self) -> SlotGuard {
+        let waker = Arc::new(Notify::new());
+        let id = loop {
+            let socket_closed = self.pool.socket_closed.notified();
+            let opened = self.table().open(self.port, &waker, Instant::now());
+            match opened {
+                Ok(id) => break id,
+                Err(retry_at) => _ = timeout_at(retry_at, socket_closed).await,
+            }
+        };
+        SlotGuard(Arc::new(ConnectionSlot {
+            slots: self.clone(),
+            id,
+            is_authenticated: AtomicBool::new(false),
+            waker,
+        }))
+    }
 }
 
 /// The slot of one connection.
 pub(crate) struct ConnectionSlot {
-    slots: Arc<ConnectionSlots>,
-    /// Locked before the table.
-    state: Mutex<SlotState>,
-    /// A copy of the state that each read of a socket can check without a lock.
+    slots: ConnectionSlots,
+    id: u64,
+    /// Changes under the lock of the table. Each read of a socket checks it without that lock.
     is_authenticated: AtomicBool,
-    eviction: Arc<Notify>,
+    waker: Arc<Notify>,
 }
 
 impl ConnectionSlot {
@@ -186,42 +110,41 @@ impl ConnectionSlot {
         &self.slots
     }
 
-    /// Returns whether the connection counts against the limit.
+    /// Allows the connection to be closed between the requests that `state` records.
+    pub(crate) fn set_http_state(&self, state: Arc<ConnectionState>) {
+        self.slots.table().set_http_state(self.id, state);
+    }
+
+    /// Returns whether the connection has authenticated.
     pub(crate) fn is_authenticated(&self) -> bool {
         self.is_authenticated.load(Relaxed)
     }
 
     /// Counts the connection as authenticated, which protects it from eviction.
     pub(crate) fn promote(&self) -> Result<(), PortFullError> {
-        let mut state = self.state.lock();
-        let limit = self.slots.limit;
-        let position = match *state {
-            SlotState::Unauthenticated { position } => position,
-            SlotState::Authenticated => return Ok(()),
-            SlotState::Closed => return Err(PortFullError { limit }),
-        };
-
-        let mut table = self.slots.table.lock();
-        if table.authenticated >= limit {
-            return Err(PortFullError { limit });
+        let mut table = self.slots.table();
+        if !self.is_authenticated() && !table.promote(self.id, Instant::now()) {
+            return Err(PortFullError {
+                limit: table.capacity(self.slots.port) as u32,
+            });
         }
-        table.unauthenticated.remove(&position);
-        table.authenticated += 1;
-        *state = SlotState::Authenticated;
         self.is_authenticated.store(true, Relaxed);
         Ok(())
     }
 
     /// Reverses [`promote`](Self::promote), for a connection whose credential has been revoked.
     pub(crate) fn demote(&self) {
-        let mut state = self.state.lock();
-        if matches!(*state, SlotState::Authenticated) {
-            let mut table = self.slots.table.lock();
-            table.authenticated -= 1;
-            let position = table.push(self.eviction.clone());
-            *state = SlotState::Unauthenticated { position };
-            self.is_authenticated.store(false, Relaxed);
+        let mut table = self.slots.table();
+        if self.is_authenticated.swap(false, Relaxed) {
+            table.demote(self.id, Instant::now());
         }
+    }
+
+    /// Returns whether the connection is evicted, and has no authenticated request in flight.
+    fn must_close(&self) -> bool {
+        let table = self.slots.table();
+        table.is_evicted(self.id)
+            && (!self.is_authenticated() || table.idle_since(self.id).is_some())
     }
 }
 
@@ -233,32 +156,56 @@ pub(crate) struct PortFullError {
 }
 
 /// Releases a slot on drop. HTTP/2 streams may hold the [`ConnectionSlot`] itself for longer.
-struct SlotGuard {
-    slot: Arc<ConnectionSlot>,
-    _permit: OwnedSemaphorePermit,
+pub(super) struct SlotGuard(Arc<ConnectionSlot>);
+
+impl SlotGuard {
+    /// Spawns the task of a new connection. It runs `serve` until that ends or the connection is
+    /// evicted, and then releases the slot.
+    ///
+    /// An evicted task is polled once more, and stays if it authenticates. On a busy node, a request
+    /// may have waited in its socket for the whole grace period.
+    pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
+        self,
+        tasks: &mut JoinSet<()>,
+        serve: impl FnOnce(Arc<ConnectionSlot>) -> F,
+    ) {
+        // On the heap, because the task would otherwise hold the large future twice.
+        let mut serving = Box::pin(serve(self.0.clone()));
+        tasks.spawn(async move {
+            loop {
+                tokio::select! {
+                    biased;
+                    () = &mut serving => break,
+                    () = self.0.waker.notified() => {}
+                }
+                if self.0.must_close() {
+                    break;
+                }
+            }
+            // The socket must be closed before its slot is released.
+            drop(serving);
+            drop(self);
+        });
+    }
 }
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {
-        let mut state = self.slot.state.lock();
-        let mut table = self.slot.slots.table.lock();
-        match std::mem::replace(&mut *state, SlotState::Closed) {
-            SlotState::Unauthenticated { position } => _ = table.unauthenticated.remove(&position),
-            SlotState::Authenticated => table.authenticated -= 1,
-            SlotState::Closed => {}
-        }
+        self.0.slots.table().close(self.0.id);
+        self.0.slots.pool.socket_closed.notify_waiters();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::net::slot_table::EVICTION_GRACE;
 
     /// Opens a connection that stays open until it is evicted.
-    async fn connect(slots: &Arc<ConnectionSlots>) -> Arc<ConnectionSlot> {
+    async fn connect(slots: &ConnectionSlots) -> Arc<ConnectionSlot> {
         let mut opened = None;
         let mut tasks = JoinSet::new();
-        slots.spawn(&mut tasks, slots.acquire().await, |slot| {
+        slots.acquire().await.spawn(&mut tasks, |slot| {
             opened = Some(slot);
             std::future::pending()
         });
@@ -268,7 +215,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_oldest_unauthenticated_connection_is_evicted() {
-        let slots = ConnectionSlots::new(2, u32::MAX, Counter::default());
+        let evictions = Counter::default();
+        let slots = SlotPool::new(2).add_port(2, u32::MAX, evictions.clone());
         let client = connect(&slots).await;
         client.promote().unwrap();
         let mut silent = Vec::new();
@@ -276,7 +224,7 @@ mod tests {
             silent.push(connect(&slots).await);
         }
 
-        assert_eq!(slots.evictions.get(), 1);
+        assert_eq!(evictions.get(), 1);
         assert!(silent[0].promote().is_err(), "its task has ended");
         silent[1].promote().unwrap();
         assert!(slots.is_full() && silent[2].promote().is_err());
@@ -287,18 +235,22 @@ mod tests {
 
     #[tokio::test]
     async fn evicted_connection_stays_if_its_request_has_arrived() {
-        let slots = ConnectionSlots::new(2, u32::MAX, Counter::default());
+        let evictions = Counter::default();
+        let slots = SlotPool::new(2).add_port(2, u32::MAX, evictions.clone());
         let (reply, replied) = tokio::sync::oneshot::channel();
         let mut tasks = JoinSet::new();
-        slots.spawn(&mut tasks, slots.acquire().await, |slot| async move {
+        slots.acquire().await.spawn(&mut tasks, |slot| async move {
             slot.promote().unwrap();
             tokio::task::yield_now().await;
             reply.send(()).unwrap();
         });
 
         // The task has not run yet.
-        slots.evict_oldest(Instant::now() + EVICTION_GRACE);
-        assert_eq!(slots.evictions.get(), 1);
+        slots
+            .table()
+            .evict_oldest(0, Instant::now() + EVICTION_GRACE)
+            .unwrap();
+        assert_eq!(evictions.get(), 1);
         replied.await.unwrap();
     }
 }

@@ -120,23 +120,9 @@ impl Node {
         let started = Instant::now();
         let settings = &config.settings;
         let has_peers = data_dir::has_peers(settings);
-        let max_unauthenticated = if has_peers {
-            MAX_UNAUTHENTICATED_PEERS
-        } else {
-            0
-        };
-
+        let connections = allocate_connections(settings, has_peers);
         let pg_listen = settings.pg_listen.0.as_deref();
-        let pg_requested = pg_listen.map_or(0, |_| settings.pg_max_connections);
         let mqtt_listen = settings.mqtt_listen.0.as_deref();
-        let mqtt_requested = mqtt_listen.map_or(0, |_| settings.mqtt_max_connections);
-        let requested = [settings.max_connections, pg_requested, mqtt_requested];
-        let connections = fd_limit::allocate_connection_budget(ConnectionBudget {
-            clients: requested.into_iter().fold(0, u32::saturating_add),
-            unauthenticated_peers: max_unauthenticated,
-        });
-        let [max_connections, pg_max_connections, mqtt_max_connections] =
-            connections.split_clients(requested);
 
         let address = ports::resolve_listen_address("listen", &settings.listen).await?;
         let admin_token = tokens::load_admin_token(config, now())?;
@@ -227,11 +213,9 @@ impl Node {
         let (shutdown_tx, shutdown_rx) = watch::channel(None);
         let endpoint = ClientEndpoint {
             listener,
-            max_connections,
+            connections,
             pg_listener,
-            pg_max_connections,
             mqtt_listener,
-            mqtt_max_connections,
             http,
             advertised_http,
             rpc,
@@ -372,6 +356,47 @@ async fn retry_while_in_use<T, E>(
             result => return result,
         }
     }
+}
+
+/// Returns the connection limits, and warns if the open file limit lowers one that matters.
+fn allocate_connections(settings: &Settings, has_peers: bool) -> ConnectionBudget {
+    let memory = MemoryBudgets::new(settings);
+    let requested = ConnectionBudget {
+        clients: u32::MAX,
+        http: memory.max_http_connections,
+        postgres: settings
+            .pg_listen
+            .0
+            .as_ref()
+            .map_or(0, |_| settings.pg_max_connections),
+        mqtt: settings
+            .mqtt_listen
+            .0
+            .as_ref()
+            .map_or(0, |_| memory.max_mqtt_connections),
+        unauthenticated_peers: if has_peers {
+            MAX_UNAUTHENTICATED_PEERS
+        } else {
+            0
+        },
+    };
+    let budget = fd_limit::allocate_connection_budget(requested);
+
+    // HTTP serves further clients anyway, so its default need not be reached.
+    let http = settings.max_connections.0.map_or(0, |count| count.get());
+    for (protocol, limit, requested) in [
+        ("HTTP", budget.http, http),
+        ("PostgreSQL", budget.postgres, requested.postgres),
+        ("MQTT", budget.mqtt, requested.mqtt),
+    ] {
+        if limit < requested {
+            tracing::warn!(
+                "{protocol} connections limited to {limit}; raise the open file limit (ulimit -n, \
+                 LimitNOFILE) to allow more"
+            );
+        }
+    }
+    budget
 }
 
 /// Applies the memory budgets that are global to the process.

@@ -25,7 +25,9 @@ use crate::http::{
 };
 use crate::mqtt::{self, MqttMetrics, MqttOptions};
 use crate::net::limits::ConnectionLimits;
+use crate::net::slots::SlotPool;
 use crate::net::tls::ReloadableTls;
+use crate::os::fd_limit::ConnectionBudget;
 use crate::os::host;
 use crate::peer::PeerListener;
 use crate::postgres::{self, PostgresMetrics, PostgresOptions};
@@ -37,14 +39,11 @@ use crate::telemetry::shard_metrics::ShardMetrics;
 /// Bound client socket with its connection, TLS and authentication settings.
 pub(super) struct ClientEndpoint {
     pub(super) listener: TcpListener,
-    /// Maximum number of open connections.
-    pub(super) max_connections: u32,
+    pub(super) connections: ConnectionBudget,
     /// The PostgreSQL port, if it is enabled.
     pub(super) pg_listener: Option<TcpListener>,
-    pub(super) pg_max_connections: u32,
     /// The MQTT port, if it is enabled.
     pub(super) mqtt_listener: Option<TcpListener>,
-    pub(super) mqtt_max_connections: u32,
     pub(super) http: SocketAddr,
     /// Advertised HTTP address.
     pub(super) advertised_http: String,
@@ -152,6 +151,7 @@ pub(super) fn start_services(
         )
     };
 
+    let slot_pool = SlotPool::new(endpoint.connections.clients);
     let serve_mqtt = endpoint.mqtt_listener.map(|listener| {
         let templates = settings.mqtt_topic.iter();
         let options = MqttOptions {
@@ -161,7 +161,8 @@ pub(super) fn start_services(
             tls: endpoint.tls.clone(),
             metrics: mqtt_metrics,
             templates: templates.flat_map(|list| list.0.clone()).collect(),
-            max_connections: endpoint.mqtt_max_connections,
+            max_connections: endpoint.connections.mqtt,
+            slot_pool: slot_pool.clone(),
             max_packet_bytes: settings.mqtt_max_packet_bytes.0,
             http_port: endpoint.http.port(),
         };
@@ -176,7 +177,8 @@ pub(super) fn start_services(
             admission: admission.clone(),
             tls: endpoint.tls.clone(),
             metrics: pg_metrics,
-            max_connections: endpoint.pg_max_connections,
+            max_connections: endpoint.connections.postgres,
+            slot_pool: slot_pool.clone(),
             seed: seed(),
         };
         postgres::serve(listener, options, shutdown.clone())
@@ -202,7 +204,9 @@ pub(super) fn start_services(
             .map(String::as_str),
     );
     let limits = ConnectionLimits {
-        connections: endpoint.max_connections,
+        pool: slot_pool,
+        connections: endpoint.connections.http,
+        max_age: settings.max_connection_age.0,
         unauthenticated_connections: crate::config::MemoryBudgets::new(settings)
             .max_unauthenticated_connections,
         ..ConnectionLimits::default()

@@ -14,19 +14,14 @@ const MAX_SPARE_CONNECTIONS: u64 = 256;
 /// Limits on concurrent connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectionBudget {
-    /// Maximum number of client connections.
+    /// Maximum number of connections on all client ports together.
     pub(crate) clients: u32,
+    /// Maximum number on each client port; 0 if it is closed.
+    pub(crate) http: u32,
+    pub(crate) postgres: u32,
+    pub(crate) mqtt: u32,
     /// Maximum number of unauthenticated connections to the peer port.
     pub(crate) unauthenticated_peers: u32,
-}
-
-impl ConnectionBudget {
-    /// Divides the client connections among ports, in proportion to the numbers requested for
-    /// them. Each gets at least one.
-    pub(crate) fn split_clients<const N: usize>(&self, requested: [u32; N]) -> [u32; N] {
-        let total = requested.into_iter().map(u64::from).sum::<u64>().max(1);
-        requested.map(|count| ((u64::from(self.clients) * u64::from(count) / total) as u32).max(1))
-    }
 }
 
 /// Raises the soft `RLIMIT_NOFILE` to the hard limit. Returns `requested`, reduced as necessary to
@@ -47,17 +42,7 @@ pub(crate) fn allocate_connection_budget(requested: ConnectionBudget) -> Connect
         }
     };
 
-    let budget = fit_to_limit(limit, requested);
-    if budget.clients < requested.clients {
-        tracing::warn!(
-            open_files = limit,
-            max_connections = requested.clients,
-            "client connections limited to {}; raise the open file limit (ulimit -n, \
-             LimitNOFILE) to allow more",
-            budget.clients
-        );
-    }
-    budget
+    fit_to_limit(limit, requested)
 }
 
 /// Returns the maximum number of query spill files: an eighth of the open file limit.
@@ -85,11 +70,19 @@ fn fit_to_limit(limit: Option<u64>, requested: ConnectionBudget) -> ConnectionBu
         u32::try_from(share).unwrap_or(u32::MAX)
     });
     let unauthenticated_peers = requested.unauthenticated_peers.min(available / 4);
+    let clients = requested
+        .clients
+        .min(available - unauthenticated_peers)
+        .max(1);
+
+    // Sessions never give up their slots, so they must leave some to the other ports.
+    let mqtt = requested.mqtt.min(clients - clients / 8);
+    let postgres = requested.postgres.min(clients - clients / 16 - mqtt);
     ConnectionBudget {
-        clients: requested
-            .clients
-            .min(available - unauthenticated_peers)
-            .max(1),
+        clients,
+        http: requested.http.min(clients),
+        postgres,
+        mqtt,
         unauthenticated_peers,
     }
 }
@@ -102,6 +95,9 @@ mod tests {
     fn connections_leave_descriptors_for_files() {
         let requested = ConnectionBudget {
             clients: 10_000,
+            http: 10_000,
+            postgres: 500,
+            mqtt: 100_000,
             unauthenticated_peers: 1_000,
         };
         for (limit, clients, unauthenticated_peers) in [
@@ -111,13 +107,15 @@ mod tests {
             (Some(1 << 20), 10_000, 1_000),
             (None, 10_000, 1_000),
         ] {
+            let budget = fit_to_limit(limit, requested);
             assert_eq!(
-                fit_to_limit(limit, requested),
-                ConnectionBudget {
-                    clients,
-                    unauthenticated_peers
-                },
+                (budget.clients, budget.http, budget.unauthenticated_peers),
+                (clients, clients, unauthenticated_peers),
                 "{limit:?}"
+            );
+            assert!(
+                budget.postgres > 0 && budget.mqtt + budget.postgres < clients,
+                "{budget:?}"
             );
         }
         assert_eq!(

@@ -40,7 +40,7 @@ use tokio::net::TcpListener;
 use self::startup::CancelRegistry;
 use crate::auth::verifier::TokenVerifier;
 use crate::net::accept::{Shutdown, accept_connections, wait_for_shutdown};
-use crate::net::slots::ConnectionSlots;
+use crate::net::slots::SlotPool;
 use crate::net::tls::ReloadableTls;
 use crate::net::tls_handshake::HandshakeLimiter;
 
@@ -89,6 +89,7 @@ pub(crate) struct PostgresOptions {
     pub(crate) metrics: PostgresMetrics,
     /// Maximum number of sessions.
     pub(crate) max_connections: u32,
+    pub(crate) slot_pool: Arc<SlotPool>,
     /// Seed for the keys of cancel requests.
     pub(crate) seed: u64,
 }
@@ -104,7 +105,9 @@ struct Services {
 /// the others when their statement ends or at the deadline.
 pub(crate) async fn serve(listener: TcpListener, options: PostgresOptions, shutdown: Shutdown) {
     let evictions = options.metrics.evicted_connections.clone();
-    let slots = ConnectionSlots::new(options.max_connections, u32::MAX, evictions);
+    let slots = options
+        .slot_pool
+        .add_port(options.max_connections, u32::MAX, evictions);
     let services = Arc::new(Services {
         handshakes: HandshakeLimiter::new(),
         cancel_keys: CancelRegistry::new(options.seed),

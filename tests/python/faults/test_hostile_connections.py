@@ -301,14 +301,16 @@ def test_revoked_http_connections_no_longer_count_against_the_limit(node, connec
     admin = connect(node.port)
     assert write_status(admin, ADMIN) == 204
     clients = [connect(node.port) for _ in range(CONNECTION_LIMIT)]
-    assert [write_status(client, token) for client in clients][-1] == 503
+    assert {write_status(client, token) for client in clients} == {204}
+    assert clients[-1].recv(1) == b"", "no slot is left for keep-alive"
 
     request = post("/api/v3/configure/token?name=greedy", ADMIN, 0)
     admin.sendall(request.replace(b"POST", b"DELETE"))
     assert read_response(admin)[0] in (200, 204)
     assert write_status(clients[0], token) == 401
     with Bystander(node, ADMIN):
-        assert {write_status(connect(node.port), ADMIN) for _ in range(10)} == {204}
+        kept = [connect(node.port) for _ in range(10)]
+        assert {write_status(client, ADMIN) for client in kept * 2} == {204}
 
 
 def test_revocation_cancels_running_queries(node, connect):

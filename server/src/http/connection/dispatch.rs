@@ -97,7 +97,7 @@ impl HttpServices {
         // could then be either its body or a new request, so close the connection.
         let has_failed_expectation = expects_continue && !response.status().is_success();
         let is_beyond_limit = !login.slot.is_authenticated() && login.slot.slots().is_full();
-        let should_close = has_failed_expectation || is_beyond_limit;
+        let should_close = has_failed_expectation || is_beyond_limit || tracker.guard().is_last();
         if should_close && !is_http2 {
             response
                 .headers_mut()

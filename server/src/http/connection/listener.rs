@@ -15,6 +15,7 @@
 //! a complete one.
 
 use std::convert::Infallible;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -40,7 +41,6 @@ use crate::http::services::HttpServices;
 use crate::net::accept::{AcceptedConnection, accept_connections, wait_for_shutdown};
 use crate::net::connection_state::{ConnectionAction, ConnectionState, SHUTDOWN_HEADER_GRACE};
 use crate::net::limits::ConnectionLimits;
-use crate::net::slots::ConnectionSlots;
 use crate::net::tls_handshake::HandshakeLimiter;
 
 /// Time allowed for sending error responses after the shutdown deadline.
@@ -64,24 +64,21 @@ pub async fn serve(
     let services = Arc::new(services);
     let protocols = Arc::new(Protocols::new());
     let handshakes = Arc::new(HandshakeLimiter::new());
-    let slots = ConnectionSlots::new(
+    let slots = limits.pool.add_port(
         limits.connections,
         limits.unauthenticated_connections,
         services.metrics.evicted_connections(),
     );
-    // At the connection limit, shorten the idle timeout to free up slots.
-    let limits_when_full = ConnectionLimits {
-        idle_timeout: limits.idle_timeout.min(limits.header_timeout),
-        ..limits.clone()
-    };
 
     let serve = |accepted: AcceptedConnection| {
+        let max_age = with_jitter(limits.max_age, accepted.peer);
+        let state = Arc::new(ConnectionState::new(Instant::now()).with_max_age(max_age));
+        accepted.slot.set_http_state(state.clone());
         let connection = Connection {
-            state: Arc::new(ConnectionState::new(Instant::now())),
+            state,
             login: Arc::new(ConnectionLogin::new(accepted.slot, accepted.peer.ip())),
             services: services.clone(),
             limits: limits.clone(),
-            limits_when_full: limits_when_full.clone(),
             protocols: protocols.clone(),
             handshakes: handshakes.clone(),
             shutdown: accepted.shutdown,
@@ -97,6 +94,13 @@ pub async fn serve(
             .wait_until_closed(2 * FINAL_RESPONSE_GRACE)
             .await;
     }
+}
+
+/// Returns between half and all of `max_age`, so that clients that connected together do not reconnect
+/// together.
+fn with_jitter(max_age: Duration, peer: SocketAddr) -> Duration {
+    let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(peer);
+    max_age.mul_f64(0.5 + 0.5 * hash as f64 / u64::MAX as f64)
 }
 
 /// hyper's settings for both versions of HTTP. Its builder that detects the version cannot limit
@@ -135,8 +139,6 @@ struct Connection {
     login: Arc<ConnectionLogin>,
     services: Arc<HttpServices>,
     limits: ConnectionLimits,
-    /// Limits that apply while the port is full.
-    limits_when_full: ConnectionLimits,
     protocols: Arc<Protocols>,
     handshakes: Arc<HandshakeLimiter>,
     shutdown: watch::Receiver<Option<Instant>>,
@@ -209,7 +211,6 @@ impl Connection {
                     let now = Instant::now();
                     let action = match deadline {
                         Some(deadline) => state.check_shutdown(now, deadline),
-                        None if self.login.slot.slots().is_full() => state.check_timeouts(now, &self.limits_when_full),
                         None => state.check_timeouts(now, &self.limits),
                     };
                     match action {

@@ -2,6 +2,21 @@
 
 use super::*;
 
+/// A write that hyper serves.
+const CHUNKED_WRITE: &str = "POST /write?db=d HTTP/1.1\r\nHost: localhost\r\n\
+    Transfer-Encoding: chunked\r\n\r\n9\r\ncpu v=1 1\r\n0\r\n\r\n";
+
+/// Sends a write that must succeed. Returns whether the server announces a close, and then closes.
+async fn write_and_check_close(stream: &mut TcpStream, request: &str) -> bool {
+    stream
+        .write_all(request.as_bytes())
+        .await
+        .expect("failed to send the request");
+    let headers = read_headers(stream).await;
+    assert!(headers.starts_with("HTTP/1.1 204 "), "{headers}");
+    headers.contains("\r\nconnection: close\r\n") && read_until_close(stream).await.is_empty()
+}
+
 #[tokio::test]
 async fn slow_headers_time_out() {
     let server = TestServer::start(limits_with(|limits| {
@@ -120,17 +135,75 @@ async fn stalled_http2_reader_is_disconnected() {
 }
 
 #[tokio::test]
-async fn over_connection_limit_probes_succeed_and_writes_get_503() {
+async fn clients_beyond_the_limit_are_served_without_keep_alive() {
     let server = TestServer::start(limits_with(|limits| limits.connections = 4)).await;
-    let mut idle = Vec::new();
+    let mut streams = Vec::new();
+    for number in 0..20 {
+        let mut stream = server.connect().await;
+        let closes = write_and_check_close(&mut stream, [WRITE, CHUNKED_WRITE][number % 2]).await;
+        assert_eq!(closes, number >= 3, "client {number}");
+        streams.push(stream);
+    }
+    assert!(!write_and_check_close(&mut streams[0], WRITE).await);
+}
+
+#[tokio::test]
+async fn old_connection_closes_after_a_response() {
+    let server = TestServer::start(limits_with(|limits| {
+        limits.max_age = Duration::from_millis(100)
+    }))
+    .await;
+    for request in [WRITE, CHUNKED_WRITE] {
+        let mut stream = server.connect().await;
+        with_timeout(async { while !write_and_check_close(&mut stream, request).await {} }).await;
+    }
+}
+
+#[tokio::test]
+async fn old_http2_connection_completes_its_streams() {
+    let mut server = TestServer::start(limits_with(|limits| {
+        limits.max_age = Duration::from_millis(100)
+    }))
+    .await;
+    let (mut client, _connection) = server.connect_http2(1 << 20).await;
+    let slow = tokio::spawn(client.send_request(server.get_http2("/sql")));
+    assert_eq!(server.next_event().await, "slow handler started");
+    with_timeout(async { while client.send_request(server.get_http2("/ping")).await.is_ok() {} })
+        .await;
+
+    server.resume.notify_one();
+    let response = with_timeout(slow).await.unwrap().expect("a response");
+    assert_eq!(
+        response.into_body().collect().await.unwrap().to_bytes(),
+        "done"
+    );
+}
+
+#[tokio::test]
+async fn idle_connection_keeps_the_start_of_a_pipelined_request() {
+    let server = TestServer::start(ConnectionLimits::default()).await;
+    let mut stream = server.connect().await;
+    let (start, rest) = WRITE.split_at(20);
+    for bytes in [CHUNKED_WRITE, &format!("{CHUNKED_WRITE}{start}")] {
+        assert!(!write_and_check_close(&mut stream, bytes).await);
+        // A client cannot observe that its connection has left hyper.
+        tokio::time::sleep(Duration::from_millis(2_200)).await;
+    }
+    assert!(!write_and_check_close(&mut stream, rest).await);
+}
+
+#[tokio::test]
+async fn with_all_slots_busy_probes_succeed_and_writes_get_503() {
+    let mut server = TestServer::start(limits_with(|limits| limits.connections = 4)).await;
+    let mut busy = Vec::new();
     for _ in 0..4 {
         let mut stream = server.connect().await;
         stream
-            .write_all(WRITE.as_bytes())
+            .write_all(b"GET /sql HTTP/1.1\r\nHost: localhost\r\n\r\n")
             .await
             .expect("failed to send the request");
-        assert!(read_headers(&mut stream).await.starts_with("HTTP/1.1 204 "));
-        idle.push(stream);
+        assert_eq!(server.next_event().await, "slow handler started");
+        busy.push(stream);
     }
 
     let response = server
@@ -153,7 +226,7 @@ async fn over_connection_limit_probes_succeed_and_writes_get_503() {
         "{response}"
     );
 
-    drop(idle);
+    drop(busy);
     let write = WRITE.replacen("\r\n\r\n", "\r\nConnection: close\r\n\r\n", 1);
     with_timeout(async {
         while !server
