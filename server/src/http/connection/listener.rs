@@ -8,7 +8,7 @@
 //! Probes are therefore served beyond the limit, so that a busy node is not mistaken for a dead one.
 //!
 //! Plain writes are served by `fast_path`. The first request of any other kind moves
-//! the connection to hyper permanently.
+//! the connection to hyper. An idle HTTP/1 connection moves back, which frees hyper's buffers.
 //!
 //! Every request whose headers have arrived gets a response, even if it is still running at the
 //! shutdown deadline. A truncated response ends with a TCP reset, so that no client mistakes it for
@@ -21,26 +21,28 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::body_limits::{BodyTimeouts, BoxError, HTTP2_SEND_BUFFER_BYTES};
 use super::dispatch::request_is_http2;
-use super::fast_path::serve_fast_path;
+use super::fast_path::{UnprocessedInput, serve_fast_path};
 use super::socket::TrackedSocket;
 use crate::http::access::revocation::ConnectionLogin;
 use crate::http::services::HttpServices;
 use crate::net::accept::{AcceptedConnection, accept_connections, wait_for_shutdown};
 use crate::net::connection_state::{ConnectionAction, ConnectionState, SHUTDOWN_HEADER_GRACE};
 use crate::net::limits::ConnectionLimits;
+use crate::net::tls::ReloadableTls;
 use crate::net::tls_handshake::HandshakeLimiter;
 
 /// Time allowed for sending error responses after the shutdown deadline.
@@ -50,6 +52,8 @@ const FINAL_RESPONSE_GRACE: Duration = Duration::from_secs(1);
 const HTTP2_MAX_STREAMS: u32 = 128;
 /// Maximum size of the headers of a request, including its URL.
 const MAX_HEADER_BYTES: u32 = 64 << 10;
+/// Time without a request after which an HTTP/1 connection leaves hyper.
+const HYPER_IDLE_TIME: Duration = Duration::from_secs(1);
 /// Interval between HTTP/2 keep-alive pings.
 const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -150,18 +154,23 @@ impl Connection {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, %peer, "failed to set TCP_NODELAY");
         }
-        let Some(tls) = self.services.tls.clone() else {
-            return self.serve_stream(stream, |stream| stream, peer).await;
-        };
+        match self.services.tls.clone() {
+            // Boxed, so that a connection holds only the future that it uses.
+            Some(tls) => Box::pin(self.serve_tls(&tls, stream, peer)).await,
+            None => Box::pin(self.serve_stream(stream, |stream| stream, peer)).await,
+        }
+    }
+
+    async fn serve_tls(&self, tls: &Arc<ReloadableTls>, stream: TcpStream, peer: SocketAddr) {
         let mut shutdown = self.shutdown.clone();
         let handshake = tokio::select! {
-            handshake = tokio::time::timeout(self.limits.header_timeout, self.handshakes.accept(&tls, stream)) => handshake,
+            handshake = tokio::time::timeout(self.limits.header_timeout, self.handshakes.accept(tls, stream)) => handshake,
             // No request has been received yet.
             _ = wait_for_shutdown(&mut shutdown) => return,
         };
         match handshake {
             Ok(Ok(stream)) => {
-                self.serve_stream(stream, |stream| stream.get_ref().0, peer)
+                self.serve_stream(Box::new(stream), |stream| stream.get_ref().0, peer)
                     .await
             }
             Ok(Err(error)) => tracing::debug!(%peer, %error, "TLS handshake failed"),
@@ -171,7 +180,7 @@ impl Connection {
 
     /// Serves requests on `stream` and enforces its timeouts. `tcp` returns the underlying TCP
     /// stream.
-    async fn serve_stream<S>(self, stream: S, tcp: fn(&S) -> &TcpStream, peer: SocketAddr)
+    async fn serve_stream<S>(&self, stream: S, tcp: fn(&S) -> &TcpStream, peer: SocketAddr)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -234,22 +243,39 @@ impl Connection {
         }
     }
 
-    /// Serves writes on the fast path, and passes the connection to hyper at the first other
-    /// request.
+    /// Serves writes on the fast path, and passes the connection to hyper for other requests.
     async fn serve_requests<S>(&self, mut socket: TrackedSocket<S>) -> Result<(), BoxError>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Some(unprocessed) = serve_fast_path(
+        let mut is_new = true;
+        while let Some(mut unprocessed) = serve_fast_path(
             &mut TokioIo::new(&mut socket),
             &self.services,
             &self.state,
             &self.login,
         )
         .await?
-        else {
-            return Ok(());
-        };
+        {
+            unprocessed.is_http2 &= std::mem::take(&mut is_new);
+            // Boxed, because device connections stay on the fast path and never need this large future.
+            match Box::pin(self.serve_with_hyper(socket, unprocessed)).await? {
+                Some(idle) => socket = idle,
+                None => break,
+            }
+        }
+        Ok(())
+    }
+
+    /// Serves requests until the connection ends, or returns its socket when it is idle.
+    async fn serve_with_hyper<S>(
+        &self,
+        mut socket: TrackedSocket<S>,
+        unprocessed: UnprocessedInput,
+    ) -> Result<Option<TrackedSocket<S>>, BoxError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
         socket.push_back(unprocessed.bytes);
         let drain_permit = Mutex::new(unprocessed.drain_permit);
 
@@ -280,22 +306,54 @@ impl Connection {
             }
         });
 
-        // Boxed, because device connections stay on the fast path and never need this large future.
         if unprocessed.is_http2 {
-            let served = Box::pin(self.protocols.http2.serve_connection(socket, service));
-            self.run_hyper(served, |served| served.graceful_shutdown())
+            let served = pin!(self.protocols.http2.serve_connection(socket, service));
+            return self
+                .run_hyper(served, |served| served.graceful_shutdown())
                 .await
-        } else {
-            let served = Box::pin(self.protocols.http1.serve_connection(socket, service));
-            self.run_hyper(served, |served| served.graceful_shutdown())
-                .await
+                .map(|()| None);
+        }
+
+        let mut served = self.protocols.http1.serve_connection(socket, service);
+        let running = self.run_hyper(Pin::new(&mut served), |served| served.graceful_shutdown());
+        tokio::select! {
+            biased;
+            result = running => return result.map(|()| None),
+            () = self.wait_until_idle() => {}
+        }
+
+        let http1::Parts {
+            io: mut socket,
+            read_buf,
+            ..
+        } = served.into_parts();
+        if socket.is_shut_down() {
+            // hyper was closing it. Further input may be the rest of a body, and is not a request.
+            TokioIo::new(socket).shutdown().await?;
+            return Ok(None);
+        }
+        socket.push_back(Bytes::copy_from_slice(&read_buf));
+        Ok(Some(socket))
+    }
+
+    /// Completes when the connection has had no request for [`HYPER_IDLE_TIME`].
+    async fn wait_until_idle(&self) {
+        loop {
+            tokio::time::sleep(HYPER_IDLE_TIME).await;
+            if self
+                .state
+                .idle_since()
+                .is_some_and(|since| since.elapsed() >= HYPER_IDLE_TIME)
+            {
+                return;
+            }
         }
     }
 
     /// Runs hyper's connection `served`, and calls `shut_down` on it once it should close.
     async fn run_hyper<C: Future<Output = hyper::Result<()>>>(
         &self,
-        mut served: Pin<Box<C>>,
+        mut served: Pin<&mut C>,
         shut_down: fn(Pin<&mut C>),
     ) -> Result<(), BoxError> {
         // Poll hyper first, so that the pushed-back request is in flight before graceful shutdown

@@ -54,6 +54,8 @@ pub(super) struct TrackedSocket<S> {
     /// Whether `SO_LINGER` is zero, which makes the kernel reset the connection if the process is
     /// killed.
     reset_on_close: bool,
+    /// Whether the connection has begun to close.
+    is_shut_down: bool,
     /// Deadline of the lingering close, once it has started.
     linger_timer: Option<Pin<Box<Sleep>>>,
 }
@@ -93,8 +95,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TrackedSocket<S> {
             pushed_back: Bytes::new(),
             replacement: None,
             reset_on_close: false,
+            is_shut_down: false,
             linger_timer: None,
         }
+    }
+
+    /// Returns whether the connection has begun to close.
+    pub(super) fn is_shut_down(&self) -> bool {
+        self.is_shut_down
     }
 
     /// Pushes back `bytes`, so that the next reads return them first.
@@ -289,6 +297,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Write for TrackedSocket<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.is_shut_down = true;
         if self.linger_timer.is_none() {
             if !self.state.is_mid_response() {
                 self.disable_reset_on_close();

@@ -8,14 +8,17 @@
 //!
 //! The fast path never rejects headers and does not enforce a minimum body rate. On anything
 //! unusual (another kind of request, fragmented headers, a huge or late body, failed
-//! authentication, shutdown) it passes all unprocessed bytes to hyper, which keeps the connection.
-//! See decision 0019.
+//! authentication, shutdown) it passes all unprocessed bytes to hyper, which keeps the connection
+//! until it is idle. See decision 0019.
 
 mod header_cache;
 
+use std::future::poll_fn;
 use std::io::{self, Write};
-use std::pin::pin;
+use std::mem::MaybeUninit;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Body;
@@ -25,7 +28,7 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 use ingest::Ingest;
 use ingest::admission::body::buffer_capacity;
 use model::Timestamp;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -42,9 +45,10 @@ use crate::http::routes;
 use crate::http::services::HttpServices;
 use crate::net::connection_state::{ConnectionState, RequestGuard};
 
-/// Size of the read buffer. Buffers that grow beyond it for a large request or response are
-/// released afterwards.
+/// Maximum size of the first read of a request.
 const READ_BUFFER_BYTES: usize = 8 << 10;
+/// Size of a request or response up to which its buffer is kept for the next one.
+const RETAINED_BUFFER_BYTES: usize = 1 << 10;
 /// Maximum time to wait for the body after the headers. Many clients send them separately, and
 /// Nagle's algorithm delays the body by 40 ms.
 const BODY_TIMEOUT: Duration = Duration::from_millis(50);
@@ -156,7 +160,7 @@ where
         socket.write_all(&output).await?;
         socket.flush().await?;
 
-        if output.len() > READ_BUFFER_BYTES {
+        if output.len() > RETAINED_BUFFER_BYTES {
             output = Vec::new();
         }
         if should_close {
@@ -173,10 +177,17 @@ async fn wait_for_request(
     received: &mut BytesMut,
     state: &ConnectionState,
 ) -> io::Result<bool> {
-    received.reserve(READ_BUFFER_BYTES);
+    // The space is on the stack, so that a connection holds none while it waits.
+    let read = poll_fn(|cx| {
+        let mut space = [const { MaybeUninit::uninit() }; READ_BUFFER_BYTES];
+        let mut chunk = ReadBuf::uninit(&mut space);
+        ready!(Pin::new(&mut *socket).poll_read(cx, &mut chunk))?;
+        received.extend_from_slice(chunk.filled());
+        Poll::Ready(Ok(!chunk.filled().is_empty()))
+    });
     tokio::select! {
         biased;
-        read = socket.read_buf(received) => Ok(read? > 0),
+        is_open = read => is_open,
         () = state.wait_closing() => Ok(false),
     }
 }
@@ -240,7 +251,7 @@ fn take_body(received: &mut BytesMut, lengths: RequestLengths) -> Bytes {
     if received.starts_with(b"\r\n") {
         received.advance(2);
     }
-    if lengths.headers + lengths.body > READ_BUFFER_BYTES {
+    if lengths.headers + lengths.body > RETAINED_BUFFER_BYTES {
         // Switch to a new buffer, so that the large allocation is freed with the body.
         *received = BytesMut::from(&received[..]);
     }
