@@ -267,15 +267,18 @@ async fn row_in_the_far_future_does_not_widen_the_scan_for_the_newest_rows() {
     node.write(&future.collect::<Vec<_>>().join("\n")).await;
     let in_memory = checked_scan(&node, NEWEST).await;
     node.query("FLUSH").await;
-    let in_files = checked_scan(&node, NEWEST).await;
+    let flushed = checked_scan(&node, NEWEST).await;
+    node.query("COMPACT").await;
+    let compacted = checked_scan(&node, NEWEST).await;
 
     // The faster shard may read one more time range before the other one ends the query. The last
-    // chunk of a memtable has both the future rows and the last day. A scan of the files sometimes
-    // reads that whole day too, but must not read the ten before it.
+    // chunk of a memtable has both the future rows and the last day. So has the `late/` file that it is
+    // flushed to, which has no row counts by day. A shard then reads that day in one range.
     let day_rows = DEVICES * ROWS_PER_DEVICE_AND_DAY;
     assert!(before < day_rows, "{before}");
     assert!(in_memory < 2 * day_rows, "{in_memory}");
-    assert!(in_files < 2 * day_rows, "{in_files}");
+    assert!(flushed <= day_rows + DEVICES, "{flushed}");
+    assert!(compacted < day_rows, "{compacted}");
     node.cluster.shutdown().await;
 }
 
