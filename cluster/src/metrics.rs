@@ -241,7 +241,11 @@ impl Metrics {
             "Splits that this node has started because of a shard's size or write rate",
             self.automatic_splits.clone(),
         );
-        r.register("alluvium_postponed_splits", "Shards that exceed a split limit but cannot be split (reported by the metadata leader)", self.postponed_splits.clone());
+        r.register(
+            "alluvium_postponed_splits",
+            "Shards that are due for a split but cannot be split (reported by the metadata leader)",
+            self.postponed_splits.clone(),
+        );
         r.register(
             "alluvium_move_received_bytes",
             "Bytes of files that this node's new replicas have copied",

@@ -2,7 +2,7 @@
 //! and proposes the splits that `split_policy` chooses. `controller::split` executes them like
 //! those of an operator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::future::join_all;
@@ -10,7 +10,7 @@ use model::{NodeId, ShardId};
 use tokio::time::Instant;
 
 use super::poll_schedule::PROBE_BATCH_SIZE;
-use super::split_policy::{Loads, Obstacle, SplitCandidate, plan_splits};
+use super::split_policy::{Loads, Obstacle, SplitCandidate, plan_growth, plan_splits};
 use crate::Result;
 use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
@@ -48,7 +48,9 @@ impl AutoSplitController {
             let at = Instant::now();
             let state = self.metadata.state().clone();
             let candidates = plan_splits(&options, &state, &previous, &current, at - previous_at);
-            self.report_obstacles(&candidates);
+            // The balancer starts the splits for new nodes.
+            let for_new_nodes = plan_growth(&options, &state, &current, current.len());
+            self.report_obstacles(candidates.iter().chain(&for_new_nodes));
 
             for candidate in candidates.iter().filter(|c| c.obstacle.is_none()) {
                 if let Err(error) = self.start_split(&state, candidate).await {
@@ -108,10 +110,13 @@ impl AutoSplitController {
     }
 
     /// Logs one line for each obstacle that may need an operator.
-    fn report_obstacles(&self, candidates: &[SplitCandidate]) {
+    fn report_obstacles<'a>(&self, candidates: impl Iterator<Item = &'a SplitCandidate>) {
         let mut postponed: BTreeMap<Obstacle, Vec<ShardId>> = BTreeMap::new();
+        let mut seen = BTreeSet::new();
         for candidate in candidates {
-            if let Some(obstacle) = candidate.obstacle.filter(|o| *o != Obstacle::Queued) {
+            if let Some(obstacle) = candidate.obstacle.filter(|o| *o != Obstacle::Queued)
+                && seen.insert(candidate.shard)
+            {
                 postponed.entry(obstacle).or_default().push(candidate.shard);
             }
         }

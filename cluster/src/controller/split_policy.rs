@@ -69,7 +69,7 @@ impl fmt::Display for Obstacle {
                  with 'alluvium cluster split --at'"
             }
             Obstacle::ReplicaNotReady => {
-                "a replica is unreachable, draining or missing files; see 'alluvium cluster status'"
+                "a replica is unreachable, draining or missing files; start or replace its node"
             }
             Obstacle::TooManyShards => {
                 "a node has too many shards; add storage nodes or raise --split-max-shards-per-node"
