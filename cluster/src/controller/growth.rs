@@ -124,7 +124,8 @@ impl Growth {
         nodes: &[NodeId],
     ) -> Result<BTreeSet<ShardId>> {
         let options = &controller.context.options.splits;
-        let settled_nodes = self.count_settled(nodes);
+        let now = Instant::now();
+        let settled_nodes = self.count_settled(nodes, now);
         let missing = missing_shards(options, state, nodes.len());
         let has_changed = self.splits.record((state.ranges().len(), missing));
 
@@ -148,12 +149,11 @@ impl Growth {
                 controller.start_split(state, split).await?;
             }
         }
-        Ok(self.held_shards(state, missing))
+        Ok(self.held_shards(state.placements.keys().copied(), missing, now))
     }
 
     /// Records that `nodes` are reachable, and returns how many of them have been so for long enough.
-    fn count_settled(&mut self, nodes: &[NodeId]) -> usize {
-        let now = Instant::now();
+    fn count_settled(&mut self, nodes: &[NodeId], now: Instant) -> usize {
         let since = |node| self.reachable_since.get(node).copied().unwrap_or(now);
         self.reachable_since = nodes.iter().map(|node| (*node, since(node))).collect();
         self.reachable_since
@@ -162,12 +162,18 @@ impl Growth {
             .count()
     }
 
-    fn held_shards(&self, state: &ClusterState, missing: usize) -> BTreeSet<ShardId> {
+    /// Returns those of all `shards` that await a split or a rewrite that still makes progress.
+    fn held_shards(
+        &self,
+        shards: impl Iterator<Item = ShardId>,
+        missing: usize,
+        now: Instant,
+    ) -> BTreeSet<ShardId> {
         // Only moves relieve a node that has too many shards or too little space.
         let needs_moves = self.survey.obstacle() > Some(Obstacle::ReplicaNotReady);
-        if missing > 0 && !needs_moves && self.splits.is_within(SPLIT_STALL_TIMEOUT) {
-            state.placements.keys().copied().collect()
-        } else if self.rewrites.is_within(REWRITE_STALL_TIMEOUT) {
+        if missing > 0 && !needs_moves && self.splits.is_within(SPLIT_STALL_TIMEOUT, now) {
+            shards.collect()
+        } else if self.rewrites.is_within(REWRITE_STALL_TIMEOUT, now) {
             self.survey.shared_bytes.keys().copied().collect()
         } else {
             BTreeSet::new()
@@ -193,7 +199,44 @@ impl<T: PartialEq> Progress<T> {
         has_changed
     }
 
-    fn is_within(&self, timeout: Duration) -> bool {
-        self.changed_at.is_some_and(|at| at.elapsed() < timeout)
+    fn is_within(&self, timeout: Duration, now: Instant) -> bool {
+        self.changed_at.is_some_and(|at| now - at < timeout)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn held_after(growth: &Growth, missing: usize, delay: Duration) -> Vec<u32> {
+        let held = growth.held_shards((0..3).map(ShardId), missing, Instant::now() + delay);
+        held.into_iter().map(|shard| shard.0).collect()
+    }
+
+    #[test]
+    fn moves_wait_for_splits_and_then_for_rewrites_until_these_stall() {
+        let mut growth = Growth::default();
+        growth.splits.record((3, 9));
+        growth.rewrites.record(1 << 30);
+        growth.survey.shared_bytes.insert(ShardId(1), 1 << 30);
+
+        assert_eq!(held_after(&growth, 9, Duration::ZERO), [0, 1, 2]);
+        assert_eq!(held_after(&growth, 9, SPLIT_STALL_TIMEOUT), [1]);
+        assert_eq!(held_after(&growth, 0, Duration::ZERO), [1]);
+        assert!(held_after(&growth, 0, REWRITE_STALL_TIMEOUT).is_empty());
+    }
+
+    #[test]
+    fn node_that_comes_and_goes_is_not_counted() {
+        let mut growth = Growth::default();
+        let started = Instant::now();
+        let mut count_at = |nodes: u64, half_periods: u32| {
+            let nodes: Vec<NodeId> = (0..nodes).map(NodeId).collect();
+            growth.count_settled(&nodes, started + NODE_SETTLE_TIME / 2 * half_periods)
+        };
+
+        let nodes = [4, 4, 3, 4, 4, 4];
+        let counts: Vec<usize> = (0..).zip(nodes).map(|(at, n)| count_at(n, at)).collect();
+        assert_eq!(counts, [0, 0, 3, 3, 3, 4]);
     }
 }
