@@ -66,6 +66,8 @@ pub(crate) struct ReplicaParts {
     pub(crate) runtime: Handle,
     pub(crate) metrics: Metrics,
     pub(crate) clock: Clock,
+    /// Whether the node has no peers.
+    pub(crate) is_standalone: bool,
     pub(crate) max_queued_bytes: usize,
     /// The limit for the write queues of all local replicas together.
     pub(crate) max_node_queued_bytes: usize,
@@ -101,8 +103,8 @@ pub(crate) struct Replica {
 impl Replica {
     pub(crate) fn new(parts: ReplicaParts) -> Arc<Replica> {
         Arc::new(Replica {
+            queue: Mutex::new(WriteQueue::new(parts.is_standalone)),
             parts,
-            queue: Mutex::default(),
             chunked_write_lock: RwLock::default(),
             reconfig_lock: tokio::sync::Mutex::default(),
             edit_lock: RwLock::default(),

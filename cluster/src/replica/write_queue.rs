@@ -48,6 +48,8 @@ pub(super) struct WriteQueue {
     /// Bytes of small writes that were admitted since the queue was last within its limits.
     reserve_used: usize,
     in_flight: usize,
+    /// Whether entries go to no other node. They are then cheap enough to pipeline small ones too.
+    is_standalone: bool,
     /// The part of `bytes` that has been proposed.
     in_flight_bytes: usize,
     /// Whether a group has been dequeued but not yet submitted to Raft. The next group must not
@@ -331,7 +333,17 @@ impl BatchItem for PendingWrite {
 }
 
 impl WriteQueue {
+    pub(super) fn new(is_standalone: bool) -> WriteQueue {
+        WriteQueue {
+            is_standalone,
+            ..WriteQueue::default()
+        }
+    }
+
     fn has_free_slot(&self) -> bool {
+        if self.is_standalone {
+            return self.in_flight < MAX_GROUPS_IN_FLIGHT;
+        }
         can_start_batch(
             self.in_flight,
             MAX_GROUPS_IN_FLIGHT,

@@ -180,6 +180,7 @@ impl ReplicaManager {
             runtime: self.context.runtime.clone(),
             metrics: self.context.metrics.clone(),
             clock: self.context.options.clock.clone(),
+            is_standalone: self.context.options.peers.is_none(),
             max_queued_bytes: self.context.options.max_queued_bytes,
             max_node_queued_bytes: self.context.options.memory.write_queue_bytes,
             move_bandwidth: self.move_bandwidth.clone(),
