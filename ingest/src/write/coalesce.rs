@@ -43,6 +43,9 @@ const GROUP_BODIES: usize = 256;
 const MAX_GROUP_BYTES: u64 = 16 << 20;
 /// Number of full groups that must fit into the limit on bytes in flight.
 const MIN_ADMITTED_GROUPS: u64 = 16;
+/// A group in flight keeps this many cores busy with parsing, messages, the WAL and Raft. More groups
+/// would only be smaller.
+const CORES_PER_GROUP: usize = 2;
 /// Number of times to yield to runnable tasks before submitting a group. This is more than
 /// `YIELDS_BEFORE_SUBMIT` of the shard write queue, because a body that joins here also saves a
 /// parse and its own shard writes.
@@ -68,7 +71,7 @@ impl WriteCoalescer {
             all.retain(|_, rounds| !rounds.is_idle());
         }
         let cores = tokio::runtime::Handle::current().metrics().num_workers();
-        let rounds = Arc::new(Rounds::new(cores));
+        let rounds = Arc::new(Rounds::new(cores.div_ceil(CORES_PER_GROUP)));
         all.insert(database.to_owned(), rounds.clone());
         rounds
     }

@@ -1,7 +1,7 @@
 //! Write rounds: the time at which a node of a cluster submits its next group (decision 0066).
 //!
 //! Each group costs a message and a log entry for every shard that it touches. A database therefore
-//! has one group in flight per core, and the bodies that arrive meanwhile form the next one.
+//! has few groups in flight, and the bodies that arrive meanwhile form the next one.
 //!
 //! A node that is not busy would still submit each request of a fleet alone, so it paces them: groups
 //! start at fixed times. That would throttle clients that await each response, and a probe tells the
