@@ -10,9 +10,13 @@ use tokio::time::Instant;
 
 use super::connection_state::ConnectionState;
 
-/// Time for which a new connection cannot be evicted, so that a flood does not remove it before its
-/// first bytes arrive.
-pub(super) const EVICTION_GRACE: Duration = Duration::from_millis(100);
+/// Time for which a new connection cannot be evicted. It covers a TLS handshake on a mobile link while a
+/// whole fleet connects.
+pub(super) const EVICTION_GRACE: Duration = Duration::from_secs(3);
+/// The same during a flood, which would otherwise keep clients in the kernel's backlog.
+const FLOOD_GRACE: Duration = Duration::from_millis(100);
+/// A port is flooded while its recent evictions exceed its logins by this number.
+const FLOOD_EVICTIONS: usize = 16;
 /// Time without a request after which an HTTP connection can lose its slot. One that is in use would
 /// send a request just as it is closed.
 const MIN_IDLE_TIME: Duration = Duration::from_secs(1);
@@ -42,6 +46,8 @@ struct Port {
     /// Maximum number of other connections, whose buffers no client can be charged for.
     max_unauthenticated: usize,
     evictions: Counter,
+    /// Evictions less logins, from 0 to twice [`FLOOD_EVICTIONS`].
+    excess_evictions: usize,
     /// One queue for each [`Class`].
     queues: [Queue; 5],
 }
@@ -82,6 +88,29 @@ impl Port {
     fn authenticated(&self) -> usize {
         self.sockets() - self.queue(Class::Evictable).len() - self.queue(Class::Evicted).len()
     }
+
+    fn eviction_grace(&self) -> Duration {
+        if self.excess_evictions >= FLOOD_EVICTIONS {
+            FLOOD_GRACE
+        } else {
+            EVICTION_GRACE
+        }
+    }
+
+    fn record_eviction(&mut self) {
+        self.evictions.inc();
+        self.excess_evictions = (self.excess_evictions + 1).min(2 * FLOOD_EVICTIONS);
+    }
+
+    fn record_login(&mut self) {
+        self.excess_evictions = self.excess_evictions.saturating_sub(1);
+    }
+
+    /// Returns whether a connection is expected to close soon.
+    fn has_transient(&self, now: Instant) -> bool {
+        let newest = self.queue(Class::Transient).last();
+        newest.is_some_and(|(since, _)| now < *since + TRANSIENT_TIME)
+    }
 }
 
 impl SlotTable {
@@ -106,6 +135,7 @@ impl SlotTable {
             limit: limit as usize,
             max_unauthenticated: max_unauthenticated as usize,
             evictions,
+            excess_evictions: 0,
             queues: Default::default(),
         });
         self.ports.len() - 1
@@ -146,7 +176,7 @@ impl SlotTable {
         };
         if let Some(crowded) = crowded {
             self.evict_oldest(crowded, now)?;
-            return Err(now + EVICTION_GRACE);
+            return Err(now + FLOOD_GRACE);
         }
 
         self.next_id += 1;
@@ -184,13 +214,14 @@ impl SlotTable {
         let &(since, id) = self.ports[port]
             .queue(Class::Evictable)
             .first()
-            .ok_or(now + EVICTION_GRACE)?;
-        if now < since + EVICTION_GRACE {
-            return Err(since + EVICTION_GRACE);
+            .ok_or(now + FLOOD_GRACE)?;
+        if now < since + self.ports[port].eviction_grace() {
+            // A login makes room for an unauthenticated connection too, without closing a socket.
+            return Err(now + FLOOD_GRACE);
         }
         self.reclassify(id, Class::Evicted, now);
         self.connections[&id].waker.notify_one();
-        self.ports[port].evictions.inc();
+        self.ports[port].record_eviction();
         Ok(())
     }
 
@@ -208,6 +239,10 @@ impl SlotTable {
             return false;
         };
         if self.is_full(port) {
+            // Waiting is safer than closing an idle connection, whose device may be about to send.
+            if self.ports[port].has_transient(now) {
+                return false;
+            }
             let is_at_own_limit = self.ports[port].authenticated() >= self.ports[port].limit;
             let mut donors =
                 (0..self.ports.len()).filter(|donor| *donor == port || !is_at_own_limit);
@@ -229,6 +264,7 @@ impl SlotTable {
             }
         };
         self.reclassify(id, class, now);
+        self.ports[port].record_login();
         true
     }
 
@@ -263,6 +299,10 @@ impl SlotTable {
     /// Returns the time since which an HTTP connection has been idle, if it is.
     pub(super) fn idle_since(&self, id: u64) -> Option<Instant> {
         self.connections[&id].http.as_ref()?.idle_since()
+    }
+
+    pub(super) fn is_open(&self, id: u64) -> bool {
+        self.connections.contains_key(&id)
     }
 
     pub(super) fn is_evicted(&self, id: u64) -> bool {
@@ -365,6 +405,31 @@ mod tests {
         assert_eq!(log_in(), (true, [false, true, false]));
         assert_eq!(log_in(), (true, [false, true, true]));
         assert_eq!(log_in(), (false, [false, true, true]));
+    }
+
+    #[test]
+    fn slow_clients_are_evicted_early_only_during_a_flood() {
+        let mut table = two_ports(8);
+        let mut now = Instant::now();
+        let evicts_after = |table: &mut SlotTable, now: Instant, age: Duration| {
+            let id = table.open(HTTP, &Arc::default(), now).unwrap();
+            let is_evicted = table.evict_oldest(HTTP, now + age).is_ok();
+            table.close(id);
+            is_evicted
+        };
+
+        for _ in 0..FLOOD_EVICTIONS {
+            assert!(!evicts_after(&mut table, now, EVICTION_GRACE / 2));
+            assert!(evicts_after(&mut table, now, EVICTION_GRACE));
+            now += EVICTION_GRACE;
+        }
+        assert!(evicts_after(&mut table, now, FLOOD_GRACE));
+
+        for _ in 0..2 {
+            let (id, _) = connect_http(&mut table, now);
+            table.close(id);
+        }
+        assert!(!evicts_after(&mut table, now, FLOOD_GRACE));
     }
 
     #[test]

@@ -6,10 +6,12 @@
 //! neither displace clients nor lock them out.
 //!
 //! HTTP serves more clients than it has slots. When these run short, a new connection closes after its
-//! request. When none is left, the connection that has been idle for longest is closed.
+//! request. When none is left, it waits for one of those, or else the connection that has been idle for
+//! longest is closed.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
@@ -20,6 +22,9 @@ use tokio::time::{Instant, timeout_at};
 use super::connection_state::ConnectionState;
 use super::slot_table::SlotTable;
 use crate::os::fd_limit;
+
+/// Time for which an HTTP connection waits for a slot before its request is rejected.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The slots that all client ports of a node share.
 #[derive(Debug)]
@@ -91,6 +96,7 @@ impl ConnectionSlots {
             id,
             is_authenticated: AtomicBool::new(false),
             waker,
+            wait_deadline: OnceLock::new(),
         }))
     }
 }
@@ -102,6 +108,8 @@ pub(crate) struct ConnectionSlot {
     /// Changes under the lock of the table. Each read of a socket checks it without that lock.
     is_authenticated: AtomicBool,
     waker: Arc<Notify>,
+    /// Set when the connection first finds its port full.
+    wait_deadline: OnceLock<Instant>,
 }
 
 impl ConnectionSlot {
@@ -130,6 +138,23 @@ impl ConnectionSlot {
         }
         self.is_authenticated.store(true, Relaxed);
         Ok(())
+    }
+
+    /// Waits until [`promote`](Self::promote) is worth another attempt. Returns `false` once the
+    /// connection has waited for [`SLOT_TIMEOUT`] in total, or has closed.
+    pub(crate) async fn wait_for_room(&self) -> bool {
+        let now = Instant::now();
+        let deadline = *self.wait_deadline.get_or_init(|| now + SLOT_TIMEOUT);
+        if now >= deadline || !self.slots.table().is_open(self.id) {
+            return false;
+        }
+
+        loop {
+            let socket_closed = self.slots.pool.socket_closed.notified();
+            if !self.slots.is_full() || timeout_at(deadline, socket_closed).await.is_err() {
+                return true;
+            }
+        }
     }
 
     /// Reverses [`promote`](Self::promote), for a connection whose credential has been revoked.

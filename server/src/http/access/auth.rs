@@ -92,7 +92,8 @@ impl Authenticator {
     ) -> Result<Access, RequestRejection> {
         let access = self.determine_access(request, route, login.address).await?;
         if routes::is_protected(route) {
-            login.record(&self.tokens, &Credential::from_access(&access))?;
+            let credential = Credential::from_access(&access);
+            login.record(&self.tokens, &credential).await?;
         }
         Ok(access)
     }

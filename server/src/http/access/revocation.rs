@@ -37,8 +37,22 @@ impl ConnectionLogin {
     }
 
     /// Records a request with a valid `credential`. Fails if the connection is not yet
-    /// authenticated and the port is full, or its device has too many connections.
-    pub(crate) fn record(
+    /// authenticated and the port stays full, or its device has too many connections.
+    pub(crate) async fn record(
+        &self,
+        verifier: &Arc<TokenVerifier>,
+        credential: &Credential,
+    ) -> Result<(), RequestRejection> {
+        loop {
+            let recorded = self.try_record(verifier, credential);
+            let is_full = matches!(recorded, Err(RequestRejection::TooManyConnections { .. }));
+            if !is_full || !self.slot.wait_for_room().await {
+                return recorded;
+            }
+        }
+    }
+
+    fn try_record(
         &self,
         verifier: &Arc<TokenVerifier>,
         credential: &Credential,

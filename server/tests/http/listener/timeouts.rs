@@ -148,6 +148,25 @@ async fn clients_beyond_the_limit_are_served_without_keep_alive() {
 }
 
 #[tokio::test]
+async fn devices_that_connect_at_the_same_instant_are_all_served() {
+    let server = TestServer::start(limits_with(|limits| {
+        limits.connections = 16;
+        limits.unauthenticated_connections = 40;
+    }))
+    .await;
+    let report = async |_| {
+        let mut stream = server.connect().await;
+        // The round trips of a TLS handshake on a mobile link.
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        let is_closed = write_and_check_close(&mut stream, WRITE).await;
+        (!is_closed).then_some(stream)
+    };
+
+    let kept = futures::future::join_all((0..100).map(&report)).await;
+    assert!(kept.iter().flatten().count() >= 14);
+}
+
+#[tokio::test]
 async fn old_connection_closes_after_a_response() {
     let server = TestServer::start(limits_with(|limits| {
         limits.max_age = Duration::from_millis(100)
