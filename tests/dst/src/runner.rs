@@ -1,12 +1,14 @@
 //! Runs a schedule: injects each fault, undoes it, and finally verifies the cluster.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use cluster::NodeState;
 use storage::fs::FileSystem;
+use storage::manifest::find_manifests;
 use storage::planted_bugs::Bug;
 
 use crate::schedule::{Fault, Loss, Schedule};
@@ -99,7 +101,10 @@ pub fn inject(world: &mut World, fault: &Fault) -> Result<()> {
                 world.step()?;
             }
 
-            hosts.iter().for_each(|&host| world.cut_power(host));
+            for &host in hosts {
+                world.cut_power(host);
+                ensure_manifests_are_complete(world, host)?;
+            }
             world.run_for(SECOND)?;
             hosts.iter().for_each(|&host| world.start(host));
         }
@@ -257,6 +262,29 @@ fn lose_data(world: &mut World, host: usize, loss: Loss, stale_peer: Option<usiz
     })?;
     stopped.iter().for_each(|&host| world.start(host));
     world.wait_until_healthy()
+}
+
+/// Fails if a manifest on a stopped host lists a file that its disk lacks. The other replicas would
+/// supply that file, so clients notice its loss only if all of them lose it.
+fn ensure_manifests_are_complete(world: &World, host: usize) -> Result<()> {
+    let disk = &world.hosts[host].disk;
+    let paths: BTreeSet<PathBuf> = disk.files().into_iter().map(|(path, _)| path).collect();
+    // A new disk has no data directory yet.
+    for shard in find_manifests(disk, &Path::new(DATA_DIR).join("shards")).unwrap_or_default() {
+        // Other faults corrupt manifests.
+        let Ok(manifest) = shard.manifest else {
+            continue;
+        };
+        for file in manifest.files.values() {
+            let path = shard.dir.join(&file.path);
+            ensure!(
+                paths.contains(&path),
+                "host {host} has lost {}",
+                path.display()
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a file contains the id of an erased device, as text or in hexadecimal. A damaged host is
