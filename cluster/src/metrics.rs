@@ -22,6 +22,7 @@ pub struct Metrics {
     pub(crate) applied_rows: Counter,
     pub(crate) flush_seconds: Histogram,
     pub(crate) flush_rows: Counter,
+    pub(crate) flush_overwritten_rows: Counter,
     pub(crate) flush_bytes: Counter,
     pub(crate) flush_failures: Counter,
     pub(crate) compaction_seconds: Histogram,
@@ -66,6 +67,7 @@ impl Metrics {
             applied_rows: Counter::default(),
             flush_seconds: seconds(),
             flush_rows: Counter::default(),
+            flush_overwritten_rows: Counter::default(),
             flush_bytes: Counter::default(),
             flush_failures: Counter::default(),
             compaction_seconds: seconds(),
@@ -164,6 +166,12 @@ impl Metrics {
             "alluvium_flush_rows",
             "Rows written by flushes",
             self.flush_rows.clone(),
+        );
+        r.register(
+            "alluvium_flush_overwritten_rows",
+            "Rows that flushes found overwritten by a row with the same tags and time, except in \
+             attribute tables",
+            self.flush_overwritten_rows.clone(),
         );
         r.register(
             "alluvium_flush_written_bytes",

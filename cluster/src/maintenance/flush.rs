@@ -615,6 +615,9 @@ impl MaintenanceContext {
                 .flush_seconds
                 .observe(started.elapsed().as_secs_f64());
             metrics.flush_rows.inc_by(size.rows);
+            metrics
+                .flush_overwritten_rows
+                .inc_by(self.replica.store().last_flush_overwritten_rows());
             metrics.flush_bytes.inc_by(size.bytes);
             flushed = true;
         }

@@ -38,7 +38,7 @@ mod views;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use model::{
@@ -142,6 +142,8 @@ pub struct Shard {
     last_cache_share: BudgetShare,
     parquet: Arc<ParquetFiles>,
     flush_lock: Mutex<()>,
+    /// Number of overwritten rows that the last flush found.
+    overwritten_rows: AtomicU64,
     /// Holds the table that was compacted last, for round-robin selection.
     compaction_lock: Mutex<Option<TableId>>,
     /// Holds the writer of the manifest file.
@@ -218,6 +220,7 @@ impl Shard {
             last_cache_share: options.memory.last_cache.allocate_share(),
             parquet,
             flush_lock: Mutex::default(),
+            overwritten_rows: AtomicU64::new(0),
             compaction_lock: Mutex::default(),
             save_lock: Mutex::new(manifest_log),
             rename_lock: Arc::default(),
@@ -387,6 +390,7 @@ impl Shard {
             )
         };
 
+        let mut overwritten_rows = 0;
         let tables = sealed.tables.iter().filter_map(|(&id, rows)| {
             let Some((database, schema)) = catalog.table(id) else {
                 if !catalog.is_dropped(id) {
@@ -421,6 +425,9 @@ impl Shard {
             let schema = flush::file_schema_for(schema, &fields);
             let request = unexpired_scan_request(&view, &schema);
             let sorted = rows.sorted(&request);
+            if !request.table.is_attribute_table {
+                overwritten_rows += sorted.overwritten_rows() as u64;
+            }
             (sorted.len() > 0).then(|| {
                 Ok(FlushTable {
                     database: database.storage_name(),
@@ -438,6 +445,8 @@ impl Shard {
             sealed.range_version,
             tables,
         )?;
+        self.overwritten_rows
+            .store(overwritten_rows, Ordering::Relaxed);
         self.view().record_overlap(end, catalog, &mut files);
         let last_cache = self.last_cache_after_flush(&view, &sealed, catalog)?;
 
@@ -454,6 +463,13 @@ impl Shard {
             files,
             replica: self.options.replica,
         }))
+    }
+
+    /// Returns the number of rows in the memtable of the last [`flush`](Shard::flush) that a later
+    /// row of that memtable overwrote. Attribute tables are not counted, because their rows are
+    /// meant to be replaced.
+    pub fn last_flush_overwritten_rows(&self) -> u64 {
+        self.overwritten_rows.load(Ordering::Relaxed)
     }
 
     /// Sets the policy for tiling the files of later compactions. Every replica must be able to

@@ -329,6 +329,11 @@ impl SortedRows {
         self.version_ends.as_ref().map_or(self.rows.len(), Vec::len)
     }
 
+    /// Returns the number of rows that are followed by another version.
+    pub(crate) fn overwritten_rows(&self) -> usize {
+        self.rows.len() - self.len()
+    }
+
     /// Returns the rows of each series, with all their versions.
     pub(crate) fn into_series_rows(self) -> impl Iterator<Item = SeriesRows> {
         let mut start = 0;
