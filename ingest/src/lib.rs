@@ -25,7 +25,7 @@ pub mod write;
 pub use crate::error::Error;
 pub use crate::formats::arrow::ArrowDecoder;
 pub use crate::formats::json::JsonDecoder;
-pub use crate::formats::samples::{OtlpDecoder, RemoteWriteDecoder};
+pub use crate::formats::samples::{OtlpDecoder, OtlpJsonDecoder, RemoteWriteDecoder};
 pub use crate::metrics::Metrics;
 pub use crate::rows::{AttributeRows, Decoder, LineProtocolDecoder};
 pub use crate::write::{BatchOptions, Ingest, IngestOptions, WriteRequest, WriteSummary};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use ingest::rows::{LineLimits, ParseOptions, ParsedBody, Parser, Precision};
-use ingest::{Decoder, Error, OtlpDecoder, RemoteWriteDecoder};
+use ingest::{Decoder, Error, OtlpDecoder, OtlpJsonDecoder, RemoteWriteDecoder};
 use model::schema::DEFAULT_ROUTING_TAG;
 use model::{DatabaseId, DatabaseSchema, Timestamp, Values};
 use prost::Message;
@@ -33,6 +33,7 @@ struct Sample {
 
 pub(crate) fn check(body: &[u8]) {
     decode(&OtlpDecoder, body);
+    decode(&OtlpJsonDecoder, body);
     if let (Some(ours), Ok(theirs)) = (
         decode(&RemoteWriteDecoder, body),
         WriteRequest::decode(body),

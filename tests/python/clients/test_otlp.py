@@ -177,7 +177,6 @@ def test_failed_requests_have_a_status_message_and_store_nothing(node, db):
     for body, headers, expected, words in [
         (valid + valid[:-1], {}, 400, "truncated"),
         (valid, {"Authorization": "Bearer wrong"}, 401, "token"),
-        (b"{}", {"Content-Type": "application/json"}, 415, "http/protobuf"),
         (valid, {"Content-Encoding": "zstd"}, 415, "gzip"),
         (gzip.compress(bytes(1 << 20)) * 65, {"Content-Encoding": "gzip"}, 413, "max_body_bytes"),
         (request(buckets, resource=large), {}, 413, "send fewer"),
@@ -204,10 +203,11 @@ def test_device_writes_only_its_own_rows_to_existing_columns(node, db, tmp_path)
         ("m", point({"extra": "x"}, as_int=2), "ADD COLUMN extra TAG"),
         ("m", point(as_int=2, time_unix_nano=2**62), "a day ahead"),
         ("other", point(as_int=2), "issuer list"),
-        ("new", point(as_int=2), "CREATE TABLE"),
     ]:
         status, count, message = send(name, fields)
         assert (status, count) == (200, 1) and words in message, message
+    status, _, message = send("new", point(as_int=2))
+    assert status == 503 and "CREATE TABLE" in message
     assert select(node, db, "SELECT device_id, value FROM m ORDER BY 1") == [
         ("p1", 1),
         ("victim", 0),

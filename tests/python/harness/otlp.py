@@ -1,5 +1,8 @@
 """Builds OTLP requests from the official protobuf classes, and sends them."""
 
+import json
+
+from google.protobuf import json_format
 from google.rpc.status_pb2 import Status
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import (
     ExportMetricsServiceRequest,
@@ -8,6 +11,7 @@ from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import (
 
 PATH = "/v1/metrics"
 PROTOBUF = "application/x-protobuf"
+JSON = {"Content-Type": "application/json"}
 TIME_NS = 1_767_225_600_123_456_789
 DELTA = 1
 CUMULATIVE = 2
@@ -44,13 +48,29 @@ def request(*metrics, resource=None, scope="app"):
     return ExportMetricsServiceRequest(resource_metrics=[entry]).SerializeToString()
 
 
+def to_json(body, use_integers_for_enums=True, **options):
+    """Converts an encoded request to JSON."""
+    message = ExportMetricsServiceRequest.FromString(body)
+    return json_format.MessageToJson(
+        message, use_integers_for_enums=use_integers_for_enums, **options
+    )
+
+
 def export(server, body, headers=None, **parameters):
     """Returns the status, the number of rejected points (None after an error) and the message."""
     headers = {"Content-Type": PROTOBUF, **(headers or {})}
+    content_type = headers["Content-Type"].partition(";")[0]
     status, headers, body = server.request(PATH, body, headers, **parameters)
-    assert headers["Content-Type"] == PROTOBUF
+    assert headers["Content-Type"] == content_type
     assert ("Retry-After" in headers) == (status in (429, 503))
+
+    response = ExportMetricsServiceResponse() if status == 200 else Status()
+    if content_type == PROTOBUF:
+        response.ParseFromString(body)
+    else:
+        json_format.Parse(body, response)
+        assert json.loads(body) == json_format.MessageToDict(response)
     if status != 200:
-        return status, None, Status.FromString(body).message
-    partial = ExportMetricsServiceResponse.FromString(body).partial_success
+        return status, None, response.message
+    partial = response.partial_success
     return status, partial.rejected_data_points, partial.error_message

@@ -7,12 +7,12 @@
 //! |---|---|
 //! | `remote_write`, `otlp` | the two formats |
 //! | `series` | turns a name and labels into a record |
-//! | `wire` | reads Protocol Buffers in place |
+//! | `wire` | reads Protocol Buffers in place, and writes them |
 
 mod otlp;
 mod remote_write;
 mod series;
 mod wire;
 
-pub use self::otlp::OtlpDecoder;
+pub use self::otlp::{OtlpDecoder, OtlpJsonDecoder};
 pub use self::remote_write::RemoteWriteDecoder;

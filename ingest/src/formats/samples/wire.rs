@@ -1,4 +1,4 @@
-//! Reads the wire format of Protocol Buffers without allocating.
+//! Reads the wire format of Protocol Buffers without allocating, and writes it.
 //!
 //! ```text
 //! message = field*
@@ -160,5 +160,71 @@ impl<'a> Fields<'a> {
         let (bytes, rest) = self.0.split_first_chunk().ok_or(TRUNCATED)?;
         self.0 = rest;
         Ok(*bytes)
+    }
+}
+
+/// Bytes reserved for the length of an embedded message. They hold 35 bits.
+const LENGTH_BYTES: usize = 5;
+
+/// Writes a message in one pass, without knowing the lengths of its embedded messages.
+#[derive(Default)]
+pub(super) struct MessageWriter(Vec<u8>);
+
+impl MessageWriter {
+    pub(super) fn push_varint(&mut self, number: u64, value: u64) {
+        self.write_varint(number << 3);
+        self.write_varint(value);
+    }
+
+    pub(super) fn push_fixed64(&mut self, number: u64, bits: u64) {
+        self.write_varint(number << 3 | 1);
+        self.0.extend(bits.to_le_bytes());
+    }
+
+    pub(super) fn push_bytes(&mut self, number: u64, bytes: &[u8]) {
+        self.write_varint(number << 3 | 2);
+        self.write_varint(bytes.len() as u64);
+        self.0.extend_from_slice(bytes);
+    }
+
+    /// Starts an embedded message, and returns the offset for [`end_message`](Self::end_message).
+    pub(super) fn begin_message(&mut self, number: u64) -> usize {
+        self.write_varint(number << 3 | 2);
+        self.0.extend([0; LENGTH_BYTES]);
+        self.0.len()
+    }
+
+    /// Ends the message whose fields begin at `start`. The length of a long one is padded, so that
+    /// its bytes are not moved again for each level of nesting.
+    pub(super) fn end_message(&mut self, start: usize) {
+        let length = (self.0.len() - start) as u64;
+        let prefix = start - LENGTH_BYTES;
+        if length < 0x80 {
+            self.0[prefix] = length as u8;
+            self.0.drain(prefix + 1..start);
+            return;
+        }
+
+        for (index, byte) in self.0[prefix..start].iter_mut().enumerate() {
+            *byte = (length >> (7 * index)) as u8 | 0x80;
+        }
+        self.0[start - 1] &= 0x7f;
+    }
+
+    /// Returns the size in bytes so far.
+    pub(super) fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn into_bytes(self) -> Vec<u8> {
+        self.0
+    }
+
+    fn write_varint(&mut self, mut value: u64) {
+        while value >= 0x80 {
+            self.0.push(value as u8 | 0x80);
+            value >>= 7;
+        }
+        self.0.push(value as u8);
     }
 }

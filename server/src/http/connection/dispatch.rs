@@ -26,7 +26,7 @@ use crate::http::access::revocation::{ConnectionLogin, RevocableBody};
 use crate::http::api::query::grpc;
 use crate::http::api::write;
 use crate::http::errors::responses::{
-    add_common_headers, dialect_for_uri, error_response_in_dialect, rejection_response,
+    add_common_headers, dialect_for, error_response_in_dialect, rejection_response,
 };
 use crate::http::request::body::discard;
 use crate::http::request_id::RequestId;
@@ -59,6 +59,7 @@ impl HttpServices {
             .track_request(route, guard.clone(), Instant::now());
         let id = self.request_ids.next();
 
+        let dialect = dialect_for(&uri, request.headers());
         let origin = cors::allowed_origin(&self.cors_origins, &request);
         let auth_result = self.admit(&mut request, route, login).await;
         if auth_result.is_err() || !routes::is_protected(route) {
@@ -86,7 +87,7 @@ impl HttpServices {
         };
 
         let mut response = result.unwrap_or_else(|(status, message)| {
-            error_response_in_dialect(status, dialect_for_uri(&uri), &message, id)
+            error_response_in_dialect(status, dialect, &message, id)
         });
         add_common_headers(&mut response, id);
         if let Some(origin) = origin {
@@ -162,11 +163,12 @@ impl HttpServices {
         let is_write = write::is_write(request.method(), request.uri().path());
         let is_grpc = grpc::is_grpc(request.headers());
         let uri = request.uri().clone();
+        let dialect = dialect_for(&uri, request.headers());
         let reject = |rejection: RequestRejection| {
             if is_grpc {
                 grpc::rejection_response(&rejection)
             } else {
-                rejection_response(&uri, &rejection, id)
+                rejection_response(dialect, &rejection, id)
             }
         };
 

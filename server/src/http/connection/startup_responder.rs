@@ -20,7 +20,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
-use crate::http::errors::responses::starting_response;
+use crate::http::errors::responses::{dialect_for, starting_response};
 use crate::http::request_id::RequestIdGenerator;
 use crate::net::tls::ReloadableTls;
 
@@ -90,7 +90,8 @@ async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             // entire request.
             let (parts, mut body) = request.into_parts();
             while let Some(Ok(_)) = body.frame().await {}
-            Ok::<_, Infallible>(starting_response(&parts.uri, STARTING_MESSAGE, id))
+            let dialect = dialect_for(&parts.uri, &parts.headers);
+            Ok::<_, Infallible>(starting_response(dialect, STARTING_MESSAGE, id))
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());

@@ -62,7 +62,7 @@ pub(crate) enum ApiError {
         /// The value of `Content-Encoding`.
         encoding: String,
     },
-    /// A header announces a variant of remote write or OTLP that is not supported.
+    /// A header announces a variant of remote write that is not supported.
     #[error("{name} '{value}' is not supported: {remedy}")]
     UnsupportedVariant {
         /// The name of the header.

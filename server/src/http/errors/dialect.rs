@@ -1,5 +1,7 @@
 //! The client APIs that the write endpoints are compatible with.
 
+use http::{HeaderMap, header};
+
 /// The write endpoint for JSON.
 pub(crate) const JSON_PATH: &str = "/api/v1/write/json";
 /// The write endpoint for Arrow IPC streams.
@@ -24,12 +26,31 @@ pub(crate) enum Dialect {
     /// `/api/v1/prom/write`.
     RemoteWrite,
     /// `/v1/metrics`.
-    Otlp,
+    Otlp(OtlpEncoding),
+}
+
+/// The encoding of an OTLP request, which its response shares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OtlpEncoding {
+    Protobuf,
+    Json,
+}
+
+impl OtlpEncoding {
+    fn detect(headers: &HeaderMap) -> OtlpEncoding {
+        let content_type = headers.get(header::CONTENT_TYPE);
+        let text = content_type.and_then(|value| value.to_str().ok());
+        if text.is_some_and(|text| text.to_ascii_lowercase().contains("json")) {
+            OtlpEncoding::Json
+        } else {
+            OtlpEncoding::Protobuf
+        }
+    }
 }
 
 impl Dialect {
     /// Detects the dialect of a request. Returns `None` if `path` is not a write endpoint.
-    pub(crate) fn detect(path: &str, query: &str) -> Option<Dialect> {
+    pub(crate) fn detect(path: &str, query: &str, headers: &HeaderMap) -> Option<Dialect> {
         match path {
             "/write" if form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "db") => {
                 Some(Dialect::InfluxV1)
@@ -38,13 +59,13 @@ impl Dialect {
             "/api/v2/write" => Some(Dialect::InfluxV2),
             "/api/v3/write_lp" | JSON_PATH | ARROW_PATH => Some(Dialect::InfluxV3),
             REMOTE_WRITE_PATH => Some(Dialect::RemoteWrite),
-            OTLP_PATH => Some(Dialect::Otlp),
+            OTLP_PATH => Some(Dialect::Otlp(OtlpEncoding::detect(headers))),
             _ => None,
         }
     }
 
-    /// Returns whether the bodies are metrics in protobuf.
+    /// Returns whether the bodies are metrics.
     pub(crate) fn is_metrics(self) -> bool {
-        matches!(self, Dialect::RemoteWrite | Dialect::Otlp)
+        matches!(self, Dialect::RemoteWrite | Dialect::Otlp(_))
     }
 }

@@ -1,27 +1,34 @@
-//! The response bodies of OTLP/HTTP, which are protobuf messages even for errors.
+//! The response bodies of OTLP/HTTP, which have the encoding of the request even for errors.
 
 use axum::response::{IntoResponse, Response};
 use http::{StatusCode, header};
 use ingest::WriteSummary;
 use prost::Message;
+use serde::{Serialize, Serializer};
 use tonic::Code;
 
-#[derive(Message)]
+use super::dialect::OtlpEncoding;
+
+#[derive(Message, Serialize)]
+#[serde(rename_all = "camelCase")]
 struct ExportMetricsServiceResponse {
     #[prost(message, optional, tag = "1")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     partial_success: Option<PartialSuccess>,
 }
 
-#[derive(Message)]
+#[derive(Message, Serialize)]
+#[serde(rename_all = "camelCase")]
 struct PartialSuccess {
     #[prost(int64, tag = "1")]
+    #[serde(serialize_with = "serialize_int64")]
     rejected_data_points: i64,
     #[prost(string, tag = "2")]
     error_message: String,
 }
 
 /// `google.rpc.Status`, without details.
-#[derive(Message)]
+#[derive(Message, Serialize)]
 struct Status {
     #[prost(int32, tag = "1")]
     code: i32,
@@ -30,7 +37,7 @@ struct Status {
 }
 
 /// Returns the response to an export whose points were each stored or rejected.
-pub(crate) fn export_response(summary: &WriteSummary) -> Response {
+pub(crate) fn export_response(encoding: OtlpEncoding, summary: &WriteSummary) -> Response {
     let partial_success = summary.rejected.first().map(|first| PartialSuccess {
         rejected_data_points: summary.rejected_count.cast_signed(),
         error_message: format!(
@@ -38,14 +45,19 @@ pub(crate) fn export_response(summary: &WriteSummary) -> Response {
             first.line_number, first.original_line, first.reason
         ),
     });
-    protobuf_response(
+    encode_response(
+        encoding,
         StatusCode::OK,
         &ExportMetricsServiceResponse { partial_success },
     )
 }
 
 /// Returns the response to an export that failed as a whole.
-pub(crate) fn error_response(status: StatusCode, message: &str) -> Response {
+pub(crate) fn error_response(
+    encoding: OtlpEncoding,
+    status: StatusCode,
+    message: &str,
+) -> Response {
     let code = match status {
         StatusCode::UNAUTHORIZED => Code::Unauthenticated,
         StatusCode::FORBIDDEN => Code::PermissionDenied,
@@ -59,10 +71,25 @@ pub(crate) fn error_response(status: StatusCode, message: &str) -> Response {
         code: code.into(),
         message: message.to_owned(),
     };
-    protobuf_response(status, &body)
+    encode_response(encoding, status, &body)
 }
 
-fn protobuf_response(status: StatusCode, body: &impl Message) -> Response {
-    let headers = [(header::CONTENT_TYPE, "application/x-protobuf")];
-    (status, headers, body.encode_to_vec()).into_response()
+fn encode_response(
+    encoding: OtlpEncoding,
+    status: StatusCode,
+    body: &(impl Message + Serialize),
+) -> Response {
+    let (content_type, bytes) = match encoding {
+        OtlpEncoding::Protobuf => ("application/x-protobuf", body.encode_to_vec()),
+        OtlpEncoding::Json => (
+            "application/json",
+            serde_json::to_vec(body).expect("strings and numbers serialize to JSON"),
+        ),
+    };
+    (status, [(header::CONTENT_TYPE, content_type)], bytes).into_response()
+}
+
+/// Writes a 64-bit integer as a string, as the JSON mapping of protobuf does.
+fn serialize_int64<S: Serializer>(value: &i64, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(value)
 }

@@ -3,7 +3,7 @@
 
 use axum::body::Body;
 use cluster::AuthorizationError;
-use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Uri, header};
 use model::ErrorKind;
 
 use super::dialect::Dialect;
@@ -13,7 +13,7 @@ use crate::http::request_id::RequestId;
 
 /// Builds the response for a request that was rejected before reaching a handler.
 pub(crate) fn rejection_response(
-    uri: &Uri,
+    dialect: Dialect,
     rejection: &RequestRejection,
     id: RequestId,
 ) -> Response<Body> {
@@ -27,8 +27,7 @@ pub(crate) fn rejection_response(
         RequestRejection::NotFound { .. } => StatusCode::NOT_FOUND,
         RequestRejection::TooManyConnections { .. } => StatusCode::SERVICE_UNAVAILABLE,
     };
-    let mut response =
-        error_response_in_dialect(status, dialect_for_uri(uri), &rejection.to_string(), id);
+    let mut response = error_response_in_dialect(status, dialect, &rejection.to_string(), id);
     if let RequestRejection::QuotaExceeded(error) = rejection {
         response
             .headers_mut()
@@ -50,13 +49,9 @@ pub(crate) fn error_response(status: StatusCode, message: &str, id: RequestId) -
 }
 
 /// Builds the 503 response that is returned while the node is starting.
-pub(crate) fn starting_response(uri: &Uri, message: &str, id: RequestId) -> Response<Body> {
-    let mut response = error_response_in_dialect(
-        StatusCode::SERVICE_UNAVAILABLE,
-        dialect_for_uri(uri),
-        message,
-        id,
-    );
+pub(crate) fn starting_response(dialect: Dialect, message: &str, id: RequestId) -> Response<Body> {
+    let mut response =
+        error_response_in_dialect(StatusCode::SERVICE_UNAVAILABLE, dialect, message, id);
     add_common_headers(&mut response, id);
     response
 }
@@ -73,19 +68,20 @@ pub(crate) fn method_not_allowed_response<B>(
     );
     error_response_in_dialect(
         StatusCode::METHOD_NOT_ALLOWED,
-        dialect_for_uri(request.uri()),
+        dialect_for(request.uri(), request.headers()),
         &message,
         id,
     )
 }
 
-/// Returns the error format for `uri`. The write endpoints and `/query` use that of their InfluxDB
-/// API version.
-pub(crate) fn dialect_for_uri(uri: &Uri) -> Dialect {
+/// Returns the error format for a request. The write endpoints and `/query` use that of their
+/// InfluxDB API version.
+pub(crate) fn dialect_for(uri: &Uri, headers: &HeaderMap) -> Dialect {
     match uri.path() {
         "/query" => Dialect::InfluxV1,
         "/api/v2/delete" | "/api/v2/query" => Dialect::InfluxV2,
-        path => Dialect::detect(path, uri.query().unwrap_or_default()).unwrap_or(Dialect::InfluxV3),
+        path => Dialect::detect(path, uri.query().unwrap_or_default(), headers)
+            .unwrap_or(Dialect::InfluxV3),
     }
 }
 

@@ -8,14 +8,17 @@
 //! ```
 //!
 //! This module finds the metrics, `attributes` and `point` read their parts, and `rows` appends them.
+//! `json` converts a request in JSON to this form.
 
 mod attributes;
+mod json;
 mod point;
 mod rows;
 
 use hashbrown::{HashMap, HashSet};
 use model::keyed_hash;
 
+pub use self::json::OtlpJsonDecoder;
 use self::point::MetricKind;
 use self::rows::{Metric, Origin, RowWriter};
 use super::wire::{Fields, Payload};

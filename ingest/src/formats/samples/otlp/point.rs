@@ -112,9 +112,13 @@ pub(super) fn read_samples(point: Fields<'_>, kind: MetricKind) -> Result<Vec<Sa
 }
 
 fn read_number(point: Fields<'_>) -> Result<Sample, InvalidMessage> {
-    let value = match (point.get(4)?, point.get(6)?) {
-        (Some(double), None) => Value::F64(double.double()?),
-        (None, Some(integer)) => Value::I64(integer.fixed64()?.cast_signed()),
+    let double = point.get(4)?.map(Payload::double).transpose()?;
+    let value = match (double, point.get(6)?) {
+        (Some(double), None) => Value::F64(double),
+        // In JSON, an integer may come with a double that is `null`.
+        (_, Some(integer)) if double.is_none_or(f64::is_nan) => {
+            Value::I64(integer.fixed64()?.cast_signed())
+        }
         _ => return Err(InvalidMessage("a point needs either as_double or as_int")),
     };
     Ok(Sample {

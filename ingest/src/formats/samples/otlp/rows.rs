@@ -18,8 +18,8 @@ use crate::rows::{LineError, Precision, RecordSink};
 const SCOPE_NAME_TAG: &str = "otel_scope_name";
 const SCOPE_VERSION_TAG: &str = "otel_scope_version";
 /// The values of `AggregationTemporality`.
-const DELTA: u64 = 1;
-const CUMULATIVE: u64 = 2;
+pub(super) const DELTA: u64 = 1;
+pub(super) const CUMULATIVE: u64 = 2;
 
 /// The resource and the instrumentation scope of a metric. Invalid attributes reject only the
 /// points that inherit them, because a collector combines many senders in one request.

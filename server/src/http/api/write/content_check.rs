@@ -77,14 +77,6 @@ pub(super) fn check_remote_write(headers: &HeaderMap) -> Result<(), ApiError> {
     })
 }
 
-/// Rejects OTLP in JSON.
-pub(super) fn check_otlp(headers: &HeaderMap) -> Result<(), ApiError> {
-    let remedy = "send application/x-protobuf, with OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf";
-    check_header(headers, "content-type", remedy, |media_type| {
-        !media_type.contains("json")
-    })
-}
-
 /// Passes the value of a header to `is_supported`, in lowercase. An absent header is empty.
 fn check_header(
     headers: &HeaderMap,

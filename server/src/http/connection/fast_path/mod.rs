@@ -38,7 +38,7 @@ use crate::auth::verifier::Credential;
 use crate::http::access::revocation::ConnectionLogin;
 use crate::http::api::write::{DrainPermit, PreparedWrite, Sender};
 use crate::http::errors::responses::{
-    dialect_for_uri, error_response_in_dialect, write_common_headers,
+    dialect_for, error_response_in_dialect, write_common_headers,
 };
 use crate::http::request_id::RequestId;
 use crate::http::routes;
@@ -335,7 +335,7 @@ impl HttpServices {
             biased;
             response = writing => response,
             () = guard.wait_shutdown_deadline() => {
-                error_response_in_dialect(StatusCode::SERVICE_UNAVAILABLE, dialect_for_uri(cached.request.uri()), &ingest::Error::ShuttingDown.to_string(), id)
+                error_response_in_dialect(StatusCode::SERVICE_UNAVAILABLE, dialect_for(cached.request.uri(), cached.request.headers()), &ingest::Error::ShuttingDown.to_string(), id)
             }
         };
         log_completion(&span, is_sampled, response.status().as_u16());
