@@ -57,11 +57,13 @@ impl ConflictRules {
     }
 
     /// Resolves all columns of `record`, which must not have duplicate fields, against `table`.
+    /// No new field takes the name `reserved_tag`.
     pub(super) fn resolve(
         self,
         record: &Record,
         source: &str,
         table: Option<&TableSchema>,
+        reserved_tag: Option<&str>,
     ) -> Result<Resolution, LineError> {
         let table_name = record.text(source, record.table);
         let existing = |name: &str| table.and_then(|table| table.column(name));
@@ -82,6 +84,14 @@ impl ConflictRules {
         for (index, &(name, value)) in columns.iter().enumerate() {
             if value.is_none() && !tag_names.insert(name) {
                 return Err(LineError::parse(format!("duplicate tag '{name}'")));
+            }
+
+            // The tag is created first, so that the result does not depend on the order of writes.
+            if reserved_tag == Some(name) && existing(name).is_none() && tag_names.insert(name) {
+                resolution.new_columns.push(NewColumn {
+                    name: name.into(),
+                    field: None,
+                });
             }
 
             let is_taken = match existing(name) {
@@ -153,7 +163,7 @@ impl ConflictRules {
     }
 
     /// Returns the change, if any, that `column` needs to take `value`, which is `None` for a tag.
-    fn fit(
+    pub(super) fn fit(
         self,
         table: &TableSchema,
         column: &Column,
@@ -207,25 +217,52 @@ impl ConflictRules {
             (None, None) => String::new(),
         };
 
-        let fits_float = self.convert(value, ColumnType::F64).is_some();
-        let remedy = if fits_float && existing.is_integer() {
-            format!("ALTER COLUMN {} TYPE DOUBLE", sql_name(name))
-        } else {
-            let mut unused = format!("{name}_{}", existing.name());
-            while schema.column(&unused).is_some() {
-                unused.push('_');
-            }
-            format!("RENAME COLUMN {} TO {}", sql_name(name), sql_name(&unused))
-        };
-
-        let table = &*schema.name;
         conflict(format!(
-            "input field \"{name}\" on measurement \"{table}\" is type {}, already exists as type \
-             {}{detail}; to accept such values, run ALTER TABLE {} {remedy}",
+            "input field \"{name}\" on measurement \"{}\" is type {}, already exists as type \
+             {}{detail}; {}",
+            schema.name,
             requested.name(),
             existing.name(),
-            sql_name(table)
+            self.remedy(schema, column, existing, value)
         ))
+    }
+
+    /// Returns the remedy for a type conflict. It must not make the table reject the values that
+    /// other writers send, as freeing the column's name for another type would.
+    fn remedy(
+        self,
+        schema: &TableSchema,
+        column: &Column,
+        existing: ColumnType,
+        value: Value,
+    ) -> String {
+        let requested = self.type_of(value);
+        let is_taken = |column: &Column| !column.kind.matches(Some(requested));
+        let mut other = format!("{}_{}", column.name, requested.name());
+        while schema.column(&other).is_some_and(is_taken) {
+            other.push('_');
+        }
+        let remedy = format!(
+            "correct the sender, or send such values in another field, such as \"{other}\""
+        );
+
+        let fits_float = self.convert(value, ColumnType::F64).is_some();
+        if !existing.is_integer() || !fits_float {
+            return remedy;
+        }
+
+        // A float column rejects these integers.
+        let integers = if self.is_strict {
+            "integers"
+        } else {
+            "integers beyond 2^53"
+        };
+        format!(
+            "{remedy}; only if no writer sends {integers}, run ALTER TABLE {} ALTER COLUMN {} \
+             TYPE DOUBLE",
+            sql_name(&schema.name),
+            sql_name(&column.name)
+        )
     }
 }
 

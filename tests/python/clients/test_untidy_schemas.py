@@ -154,6 +154,16 @@ def test_widening_and_a_large_value_exclude_each_other_on_a_cluster(tmp_path):
         cluster.terminate()
 
 
+def test_advice_for_a_type_conflict_harms_no_other_writer(node):
+    write(node, "phone battery=71.5,battery_string=1,count=1i", db="advice")
+    for field, value in [("battery", '"full"'), ("battery", "true"), ("count", '"many"')]:
+        reason = rejection(node, f"phone {field}={value}", db="advice")
+        assert "ALTER" not in reason
+        advised = reason.split('"')[-2]
+        write(node, f"phone {advised}={value}", db="advice")
+        write(node, "phone battery=70.5,battery_string=2,count=2i", db="advice")
+
+
 def test_database_options_reject_lines(node):
     node.sql("CREATE DATABASE tidy WITH (strict_schema = true, future_limit = '1h')")
     write(node, "m v=1i", db="tidy")

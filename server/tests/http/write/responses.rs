@@ -236,8 +236,8 @@ async fn type_conflict_uses_influxdb_1_partial_write_message() {
     assert_eq!(response.status, 400);
     let error = response.error();
     let reason = "field type conflict: input field \"v\" on measurement \"cpu\" is type boolean, \
-                  already exists as type float; to accept such values, run ALTER TABLE cpu RENAME \
-                  COLUMN v TO v_float";
+                  already exists as type float; correct the sender, or send such values in \
+                  another field, such as \"v_boolean\"";
     assert_eq!(error["error"], format!("partial write: {reason} dropped=1"));
     assert_eq!(error["data"][0]["error_message"], reason);
     assert_eq!(
