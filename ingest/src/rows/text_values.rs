@@ -1,7 +1,7 @@
 //! The meaning of text where a number may be expected.
 
 /// The texts that devices and exports send in place of a reading.
-const PLACEHOLDERS: [&str; 15] = [
+const PLACEHOLDERS: [&str; 8] = [
     "",
     "--",
     "NA",
@@ -10,14 +10,12 @@ const PLACEHOLDERS: [&str; 15] = [
     "null",
     "unavailable",
     "unknown",
-    "NaN",
-    "-NaN",
-    "Infinity",
-    "-Infinity",
-    "+Infinity",
-    "inf",
-    "-inf",
 ];
+
+/// The spellings of infinity and NaN, without a sign.
+const NON_FINITE: [&str; 6] = ["NaN", "inf", "Infinity", "∞", "nan(ind)", "nan(snan)"];
+/// Their spellings in older C libraries of Windows, which write them as the fraction of `1.#INF00`.
+const NON_FINITE_FRACTIONS: [&str; 4] = ["#INF", "#IND", "#QNAN", "#SNAN"];
 
 /// Maximum number of digits that a float reproduces.
 const MAX_EXACT_DIGITS: usize = 15;
@@ -25,9 +23,19 @@ const MAX_EXACT_DIGITS: usize = 15;
 /// Returns whether `text` stands for a missing number. Letter case and padding are ignored.
 pub fn is_placeholder(text: &str) -> bool {
     let text = text.trim_ascii();
-    PLACEHOLDERS
-        .iter()
-        .any(|word| text.eq_ignore_ascii_case(word))
+    is_one_of(text, &PLACEHOLDERS) || is_non_finite(text)
+}
+
+fn is_non_finite(text: &str) -> bool {
+    let text = text.strip_prefix(['+', '-', '−']).unwrap_or(text);
+    match text.strip_prefix("1.").or_else(|| text.strip_prefix("1,")) {
+        Some(fraction) => is_one_of(fraction.trim_end_matches('0'), &NON_FINITE_FRACTIONS),
+        None => is_one_of(text, &NON_FINITE),
+    }
+}
+
+fn is_one_of(text: &str, words: &[&str]) -> bool {
+    words.iter().any(|word| text.eq_ignore_ascii_case(word))
 }
 
 /// Returns whether `text` is a number rather than an identifier: a decimal literal without leading

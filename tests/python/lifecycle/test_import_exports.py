@@ -398,6 +398,9 @@ def test_skipped_hour_names_a_fixed_offset(table):
         (["9,5", "10,5"], [9.5, 10.5]),
         (["--", "--", "90", "400"], [90, 400]),
         (["-", "None", "n/a", "Infinity", "", "90"], [90]),
+        (["∞", "-∞", "+∞", "−∞", "+Inf", "-nan(ind)", "1.#INF00", "-1.#IND", "90"], [90]),
+        (["#DIV/0!", "#NUM!", "9.0e+999", "-1e999", "1e300"], [1e300]),
+        (["45 %", "∞ %", "NaN%"], [45]),
         (["1.234", "1.234,5"], [1234, 1234.5]),
         (["1,234", "0,5"], [1.234, 0.5]),
         (["1,234", "1,234,567"], [1234, 1234567]),
@@ -408,6 +411,14 @@ def test_skipped_hour_names_a_fixed_offset(table):
 def test_column_decides_its_numbers(table, cells, expected):
     table.write(series(cells), "--batch", "1")
     assert table.values() == expected
+
+
+def test_infinite_cell_is_absent_and_its_row_is_stored(table):
+    for start in (T, T + 2):
+        stderr = table.write(f"time,v,ohm\n{start},1,4.5\n{start + 1},2,∞\n")
+        assert "absent: 1 placeholder" in stderr
+    assert table.values() == [1, 2, 1, 2]
+    assert table.values("ohm") == [4.5, None, 4.5, None]
 
 
 @pytest.mark.parametrize("pipe", [False, True], ids=["file", "pipe"])

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use model::ColumnType;
 use model::escape::{push_name, push_string, push_table};
 
-use super::numbers::{Number, is_absent};
+use super::numbers::{Number, is_absent, overflows};
 use super::records::{Cell, Record, trimmed};
 use super::survey::{Survey, parse_bool};
 use crate::error::{Error, Result};
@@ -111,7 +111,7 @@ impl Column {
         };
 
         match field {
-            Some(field) if stored.is_none() && !is_absent(text) => {
+            Some(field) if stored.is_none() && !is_absent(text) && !overflows(text) => {
                 Err(Error::invalid_input(format!(
                     "invalid {} '{text:.64}' in column '{}'",
                     field.name(),
@@ -132,6 +132,10 @@ impl Column {
         let Some(number) = Number::parse(text) else {
             return Ok(None);
         };
+        // The length avoids a second parse of nearly all numbers.
+        if number.exponent.len() >= "e308".len() && overflows(text) {
+            return Ok(None);
+        }
         if !number.unit.is_empty() && number.unit != self.unit {
             return Err(Error::invalid_input(format!(
                 "'{text:.64}' does not have the unit of column '{}': convert it",
@@ -398,13 +402,13 @@ impl LineBuffer {
             return Ok(false);
         }
 
-        if let Some(time) = time {
-            let _ = write!(out, " {}", time.0);
-        } else if !context.options.allows_arrival_time {
+        if time.is_none() && !context.options.allows_arrival_time {
             return Err(Error::row_without_time());
         }
+        if let Some(time) = check.finish_row(|| format.field_types(row))? {
+            let _ = write!(out, " {}", time.0);
+        }
         out.push('\n');
-        check.finish_row(|| format.field_types(row))?;
         Ok(true)
     }
 }

@@ -10,6 +10,9 @@ const UNITS: &str = "% ° °C °F ℃ ℉ C F K W kW MW Wh kWh KWh kwh MWh VA kV
     mg µg μg g kg lb lbs mmol ms s min h hr mph kph kn ppm ppb lx lux dB dBm bpm rpm cal kcal kJ MJ \
     GJ therms $ € £ EUR USD GBP CHF kr ct";
 
+/// The texts that spreadsheets and other exports write for a missing or undefined number.
+const MARKERS: [&str; 6] = ["#N/A", "#NV", "#DIV/0!", "#NUM!", "#ZAHL!", "?"];
+
 /// The characters that separate thousands whatever the decimal separator is.
 const GROUP_SEPARATORS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
 
@@ -168,8 +171,7 @@ impl<'a> Number<'a> {
         // `12A` and `5m` are names more often than quantities.
         let is_name = number.form == Form::Neutral
             && matches!(suffix.as_bytes(), [letter] if !b"%VW$".contains(letter));
-        let is_unit = |part: &str| UNITS.split(' ').any(|unit| unit == part);
-        let has_valid_unit = number.unit.is_empty() || number.unit.split('/').all(is_unit);
+        let has_valid_unit = number.unit.is_empty() || is_unit(number.unit);
         let is_valid = signs <= 1 && (currency.is_empty() || suffix.is_empty());
         (is_valid && has_valid_unit && !is_name).then_some(number)
     }
@@ -209,7 +211,24 @@ impl<'a> Number<'a> {
 /// Returns whether `text`, which has no padding, stands for a missing number.
 pub(super) fn is_absent(text: &str) -> bool {
     let is_dash = |c: char| matches!(c, '-' | '–' | '—');
-    is_placeholder(text) || text.chars().all(is_dash) || ["#N/A", "#NV", "?"].contains(&text)
+    let without_unit = match text.split_once(char::is_whitespace) {
+        Some((number, unit)) if is_unit(unit) => number,
+        _ => text
+            .strip_suffix('%')
+            .filter(|number| !number.is_empty())
+            .unwrap_or(text),
+    };
+    is_placeholder(without_unit) || text.chars().all(is_dash) || MARKERS.contains(&text)
+}
+
+/// Returns whether `text` is a number too large for a float. SQLite writes infinity as `9.0e+999`.
+pub(super) fn overflows(text: &str) -> bool {
+    text.replace(',', ".").parse().is_ok_and(f64::is_infinite)
+}
+
+fn is_unit(text: &str) -> bool {
+    let is_listed = |part: &str| UNITS.split(' ').any(|unit| unit == part);
+    text.split('/').all(is_listed)
 }
 
 /// Returns whether `text` is a plain number that reads back as another text, such as `1.10` or `1E3`.
