@@ -74,6 +74,12 @@ pub enum Error {
         /// The cause.
         reason: String,
     },
+    /// The body would create an [`UntaggedTable`](crate::rows::UntaggedTable).
+    #[error("{reason}")]
+    UntaggedTable {
+        /// The description, with the remedy.
+        reason: String,
+    },
     /// The body arrived too slowly.
     #[error("the body arrived too slowly: retry the request, or send fewer lines at a time")]
     BodyTimeout,
@@ -116,6 +122,13 @@ pub enum Error {
         /// The database name.
         database: String,
     },
+    /// A table that the issuer of a device lists does not exist, or its database does not. The
+    /// device must keep its rows until an operator has created it.
+    #[error("{reason}; retry the request later")]
+    ListedTableMissing {
+        /// The missing object and the remedy.
+        reason: String,
+    },
     /// An error from the consensus or storage layer.
     #[error(transparent)]
     Cluster(#[from] cluster::Error),
@@ -131,6 +144,7 @@ impl Error {
             | Error::RetentionPolicyNotFound { .. }
             | Error::IdempotencyConflict
             | Error::TooSparse
+            | Error::UntaggedTable { .. }
             | Error::InvalidBody { .. } => ErrorKind::InvalidRequest,
             // Clients drop points after an invalid request, and these points are valid.
             Error::BodyTimeout
@@ -140,6 +154,7 @@ impl Error {
             | Error::ShuttingDown
             | Error::ClockBehind
             | Error::ShardMoving { .. }
+            | Error::ListedTableMissing { .. }
             | Error::SchemaChanging { .. } => ErrorKind::Unavailable,
             Error::Cluster(error) => error.kind(),
         }

@@ -235,11 +235,10 @@ def test_append_changes_no_schema(fleet, appender):
     schema = fleet.sql("SELECT * FROM system.columns")
     tags = ",".join(f"t{n}=x" for n in range(4_900))
     for body in [
-        'watch,device_id=w1 hr=1,spo2="wrong type"',
+        'watch,device_id=w1 spo2="wrong type"',
         "watch,device_id=w1 steps=1.5",
         f"watch,device_id=w1 steps={2**63 - 1}i",
         f"watch,device_id=w1,{tags} hr=1",
-        "planned,device_id=w1 v=1",
         "alert_history,device_id=w1 v=1",
         "\n".join(f"t{n},device_id=w1 v=1" for n in range(10_000)),
         "\n".join(f"watch,device_id=w1 {n:f>250}=1" for n in range(3_000)),
@@ -249,6 +248,7 @@ def test_append_changes_no_schema(fleet, appender):
     row = '{"device_id": "w1", "wrist": "left", "hr": 1}'
     assert "ADD COLUMN wrist TAG" in fleet.write(appender, row, JSON, tags="wrist")[1]
     assert fleet.write(appender, rp="new")[0] == 404
+    assert "CREATE TABLE" in fleet.write(appender, "planned,device_id=w1 v=1")[1]
     assert fleet.sql("SELECT * FROM system.columns") == schema
     assert fleet.rows() == [("victim", 60)]
 
@@ -312,6 +312,95 @@ def test_unknown_json_keys_are_left_out_and_reported_until_they_are_added(fleet,
     # Such a column would give the rows of all other devices their arrival time.
     message = fleet.write(appender, '{"device_id": "w1", "timestamp": 12, "hr": 1}', JSON)[1]
     assert "clock" in message and "ALTER" not in message
+
+
+@pytest.mark.parametrize(
+    ("fields", "named"),
+    [
+        ("spo2=97,hr=70", "ADD COLUMN spo2 DOUBLE"),
+        ("hr=70,steps=1.5", "ALTER COLUMN steps TYPE DOUBLE"),
+        (f"hr=70,steps={2**63 - 1}i", "'steps'"),
+        ('hr=70,steps="many",spo2=97', 'field "steps"'),
+        ("hr=70,timestamp=12i", "ADD COLUMN"),
+    ],
+)
+def test_line_is_stored_without_the_fields_that_need_a_schema_change(
+    fleet, appender, fields, named
+):
+    schema = fleet.sql("SELECT * FROM system.columns")
+    line = f"watch,device_id=w1 {fields}"
+    for path in ("/write", "/api/v3/write_lp"):
+        status, message = fleet.write(appender, line, path)
+        assert status == 400 and message.startswith("1 line stored without some fields")
+        assert named in message and ("spo2" in message) == ("spo2" in fields)
+    with Publisher(fleet.node.mqtt_port, V5, appender) as client:
+        acks = client.publish([(f"alluvium/{fleet.db}", line)] * 5)
+    assert all("stored without some fields" in reason for _, reason in acks)
+
+    assert fleet.sql("SELECT hr, steps FROM watch WHERE device_id = 'w1'") == [(70, None)] * 7
+    reported = f"SELECT count(*) FROM system.rejected_lines WHERE database = '{fleet.db}'"
+    assert fleet.sql(reported) == [(7,)]
+    assert fleet.sql("SELECT * FROM system.columns") == schema
+
+
+def test_coalesced_lines_report_the_fields_that_are_left_out(fleet):
+    def send(number):
+        token = fleet.sign(f"w{number}")
+        line = f"watch,device_id=w{number} hr=70" + ",spo2=97" * (number % 2)
+        with fleet.connection() as connection:
+            return {fleet.post(connection, token, line) for _ in range(20)}
+
+    with concurrent.futures.ThreadPoolExecutor(8) as pool:
+        assert list(pool.map(send, range(8))) == [{204}, {400}] * 4
+    assert fleet.sql("SELECT count(*) FROM watch WHERE hr = 70") == [(160,)]
+
+
+def test_duplicates_are_detected_before_fields_are_left_out(fleet, appender):
+    rows = [{"time": int(time.time()), "device_id": "w1", "hr": 70, "arm": "left"}]
+    rows.append(rows[0] | {"arm": "right"})
+    _, _, body = fleet.request(appender, JSON, json.dumps(rows), table="watch")
+    reasons = [line["error_message"] for line in json.loads(body)["data"]]
+    assert [reason.partition(":")[0] for reason in reasons] == ["field left out", "duplicate row"]
+
+
+def test_arrow_rows_are_stored_without_their_unknown_columns(fleet, appender):
+    body = arrow_stream(device_id=["w1"], hr=[70.0], spo2=[97.0])
+    status, message = fleet.write(appender, body, ARROW)
+    assert status == 400 and message.startswith("1 line stored without some fields")
+    assert fleet.rows() == [("victim", 60), ("w1", 70)]
+
+
+@pytest.mark.parametrize("version", [V3, V5])
+def test_device_keeps_its_rows_until_a_listed_table_exists(fleet, version):
+    def publish(topic, payload):
+        with Publisher(fleet.node.mqtt_port, version, token) as client:
+            return client.publish([(topic, payload)])[0]
+
+    token = fleet.sign("w1")
+    lines = "watch,device_id=w1 hr=1\nplanned,device_id=w1 v=1"
+    messages = [(f"alluvium/{fleet.db}", lines), (f"alluvium/{fleet.db}/planned/w1", '{"v": 2}')]
+    status, headers, body = fleet.request(token, "/write", lines)
+    assert status == 503 and "Retry-After" in headers and "CREATE TABLE" in str(body)
+    assert fleet.write(token, '{"device_id": "w1", "v": 3}', JSON, table="planned")[0] == 503
+    assert [publish(*message) for message in messages] == [None, None]
+    assert fleet.rows() == [("victim", 60)]
+
+    fleet.sql("CREATE TABLE planned (time TIMESTAMP, device_id TAG, v DOUBLE)")
+    assert [publish(*message)[0] for message in messages] == [0, 0]
+    assert fleet.sql("SELECT v FROM planned ORDER BY v") == [(1,), (2,)]
+
+
+def test_device_keeps_its_rows_until_the_database_of_its_issuer_exists(node, tmp_path):
+    signer = Signer(tmp_path / "key.pub", "early", "early")
+    key = ["--public-key", signer.public_path]
+    node.cli("issuer", "create", "early", "--db", "early", "--tables", "watch", *key)
+    token = signer.sign("w1")
+    line = "watch,device_id=w1 hr=1"
+
+    status, _, body = node.request("/write", line, {"Authorization": f"Bearer {token}"}, db="early")
+    assert status == 503 and "database 'early' of issuer 'early'" in json.loads(body)["message"]
+    with Publisher(node.mqtt_port, V3, token) as client:
+        assert client.publish([("alluvium/early", line)]) == [None]
 
 
 def test_denial_closes_one_device_out_and_outlasts_its_issuer(fleet):

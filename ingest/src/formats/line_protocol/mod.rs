@@ -91,6 +91,8 @@ impl Parser {
                 error.reason.push_str(&consumed_note);
             }
             self.reject_line(raw, line_number, error);
+            // A line without some of its fields has a row, but a coalesced parse cannot report it.
+            self.last_shard_index = None;
         }
         true
     }
