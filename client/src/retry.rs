@@ -74,7 +74,7 @@ impl Retrier {
         }
     }
 
-    /// Sends a write until the server has acknowledged it.
+    /// Sends a write until the server has acknowledged it. Returns the server's warning, if any.
     ///
     /// # Errors
     ///
@@ -84,7 +84,7 @@ impl Retrier {
         client: &Client,
         request: WriteRequest<'_>,
         on_retry: impl FnMut(RetryEvent<'_>),
-    ) -> Result<(), Error> {
+    ) -> Result<Option<String>, Error> {
         let sequence = self.next_write.fetch_add(1, Relaxed);
         let key = format!("{:032x}-{sequence}", self.run_id);
         let headers = [request.headers, &[("idempotency-key", key.as_str())]].concat();
@@ -99,8 +99,12 @@ impl Retrier {
                 body,
             )
         };
-        match self.run(client, attempt, on_retry).await?.status() {
-            StatusCode::NO_CONTENT => Ok(()),
+        let response = self.run(client, attempt, on_retry).await?;
+        let warning = response.headers().get("x-alluvium-warning");
+        match response.status() {
+            StatusCode::NO_CONTENT => {
+                Ok(warning.and_then(|text| Some(text.to_str().ok()?.to_owned())))
+            }
             status => Err(Error::UnexpectedResponse {
                 url: client.url().to_owned(),
                 status,

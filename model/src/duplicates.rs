@@ -1,4 +1,4 @@
-//! Detects rows of one file or statement that would overwrite each other's values.
+//! Detects rows of one message, file or statement that would overwrite each other's values.
 //!
 //! Rows with equal tags and time are one row. If they disagree on a field, a column that identifies
 //! the series is usually missing from the tags. Only hashes are remembered, in two generations of
@@ -13,6 +13,8 @@ use crate::{ColumnType, Timestamp};
 
 /// Number of field values in the window, per row of it.
 pub const VALUES_PER_ROW: usize = 8;
+/// Approximate size in bytes of a remembered row without its fields, in a half-empty table.
+const ROW_BYTES: usize = 40;
 
 /// Two rows with equal tags and time, and different values of a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,10 +32,17 @@ pub struct DuplicateCheck {
     current: Generation,
     previous: Generation,
     has_forgotten: bool,
+    /// For a row whose time was repeated, a later time before which its series has no free one.
+    next_free_times: RowMap<Timestamp>,
+    /// See [`take_cost`](Self::take_cost).
+    cost_bytes: usize,
     /// The sum of the hashes of the current row's tags.
     series: u64,
     fields: Vec<FieldHash>,
 }
+
+/// A map from the hash of the tags and the time of a row.
+type RowMap<V> = HashMap<u64, V, BuildHasherDefault<KeyHasher>>;
 
 #[derive(Clone, Copy)]
 struct FieldHash {
@@ -43,8 +52,8 @@ struct FieldHash {
 
 #[derive(Default)]
 struct Generation {
-    /// The range of `fields` of each row, by the hash of its tags and time.
-    rows: HashMap<u64, (u32, u32), BuildHasherDefault<KeyHasher>>,
+    /// The range of `fields` of each row.
+    rows: RowMap<(u32, u32)>,
     fields: Vec<FieldHash>,
 }
 
@@ -58,6 +67,8 @@ impl DuplicateCheck {
             current: Generation::default(),
             previous: Generation::default(),
             has_forgotten: false,
+            next_free_times: RowMap::default(),
+            cost_bytes: 0,
             series: 0,
             fields: Vec::new(),
         }
@@ -75,8 +86,20 @@ impl DuplicateCheck {
     /// Adds a field to the current row. Equal values must have equal bytes.
     #[inline]
     pub fn field(&mut self, column: u32, value: &[u8]) {
-        let hash = xxh3_64_with_seed(value, 0) as u32;
+        self.field_bits(column, xxh3_64_with_seed(value, 0));
+    }
+
+    /// Like [`field`](Self::field), but faster for a value that has 64 bits.
+    #[inline]
+    pub fn field_bits(&mut self, column: u32, bits: u64) {
+        let hash = (mix(bits) >> 32) as u32;
         self.fields.push(FieldHash { column, hash });
+    }
+
+    /// Allocates space for `rows` further rows with `values` fields each.
+    pub fn reserve(&mut self, rows: usize, values: usize) {
+        self.current.rows.reserve(rows);
+        self.current.fields.reserve(rows * values);
     }
 
     /// Returns a hash of the tags of the current row.
@@ -99,14 +122,36 @@ impl DuplicateCheck {
     /// Fails if an earlier row with the same tags and time has another value in one of its fields.
     /// The row is not remembered in that case.
     pub fn finish_row(&mut self, time: Timestamp) -> Result<(), Conflict> {
-        let key = xxh3_64_with_seed(&time.0.to_le_bytes(), self.series);
-        let result = self.merge_earlier_row(key).map(|is_new| {
-            if is_new {
-                self.remember(key);
-            }
-        });
+        let result = self.compare_row(time);
         self.discard_row();
         result
+    }
+
+    /// Like [`finish_row`](Self::finish_row), but the row remains the current one, so that
+    /// [`keep_row`](Self::keep_row) can follow a conflict.
+    #[inline]
+    pub fn compare_row(&mut self, time: Timestamp) -> Result<(), Conflict> {
+        let key = self.key(time);
+        if self.merge_earlier_row(key)? {
+            self.remember(key);
+        }
+        Ok(())
+    }
+
+    /// Ends the current row without merging it. Returns the first nanosecond from `time` on at
+    /// which no earlier row has its tags, or `None` if the window is full or the times end.
+    pub fn keep_row(&mut self, time: Timestamp) -> Option<Timestamp> {
+        let is_complete = !self.is_full() && self.previous.rows.is_empty();
+        let free = is_complete.then(|| self.take_free_time(time)).flatten();
+        self.discard_row();
+        free
+    }
+
+    /// Returns the size in bytes of what has been remembered or compared since the last call. A
+    /// caller whose window has no limit charges it, which bounds both memory and work.
+    #[inline]
+    pub fn take_cost(&mut self) -> usize {
+        std::mem::take(&mut self.cost_bytes)
     }
 
     /// Returns whether rows have left the window.
@@ -119,32 +164,65 @@ impl DuplicateCheck {
         self.current.allocated_bytes() + self.previous.allocated_bytes()
     }
 
-    /// Adds the fields of the earlier row with `key` to the current row. Returns whether the result
-    /// has a value that is not remembered yet.
+    #[inline]
+    fn key(&self, time: Timestamp) -> u64 {
+        mix(time.0.cast_unsigned()).wrapping_add(self.series)
+    }
+
+    /// Adds the fields of the earlier row with `key` to the current row, unless they conflict.
+    /// Returns whether the result has a value that is not remembered yet.
+    #[inline]
     fn merge_earlier_row(&mut self, key: u64) -> Result<bool, Conflict> {
         let Some(earlier) = self.current.get(key).or_else(|| self.previous.get(key)) else {
             return Ok(true);
         };
 
-        self.fields.extend_from_slice(earlier);
-        self.fields
-            .sort_unstable_by_key(|field| (field.column, field.hash));
-        self.fields.dedup_by_key(|field| (field.column, field.hash));
+        self.cost_bytes += size_of_val(earlier);
+        let mut merged = [&self.fields, earlier].concat();
+        merged.sort_unstable_by_key(|field| (field.column, field.hash));
+        merged.dedup_by_key(|field| (field.column, field.hash));
 
-        let pairs = self.fields.windows(2);
+        let pairs = merged.windows(2);
         let differing = pairs.filter(|pair| pair[0].column == pair[1].column);
         let columns: Vec<u32> = differing.map(|pair| pair[0].column).collect();
-        if columns.is_empty() {
-            Ok(self.fields.len() > earlier.len())
-        } else {
-            Err(Conflict { columns })
+        if !columns.is_empty() {
+            return Err(Conflict { columns });
         }
+        self.fields = merged;
+        Ok(self.fields.len() > earlier.len())
     }
 
-    fn remember(&mut self, key: u64) {
-        if self.current.rows.len() >= self.window_rows
+    /// Remembers the current row at the first free time of its series from `time` on.
+    fn take_free_time(&mut self, time: Timestamp) -> Option<Timestamp> {
+        let after = |time: Timestamp| time.0.checked_add(1).map(Timestamp);
+        let mut free = time;
+        while self.current.rows.contains_key(&self.key(free)) {
+            let skipped = self.next_free_times.get(&self.key(free)).copied();
+            free = skipped.or(after(free))?;
+        }
+
+        // Without this path compression, many repeats would take quadratic time.
+        let mut taken = time;
+        while taken < free {
+            let skipped = self.next_free_times.insert(self.key(taken), after(free)?);
+            self.cost_bytes += skipped.map_or(ROW_BYTES, |_| 0);
+            taken = skipped.or(after(taken))?;
+        }
+
+        self.remember(self.key(free));
+        Some(free)
+    }
+
+    #[inline]
+    fn is_full(&self) -> bool {
+        self.current.rows.len() >= self.window_rows
             || self.current.fields.len() >= self.window_rows * VALUES_PER_ROW
-        {
+    }
+
+    #[inline]
+    fn remember(&mut self, key: u64) {
+        self.cost_bytes += ROW_BYTES + size_of_val(&self.fields[..]);
+        if self.is_full() {
             self.has_forgotten |= !self.previous.rows.is_empty();
             std::mem::swap(&mut self.current, &mut self.previous);
             self.current.rows.clear();
@@ -168,6 +246,14 @@ impl Generation {
     fn allocated_bytes(&self) -> usize {
         self.rows.capacity() * 20 + self.fields.capacity() * size_of::<FieldHash>()
     }
+}
+
+/// Permutes the integers, so that every bit affects the upper half (the finalizer of SplitMix64,
+/// without its last step).
+#[inline]
+fn mix(bits: u64) -> u64 {
+    let bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb)
 }
 
 /// Hashes a key with the secret of this process, so that input cannot choose its buckets.
@@ -248,6 +334,14 @@ mod tests {
             assert_eq!(add(&mut check, "a", (time - 9).max(0), "2"), [0]);
         }
         assert!(check.has_forgotten() && check.allocated_bytes() < 2_000);
+    }
+
+    #[test]
+    fn kept_rows_get_free_times_until_the_window_is_full() {
+        let mut check = DuplicateCheck::new(6);
+        let kept = [5, 7, 5, 5, 6, 1, 1].map(|time| Some(check.keep_row(Timestamp(time))?.0));
+        assert_eq!(kept[..6], [5, 7, 6, 8, 9, 1].map(Some));
+        assert_eq!(kept[6], None);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ingest::rows::{LineLimits, ParseOptions, Parser, Precision};
 use ingest::{ArrowDecoder, Decoder, JsonDecoder, LineProtocolDecoder};
 use model::schema::{DEFAULT_ROUTING_TAG, NewColumn, TIME_COLUMN, validate_database_name};
-use model::{DatabaseId, DatabaseSchema, TableId, TableSchema, Timestamp};
+use model::{DatabaseId, DatabaseSchema, TableId, Timestamp};
 
 use crate::error::Result;
 use crate::item::{Batch, BodyFormat, ExistingTable, Target};
@@ -39,6 +39,7 @@ impl DryRun {
             })
             .collect();
         let schema = get_or_create(&mut self.databases, database, &existing.routing_tag);
+        Arc::make_mut(schema).options.device_tag = existing.device_tag.as_deref().map(Arc::from);
         add_columns(schema, table, &columns)?;
 
         if let Some(table) = Arc::make_mut(schema).tables.get_mut(table) {
@@ -96,6 +97,7 @@ fn decoder(target: &Target) -> Box<dyn Decoder> {
         }),
         BodyFormat::Arrow => Box::new(ArrowDecoder {
             first_field: None,
+            device_column: None,
             table: target.table.clone(),
             tag_columns: target.mapping.tags.clone(),
             time_column: target
@@ -125,12 +127,11 @@ fn add_columns(
     columns: &[NewColumn],
 ) -> Result<()> {
     let database = Arc::make_mut(database);
-    let database_id = database.id;
     let id = TableId(database.tables.len() as u32);
+    let new_table = Arc::new(database.new_table(id, &table.into(), columns));
     for column in columns {
         let entry = database.tables.entry(table.into());
-        let schema =
-            entry.or_insert_with(|| Arc::new(TableSchema::new(id, database_id, table.into())));
+        let schema = entry.or_insert_with(|| new_table.clone());
         // The parser enforces the column limit.
         Arc::make_mut(schema).add(column, &database.routing_tag, usize::MAX)?;
     }

@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use ingest::mapping::{Duplicates, NO_DEVICE_TAG};
+
 use crate::error::{Error, Result};
 use crate::grammar::Directive;
 use crate::item::{Item, ReadContext, ReadOptions};
@@ -68,7 +70,14 @@ impl Format {
         let is_mapped = *self != Format::LineProtocol;
 
         let mapping = &options.mapping;
+        // Line protocol always merges.
+        let checks_duplicates = mapping
+            .duplicates
+            .is_some_and(|rule| rule != Duplicates::Overwrite);
         let flags = [
+            ("--device-key", mapping.device_key.is_some() && !is_mapped),
+            ("--duplicates", checks_duplicates && !is_mapped),
+            ("--samples", !mapping.samples.is_empty() && !is_json),
             ("--time-column", mapping.time_key.is_some() && !is_mapped),
             ("--time-format", mapping.time_format.is_some() && !is_mapped),
             ("--time-zone", mapping.time_zone.is_some() && !is_mapped),
@@ -108,6 +117,7 @@ pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
     let name = path.and_then(Path::to_str).unwrap_or_default();
     let format = detect(&head, name, context.options.table.is_some());
     format.check_options(&context.options)?;
+    check_target(context)?;
     if format != Format::LineProtocol {
         context.emit(Item::Hold)?;
     }
@@ -138,6 +148,20 @@ pub(crate) fn read(path: Option<&Path>, context: &ReadContext) -> Result<()> {
             })
         }
     }
+}
+
+/// Fails if an option is set that the target table has no use for.
+fn check_target(context: &ReadContext) -> Result<()> {
+    let mapping = &context.options.mapping;
+    if mapping.device_key.is_some() && context.existing.device_tag.is_none() {
+        return Err(Error::refused(NO_DEVICE_TAG));
+    }
+    if mapping.duplicates == Some(Duplicates::Keep) && context.existing.is_attribute_table {
+        return Err(Error::refused(
+            "an attribute table has one row for each set of tags: remove --duplicates keep",
+        ));
+    }
+    Ok(())
 }
 
 /// Detects the format from the head of a [`PlainInput`]. The file's `name`, and whether a table

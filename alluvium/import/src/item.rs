@@ -2,6 +2,7 @@
 //!
 //! A reader runs on its own thread and emits [`Item`]s in input order.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -114,6 +115,8 @@ impl Positions {
 #[derive(Debug)]
 pub(crate) struct ExistingTable {
     pub(crate) routing_tag: String,
+    /// `None` if the table has no devices.
+    pub(crate) device_tag: Option<String>,
     /// The type of each field, and `None` for each tag. Empty for a new table.
     pub(crate) columns: BTreeMap<String, Option<ColumnType>>,
     pub(crate) is_attribute_table: bool,
@@ -123,6 +126,7 @@ impl Default for ExistingTable {
     fn default() -> ExistingTable {
         ExistingTable {
             routing_tag: DEFAULT_ROUTING_TAG.to_owned(),
+            device_tag: Some(DEFAULT_ROUTING_TAG.to_owned()),
             columns: BTreeMap::new(),
             is_attribute_table: false,
         }
@@ -156,8 +160,6 @@ pub struct ReadOptions {
     pub decimal: Option<Decimal>,
     /// Whether rows without a time get their arrival time. Otherwise their file is refused.
     pub allows_arrival_time: bool,
-    /// Whether a row may overwrite values of an earlier row of its file.
-    pub allows_overwrite: bool,
     /// The current time, which limits the plausible times.
     pub now: Timestamp,
     /// Maximum number of records per request. The default depends on the format.
@@ -224,9 +226,21 @@ impl ReadContext {
         !self.options.has_explicit_tags && self.existing.columns.is_empty()
     }
 
-    /// Returns whether `--tags` or the server's schema makes a column a tag.
+    /// Returns the name that the column `name` has after `--device-key`: the device tag for that
+    /// column, and another name for a column that is called like the device tag.
+    pub(crate) fn rename_for_device<'a>(&'a self, name: &'a str) -> Cow<'a, str> {
+        match (&self.options.mapping.device_key, &self.existing.device_tag) {
+            (Some(key), Some(tag)) if name == key => tag.into(),
+            (Some(_), Some(tag)) if name == tag => format!("{tag}_field").into(),
+            _ => name.into(),
+        }
+    }
+
+    /// Returns whether `--device-key`, `--tags` or the server's schema makes a column a tag.
     pub(crate) fn is_declared_tag(&self, name: &str) -> bool {
+        let name = &*self.rename_for_device(name);
         name == self.existing.routing_tag
+            || self.existing.device_tag.as_deref() == Some(name)
             || self.existing.columns.get(name) == Some(&None)
             || self.options.mapping.tags.iter().any(|tag| tag == name)
     }

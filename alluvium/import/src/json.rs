@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::io::Read;
 
 use ingest::formats::json::{Role, Row, RowValue, Rows, SenmlTime, ValueKind};
-use ingest::mapping::{Mapping, is_placeholder, is_plain_number};
+use ingest::mapping::{Duplicates, Mapping, is_placeholder, is_plain_number};
 use ingest::rows::FALLBACK_TIME_KEY;
 use model::schema::TIME_COLUMN;
 use model::{ColumnType, Timestamp};
@@ -94,6 +94,8 @@ struct Reader<'a> {
     source: Option<TimeSource>,
     /// The type of each field, which the table or its first value decides.
     types: HashMap<String, ColumnType>,
+    /// The number of records whose samples stay text.
+    unexpanded_records: u64,
     body: Vec<u8>,
     positions: Vec<u64>,
 }
@@ -108,6 +110,7 @@ impl<'a> Reader<'a> {
             check: RowCheck::new(context),
             source: None,
             types: HashMap::new(),
+            unexpanded_records: 0,
             body: Vec::new(),
             positions: Vec::new(),
         })
@@ -123,9 +126,17 @@ impl<'a> Reader<'a> {
             .iter()
             .filter(|(_, field)| field.is_none())
             .map(|(name, _)| name)
-            .chain([&existing.routing_tag]);
+            .chain([&existing.routing_tag])
+            .chain(&existing.device_tag);
         let mapping = &self.context.options.mapping;
-        Rows::new(text, mapping, tags.map(String::as_str), MAX_ROW_BYTES)
+        let device_tag = existing.device_tag.as_deref();
+        Rows::new(
+            text,
+            mapping,
+            tags.map(String::as_str),
+            device_tag,
+            MAX_ROW_BYTES,
+        )
     }
 
     /// Learns the source and the format of the times from the rows of `text`.
@@ -139,7 +150,7 @@ impl<'a> Reader<'a> {
 
     fn observe_times(&mut self, text: &[u8]) {
         let mut rows = self.rows(text);
-        while let Some((_, flattened)) = rows.advance() {
+        while let Some((_, flattened)) = rows.advance(&|_| false) {
             if let Some(time) = flattened.ok().and_then(|()| self.time_text(rows.row())) {
                 self.check.times.observe(&time);
             }
@@ -163,7 +174,7 @@ impl<'a> Reader<'a> {
         let mut has_fallback = false;
         let mut refusal = None;
         let mut rows = self.rows(text);
-        while let Some((_, flattened)) = rows.advance() {
+        while let Some((_, flattened)) = rows.advance(&|_| false) {
             if flattened.is_err() {
                 continue;
             }
@@ -273,34 +284,44 @@ impl<'a> Reader<'a> {
     /// Emits the rows of `text`. `position_of` is called with the text of each, in order.
     fn convert(&mut self, text: &[u8], mut position_of: impl FnMut(&[u8]) -> u64) -> Result<()> {
         self.check.times.decide()?;
-        let max_rows = self.context.options.batch_records;
 
         let mut rows = self.rows(text);
-        while let Some((raw, flattened)) = rows.advance() {
+        while let Some((raw, flattened)) =
+            rows.advance(&|name| self.column_type(name) == Some(ColumnType::Str))
+        {
             let position = position_of(raw);
-            let start = self.body.len();
             let flattened = flattened.map_err(|error| Error::invalid_input(error.to_string()));
-            match flattened.and_then(|()| self.push_row(rows.row(), position)) {
-                Ok(true) => self.positions.push(position),
-                Ok(false) => self.body.truncate(start),
-                Err(refusal @ Error::Refused(_)) => return Err(refusal),
-                Err(reason) => {
-                    self.body.truncate(start);
-                    self.context.reject(position, &reason.to_string(), raw)?;
-                }
-            }
-
-            if self.positions.len() >= max_rows.unwrap_or(DEFAULT_BATCH_LINES)
-                || self.body.len() >= MAX_BATCH_BYTES
-            {
-                self.emit_batch()?;
+            match flattened.and_then(|()| self.push_record(&mut rows, position)) {
+                Ok(()) => {}
+                Err(error @ (Error::Refused(_) | Error::Cancelled)) => return Err(error),
+                Err(reason) => self.context.reject(position, &reason.to_string(), raw)?,
             }
         }
         self.emit_batch()
     }
 
-    /// Checks `row` and appends it to the body. Returns `false` if all its fields are absent.
-    fn push_row(&mut self, row: &Row<'_>, position: u64) -> Result<bool> {
+    /// Appends the current record of `rows`, which is one row unless it has samples.
+    fn push_record(&mut self, rows: &mut Rows<'_>, position: u64) -> Result<()> {
+        self.start_row(rows.row(), position);
+        let time = self.resolve_time(rows.row())?;
+        if let Err(warning) = rows.start_samples(time) {
+            self.unexpanded_records += 1;
+            if self.unexpanded_records == 1 {
+                self.context.note(format!("record {position}: {warning}"))?;
+            }
+        }
+
+        self.finish_row(rows.row(), position)?;
+        while let Some(time) = rows.next_sample() {
+            self.start_row(rows.row(), position);
+            self.check.time(time);
+            self.finish_row(rows.row(), position)?;
+        }
+        Ok(())
+    }
+
+    /// Passes the tags of `row` to the check.
+    fn start_row(&mut self, row: &Row<'_>, position: u64) {
         self.check.start_row(position);
         let is_tag =
             |value: &RowValue<'_>| value.role == Role::Tag && value.kind != ValueKind::Null;
@@ -308,8 +329,10 @@ impl<'a> Reader<'a> {
             self.check.tag(ColumnId::of(tag.name), tag.text.as_bytes());
             self.check.summary.add_tag(tag.name);
         }
-        let time = self.resolve_time(row)?;
+    }
 
+    /// Checks `row` and appends it to the body, unless all its fields are absent. Emits a full body.
+    fn finish_row(&mut self, row: &Row<'_>, position: u64) -> Result<()> {
         let mut fields = Vec::new();
         let mut absent = 0;
         for value in row.values() {
@@ -330,14 +353,23 @@ impl<'a> Reader<'a> {
             check_attribute_columns(&names, self.context)?;
         } else if fields.is_empty() && absent > 0 {
             self.check.summary.empty_rows += 1;
-            return Ok(false);
+            return Ok(());
         }
 
         let describe = |value: &RowValue<'_>| (value.name.to_owned(), value.column_type());
-        self.check
+        let time = self
+            .check
             .finish_row(|| fields.iter().map(describe).collect())?;
         self.write_object(row, time)?;
-        Ok(true)
+        self.positions.push(position);
+
+        let max_rows = self.context.options.batch_records;
+        if self.positions.len() >= max_rows.unwrap_or(DEFAULT_BATCH_LINES)
+            || self.body.len() >= MAX_BATCH_BYTES
+        {
+            self.emit_batch()?;
+        }
+        Ok(())
     }
 
     /// Returns the time of `row`, or `None` if it gets its arrival time.
@@ -451,7 +483,10 @@ impl<'a> Reader<'a> {
 
         let mapping = Mapping {
             tags: self.check.summary.tags.clone(),
+            allows_no_tags: true,
             time_key: Some(self.time_key().to_owned()),
+            // The rows have been compared across the whole file.
+            duplicates: Some(Duplicates::Overwrite),
             ..Mapping::default()
         };
         let target = Target {
@@ -472,10 +507,17 @@ impl<'a> Reader<'a> {
         let mapping = &self.context.options.mapping;
         let seen = &self.check.summary.tags;
         for tag in &mapping.tags {
-            if !seen.contains(tag) && !seen.contains(&tag.replace('.', "_")) {
+            let is_device_key = mapping.device_key.as_ref() == Some(tag);
+            if !is_device_key && !seen.contains(tag) && !seen.contains(&tag.replace('.', "_")) {
                 self.context
                     .note(format!("no record has the tag '{tag}'"))?;
             }
+        }
+
+        if self.unexpanded_records > 1 {
+            let count = self.unexpanded_records;
+            self.context
+                .note(format!("the samples of {count} records are stored as text"))?;
         }
 
         let keys = mapping.time_keys().skip(1);

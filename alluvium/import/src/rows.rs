@@ -1,11 +1,12 @@
 //! The checks that the rows of every CSV, JSON and Parquet file pass.
 //!
 //! Rows with equal tags and time are one row in a table. If they disagree on a field, the import
-//! stops, unless `--overwrite` is given.
+//! stops, unless `--duplicates` says otherwise.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use chrono::NaiveDateTime;
+use ingest::mapping::Duplicates;
 use model::duplicates::{Conflict, DuplicateCheck, suggest_tag};
 use model::schema::ATTRIBUTE_TIME;
 use model::{ColumnType, Timestamp};
@@ -17,6 +18,8 @@ use crate::times::Times;
 
 /// Number of earlier rows with which a row is compared. They take at most about 200 MB.
 const WINDOW_ROWS: usize = 1_000_000;
+/// Maximum number of rows of a file with `--duplicates keep`, which must remember the times of all.
+const MAX_NUMBERED_ROWS: usize = 3_500_000;
 
 /// Identifies a column in a [`RowCheck`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +43,11 @@ pub(crate) struct RowCheck<'a> {
     /// The reader adds its columns and counts. The time span is added here.
     pub(crate) summary: Summary,
     context: &'a ReadContext,
+    rule: Duplicates,
     duplicates: DuplicateCheck,
+    /// The device tag, if every row must have it.
+    device_tag: Option<ColumnId>,
+    has_device: bool,
     position: u64,
     time: Option<Timestamp>,
     /// Whether the time may be a local one that occurs twice, so that equal values conflict too.
@@ -51,11 +58,23 @@ pub(crate) struct RowCheck<'a> {
 
 impl<'a> RowCheck<'a> {
     pub(crate) fn new(context: &'a ReadContext) -> RowCheck<'a> {
+        let mapping = &context.options.mapping;
+        let rule = mapping.duplicates.unwrap_or_default();
+        let device_tag = mapping
+            .device_key
+            .as_ref()
+            .and(context.existing.device_tag.as_deref());
         RowCheck {
             times: Times::new(&context.options),
             summary: Summary::default(),
             context,
-            duplicates: DuplicateCheck::new(WINDOW_ROWS),
+            rule,
+            duplicates: DuplicateCheck::new(match rule {
+                Duplicates::Keep => MAX_NUMBERED_ROWS,
+                Duplicates::Reject | Duplicates::Overwrite => WINDOW_ROWS,
+            }),
+            device_tag: device_tag.map(ColumnId::of),
+            has_device: false,
             position: 0,
             time: None,
             may_be_repeated_hour: false,
@@ -67,6 +86,7 @@ impl<'a> RowCheck<'a> {
     pub(crate) fn start_row(&mut self, position: u64) {
         self.duplicates.discard_row();
         self.position = position;
+        self.has_device = false;
         self.time = None;
         self.may_be_repeated_hour = false;
         self.row_hash = self.row_hash.and(Some(0));
@@ -74,6 +94,7 @@ impl<'a> RowCheck<'a> {
 
     #[inline]
     pub(crate) fn tag(&mut self, column: ColumnId, value: &[u8]) {
+        self.has_device |= self.device_tag == Some(column) && !value.is_empty();
         self.duplicates.tag(column.0, value);
     }
 
@@ -104,6 +125,10 @@ impl<'a> RowCheck<'a> {
     /// Adds a field that is not absent. Equal values must have equal bytes.
     #[inline]
     pub(crate) fn field(&mut self, column: ColumnId, value: &[u8]) {
+        if self.rule != Duplicates::Reject {
+            return;
+        }
+
         if let Some(sum) = &mut self.row_hash {
             let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((column.0, value));
             *sum = sum.wrapping_add(hash);
@@ -115,32 +140,53 @@ impl<'a> RowCheck<'a> {
         }
     }
 
-    /// Ends the row. `fields` returns the names and types of its fields, for the error.
+    /// Ends the row, and returns the time at which it is stored if it has one. `fields` returns the
+    /// names and types of its fields, for the error.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if the row would overwrite a value of an earlier one.
+    /// [`Error::Refused`] if the row would overwrite a value of an earlier one. Any other error
+    /// rejects only this row.
     #[inline]
     pub(crate) fn finish_row(
         &mut self,
         fields: impl FnOnce() -> Vec<(String, ColumnType)>,
-    ) -> Result<()> {
+    ) -> Result<Option<Timestamp>> {
+        if self.device_tag.is_some() && !self.has_device {
+            return Err(Error::invalid_input(
+                "missing device: the row has no value in the column of --device-key; give it one",
+            ));
+        }
         if let Some(hash) = self.row_hash {
-            return self.finish_attribute_row(hash);
+            return self.finish_attribute_row(hash).map(|()| self.time);
         }
-        let Some(time) = self.time else { return Ok(()) };
-        self.summary.add_time(time);
-        if self.context.options.allows_overwrite {
-            return Ok(());
-        }
+        let Some(mut time) = self.time else {
+            return Ok(None);
+        };
 
-        let result = self.duplicates.finish_row(time);
-        result.map_err(|conflict| self.conflict_error(time, &conflict, &fields()))
+        match self.rule {
+            Duplicates::Reject => {
+                let result = self.duplicates.finish_row(time);
+                result.map_err(|conflict| self.conflict_error(time, &conflict, &fields()))?;
+            }
+            Duplicates::Overwrite => {}
+            Duplicates::Keep => {
+                time = self.duplicates.keep_row(time).ok_or_else(|| {
+                    Error::refused(format!(
+                        "record {} cannot be numbered, because --duplicates keep remembers at most \
+                         {MAX_NUMBERED_ROWS} rows: split the file by device or by time",
+                        self.position
+                    ))
+                })?;
+            }
+        }
+        self.summary.add_time(time);
+        Ok(Some(time))
     }
 
     /// Ends a row that replaces an earlier one with its tags, so that even an absent field conflicts.
     fn finish_attribute_row(&mut self, hash: u64) -> Result<()> {
-        if self.context.options.allows_overwrite {
+        if self.rule == Duplicates::Overwrite {
             return Ok(());
         }
 
@@ -194,7 +240,8 @@ impl<'a> RowCheck<'a> {
         let column = differing.first().map_or("", |(name, _)| name);
         Error::refused(format!(
             "record {} would overwrite '{column}' of an earlier one with the same tags and time, \
-             {}: {remedy}; to keep the later value, specify --overwrite",
+             {}: {remedy}; to store both, specify --duplicates keep; to keep the later value, \
+             specify --overwrite",
             self.position,
             time.to_rfc3339()
         ))

@@ -84,6 +84,9 @@ impl Sender {
             parameters.push(("attributes", "true"));
         }
         parameters.retain(|(_, value)| !value.is_empty());
+        if target.mapping.allows_no_tags {
+            parameters.push(("tags", ""));
+        }
 
         let mut headers = vec![("content-type", content_type)];
         let mut body = batch.body.clone();
@@ -109,7 +112,7 @@ impl Sender {
             report.emit(Event::Retry(event));
         };
         let rejected = match self.retrier.write(&self.client, request, on_retry).await {
-            Ok(()) => 0,
+            Ok(_) => 0,
             Err(error) => {
                 if !may_be_stored && !is_outcome_unknown(&error) {
                     report.counts.in_flight = 0;

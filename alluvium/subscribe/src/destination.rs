@@ -42,11 +42,11 @@ impl Destination {
             headers: &[],
             body,
         };
-        self.retrier
-            .write(&self.client, request, |event| {
-                self.report_retry("write", event)
-            })
-            .await
+        let on_retry = |event: RetryEvent<'_>| self.report_retry("write", event);
+        if let Some(warning) = self.retrier.write(&self.client, request, on_retry).await? {
+            self.reporter.report(&format!("warning: {warning}"));
+        }
+        Ok(())
     }
 
     /// Repeats `request` after each transient failure, which is reported under the name `action`.

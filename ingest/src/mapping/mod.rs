@@ -17,6 +17,8 @@ mod time_format;
 mod time_tests;
 pub mod topic;
 
+use std::str::FromStr;
+
 pub use self::repeated_hour::RepeatedHour;
 pub(crate) use self::time::scale_decimal;
 pub use self::time::{ParsedTime, TimeError, TimeParser, TimeZone};
@@ -24,20 +26,65 @@ pub use self::time_format::TimeFormat;
 pub use crate::rows::text_values::{is_placeholder, is_plain_number};
 
 /// The names of the options, as [`Mapping::set`] takes them.
-pub const OPTION_NAMES: [&str; 6] = [
+pub const OPTION_NAMES: [&str; 10] = [
+    "device_key",
     "tags",
     "time_key",
     "time_format",
     "time_zone",
     "records",
+    "samples",
+    "sample_rate",
+    "duplicates",
     "format",
 ];
+
+/// The reason why `device_key` cannot be used for a table whose device tag is `none`.
+pub const NO_DEVICE_TAG: &str = "the table has no device tag to receive the device key: name one \
+                                 with ALTER TABLE … SET device_tag, or make the key a tag";
+
+/// The treatment of rows with equal tags and time within one request, message or file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Duplicates {
+    /// A later row that has a different value is refused.
+    #[default]
+    Reject,
+    /// The rows merge, and the later value wins.
+    Overwrite,
+    /// Each row is stored, at the next nanosecond that its series has not used.
+    Keep,
+}
+
+impl Duplicates {
+    fn as_str(self) -> &'static str {
+        match self {
+            Duplicates::Reject => "reject",
+            Duplicates::Overwrite => "overwrite",
+            Duplicates::Keep => "keep",
+        }
+    }
+}
+
+impl FromStr for Duplicates {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Duplicates, &'static str> {
+        [Duplicates::Reject, Duplicates::Overwrite, Duplicates::Keep]
+            .into_iter()
+            .find(|rule| text.eq_ignore_ascii_case(rule.as_str()))
+            .ok_or("use reject, overwrite or keep")
+    }
+}
 
 /// The options that decide which rows a message or file becomes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mapping {
+    /// The key or column whose value is stored in the device tag, instead of under its own name.
+    pub device_key: Option<String>,
     /// The keys or columns that are tags, in addition to the routing tag and the table's tags.
     pub tags: Vec<String>,
+    /// Whether a new table may have no tags, which an empty `tags` declares.
+    pub allows_no_tags: bool,
     /// The key or column with the time, or several that are separated by commas. Their values are
     /// joined by a space.
     pub time_key: Option<String>,
@@ -45,25 +92,36 @@ pub struct Mapping {
     pub time_format: Option<TimeFormat>,
     /// The zone of times without an offset. The default is UTC.
     pub time_zone: Option<TimeZone>,
-    /// The key of an array whose elements are the rows.
+    /// The key of an array whose elements are the rows. At its dots, it may pass through other arrays.
     pub records: Option<String>,
+    /// The keys of arrays whose elements are consecutive readings.
+    pub samples: Vec<String>,
+    /// The rate of the samples in hertz, or the key that holds it.
+    pub sample_rate: Option<String>,
+    /// The treatment of rows with equal tags and time, if it was chosen.
+    pub duplicates: Option<Duplicates>,
     /// Whether a message is a SenML pack (RFC 8428).
     pub is_senml: bool,
 }
 
 impl Mapping {
-    /// Sets the option `name`. Only `tags` accumulates.
+    /// Sets the option `name`. Only `tags` and `samples` accumulate.
     ///
     /// # Errors
     ///
     /// Returns the remedy if the name is not in [`OPTION_NAMES`] or the value is invalid.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         match name {
+            "device_key" => self.device_key = Some(value.to_owned()),
+            "tags" if value.is_empty() => self.allows_no_tags = true,
             "tags" => self.tags.extend(split_names(value).map(str::to_owned)),
             "time_key" => self.time_key = Some(value.to_owned()),
             "time_format" => self.time_format = Some(value.parse()?),
             "time_zone" => self.time_zone = Some(value.parse()?),
             "records" => self.records = Some(value.to_owned()),
+            "samples" => self.samples.extend(split_names(value).map(str::to_owned)),
+            "sample_rate" => self.sample_rate = Some(value.to_owned()),
+            "duplicates" => self.duplicates = Some(value.parse()?),
             "format" => {
                 self.is_senml = value.eq_ignore_ascii_case("senml");
                 if !self.is_senml && !value.eq_ignore_ascii_case("json") {
@@ -78,22 +136,34 @@ impl Mapping {
     /// Returns the options that are set, as names and values for [`set`](Mapping::set).
     pub fn options(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let tags = self.tags.iter().map(|tag| ("tags", tag.as_str()));
+        let samples = self.samples.iter().map(|key| ("samples", key.as_str()));
         let time_format = self.time_format.as_ref().map(TimeFormat::as_str);
         let others = [
+            ("tags", self.allows_no_tags.then_some("")),
+            ("device_key", self.device_key.as_deref()),
             ("time_key", self.time_key.as_deref()),
             ("time_format", time_format),
             ("time_zone", self.time_zone.as_ref().map(TimeZone::as_str)),
             ("records", self.records.as_deref()),
+            ("sample_rate", self.sample_rate.as_deref()),
+            ("duplicates", self.duplicates.map(Duplicates::as_str)),
             ("format", self.is_senml.then_some("senml")),
         ]
         .into_iter();
-        tags.chain(others.filter_map(|(name, value)| Some((name, value?))))
+        tags.chain(samples)
+            .chain(others.filter_map(|(name, value)| Some((name, value?))))
     }
 
     /// Returns the parts of `time_key`, or nothing if it is not set.
     pub fn time_keys(&self) -> impl Iterator<Item = &str> {
         split_names(self.time_key.as_deref().unwrap_or_default())
     }
+}
+
+/// Returns whether the parameter `name` of `query` is written `tags=`, the only option that has a
+/// meaning without a value.
+pub fn is_empty_tags(name: &str, query: &str) -> bool {
+    name == "tags" && query.split('&').any(|pair| pair == "tags=")
 }
 
 /// Returns whether the media type of an HTTP body or MQTT message is that of SenML in JSON.

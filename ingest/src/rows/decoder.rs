@@ -6,14 +6,15 @@
 use std::fmt::Debug;
 use std::sync::{Arc, LazyLock};
 
-use model::Timestamp;
 use model::schema::DEFAULT_ROUTING_TAG;
+use model::{Column, ColumnKind, ColumnType, Timestamp};
 
-use super::line_error::LineError;
+use super::line_error::{LineError, RejectedLine, RejectionKind, reported_text};
 use super::record::Record;
 use super::record_origin::RecordOrigin;
 use super::{
     CELL_BYTES, MAX_APPEND_BODY_BYTES, MAX_REPORTED_REJECTIONS, ParseOptions, Parser, Precision,
+    UntaggedTable,
 };
 use crate::error::Error;
 
@@ -158,8 +159,8 @@ impl<'a> RecordSink<'a> {
         self.parser.body_error.is_some() || (self.has_skipped && self.shard_indexes.is_some())
     }
 
-    /// Returns the names that are tags of `table` without being declared: the routing tag, and the
-    /// tags that the table already has.
+    /// Returns the names that are tags of `table` without being declared: the routing tag, the
+    /// device tag, and the tags that the table already has.
     pub(crate) fn implied_tags(&self, table: &str) -> Vec<&'a str> {
         let Some(database) = self.options.schema else {
             return vec![DEFAULT_ROUTING_TAG];
@@ -170,7 +171,7 @@ impl<'a> RecordSink<'a> {
             .map(|table| table.tags())
             .unwrap_or_default();
         let names = tags.into_iter().map(|tag| &*tag.name);
-        names.chain([&*database.routing_tag]).collect()
+        names.chain(database.implied_tags(table)).collect()
     }
 
     /// Returns whether the database has the option `strict_schema`.
@@ -178,11 +179,59 @@ impl<'a> RecordSink<'a> {
         self.options.is_strict()
     }
 
-    /// Returns whether `table` has the column `name`, or an earlier record of the body adds it.
-    pub(crate) fn has_column(&self, table: &str, name: &str) -> bool {
+    /// Returns the device tag of `table`, unless that is set to `none`.
+    pub(crate) fn device_tag(&self, table: &str) -> Option<&'a str> {
+        match self.options.schema {
+            Some(database) => database.device_tag_of(table).map(|tag| &**tag),
+            None => Some(DEFAULT_ROUTING_TAG),
+        }
+    }
+
+    /// Returns whether `table` does not exist before this body.
+    pub(crate) fn is_new_table(&self, table: &str) -> bool {
+        let database = self.options.schema;
+        database.is_none_or(|database| !database.tables.contains_key(table))
+    }
+
+    /// Returns the column `name` of `table`, also if an earlier record of the body adds it.
+    fn column(&self, table: &str, name: &str) -> Option<&Column> {
         let committed = || Some(&**self.options.schema?.tables.get(table)?);
         let current = self.parser.schema_changes.draft(table).or_else(committed);
-        current.is_some_and(|table| table.column(name).is_some())
+        current?.column(name)
+    }
+
+    /// Returns whether `table` has the column `name`, or an earlier record of the body adds it.
+    pub(crate) fn has_column(&self, table: &str, name: &str) -> bool {
+        self.column(table, name).is_some()
+    }
+
+    /// Like [`has_column`](Self::has_column), for a field of strings.
+    pub(crate) fn has_text_column(&self, table: &str, name: &str) -> bool {
+        self.column(table, name)
+            .is_some_and(|column| column.kind == ColumnKind::Field(ColumnType::Str))
+    }
+
+    /// Reports record `number` as an [`UntaggedTable`], unless some record gives its new table a tag.
+    pub(crate) fn expect_tags(
+        &mut self,
+        original: &[u8],
+        number: usize,
+        reason: String,
+        is_allowed: bool,
+    ) {
+        let untagged = || UntaggedTable {
+            warning: RejectedLine {
+                line_number: number,
+                original_line: reported_text(original),
+                reason,
+                kind: RejectionKind::Warning,
+            },
+            is_allowed,
+        };
+        self.parser
+            .parsed
+            .untagged_table
+            .get_or_insert_with(untagged);
     }
 
     /// Returns the timestamp that record `number` gets if it has none.
@@ -227,6 +276,12 @@ impl<'a> RecordSink<'a> {
         self.parser.record.clear();
         self.parser.record_series = None;
         &mut self.parser.record
+    }
+
+    /// Sets the time of the current record.
+    #[inline]
+    pub(crate) fn set_time(&mut self, time: Option<Timestamp>) {
+        self.parser.record.time = time.map(|time| (time.0, Precision::Nanosecond));
     }
 
     /// Appends the current record, whose spans refer to `source`. `number` is its 1-based position

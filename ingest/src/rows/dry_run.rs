@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::{DatabaseSchema, TableId, TableSchema};
+use model::{DatabaseSchema, TableId};
 
 use super::{Decoder, ParseOptions, ParsedBody, Parser};
 use crate::error::Error;
@@ -25,6 +25,7 @@ impl Parser {
         schema: &mut Arc<DatabaseSchema>,
         options: &ParseOptions<'_>,
     ) -> Result<ParsedBody, Error> {
+        let mut untagged_table = None;
         for _ in 0..MAX_PARSES {
             let options = ParseOptions {
                 schema: Some(&*schema),
@@ -32,9 +33,13 @@ impl Parser {
             };
             let parsed = self.decode(decoder, body, &options)?;
             if !parsed.needs_schema_change() {
-                return Ok(parsed);
+                return Ok(ParsedBody {
+                    untagged_table,
+                    ..parsed
+                });
             }
             apply_changes(&parsed, Arc::make_mut(schema));
+            untagged_table = untagged_table.or(parsed.untagged_table);
         }
 
         Err(Error::SchemaChanging {
@@ -47,13 +52,8 @@ fn apply_changes(parsed: &ParsedBody, database: &mut DatabaseSchema) {
     for (name, columns) in &parsed.schema_changes {
         // Real ids count upwards.
         let id = TableId(u32::MAX - database.tables.len() as u32);
-        let new_table = || Arc::new(TableSchema::new(id, database.id, name.clone()));
-        let table = Arc::make_mut(
-            database
-                .tables
-                .entry(name.clone())
-                .or_insert_with(new_table),
-        );
+        let new_table = Arc::new(database.new_table(id, name, columns));
+        let table = Arc::make_mut(database.tables.entry(name.clone()).or_insert(new_table));
         for column in columns {
             // The parser has checked the limits. After any other failure, the next parse requests
             // the column again.

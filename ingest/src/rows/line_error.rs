@@ -35,6 +35,17 @@ pub enum RejectionKind {
     WrongDevice,
     /// The row is valid without some of its fields, for which the sender may not change the schema.
     OmittedFields,
+    /// The issuer of the sender lists the table, but it does not exist. A write fails as a whole.
+    MissingTable,
+    /// The row is valid with all its values, but not in the form that its mapping asks for.
+    Warning,
+}
+
+impl RejectionKind {
+    /// Returns whether a line of this kind also becomes a row.
+    pub fn is_stored(self) -> bool {
+        matches!(self, RejectionKind::OmittedFields | RejectionKind::Warning)
+    }
 }
 
 /// The reason why a line is rejected.
@@ -62,8 +73,16 @@ impl LineError {
         ))
     }
 
-    /// Returns an error that only a database with `strict_schema` has.
-    pub(crate) fn strict(reason: String) -> LineError {
+    /// Returns the report of a row that is stored nevertheless.
+    pub(crate) fn warning(reason: String) -> LineError {
+        LineError {
+            kind: RejectionKind::Warning,
+            ..LineError::parse(reason)
+        }
+    }
+
+    /// Returns an error that a newer schema might not have.
+    pub(crate) fn for_schema(reason: String) -> LineError {
         LineError {
             depends_on_schema: true,
             ..LineError::parse(reason)
@@ -93,6 +112,7 @@ impl From<SchemaError> for LineError {
             SchemaError::InvalidName { .. }
             | SchemaError::InvalidView { .. }
             | SchemaError::CannotUndo { .. }
+            | SchemaError::UsedByIssuer { .. }
             | SchemaError::HasView { .. } => RejectionKind::Parse,
         };
         LineError {

@@ -213,12 +213,14 @@ pub struct ParsedBody {
     pub rejected: Vec<RejectedLine>,
     /// Total number of rejected lines.
     pub rejected_count: usize,
-    /// Number of rejected lines that are also rows, without the fields that they may not add.
+    /// Number of rejected lines that are [also rows](RejectionKind::is_stored).
     pub incomplete_rows: usize,
     /// Number of fields that were left out because they are null or a placeholder.
     pub absent_values: usize,
     /// Whether any line was rejected because of the schema, so that a newer schema might accept it.
     pub has_schema_rejections: bool,
+    /// The reason of the first rejection of the kind [`RejectionKind::MissingTable`].
+    pub missing_table: Option<String>,
     /// The base timestamp of the lines without a timestamp, if there are any.
     pub base_timestamp: Option<Timestamp>,
     /// Tables and columns that valid lines use but the schema does not have. If there are any, the
@@ -226,6 +228,17 @@ pub struct ParsedBody {
     pub schema_changes: Vec<(Arc<str>, Vec<NewColumn>)>,
     /// Changes to columns that valid lines need, to be committed after `schema_changes`.
     pub column_changes: Vec<ColumnChange>,
+    /// Set if `schema_changes` creates a table without tags, and the sender has not asked for that.
+    pub untagged_table: Option<UntaggedTable>,
+}
+
+/// A new table without tags for rows with their own times, which merge if two devices send the same.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UntaggedTable {
+    /// The first such row, with the remedy.
+    pub warning: RejectedLine,
+    /// Whether the table is created nevertheless, because the sender cannot react to an error.
+    pub is_allowed: bool,
 }
 
 impl ParsedBody {
@@ -396,6 +409,13 @@ impl Parser {
         self.tables.enforce_limits();
         let mut parsed = std::mem::take(&mut self.parsed);
         self.schema_changes.drain_into(&mut parsed);
+        let mut new_columns = parsed
+            .schema_changes
+            .iter()
+            .flat_map(|(_, columns)| columns);
+        if !parsed.needs_schema_change() || new_columns.any(|column| column.field.is_none()) {
+            parsed.untagged_table = None;
+        }
         if parsed.needs_schema_change() {
             parsed.batches.clear();
             parsed.rows = 0;
@@ -476,8 +496,11 @@ impl Parser {
 
     pub(crate) fn reject_line(&mut self, raw: &[u8], line_number: usize, error: LineError) {
         self.parsed.rejected_count += 1;
-        self.parsed.incomplete_rows += usize::from(error.kind == RejectionKind::OmittedFields);
+        self.parsed.incomplete_rows += usize::from(error.kind.is_stored());
         self.parsed.has_schema_rejections |= error.depends_on_schema;
+        if error.kind == RejectionKind::MissingTable && self.parsed.missing_table.is_none() {
+            self.parsed.missing_table = Some(error.reason.clone());
+        }
         if self.parsed.rejected.len() < MAX_REPORTED_REJECTIONS {
             let reason = match self.origin {
                 Some(at) => format!(

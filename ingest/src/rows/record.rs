@@ -39,6 +39,12 @@ impl Span {
         }
     }
 
+    /// Returns the position of the first byte.
+    #[inline]
+    pub(crate) fn start(self) -> usize {
+        self.start as usize
+    }
+
     /// Returns the length in bytes.
     #[inline]
     pub(crate) fn bytes(self) -> usize {

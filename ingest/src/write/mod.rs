@@ -101,6 +101,7 @@ impl Ingest {
                 incomplete_rows: 0,
                 absent_values: accepted.absent_values as u64,
                 rejected: Vec::new(),
+                warning: None,
                 stored: true,
             },
             // Box this path to keep the future small for coalesced writes.
@@ -193,6 +194,9 @@ impl Ingest {
             let parsed = self
                 .parse_and_update_schema(write, &mut target, &map)
                 .await?;
+            if let Some(reason) = parsed.missing_table {
+                return Err(Error::ListedTableMissing { reason });
+            }
             let summary = WriteSummary::new(arrived_at, &parsed);
             if summary.has_rejected_lines() && !request.accept_partial {
                 return target.reject(summary);

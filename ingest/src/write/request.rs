@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cluster::{Access, Permission};
 use model::Timestamp;
 
-use crate::rows::{Decoder, ParsedBody, Precision, RejectedLine};
+use crate::rows::{Decoder, ParsedBody, Precision, RejectedLine, RejectionKind};
 
 /// The parameters of a write, independent of the protocol that delivered it.
 #[derive(Clone, Copy, Debug)]
@@ -59,12 +59,15 @@ pub struct WriteSummary {
     pub lines: u64,
     /// Number of lines rejected because of their content.
     pub rejected_count: u64,
-    /// Number of rejected lines that are valid without the fields that their sender may not add.
+    /// Number of rejected lines that are [also rows](RejectionKind::is_stored).
     pub incomplete_rows: u64,
     /// Number of fields that were left out because they are null or a placeholder.
     pub absent_values: u64,
     /// The first rejected lines, in order.
     pub rejected: Vec<RejectedLine>,
+    /// The first row of an [`UntaggedTable`](crate::rows::UntaggedTable) that the body has created.
+    /// It does not count as rejected.
+    pub warning: Option<Box<RejectedLine>>,
     /// Whether the valid lines are durable and visible. If `false`, nothing was stored.
     pub stored: bool,
 }
@@ -72,6 +75,7 @@ pub struct WriteSummary {
 impl WriteSummary {
     /// Returns the summary of a body before any of it is stored.
     pub(super) fn new(arrived_at: Timestamp, parsed: &ParsedBody) -> WriteSummary {
+        let untagged_table = parsed.untagged_table.as_ref();
         WriteSummary {
             arrived_at,
             base_timestamp: parsed.base_timestamp,
@@ -80,6 +84,7 @@ impl WriteSummary {
             rejected_count: parsed.rejected_count as u64,
             absent_values: parsed.absent_values as u64,
             rejected: parsed.rejected.clone(),
+            warning: untagged_table.map(|table| Box::new(table.warning.clone())),
             stored: false,
         }
     }
@@ -88,6 +93,25 @@ impl WriteSummary {
     #[inline]
     pub fn has_rejected_lines(&self) -> bool {
         self.rejected_count > 0
+    }
+
+    /// Returns whether every value is stored, with or without a warning.
+    pub fn has_only_warnings(&self) -> bool {
+        let is_warning = |line: &RejectedLine| line.kind == RejectionKind::Warning;
+        !self.has_rejected_lines()
+            || (self.stored
+                && self.incomplete_rows == self.rejected_count
+                && self.rejected.iter().all(is_warning))
+    }
+
+    /// Returns the outcome of the `incomplete_rows`, in words.
+    pub fn describe_incomplete_rows(&self) -> &'static str {
+        let is_warning = |line: &RejectedLine| line.kind == RejectionKind::Warning;
+        if self.rejected.iter().any(is_warning) {
+            "stored with a warning"
+        } else {
+            "stored without some fields"
+        }
     }
 
     /// Marks the valid lines, if there are any, as stored.

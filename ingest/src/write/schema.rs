@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cluster::{AuditEvent, ShardMap};
+use cluster::{AuditEvent, Identity, ShardMap};
 use model::DatabaseSchema;
 use model::policy::{is_default_database, split_policy};
 
@@ -31,7 +31,7 @@ impl Ingest {
         let name = write.request.database;
         let was_full = self.cluster.metadata().has_full_schema();
         let mut parsed = self.parse(write, target.database(), map).await?;
-        if parsed.has_schema_rejections {
+        if parsed.has_schema_rejections || parsed.untagged_table.is_some() {
             // Clients drop rejected lines, so first check whether the conflicting table or database
             // has been dropped on another node.
             Box::pin(self.cluster.metadata().refresh()).await?;
@@ -53,11 +53,18 @@ impl Ingest {
             }
         }
 
+        // Only the parse before a table is created finds that it has no tags.
+        let mut untagged_table = None;
         for _ in 0..MAX_SCHEMA_UPDATE_ATTEMPTS {
+            refuse_untagged_table(&parsed)?;
             let is_rejected = parsed.rejected_count > 0 && !write.request.accept_partial;
             if !parsed.needs_schema_change() || is_rejected {
-                return Ok(parsed);
+                return Ok(ParsedBody {
+                    untagged_table,
+                    ..parsed
+                });
             }
+            untagged_table = untagged_table.or(parsed.untagged_table.take());
 
             let database = target.database();
             if database.options.policy.is_placeholder && !self.can_auto_create(write.request) {
@@ -136,6 +143,13 @@ impl Ingest {
         let parsed = self
             .parse(write, &Arc::new(empty), &self.cluster.shard_map())
             .await?;
+        if let Err(refusal) = refuse_untagged_table(&parsed) {
+            // Another node may have created the database, with another device tag or with the table.
+            Box::pin(self.cluster.metadata().refresh()).await?;
+            let is_created = self.cluster.catalog().database(request.database).is_some();
+            return if is_created { Ok(None) } else { Err(refusal) };
+        }
+
         let is_rejected =
             parsed.rejected_count > 0 && (!parsed.needs_schema_change() || !request.accept_partial);
         Ok(is_rejected.then(|| WriteSummary::new(write.arrival.at, &parsed)))
@@ -163,7 +177,10 @@ impl Ingest {
                         error => error.into(),
                     })
             }
-            None => self.refresh_and_get_database(name).await,
+            None => self
+                .refresh_and_get_database(name)
+                .await
+                .map_err(|error| retry_if_listed(request, error)),
         }
     }
 
@@ -200,6 +217,29 @@ impl Ingest {
     }
 }
 
+/// Makes `error` retryable if it says that the database of the sender's issuer is missing.
+fn retry_if_listed(request: &WriteRequest<'_>, error: Error) -> Error {
+    let Identity::Device(issuer, _) = &request.access.identity else {
+        return error;
+    };
+    let is_listed = match error {
+        Error::Cluster(cluster::Error::DatabaseNotFound { .. }) => true,
+        Error::RetentionPolicyNotFound { .. } => request.database == &*issuer.database,
+        _ => false,
+    };
+    if !is_listed {
+        return error;
+    }
+
+    // Telegraf would try to create the database after the words "database not found".
+    Error::ListedTableMissing {
+        reason: format!(
+            "database '{}' of issuer '{}' does not exist: create it and its tables",
+            issuer.database, issuer.name
+        ),
+    }
+}
+
 /// Lists the tables of `database` that `parsed` creates or alters.
 fn changed_tables(database: &str, parsed: &ParsedBody) -> String {
     let extended = parsed.schema_changes.iter().map(|(table, _)| &**table);
@@ -223,6 +263,16 @@ struct SchemaState<'a> {
 fn may_accept_after_refresh(before: SchemaState<'_>, latest: SchemaState<'_>) -> bool {
     !Arc::ptr_eq(before.database, latest.database)
         || (before.is_catalog_full && !latest.is_catalog_full)
+}
+
+/// Fails if the body would create a table without tags, and its sender can correct that.
+fn refuse_untagged_table(parsed: &ParsedBody) -> Result<(), Error> {
+    match &parsed.untagged_table {
+        Some(table) if !table.is_allowed => Err(Error::UntaggedTable {
+            reason: table.warning.reason.clone(),
+        }),
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]

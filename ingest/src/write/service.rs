@@ -187,11 +187,12 @@ impl Ingest {
             incomplete_rows: 0,
             absent_values: 0,
             rejected: vec![line],
+            warning: None,
             stored: false,
         }
     }
 
-    /// Counts the rejected lines of a write and adds them to
+    /// Counts the rejected lines of a write, and adds them and its warning to
     /// [`rejected_lines`](Ingest::rejected_lines).
     pub fn record_rejected_lines(&self, database: &str, summary: &WriteSummary, request_id: &str) {
         let database_id = self
@@ -211,15 +212,19 @@ impl Ingest {
     ) {
         self.metrics.rejected_lines.inc_by(summary.rejected_count);
         let database: Arc<str> = database.into();
-        self.rejected_log
-            .record(summary.rejected.iter().map(|line| RejectedLineRecord {
-                time: summary.arrived_at,
-                database: database.clone(),
-                database_id,
-                line_number: line.line_number as u64,
-                line: line.original_line.as_str().into(),
-                reason: line.reason.as_str().into(),
-                request_id: request_id.into(),
-            }));
+        let warning = summary.warning.as_deref().into_iter();
+        self.rejected_log.record(
+            warning
+                .chain(&summary.rejected)
+                .map(|line| RejectedLineRecord {
+                    time: summary.arrived_at,
+                    database: database.clone(),
+                    database_id,
+                    line_number: line.line_number as u64,
+                    line: line.original_line.as_str().into(),
+                    reason: line.reason.as_str().into(),
+                    request_id: request_id.into(),
+                }),
+        );
     }
 }

@@ -30,6 +30,19 @@ pub(super) fn rejected_message(client_id: &str, topic: &str, error: &MqttError) 
     }
 }
 
+/// Logs that a message was stored, but probably needs another mapping.
+pub(super) fn stored_with_warning(client_id: &str, topic: &str, reason: &str) {
+    if let Some(suppressed) = MESSAGE_LIMITER.try_acquire(Instant::now()) {
+        tracing::warn!(
+            client = truncate(client_id, MAX_QUOTED_BYTES),
+            topic = truncate(topic, MAX_QUOTED_BYTES),
+            reason,
+            suppressed = NonZeroU64::new(suppressed),
+            "MQTT message stored with a warning"
+        );
+    }
+}
+
 /// Logs that a client could not log in.
 pub(super) fn rejected_login(peer: SocketAddr, error: &MqttError) {
     if let Some(suppressed) = LOGIN_LIMITER.try_acquire(Instant::now()) {

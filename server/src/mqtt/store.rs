@@ -141,7 +141,8 @@ impl MessageWriter<'_> {
                 .write_body(&route, &body, &lengths[messages.clone()])
                 .await
             {
-                Ok(summary) if !summary.has_rejected_lines() => {
+                Ok(summary) if summary.has_only_warnings() => {
+                    self.record_warnings(route.database, topic, &summary);
                     outcomes.resize(messages.end, Outcome::Stored);
                     continue;
                 }
@@ -233,6 +234,7 @@ impl MessageWriter<'_> {
                 table: table.to_owned(),
                 mapping,
                 constant_tags,
+                is_unattended: true,
             })
         };
 
@@ -243,9 +245,15 @@ impl MessageWriter<'_> {
                 validate_name("table", table).map_err(|error| error.to_string())?;
                 let catalog = self.options.cluster.catalog();
                 let tag = match catalog.database(database) {
-                    Some(schema) => schema.routing_tag.to_string(),
-                    None => catalog.draft_database(database).routing_tag.to_string(),
+                    Some(schema) => schema.device_tag_of(table).map(|tag| tag.to_string()),
+                    None => Some(catalog.draft_database(database).device_tag().to_string()),
                 };
+                let tag = tag.ok_or_else(|| {
+                    format!(
+                        "table '{table}' has no device tag for the last level of the topic: name \
+                         one with ALTER TABLE, or map a topic with --mqtt-topic"
+                    )
+                })?;
                 let tags = vec![(tag, device.to_owned())];
                 (database, json_decoder(table, Mapping::default(), tags))
             }
@@ -276,6 +284,15 @@ impl MessageWriter<'_> {
             precision: Precision::Auto,
             accepts_bare_values: false,
         })
+    }
+
+    /// Lists and logs the warnings about messages that were stored with all their values.
+    fn record_warnings(&self, database: &str, topic: &str, summary: &WriteSummary) {
+        if let Some(warning) = summary.warning.as_deref().or(summary.rejected.first()) {
+            let ingest = &self.options.ingest;
+            ingest.record_rejected_lines(database, summary, &self.origin(topic));
+            log::stored_with_warning(self.client_id, topic, &warning.reason);
+        }
     }
 
     /// Counts and logs a message that was not stored.
@@ -336,7 +353,7 @@ fn rejection_of_records(summary: &WriteSummary) -> MqttError {
 
 fn describe_rejected_records(summary: &WriteSummary) -> String {
     let outcome = if summary.incomplete_rows == summary.rejected_count {
-        "stored without some fields"
+        summary.describe_incomplete_rows()
     } else {
         "rejected"
     };

@@ -110,7 +110,8 @@ def test_senml_is_recognized_by_its_content_type(node):
 
 def test_dry_run_lists_the_rows_and_changes_nothing(node):
     body = f'{{"time":{NOON_S},"id":1,"c":"21.5","rh":NaN}} {{"time":{NOON_S},"id":1,"c":true}} 7'
-    status, preview = post(node, body, db="new", table="t", tags="id", dry_run="true")
+    options = {"tags": "id", "duplicates": "overwrite"}
+    status, preview = post(node, body, db="new", table="t", dry_run="true", **options)
 
     assert status == 200
     assert preview["rows"] == [

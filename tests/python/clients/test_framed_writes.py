@@ -115,15 +115,23 @@ def test_telegraf_example_of_the_guide_keeps_series_apart(node):
     ]
 
 
-@pytest.mark.parametrize(("name", "values"), [("cpu", "ab"), ("id", [1, 2]), ("level", [1, 2])])
-def test_overwriting_another_series_is_reported(node, name, values):
-    records = [json.dumps({"time": START_MS, name: v, "n": n}) for n, v in enumerate(values)]
-    frames = [frame(record, key=b"k%d" % n) for n, record in enumerate(records)]
-    assert not write(node, f"merged_{name}", frames, table="keyed", key_tag="device_id")
+def test_duplicates_are_kept_within_a_record_and_merge_across_records(node):
+    def record(*values):
+        return json.dumps([{"time": START_MS, "device_id": "a", "n": n} for n in values])
 
-    reasons = write(node, f"merged_{name}", frames, table="m")
-    assert [f"add tags={name}" in text for text in reasons] == ([] if name == "level" else [True])
-    assert select(node, f"merged_{name}", "n") == [(1,)]
+    frames = [frame(record(1)), frame(record(2, 3), offset=1)]
+    for db, bodies in [("together", [frames]), ("apart_2", [frames[:1], frames[1:]])]:
+        (reason,) = [reason for body in bodies for reason in write(node, db, body, table="m")]
+        assert "duplicate row, kept" in reason and reason.endswith("offset 1)")
+        assert select(node, db, f"n, time::BIGINT - {START_MS}000000") == [(2, 0), (3, 1)]
+
+
+def test_table_without_tags_is_created_with_a_warning(node):
+    body = frame(json.dumps({"time": START_MS, "vin": "A", "n": 1}))
+    parameters = {"db": "untagged", "table": "m", "framed": "true"}
+    status, headers, _ = node.request("/api/v1/write/json", body, **parameters)
+    assert status == 204 and "device_key" in headers["x-alluvium-warning"]
+    assert select(node, "untagged", "n, vin") == [(1, "A")]
 
 
 def test_json_keys_are_unwrapped(node):

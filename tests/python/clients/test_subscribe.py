@@ -209,3 +209,23 @@ def test_options_of_the_template_apply(node, broker, subscribe):
         publisher.publish([("radio", json.dumps({"at": "1.3.2026 13:00", "rows": rows}))])
     sql = "SELECT c FROM radio WHERE time = '2026-03-01T12:00:00Z' ORDER BY id"
     wait_until("they are stored", lambda: select(node, sql) == [21.5, -18])
+
+
+def test_duplicates_are_kept_within_a_message_and_merge_across_messages(node, broker, subscribe):
+    subscriber = subscribe("beats")
+    rows = [[{"time": START + n // 2, "n": n}] for n in range(200)]
+    rows.append([{"time": START + 100, "n": n} for n in (200, 201)])
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish([("tele/a/SENSOR", json.dumps(message)) for message in rows])
+
+    subscriber.wait_for("duplicate row, kept")
+    assert select(node, "SELECT n FROM beats ORDER BY time") == [*range(1, 200, 2), 200, 201]
+
+
+def test_table_without_tags_is_created_with_a_warning(node, broker, subscribe):
+    subscriber = subscribe("unused", "--topic", "cars=home.cars")
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish([("cars", json.dumps({"time": START, "vin": "A"}))])
+
+    subscriber.wait_for("warning: missing tags: the new table 'cars'")
+    assert select(node, "SELECT vin FROM cars") == ["A"]

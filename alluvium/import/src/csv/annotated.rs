@@ -174,7 +174,7 @@ impl Annotations {
                 _ if datatype == "tag" || is_grouped || context.is_declared_tag(&name) => Role::Tag,
                 _ => Role::Field(field_type(&datatype)?),
             };
-            let mut column = Column::new(name, role);
+            let mut column = Column::new(context.rename_for_device(&name).into(), role);
             column.default = Some(default).filter(|default| !default.is_empty());
             columns.push(column);
         }

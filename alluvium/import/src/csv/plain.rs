@@ -120,7 +120,12 @@ impl<'a> Reader<'a> {
         let mut columns = Vec::new();
         let mut unnamed = Vec::new();
         let mut seen = HashSet::new();
-        for (index, name) in header.names.iter().enumerate() {
+        let names = header
+            .names
+            .iter()
+            .map(|name| context.rename_for_device(name));
+        let names: Vec<_> = names.collect();
+        for (index, name) in names.iter().enumerate() {
             let name = stored_name(name);
             let role = if name.is_empty() {
                 unnamed.push(index);

@@ -115,12 +115,18 @@ pub(crate) fn check_attribute_columns<'a>(
 impl Sample<'_> {
     /// Chooses the layout, adds it to the summary, and emits a note about inferred tags.
     pub(crate) fn layout(&self, check: &mut RowCheck<'_>, context: &ReadContext) -> Result<Layout> {
-        for tag in &context.options.mapping.tags {
+        let mapping = &context.options.mapping;
+        for tag in mapping.tags.iter().chain(&mapping.device_key) {
             self.column(tag)?;
         }
         let time_columns = TimeColumns::new(self, &check.times);
         let time = if context.existing.is_attribute_table {
-            let missing = check_attribute_columns(self.names, context)?.join(", ");
+            let names = self
+                .names
+                .iter()
+                .map(|name| context.rename_for_device(name));
+            let names: Vec<String> = names.map(String::from).collect();
+            let missing = check_attribute_columns(&names, context)?.join(", ");
             if !missing.is_empty() {
                 context.note(format!(
                     "rows are replaced whole, so the columns that the file lacks become NULL: {missing}"

@@ -120,8 +120,10 @@ pub(super) fn convert(
 ) -> Result<Converted> {
     let mut tags = Vec::new();
     let mut fields = Vec::new();
-    for (index, field) in batch.schema_ref().fields().iter().enumerate() {
-        let name = stored_name(field.name());
+    let names = batch.schema_ref().fields().iter().map(|field| field.name());
+    let names: Vec<_> = names.map(|name| context.rename_for_device(name)).collect();
+    for (index, name) in names.iter().enumerate() {
+        let name = stored_name(name);
         if layout.tags.contains(&index) {
             tags.push(Column::new(name, batch.column(index).clone())?);
         } else if !layout.time.contains(&index) {
@@ -239,7 +241,7 @@ fn check_row(
     }
 
     let describe = |c: &Column<'_>| (c.name.to_owned(), column_type(c.array.data_type()));
-    check.finish_row(|| fields.iter().map(describe).collect())?;
+    let time = check.finish_row(|| fields.iter().map(describe).collect())?;
     Ok(Outcome::Stored(time))
 }
 

@@ -149,12 +149,16 @@ fn time_values(batch: &RecordBatch, layout: &Layout) -> Result<TimeValues> {
 }
 
 fn target(table: &str, check: &RowCheck<'_>, context: &ReadContext) -> Target {
-    let tags = check.summary.tags.iter();
+    let tags = check
+        .summary
+        .tags
+        .iter()
+        .map(|tag| context.rename_for_device(tag));
     Target {
         format: BodyFormat::Arrow,
         table: table.to_owned(),
         mapping: Mapping {
-            tags: tags.map(|tag| stored_name(tag).to_owned()).collect(),
+            tags: tags.map(|tag| stored_name(&tag).to_owned()).collect(),
             ..Mapping::default()
         },
         ..Target::line_protocol(&context.database, "")

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use import::{
-    Decimal, Destination, Importer, Input, Mapping, ReadOptions, SendOptions, TimeFormat, TimeZone,
+    Decimal, Destination, Duplicates, Importer, Input, Mapping, ReadOptions, SendOptions,
+    TimeFormat, TimeZone,
 };
 use model::schema::TIME_COLUMN;
 use model::{DatabaseSchema, Timestamp};
@@ -39,7 +40,11 @@ pub(crate) struct WriteArgs {
     #[arg(long, value_name = "NAME")]
     table: Option<String>,
 
-    /// Columns to store as tags, in addition to the routing tag and the table's tags; repeatable
+    /// Column or key whose value is stored in the device tag; a record without it is rejected
+    #[arg(long, value_name = "NAME")]
+    device_key: Option<String>,
+
+    /// Columns to store as tags, in addition to the device tag and the table's tags; repeatable
     /// [default: for a new table, the leading text columns of CSV and Parquet]
     #[arg(long, value_name = "A,B", value_delimiter = ',')]
     tags: Option<Vec<String>>,
@@ -62,9 +67,18 @@ pub(crate) struct WriteArgs {
     #[arg(long, conflicts_with_all = ["time_column", "time_format"])]
     arrival_time: bool,
 
-    /// Key of the JSON array whose elements are the rows
+    /// Key of the JSON array whose elements are the rows; may pass through several arrays, as in
+    /// data.metrics.data
     #[arg(long, value_name = "KEY")]
     records: Option<String>,
+
+    /// Keys of JSON arrays whose elements are consecutive readings, and become a row each
+    #[arg(long, value_name = "A,B", value_delimiter = ',')]
+    samples: Vec<String>,
+
+    /// Rate of the samples in hertz, or the key that holds it
+    #[arg(long, value_name = "HZ|KEY", requires = "samples")]
+    sample_rate: Option<String>,
 
     /// Read JSON as SenML packs (RFC 8428)
     #[arg(long, value_name = "senml", value_parser = ["senml"], hide_possible_values = true)]
@@ -74,8 +88,13 @@ pub(crate) struct WriteArgs {
     #[arg(long, value_name = "point|comma", value_parser = parse_decimal)]
     decimal: Option<Decimal>,
 
-    /// Let a row overwrite an earlier row of its file that has the same tags and time
-    #[arg(long)]
+    /// For rows of a file with the same tags and time: stop if their values differ, let the later
+    /// value win, or store each a nanosecond after the other [default: reject]
+    #[arg(long, value_name = "reject|overwrite|keep")]
+    duplicates: Option<Duplicates>,
+
+    /// Short for --duplicates overwrite
+    #[arg(long, conflicts_with = "duplicates")]
     overwrite: bool,
 
     /// Check the input and print its inferred schema, without storing anything
@@ -112,11 +131,18 @@ pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
     let has_explicit_tags = args.tags.is_some();
     let tags = args.tags.iter().flatten().map(|tag| tag.trim().to_owned());
     let mapping = Mapping {
+        device_key: args.device_key,
         tags: tags.filter(|tag| !tag.is_empty()).collect(),
+        allows_no_tags: true,
         time_key: args.time_column,
         time_format: args.time_format,
         time_zone: args.time_zone,
         records: args.records,
+        samples: args.samples,
+        sample_rate: args.sample_rate,
+        duplicates: args
+            .duplicates
+            .or(args.overwrite.then_some(Duplicates::Overwrite)),
         is_senml: args.format.is_some(),
     };
     let options = ReadOptions {
@@ -126,7 +152,6 @@ pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
         has_explicit_tags,
         decimal: args.decimal,
         allows_arrival_time: args.arrival_time,
-        allows_overwrite: args.overwrite,
         now: Timestamp(super::now_ns()),
         batch_records: args.batch.map(|records| records as usize),
     };

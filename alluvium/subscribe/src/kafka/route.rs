@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::str::FromStr;
 
-use ingest::mapping::Mapping;
+use ingest::mapping::{Mapping, is_empty_tags};
 use ingest::rows::Precision;
 use model::schema::{TIME_COLUMN, validate_database_name, validate_name};
 
@@ -61,7 +61,7 @@ impl FromStr for Route {
                 .collect(),
         };
         for (name, value) in &route.options {
-            let checked = route.check_option(name, value);
+            let checked = route.check_option(name, value, query);
             checked.map_err(|hint| format!("invalid option '{name}={value}': {hint}"))?;
         }
         Ok(route)
@@ -69,9 +69,11 @@ impl FromStr for Route {
 }
 
 impl Route {
-    fn check_option(&self, name: &str, value: &str) -> Result<(), String> {
+    fn check_option(&self, name: &str, value: &str, query: &str) -> Result<(), String> {
         let hint = match name {
-            _ if value.is_empty() => "write options as NAME=VALUE, joined by &",
+            _ if value.is_empty() && !is_empty_tags(name, query) => {
+                "write options as NAME=VALUE, joined by &"
+            }
             "precision" if Precision::from_name(value).is_some() => return Ok(()),
             "precision" => "use s, ms, us, ns or auto",
             _ if self.table.is_none() => {

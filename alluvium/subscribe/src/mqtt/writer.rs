@@ -69,8 +69,11 @@ impl<'a> Writer<'a> {
         parameters.extend(options.iter().map(|(name, value)| (&**name, &**value)));
         parameters.extend(tags.iter().map(|tag| ("tag", tag.as_str())));
 
+        let lengths: Vec<String> = payloads.iter().map(|p| p.len().to_string()).collect();
         let mut bodies = Bodies::new(payloads);
         while let Some((messages, body)) = bodies.next_body() {
+            let lengths = lengths[messages.clone()].join(",");
+            let parameters = [&parameters[..], &[("message_lengths", &lengths)]].concat();
             match self.write_body(&parameters, body).await? {
                 None => {}
                 Some(Rejection::Body(_)) if messages.len() > 1 => bodies.split(messages),

@@ -18,7 +18,7 @@ use self::cells::Cells;
 pub(crate) use self::ipc::encode;
 use self::ipc::invalid;
 use crate::error::Error;
-use crate::mapping::TimeParser;
+use crate::mapping::{NO_DEVICE_TAG, TimeParser};
 use crate::rows::line_error::LineError;
 use crate::rows::record::{Record, Span, Value};
 use crate::rows::{Decoder, MAX_ORIGINAL_LINE_BYTES, Precision, RecordSink};
@@ -35,6 +35,8 @@ pub struct ArrowDecoder {
     pub table: String,
     /// The columns that are tags, in addition to the routing tag and the table's tags.
     pub tag_columns: Vec<String>,
+    /// The column that is stored in the device tag, and that every row must have.
+    pub device_column: Option<String>,
     /// The column with the timestamps. Rows without one get the arrival time.
     pub time_column: String,
     /// The position from which all columns are fields, even if a tag has the same name.
@@ -47,6 +49,7 @@ impl ArrowDecoder {
         ArrowDecoder {
             table: table.to_owned(),
             tag_columns: Vec::new(),
+            device_column: None,
             time_column: TIME_COLUMN.to_owned(),
             first_field: None,
         }
@@ -91,6 +94,9 @@ impl Decoder for ArrowDecoder {
     fn settings(&self) -> Vec<&str> {
         let mut settings = vec!["arrow", self.table.as_str(), self.time_column.as_str()];
         settings.extend(self.tag_columns.iter().map(String::as_str));
+        if let Some(column) = &self.device_column {
+            settings.extend(["device_key", column]);
+        }
         settings
     }
 }
@@ -174,6 +180,8 @@ struct Layout {
     names: String,
     table: Span,
     columns: Vec<(Span, Role)>,
+    /// The name of the device tag, if every row must have it.
+    device_tag: Option<Span>,
     arrival: Timestamp,
 }
 
@@ -186,6 +194,20 @@ impl Layout {
         let mut tags: HashSet<&str> = sink.implied_tags(&decoder.table).into_iter().collect();
         tags.extend(decoder.tag_columns.iter().map(String::as_str));
 
+        let device = match &decoder.device_column {
+            None => None,
+            Some(column) if schema.index_of(column).is_err() => {
+                return Err(invalid(format!(
+                    "the stream has no column '{column:.255}': correct device_key"
+                )));
+            }
+            Some(column) => {
+                let tag = sink.device_tag(&decoder.table);
+                Some((column, tag.ok_or_else(|| invalid(NO_DEVICE_TAG))?))
+            }
+        };
+
+        let mut device_tag = None;
         let mut names = decoder.table.clone();
         let mut columns = Vec::new();
         let mut seen: HashSet<(&str, bool)> = HashSet::new();
@@ -199,7 +221,20 @@ impl Layout {
                 )));
             }
 
-            let role = if is_field {
+            let is_device = device.is_some_and(|(column, _)| name == column);
+            let displaced;
+            let name = match device {
+                Some((_, tag)) if is_device => tag,
+                Some((_, tag)) if name == tag => {
+                    displaced = format!("{tag}_field");
+                    &displaced
+                }
+                _ => name,
+            };
+
+            let role = if is_device {
+                Role::Tag
+            } else if is_field {
                 Role::Field
             } else if name == decoder.time_column {
                 Role::Time(sink.options().precision)
@@ -212,12 +247,14 @@ impl Layout {
             span.column = sink.column_index(&decoder.table, name);
             names.push_str(name);
             columns.push((span, role));
+            device_tag = device_tag.or(is_device.then_some(span));
         }
 
         Ok(Layout {
             names,
             table: Span::new(0, decoder.table.len()),
             columns,
+            device_tag,
             arrival: sink.options().arrival,
         })
     }
@@ -320,6 +357,18 @@ impl Layout {
             }
         }
 
+        let lacks = |tag: Span| {
+            record
+                .tags
+                .iter()
+                .all(|(name, _)| name.start() != tag.start())
+        };
+        if self.device_tag.is_some_and(lacks) {
+            return Err(LineError::parse(
+                "missing device: the row has no value in the column of device_key; give it one"
+                    .to_owned(),
+            ));
+        }
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 
-use super::json::{JsonDecoder, Overwrites};
+use super::json::JsonDecoder;
 use crate::error::Error;
 use crate::rows::line_error::reported_text;
 use crate::rows::record_origin::RecordOrigin;
@@ -99,7 +99,6 @@ pub enum FramedDecoder {
 
 impl Decoder for FramedDecoder {
     fn decode(&self, mut body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
-        let mut overwrites = Overwrites::new();
         while !body.is_empty() && !sink.is_done() {
             let frame = Frame::decode(&mut body).ok_or_else(|| Error::InvalidBody {
                 reason: "it is not a sequence of whole frames, which framed=true requires"
@@ -119,7 +118,7 @@ impl Decoder for FramedDecoder {
                 FramedDecoder::Json {
                     decoder,
                     key_tag: None,
-                } => decoder.decode_message(text, sink, Some(&mut overwrites)),
+                } => decoder.decode(text, sink)?,
                 FramedDecoder::Json {
                     decoder,
                     key_tag: Some(tag),
@@ -127,7 +126,7 @@ impl Decoder for FramedDecoder {
                     Ok(key) => {
                         let mut keyed = JsonDecoder::clone(decoder);
                         keyed.constant_tags.push((tag.clone(), key));
-                        keyed.decode_message(text, sink, Some(&mut overwrites));
+                        keyed.decode(text, sink)?;
                     }
                     Err(error) => sink.reject(text, 1, error),
                 },

@@ -1,35 +1,37 @@
 //! The JSON decoder: each row of a message is one point of a fixed table.
 //!
-//! `records` splits a body into objects and `scanner` lists their members. `rows` flattens them, and
-//! `senml` resolves SenML. This module turns the rows into tags, fields and the time, as specified
-//! in `docs/reference/json.md`.
+//! `records` splits a body into objects and `scanner` lists their members. `rows` flattens them,
+//! and `cursor` visits them with the help of `senml` and `samples`. This module turns the rows into
+//! tags, fields and the time, which `duplicates` compares, as specified in `docs/reference/json.md`.
 
+mod cursor;
+mod duplicates;
 mod names;
-mod overwrites;
 mod records;
 mod rows;
+mod samples;
 mod scanner;
 mod senml;
 #[cfg(test)]
 mod tests;
 
-use model::duplicates::{DuplicateCheck, suggest_tag};
 use model::{ColumnType, Timestamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub(crate) use self::overwrites::Overwrites;
+pub use self::cursor::Rows;
+use self::duplicates::EarlierRows;
 use self::records::Records;
 use self::rows::Leaf;
-pub use self::rows::{Role, Row, RowValue, Rows, ValueKind};
+pub use self::rows::{Role, Row, RowValue, ValueKind};
 pub use self::senml::SenmlTime;
 use crate::error::Error;
-use crate::mapping::{Mapping, ParsedTime, RepeatedHour, TimeParser};
-use crate::rows::line_error::LineError;
+use crate::mapping::{Duplicates, Mapping, ParsedTime, RepeatedHour, TimeParser};
+use crate::rows::line_error::{LineError, RejectionKind};
 use crate::rows::record::{Record, Span, Value};
-use crate::rows::{Decoder, FALLBACK_TIME_KEY, Precision, RecordSink};
+use crate::rows::{Decoder, FALLBACK_TIME_KEY, RecordSink};
 
-/// Number of rows of one message within which conflicting rows are detected.
-const DUPLICATE_WINDOW_ROWS: usize = 20_000;
+/// Maximum number of keys that the error about a table without tags lists.
+const MAX_LISTED_KEYS: usize = 20;
 
 /// Decodes an object, an array of objects or newline-delimited objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +43,9 @@ pub struct JsonDecoder {
     /// Tags of every record, as (name, value). A key with such a name is ignored if it has the same
     /// value, and is a field otherwise.
     pub constant_tags: Vec<(String, String)>,
+    /// Whether the sender cannot react to an error, as over MQTT. A duplicate row is then kept, and
+    /// a table without tags is created, each with a warning. A framed message always is unattended.
+    pub is_unattended: bool,
 }
 
 impl JsonDecoder {
@@ -50,6 +55,7 @@ impl JsonDecoder {
             table: table.to_owned(),
             mapping: Mapping::default(),
             constant_tags: Vec::new(),
+            is_unattended: false,
         }
     }
 
@@ -69,48 +75,47 @@ impl JsonDecoder {
             .find(|(tag, value)| tag == name && !value.is_empty())?;
         Some(value)
     }
+}
 
-    /// Decodes one message. `overwrites` holds the earlier rows of its body, if that is framed.
-    pub(crate) fn decode_message(
-        &self,
-        body: &[u8],
-        sink: &mut RecordSink<'_>,
-        overwrites: Option<&mut Overwrites>,
-    ) {
+impl Decoder for JsonDecoder {
+    fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
         let options = sink.options();
         let constant_names = self.constant_tags.iter().map(|(name, _)| name.as_str());
         let tags = sink.implied_tags(&self.table).into_iter();
         // A replay must yield the same times, so neither the schema nor the clock may affect them.
         let tags = tags.filter(|tag| !sink.is_framed() || *tag != FALLBACK_TIME_KEY);
         let max_bytes = options.limits.line_bytes;
-        let mut rows = Rows::new(body, &self.mapping, tags.chain(constant_names), max_bytes);
+        let device_key = self.mapping.device_key.as_ref();
+        let device_tag = device_key.and_then(|_| sink.device_tag(&self.table));
+        let tags = tags.chain(constant_names);
+        let mut rows = Rows::new(body, &self.mapping, tags, device_tag, max_bytes);
 
         let mut builder = RecordBuilder {
             decoder: self,
             times: TimeParser::new(&self.mapping, options.precision, sink.message_arrival()),
             time_parts: self.mapping.time_keys().count().max(1),
             is_strict: sink.is_strict(),
+            is_unattended: self.is_unattended || sink.is_framed(),
+            needs_tags: !self.mapping.allows_no_tags && sink.is_new_table(&self.table),
+            constant_device: device_tag.and_then(|tag| Some((tag, self.constant(tag)?))),
             repeated_hour: RepeatedHour::default(),
-            duplicates: None,
-            overwrites,
+            earlier_rows: None,
             columns: Vec::new(),
+            body_bytes: body.len(),
+            raw: &[],
             number: 0,
         };
         while !sink.is_done()
-            && let Some((raw, flattened)) = rows.advance()
+            && let Some((raw, flattened)) =
+                rows.advance(&|name| sink.has_text_column(&self.table, name))
         {
+            builder.raw = raw;
             builder.number += 1;
             sink.charge_bytes(rows.row().shared_bytes);
-            if let Err(error) = flattened.and_then(|()| builder.append(&rows, sink)) {
+            if let Err(error) = flattened.and_then(|()| builder.append_record(&mut rows, sink)) {
                 sink.reject(raw, builder.number, error);
             }
         }
-    }
-}
-
-impl Decoder for JsonDecoder {
-    fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
-        self.decode_message(body, sink, None);
         Ok(())
     }
 
@@ -135,20 +140,49 @@ struct RecordBuilder<'a> {
     /// Number of keys that make up the time.
     time_parts: usize,
     is_strict: bool,
+    is_unattended: bool,
+    /// Whether the table is new, and must not be created without tags by rows with their own times.
+    needs_tags: bool,
+    /// The device tag and its constant value, if `device_key` names the device too.
+    constant_device: Option<(&'a str, &'a str)>,
     repeated_hour: RepeatedHour,
-    /// The rows of the current message, if messages can have several.
-    duplicates: Option<DuplicateCheck>,
-    overwrites: Option<&'a mut Overwrites>,
+    /// `None` if the body has only one row, or if rows may overwrite each other.
+    earlier_rows: Option<EarlierRows>,
     /// The index in the table of the column for each [`Leaf::name_id`], once it has been looked up.
     columns: Vec<Option<Option<u16>>>,
-    /// The 1-based position of the current row in the body.
+    body_bytes: usize,
+    /// The text of the current record.
+    raw: &'a [u8],
+    /// The 1-based position of the current record in the body.
     number: usize,
 }
 
 impl RecordBuilder<'_> {
+    /// Appends the current record of `rows`, which is one row unless it has samples.
     #[inline]
-    fn append(&mut self, rows: &Rows<'_>, sink: &mut RecordSink<'_>) -> Result<(), LineError> {
+    fn append_record(
+        &mut self,
+        rows: &mut Rows<'_>,
+        sink: &mut RecordSink<'_>,
+    ) -> Result<(), LineError> {
+        let mapping = &self.decoder.mapping;
+        let has_samples = !mapping.samples.is_empty();
+        let rule = mapping.duplicates.unwrap_or_default();
+        if self.earlier_rows.is_none()
+            && rule != Duplicates::Overwrite
+            && (has_samples || rows.has_more())
+        {
+            let expected = self.body_bytes / self.raw.len().max(1);
+            self.earlier_rows = Some(EarlierRows::new(
+                rule,
+                self.is_unattended,
+                rows.row(),
+                expected,
+            ));
+        }
+
         let row = rows.row();
+        self.check_constant_device(row)?;
         let (time, is_fallback_time) = match row.senml_time {
             Some(time) => (Some(self.senml_time(time, row, sink)?), false),
             None => self.time_of(row, sink)?,
@@ -159,19 +193,39 @@ impl RecordBuilder<'_> {
             self.repeated_hour
                 .resolve_on_arrival(time, arrival, is_batch, || series_hash(row))
         });
-        if row.index == 0 && self.duplicates.is_some() {
-            self.duplicates = None;
-        }
-        if self.is_batched() || (rows.is_in_array() && identifier_of(row.values()).is_some()) {
-            self.check_duplicate(row, time)?;
+        if !has_samples {
+            return self.append_row(row, time, is_fallback_time, None, sink);
         }
 
+        let warning = rows.start_samples(time).err();
+        let mut appended = self.append_row(rows.row(), time, is_fallback_time, warning, sink);
+        while !sink.is_done()
+            && let Some(time) = rows.next_sample()
+        {
+            if let Err(error) = appended {
+                sink.reject(self.raw, self.number, error);
+            }
+            sink.charge_bytes(rows.row().shared_bytes);
+            appended = self.append_row(rows.row(), Some(time), false, None, sink);
+        }
+        appended
+    }
+
+    /// Appends `row`, and reports `warning` if it is stored.
+    #[inline]
+    fn append_row(
+        &mut self,
+        row: &Row<'_>,
+        mut time: Option<Timestamp>,
+        is_fallback_time: bool,
+        warning: Option<LineError>,
+        sink: &mut RecordSink<'_>,
+    ) -> Result<(), LineError> {
         self.look_up_columns(row, sink);
 
         let record = sink.begin_record();
         // The spans of the row stay valid, because the record's buffer is empty.
         record.copy(&row.buffer);
-        record.time = time.map(|time| (time.0, Precision::Nanosecond));
         self.add_constants(record);
         for leaf in &row.leaves {
             match leaf.role {
@@ -182,13 +236,74 @@ impl RecordBuilder<'_> {
             }
         }
 
-        sink.append(row.source, self.number)?;
-        match (&mut self.overwrites, time) {
-            (Some(overwrites), Some(time)) => {
-                overwrites.check(row, &self.decoder.constant_tags, time)
-            }
-            _ => Ok(()),
+        let mut duplicate = None;
+        if let (Some(earlier_rows), Some(time)) = (&mut self.earlier_rows, &mut time) {
+            let placement = earlier_rows.place(record, row, *time);
+            sink.charge_bytes(earlier_rows.take_cost());
+            let placement = placement?;
+            *time = placement.time;
+            duplicate = placement.warning;
         }
+        sink.set_time(time);
+
+        let appended = sink.append(row.source, self.number);
+        let is_rejected = |error: &LineError| error.kind != RejectionKind::OmittedFields;
+        if appended.as_ref().is_err_and(is_rejected) {
+            return appended;
+        }
+
+        if self.needs_tags && time.is_some() {
+            self.needs_tags = false;
+            let reason = self.describe_missing_tags(row);
+            sink.expect_tags(self.raw, self.number, reason, self.is_unattended);
+        }
+        if let Some(warning) = warning {
+            sink.reject(self.raw, self.number, warning);
+        }
+        if let Some(warning) = duplicate {
+            sink.reject(self.raw, self.number, warning);
+        }
+        appended
+    }
+
+    /// Fails if `device_key` names another device than the topic or the parameter `tag`. Storing the
+    /// row under the latter would merge the devices behind a gateway.
+    #[inline]
+    fn check_constant_device(&self, row: &Row<'_>) -> Result<(), LineError> {
+        let Some((tag, constant)) = self.constant_device else {
+            return Ok(());
+        };
+        if row
+            .values()
+            .any(|value| value.name == tag && value.text == constant)
+        {
+            return Ok(());
+        }
+        Err(LineError::parse(format!(
+            "conflicting devices: the value of device_key is not '{constant:.255}', which the topic \
+             or a parameter stores in '{tag}'; remove device_key, or give that tag another name"
+        )))
+    }
+
+    #[cold]
+    fn describe_missing_tags(&self, row: &Row<'_>) -> String {
+        let texts = row
+            .values()
+            .filter(|value| value.role == Role::Field && value.kind == ValueKind::Text);
+        let keys: Vec<String> = texts
+            .take(MAX_LISTED_KEYS)
+            .map(|value| format!("'{:.255}'", value.name))
+            .collect();
+        let keys = match &keys[..] {
+            [] => "the record has no text keys".to_owned(),
+            keys => format!("the text keys of the record are {}", keys.join(", ")),
+        };
+        format!(
+            "missing tags: the new table '{}' has none, so rows of different devices with the same \
+             time overwrite each other; name the key of the device with device_key, or the keys of a \
+             series with tags ({keys}), or add an empty tags= if there is only one series",
+            self.decoder.table
+        )
     }
 
     /// Returns the time of `row`, and whether it is the value of [`FALLBACK_TIME_KEY`].
@@ -311,7 +426,7 @@ impl RecordBuilder<'_> {
         match value {
             Some(value) => record.fields.push((self.name_of(leaf), value)),
             None if self.is_strict && leaf.kind != ValueKind::Null => {
-                return Err(LineError::strict(format!(
+                return Err(LineError::for_schema(format!(
                     "field '{:.255}' is {:.64}, and the database has strict_schema: send a finite \
                      number or null",
                     row.text(leaf.name),
@@ -321,48 +436,6 @@ impl RecordBuilder<'_> {
             None => record.absent_values += 1,
         }
         Ok(())
-    }
-
-    /// Returns whether a message has several rows, by an option of the mapping.
-    #[inline]
-    fn is_batched(&self) -> bool {
-        self.decoder.mapping.records.is_some() || self.decoder.mapping.is_senml
-    }
-
-    /// Rejects a row that would overwrite a value of an earlier row of the same message. A plain
-    /// array may hold corrections, so its rows conflict only if they have different identifiers.
-    fn check_duplicate(&mut self, row: &Row<'_>, time: Option<Timestamp>) -> Result<(), LineError> {
-        let Some(time) = time else { return Ok(()) };
-        let new_check = || DuplicateCheck::new(DUPLICATE_WINDOW_ROWS);
-        let check = self.duplicates.get_or_insert_with(new_check);
-
-        let id_of = |value: &RowValue<'_>| xxh3_64(value.name.as_bytes()) as u32;
-        for value in row.values() {
-            match (value.role, value.kind) {
-                (Role::Time(_), _) | (_, ValueKind::Null) => {}
-                (Role::Tag, _) => check.tag(id_of(&value), value.text.as_bytes()),
-                (_, ValueKind::Placeholder) => {}
-                _ => check.field(id_of(&value), value.text.as_bytes()),
-            }
-        }
-        let Err(conflict) = check.finish_row(time) else {
-            return Ok(());
-        };
-
-        let differs = |value: &RowValue<'_>| conflict.columns.binary_search(&id_of(value)).is_ok();
-        if !self.is_batched() && identifier_of(row.values().filter(differs)).is_none() {
-            return Ok(());
-        }
-
-        let differing = row.values().filter(differs);
-        let remedy = match suggest_tag(differing.map(|value| (value.name, value.column_type()))) {
-            Some(tag) => format!("add tags={tag:.255}"),
-            None => "name the key that tells them apart with tags or time_key".to_owned(),
-        };
-        Err(LineError::parse(format!(
-            "duplicate row: an earlier row of the message has the same time and tags, and other \
-             values; {remedy}"
-        )))
     }
 }
 
@@ -376,13 +449,6 @@ impl RowValue<'_> {
             _ => ColumnType::F64,
         }
     }
-}
-
-/// Returns the name of the first field that is named like an identifier.
-fn identifier_of<'a>(values: impl Iterator<Item = RowValue<'a>>) -> Option<&'a str> {
-    let fields = values.filter(|value| value.role == Role::Field);
-    // Only the name speaks for a float.
-    suggest_tag(fields.map(|value| (value.name, ColumnType::F64)))
 }
 
 fn series_hash(row: &Row<'_>) -> u64 {

@@ -52,12 +52,6 @@ impl<'a> Records<'a> {
         self.is_first
     }
 
-    /// Returns whether the latest record is an element of an array.
-    #[inline]
-    pub(super) fn is_in_array(&self) -> bool {
-        self.position == Position::AfterElement
-    }
-
     /// Returns whether a record may follow the latest one.
     #[inline]
     pub(super) fn has_more(&self) -> bool {

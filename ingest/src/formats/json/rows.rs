@@ -1,23 +1,18 @@
-//! Flattens the messages of a body into rows of named values, without regard to any schema.
+//! Flattens an object into a row of named values.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use hashbrown::HashMap;
-use model::schema::TIME_COLUMN;
+use model::schema::{MAX_NAME_BYTES, TIME_COLUMN};
 
 use super::names::Names;
-use super::records::Records;
 use super::scanner::{Kind, Member, Token};
-use super::senml::{Pack, SENML_TAGS, SenmlTime};
-use crate::mapping::Mapping;
+use super::senml::{SENML_TAGS, SenmlTime};
+use crate::mapping::{Mapping, NO_DEVICE_TAG};
 use crate::rows::FALLBACK_TIME_KEY;
 use crate::rows::line_error::LineError;
 use crate::rows::record::Span;
-
-/// The charge for repeating a value in a row, besides its text. It bounds the work per byte of a body.
-const SHARED_VALUE_BYTES: usize = 256;
-/// Number of values beside a `records` array for which only their text is charged.
-const UNCHARGED_SHARED_VALUES: usize = 32;
 
 /// The meaning of a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,6 +25,10 @@ pub enum Role {
     Time(u8),
     /// [`FALLBACK_TIME_KEY`], which is the time or a field, depending on its value.
     FallbackTime,
+    /// The value of `device_key`, until it has become the device tag.
+    Device,
+    /// An array of `samples`, which is a field unless it is expanded.
+    Samples,
 }
 
 /// The type of a value in a row.
@@ -50,6 +49,22 @@ pub enum ValueKind {
     Text,
 }
 
+impl ValueKind {
+    /// Returns the type of a value that is taken whole.
+    #[inline(always)]
+    pub(super) fn of(kind: Kind) -> ValueKind {
+        match kind {
+            Kind::Null => ValueKind::Null,
+            Kind::Placeholder => ValueKind::Placeholder,
+            Kind::Bool(value) => ValueKind::Bool(value),
+            Kind::Number { is_integer } => ValueKind::Number { is_integer },
+            Kind::String { .. } | Kind::Index(_) | Kind::Object | Kind::Array { .. } => {
+                ValueKind::Text
+            }
+        }
+    }
+}
+
 /// A value with its flattened name.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Leaf {
@@ -60,12 +75,12 @@ pub(super) struct Leaf {
     pub(super) role: Role,
     /// A number that stands for the name throughout the body, if it has one.
     pub(super) name_id: Option<u8>,
-    origin: Origin,
+    pub(super) origin: Origin,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Origin {
-    /// A key beside the `records` array.
+pub(super) enum Origin {
+    /// A key beside an array of `records`.
     Envelope,
     Key,
     /// The keys of nested values, joined.
@@ -138,7 +153,7 @@ impl Row<'_> {
     /// Returns the span of the contents of a string, or of the JSON text of any other value. The
     /// positions of `token` count from `offset`.
     #[inline(always)]
-    fn span_of(&mut self, token: &Token, offset: usize) -> Result<Span, LineError> {
+    pub(super) fn span_of(&mut self, token: &Token, offset: usize) -> Result<Span, LineError> {
         let start = offset + token.range.start;
         let end = offset + token.range.end;
         Ok(match token.kind {
@@ -146,6 +161,50 @@ impl Row<'_> {
             Kind::String { has_escapes: true } => self.copy(&unescape(&self.source[start..end])?),
             _ => Span::new(start, end),
         })
+    }
+
+    /// Renames the value of `key` to the device tag. A key with that name and another value becomes
+    /// a field.
+    pub(super) fn assign_device(&mut self, key: &str, tag: Option<&str>) -> Result<(), LineError> {
+        let tag = tag.ok_or_else(|| LineError::for_schema(NO_DEVICE_TAG.to_owned()))?;
+        let is_id = |leaf: &Leaf| leaf.kind != ValueKind::Null && leaf.value.bytes() > 0;
+        let mut leaves = self.leaves.iter();
+        let Some(id) = leaves.rposition(|leaf| leaf.role == Role::Device && is_id(leaf)) else {
+            return Err(LineError::parse(format!(
+                "missing device: the record has no value in '{key:.255}'; send it, or correct \
+                 device_key"
+            )));
+        };
+        let id = self.leaves[id].value;
+
+        let mut leaves = std::mem::take(&mut self.leaves);
+        leaves.retain(|leaf| {
+            let is_redundant = || !is_id(leaf) || self.text(leaf.value) == self.text(id);
+            leaf.role != Role::Device && !(self.text(leaf.name) == tag && is_redundant())
+        });
+        if let Some(other) = leaves.iter().position(|leaf| self.text(leaf.name) == tag) {
+            let mut name = format!("{tag}_field");
+            while leaves.iter().any(|leaf| self.text(leaf.name) == name)
+                && name.len() <= MAX_NAME_BYTES
+            {
+                name.push_str("_field");
+            }
+            let other = &mut leaves[other];
+            other.name = self.copy(&name);
+            other.name_id = None;
+            other.role = Role::Field;
+        }
+
+        leaves.push(Leaf {
+            name: self.copy(tag),
+            value: id,
+            kind: ValueKind::Text,
+            role: Role::Tag,
+            name_id: None,
+            origin: Origin::Key,
+        });
+        self.leaves = leaves;
+        Ok(())
     }
 
     /// Lets the keys of an element override those beside its array.
@@ -185,196 +244,30 @@ impl Row<'_> {
     }
 }
 
-/// The state of a message whose `records` array is being read.
-struct Envelope<'a> {
-    elements: Records<'a>,
-    /// The position of the array in the message.
-    offset: usize,
-    /// The values beside the array.
-    leaves: Vec<Leaf>,
-    /// The length of the row's buffer with those values alone.
-    buffer_len: usize,
-    shared_bytes: usize,
-    rows: usize,
-}
-
-/// A cursor over the rows of a JSON body.
-pub struct Rows<'a> {
-    messages: Records<'a>,
-    envelope: Option<Envelope<'a>>,
-    pack: Option<Pack>,
-    flattener: Flattener<'a>,
-    row: Row<'a>,
-}
-
-impl<'a> Rows<'a> {
-    /// Creates a cursor. `implied_tags` are tags in addition to those of `mapping`. A row whose
-    /// text is longer than `max_bytes` is invalid.
-    pub fn new(
-        body: &'a [u8],
-        mapping: &'a Mapping,
-        implied_tags: impl IntoIterator<Item = &'a str>,
-        max_bytes: usize,
-    ) -> Rows<'a> {
-        Rows {
-            messages: Records::new(body, max_bytes),
-            envelope: None,
-            pack: mapping.is_senml.then(Pack::default),
-            flattener: Flattener::new(mapping, implied_tags, max_bytes),
-            row: Row::default(),
-        }
-    }
-
-    /// Returns whether anything follows the current row.
-    pub(super) fn has_more(&self) -> bool {
-        self.envelope.is_some() || self.messages.has_more()
-    }
-
-    /// Returns whether the current row is an element of a top-level array, or part of one.
-    #[inline]
-    pub(super) fn is_in_array(&self) -> bool {
-        self.messages.is_in_array()
-    }
-
-    /// Advances to the next row. Returns its text, and the reason if it is invalid.
-    #[inline]
-    pub fn advance(&mut self) -> Option<(&'a [u8], Result<(), LineError>)> {
-        loop {
-            let (raw, flattened) = self.next_object()?;
-            let Some(pack) = &mut self.pack else {
-                return Some((raw, flattened));
-            };
-
-            let has_envelope = self.envelope.is_some();
-            if (has_envelope && self.row.index == 0) || (!has_envelope && self.messages.is_first())
-            {
-                *pack = Pack::default();
-            }
-            match pack.resolve(&mut self.row, flattened) {
-                Ok(false) => {}
-                resolved => return Some((raw, resolved.map(drop))),
-            }
-        }
-    }
-
-    /// Returns the current row.
-    #[inline]
-    pub fn row(&self) -> &Row<'a> {
-        &self.row
-    }
-
-    #[inline]
-    fn next_object(&mut self) -> Option<(&'a [u8], Result<(), LineError>)> {
-        loop {
-            if self.envelope.is_some()
-                && let Some(element) = self.next_element()
-            {
-                return Some(element);
-            }
-
-            let (raw, syntax) = self.messages.next_record(&mut self.flattener.members)?;
-            self.row.index = if self.messages.is_first() {
-                0
-            } else {
-                self.row.index + 1
-            };
-            self.row.shared_bytes = 0;
-            let read = syntax.and_then(|()| self.read_message(raw));
-            if self.envelope.is_none() {
-                return Some((raw, read));
-            }
-        }
-    }
-
-    /// Flattens a message into the row or, if it has a `records` array, into the envelope.
-    #[inline]
-    fn read_message(&mut self, raw: &'a [u8]) -> Result<(), LineError> {
-        let max_bytes = self.flattener.max_bytes;
-        let records_key = self.flattener.records_key;
-        if records_key.is_none() && raw.len() > max_bytes {
-            return Err(LineError::record_too_long(max_bytes));
-        }
-
-        let row = &mut self.row;
-        row.source = std::str::from_utf8(raw).map_err(|error| {
-            let position = error.valid_up_to() + 1;
-            LineError::parse(format!("invalid UTF-8 at byte {position} of the record"))
-        })?;
-        row.buffer.clear();
-        row.leaves.clear();
-        let found = self.flattener.flatten(row, 0, records_key)?;
-
-        if raw.len() - found.records.as_ref().map_or(0, Range::len) > max_bytes {
-            return Err(LineError::record_too_long(max_bytes));
-        }
-        match (records_key, found.records) {
-            (_, Some(range)) => {
-                let mut leaves = std::mem::take(&mut row.leaves);
-                for leaf in &mut leaves {
-                    leaf.origin = Origin::Envelope;
-                }
-                self.envelope = Some(Envelope {
-                    offset: range.start,
-                    shared_bytes: raw.len() - range.len()
-                        + leaves.len().saturating_sub(UNCHARGED_SHARED_VALUES) * SHARED_VALUE_BYTES,
-                    elements: Records::new(&raw[range], max_bytes),
-                    leaves,
-                    buffer_len: row.buffer.len(),
-                    rows: 0,
-                });
-                Ok(())
-            }
-            // A message without any array is a row, such as a status on the same topic.
-            (Some(key), None) if found.has_array => Err(LineError::parse(format!(
-                "the message has no array '{key:.255}': set records to the key of its rows"
-            ))),
-            (_, None) => Ok(()),
-        }
-    }
-
-    /// Flattens the next element of the `records` array, or closes the envelope.
-    fn next_element(&mut self) -> Option<(&'a [u8], Result<(), LineError>)> {
-        let envelope = self.envelope.as_mut()?;
-        let Some((raw, syntax)) = envelope.elements.next_record(&mut self.flattener.members) else {
-            self.envelope = None;
-            return None;
-        };
-
-        let row = &mut self.row;
-        row.index = envelope.rows;
-        envelope.rows += 1;
-        row.shared_bytes = envelope.shared_bytes;
-        row.buffer.truncate(envelope.buffer_len);
-        row.leaves.clone_from(&envelope.leaves);
-
-        let max_bytes = self.flattener.max_bytes;
-        let offset = envelope.offset + envelope.elements.offset() - raw.len();
-        let flattened = match syntax {
-            Ok(()) if raw.len() > max_bytes => Err(LineError::record_too_long(max_bytes)),
-            Ok(()) => self.flattener.flatten(row, offset, None).map(drop),
-            Err(error) => Err(error),
-        };
-        Some((raw, flattened))
-    }
-}
-
-/// The arrays of a message.
+/// The arrays of an object.
 #[derive(Default)]
-struct Arrays {
-    /// The position of the value of the `records` key.
-    records: Option<Range<usize>>,
-    has_array: bool,
+pub(super) struct Arrays<'a> {
+    /// The first array on the path of `records`.
+    pub(super) records: Option<RecordsArray<'a>>,
+    pub(super) has_array: bool,
+}
+
+/// An array on the path of `records`.
+pub(super) struct RecordsArray<'a> {
+    /// The position in the message.
+    pub(super) range: Range<usize>,
+    /// The rest of the path, unless the elements are the rows.
+    pub(super) path: Option<&'a str>,
 }
 
 /// Turns the members of an object into leaves.
-struct Flattener<'a> {
+pub(super) struct Flattener<'a> {
     names: Names<'a>,
     /// The option `tags`, which may also name objects.
     declared_tags: &'a [String],
-    records_key: Option<&'a str>,
-    max_bytes: usize,
+    pub(super) max_bytes: usize,
     /// The members of the object.
-    members: Vec<Member>,
+    pub(super) members: Vec<Member>,
     /// The names of the enclosing values, each followed by `_`.
     prefix: String,
     /// The length of `prefix` after each of those names.
@@ -383,7 +276,7 @@ struct Flattener<'a> {
 }
 
 impl<'a> Flattener<'a> {
-    fn new(
+    pub(super) fn new(
         mapping: &'a Mapping,
         implied_tags: impl IntoIterator<Item = &'a str>,
         max_bytes: usize,
@@ -391,6 +284,9 @@ impl<'a> Flattener<'a> {
         let mut roles = HashMap::with_capacity(8);
         if mapping.time_key.is_none() {
             roles.insert(FALLBACK_TIME_KEY.into(), Role::FallbackTime);
+        }
+        for key in &mapping.samples {
+            insert_path(&mut roles, key, Role::Samples);
         }
         roles.extend(implied_tags.into_iter().map(|tag| (tag.into(), Role::Tag)));
         if mapping.is_senml {
@@ -400,18 +296,15 @@ impl<'a> Flattener<'a> {
         let tags = mapping.tags.iter().map(|tag| (tag.as_str(), Role::Tag));
         let default_key = mapping.time_key.is_none().then_some(TIME_COLUMN);
         let time_keys = mapping.time_keys().chain(default_key);
-        for (name, role) in tags.chain(time_keys.zip((0..=u8::MAX).map(Role::Time))) {
-            // Users also write the path of a nested key with dots.
-            if name.contains('.') {
-                roles.insert(name.replace('.', "_").into(), role);
-            }
-            roles.insert(name.into(), role);
+        let device = mapping.device_key.as_deref().map(|key| (key, Role::Device));
+        let times = time_keys.zip((0..=u8::MAX).map(Role::Time));
+        for (path, role) in tags.chain(device).chain(times) {
+            insert_path(&mut roles, path, role);
         }
 
         Flattener {
             names: Names::new(roles),
             declared_tags: &mapping.tags,
-            records_key: mapping.records.as_deref(),
             max_bytes,
             members: Vec::with_capacity(16),
             prefix: String::new(),
@@ -420,15 +313,16 @@ impl<'a> Flattener<'a> {
         }
     }
 
-    /// Appends the members, whose positions count from `offset`, to `row`. The value of
-    /// `records_key` is left out.
+    /// Appends the members, whose positions count from `offset`, to `row`. The first array on the
+    /// path `records` is left out, and one for which `has_text_column` holds is not flattened.
     #[inline]
-    fn flatten(
+    pub(super) fn flatten(
         &mut self,
         row: &mut Row<'_>,
         offset: usize,
-        records_key: Option<&str>,
-    ) -> Result<Arrays, LineError> {
+        records: Option<&'a str>,
+        has_text_column: &dyn Fn(&str) -> bool,
+    ) -> Result<Arrays<'a>, LineError> {
         let mut arrays = Arrays::default();
         let mut may_have_equal_names = !row.leaves.is_empty();
         // The members that are deeper than this belong to a value that is taken whole.
@@ -450,6 +344,9 @@ impl<'a> Flattener<'a> {
                 nested_name(row, &self.prefix, key, offset, self.max_bytes)?
             };
             let (mut role, name_id) = self.names.look_up(position, row.text(name));
+            if role == Role::Samples && !matches!(value.kind, Kind::Array { .. }) {
+                role = Role::Field;
+            }
             if *depth <= tags_depth {
                 tags_depth = usize::MAX;
             } else if role == Role::Field {
@@ -457,16 +354,17 @@ impl<'a> Flattener<'a> {
             }
 
             let kind = match value.kind {
-                Kind::Null => ValueKind::Null,
-                Kind::Placeholder => ValueKind::Placeholder,
-                Kind::Bool(value) => ValueKind::Bool(value),
-                Kind::Number { is_integer } => ValueKind::Number { is_integer },
-                Kind::String { .. } | Kind::Index(_) => ValueKind::Text,
                 Kind::Object | Kind::Array { .. } => {
                     let is_object = value.kind == Kind::Object;
                     arrays.has_array |= !is_object;
-                    if records_key.is_some_and(|key| is_same_path(key, row.text(name))) {
-                        arrays.records = Some(value.range.clone());
+                    if let Some(path) = records.filter(|_| arrays.records.is_none())
+                        && let Some(rest) = path_below(path, row.text(name))
+                        && (rest.is_empty() || !is_object)
+                    {
+                        arrays.records = Some(RecordsArray {
+                            range: offset + value.range.start..offset + value.range.end,
+                            path: rest.strip_prefix('.'),
+                        });
                         max_depth = *depth;
                         continue;
                     }
@@ -476,12 +374,15 @@ impl<'a> Flattener<'a> {
                         tags_depth = tags_depth.min(*depth);
                     }
 
+                    let is_text =
+                        !is_object && role == Role::Field && has_text_column(row.text(name));
                     let is_flattened = match (value.kind, role) {
-                        (_, Role::Time(_)) | (Kind::Array { .. }, Role::Tag) => false,
-                        (Kind::Array { is_listed, .. }, _) => is_listed,
+                        (_, Role::Time(_)) => false,
+                        (Kind::Array { .. }, Role::Tag | Role::Device | Role::Samples) => false,
+                        (Kind::Array { is_listed, .. }, _) => is_listed && !is_text,
                         _ => true,
                     };
-                    if matches!(value.kind, Kind::Array { is_empty: true, .. }) {
+                    if matches!(value.kind, Kind::Array { is_empty: true, .. }) && !is_text {
                         ValueKind::Null
                     } else if is_flattened {
                         self.prefix_ends.truncate(*depth);
@@ -495,6 +396,7 @@ impl<'a> Flattener<'a> {
                         ValueKind::Text
                     }
                 }
+                scalar => ValueKind::of(scalar),
             };
 
             let leaf = Leaf {
@@ -543,8 +445,27 @@ fn nested_name(
     Ok(Span::copied(start, row.buffer.len()))
 }
 
+/// Gives `role` to the key `path`. Users also write the path of a nested key with dots.
+fn insert_path<'a>(roles: &mut HashMap<Cow<'a, str>, Role>, path: &'a str, role: Role) {
+    if path.contains('.') {
+        roles.insert(path.replace('.', "_").into(), role);
+    }
+    roles.insert(path.into(), role);
+}
+
+/// Returns what follows the flattened `name` in `path`: nothing, or a dot and a key. A number after
+/// the dot selects one element, as in a flattened name, so such a path does not count.
+fn path_below<'a>(path: &'a str, name: &str) -> Option<&'a str> {
+    let (start, rest) = path.split_at_checked(name.len())?;
+    let next_key = rest
+        .strip_prefix('.')
+        .and_then(|keys| keys.split(['.', '_']).next());
+    let is_below = rest.is_empty() || next_key.is_some_and(|key| key.parse::<u8>().is_err());
+    (is_below && is_same_path(start, name)).then_some(rest)
+}
+
 /// Returns whether `path`, in which dots may separate the keys, means the flattened `name`.
-fn is_same_path(path: &str, name: &str) -> bool {
+pub(super) fn is_same_path(path: &str, name: &str) -> bool {
     let mut pairs = path.bytes().zip(name.bytes());
     path.len() == name.len() && pairs.all(|pair| pair.0 == pair.1 || pair == (b'.', b'_'))
 }

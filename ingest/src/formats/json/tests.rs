@@ -4,7 +4,7 @@ use model::Timestamp;
 
 use super::*;
 use crate::rows::tests::TestDatabase;
-use crate::rows::{BodyInput, LineProtocolDecoder, Parser};
+use crate::rows::{BodyInput, LineProtocolDecoder, Parser, Precision};
 
 fn mapping(options: &str) -> Mapping {
     let mut mapping = Mapping::default();
@@ -363,12 +363,21 @@ fn rows_of_one_message_do_not_overwrite_each_other() {
     assert!(rows_of("records=p", &[message])[1].ends_with("add tags=id"));
     assert_eq!(rows_of("records=p&tags=id", &[&message.repeat(2)]).len(), 4);
 
-    let array =
-        r#"[{"time":1,"id":1,"c":21.5},{"time":1,"id":1,"c":22},{"time":1,"id":2,"c":-18}]"#;
+    let array = r#"[{"time":1,"c":22},{"time":1,"c":22.0,"rh":40},{"time":1,"c":-18}]"#;
     let rows = rows_of("", &[array]);
     assert!(
-        rows.len() == 3 && rows[2].ends_with("add tags=id"),
+        rows.len() == 3 && rows[2].starts_with("duplicate row"),
         "{rows:?}"
+    );
+
+    let after_invalid = rows_of(
+        "",
+        &[r#"7
+        {"time":1,"c":1} {"time":1,"c":2}"#],
+    );
+    assert!(
+        after_invalid[2].starts_with("duplicate row"),
+        "{after_invalid:?}"
     );
 
     let rows = rows_of("records=p", &[r#"{"p":[{"c":1},{"c":2}]}"#]);
@@ -376,6 +385,80 @@ fn rows_of_one_message_do_not_overwrite_each_other() {
         rows,
         ["m c=1.0 1700000000000000001", "m c=2.0 1700000000000000002"]
     );
+}
+
+#[test]
+fn records_pass_through_arrays_only_at_dots() {
+    let message =
+        r#"{"time":1,"a":[{"k":"x","b":{"c":[[{"v":1}],[{"v":2,"time":2}]]}}],"a_d":[{"v":3}]}"#;
+    assert_eq!(
+        rows_of("records=a.b.c&tags=k", &[message]),
+        [
+            "m,k=x a_d_0_v=3.0,v=1.0 1000000000",
+            "m,k=x a_d_0_v=3.0,v=2.0 2000000000"
+        ]
+    );
+
+    let message = r#"{"time":1,"a":[{"b":[{"v":1}]}],"a_d":[{"v":3}]}"#;
+    assert_eq!(
+        rows_of("records=a_d", &[message]),
+        ["m a_0_b_0_v=1.0,v=3.0 1000000000"]
+    );
+    assert_eq!(
+        rows_of("records=a.0.b", &[message]),
+        ["m a_d_0_v=3.0,v=1.0 1000000000"]
+    );
+}
+
+#[test]
+fn samples_follow_the_rules_for_values() {
+    let message = r#"{"time":1,"s":{"v":[ 1 , null,"2.5", "a\nb",[1,2],NaN ]}}"#;
+    assert_eq!(
+        rows_of("samples=s.v&sample_rate=1", &[message]),
+        [
+            "m s_v=1.0 1000000000",
+            "m s_v=2.5 3000000000",
+            r#"m s_v_string="a\nb" 4000000000"#,
+            r#"m s_v_string="[1,2]" 5000000000"#,
+        ]
+    );
+}
+
+#[test]
+fn repeated_work_is_bounded() {
+    let decode = |options: &str, body: String| {
+        let decoder = JsonDecoder {
+            mapping: mapping(options),
+            ..JsonDecoder::new("m")
+        };
+        Parser::new().decode(
+            &decoder,
+            body.as_bytes(),
+            &TestDatabase::default().options(),
+        )
+    };
+    let keys: String = (0..2_000).map(|n| format!(r#""k{n}":1,"#)).collect();
+    let text = "x".repeat(100_000);
+
+    let samples = format!(
+        r#"{{"time":1,"t":"{text}","v":[{}1]}}"#,
+        "1,".repeat(10_000)
+    );
+    let empty_arrays = format!(r#"{{{keys}"p":[{}[]]}}"#, "[],".repeat(10_000));
+    let conflicts = format!(
+        r#"{{{keys}"time":1}}{}"#,
+        r#"{"time":1,"k0":2}"#.repeat(10_000)
+    );
+    for (options, body) in [
+        ("samples=v&sample_rate=1&tags=t", samples),
+        ("records=p", empty_arrays),
+        ("", conflicts),
+    ] {
+        assert!(
+            matches!(decode(options, body), Err(Error::TooSparse)),
+            "{options}"
+        );
+    }
 }
 
 #[test]

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use model::schema::{TIME_COLUMN, validate_database_name, validate_name};
 
 pub use self::bodies::{Bodies, group_by_topic};
-use crate::mapping::Mapping;
+use crate::mapping::{Mapping, is_empty_tags};
 use crate::rows::Precision;
 
 /// A rule such as `tele/{device_id}/SENSOR=home.tasmota`: a topic pattern, a database and a table.
@@ -132,7 +132,7 @@ fn parse_options(query: &str) -> Result<(Mapping, Precision), String> {
     let mut mapping = Mapping::default();
     let mut precision = Precision::Auto;
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-        let result = if value.is_empty() {
+        let result = if value.is_empty() && !is_empty_tags(&name, query) {
             Err("write options as NAME=VALUE, joined by &".to_owned())
         } else if name == "precision" {
             let named = Precision::from_name(&value);

@@ -88,6 +88,7 @@ paths:
       parameters:
         - $ref: "#/components/parameters/db"
         - $ref: "#/components/parameters/table"
+        - $ref: "#/components/parameters/deviceKey"
         - $ref: "#/components/parameters/tags"
         - $ref: "#/components/parameters/timeKey"
         - $ref: "#/components/parameters/precision"
@@ -114,7 +115,25 @@ paths:
           schema: {type: string}
         - name: records
           in: query
-          description: The key of an array whose elements are the rows.
+          description: The key of an array whose elements are the rows. It may pass through other arrays.
+          schema: {type: string}
+        - name: samples
+          in: query
+          description: The keys of arrays of consecutive readings, separated by commas.
+          schema: {type: string}
+        - name: sample_rate
+          in: query
+          description: The rate of the samples in hertz, or the key that holds it.
+          schema: {type: string}
+        - name: duplicates
+          in: query
+          description: The treatment of rows with equal tags and time within the request.
+          schema: {type: string, enum: [reject, overwrite, keep], default: reject}
+        - name: message_lengths
+          in: query
+          description: >-
+            The sizes in bytes of the MQTT messages that the body joins by newlines, separated by
+            commas. Each is decoded on its own, with the rules of the MQTT port.
           schema: {type: string}
         - name: format
           in: query
@@ -148,6 +167,7 @@ paths:
       parameters:
         - $ref: "#/components/parameters/db"
         - $ref: "#/components/parameters/table"
+        - $ref: "#/components/parameters/deviceKey"
         - $ref: "#/components/parameters/tags"
         - $ref: "#/components/parameters/timeKey"
         - $ref: "#/components/parameters/precision"
@@ -201,17 +221,20 @@ paths:
         content:
           application/x-protobuf:
             schema: {type: string, format: binary}
+          application/json:
+            schema: {type: object}
       responses:
         "200":
           description: >-
             An `ExportMetricsServiceResponse`. All points are durable and visible, except those that
-            its `partial_success` counts.
+            its `partial_success` counts. It has the encoding of the request.
           content:
             application/x-protobuf: {}
+            application/json: {}
         default:
           description: >-
-            A `google.rpc.Status`, or JSON if the request is not valid HTTP. A 429 or 503 may be
-            retried after `Retry-After`.
+            A `google.rpc.Status` in the encoding of the request, or a JSON error if the request is not
+            valid HTTP. A 429 or 503 may be retried after `Retry-After`.
           content:
             application/x-protobuf: {}
             application/json: {}
@@ -1167,10 +1190,17 @@ components:
       schema: {type: string}
       required: true
       example: phone
+    deviceKey:
+      name: device_key
+      in: query
+      description: The key whose value is stored in the device tag. A record without it is rejected.
+      schema: {type: string}
     tags:
       name: tags
       in: query
-      description: The keys that are tags, separated by commas.
+      description: >-
+        The keys that are tags, separated by commas. An empty value lets JSON with its own times
+        create a table without tags.
       schema: {type: string}
     timeKey:
       name: time_key
@@ -1305,6 +1335,7 @@ components:
               merged_rows: {type: integer}
               uses_arrival_time: {type: boolean}
               absent_values: {type: integer}
+              warnings: {type: array, items: {type: string}}
               rejected: {type: array, items: {$ref: "#/components/schemas/RejectedLine"}}
               rejected_count: {type: integer}
     Bucket:

@@ -4,7 +4,7 @@
 //! All dialects share one body format, except QuestDB: one of its clients displays raw JSON if
 //! there are more than its four keys. Only the `error` text differs between the others.
 //! `/write?db=` uses the wording of InfluxDB 1, and the v2 and v3 endpoints use two fixed phrases.
-//! OTLP has protobuf bodies instead (see `otlp`).
+//! OTLP has its own bodies instead (see `otlp`).
 
 use std::borrow::Cow;
 
@@ -86,8 +86,8 @@ pub(super) fn request_error_response(
     message: &str,
     id: RequestId,
 ) -> Response {
-    if dialect == Dialect::Otlp {
-        return otlp::error_response(status, message);
+    if let Dialect::Otlp(encoding) = dialect {
+        return otlp::error_response(encoding, status, message);
     }
     let mut response = json_response(status, request_error_body(dialect, code, message, id));
     set_error_header(response.headers_mut(), dialect, message);
@@ -120,17 +120,19 @@ pub(crate) fn request_error_body(
 /// than printable ASCII are replaced with `?`.
 pub(crate) fn set_error_header(headers: &mut HeaderMap, dialect: Dialect, error: &str) {
     if dialect == Dialect::InfluxV1 {
-        let sanitize = |c: char| if matches!(c, ' '..='~') { c } else { '?' };
-        let text: String = error
-            .chars()
-            .take(ERROR_HEADER_BYTES)
-            .map(sanitize)
-            .collect();
-        headers.insert(
-            ERROR_HEADER,
-            HeaderValue::from_str(&text).expect("printable ASCII is a valid header value"),
-        );
+        headers.insert(ERROR_HEADER, header_text(error));
     }
+}
+
+/// Converts the start of `text` to printable ASCII.
+pub(crate) fn header_text(text: &str) -> HeaderValue {
+    let sanitize = |c: char| if matches!(c, ' '..='~') { c } else { '?' };
+    let text: String = text
+        .chars()
+        .take(ERROR_HEADER_BYTES)
+        .map(sanitize)
+        .collect();
+    HeaderValue::from_str(&text).expect("printable ASCII is a valid header value")
 }
 
 /// Returns the body for a write with rejected lines, and the value of its `error` key.
@@ -212,11 +214,12 @@ fn summary_message(accept_partial: bool, summary: &WriteSummary, first: &Rejecte
     } else {
         0
     };
+    let outcome = summary.describe_incomplete_rows();
     let counts = match (summary.rejected_count - incomplete, incomplete) {
         (rejected, 0) => format!("{} rejected, {stored}", lines(rejected)),
-        (0, _) => format!("{} stored without some fields", lines(incomplete)),
+        (0, _) => format!("{} {outcome}", lines(incomplete)),
         (rejected, _) => format!(
-            "{} rejected, {} stored without some fields, {stored}",
+            "{} rejected, {} {outcome}, {stored}",
             lines(rejected),
             lines(incomplete)
         ),
@@ -242,10 +245,13 @@ fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
     let dropped = summary.rejected_count;
     match first.kind {
         // The reason for a conflict starts with "field type conflict".
-        RejectionKind::TypeConflict | RejectionKind::WrongDevice | RejectionKind::OmittedFields => {
+        RejectionKind::TypeConflict
+        | RejectionKind::WrongDevice
+        | RejectionKind::OmittedFields
+        | RejectionKind::Warning => {
             format!("{prefix}{reason} dropped={dropped}")
         }
-        RejectionKind::Parse | RejectionKind::Limit => {
+        RejectionKind::Parse | RejectionKind::Limit | RejectionKind::MissingTable => {
             // If this phrase appears anywhere in the error, Telegraf creates the database and
             // resends the whole batch.
             let line = first

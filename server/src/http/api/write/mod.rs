@@ -26,23 +26,30 @@ use http::{HeaderMap, Method, StatusCode, Version, header};
 use http_body_util::Full;
 use hyper::body::Body as HttpBody;
 use ingest::admission::body::{self, Encoding};
-use ingest::rows::MAX_APPEND_BODY_BYTES;
+use ingest::rows::{JoinedMessages, MAX_APPEND_BODY_BYTES};
 use ingest::{
-    Decoder, Ingest, LineProtocolDecoder, OtlpDecoder, RemoteWriteDecoder, WriteRequest,
-    WriteSummary,
+    Decoder, Ingest, LineProtocolDecoder, OtlpDecoder, OtlpJsonDecoder, RemoteWriteDecoder,
+    WriteRequest, WriteSummary,
 };
 
-use self::content_check::{check_body_format, check_content_type, check_otlp, check_remote_write};
+use self::content_check::{check_body_format, check_content_type, check_remote_write};
 use self::params::WriteParams;
 use self::preview::dry_run;
 use crate::auth::quota::DeviceQuota;
 use crate::http::errors::api_error::{ApiError, api_error_response};
-use crate::http::errors::dialect::{ARROW_PATH, Dialect, JSON_PATH, OTLP_PATH, REMOTE_WRITE_PATH};
-use crate::http::errors::error_body::{json_response, rejected_lines_body, set_error_header};
+use crate::http::errors::dialect::{
+    ARROW_PATH, Dialect, JSON_PATH, OTLP_PATH, OtlpEncoding, REMOTE_WRITE_PATH,
+};
+use crate::http::errors::error_body::{
+    header_text, json_response, rejected_lines_body, set_error_header,
+};
 use crate::http::errors::otlp;
 use crate::http::request::body::{BodyChunks, discard, parse_encoding};
 use crate::http::request::{access_of, header_str, idempotency_key};
 use crate::http::request_id::RequestId;
+
+/// The response header with the warning of a write that has succeeded.
+const WARNING_HEADER: &str = "x-alluvium-warning";
 
 /// The authenticated sender of a write.
 #[derive(Clone, Copy)]
@@ -247,10 +254,8 @@ impl WriteHeaders {
                 check_remote_write(headers)?;
                 Some(Arc::new(RemoteWriteDecoder))
             }
-            (None, Dialect::Otlp) => {
-                check_otlp(headers)?;
-                Some(Arc::new(OtlpDecoder))
-            }
+            (None, Dialect::Otlp(OtlpEncoding::Protobuf)) => Some(Arc::new(OtlpDecoder)),
+            (None, Dialect::Otlp(OtlpEncoding::Json)) => Some(Arc::new(OtlpJsonDecoder)),
             (None, _) => check_content_type(headers).map(|()| None)?,
         };
         let encoding = match params.dialect {
@@ -351,6 +356,11 @@ where
         (None, Dialect::QuestDb) => LineProtocolDecoder::QuestDb.shared(),
         (None, _) => LineProtocolDecoder::Influx.shared(),
     };
+    let joined: Arc<dyn Decoder>;
+    if !params.message_lengths.is_empty() {
+        joined = join_messages(decoder, &params.message_lengths, &text)?;
+        decoder = &joined;
+    }
     let attribute_rows: Arc<dyn Decoder>;
     if params.has_attribute_rows {
         attribute_rows = Arc::new(ingest::AttributeRows(decoder.clone()));
@@ -376,14 +386,42 @@ where
 
     let summary = ingest.write(&request, text, &mut permit).await?;
 
-    if summary.has_rejected_lines() {
+    if summary.has_rejected_lines() || summary.warning.is_some() {
         ingest.record_rejected_lines(&params.database, &summary, id.as_str());
     }
-    Ok(match params.dialect {
-        Dialect::Otlp => otlp::export_response(&summary),
+    let mut response = match params.dialect {
+        Dialect::Otlp(encoding) => otlp::export_response(encoding, &summary),
         _ if summary.has_rejected_lines() => rejected_lines_response(params, &summary, id),
         _ => StatusCode::NO_CONTENT.into_response(),
-    })
+    };
+    if let Some(warning) = &summary.warning {
+        let text = header_text(&warning.reason);
+        response.headers_mut().insert(WARNING_HEADER, text);
+    }
+    Ok(response)
+}
+
+/// Returns the decoder for a `body` that must consist of messages with these `lengths`.
+fn join_messages(
+    decoder: &Arc<dyn Decoder>,
+    lengths: &[usize],
+    body: &[u8],
+) -> Result<Arc<dyn Decoder>, ingest::Error> {
+    let mut rest = Some(body);
+    let are_separated = lengths.iter().all(|&length| {
+        let after = rest.and_then(|rest| rest.get(length..));
+        rest = after.and_then(|after| after.strip_prefix(b"\n"));
+        rest.is_some() || after.is_some_and(<[u8]>::is_empty)
+    });
+    if !are_separated || rest.is_some() {
+        return Err(ingest::Error::InvalidBody {
+            reason: "it is not the messages of message_lengths, separated by newlines".to_owned(),
+        });
+    }
+    Ok(Arc::new(JoinedMessages {
+        decoder: decoder.clone(),
+        lengths: lengths.to_vec(),
+    }))
 }
 
 fn rejected_lines_response(

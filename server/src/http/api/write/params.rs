@@ -2,16 +2,16 @@
 //! precision.
 //!
 //! The path determines the dialect, except on `/write`, where InfluxDB 1 clients always send `db`
-//! and QuestDB clients never do. Empty parameters count as absent. Unknown ones are ignored,
-//! because clients send many that do not apply here (`org`, `consistency`, `no_sync`). Parameters
-//! are never read from the body.
+//! and QuestDB clients never do. Empty parameters count as absent, except `tags=`. Unknown ones are
+//! ignored, because clients send many that do not apply here (`org`, `consistency`, `no_sync`).
+//! Parameters are never read from the body.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use http::HeaderMap;
 use ingest::formats::framed::FramedDecoder;
-use ingest::mapping::{Mapping, OPTION_NAMES, is_senml_content_type};
+use ingest::mapping::{Mapping, OPTION_NAMES, is_empty_tags, is_senml_content_type};
 use ingest::rows::Precision;
 use ingest::{ArrowDecoder, Decoder, JsonDecoder};
 use model::policy::policy_database;
@@ -38,6 +38,8 @@ pub(super) struct WriteParams<'a> {
     pub(super) is_dry_run: bool,
     /// Whether the body has rows of attribute tables, instead of points.
     pub(super) has_attribute_rows: bool,
+    /// The sizes of the MQTT messages that the body [joins](ingest::rows::JoinedMessages), if any.
+    pub(super) message_lengths: Vec<usize>,
 }
 
 /// The decoder of a format other than plain line protocol.
@@ -78,7 +80,7 @@ impl<'a> WriteParams<'a> {
         query: &'a str,
         headers: &HeaderMap,
     ) -> Option<Result<WriteParams<'a>, (Dialect, ApiError)>> {
-        let dialect = Dialect::detect(path, query)?;
+        let dialect = Dialect::detect(path, query, headers)?;
         if let Err(error) = check_encoding(query.as_bytes()) {
             return Some(Err((dialect, error)));
         }
@@ -86,7 +88,7 @@ impl<'a> WriteParams<'a> {
         let mut raw = RawWriteParams::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             // A bare `dry_run` must not count as absent, because the body would be stored.
-            if value.is_empty() && name != "dry_run" {
+            if value.is_empty() && name != "dry_run" && !is_empty_tags(&name, query) {
                 continue;
             }
             match &*name {
@@ -98,6 +100,7 @@ impl<'a> WriteParams<'a> {
                 "tag" => raw.constant_tags.push(value),
                 "framed" if dialect == Dialect::InfluxV3 => raw.framed = Some(value),
                 "key_tag" if dialect == Dialect::InfluxV3 => raw.key_tag = Some(value),
+                "message_lengths" if path == JSON_PATH => raw.message_lengths = Some(value),
                 "dry_run" => raw.dry_run = Some(value),
                 "attributes" if !dialect.is_metrics() => raw.attributes = Some(value),
                 "accept_partial" if dialect == Dialect::InfluxV3 => {
@@ -139,6 +142,7 @@ struct RawWriteParams<'a> {
     attributes: Option<Cow<'a, str>>,
     framed: Option<Cow<'a, str>>,
     key_tag: Option<Cow<'a, str>>,
+    message_lengths: Option<Cow<'a, str>>,
     /// Each is `NAME=VALUE`.
     constant_tags: Vec<Cow<'a, str>>,
     /// The parameters that may be mapping options, as (name, value).
@@ -174,11 +178,13 @@ impl<'a> RawWriteParams<'a> {
                 table,
                 mapping,
                 constant_tags,
+                is_unattended: self.message_lengths.is_some(),
             }))
         } else {
             Records::Arrow(Arc::new(ArrowDecoder {
                 table,
                 tag_columns: mapping.tags,
+                device_column: mapping.device_key,
                 time_column: mapping.time_key.unwrap_or_else(|| TIME_COLUMN.to_owned()),
                 first_field: None,
             }))
@@ -215,7 +221,7 @@ impl<'a> RawWriteParams<'a> {
             };
             let result = if option != name {
                 Err(format!("the parameter is called '{option}', not '{name}'"))
-            } else if path != JSON_PATH && !matches!(option, "tags" | "time_key") {
+            } else if path != JSON_PATH && !matches!(option, "device_key" | "tags" | "time_key") {
                 Err("it applies only to JSON".to_owned())
             } else {
                 mapping.set(option, value)
@@ -250,6 +256,12 @@ impl<'a> RawWriteParams<'a> {
         let accept_partial = parse_flag("accept_partial", self.accept_partial.as_deref(), true)?;
         let has_attribute_rows = parse_flag("attributes", self.attributes.as_deref(), false)?;
 
+        let message_lengths = self
+            .message_lengths
+            .as_deref()
+            .map(parse_lengths)
+            .transpose()?;
+
         let mut database = self.database.unwrap_or(Cow::Borrowed(DEFAULT_DATABASE));
         if let Some(policy) = self.retention_policy.filter(|policy| !policy.is_empty()) {
             database = policy_database(&database, &policy).into();
@@ -264,6 +276,7 @@ impl<'a> RawWriteParams<'a> {
             accept_partial,
             is_dry_run,
             has_attribute_rows,
+            message_lengths: message_lengths.unwrap_or_default(),
         })
     }
 }
@@ -272,6 +285,16 @@ fn parse_flag(name: &'static str, value: Option<&str>, default: bool) -> Result<
     value.map_or(Ok(default), |value| {
         parse_bool(value)
             .ok_or_else(|| ApiError::invalid_parameter(name, value, "use true or false"))
+    })
+}
+
+fn parse_lengths(list: &str) -> Result<Vec<usize>, ApiError> {
+    let lengths = list
+        .split(',')
+        .map(|length| Some(length.parse::<u32>().ok()? as usize));
+    lengths.collect::<Option<_>>().ok_or_else(|| {
+        let hint = "use numbers of bytes, separated by commas";
+        ApiError::invalid_parameter("message_lengths", list, hint)
     })
 }
 

@@ -29,6 +29,8 @@ struct PreviewBody<'a> {
     absent_values: usize,
     rejected: Vec<RejectionEntry<'a>>,
     rejected_count: usize,
+    /// The reasons for which a write would be refused over HTTP, but stored over MQTT.
+    warnings: Vec<&'a str>,
 }
 
 #[derive(Serialize)]
@@ -68,12 +70,14 @@ fn preview_body(preview: &Preview) -> Vec<u8> {
         original_line: &line.original_line,
         error_message: &line.reason,
     });
+    let untagged_table = parsed.untagged_table.iter();
     let mut body = PreviewBody {
         row_count: parsed.rows,
         uses_arrival_time: parsed.base_timestamp.is_some(),
         absent_values: parsed.absent_values,
         rejected: rejected.take(MAX_LISTED_ROWS).collect(),
         rejected_count: parsed.rejected_count,
+        warnings: untagged_table.map(|table| &*table.warning.reason).collect(),
         ..PreviewBody::default()
     };
 

@@ -1,0 +1,289 @@
+"""Tests `device_key`, `records`, `samples` and `duplicates` over HTTP, over MQTT and for files."""
+
+import json
+import urllib.parse
+
+import pyarrow
+import pyarrow.parquet
+import pytest
+
+from harness import wait_until
+from harness.mqtt_clients import Publisher
+from harness.server import Server
+
+T = 1_772_366_400
+OFFSET = f"time::BIGINT - {T}000000000"
+# The options of each table that is written on every path.
+OPTIONS = {
+    "car": "device_key=car.vin",
+    "health": "records=data.metrics.data&device_key=user&tags=name",
+    "ecg": "samples=uv&sample_rate=130",
+    "motion": "records=bursts&samples=x,y&sample_rate=hz",
+    "odd": "samples=x,y&sample_rate=hz",
+    "kept": "duplicates=keep",
+    "merged": "duplicates=overwrite",
+    "lists": "",
+    "plain": "",
+    "untagged": "",
+    "single": "tags=",
+}
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    topics = [f"--mqtt-topic={name}=mqtt.{name}?{query}" for name, query in OPTIONS.items()]
+    flags = ["--shards", 2, "--mqtt-listen", "127.0.0.1:0", *topics]
+    server = Server(tmp_path_factory.mktemp("mapping") / "data", *flags)
+    yield server
+    assert server.stop() == 0, "".join(server.output)
+
+
+@pytest.fixture(params=["http", "mqtt", "file"])
+def db(request):
+    """The name of a write path, and of the database that it writes to."""
+    return request.param
+
+
+def post(node, message, **parameters):
+    body = message if isinstance(message, str) else json.dumps(message)
+    status, _, response = node.request("/api/v1/write/json", body, **parameters)
+    return status, json.loads(response or "null")
+
+
+def send(node, db, table, *messages):
+    """Writes each message on its own, by the path `db`. Returns the reports."""
+    options = dict(urllib.parse.parse_qsl(OPTIONS[table], keep_blank_values=True))
+    if db == "http":
+        responses = [post(node, message, db=db, table=table, **options) for message in messages]
+        return "".join(error["message"] for _, error in responses if error)
+    if db == "mqtt":
+        with Publisher(node.mqtt_port) as publisher:
+            publisher.publish([(table, json.dumps(message)) for message in messages])
+        sql = f"SELECT error_message FROM system.rejected_lines WHERE request_id LIKE '%={table}'"
+        return "".join(reason for (reason,) in rows(node, sql))
+
+    flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
+    command = ["write", "--url", node.url, "--db", db, "--table", table, "--batch", 2, *flags]
+    return "".join(node.run(*command, input=json.dumps(m)).stderr for m in messages)
+
+
+def rows(node, sql, db="default"):
+    return [tuple(row.values()) for row in node.sql(sql, db)]
+
+
+def reading(**values):
+    return {"time": T, "device_id": "a", **values}
+
+
+def test_device_key_names_the_device(node, db):
+    cars = [{"time": T, "car": {"vin": vin}, "kmh": 10} for vin in ["A", "B", "", None]]
+    reports = send(node, db, "car", *cars, reading(car={"vin": "007"}, kmh=20))
+
+    assert reports.count("missing device") == 2
+    assert rows(node, "SELECT device_id, kmh, device_id_field FROM car ORDER BY 1", db) == [
+        ("007", 20, "a"),
+        ("A", 10, None),
+        ("B", 10, None),
+    ]
+    assert {("A",), ("B",)} <= set(rows(node, "SELECT device_id FROM system.devices", db))
+
+
+def test_device_key_follows_the_device_tag_of_the_table(node):
+    node.sql("CREATE DATABASE fleet WITH (device_tag = 'vin')")
+    record = {"time": T, "serial": 7, "kmh": 1}
+    options = {"db": "fleet", "table": "car", "device_key": "serial"}
+    assert post(node, record, **options)[0] == 204
+    assert rows(node, "SELECT vin, kmh FROM car", "fleet") == [("7", 1)]
+
+    assert post(node, record, tag="vin=7", **options)[0] == 204
+    assert "conflicting devices" in post(node, record, tag="vin=8", **options)[1]["message"]
+    node.sql("ALTER TABLE car SET device_tag = none", "fleet")
+    assert "no device tag" in post(node, record, **options)[1]["message"]
+
+
+@pytest.mark.parametrize("kind", ["csv", "annotated", "parquet", "arrow"])
+def test_device_key_names_a_column(node, tmp_path, kind):
+    table = pyarrow.table({"time": [T] * 3, "vin": ["A", None, "B"], "kmh": [1.5, 2.5, 3.5]})
+    path = tmp_path / "cars"
+    if kind == "arrow":
+        with pyarrow.ipc.new_stream(path, table.schema) as writer:
+            writer.write_table(table)
+        options = {"db": kind, "table": "car", "device_key": "vin"}
+        report = node.request("/api/v1/write/arrow", path.read_bytes(), **options)[2].decode()
+    else:
+        header = "#datatype dateTime,string,double\n" if kind == "annotated" else ""
+        path.write_text(f"{header}time,vin,kmh\n{T},A,1.5\n{T},,2.5\n{T},B,3.5\n")
+        if kind == "parquet":
+            pyarrow.parquet.write_table(table, path)
+        flags = ["--url", node.url, "--db", kind, "--table", "car", "--device-key", "vin"]
+        report = node.run("write", *flags, path).stderr
+
+    assert "missing device" in report
+    assert [row[1:] for row in rows(node, "SELECT * FROM car ORDER BY device_id", kind)] == [
+        ("A", 1.5),
+        ("B", 3.5),
+    ]
+
+
+def test_records_pass_through_several_arrays(node, db):
+    pulse = [{"time": T + n, "qty": n} for n in range(20)]
+    metrics = [
+        {"name": "pulse", "unit": "bpm", "data": pulse},
+        {"name": "sleep", "data": []},
+        {"data": [{"time": T, "qty": 7}, {"time": T + 1, "qty": 8, "unit": "k"}], "name": "steps"},
+    ]
+    send(node, db, "health", {"data": {"metrics": metrics}, "user": "ana", "unit": "1"})
+
+    sql = "SELECT device_id, name, unit, count(*), sum(qty) FROM health GROUP BY 1, 2, 3"
+    assert sorted(rows(node, sql, db)) == [
+        ("ana", "pulse", "bpm", 20, 190),
+        ("ana", "steps", "1", 1, 7),
+        ("ana", "steps", "k", 1, 8),
+    ]
+
+
+def test_each_sample_is_a_row_at_its_own_rounded_time(node, db):
+    first = reading(uv=list(range(130)), battery=80)
+    send(node, db, "ecg", first, reading(time=T + 1, uv=list(range(130, 142))))
+
+    expected = [(round(n * 1e9 / 130), n, None if n else 80) for n in range(142)]
+    assert rows(node, f"SELECT {OFFSET}, uv, battery FROM ecg ORDER BY time", db) == expected
+
+
+def test_samples_of_several_arrays_share_their_rows(node, db):
+    bursts = [{"time": T, "x": [1, 2], "y": [3, None]}, {"time": T + 9, "x": [], "y": [], "n": 0}]
+    send(node, db, "motion", {"device_id": "a", "hz": 0.5, "bursts": bursts})
+
+    assert rows(node, f"SELECT {OFFSET}, x, y, hz FROM motion ORDER BY time", db) == [
+        (0, 1, 3, 0.5),
+        (2 * 10**9, 2, None, None),
+        (9 * 10**9, None, None, 0.5),
+    ]
+
+
+def test_samples_without_a_rate_or_equal_lengths_are_text_and_reported(node, db):
+    rates = [{"hz": 0}, {"hz": -1}, {"hz": "fast"}, {}, {"hz": 1e-30}, {"hz": 1, "y": [1]}]
+    messages = [reading(time=T + n, x=[1, 2], **rate) for n, rate in enumerate(rates)]
+
+    assert send(node, db, "odd", *messages).count("samples stored as text") == len(rates)
+    assert rows(node, "SELECT x FROM odd", db) == [("[1, 2]",)] * len(rates)
+
+
+def test_samples_without_a_time_are_text_and_reported(node):
+    status, error = post(node, {"x": [1, 2]}, table="timeless", samples="x", sample_rate=10)
+    assert status == 400 and "stored with a warning" in error["message"]
+    assert rows(node, "SELECT x FROM timeless") == [("[1, 2]",)]
+
+
+def test_array_goes_to_the_text_column_of_its_key(node, db):
+    lists = [list(range(length)) for length in (130, 12, 0, 3)]
+    records = [reading(time=T + n, uv=values) for n, values in enumerate(lists)]
+    send(node, db, "lists", records[:2], *records[2:])
+
+    stored = rows(node, "SELECT * FROM lists ORDER BY time", db)
+    assert [row[1:] for row in stored] == [("a", json.dumps(values)) for values in lists]
+
+
+def test_keep_stores_each_row_and_a_repeated_message_adds_none(node, db):
+    later = reading(time=T * 10**9 + 1, v=4)
+    message = [reading(v=1), reading(device_id="b", v=0), reading(v=1), reading(v=3), later]
+    send(node, db, "kept", message, message)
+
+    assert rows(node, f"SELECT device_id, {OFFSET}, v FROM kept ORDER BY 1, 2", db) == [
+        ("a", 0, 1),
+        ("a", 1, 1),
+        ("a", 2, 3),
+        ("a", 3, 4),
+        ("b", 0, 0),
+    ]
+
+
+def test_overwrite_merges_rows(node, db):
+    assert "duplicate" not in send(node, db, "merged", [reading(v=1, w=1), reading(v=2)])
+    assert rows(node, "SELECT v, w FROM merged", db) == [(2, 1)]
+
+
+@pytest.mark.parametrize("encode", [json.dumps, lambda rows: "\n".join(map(json.dumps, rows))])
+def test_row_with_another_value_is_rejected_by_default(node, encode):
+    records = [reading(v=1), reading(v=1.0, w=5), reading(v=2), reading(v=3)]
+    status, error = post(node, encode(records), table="refused")
+
+    assert (status, [line["line_number"] for line in error["data"]]) == (400, [3, 4])
+    assert all(word in error["message"] for word in ["'v'", "duplicates=keep", "device_key"])
+    assert rows(node, "SELECT v, w FROM refused") == [(1, 5)]
+
+
+def test_duplicates_are_found_however_far_apart(node):
+    records = [reading(time=T + n % 50_000, v=n) for n in range(50_001)]
+    assert post(node, records, table="far")[1]["rejected_lines"] == 1
+    assert post(node, records, table="far", duplicates="keep")[0] == 204
+    assert rows(node, "SELECT count(*) FROM far") == [(50_001,)]
+
+
+def test_mqtt_keeps_a_duplicate_of_one_message_and_merges_messages(node):
+    messages = [reading(time=T + n // 2, v=n) for n in range(100)]
+    messages.insert(50, [reading(time=T - 1, v=v) for v in (-3, -3, -2, -1)])
+
+    assert send(node, "mqtt", "plain", *messages).count("duplicate row, kept") == 2
+    stored = [v for (v,) in rows(node, "SELECT v FROM plain ORDER BY time", "mqtt")]
+    assert stored == [-3, -2, -1, *range(1, 100, 2)]
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet"])
+def test_file_is_numbered_across_its_requests(node, tmp_path, kind):
+    path = tmp_path / "beats"
+    path.write_text("time,v\n" + "".join(f"{T},{v}.5\n" for v in range(5)))
+    if kind == "parquet":
+        table = pyarrow.table({"time": [T] * 5, "v": [v + 0.5 for v in range(5)]})
+        pyarrow.parquet.write_table(table, path)
+    command = ["write", "--url", node.url, "--db", kind, "--table", "beat", "--batch", 2, path]
+
+    assert "--duplicates keep" in node.run(*command).stderr
+    for _ in range(2):
+        assert node.run(*command, "--duplicates", "keep").returncode == 0
+    expected = [(v, v + 0.5) for v in range(5)]
+    assert rows(node, f"SELECT {OFFSET}, v FROM beat ORDER BY time", kind) == expected
+
+
+@pytest.mark.parametrize("options", [{}, {"tags": "misspelled"}])
+@pytest.mark.parametrize("key", ["time", "timestamp"])
+def test_request_that_would_create_a_table_without_tags_is_refused(node, key, options):
+    record = {key: T, "vin": "A", "kmh": 10}
+    for db in ["default", "never"]:
+        status, error = post(node, record, db=db, table="never", **options)
+        assert status == 400
+        assert all(word in error["message"] for word in ["device_key", "tags=", "'vin'"])
+    assert not rows(node, "SELECT * FROM system.tables WHERE \"table\" = 'never'")
+    assert not rows(node, "SELECT * FROM system.databases WHERE database = 'never'")
+
+    status, preview = post(node, record, table="never", dry_run="true", **options)
+    assert (status, preview["row_count"], preview["warnings"]) == (200, 1, [error["message"]])
+
+
+def test_table_needs_no_tag_from_a_record_without_a_time_or_once_it_exists(node):
+    assert post(node, {"v": 1}, table="arrivals")[0] == 204
+    assert post(node, {"time": T, "v": 1}, table="arrivals")[0] == 204
+    assert post(node, [{"time": T, "v": 1}, reading(v=2)], table="mixed")[0] == 204
+
+
+def test_empty_tags_declares_one_series(node, db):
+    assert "missing tags" not in send(node, db, "single", {"time": T, "v": 1})
+    assert rows(node, "SELECT v FROM single", db) == [(1,)]
+
+
+def test_mqtt_creates_a_table_without_tags_and_warns(node):
+    messages = [{"time": T + n, "vin": "A"} for n in range(3)]
+    assert send(node, "mqtt", "untagged", *messages).count("missing tags") == 1
+    assert rows(node, "SELECT count(*) FROM untagged", "mqtt") == [(3,)]
+    wait_until("it is logged", lambda: "missing tags" in "".join(node.output))
+
+
+def test_file_creates_a_table_without_tags(node):
+    send(node, "file", "untagged", {"time": T, "vin": "A"})
+    assert rows(node, "SELECT vin FROM untagged", "file") == [("A",)]
+
+
+@pytest.mark.parametrize("lengths", ["7", "7,6", "6,8", "7,7,0", "x"])
+def test_wrong_message_lengths_store_nothing(node, lengths):
+    status, error = post(node, '{"v":1}\n{"v":2}', table="joined", message_lengths=lengths)
+    assert status == 400 and "message_lengths" in error["message"]
