@@ -89,7 +89,9 @@ pub use rpc::DEFAULT_ELECTION_TIMEOUT;
 pub use service::catalog::{AddColumnsResult, CatalogService};
 pub use service::delete::DeleteService;
 pub use service::dropped::Removal;
-pub use service::erasure::{ErasureEpoch, ErasureGuard, ErasureService, ErasureStatus};
+pub use service::erasure::{
+    ErasureEpoch, ErasureGuard, ErasureScope, ErasureService, ErasureStatus,
+};
 pub use service::live::{LiveRows, LiveService, Subscription};
 pub use service::maintenance::MaintenanceService;
 pub use service::placement::PlacementService;

@@ -24,8 +24,11 @@ impl ClusterVersion {
     pub const OLDEST: ClusterVersion = ClusterVersion(11);
     /// The version that adds the taps of live subscriptions to the peer protocol.
     pub(crate) const LIVE_ROWS: ClusterVersion = ClusterVersion(12);
+    /// The version of release 0.2. It adds device tags other than the routing tag, protects the
+    /// tables of issuers, and lets a scan look for the latest rows up to a time.
+    pub const FLEETS: ClusterVersion = ClusterVersion(13);
     /// The latest version that this binary supports.
-    pub const LATEST: ClusterVersion = ClusterVersion(12);
+    pub const LATEST: ClusterVersion = ClusterVersion::FLEETS;
     /// A later version that adds nothing and that no setting can select. A test passes it as a
     /// node's `max_cluster_version` to simulate a newer binary.
     pub const NEXT_FOR_TESTS: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 + 1);

@@ -124,6 +124,9 @@ pub struct DatabaseOptions {
     /// keeps new files local.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier_after_ns: Option<i64>,
+    /// The device tag of new tables, if it is not the routing tag.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_tag: Option<Arc<str>>,
     /// The retention policy that the schema represents.
     #[serde(default, skip_serializing_if = "RetentionPolicy::is_first")]
     pub policy: RetentionPolicy,

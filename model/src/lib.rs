@@ -12,6 +12,7 @@
 //! | [`schema`] | [`TableSchema`], schema conflicts and name validation |
 //! | [`table_change`] | [`TableChange`], the changes of `ALTER TABLE` |
 //! | [`catalog`] | [`DatabaseSchema`] and [`Catalog`] |
+//! | [`device_tag`] | [`DeviceTag`], the tag that names the devices of a table |
 //! | [`policy`] | [`RetentionPolicy`], and the names `D` and `D/P` |
 //! | [`cutoffs`] | [`Cutoffs`], the retention cutoffs of databases and tables |
 //! | [`dropped`] | [`DroppedObject`], a drop or a shortened retention that can be undone |
@@ -28,6 +29,7 @@
 pub mod batch;
 pub mod catalog;
 pub mod cutoffs;
+pub mod device_tag;
 pub mod dropped;
 pub mod duplicates;
 pub mod error;
@@ -47,6 +49,7 @@ pub mod view;
 pub use batch::{Bitmap, FieldColumn, PointBatch, Strings, Values};
 pub use catalog::{Catalog, DatabaseOption, DatabaseOptions, DatabaseSchema};
 pub use cutoffs::{Cutoffs, Expiries, Expiry};
+pub use device_tag::DeviceTag;
 pub use dropped::{DroppedKind, DroppedObject, UndoWindow};
 pub use error::{DecodeError, ErrorKind};
 pub use ids::{ColumnId, DatabaseId, Epoch, LogIndex, NodeId, ReplicaId, ShardId, TableId, Term};

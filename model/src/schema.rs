@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::device_tag::DeviceTag;
 use crate::ids::{ColumnId, DatabaseId, TableId};
 use crate::point::Timestamp;
 use crate::policy::split_policy;
@@ -42,6 +43,8 @@ pub const MAX_NAME_BYTES: usize = 255;
 pub const TIME_COLUMN: &str = "time";
 /// Name of the table in which a database records the states of its alerts.
 pub const ALERT_HISTORY_TABLE: &str = "alert_history";
+/// Name of the attribute table in which `alluvium subscribe` records its position in Kafka.
+pub const KAFKA_OFFSETS_TABLE: &str = "kafka_offsets";
 
 /// The hidden timestamp of every row of an attribute table: 2200-01-01. No retention and no tier
 /// reaches it (decision 0060).
@@ -293,6 +296,16 @@ pub enum SchemaError {
         /// View name.
         view: Arc<str>,
     },
+    /// The change would make the writes of an issuer's devices fail.
+    #[error("cannot {action}: the devices of issuer '{issuer}' write to it; first run {remedy}")]
+    UsedByIssuer {
+        /// The change and its object.
+        action: String,
+        /// Issuer name.
+        issuer: Arc<str>,
+        /// The command that frees the object.
+        remedy: String,
+    },
     /// The number of changes that can be undone has reached its limit.
     #[error(
         "more than {limit} drops would await their purge (limit max_dropped_objects, fixed): \
@@ -351,6 +364,8 @@ pub struct TableSchema {
     pub min_version: u32,
     /// The table's own retention period, which overrides that of its database.
     pub retention: Option<TableRetention>,
+    /// The tag that names the devices of the table and of its views.
+    pub device_tag: DeviceTag,
     /// The materialized views of the table, oldest first.
     pub views: Vec<Arc<MaterializedView>>,
     /// For the state table of a view, the table that it aggregates. State tables are derived from
@@ -376,6 +391,8 @@ struct SerializedTableSchema {
     min_version: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     retention: Option<TableRetention>,
+    #[serde(default, skip_serializing_if = "DeviceTag::is_routing")]
+    device_tag: DeviceTag,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     views: Vec<Arc<MaterializedView>>,
     columns: Vec<Column>,
@@ -399,6 +416,7 @@ impl From<SerializedTableSchema> for TableSchema {
             is_attribute_table: p.is_attribute_table,
             min_version: p.min_version,
             retention: p.retention,
+            device_tag: p.device_tag,
             views: p.views,
             view_source: None,
             columns: p.columns,
@@ -425,6 +443,7 @@ impl From<TableSchema> for SerializedTableSchema {
             is_attribute_table: t.is_attribute_table,
             min_version: t.min_version,
             retention: t.retention,
+            device_tag: t.device_tag,
             views: t.views,
             columns: t.columns,
             next_column: t.next_column,
@@ -445,6 +464,7 @@ impl TableSchema {
             is_attribute_table: false,
             min_version: 0,
             retention: None,
+            device_tag: DeviceTag::Routing,
             views: Vec::new(),
             view_source: None,
             columns: Vec::new(),
@@ -535,6 +555,14 @@ impl TableSchema {
                 &new.name,
                 "is reserved for the timestamp and cannot be a tag or field".to_owned(),
             ));
+        }
+        if let Some(field) = new.field.filter(|_| self.device_tag.is_named(&new.name)) {
+            return Err(SchemaError::Conflict {
+                table: self.name.clone(),
+                column: new.name.clone(),
+                existing: "tag".to_owned(),
+                requested: field.name().to_owned(),
+            });
         }
         if self.columns.len() >= limit || self.next_column == u16::MAX {
             return Err(SchemaError::TooManyColumns {

@@ -7,8 +7,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::device_tag::{DeviceTag, is_internal_table};
 use crate::ids::ColumnId;
-use crate::schema::{ColumnKind, ColumnType, SchemaError, TIME_COLUMN, TableSchema, validate_name};
+use crate::schema::{
+    ColumnKind, ColumnType, SchemaError, TIME_COLUMN, TableSchema, sql_name, validate_name,
+};
 
 /// The retention period of a table that does not follow its database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,12 +42,14 @@ impl TableRetention {
 pub enum TableChange {
     /// Removes a field. The rows remain, even those that had no other field.
     DropColumn(ColumnId),
-    /// Renames a field, or a tag other than the routing tag.
+    /// Renames a field, or a tag other than the routing tag and the device tag.
     RenameColumn(ColumnId, Arc<str>),
     /// Renames the table.
     Rename(Arc<str>),
     /// Changes an integer field to float. Values beyond 2^53 are rounded.
     Widen(ColumnId),
+    /// Makes an existing tag the device tag, or declares that the table has no devices.
+    SetDeviceTag(Option<Arc<str>>),
 }
 
 impl TableSchema {
@@ -65,6 +70,7 @@ impl TableSchema {
             TableChange::DropColumn(id) => table.drop_column(*id),
             TableChange::RenameColumn(id, name) => table.rename_column(*id, name, routing_tag),
             TableChange::Widen(id) => table.widen_column(*id),
+            TableChange::SetDeviceTag(name) => table.set_device_tag(name.as_deref(), routing_tag),
             TableChange::Rename(name) => {
                 validate_name("table", name)?;
                 table.name = name.clone();
@@ -135,6 +141,12 @@ impl TableSchema {
                  alias in queries"
             ));
         }
+        if self.device_tag.is_named(&self.columns[index].name) {
+            return Err(format!(
+                "'{}' is the device tag and cannot be renamed; use an alias in queries",
+                self.columns[index].name
+            ));
+        }
         if &**name == TIME_COLUMN || self.column(name).is_some_and(|other| other.id != id) {
             return Err(format!(
                 "column '{name}' already exists; choose another name"
@@ -146,8 +158,35 @@ impl TableSchema {
                  the rows with CREATE TABLE … AS SELECT"
             ));
         }
+        if self.device_tag.is_named(name) && !self.columns[index].is_tag() {
+            return Err(format!(
+                "'{name}' is reserved for the device tag; choose another name for the field"
+            ));
+        }
         self.columns[index].name = name.clone();
         self.columns[index].has_generated_name = false;
+        Ok(())
+    }
+
+    fn set_device_tag(&mut self, name: Option<&str>, routing_tag: &str) -> Result<(), String> {
+        if is_internal_table(&self.name) {
+            return Err("alluvium maintains it, and its device tag is fixed".to_owned());
+        }
+        let Some(name) = name else {
+            self.device_tag = DeviceTag::None;
+            return Ok(());
+        };
+
+        self.check_device_tag(name)?;
+        if self.column(name).is_none() {
+            return Err(format!(
+                "it has no tag '{name}'; choose one that SHOW COLUMNS lists, or first run ALTER \
+                 TABLE {} ADD COLUMN {} TAG",
+                sql_name(&self.name),
+                sql_name(name)
+            ));
+        }
+        self.device_tag = DeviceTag::named(name, routing_tag);
         Ok(())
     }
 

@@ -192,6 +192,7 @@ impl MaterializedView {
         let mut table = TableSchema::new(self.id, source.database, self.definition.name.clone());
         (table.version, table.min_version) = (source.version, source.min_version);
         table.view_source = Some(source.clone());
+        table.device_tag = source.device_tag.clone();
         table.columns.extend(source.tags().into_iter().cloned());
 
         for state in &self.states {

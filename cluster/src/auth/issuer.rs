@@ -8,7 +8,7 @@ use std::hash::{Hash, Hasher};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use model::{SeriesKey, Timestamp};
+use model::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::TokenHash;
@@ -123,12 +123,10 @@ pub struct DeviceToken {
     pub database: Arc<str>,
     /// The id of the key that signed it.
     pub key_id: Arc<str>,
-    /// The value of the routing tag.
+    /// The value of the device tag.
     pub device: String,
     /// The result of [`device_hash`].
     pub device_hash: TokenHash,
-    /// The bytes with which the series keys of this device, and of no other, start.
-    pub key_prefix: SeriesKey,
     /// The time of signing.
     pub issued_s: i64,
     /// The start of its validity; not before `issued_s`.

@@ -14,8 +14,11 @@ pub struct RowFilter {
     pub database: String,
     /// The table; `None` selects all.
     pub table: Option<String>,
-    /// The permitted values of the routing tag; empty selects all rows.
+    /// The permitted values of the device tag; empty selects all rows.
     pub devices: BTreeSet<String>,
+    /// Whether the rows of a device may be in any shard. A subscription sets it when it starts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spans_shards: bool,
     /// The permitted values of other tags, by name.
     pub tags: BTreeMap<String, BTreeSet<String>>,
 }
@@ -29,6 +32,27 @@ pub(crate) enum TableMatch {
 }
 
 impl RowFilter {
+    /// Returns whether the routing tag is the device tag of all tables that the filter can select.
+    pub fn has_routed_devices(&self, catalog: &Catalog) -> bool {
+        let Some(database) = catalog.database(&self.database) else {
+            return true;
+        };
+        let is_routed = |table: &Arc<TableSchema>| table.device_tag.is_routing();
+        let routes_new_tables = database.options.device_tag.is_none();
+        match self.table.as_deref() {
+            Some(name) => database
+                .tables
+                .get(name)
+                .map_or(routes_new_tables, is_routed),
+            None => routes_new_tables && database.tables.values().all(is_routed),
+        }
+    }
+
+    /// Returns the values of the routing tag that all selected rows have, if they are known.
+    pub(crate) fn routing_values(&self) -> Option<&BTreeSet<String>> {
+        Some(&self.devices).filter(|devices| !devices.is_empty() && !self.spans_shards)
+    }
+
     /// Compares the table of `batch` with the filter.
     pub(crate) fn match_table(&self, catalog: &Catalog, batch: &PointBatch) -> TableMatch {
         let Some((database, table)) = catalog.table(batch.table) else {
@@ -61,8 +85,10 @@ impl RowFilter {
         table: &TableSchema,
         batch: Arc<PointBatch>,
     ) -> Option<Arc<PointBatch>> {
-        let mut conditions =
-            Vec::from_iter((!self.devices.is_empty()).then_some((0, &self.devices)));
+        let mut conditions = Vec::new();
+        if !self.devices.is_empty() {
+            conditions.push((usize::from(table.device_position()?), &self.devices));
+        }
         for (name, values) in &self.tags {
             let ColumnKind::Tag { position } = table.column(name)?.kind else {
                 return None;

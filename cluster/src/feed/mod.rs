@@ -71,10 +71,10 @@ impl RowFeed {
         });
 
         let mut index = self.0.lock();
-        if tap.filter.devices.is_empty() {
+        if tap.filter.routing_values().is_none() {
             index.for_all_devices.push(tap.clone());
         }
-        for device in &tap.filter.devices {
+        for device in tap.filter.routing_values().into_iter().flatten() {
             let hash = routing_hash_of_tag(INDEX_SEED, device);
             let position = index.by_device.partition_point(|other| other.hash < hash);
             let tap = tap.clone();

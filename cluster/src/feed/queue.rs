@@ -32,7 +32,9 @@ pub enum Gap {
     #[error("this node has not received the latest schema")]
     StaleSchema,
     /// A name in the filter has lost its object. The subscription ends.
-    #[error("the database, the table or a selected tag was dropped or renamed")]
+    #[error(
+        "the database, the table or a selected tag was dropped or renamed, or the device tag changed"
+    )]
     NameChanged,
     /// The node is shutting down. The subscription ends.
     #[error("the node is shutting down")]

@@ -248,6 +248,25 @@ impl CatalogService {
         Ok(())
     }
 
+    /// Names the device tag of `database` and its retention policies. It applies to new tables and
+    /// to those that lack their own. No row moves.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::DatabaseNotFound`] if the database is missing, and [`Error::Schema`] if the
+    /// name is invalid or is that of a field in such a table.
+    pub async fn set_device_tag(&self, database: &str, tag: &str) -> Result<()> {
+        let command = Command::SetDeviceTag {
+            database: database.into(),
+            tag: tag.into(),
+        };
+        let result = self.metadata.propose(command).await?;
+        result.into_result(database, None)?;
+
+        self.metadata.wait_for_propagation().await;
+        Ok(())
+    }
+
     /// Resumes the retention that a restore has paused, and returns the affected databases. Their
     /// expired rows are hidden on return.
     pub async fn resume_retention(&self) -> Result<Vec<Arc<str>>> {

@@ -5,7 +5,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use model::point::routing_hash_of_tag;
-use model::{Catalog, ColumnKind, DatabaseSchema, Epoch, Timestamp};
+use model::{
+    Catalog, Column, ColumnId, ColumnKind, DatabaseSchema, Epoch, ShardId, TableSchema, Timestamp,
+};
 
 use crate::context::NodeContext;
 use crate::controller::erasure::ErasureController;
@@ -66,7 +68,7 @@ pub struct ErasureService {
 }
 
 impl ErasureService {
-    /// Deletes all rows of `database` whose routing tag is one of `devices`, and starts removing
+    /// Deletes all rows of `database` whose device tag is one of `devices`, and starts removing
     /// their bytes. Returns the id of the erasure once the rows are invisible.
     ///
     /// The erasure also covers the retention policies of `database`, and whatever was dropped
@@ -176,15 +178,17 @@ impl ErasureService {
     }
 
     fn new_request(&self, database: &str, devices: &[String]) -> Result<ErasureRequest> {
-        let targets = find_targets(
-            &self.metadata.catalog(),
-            &self.metadata.shard_map(),
-            database,
-            devices,
-        );
-        if targets.is_empty() {
+        let catalog = self.metadata.catalog();
+        let scope = ErasureScope::new(&catalog, database);
+        if scope.policies.is_empty() {
             let name = database.to_owned();
             return Err(Error::DatabaseNotFound { name });
+        }
+        let targets = scope.targets(&self.metadata.shard_map(), devices);
+        if targets.is_empty() {
+            return Err(Error::InvalidRequest(format!(
+                "no table of database '{database}' has a device tag: name one with ALTER TABLE"
+            )));
         }
         let limit = MAX_DEVICES.min(MAX_HASHES_PER_DELETE / targets.len());
         if devices.len() > limit {
@@ -219,45 +223,91 @@ impl ErasureService {
     }
 }
 
-/// Returns the tags that identify `devices` in the visible and hidden databases called `name`, and
-/// in their retention policies.
-fn find_targets(
-    catalog: &Catalog,
-    shard_map: &ShardMap,
-    name: &str,
-    devices: &[String],
-) -> Vec<ErasureTarget> {
-    // A hidden policy is found by its name, and a visible one also by an alias.
-    let visible = catalog.database(name);
-    let is_covered = |policy: &&Arc<DatabaseSchema>| {
-        policy.is_within(name) || visible.is_some_and(|visible| visible.id == policy.id)
-    };
-    let policies = || catalog.stored_databases().filter(is_covered);
-    let mut targets: Vec<ErasureTarget> = policies()
-        .map(|database| routing_tag_target(database, shard_map, devices))
-        .collect();
-
-    // A policy that routes by another tag has the database's routing tag as an ordinary one.
-    let device_tags: BTreeSet<&str> = match visible {
-        Some(database) => BTreeSet::from([&*database.routing_tag]),
-        None => policies()
-            .filter(|policy| policy.is_default_policy())
-            .map(|database| &*database.routing_tag)
-            .collect(),
-    };
-    for policy in policies().filter(|policy| !policy.is_default_policy()) {
-        for tag in &device_tags {
-            targets.extend(other_tag_targets(policy, tag));
-        }
-    }
-    targets
+/// The tables that an erasure in one database covers, and the tags by which it selects their rows.
+pub struct ErasureScope<'a> {
+    /// The visible and hidden databases of that name, and their retention policies.
+    pub policies: Vec<&'a Arc<DatabaseSchema>>,
+    /// The routing tags of the databases. A policy that routes by another tag has them as ordinary
+    /// ones.
+    inherited_tags: BTreeSet<&'a str>,
 }
 
-fn routing_tag_target(
+impl<'a> ErasureScope<'a> {
+    /// Finds what an erasure in the database or policy `name` covers.
+    pub fn new(catalog: &'a Catalog, name: &str) -> ErasureScope<'a> {
+        // A hidden policy is found by its name, and a visible one also by an alias.
+        let visible = catalog.database(name);
+        let is_covered = |policy: &&Arc<DatabaseSchema>| {
+            policy.is_within(name) || visible.is_some_and(|visible| visible.id == policy.id)
+        };
+        let policies: Vec<_> = catalog.stored_databases().filter(is_covered).collect();
+
+        let defaults = policies.iter().filter(|policy| policy.is_default_policy());
+        let inherited_tags = match visible {
+            Some(database) => BTreeSet::from([&*database.routing_tag]),
+            None => defaults.map(|&database| &*database.routing_tag).collect(),
+        };
+        ErasureScope {
+            policies,
+            inherited_tags,
+        }
+    }
+
+    /// Returns the tags of `table` in which an id makes the erasure remove a row.
+    pub fn tags<'t>(&self, policy: &DatabaseSchema, table: &'t TableSchema) -> Vec<&'t Column> {
+        let mut tags = Vec::from_iter(table.device_column());
+        if table.device_tag.is_routing() && !policy.is_default_policy() {
+            let inherited = self
+                .inherited_tags
+                .iter()
+                .filter_map(|tag| table.column(tag));
+            tags.extend(inherited.filter(|tag| tag.is_tag() && tag.id != ColumnId(0)));
+        }
+        tags
+    }
+
+    fn targets(&self, shard_map: &ShardMap, devices: &[String]) -> Vec<ErasureTarget> {
+        let mut targets = Vec::new();
+        for policy in &self.policies {
+            let unaffected = shards_without(policy, shard_map, devices);
+            let target = |table, position| ErasureTarget {
+                database: policy.id,
+                table,
+                position,
+                // Only the routing tag decides the shard.
+                unaffected_shards: match position {
+                    0 => unaffected.clone(),
+                    _ => BTreeSet::new(),
+                },
+            };
+
+            // One target covers the routing tag of all tables, unless it names no device in one.
+            let is_uniform = policy.stored_tables().all(|table| {
+                table.device_tag.is_routing() || table.column_by_id(ColumnId(0)).is_none()
+            });
+            targets.extend(is_uniform.then(|| target(None, 0)));
+
+            for table in policy.stored_tables() {
+                for tag in self.tags(policy, table) {
+                    if let ColumnKind::Tag { position } = tag.kind
+                        && (position > 0 || !is_uniform)
+                    {
+                        let ids = table.views.iter().map(|view| view.id).chain([table.id]);
+                        targets.extend(ids.map(|id| target(Some(id), position)));
+                    }
+                }
+            }
+        }
+        targets
+    }
+}
+
+/// Returns the shards that have never held a row whose routing tag is one of `devices`.
+fn shards_without(
     database: &DatabaseSchema,
     shard_map: &ShardMap,
     devices: &[String],
-) -> ErasureTarget {
+) -> BTreeSet<ShardId> {
     let hashes: Vec<u64> = devices
         .iter()
         .map(|device| routing_hash_of_tag(database.id, device))
@@ -267,32 +317,5 @@ fn routing_tag_target(
         let is_owned = |hash: &u64| (range.start..=range.last).contains(hash);
         range.version == Epoch(1) && !hashes.iter().any(is_owned)
     });
-    ErasureTarget {
-        database: database.id,
-        table: None,
-        position: 0,
-        unaffected_shards: unaffected.map(|range| range.shard).collect(),
-    }
-}
-
-/// Returns a target for each table and view of `database` that has `tag`, unless that is the
-/// routing tag.
-fn other_tag_targets(database: &DatabaseSchema, tag: &str) -> Vec<ErasureTarget> {
-    let mut targets = Vec::new();
-    for table in database.stored_tables() {
-        let kind = table.column(tag).map(|column| column.kind);
-        if let Some(ColumnKind::Tag {
-            position: position @ 1..,
-        }) = kind
-        {
-            let views = table.views.iter().map(|view| view.id);
-            targets.extend(views.chain([table.id]).map(|id| ErasureTarget {
-                database: database.id,
-                table: Some(id),
-                position,
-                unaffected_shards: BTreeSet::new(),
-            }));
-        }
-    }
-    targets
+    unaffected.map(|range| range.shard).collect()
 }

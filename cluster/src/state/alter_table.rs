@@ -21,6 +21,9 @@ impl ClusterState {
             Ok(None) => return CommandResult::Done,
             Err(error) => return CommandResult::Schema(error),
         };
+        if let Err(error) = self.check_issuers_allow(database, old, change) {
+            return CommandResult::Schema(error);
+        }
         if changed.name != old.name && database.has_name(&changed.name) {
             return CommandResult::Schema(SchemaError::CannotAlter {
                 table: old.name.clone(),

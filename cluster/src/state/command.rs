@@ -143,6 +143,9 @@ pub(crate) enum Command {
         database: Arc<str>,
         options: Vec<DatabaseOption>,
     },
+    /// Names the device tag of a database and its policies, for new tables and for those that lack
+    /// their own.
+    SetDeviceTag { database: Arc<str>, tag: Arc<str> },
     /// Drops a database.
     DropDatabase {
         name: Arc<str>,
@@ -310,6 +313,11 @@ impl Command {
         match self {
             // The proposer has checked that every node supports the new version.
             Command::SetVersion { .. } => ClusterVersion::OLDEST,
+            Command::SetDeviceTag { .. }
+            | Command::AlterTable {
+                change: TableChange::SetDeviceTag(_),
+                ..
+            } => ClusterVersion::FLEETS,
             Command::Bootstrap { .. }
             | Command::Register(_)
             | Command::SetNodeState { .. }

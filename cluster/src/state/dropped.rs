@@ -56,10 +56,14 @@ impl ClusterState {
             }
             (_, None) => (DroppedKind::Database, self.catalog.databases.get(name)),
         };
-        match found {
-            Some(database) => self.drop_object(kind, database.id, None, window),
-            None => CommandResult::DatabaseNotFound,
+        let Some(database) = found else {
+            return CommandResult::DatabaseNotFound;
+        };
+        let is_whole_database = kind == DroppedKind::Database;
+        if let Err(error) = self.check_database_has_no_issuer(database, is_whole_database) {
+            return CommandResult::Schema(error);
         }
+        self.drop_object(kind, database.id, None, window)
     }
 
     pub(super) fn drop_table(
@@ -74,6 +78,9 @@ impl ClusterState {
         let Some(table) = database.tables.get(name) else {
             return CommandResult::TableNotFound;
         };
+        if let Err(error) = self.check_table_has_no_issuer(database, table, "drop") {
+            return CommandResult::Schema(error);
+        }
         if let Some(view) = table.visible_views().next() {
             return CommandResult::Schema(SchemaError::HasView {
                 table: table.name.clone(),

@@ -7,6 +7,7 @@ mod alter_table;
 pub(crate) mod backups;
 pub(crate) mod claims;
 pub(crate) mod command;
+mod devices;
 mod dropped;
 pub(crate) mod erasures;
 pub(crate) mod issuers;
@@ -384,6 +385,7 @@ impl ClusterState {
             Command::SetDatabaseOptions { database, options } => {
                 self.set_database_options(database, options)
             }
+            Command::SetDeviceTag { database, tag } => self.set_device_tag(database, tag),
             Command::DropDatabase {
                 name,
                 window,

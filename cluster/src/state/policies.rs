@@ -59,6 +59,11 @@ impl ClusterState {
                 let Some(id) = self.catalog.policy(database, &policy.name).map(|p| p.id) else {
                     return CommandResult::DatabaseNotFound;
                 };
+                if *makes_default
+                    && let Err(error) = self.check_default_may_become(database, &policy.name)
+                {
+                    return CommandResult::Schema(error);
+                }
                 self.stored_database_mut(id).options.policy = policy.clone();
                 if *makes_default {
                     self.make_default(id);
@@ -88,6 +93,12 @@ impl ClusterState {
 
         let name = policy_database(database, &policy.name);
         if let Err(error) = validate_database_name(&name).and_then(|()| self.check_room_for(1)) {
+            return CommandResult::Schema(error);
+        }
+
+        if role == PolicyRole::Default
+            && let Err(error) = self.check_default_may_become(database, &policy.name)
+        {
             return CommandResult::Schema(error);
         }
 

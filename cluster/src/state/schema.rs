@@ -47,7 +47,7 @@ impl ClusterState {
         let needs_first_policy = &**schema.policy_name() != FIRST_POLICY
             && self.catalog.database(schema.base_name()).is_none();
         let checked = validate_database_name(name)
-            .and_then(|()| check_routing_tag(&schema.routing_tag))
+            .and_then(|()| check_device_tag_name(&schema.routing_tag))
             .and_then(|()| self.check_room_for(1 + usize::from(needs_first_policy)));
         if let Err(error) = checked {
             return CommandResult::Schema(error);
@@ -77,7 +77,6 @@ impl ClusterState {
             };
         }
 
-        let id = current.id;
         let routing_tag = current.routing_tag.clone();
         let mut rejected = Vec::new();
         let mut next_table = self.next_table;
@@ -105,7 +104,7 @@ impl ClusterState {
 
             let existing = schema.tables.get(name);
             let mut table = existing.map_or_else(
-                || TableSchema::new(TableId(next_table), id, name.clone()),
+                || schema.new_table(TableId(next_table), name, columns),
                 |t| TableSchema::clone(t),
             );
             let mut changed = false;
@@ -315,10 +314,10 @@ pub(crate) fn alterable_column(
     (column.can_alter(change.alteration) && !is_forbidden).then_some((table.id, column.id))
 }
 
-fn check_routing_tag(name: &str) -> Result<(), SchemaError> {
+pub(super) fn check_device_tag_name(name: &str) -> Result<(), SchemaError> {
     validate_name("column", name)?;
     if name == TIME_COLUMN {
-        let reason = "is reserved for the timestamp and cannot be the routing tag".to_owned();
+        let reason = "is reserved for the timestamp and cannot be the device tag".to_owned();
         Err(SchemaError::InvalidName {
             object_kind: "column".to_owned(),
             name: name.to_owned(),

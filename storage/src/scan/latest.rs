@@ -46,6 +46,10 @@ pub struct LatestRows {
     pub count: u32,
     /// The conditions, each of which has its own latest rows. Their fields must be projected.
     pub conditions: Vec<RequiredFields>,
+    /// If set, the conditions apply to the rows up to this time. The latest row of each series is
+    /// wanted in addition, and the time range of the scan must have no end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<i64>,
 }
 
 /// The latest row, whatever its fields.
@@ -54,6 +58,7 @@ impl Default for LatestRows {
         LatestRows {
             count: 1,
             conditions: vec![RequiredFields::new()],
+            until: None,
         }
     }
 }
@@ -98,6 +103,7 @@ impl ReadView {
             view: self.clone(),
             tags: KeyColumns::for_table(&request.table),
             count: wanted.count,
+            until: wanted.until,
             conditions: conditions
                 .map(|required| Condition::new(required, &keyed_request.projection))
                 .collect(),
@@ -178,6 +184,8 @@ struct BackwardSearch {
     tags: KeyColumns,
     count: u32,
     conditions: Vec<Condition>,
+    /// See [`LatestRows::until`].
+    until: Option<i64>,
     /// The rest of the latest rows of all series, in key order. They precede the first window.
     latest: Option<BatchIter>,
     unsettled: HashMap<Vec<u8>, UnsettledSeries>,
@@ -193,7 +201,7 @@ struct BackwardSearch {
 impl BackwardSearch {
     /// Returns those of the `latest` rows that are wanted, and records the series that need more.
     fn examine_latest(&mut self, latest: &RecordBatch) -> RecordBatch {
-        let end = *self.request.times.end();
+        let end = self.until.unwrap_or(*self.request.times.end());
         let mut is_returned = vec![false; latest.num_rows()];
         for (row, &time) in times_of(latest).iter().enumerate() {
             let accepts = |condition: &Condition| condition.accepts(latest, row);
@@ -212,7 +220,8 @@ impl BackwardSearch {
                 break;
             }
 
-            is_returned[row] = time <= end && self.conditions.iter().any(accepts);
+            is_returned[row] =
+                self.until.is_some() || (time <= end && self.conditions.iter().any(accepts));
             let progress = self.conditions.iter().map(|condition| Progress {
                 missing: self
                     .count

@@ -39,7 +39,11 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
         (1, each_field),
         (2, any_field),
     ] {
-        let wanted = LatestRows { count, conditions };
+        let wanted = LatestRows {
+            count,
+            conditions,
+            until: None,
+        };
         let Some(batches) = view.scan_latest(request, &wanted).unwrap() else {
             return;
         };
@@ -66,6 +70,38 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
                     );
                 }
             }
+        }
+    }
+}
+
+/// Checks that with `until`, `scan_latest` returns the latest row of each series, and the latest one
+/// up to that time. The end of `request` is taken as that time.
+pub(super) fn check_latest_until(view: &ReadView, model: &Model, request: &ScanRequest) {
+    let until = *request.times.end();
+    let request = &ScanRequest {
+        times: *request.times.start()..=i64::MAX,
+        ..request.clone()
+    };
+    let wanted = LatestRows {
+        until: Some(until),
+        ..LatestRows::default()
+    };
+    let Some(batches) = view.scan_latest(request, &wanted).unwrap() else {
+        return;
+    };
+    let actual = read(batches, request);
+
+    let rows: Vec<(&(Tags, i64), &Row)> = model
+        .matching_rows(request)
+        .filter(|((_, time), _)| request.times.contains(time))
+        .collect();
+    for series in rows.chunk_by(|a, b| a.0.0 == b.0.0) {
+        let plausible = series.iter().rfind(|((_, time), _)| *time <= until);
+        for (key, row) in plausible.into_iter().chain(series.last()) {
+            assert!(
+                actual.contains(&project(key, row, request)),
+                "{wanted:?} lacks {key:?} for {request:?}"
+            );
         }
     }
 }

@@ -739,6 +739,7 @@ impl Harness {
         self.check_unmerged_reads(view, model, &request);
         parallel::check_parallel_scans(view, model, &request);
         latest::check_latest_in_range(view, model, &request);
+        latest::check_latest_until(view, model, &request);
         assert!(view.estimate_rows(&request) >= expected.len() as u64);
         if let Some(batches) = view.latest(&request).unwrap() {
             assert_eq!(

@@ -53,10 +53,11 @@ struct PendingBatch {
 impl Subscription {
     pub(super) async fn start(
         service: Arc<LiveService>,
-        filter: RowFilter,
+        mut filter: RowFilter,
         slot: OwnedSemaphorePermit,
     ) -> Result<Subscription> {
         let catalog = service.metadata.catalog();
+        filter.spans_shards = !filter.has_routed_devices(&catalog);
         let ids = resolve_names(&filter, &catalog);
         let sources = SourceManager {
             database: catalog
@@ -225,8 +226,7 @@ impl SourceManager {
     }
 
     fn can_hold_rows(&self, range: &ShardRange) -> bool {
-        let devices = &self.filter.devices;
-        let Some(database) = self.database.filter(|_| !devices.is_empty()) else {
+        let Some((database, devices)) = self.database.zip(self.filter.routing_values()) else {
             return true;
         };
         let mut hashes = devices
@@ -267,6 +267,7 @@ impl SourceManager {
 }
 
 /// Returns the ids of the database, the table and each tag that `filter` names, where they exist.
+/// A filter that relies on the routing tag to name devices has an id for that too.
 fn resolve_names(filter: &RowFilter, catalog: &Catalog) -> Vec<Option<u32>> {
     let database = catalog.database(&filter.database);
     let table = database.and_then(|database| database.tables.get(filter.table.as_deref()?));
@@ -274,6 +275,9 @@ fn resolve_names(filter: &RowFilter, catalog: &Catalog) -> Vec<Option<u32>> {
     let mut ids = vec![
         database.map(|database| database.id.0),
         table.map(|table| table.id.0),
+        filter
+            .routing_values()
+            .and_then(|_| filter.has_routed_devices(catalog).then_some(0)),
     ];
     ids.extend(
         filter
