@@ -213,6 +213,14 @@ QUERIES = {
         device_list,
     ),
     "latest()": PresentQuery("SELECT * FROM latest(m)", latest()),
+    "device_state()": PresentQuery("SELECT * FROM device_state(m)", latest()),
+    "last() of every field": PresentQuery(
+        """SELECT max(time) AS time, device_id, last(alarm, time) AS alarm,
+                  last(temp, time) AS temp, last(humidity, time) AS humidity,
+                  last(pressure, time) AS pressure
+           FROM m GROUP BY device_id""",
+        latest(),
+    ),
     "DISTINCT ON": PresentQuery(
         "SELECT DISTINCT ON (device_id) * FROM m ORDER BY device_id, time DESC", latest()
     ),
@@ -412,6 +420,12 @@ def ratios(run):
 
         label = f"{name}, {DAYS[-1]} days to {DAYS[0]}"
         yield from run.ratio_rows(label, growth)
+
+    def shorthand_ratio(curve):
+        samples = curve[-1].samples
+        return divide(samples.get("device_state()"), samples.get("last() of every field"))
+
+    yield from run.ratio_rows("device_state() to last() of every field", shorthand_ratio)
 
     def size_ratio(curve):
         samples = curve[-1].samples

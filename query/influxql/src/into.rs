@@ -122,7 +122,7 @@ fn target_of(select: &Select) -> &Measurement {
 enum Role {
     Field,
     Tag,
-    /// A tag of the source outside `GROUP BY`. It becomes a field, unless it is the routing tag or
+    /// A tag of the source outside `GROUP BY`. It becomes a field, unless it is the device tag or
     /// a tag of the target.
     Ungrouped,
     /// The column repeats a tag of `GROUP BY`.

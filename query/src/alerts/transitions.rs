@@ -14,7 +14,7 @@ pub const MAX_NOTIFIED: usize = 1_000;
 pub struct Instance {
     /// The time of the row.
     pub time: Timestamp,
-    /// The value of the routing tag.
+    /// The value of the device tag.
     pub(super) device: Option<String>,
     /// The identity of the instance, as a JSON object of strings with sorted keys.
     pub labels: String,

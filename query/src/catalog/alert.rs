@@ -27,7 +27,7 @@ pub struct AlertDefinition {
     /// The result columns that identify an instance. They are fixed, so that a new tag in a table
     /// resolves nothing.
     pub(crate) labels: Vec<String>,
-    /// The result column with the value of the routing tag.
+    /// The result column with the value of the device tag.
     pub(crate) device_column: Option<String>,
     /// The dialect of the session that created the alert.
     pub(crate) dialect: Dialect,

@@ -7,6 +7,7 @@
 pub(crate) mod alert;
 mod ast_util;
 pub(crate) mod compat;
+pub(crate) mod device_state;
 pub(crate) mod materialized_view;
 pub(crate) mod postgres;
 pub(crate) mod system;

@@ -176,7 +176,7 @@ impl Session {
         }
         let catalog = self.engine.catalog();
         let database = catalog.database(name.database.as_deref().unwrap_or(&self.database));
-        let routing_tag = database.map_or(DEFAULT_ROUTING_TAG, |database| &*database.routing_tag);
+        let tags = database.map_or([DEFAULT_ROUTING_TAG; 2], |d| d.implied_tags(&name.table));
         if let Some(earlier) = database.and_then(|database| database.latest_table(&name.table)) {
             table.inherit_attribute_key(earlier);
         }
@@ -184,10 +184,10 @@ impl Session {
         let (kind, definitions) = if table.is_attribute_table {
             (
                 "ATTRIBUTE TABLE",
-                columns::declare_attributes(table.columns, routing_tag)?,
+                columns::declare_attributes(table.columns, &tags)?,
             )
         } else {
-            ("TABLE", columns::declare(table.columns, routing_tag)?)
+            ("TABLE", columns::declare(table.columns, &tags)?)
         };
         let texts = definitions.iter().map(|column| {
             let sql_type = match column.role {

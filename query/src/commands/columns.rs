@@ -149,8 +149,9 @@ impl TableDefinition {
     /// Turns the fields that identify a series into tags, and returns their names. They are the
     /// columns of the primary key or, in a table without any tag, the text columns before the first
     /// number or boolean. Tools such as pandas cannot declare a tag.
-    pub(crate) fn infer_tags(&mut self, routing_tag: &str) -> Vec<String> {
-        let is_tag = |column: &ColumnDef| column.role == Role::Tag || column.name == routing_tag;
+    pub(crate) fn infer_tags(&mut self, implied_tags: &[&str]) -> Vec<String> {
+        let is_tag =
+            |column: &ColumnDef| column.role == Role::Tag || implied_tags.contains(&&*column.name);
         let is_key =
             |column: &ColumnDef| column.is_field() && self.primary_key.contains(&column.name);
         let is_measurement =
@@ -176,9 +177,12 @@ impl TableDefinition {
     }
 }
 
-/// Returns the columns of a new table. The routing tag is a tag whatever type it was given, because
-/// tools such as pandas can only declare it as text or as a number.
-pub(crate) fn declare(mut columns: Vec<ColumnDef>, routing_tag: &str) -> Result<Vec<ColumnDef>> {
+/// Returns the columns of a new table. The `implied_tags` are tags whatever type they were given,
+/// because tools such as pandas can only declare them as text or as a number.
+pub(crate) fn declare(
+    mut columns: Vec<ColumnDef>,
+    implied_tags: &[&str],
+) -> Result<Vec<ColumnDef>> {
     for column in &mut columns {
         if (column.name == TIME_COLUMN) != (column.role == Role::Time) {
             return Err(Error::sql(format!(
@@ -188,7 +192,7 @@ pub(crate) fn declare(mut columns: Vec<ColumnDef>, routing_tag: &str) -> Result<
                 column.role.name()
             )));
         }
-        if column.name == routing_tag {
+        if implied_tags.contains(&&*column.name) {
             column.role = Role::Tag;
         }
     }
@@ -199,7 +203,7 @@ pub(crate) fn declare(mut columns: Vec<ColumnDef>, routing_tag: &str) -> Result<
 /// Like [`declare`], for an attribute table.
 pub(crate) fn declare_attributes(
     mut columns: Vec<ColumnDef>,
-    routing_tag: &str,
+    implied_tags: &[&str],
 ) -> Result<Vec<ColumnDef>> {
     for column in &mut columns {
         if column.name == TIME_COLUMN || column.role == Role::Time {
@@ -209,7 +213,7 @@ pub(crate) fn declare_attributes(
                 column.name
             )));
         }
-        if column.name == routing_tag {
+        if implied_tags.contains(&&*column.name) {
             column.role = Role::Tag;
         }
     }

@@ -426,6 +426,14 @@ impl Error {
                 *message = suggestions::table_not_found(name, catalog);
                 (message, None)
             }
+            Error::Sql {
+                message,
+                cause: SqlErrorCause::ColumnNotFound(name),
+                ..
+            } if let Some(reworded) = suggestions::omitted_tag(name, tokens, catalog, database) => {
+                *message = reworded;
+                return self;
+            }
             Error::Sql { message, cause, .. } => (message, influxql_hints::hint(cause, tokens)),
             Error::NotAllowed { hint, .. } => (hint, None),
             _ => return self,

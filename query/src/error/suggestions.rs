@@ -2,7 +2,9 @@
 //! names.
 
 use datafusion::common::{Column, SchemaError};
+use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::Catalog;
+use model::schema::sql_name;
 
 use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
 
@@ -138,4 +140,51 @@ fn closest_name<'a>(name: &str, candidates: &[&'a str]) -> Option<&'a str> {
         })
         .min()?;
     (distance <= max_distance).then_some(nearest)
+}
+
+/// Returns the message for the missing `column`, if it is a tag that a call of `device_state` among
+/// `tokens` leaves out. `database` is that of unqualified tables.
+pub(super) fn omitted_tag(
+    column: &str,
+    tokens: &[TokenWithSpan],
+    catalog: &Catalog,
+    database: &str,
+) -> Option<String> {
+    let tokens: Vec<&Token> = tokens.iter().map(|token| &token.token).collect();
+    (0..tokens.len()).find_map(|index| {
+        let [Token::Word(function), Token::LParen, ref rest @ ..] = tokens[index..] else {
+            return None;
+        };
+        let (database, table) = match rest {
+            _ if !function.value.eq_ignore_ascii_case("device_state") => return None,
+            [Token::Word(database), Token::Period, Token::Word(table), ..] => {
+                (&*database.value, &*table.value)
+            }
+            [Token::Word(table), ..] => (database, &*table.value),
+            _ => return None,
+        };
+
+        let table = catalog.database(database)?.tables.get(table)?;
+        let unqualified = || table.column(column.split_once('.')?.1);
+        let tag = table.column(column).or_else(unqualified)?;
+        let device_tag = table.device_column()?;
+        let is_argument =
+            |token: &&Token| matches!(token, Token::Word(word) if *word.value == *tag.name);
+        let mut arguments = rest
+            .iter()
+            .skip(1)
+            .take_while(|token| ***token != Token::RParen);
+        if !tag.is_tag() || tag == device_tag || arguments.any(is_argument) {
+            return None;
+        }
+
+        let [table, tag, device_tag] =
+            [&table.name, &tag.name, &device_tag.name].map(|name| sql_name(name));
+        Some(format!(
+            "tag {tag} is not a column of device_state({table}), because a device may have rows \
+             with several values of it: use device_state({table}, {tag}) for one row per value, or \
+             SELECT {device_tag}, last({tag}, time) FROM {table} GROUP BY {device_tag} for the \
+             current one"
+        ))
+    })
 }

@@ -56,7 +56,8 @@ pub(crate) fn describe_command(outcome: &CommandOutcome, parameters: Vec<FieldRe
     description(&outcome.to_batch().schema(), parameters)
 }
 
-fn description(columns: &Schema, parameters: Vec<FieldRef>) -> PlanOutput {
+/// Returns the description of a statement whose result has these `columns`.
+pub(crate) fn description(columns: &Schema, parameters: Vec<FieldRef>) -> PlanOutput {
     let fields: Vec<FieldRef> = columns.fields().iter().cloned().chain(parameters).collect();
     let schema = Arc::new(Schema::new(fields));
     let stream: SendableRecordBatchStream = Box::pin(EmptyRecordBatchStream::new(schema));

@@ -86,10 +86,15 @@ impl From<SendableRecordBatchStream> for PlanOutput {
 
 impl From<CommandOutcome> for PlanOutput {
     fn from(outcome: CommandOutcome) -> PlanOutput {
-        let row = outcome.to_batch();
+        outcome.to_batch().into()
+    }
+}
+
+impl From<RecordBatch> for PlanOutput {
+    fn from(rows: RecordBatch) -> PlanOutput {
         let stream: SendableRecordBatchStream = Box::pin(RecordBatchStreamAdapter::new(
-            row.schema(),
-            stream::iter([Ok(row)]),
+            rows.schema(),
+            stream::iter([Ok(rows)]),
         ));
         stream.into()
     }

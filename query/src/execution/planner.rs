@@ -215,7 +215,7 @@ impl QueryExecution {
             return Ok(None);
         }
 
-        let mut plan = use_latest_rows(plan, query_ctx.optimizations)?;
+        let mut plan = use_latest_rows(plan, query_ctx)?;
         let mut tried = Vec::new();
         let mut is_changed = false;
         while tried.len() < MAX_KEY_SOURCES

@@ -36,6 +36,7 @@ use sql::{asof_join, functions, gap_fill, workarounds};
 use super::optimizer::last_value::use_latest_rows;
 use super::rules;
 use crate::catalog::CatalogList;
+use crate::catalog::device_state::DeviceStateFunction;
 use crate::catalog::postgres::pg_catalog::PgCatalog;
 use crate::catalog::system::SystemTables;
 use crate::names::CATALOG;
@@ -276,6 +277,7 @@ impl SessionCache {
         workarounds::register(&mut state);
         functions::apply_limits(&mut state);
         state.register_udtf("latest", Arc::new(LatestFunction));
+        state.register_udtf("device_state", Arc::new(DeviceStateFunction));
         state
     }
 }
@@ -295,7 +297,7 @@ impl AlluviumQueryPlanner {
         Box::pin(async move {
             let query_ctx = QueryContext::from_config(session.config())?;
             let cancellation = &query_ctx.cancellation;
-            let logical = use_latest_rows(logical.clone(), query_ctx.optimizations)?;
+            let logical = use_latest_rows(logical.clone(), &query_ctx)?;
             let logical = short_circuit_predicates(&logical)?;
             let logical = limit_regex_operators(logical)?;
             let logical = insert_budget_checks(logical)?;

@@ -11,8 +11,9 @@ use datafusion::arrow::array::{ArrayRef, RecordBatch, UInt32Array};
 use datafusion::arrow::compute::kernels::partition::partition;
 use datafusion::arrow::compute::{concat_batches, take_record_batch};
 use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
-use datafusion::common::{Result, plan_err};
+use datafusion::common::{Column, Result, plan_err};
 use datafusion::logical_expr::Expr;
+use model::{DatabaseSchema, TableSchema};
 use storage::scan::BatchIter;
 use storage::{ReadView, ScanColumn, ScanRequest};
 
@@ -31,20 +32,26 @@ impl TableFunctionImpl for LatestFunction {
             return plan_err!("latest() expects one table name, as in latest(phone)");
         };
         let query_ctx = QueryContext::from_config(args.session().config())?;
-        let database = name
-            .relation
-            .as_ref()
-            .map_or(&*query_ctx.database, |r| r.table());
-        let lookup = query_ctx
-            .catalog
-            .database(database)
-            .and_then(|d| Some((d, d.tables.get(&*name.name)?)));
-        let Some((database, table)) = lookup else {
-            return Err(Error::table_not_found(database, &name.name).into_datafusion());
-        };
+        let (database, table) = resolve_table(&query_ctx, name)?;
         let table = ShardedTable::new(database.clone(), table.clone(), ScanKind::Latest);
         Ok(Arc::new(table.with_exact_filters(query_ctx.optimizations)))
     }
+}
+
+/// Looks up the table that the argument of a table function names. It is parsed as a column.
+pub(crate) fn resolve_table<'a>(
+    query_ctx: &'a QueryContext,
+    name: &Column,
+) -> Result<(&'a Arc<DatabaseSchema>, &'a Arc<TableSchema>)> {
+    let database = name
+        .relation
+        .as_ref()
+        .map_or(&*query_ctx.database, |r| r.table());
+    let lookup = query_ctx
+        .catalog
+        .database(database)
+        .and_then(|d| Some((d, d.tables.get(&*name.name)?)));
+    lookup.ok_or_else(|| Error::table_not_found(database, &name.name).into_datafusion())
 }
 
 /// Returns the latest row of each series in one shard.

@@ -13,7 +13,7 @@ const INTERVAL: i64 = 10 * MINUTE;
 const ROWS_PER_DEVICE_AND_DAY: i64 = DAY / INTERVAL;
 
 /// Spellings of "the latest rows". Their results have no ties, whatever the data.
-pub(crate) const PRESENT_QUERIES: [&str; 41] = [
+pub(crate) const PRESENT_QUERIES: [&str; 45] = [
     "SELECT * FROM (SELECT *, row_number() OVER (PARTITION BY device_id, os ORDER BY time DESC) \
      AS k FROM phone) WHERE k = 1 ORDER BY device_id, os",
     "WITH ranked AS (SELECT device_id, os, time, v, rank() OVER (PARTITION BY device_id ORDER BY \
@@ -76,7 +76,13 @@ pub(crate) const PRESENT_QUERIES: [&str; 41] = [
      DESC) <= 3 ORDER BY 1, 2, 3",
     "SELECT device_id, max(time) AS t FROM (SELECT device_id, time FROM phone WHERE os = 'a' \
      UNION ALL SELECT os, time FROM phone) GROUP BY 1 ORDER BY 1",
-    "SELECT device_id, last_seen FROM system.devices ORDER BY 1",
+    "SELECT device_id, last_seen, clock_ahead FROM system.devices ORDER BY 1",
+    "SELECT * FROM device_state(phone) ORDER BY device_id",
+    "SELECT * FROM device_state(phone, os) WHERE v > 10 ORDER BY device_id, os",
+    "SELECT device_id, max(time) AS t, last(v, time) FILTER (WHERE time <= \
+     '1970-01-02T05:00:00Z') AS v FROM phone GROUP BY 1 ORDER BY 1",
+    "SELECT device_id, last(n, time) FILTER (WHERE time <= '1970-01-02T05:00:00Z') AS n, last(s, \
+     time) FILTER (WHERE time <= '1970-01-02T05:00:00Z') AS s FROM phone GROUP BY 1 ORDER BY 1",
     "SELECT count(*) FROM system.devices WHERE last_seen > '1970-01-02T00:00:00Z'",
     "SELECT * FROM phone ORDER BY time DESC, device_id, os LIMIT 1",
     "SELECT * FROM phone ORDER BY time DESC, device_id, os LIMIT 100",

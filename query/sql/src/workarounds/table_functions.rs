@@ -19,8 +19,8 @@
 //! -- stock: 1970-01-01T00:00:00+09:00
 //! ```
 //!
-//! This planner also rejects `latest(phone)` if `phone` is a CTE, because the function would read
-//! the table of that name.
+//! This planner also rejects `latest(phone)` and `device_state(phone)` if `phone` is a CTE, because
+//! the function would read the table of that name.
 
 use datafusion::common::{DFSchema, Result, TableReference, plan_err};
 use datafusion::logical_expr::planner::{
@@ -70,13 +70,13 @@ impl RelationPlanner for TableFunctionPlanner {
             _ => return Ok(RelationPlanning::Original(Box::new(table))),
         };
 
-        if let [FunctionArg::Unnamed(FunctionArgExpr::Expr(ast::Expr::Identifier(table_name)))] =
+        if let [FunctionArg::Unnamed(FunctionArgExpr::Expr(ast::Expr::Identifier(table_name))), ..] =
             &raw_args[..]
-            && name.eq_ignore_ascii_case("latest")
+            && ["latest", "device_state"].contains(&&*name.to_ascii_lowercase())
             && is_cte(table_name, context)
         {
             return plan_err!(
-                "latest() requires a table, but {table_name} is a CTE; use SELECT DISTINCT ON \
+                "{name}() requires a table, but {table_name} is a CTE; use SELECT DISTINCT ON \
                  (device_id) * FROM {table_name} ORDER BY device_id, time DESC"
             );
         }

@@ -24,7 +24,7 @@ static FUNCTIONS: LazyLock<SessionState> = LazyLock::new(|| {
 });
 
 /// Returns a call of the scalar function `name`.
-pub(super) fn call(name: &str, arguments: Vec<Expr>) -> Result<Expr> {
+pub(crate) fn call(name: &str, arguments: Vec<Expr>) -> Result<Expr> {
     Ok(FUNCTIONS.udf(name)?.call(arguments))
 }
 

@@ -1,8 +1,8 @@
 //! `system.devices`: every device of the database, with its first and last timestamp and its row
 //! count over all tables.
 //!
-//! `device_id` and `last_seen` come from the latest rows. `first_seen` and `rows` scan all tables, so
-//! on a large database filter by `device_id` when selecting them.
+//! `device_id`, `last_seen` and `clock_ahead` come from the latest rows. `first_seen` and `rows` scan
+//! all tables, so on a large database filter by `device_id` when selecting them.
 
 use std::sync::Arc;
 
@@ -12,17 +12,23 @@ use datafusion::catalog::{MemTable, Session, TableProvider};
 use datafusion::common::{Column, Result, plan_err};
 use datafusion::datasource::provider_as_source;
 use datafusion::functions_aggregate::expr_fn::{count, max, min, sum};
-use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, TableType, Union, lit};
+use datafusion::logical_expr::{
+    Expr, LogicalPlan, LogicalPlanBuilder, TableType, Union, lit, when,
+};
 use datafusion::physical_plan::ExecutionPlan;
 use futures::future::BoxFuture;
 use model::schema::{ALERT_HISTORY_TABLE, TIME_COLUMN};
+use model::time::MINUTE;
 use sql::boxed_future::ready;
 
+use crate::catalog::device_state::{from_now, is_plausible, without_wrong_clocks};
 use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// Maximum number of tables with devices. Each adds a few nodes to the plan, whose size is limited.
 const MAX_TABLES: usize = 1_200;
+/// A row that is further ahead than this many nanoseconds sets `clock_ahead`.
+const CLOCK_AHEAD_NS: i64 = 5 * MINUTE;
 
 /// Builds the view that aggregates the devices of all tables.
 pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
@@ -35,11 +41,7 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
         .tables
         .values()
         .filter(|table| &*table.name != ALERT_HISTORY_TABLE && !table.is_attribute_table)
-        .filter(|table| {
-            table
-                .column(&database.routing_tag)
-                .is_some_and(model::Column::is_tag)
-        })
+        .filter_map(|table| Some((table, table.device_column()?)))
         .collect();
     if tables.len() > MAX_TABLES {
         return Ok(Arc::new(TooManyTables {
@@ -49,7 +51,7 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
 
     let column = |name: &str| Expr::Column(Column::new_unqualified(name));
     let mut inputs = Vec::new();
-    for (i, table) in tables.into_iter().enumerate() {
+    for (i, (table, device_tag)) in tables.into_iter().enumerate() {
         let source = provider_as_source(Arc::new(ShardedTable::new(
             database.clone(),
             table.clone(),
@@ -58,14 +60,15 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
         // Aggregate each table separately, in its storage order, before the union.
         let per_table = LogicalPlanBuilder::scan(format!("t{i}"), source, None)?
             .aggregate(
-                vec![column(&database.routing_tag).alias("device_id")],
+                vec![column(&device_tag.name).alias("device_id")],
                 vec![
                     min(column(TIME_COLUMN)).alias("first_seen"),
-                    max(column(TIME_COLUMN)).alias("last_seen"),
+                    without_wrong_clocks(max(column(TIME_COLUMN)))?.alias("last_seen"),
                     count(lit(1)).alias("rows"),
+                    max(column(TIME_COLUMN)).alias("newest"),
                 ],
             )?
-            .project(["device_id", "first_seen", "last_seen", "rows"].map(column))?;
+            .project(["device_id", "first_seen", "last_seen", "rows", "newest"].map(column))?;
         inputs.push(Arc::new(per_table.build()?));
     }
 
@@ -82,8 +85,20 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
                 min(column("first_seen")).alias("first_seen"),
                 max(column("last_seen")).alias("last_seen"),
                 sum(column("rows")).alias("rows"),
+                max(column("newest")).alias("newest"),
             ],
         )?
+        .project([
+            column("device_id"),
+            when(is_plausible(column("first_seen"))?, column("first_seen"))
+                .end()?
+                .alias("first_seen"),
+            column("last_seen"),
+            column("rows"),
+            column("newest")
+                .gt(from_now(CLOCK_AHEAD_NS)?)
+                .alias("clock_ahead"),
+        ])?
         .build()?;
     Ok(Arc::new(ViewTable::new(plan, None)))
 }
@@ -95,6 +110,7 @@ fn devices_schema() -> SchemaRef {
         Field::new("first_seen", time.clone(), true),
         Field::new("last_seen", time, true),
         Field::new("rows", DataType::Int64, true),
+        Field::new("clock_ahead", DataType::Boolean, true),
     ]))
 }
 
@@ -134,7 +150,7 @@ impl TableProvider for TooManyTables {
     {
         let count = self.tables;
         ready(plan_err!(
-            "system.devices supports at most {MAX_TABLES} tables with the routing tag, but this \
+            "system.devices supports at most {MAX_TABLES} tables with a device tag, but this \
              database has {count}: query the tables directly"
         ))
     }

@@ -242,6 +242,7 @@ pub(crate) fn databases(catalog: &Catalog) -> Columns {
             "qualified_name",
             strings(qualified_names.iter().map(String::as_str)),
         ),
+        ("device_tag", strings(all().map(|d| &**d.device_tag()))),
     ]
 }
 
@@ -272,6 +273,13 @@ pub(crate) fn tables(catalog: &Catalog) -> Columns {
                 all.iter()
                     .map(|(d, t)| d.retention_of(t))
                     .collect::<Int64Array>(),
+            ),
+        ),
+        (
+            "device_tag",
+            nullable_strings(
+                all.iter()
+                    .map(|(d, t)| d.device_tag_in(t).map(|tag| &**tag)),
             ),
         ),
     ]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cluster::{Cluster, Removal, TaskKind};
-use model::schema::{DEFAULT_DATABASE, NewColumn};
+use model::schema::{DEFAULT_DATABASE, NewColumn, sql_name};
 use model::{DatabaseOption, DatabaseSchema, TableId};
 
 use super::CommandContext;
@@ -89,7 +89,7 @@ impl CommandContext<'_> {
         } else {
             "table"
         };
-        let tags = definition.infer_tags(&schema.routing_tag);
+        let tags = definition.infer_tags(&schema.implied_tags(&name.table));
         if create_table(self.cluster, database, &name.table, definition).await? {
             let created = format!("created {kind} {}", name.table);
             Ok(match &tags[..] {
@@ -164,6 +164,7 @@ impl CommandContext<'_> {
     pub(super) async fn alter_database(
         &self,
         database: String,
+        device_tag: Option<String>,
         retention_ns: Option<Option<i64>>,
         options: Vec<DatabaseOption>,
         removal: Removal,
@@ -171,6 +172,10 @@ impl CommandContext<'_> {
         let cluster = self.cluster;
         find_database(cluster, &database).await?;
         let catalog = cluster.catalog_service();
+        let naming = match device_tag {
+            Some(tag) => Some(set_device_tag(cluster, &database, &tag).await?),
+            None => None,
+        };
         catalog.set_database_options(&database, &options).await?;
         let mut shortening = None;
         if let Some(retention_ns) = retention_ns {
@@ -180,10 +185,10 @@ impl CommandContext<'_> {
             materialize(cluster, &database, |_, _| true).await;
         }
 
-        let message = if options.is_empty() {
-            format!("set retention of database {database}")
-        } else {
-            format!("altered database {database}")
+        let message = match naming {
+            Some(naming) => format!("altered database {database}: {naming}"),
+            None if options.is_empty() => format!("set retention of database {database}"),
+            None => format!("altered database {database}"),
         };
         Ok(with_undo_hint(message, shortening))
     }
@@ -269,6 +274,46 @@ impl CommandContext<'_> {
     }
 }
 
+/// Names the device tag of `database`, and returns a sentence that lists the tables which took it.
+async fn set_device_tag(cluster: &Cluster, database: &str, tag: &str) -> Result<String> {
+    cluster.metadata().refresh().await?;
+    let before = cluster.catalog();
+    let catalog = cluster.catalog_service();
+    catalog.set_device_tag(database, tag).await?;
+
+    let (mut present, mut absent) = (Vec::new(), Vec::new());
+    for policy in cluster.catalog().policies(database) {
+        for table in policy.tables.values() {
+            let earlier = before.table(table.id);
+            if earlier.is_some_and(|(_, earlier)| earlier.device_tag != table.device_tag) {
+                let name = table_path(database, policy, &table.name);
+                match table.device_column() {
+                    Some(_) => present.push(name),
+                    None => absent.push(name),
+                }
+            }
+        }
+    }
+
+    let mut message = format!("{tag} is the device tag of new tables");
+    if !present.is_empty() {
+        message += &format!(", and of {}", present.join(", "));
+    }
+    if !absent.is_empty() {
+        message += &format!("; also of {} once a row has it", absent.join(", "));
+    }
+    Ok(message)
+}
+
+/// Returns the SQL name of a table of `policy`, for a client whose database is `current`.
+pub(super) fn table_path(current: &str, policy: &DatabaseSchema, table: &str) -> String {
+    if policy.is_named(current) {
+        sql_name(table)
+    } else {
+        format!("{}.{}", sql_name(&policy.name), sql_name(table))
+    }
+}
+
 pub(super) async fn alter_table(
     cluster: &Cluster,
     database: &str,
@@ -323,7 +368,7 @@ pub(super) async fn alter_table(
     }
 
     if let Action::AddColumns(added) = action {
-        let columns = new_columns(&table, &database.routing_tag, added)?;
+        let columns = new_columns(&table, &database.implied_tags(&name), added)?;
         let tables = vec![(table.name.clone(), columns)];
         let mut result = catalog.add_columns(&database.name, tables).await?;
         return match result.rejected.pop() {
@@ -350,9 +395,9 @@ pub(super) async fn create_table(
     let schema = find_target_database(cluster, database).await?;
 
     let declared = if definition.is_attribute_table {
-        columns::declare_attributes(definition.columns, &schema.routing_tag)?
+        columns::declare_attributes(definition.columns, &schema.implied_tags(table))?
     } else {
-        columns::declare(definition.columns, &schema.routing_tag)?
+        columns::declare(definition.columns, &schema.implied_tags(table))?
     };
 
     let mut stored = Vec::new();

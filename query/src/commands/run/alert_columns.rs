@@ -4,7 +4,7 @@ use datafusion::common::Column;
 use datafusion::logical_expr::{Expr, LogicalPlan, Volatility};
 use sql::walk::WalkTree;
 
-use super::insert::lineage::{computed_from, trace_tags};
+use super::insert::lineage::{Tags, computed_from, trace_tags};
 
 /// The aggregates that return one of the values of their first argument.
 const SELECTORS: [&str; 6] = ["min", "max", "first", "last", "first_value", "last_value"];
@@ -13,29 +13,35 @@ const SELECTORS: [&str; 6] = ["min", "max", "first", "last", "first_value", "las
 pub(super) struct AlertColumns {
     /// The default for `BY`.
     pub labels: Vec<String>,
-    /// The column with the values of the routing tag.
+    /// The column with the values of the device tag.
     pub device: Option<String>,
-    /// The columns that can show an id which the routing tag of the history does not have.
+    /// The columns that can show an id which the device tag of the history does not have.
     pub beyond_erasure: Vec<String>,
 }
 
 impl AlertColumns {
     /// Classifies the columns of `plan`, which have these `names`.
-    pub(super) fn of(plan: &LogicalPlan, names: &[String], routing_tag: &str) -> AlertColumns {
+    pub(super) fn of(plan: &LogicalPlan, names: &[String], device_tag: &str) -> AlertColumns {
         // A column of a system table has no lineage, but can still name the device.
+        let traced = trace_tags(plan, Tags::Device, copied_from);
+        let device_name = Some(device_tag).filter(|_| !traced.contains(&true));
         let select = |flags: Vec<bool>| -> Vec<String> {
             let selected = names
                 .iter()
                 .zip(flags)
-                .filter(|(name, flag)| *flag || *name == routing_tag);
+                .filter(|(name, flag)| *flag || Some(name.as_str()) == device_name);
             selected.map(|(name, _)| name.clone()).collect()
         };
-        let mut devices = select(trace_tags(plan, 0..=0, copied_from));
-        let mut labels = select(trace_tags(plan, 0..=u16::MAX, constantly_computed_from));
+        let mut devices = select(traced);
+        let mut labels = select(trace_tags(plan, Tags::All, constantly_computed_from));
 
         if devices.iter().any(|name| labels.contains(name)) {
             // Other text that is built from the id is a message, and tells no rows apart.
-            let without_id = select(trace_tags(plan, 1..=u16::MAX, constantly_computed_from));
+            let without_id = select(trace_tags(
+                plan,
+                Tags::WithoutDevice,
+                constantly_computed_from,
+            ));
             labels.retain(|name| devices.contains(name) || without_id.contains(name));
         }
 
@@ -44,7 +50,7 @@ impl AlertColumns {
             Some(_) => devices,
             None => {
                 let fields = plan.schema().fields().iter();
-                let derived = trace_tags(plan, 0..=0, text_sources)
+                let derived = trace_tags(plan, Tags::Device, text_sources)
                     .into_iter()
                     .zip(fields);
                 // A test or a length shows no id.

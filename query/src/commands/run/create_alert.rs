@@ -45,7 +45,7 @@ impl CommandContext<'_> {
         self.check_alert_scope(create)?;
         self.ensure_fresh_catalog().await?;
         let database = find_target_database(cluster, self.database).await?;
-        let definition = self.define_alert(create, &database.routing_tag).await?;
+        let definition = self.define_alert(create, database.device_tag()).await?;
 
         self.side_effects.set(Progress::Started);
         ensure_history(cluster, self.database).await?;
@@ -93,7 +93,7 @@ impl CommandContext<'_> {
     async fn define_alert(
         &self,
         create: &CreateAlert,
-        routing_tag: &str,
+        device_tag: &str,
     ) -> Result<AlertDefinition> {
         let sql = text_from(self.sql, create.query_start);
         let time_zone = self.options.time_zone.as_ref();
@@ -115,11 +115,11 @@ impl CommandContext<'_> {
             .execution
             .logical_plan(&self.new_session(), &sql)
             .await?;
-        let roles = AlertColumns::of(&plan, &columns, routing_tag);
+        let roles = AlertColumns::of(&plan, &columns, device_tag);
         if let Some(column) = roles.beyond_erasure.first() {
             return Err(Error::sql(format!(
                 "column '{column}' would put device ids into the alert history where ERASE cannot \
-                 find them: return one device per row, with its {routing_tag} unchanged, or group \
+                 find them: return one device per row, with its {device_tag} unchanged, or group \
                  by another tag or an attribute"
             )));
         }

@@ -1,35 +1,282 @@
-//! `ERASE DEVICE` (decision 0034).
+//! `ERASE DEVICE` (decisions 0034 and 0068).
+//!
+//! The statement first checks that it would leave no row of the devices behind, and counts their
+//! rows. No message contains an id, because errors are logged.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::ErasureScope;
+use datafusion::arrow::array::{ArrayRef, Int64Array, RecordBatch, StringArray};
+use datafusion::arrow::datatypes::DataType;
+use datafusion::common::ScalarValue;
+use datafusion::logical_expr::{Case, Expr, ident, lit};
+use model::device_tag::is_internal_table;
+use model::schema::{ALERT_HISTORY_TABLE, sql_name};
+use model::text::quote_literal;
+use model::{Catalog, Column, DatabaseSchema, DeviceTag, TableSchema};
+use storage::scan::BucketScope;
+use tokio::time::{Instant, timeout_at};
 
 use super::CommandContext;
+use super::admin::table_path;
 use crate::Result;
+use crate::catalog::alert::{has_history, history_column};
+use crate::catalog::device_state::naming_advice;
+use crate::catalog::materialized_view::merge::{aggregate_call, call};
 use crate::commands::syntax::erase::{DeviceId, Erase};
 use crate::error::Error;
-use crate::execution::describe::describe_command;
-use crate::execution::outcome::CommandOutcome;
+use crate::execution::describe::description;
 use crate::execution::output::PlanOutput;
 use crate::execution::side_effects::Progress;
 use crate::options::Parameter;
+use crate::scan::table_provider::{ScanKind, ShardedTable};
+
+/// Time after which the rows of further tables are reported as unknown. A count must not use up the
+/// timeout of the statement.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The rows of the devices in one table, or their frozen buckets in one view.
+pub(super) struct FoundRows {
+    name: String,
+    /// `None` if they could not be counted.
+    pub rows: Option<u64>,
+    pub is_visible_table: bool,
+}
+
+/// A table, or the state table of a view, that an erasure covers. It may have been dropped.
+struct Object<'a> {
+    policy: &'a Arc<DatabaseSchema>,
+    table: Arc<TableSchema>,
+}
+
+impl Object<'_> {
+    fn scan(&self, of_table: ScanKind, of_view: BucketScope) -> ShardedTable {
+        let kind = match self.table.view_source {
+            Some(_) => ScanKind::Buckets(of_view),
+            None => of_table,
+        };
+        ShardedTable::new(self.policy.clone(), self.table.clone(), kind)
+    }
+
+    /// Returns the table whose device tag applies.
+    fn source(&self) -> &TableSchema {
+        self.table.view_source.as_ref().unwrap_or(&self.table)
+    }
+}
 
 impl CommandContext<'_> {
-    /// Starts the erasure and returns its id. The erasure continues if the statement is cancelled.
+    /// Starts the erasure, and returns its id and the rows that it found. The erasure continues if
+    /// the statement is cancelled.
     pub(super) async fn run_erase(&self, erase: &Erase) -> Result<PlanOutput> {
         if self.options.describe_only {
-            return Ok(describe_command(&CommandOutcome::JobId(0), Vec::new()));
+            return Ok(description(&report(0, &[]).schema(), Vec::new()));
         }
-        let mut devices = Vec::with_capacity(erase.devices.len());
-        for device in &erase.devices {
-            devices.push(self.resolve_device(device)?);
-        }
+        let devices = self.resolve_devices(erase)?;
+        let found = self.inspect_erasure(&devices).await?;
+        // The read views of the inspection would keep the files that the erasure waits for.
+        self.query_ctx.release();
+
         self.side_effects.set(Progress::Started);
         let erasures = self.cluster.erasure_service();
         let id = erasures.erase(self.database, &devices).await?;
         if erase.should_wait {
             erasures.wait(id).await?;
         }
-        Ok(CommandOutcome::JobId(id as i64).into())
+        Ok(report(id, &found).into())
     }
 
-    pub(super) fn resolve_device(&self, device: &DeviceId) -> Result<String> {
+    /// Returns the objects that have rows of `devices`. Fails if an erasure could miss some.
+    pub(super) async fn inspect_erasure(&self, devices: &[String]) -> Result<Vec<FoundRows>> {
+        self.ensure_fresh_catalog().await?;
+        // The catalog of a token for one database lacks what was dropped.
+        let catalog = self.cluster.catalog();
+        let scope = ErasureScope::new(&catalog, self.database);
+        let mut objects = Vec::new();
+        for &policy in &scope.policies {
+            for table in policy.stored_tables() {
+                let views = table.views.iter().map(|view| view.state_table(table));
+                let tables = [table.clone()].into_iter().chain(views);
+                objects.extend(tables.map(|table| Object { policy, table }));
+            }
+        }
+
+        let ids: Vec<Expr> = devices.iter().map(lit).collect();
+        for object in &objects {
+            if let Some(tag) = self.find_id_in_other_tag(object, &scope, &ids).await? {
+                return Err(self.other_tag_error(&catalog, &objects, object, &tag.name));
+            }
+            if &*object.table.name == ALERT_HISTORY_TABLE && has_history(object.policy) {
+                self.check_alert_labels(object, devices).await?;
+            }
+        }
+        self.check_has_device_tag(&scope, &objects)?;
+
+        let deadline = Instant::now() + COUNT_TIMEOUT;
+        let mut found = Vec::new();
+        for object in &objects {
+            let tags = scope.tags(object.policy, &object.table);
+            let Some(filter) = tags.iter().map(|tag| is_in(tag, &ids)).reduce(Expr::or) else {
+                continue;
+            };
+            // The erasure works even if a file cannot be read.
+            let count = self.count_rows(object.scan(ScanKind::All, BucketScope::Frozen), filter);
+            let rows = timeout_at(deadline, count).await.ok().and_then(Result::ok);
+
+            let is_visible = catalog.is_visible(object.table.id);
+            let name = table_path(self.database, object.policy, &object.table.name);
+            found.push(FoundRows {
+                name: if is_visible {
+                    name
+                } else {
+                    format!("{name} (dropped)")
+                },
+                rows,
+                is_visible_table: is_visible && object.table.view_source.is_none(),
+            });
+        }
+        found.retain(|table| table.rows != Some(0));
+        Ok(found)
+    }
+
+    /// Returns a tag that has one of `ids` in a row without a device, which the erasure would keep.
+    async fn find_id_in_other_tag<'o>(
+        &self,
+        object: &'o Object<'_>,
+        scope: &ErasureScope<'_>,
+        ids: &[Expr],
+    ) -> Result<Option<&'o Column>> {
+        let table = &object.table;
+        let erased = scope.tags(object.policy, table);
+        let mut others = table.tags();
+        others.retain(|tag| !erased.contains(tag));
+        if others.is_empty()
+            || table.device_tag == DeviceTag::None
+            || is_internal_table(&table.name)
+        {
+            return Ok(None);
+        }
+
+        let lacks_device = erased.iter().map(|tag| ident(&*tag.name).is_null());
+        let filter = lacks_device.reduce(Expr::and).unwrap_or(lit(true));
+        let cases = others.iter().zip(0_u64..);
+        let cases = cases.map(|(tag, index)| (Box::new(is_in(tag, ids)), Box::new(lit(index))));
+        let index = Expr::Case(Case::new(None, cases.collect(), None));
+
+        // One row of each series has all its tags.
+        let series = object.scan(ScanKind::Latest, BucketScope::History);
+        let first = aggregate_call("min", vec![index])?;
+        Ok(match self.aggregate_rows(series, filter, first).await? {
+            ScalarValue::UInt64(Some(index)) => Some(others[index as usize]),
+            _ => None,
+        })
+    }
+
+    /// Returns the error for an id in `tag` of `object`, with the statements that decide the case.
+    fn other_tag_error(
+        &self,
+        catalog: &Catalog,
+        objects: &[Object<'_>],
+        object: &Object<'_>,
+        tag: &str,
+    ) -> Error {
+        let name = table_path(self.database, object.policy, &object.table.name);
+        let source = table_path(self.database, object.policy, &object.source().name);
+        let quoted = quote_literal(tag);
+        let has_own_tag = |other: &Object<'_>| {
+            other.table.device_column().is_some() && !is_internal_table(&other.table.name)
+        };
+
+        let mut remedy = match object.table.device_column() {
+            Some(device_tag) => format!(
+                "if they are the device's, run DELETE FROM {name} WHERE {} IS NULL AND {} = 'ID' for \
+                 each id; if that tag names the devices, run ALTER TABLE {source} SET device_tag = \
+                 {quoted}",
+                sql_name(&device_tag.name),
+                sql_name(tag)
+            ),
+            None if objects.iter().any(has_own_tag) => format!(
+                "if that tag names the devices, run ALTER TABLE {source} SET device_tag = {quoted}"
+            ),
+            None => format!(
+                "if that tag names the devices, run ALTER DATABASE {} SET device_tag = {quoted}",
+                sql_name(&object.policy.name)
+            ),
+        };
+        remedy += &format!(
+            "; if the table has no devices, run ALTER TABLE {source} SET device_tag = none"
+        );
+        if let Some(undo) = undo_advice(catalog, object) {
+            remedy = format!("{undo}; then, {remedy}");
+        }
+
+        Error::sql(format!(
+            "nothing was erased, because rows of {name} that have no device tag have one of the ids \
+             in the tag {quoted}: {remedy}"
+        ))
+    }
+
+    /// Fails if an alert has recorded one of `devices` as a label only. It does so if it was created
+    /// before that tag became the device tag.
+    async fn check_alert_labels(&self, history: &Object<'_>, devices: &[String]) -> Result<()> {
+        let [device, labels, name] =
+            ["device", "labels", "name"].map(|name| history_column(history.policy, name));
+        // Labels are a JSON object, so each value lies between two quotes.
+        let escaped = devices.iter().map(|id| {
+            let json = serde_json::Value::from(id.as_str()).to_string();
+            ScalarValue::from(&json[1..json.len() - 1])
+        });
+        let ids = ScalarValue::new_list_nullable(&Vec::from_iter(escaped), &DataType::Utf8);
+        let words = call("string_to_array", vec![ident(&labels), lit("\"")])?;
+        let has_id = call("array_has_any", vec![words, lit(ScalarValue::List(ids))])?;
+
+        let series = history.scan(ScanKind::Latest, BucketScope::History);
+        let filter = ident(&device).is_null().and(has_id);
+        let first = aggregate_call("min", vec![ident(&name)])?;
+        let alert = self.aggregate_rows(series, filter, first).await?;
+        let Some(Some(alert)) = alert.try_as_str() else {
+            return Ok(());
+        };
+
+        Err(Error::sql(format!(
+            "nothing was erased, because alert {alert} has one of the ids in a label, and was \
+             created before that was a device tag: drop the alert, run DELETE FROM \
+             {ALERT_HISTORY_TABLE} WHERE {} IS NULL AND {} = {}, and create the alert again",
+            sql_name(&device),
+            sql_name(&name),
+            quote_literal(alert)
+        )))
+    }
+
+    /// Fails if there are tables, but none in which an erasure could find a device.
+    fn check_has_device_tag(&self, scope: &ErasureScope<'_>, objects: &[Object<'_>]) -> Result<()> {
+        let tables = || {
+            objects
+                .iter()
+                .filter(|o| !is_internal_table(&o.source().name))
+        };
+        if tables().any(|object| !scope.tags(object.policy, &object.table).is_empty()) {
+            return Ok(());
+        }
+
+        let with_tags = tables().find(|object| !object.table.tags().is_empty());
+        let Some(example) = with_tags.or(tables().next()) else {
+            return Ok(());
+        };
+        Err(Error::sql(format!(
+            "nothing was erased, because no table of database {} has a device tag; for table {}, {}",
+            sql_name(self.database),
+            sql_name(&example.table.name),
+            naming_advice(example.policy, &example.table)
+        )))
+    }
+
+    pub(super) fn resolve_devices(&self, erase: &Erase) -> Result<Vec<String>> {
+        let devices = erase.devices.iter();
+        devices.map(|device| self.resolve_device(device)).collect()
+    }
+
+    fn resolve_device(&self, device: &DeviceId) -> Result<String> {
         let name = match device {
             DeviceId::Literal(id) => return Ok(id.clone()),
             DeviceId::Parameter(name) => name,
@@ -41,4 +288,56 @@ impl CommandContext<'_> {
             ))),
         }
     }
+}
+
+fn is_in(tag: &Column, ids: &[Expr]) -> Expr {
+    ident(&*tag.name).in_list(ids.to_vec(), false)
+}
+
+/// Returns the advice to bring back or purge `object` or its container, if one of them is dropped.
+fn undo_advice(catalog: &Catalog, object: &Object<'_>) -> Option<String> {
+    let policy = object.policy.id;
+    let containers = [
+        (*catalog.hidden_with.get(&policy).unwrap_or(&policy), None),
+        (policy, None),
+        (policy, Some(object.source().id)),
+        (policy, Some(object.table.id)),
+    ];
+    let dropped = containers.into_iter().find_map(|container| {
+        let mut drops = catalog.dropped.values();
+        drops.find(|drop| !drop.kind.is_retention() && (drop.database, drop.table) == container)
+    })?;
+    Some(format!(
+        "the {} is dropped, so run PURGE DROPPED {} to remove all its rows, or {}",
+        dropped.kind.name(),
+        dropped.id,
+        dropped.undo_statement(catalog)
+    ))
+}
+
+/// Returns the result of the erasure `id`: a row for each of `found`, or one with a notice.
+fn report(id: u64, found: &[FoundRows]) -> RecordBatch {
+    let mut rows: Vec<(Option<&str>, Option<u64>, Option<&str>)> = Vec::new();
+    for table in found {
+        let notice = "the rows could not be counted, but are erased too";
+        let notice = table.rows.is_none().then_some(notice);
+        rows.push((Some(&table.name), table.rows, notice));
+    }
+    if rows.is_empty() {
+        let notice =
+            "no rows were found: compare the ids with system.devices, and check the database";
+        rows.push((None, Some(0), Some(notice)));
+    }
+
+    let ids = Int64Array::from_value(id as i64, rows.len());
+    let tables: StringArray = rows.iter().map(|row| row.0).collect();
+    let counts: Int64Array = rows.iter().map(|row| Some(row.1? as i64)).collect();
+    let notices: StringArray = rows.iter().map(|row| row.2).collect();
+    RecordBatch::try_from_iter_with_nullable([
+        ("id", Arc::new(ids) as ArrayRef, false),
+        ("table", Arc::new(tables), true),
+        ("rows", Arc::new(counts), true),
+        ("notice", Arc::new(notices), true),
+    ])
+    .expect("the columns have one length")
 }

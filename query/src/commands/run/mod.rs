@@ -123,10 +123,17 @@ impl<'a> CommandContext<'a> {
             } => self.apply(self.drop_table(name, if_exists, removal)),
             Command::AlterDatabase {
                 database,
+                device_tag,
                 retention_ns,
                 options,
                 removal,
-            } => self.apply(self.alter_database(database, retention_ns, options, removal)),
+            } => self.apply(self.alter_database(
+                database,
+                device_tag,
+                retention_ns,
+                options,
+                removal,
+            )),
             Command::DropView {
                 name,
                 if_exists,

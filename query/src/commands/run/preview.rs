@@ -13,10 +13,10 @@ use datafusion::datasource::provider_as_source;
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::logical_expr::{Expr, LogicalPlanBuilder, ident, lit};
 use datafusion::physical_plan::stream::EmptyRecordBatchStream;
-use model::{DatabaseSchema, TableSchema};
 
 use super::CommandContext;
 use crate::Result;
+use crate::catalog::materialized_view::merge::aggregate_call;
 use crate::commands::syntax::alter_table::{Action, AlterTable};
 use crate::commands::syntax::erase::Erase;
 use crate::commands::syntax::parser::Command;
@@ -63,30 +63,9 @@ impl CommandContext<'_> {
     }
 
     async fn erase_effect(&self, erase: &Erase) -> Result<Option<String>> {
-        self.ensure_fresh_catalog().await?;
-        let mut devices = Vec::new();
-        for device in &erase.devices {
-            devices.push(lit(self.resolve_device(device)?));
-        }
-
-        let catalog = &self.query_ctx.catalog;
-        let named = catalog.database(self.database);
-        let mut total = Some(0);
-        for database in catalog.policies(self.database) {
-            // A retention policy may route by another tag than its database.
-            let tags = [
-                &*database.routing_tag,
-                &*named.unwrap_or(database).routing_tag,
-            ];
-            for table in database.tables.values() {
-                if let Some(earlier) = total
-                    && let Some(filter) = device_filter(table, tags, &devices)
-                {
-                    let rows = self.count_rows(database, table, filter).await;
-                    total = rows.ok().map(|rows| earlier + rows);
-                }
-            }
-        }
+        let found = self.inspect_erasure(&self.resolve_devices(erase)?).await?;
+        let visible = found.iter().filter(|table| table.is_visible_table);
+        let total = visible.map(|table| table.rows).sum();
 
         Ok(Some(format!(
             "ERASE DEVICE removes {}, and any history in views and dropped tables",
@@ -113,50 +92,40 @@ impl CommandContext<'_> {
         }
 
         let filter = ident(column).is_not_null();
-        let rows = self.count_rows(database, table, filter).await;
+        let provider = ShardedTable::new(database.clone(), table.clone(), ScanKind::All);
+        let rows = self.count_rows(provider, filter).await;
         Ok(Some(format!(
             "DROP COLUMN removes a value from {}",
             format_rows(rows.ok())
         )))
     }
 
-    /// Counts the rows of `table` that satisfy `filter`. Callers tolerate a failure, because their
-    /// statements work even if some file cannot be read.
-    async fn count_rows(
-        &self,
-        database: &Arc<DatabaseSchema>,
-        table: &Arc<TableSchema>,
-        filter: Expr,
-    ) -> Result<u64> {
-        let session = self.new_session();
-        let provider = ShardedTable::new(database.clone(), table.clone(), ScanKind::All);
-        let source = provider_as_source(Arc::new(provider));
-        let count = session.aggregate_functions()["count"].call(vec![lit(1_i64)]);
-        let plan =
-            LogicalPlanBuilder::scan(TableReference::bare(table.name.clone()), source, None)?
-                .filter(filter)?
-                .aggregate(Vec::<Expr>::new(), [count])?
-                .build()?;
-
-        let rows: ScalarValue = Box::pin(self.execution.evaluate_scalar(
-            self.query_ctx,
-            &session,
-            plan,
-        ))
-        .await?;
+    /// Counts the rows of `table` that satisfy `filter`.
+    pub(super) async fn count_rows(&self, table: ShardedTable, filter: Expr) -> Result<u64> {
+        let count = aggregate_call("count", vec![lit(1_i64)])?;
+        let rows = self.aggregate_rows(table, filter, count).await?;
         Ok(i64::try_from(rows)?.unsigned_abs())
     }
-}
 
-/// Returns the filter for the rows that have one of `devices` in one of `tags`, or `None` if `table`
-/// has none of these tags.
-fn device_filter(table: &TableSchema, tags: [&str; 2], devices: &[Expr]) -> Option<Expr> {
-    let present = table
-        .tags()
-        .into_iter()
-        .filter(|tag| tags.contains(&&*tag.name));
-    let tests = present.map(|tag| ident(&*tag.name).in_list(devices.to_vec(), false));
-    tests.reduce(Expr::or)
+    /// Evaluates the aggregate `call` over the rows of `table` that satisfy `filter`.
+    pub(super) async fn aggregate_rows(
+        &self,
+        table: ShardedTable,
+        filter: Expr,
+        call: Expr,
+    ) -> Result<ScalarValue> {
+        let name = TableReference::bare(table.table().name.clone());
+        let plan = LogicalPlanBuilder::scan(name, provider_as_source(Arc::new(table)), None)?
+            .filter(filter)?
+            .aggregate(Vec::<Expr>::new(), [call])?
+            .build()?;
+
+        let session = self.new_session();
+        let value = self
+            .execution
+            .evaluate_scalar(self.query_ctx, &session, plan);
+        Box::pin(value).await
+    }
 }
 
 /// Returns whether `command` is `PURGE DROPPED id`, or ends in `PURGE`.

@@ -7,6 +7,7 @@
 //!                             | RENAME TO u
 //!                             | ALTER [COLUMN] c [SET DATA] TYPE DOUBLE
 //!                             | SET retention = '30d' | none | DEFAULT [PURGE]
+//!                             | SET device_tag = 'tag' | none
 //! ALTER MATERIALIZED VIEW [IF EXISTS] [d.]v RENAME TO w | SET retention = '5y' | none [PURGE]
 //! ```
 
@@ -16,7 +17,7 @@ use model::schema::{NewColumn, TIME_COLUMN};
 use model::{ColumnId, ColumnType, TableChange, TableRetention, TableSchema};
 
 use super::cursor::{TableName, TokenCursor};
-use super::database::{consume_name, parse_retention_period};
+use super::database::{consume_name, parse_retention_period, parse_tag_name};
 use super::table::{parse_added_column, role_of_type};
 use super::undo::parse_removal;
 use crate::Result;
@@ -48,6 +49,7 @@ pub(crate) enum Action {
     Rename { to: String },
     Widen { column: String },
     Retention(Option<TableRetention>, Removal),
+    DeviceTag(Option<String>),
 }
 
 /// Parses what follows `ALTER TABLE`, or `ALTER MATERIALIZED VIEW` if `is_view` is set.
@@ -83,7 +85,7 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>, is_view: bool) -> Result<Alter
         parse_double_type(cursor)?;
         Action::Widen { column }
     } else if cursor.consume_keyword("SET") {
-        Action::Retention(parse_retention(cursor)?, parse_removal(cursor))
+        parse_option(cursor, is_view)?
     } else {
         return Err(cursor.expected_error(
             "ADD COLUMN, DROP COLUMN, RENAME COLUMN, RENAME TO, ALTER COLUMN or SET",
@@ -118,20 +120,41 @@ fn parse_double_type(cursor: &mut TokenCursor<'_>) -> Result<()> {
     }
 }
 
-fn parse_retention(cursor: &mut TokenCursor<'_>) -> Result<Option<TableRetention>> {
+/// Parses what follows `SET`. A view has the device tag of its table.
+fn parse_option(cursor: &mut TokenCursor<'_>, is_view: bool) -> Result<Action> {
     let is_parenthesized = cursor.consume_token(&Token::LParen);
+    let close = |cursor: &mut TokenCursor<'_>| {
+        if is_parenthesized {
+            cursor.expect_token(&Token::RParen)?;
+        }
+        Ok::<_, Error>(())
+    };
+
+    if !is_view && consume_name(cursor, "device_tag")? {
+        let tag = if cursor.consume_keyword("NONE") {
+            None
+        } else {
+            Some(parse_tag_name(cursor)?)
+        };
+        close(cursor)?;
+        return Ok(Action::DeviceTag(tag));
+    }
+
     if !consume_name(cursor, "retention")? {
-        return Err(cursor.expected_error("retention"));
+        let options = if is_view {
+            "retention"
+        } else {
+            "retention or device_tag"
+        };
+        return Err(cursor.expected_error(options));
     }
     let retention = if cursor.consume_keyword("DEFAULT") {
         None
     } else {
         Some(TableRetention::from_period(parse_retention_period(cursor)?))
     };
-    if is_parenthesized {
-        cursor.expect_token(&Token::RParen)?;
-    }
-    Ok(retention)
+    close(cursor)?;
+    Ok(Action::Retention(retention, parse_removal(cursor)))
 }
 
 impl Action {
@@ -147,6 +170,7 @@ impl Action {
             }
             Action::Rename { to } => TableChange::Rename(to.into()),
             Action::Widen { column } => TableChange::Widen(column_id(table, &column)?),
+            Action::DeviceTag(tag) => TableChange::SetDeviceTag(tag.map(Into::into)),
             Action::AddColumns(_) | Action::Retention(..) => {
                 unreachable!("these have their own metadata commands")
             }
@@ -154,10 +178,10 @@ impl Action {
     }
 }
 
-/// Returns those of `added` that `table` lacks. The routing tag is a tag whatever its declared type.
+/// Returns those of `added` that `table` lacks. The `implied_tags` are tags whatever their type.
 pub(crate) fn new_columns(
     table: &TableSchema,
-    routing_tag: &str,
+    implied_tags: &[&str],
     added: Vec<AddedColumn>,
 ) -> Result<Vec<NewColumn>> {
     let mut columns = Vec::new();
@@ -180,7 +204,7 @@ pub(crate) fn new_columns(
         }
 
         let field = match column.role {
-            Role::Field(column_type) if name != routing_tag => Some(column_type),
+            Role::Field(column_type) if !implied_tags.contains(&&*name) => Some(column_type),
             Role::Field(_) | Role::Tag => None,
             Role::Time => {
                 return Err(Error::sql(format!(

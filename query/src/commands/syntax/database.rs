@@ -11,14 +11,14 @@ use crate::error::Error;
 /// The options that a statement lists.
 #[derive(Default)]
 pub(super) struct DatabaseSettings {
-    pub routing_tag: Option<String>,
+    pub device_tag: Option<String>,
     /// The retention in nanoseconds, if it is listed. `Some(None)` is unlimited.
     pub retention_ns: Option<Option<i64>>,
     pub options: Vec<DatabaseOption>,
 }
 
-/// Parses `name = value, …`, optionally in parentheses. Only a database that `is_new` can be given
-/// a routing tag.
+/// Parses `name = value, …`, optionally in parentheses. A database that `is_new` is routed by its
+/// device tag, which may therefore be given as `routing_tag`.
 pub(super) fn parse_settings(
     cursor: &mut TokenCursor<'_>,
     is_new: bool,
@@ -26,10 +26,19 @@ pub(super) fn parse_settings(
     let mut settings = DatabaseSettings::default();
     let is_parenthesized = cursor.consume_token(&Token::LParen);
     cursor.parse_list(|cursor| {
-        if is_new && consume_name(cursor, "routing_tag")? {
-            let tag = cursor.parse_literal();
-            let tag = tag.ok_or_else(|| cursor.expected_error("a tag name as a string"))?;
-            settings.routing_tag = Some(tag);
+        if consume_name(cursor, "device_tag")? || (is_new && consume_name(cursor, "routing_tag")?) {
+            let tag = parse_tag_name(cursor)?;
+            if settings
+                .device_tag
+                .as_ref()
+                .is_some_and(|other| *other != tag)
+            {
+                return Err(Error::sql(
+                    "two different device tags are given, since routing_tag is a synonym of \
+                     device_tag: keep one, and name another later with ALTER DATABASE",
+                ));
+            }
+            settings.device_tag = Some(tag);
         } else if consume_name(cursor, "retention")? {
             settings.retention_ns = Some(parse_retention_period(cursor)?);
         } else if consume_name(cursor, "strict_schema")? {
@@ -44,11 +53,8 @@ pub(super) fn parse_settings(
             let age_ns = parse_limit(cursor, "tier_after", Units::Standard)?;
             settings.options.push(DatabaseOption::TierAfter(age_ns));
         } else {
-            return Err(cursor.expected_error(if is_new {
-                "routing_tag, retention, strict_schema, future_limit or tier_after"
-            } else {
-                "retention, strict_schema, future_limit or tier_after"
-            }));
+            let options = "device_tag, retention, strict_schema, future_limit or tier_after";
+            return Err(cursor.expected_error(options));
         }
         Ok(())
     })?;
@@ -66,6 +72,11 @@ pub(super) fn consume_name(cursor: &mut TokenCursor<'_>, name: &str) -> Result<b
         cursor.expect_token(&Token::Eq)?;
     }
     Ok(is_next)
+}
+
+pub(super) fn parse_tag_name(cursor: &mut TokenCursor<'_>) -> Result<String> {
+    let tag = cursor.parse_literal();
+    tag.ok_or_else(|| cursor.expected_error("a tag name as a string"))
 }
 
 fn parse_bool(cursor: &mut TokenCursor<'_>) -> Result<bool> {

@@ -90,6 +90,7 @@ pub(crate) enum Command {
     },
     AlterDatabase {
         database: String,
+        device_tag: Option<String>,
         /// The new retention, if it changes. `Some(None)` is unlimited.
         retention_ns: Option<Option<i64>>,
         options: Vec<DatabaseOption>,
@@ -347,7 +348,7 @@ pub(crate) fn parse(
             Command::CreateDatabase {
                 name,
                 if_not_exists,
-                routing_tag: settings.routing_tag,
+                routing_tag: settings.device_tag,
                 retention_ns: settings.retention_ns.flatten(),
                 options: settings.options,
             }
@@ -399,6 +400,7 @@ pub(crate) fn parse(
             let settings = parse_settings(&mut cursor, false)?;
             Command::AlterDatabase {
                 database,
+                device_tag: settings.device_tag,
                 retention_ns: settings.retention_ns,
                 removal: match settings.retention_ns {
                     Some(_) => parse_removal(&mut cursor),
@@ -643,6 +645,7 @@ mod tests {
                 Command::AlterDatabase {
                     removal: Removal::AfterUndoWindow,
                     database: "x".to_owned(),
+                    device_tag: None,
                     retention_ns: Some(Some(14 * DAY)),
                     options: Vec::new(),
                 },
@@ -652,6 +655,7 @@ mod tests {
                 Command::AlterDatabase {
                     removal: Removal::AfterUndoWindow,
                     database: "x".to_owned(),
+                    device_tag: None,
                     retention_ns: Some(None),
                     options: vec![
                         DatabaseOption::StrictSchema(true),

@@ -1,16 +1,34 @@
 //! Traces the result of a query back to the tables that it reads.
 
 use std::any::Any;
-use std::ops::RangeInclusive;
 
 use datafusion::common::Column;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::datasource::source_as_provider;
 use datafusion::logical_expr::{Distinct, Expr, LogicalPlan};
-use model::{ColumnKind, TableId, TableSchema};
+use model::{TableId, TableSchema};
 use sql::walk::WalkPlan;
 
 use crate::scan::table_provider::ShardedTable;
+
+/// The tags of a table that are traced.
+#[derive(Clone, Copy)]
+pub(crate) enum Tags {
+    All,
+    Device,
+    WithoutDevice,
+}
+
+impl Tags {
+    fn contains(self, table: &TableSchema, column: &model::Column) -> bool {
+        let is_device = || table.device_column() == Some(column);
+        match self {
+            Tags::All => column.is_tag(),
+            Tags::Device => is_device(),
+            Tags::WithoutDevice => column.is_tag() && !is_device(),
+        }
+    }
+}
 
 /// Applies `inspect` to the user table that `plan` scans. Returns `None` for any other node.
 fn with_table<T>(plan: &LogicalPlan, inspect: impl FnOnce(&TableSchema) -> T) -> Option<T> {
@@ -44,7 +62,7 @@ pub(crate) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool {
 /// Returns for each column of `plan` whether it is a tag or is computed from tags alone. The result
 /// of an aggregate or a window function is not.
 pub(super) fn tag_columns(plan: &LogicalPlan) -> Vec<bool> {
-    trace_tags(plan, 0..=u16::MAX, computed_from)
+    trace_tags(plan, Tags::All, computed_from)
 }
 
 /// Returns the columns from which `expr` is computed within one row. An aggregate has none.
@@ -56,18 +74,18 @@ pub(crate) fn computed_from(expr: &Expr) -> Vec<&Column> {
     }
 }
 
-/// Returns for each column of `plan` whether it comes only from tags with these `positions` in the
-/// series key. An expression is followed to its `sources`, unless it has none.
+/// Returns for each column of `plan` whether it comes only from these `tags`. An expression is
+/// followed to its `sources`, unless it has none.
 pub(crate) fn trace_tags(
     plan: &LogicalPlan,
-    positions: RangeInclusive<u16>,
+    tags: Tags,
     sources: fn(&Expr) -> Vec<&Column>,
 ) -> Vec<bool> {
     let columns = plan.schema().columns();
     let scanned: Option<Vec<bool>> = with_table(plan, |table| {
-        let kinds = columns.iter().map(|c| Some(table.column(&c.name)?.kind));
-        kinds
-            .map(|kind| matches!(kind, Some(ColumnKind::Tag { position }) if positions.contains(&position)))
+        let stored = columns.iter().map(|column| table.column(&column.name));
+        stored
+            .map(|column| column.is_some_and(|column| tags.contains(table, column)))
             .collect()
     });
     if let Some(flags) = scanned {
@@ -77,7 +95,7 @@ pub(crate) fn trace_tags(
     let inputs: Vec<(&LogicalPlan, Vec<bool>)> = plan
         .inputs()
         .into_iter()
-        .map(|input| (input, trace_tags(input, positions.clone(), sources)))
+        .map(|input| (input, trace_tags(input, tags, sources)))
         .collect();
     let is_tag = |column: &Column| {
         inputs.iter().any(|(input, flags)| {

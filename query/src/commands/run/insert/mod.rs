@@ -176,9 +176,11 @@ impl CommandContext<'_> {
             .physical_plan(self.query_ctx, &session, query)
             .await?;
         if existing.is_none() {
-            let routing_tag = schema.map_or(DEFAULT_ROUTING_TAG, |schema| &*schema.routing_tag);
+            let tags = schema.map_or([DEFAULT_ROUTING_TAG; 2], |schema| {
+                schema.implied_tags(&insert.table.table)
+            });
             let derived = target::new_columns(&physical.schema(), &lineage::tag_columns(&query))?;
-            columns = columns::declare(derived, routing_tag)?;
+            columns = columns::declare(derived, &tags)?;
         }
         let runtime = session.runtime_env().clone();
         let sink = Sink::new(

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::tree_node::Transformed;
-use datafusion::common::{Column, DFSchemaRef, JoinType};
+use datafusion::common::{Column, DFSchemaRef, JoinType, ScalarValue};
 use datafusion::logical_expr::expr::NullTreatment;
 use datafusion::logical_expr::utils::{split_binary, split_conjunction};
 use datafusion::logical_expr::{
@@ -58,6 +58,8 @@ pub(super) enum ExprKind {
     Field(ColumnId),
     /// `field IS NOT NULL`, which becomes a column if several calls have it as their filter.
     HasField(ColumnId),
+    /// `time <= constant`, with the constant in nanoseconds. It becomes a column likewise.
+    TimeLimit(i64),
     Other,
 }
 
@@ -295,6 +297,17 @@ impl Lineage {
         {
             return ExprKind::HasField(field);
         }
+        if let Expr::BinaryExpr(BinaryExpr {
+            left,
+            op: Operator::LtEq,
+            right,
+        }) = expr
+            && let Some(ScalarValue::TimestampNanosecond(Some(limit), zone)) = right.as_literal()
+            && zone.as_deref().is_none_or(pruning::is_utc)
+            && self.classify(left) == ExprKind::Time
+        {
+            return ExprKind::TimeLimit(*limit);
+        }
         if let Expr::Cast(cast) = expr {
             let keeps_time = matches!(cast.field.data_type(), DataType::Timestamp(TimeUnit::Nanosecond, zone) if zone.as_deref().is_none_or(pruning::is_utc));
             match self.classify(&cast.expr) {
@@ -362,6 +375,14 @@ impl Lineage {
         }
         required.dedup();
         Some(required)
+    }
+
+    /// Returns the time at which `filter` ends, if it is a limit that the scan does not apply.
+    pub(super) fn time_limit(&self, filter: &Expr) -> Option<i64> {
+        match self.classify(filter) {
+            ExprKind::TimeLimit(limit) if !self.is_applied_by_scan(filter) => Some(limit),
+            _ => None,
+        }
     }
 
     /// Returns the fields of a term like `a IS NOT NULL OR b IS NOT NULL`.

@@ -80,6 +80,7 @@ fn side_demands(join: &Join, side: usize) -> Vec<Demand> {
             input: side,
             count: 1,
             conditions: vec![groups.required.clone()],
+            until: None,
             filters: vec![time.lt_eq(lit(end))],
         })
     };

@@ -17,8 +17,10 @@ mod lineage;
 mod max_time_join;
 mod windows;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cluster::ClusterVersion;
 use datafusion::common::Result;
 use datafusion::common::tree_node::Transformed;
 use datafusion::datasource::provider_as_source;
@@ -27,7 +29,7 @@ use sql::walk::WalkTree;
 use storage::scan::{LatestRows, RequiredFields};
 
 use self::lineage::{Call, ExprKind, Lineage, trace};
-use crate::options::Optimizations;
+use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::ScanKind;
 
 /// Maximum number of rows per series that a scan looks for.
@@ -40,6 +42,8 @@ struct Demand {
     input: usize,
     count: u64,
     conditions: Vec<RequiredFields>,
+    /// See [`LatestRows::until`].
+    until: Option<i64>,
     /// Filters that the scan may apply in addition to its own.
     filters: Vec<Expr>,
 }
@@ -53,6 +57,7 @@ impl Demand {
             lineage,
             input: 0,
             count,
+            until: None,
             filters: Vec::new(),
         }
     }
@@ -75,6 +80,7 @@ impl Demand {
         let wanted = LatestRows {
             count: self.count.max(1) as u32,
             conditions,
+            until: self.until,
         };
         let source = provider_as_source(Arc::new(provider.with_latest_rows(wanted)));
         path.below_input(self.input).edit_scan(consumer, &|scan| {
@@ -86,13 +92,12 @@ impl Demand {
 
 /// Applies the rewrite to a plan that is otherwise optimized. No rule may move a filter or a limit
 /// afterwards.
-pub(crate) fn use_latest_rows(
-    plan: LogicalPlan,
-    optimizations: Optimizations,
-) -> Result<LogicalPlan> {
-    if !optimizations.enables("latest_rows") {
+pub(crate) fn use_latest_rows(plan: LogicalPlan, query_ctx: &QueryContext) -> Result<LogicalPlan> {
+    if !query_ctx.optimizations.enables("latest_rows") {
         return Ok(plan);
     }
+    // An older node would ignore `until`.
+    let supports_until = query_ctx.cluster.metadata().version() >= ClusterVersion::FLEETS;
 
     let plan = plan.transform_up_dyn(|node| {
         let demands = match &node {
@@ -105,6 +110,7 @@ pub(crate) fn use_latest_rows(
         let is_changed = !demands.is_empty();
         let node = demands
             .into_iter()
+            .filter(|demand| supports_until || demand.until.is_none())
             .try_fold(node, |node, demand| demand.apply(node))?;
         Ok(Transformed::new_transformed(node, is_changed))
     })?;
@@ -117,13 +123,33 @@ fn aggregate_demands(aggregate: &Aggregate) -> Vec<Demand> {
             return None;
         }
         let mut conditions = Vec::new();
+        let mut ends = BTreeSet::new();
+        let mut needs_more_than_latest = false;
         for call in &aggregate.aggr_expr {
-            conditions.push(lineage.selected_rows(&Call::of_aggregate(call)?)?);
+            let mut call = Call::of_aggregate(call)?;
+            let end = call.filter.and_then(|filter| lineage.time_limit(filter));
+            call.filter = call.filter.filter(|_| end.is_none());
+            let required = lineage.selected_rows(&call)?;
+            needs_more_than_latest |= end.is_none() && !required.is_empty();
+            ends.extend(end);
+            conditions.push(required);
+        }
+
+        // A scan looks for rows up to one time. Beyond that, it only returns the latest one.
+        let until = ends.pop_first();
+        let suffices = ends.is_empty()
+            && !needs_more_than_latest
+            && lineage.required.is_empty()
+            && lineage.inner_conditions.is_empty()
+            && *lineage.times.end() == i64::MAX;
+        if until.is_some() && !suffices {
+            return None;
         }
 
         // A group exists even if none of its rows has the fields of a call.
         let mut demand = Demand::last_rows(lineage, 1);
         demand.conditions.extend(conditions);
+        demand.until = until;
         Some(demand)
     };
     trace(&aggregate.input)

@@ -1,0 +1,150 @@
+//! The table function `device_state(TABLE [, tag …])`: the last value of each field, per device.
+//!
+//! It is a shorthand for the following query, which `optimizer::last_value` answers from the latest
+//! rows. The filter is on the calls, so that a device whose clock has always been wrong is listed.
+//!
+//! ```sql
+//! SELECT max(time) FILTER (WHERE time <= now() + INTERVAL '24 hours') AS time, device_id,
+//!        last(soc, time) FILTER (WHERE time <= now() + INTERVAL '24 hours') AS soc, …
+//! FROM car WHERE device_id IS NOT NULL GROUP BY device_id
+//! ```
+
+use std::sync::Arc;
+
+use datafusion::catalog::view::ViewTable;
+use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
+use datafusion::common::{Column, Result, ScalarValue, TableReference, plan_err};
+use datafusion::datasource::provider_as_source;
+use datafusion::logical_expr::{Expr, ExprFunctionExt, LogicalPlanBuilder, ident, lit};
+use model::schema::{TIME_COLUMN, sql_name};
+use model::text::quote_literal;
+use model::time::DAY;
+use model::{DatabaseSchema, TableSchema};
+
+use super::materialized_view::merge::{aggregate_call, call};
+use crate::runtime::context::QueryContext;
+use crate::scan::latest::resolve_table;
+use crate::scan::table_provider::{ScanKind, ShardedTable};
+
+const USAGE: &str = "device_state() expects a table name and optionally tags, as in \
+                     device_state(car) or device_state(freezer, sensor)";
+
+/// The `device_state` table function.
+#[derive(Debug)]
+pub(crate) struct DeviceStateFunction;
+
+impl TableFunctionImpl for DeviceStateFunction {
+    fn call_with_args(&self, args: TableFunctionArgs<'_, '_>) -> Result<Arc<dyn TableProvider>> {
+        let names: Option<Vec<&Column>> = args.exprs().iter().map(Expr::try_as_col).collect();
+        let Some([name, tags @ ..]) = names.as_deref() else {
+            return plan_err!("{USAGE}");
+        };
+        let query_ctx = QueryContext::from_config(args.session().config())?;
+        let (database, table) = resolve_table(&query_ctx, name)?;
+        let keys = group_keys(database, table, tags)?;
+
+        let time = aggregate_call("max", vec![ident(TIME_COLUMN)])?;
+        let mut calls = vec![without_wrong_clocks(time)?.alias(TIME_COLUMN)];
+        for field in table.fields() {
+            let last = aggregate_call("last", vec![ident(&*field.name), ident(TIME_COLUMN)])?;
+            calls.push(without_wrong_clocks(last)?.alias(&*field.name));
+        }
+
+        let provider = ShardedTable::new(database.clone(), table.clone(), ScanKind::All);
+        let provider = Arc::new(provider.with_exact_filters(query_ctx.optimizations));
+        let reference = TableReference::partial(database.name.clone(), table.name.clone());
+        let groups = LogicalPlanBuilder::scan(reference, provider_as_source(provider), None)?
+            .filter(ident(keys[0]).is_not_null())?
+            .aggregate(keys.iter().map(|key| ident(*key)), calls)?;
+
+        // The time comes first, as in the table.
+        let mut outputs = groups.schema().columns();
+        outputs[..=keys.len()].rotate_right(1);
+
+        let plan = groups
+            .project(outputs.into_iter().map(Expr::Column))?
+            .build()?;
+        Ok(Arc::new(ViewTable::new(plan, None)))
+    }
+}
+
+/// Returns the device tag of `table`, followed by the other `tags`.
+fn group_keys<'a>(
+    database: &DatabaseSchema,
+    table: &'a TableSchema,
+    tags: &[&Column],
+) -> Result<Vec<&'a str>> {
+    let name = sql_name(&table.name);
+    if table.is_attribute_table {
+        return plan_err!(
+            "device_state() requires a table with a history, but {name} is an attribute table: \
+             select from it directly"
+        );
+    }
+    let Some(device_tag) = table.device_column() else {
+        return plan_err!(
+            "device_state() requires a device tag, and table {name} has none: {}",
+            naming_advice(database, table)
+        );
+    };
+
+    let mut keys = vec![&*device_tag.name];
+    for tag in tags {
+        match table.column(&tag.name) {
+            _ if tag.relation.is_some() => return plan_err!("{USAGE}"),
+            Some(column) if keys.contains(&&*column.name) => {}
+            Some(column) if column.is_tag() => keys.push(&column.name),
+            _ => {
+                return plan_err!(
+                    "device_state() groups by tags, and table {name} has no tag '{}': its tags \
+                     are {}",
+                    tag.name,
+                    tag_list(table)
+                );
+            }
+        }
+    }
+    Ok(keys)
+}
+
+/// Returns the statement that gives a device tag to `table`, which has none, and the candidates.
+pub(crate) fn naming_advice(database: &DatabaseSchema, table: &TableSchema) -> String {
+    let tags = table.tags();
+    let tag = match tags[..] {
+        [] => return "it has no tags, so write its rows with one that names the device".to_owned(),
+        [only] => &only.name,
+        _ => "TAG",
+    };
+    let statement = if table.awaits_device_tag() {
+        format!("ALTER DATABASE {}", sql_name(&database.name))
+    } else {
+        format!("ALTER TABLE {}", sql_name(&table.name))
+    };
+
+    let advice = format!("run {statement} SET device_tag = {}", quote_literal(tag));
+    match tags.len() {
+        1 => advice,
+        _ => format!("{advice}, where TAG is one of {}", tag_list(table)),
+    }
+}
+
+fn tag_list(table: &TableSchema) -> String {
+    let names: Vec<&str> = table.tags().iter().map(|tag| &*tag.name).collect();
+    names.join(", ")
+}
+
+/// Makes the aggregate `call` ignore the rows whose time is not [plausible](is_plausible).
+pub(crate) fn without_wrong_clocks(call: Expr) -> Result<Expr> {
+    call.filter(is_plausible(ident(TIME_COLUMN))?).build()
+}
+
+/// Returns the condition that `time` is at most a day ahead. A device that sends its local time as
+/// UTC is up to 14 hours ahead.
+pub(crate) fn is_plausible(time: Expr) -> Result<Expr> {
+    Ok(time.lt_eq(from_now(DAY)?))
+}
+
+/// Returns the time that is `nanos` after `now()`. The call keeps the plan out of the plan cache.
+pub(crate) fn from_now(nanos: i64) -> Result<Expr> {
+    Ok(call("now", Vec::new())? + lit(ScalarValue::new_interval_mdn(0, 0, nanos)))
+}
