@@ -78,16 +78,19 @@ impl Row<'_> {
         &self.cursor.rows.table.name
     }
 
-    /// Returns the value of its routing tag.
+    /// Returns the value of its device tag.
     pub(crate) fn device(&self) -> Option<Cow<'_, str>> {
-        self.tags().next()?
+        self.cursor.rows.table.device_of(self.key())
     }
 
     /// Returns the tag values by position.
     fn tags(&self) -> impl Iterator<Item = Option<Cow<'_, str>>> {
+        KeyTags::new(self.key()).map(|tag| tag.ok().flatten())
+    }
+
+    fn key(&self) -> &[u8] {
         let batch = &self.cursor.rows.batch;
-        let key = batch.key(batch.row_series[self.index] as usize);
-        KeyTags::new(key).map(|tag| tag.ok().flatten())
+        batch.key(batch.row_series[self.index] as usize)
     }
 
     /// Appends the row as a JSON object on one line. Columns that were not written are null.

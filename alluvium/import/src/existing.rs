@@ -13,7 +13,8 @@ use crate::item::ExistingTable;
 #[derive(Deserialize)]
 struct SchemaRow {
     name: String,
-    /// `routing`, `time`, `tag` or `field`.
+    /// `time`, `tag` or `field` for a column. `routing` and `device` are settings of the database,
+    /// and `own_device` is the device tag of the table, which is empty for `none`.
     kind: String,
     type_name: String,
 }
@@ -29,11 +30,11 @@ pub(crate) async fn fetch_table(
     if let (database, Some(_)) = split_policy(&client.db)
         && rows.is_empty()
     {
-        // A new retention policy inherits the routing tag of its database.
+        // A new retention policy inherits the routing tag and the device tag of its database.
         let mut client = client.clone();
         client.db = database.to_owned();
         rows = fetch_rows(&client, retrier, table).await?;
-        rows.retain(|row| row.kind == "routing");
+        rows.retain(|row| row.kind == "routing" || row.kind == "device");
     }
 
     let has_kind = |kind: &str| rows.iter().any(|row| row.kind == kind);
@@ -41,11 +42,14 @@ pub(crate) async fn fetch_table(
         is_attribute_table: has_kind("tag") && !has_kind("time"),
         ..ExistingTable::default()
     };
+    let has_own_device_tag = has_kind("own_device");
     for row in rows {
         let mut types = (1..).map_while(ColumnType::from_u8);
         let field = types.find(|field| row.kind == "field" && field.name() == row.type_name);
         match row.kind.as_str() {
             "routing" => existing.routing_tag = row.name,
+            "device" if !has_own_device_tag => existing.device_tag = Some(row.name),
+            "own_device" => existing.device_tag = Some(row.name).filter(|name| !name.is_empty()),
             "tag" | "field" => existing.columns.extend([(row.name, field)]),
             _ => {}
         }
@@ -63,7 +67,10 @@ async fn fetch_rows(
     let sql = format!(
         "SELECT \"column\" AS name, kind, type AS type_name FROM system.columns \
          WHERE {filter} AND \"table\" = {table} UNION ALL \
-         SELECT routing_tag, 'routing', '' FROM system.databases WHERE {filter}"
+         SELECT routing_tag, 'routing', '' FROM system.databases WHERE {filter} UNION ALL \
+         SELECT device_tag, 'device', '' FROM system.databases WHERE {filter} UNION ALL \
+         SELECT coalesce(device_tag, ''), 'own_device', '' FROM system.tables \
+         WHERE {filter} AND \"table\" = {table}"
     );
 
     let attempt = || async { client::read_body(client.sql(&sql, "json").await?).await };

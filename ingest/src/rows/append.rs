@@ -6,9 +6,9 @@
 use cluster::Access;
 use hashbrown::{HashMap, HashSet};
 use model::schema::{Alteration, sql_name};
-use model::{ColumnType, TableSchema};
+use model::{ColumnKind, ColumnType, TableSchema};
 
-use super::conflicts::Resolution;
+use super::conflicts::{ConflictRules, Resolution};
 use super::line_error::{LineError, RejectionKind};
 use super::record::{Record, Span, Value};
 use super::{FALLBACK_TIME_KEY, ParseOptions, Parser};
@@ -25,11 +25,12 @@ impl Parser {
     /// Returns whether `appender` may write to a cached series of a cached table.
     #[inline(never)]
     pub(crate) fn may_append(&mut self, appender: &Access, series: usize, table: usize) -> bool {
-        let key = self.series.key(series);
-        let is_own = appender
-            .device()
-            .is_none_or(|token| key.starts_with(token.key_prefix.as_bytes()));
-        is_own && appender.may_append_to(&self.tables.get(table).schema.name)
+        let table = &self.tables.get(table).schema;
+        let is_own = appender.device().is_none_or(|token| {
+            let device = table.device_of(self.series.key(series));
+            device.is_some_and(|device| device == token.device)
+        });
+        is_own && appender.may_append_to(&table.name)
     }
 
     /// Fails the body once its strings exceed the size limit. One that occurs once in a message can be
@@ -66,15 +67,18 @@ impl Parser {
             .schema
             .and_then(|database| Some((database, database.tables.get(name)?)));
         let Some((database, table)) = found else {
-            return Err(needs_schema_change(format!(
-                "table '{name:.255}' not found, and the permission append cannot create it: run CREATE TABLE"
-            )));
+            return Err(missing_table(appender, name));
         };
         let Some(token) = appender.device() else {
             return Ok(());
         };
 
-        let tag = &*database.routing_tag;
+        let Some(tag) = database.device_tag_in(table).map(|tag| &**tag) else {
+            return Err(wrong_device(
+                appender,
+                "write to a table without devices: name its device tag with ALTER TABLE",
+            ));
+        };
         let has_own_tag = self
             .record
             .tags
@@ -107,6 +111,17 @@ pub(super) fn wrong_device(appender: &Access, action: &str) -> LineError {
     }
 }
 
+/// Returns the error for a row of the table `name`, which `appender` may write to once it exists.
+fn missing_table(appender: &Access, name: &str) -> LineError {
+    let mut error = needs_schema_change(format!(
+        "table '{name:.255}' not found, and the permission append cannot create it: run CREATE TABLE"
+    ));
+    if appender.device().is_some() {
+        error.kind = RejectionKind::MissingTable;
+    }
+    error
+}
+
 fn needs_schema_change(reason: String) -> LineError {
     LineError {
         depends_on_schema: true,
@@ -114,19 +129,67 @@ fn needs_schema_change(reason: String) -> LineError {
     }
 }
 
-/// Removes the fields of `record` for which `resolution` would change `table`, and returns the error
+/// Returns the error for a row that is stored without the fields that `reasons` name, if any.
+pub(super) fn omission(reasons: [Option<String>; 2]) -> Option<LineError> {
+    let reasons: Vec<String> = reasons.into_iter().flatten().collect();
+    (!reasons.is_empty()).then(|| LineError {
+        kind: RejectionKind::OmittedFields,
+        ..needs_schema_change(format!("field left out: {}", reasons.join("; ")))
+    })
+}
+
+/// Removes the fields of `record` that would need another type of column, and returns the reason
 /// that names them, if there are any.
 ///
 /// # Errors
 ///
-/// Rejects the record if it has typed fields or nothing else to store, or if it has an unknown tag,
-/// without which it could overwrite another row.
+/// Rejects the record if it has nothing else to store, or if the database has `strict_schema`.
+pub(super) fn omit_conflicting_fields(
+    record: &mut Record,
+    source: &str,
+    table: &TableSchema,
+    rules: ConflictRules,
+) -> Result<Option<String>, LineError> {
+    let mut first: Option<LineError> = None;
+    let mut others = Vec::new();
+    let mut known = Vec::new();
+    for &(name, value) in &record.fields {
+        let column = table
+            .column(record.text(source, name))
+            .filter(|column| matches!(column.kind, ColumnKind::Field(_)));
+        match column.map(|column| (column, rules.fit(table, column, Some(value)))) {
+            Some((_, Err(error))) if first.is_none() => first = Some(error),
+            Some((column, Err(_))) => others.push(&*column.name),
+            _ => known.push((name, value)),
+        }
+    }
+
+    let Some(mut error) = first else {
+        return Ok(None);
+    };
+    if rules.is_strict || known.is_empty() {
+        return Err(error);
+    }
+    if !others.is_empty() {
+        error.reason += &format!("; likewise {}", list_columns(&others));
+    }
+    record.fields = known;
+    Ok(Some(error.reason))
+}
+
+/// Removes the fields of `record` for which `resolution` would change `table`, and returns the
+/// reason that names them, if there are any.
+///
+/// # Errors
+///
+/// Rejects the record if it has nothing else to store, or if it has an unknown tag, without which it
+/// could overwrite another row.
 pub(super) fn omit_unknown_fields(
     record: &mut Record,
     source: &str,
     table: &TableSchema,
     resolution: &Resolution,
-) -> Result<Option<LineError>, LineError> {
+) -> Result<Option<String>, LineError> {
     let changes = required_changes(resolution);
     if changes.is_empty() {
         return Ok(None);
@@ -149,19 +212,16 @@ pub(super) fn omit_unknown_fields(
         }
     }
 
-    let reason = describe(&table.name, &changes);
+    let reason = describe(&table.name, &changes, record.is_untyped);
     let has_unknown_tag = resolution
         .new_columns
         .iter()
         .any(|column| column.field.is_none());
-    if !record.is_untyped || has_unknown_tag || known.is_empty() {
+    if has_unknown_tag || known.is_empty() {
         return Err(needs_schema_change(reason));
     }
     record.fields = known;
-    Ok(Some(LineError {
-        kind: RejectionKind::OmittedFields,
-        ..needs_schema_change(format!("field left out: {reason}"))
-    }))
+    Ok(Some(reason))
 }
 
 /// A change that a column needs before it takes a value.
@@ -196,27 +256,33 @@ fn required_changes(resolution: &Resolution) -> Vec<RequiredChange<'_>> {
     additions.chain(alterations).collect()
 }
 
-/// Names the columns of `changes`, and the remedy for the first.
-fn describe(table: &str, changes: &[RequiredChange<'_>]) -> String {
-    let first = &changes[0];
-    let mut names = format!("'{}'", first.column);
-    for (index, change) in changes.iter().enumerate().skip(1) {
+/// Quotes as many of `columns` as fit in [`MAX_LISTED_BYTES`]. There must be at least one.
+fn list_columns(columns: &[&str]) -> String {
+    let mut names = format!("'{}'", columns[0]);
+    for (index, column) in columns.iter().enumerate().skip(1) {
         if names.len() > MAX_LISTED_BYTES {
-            names += &format!(" and {} more", changes.len() - index);
+            names += &format!(" and {} more", columns.len() - index);
             break;
         }
-        names += &format!(", '{}'", change.column);
+        names += &format!(", '{column}'");
     }
-    if changes
-        .iter()
-        .any(|change| change.column == FALLBACK_TIME_KEY)
-    {
+    names
+}
+
+/// Names the columns of `changes`, and the remedy for the first.
+fn describe(table: &str, changes: &[RequiredChange<'_>], is_untyped: bool) -> String {
+    let first = &changes[0];
+    let columns: Vec<&str> = changes.iter().map(|change| change.column).collect();
+    let mut names = list_columns(&columns);
+    if columns.contains(&FALLBACK_TIME_KEY) {
         names += " (in JSON, timestamp is the time only between 2000 and tomorrow, and no longer for \
                   any device once it is a column)";
     }
 
     let remedy = match &first.action {
-        _ if first.column == FALLBACK_TIME_KEY => "check the device's clock".to_owned(),
+        _ if is_untyped && first.column == FALLBACK_TIME_KEY => {
+            "check the device's clock".to_owned()
+        }
         Some(action) => format!("run ALTER TABLE {} {action}", sql_name(table)),
         None => "write the column's first integer beyond 2^53 with the permission write".to_owned(),
     };

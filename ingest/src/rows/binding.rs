@@ -2,10 +2,10 @@
 //!
 //! A record leaves no schema change behind unless all of it is valid.
 
-use model::schema::{MAX_SCHEMA_BYTES, SchemaError};
+use model::schema::{DEFAULT_ROUTING_TAG, MAX_SCHEMA_BYTES, SchemaError};
 use model::{ColumnKind, TableSchema};
 
-use super::append::omit_unknown_fields;
+use super::append::{omission, omit_conflicting_fields, omit_unknown_fields};
 use super::conflicts::{ConflictRules, Resolution};
 use super::line_error::{LineError, validate_name};
 use super::{NEW_COLUMN_CELLS, ParseOptions, Parser};
@@ -135,11 +135,16 @@ impl Parser {
 
         let name = self.record.text(source, self.record.table);
         let current = self.schema_changes.draft(name).or(committed.as_deref());
+        // A field may be called `device_id`, as in InfluxDB, but not like a tag that the user chose.
+        let reserved_tag = options
+            .schema
+            .and_then(|database| Some(&**database.device_tag_of(name)?))
+            .filter(|tag| *tag != DEFAULT_ROUTING_TAG);
         let Resolution {
             renames,
             new_columns,
             alterations,
-        } = rules.resolve(&self.record, source, current)?;
+        } = rules.resolve(&self.record, source, current, reserved_tag)?;
 
         if !new_columns.is_empty() {
             self.check_schema_limits(name, current, new_columns.len(), options)?;
@@ -168,11 +173,14 @@ impl Parser {
         table: &TableSchema,
         rules: ConflictRules,
     ) -> Result<(), LineError> {
-        let mut resolution = rules.resolve(&self.record, source, Some(table))?;
-        self.omission = omit_unknown_fields(&mut self.record, source, table, &resolution)?;
-        if self.omission.is_some() {
-            resolution = rules.resolve(&self.record, source, Some(table))?;
+        let conflicting = omit_conflicting_fields(&mut self.record, source, table, rules)?;
+        let mut resolution = rules.resolve(&self.record, source, Some(table), None)?;
+        let unknown = omit_unknown_fields(&mut self.record, source, table, &resolution)?;
+        if unknown.is_some() {
+            resolution = rules.resolve(&self.record, source, Some(table), None)?;
         }
+
+        self.omission = omission([conflicting, unknown]);
         self.rename_columns(resolution.renames);
         Ok(())
     }

@@ -218,7 +218,6 @@ mod tests {
             key_id: "key".into(),
             device: id.to_owned(),
             device_hash: device_hash(&issuer.name, id),
-            key_prefix: model::SeriesKey::new([Some(id)]),
             issued_s: 0,
             not_before_s: 0,
             expires_s: 1,

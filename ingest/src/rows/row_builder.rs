@@ -46,7 +46,7 @@ impl Parser {
             {
                 return Err(wrong_device(
                     appender,
-                    "write to a table whose rows have no routing tag",
+                    "write to a table whose rows have no device tag",
                 ));
             }
             if self.charge_row(series, table, options) {

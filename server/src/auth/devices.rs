@@ -10,7 +10,7 @@ use std::time::Duration;
 use cluster::auth::{DeviceToken, Issuer, device_hash};
 use cluster::{Access, Cluster, Identity, TokenHash};
 use device_token::{Claims, Error, PublicKey};
-use model::{SeriesKey, Timestamp};
+use model::Timestamp;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -156,7 +156,6 @@ fn to_token(claims: Claims, issuer: &Issuer, key_id: &Arc<str>) -> Result<Device
         database: issuer.database.clone(),
         key_id: key_id.clone(),
         device_hash: device_hash(&issuer.name, &claims.sub),
-        key_prefix: SeriesKey::new([Some(claims.sub.as_str())]),
         device: claims.sub,
         issued_s: claims.iat.0,
         not_before_s: claims.nbf.unwrap_or(claims.iat).0.max(claims.iat.0),

@@ -38,8 +38,7 @@ const EXAMPLE_QUERIES: [(&str, &str); 3] = [
     ),
     (
         "Which phones need charging right now?",
-        "SELECT device_id, model, battery_pct, time FROM latest(phone) ORDER BY battery_pct \
-         LIMIT 5",
+        "SELECT device_id, battery_pct, time FROM device_state(phone) ORDER BY battery_pct LIMIT 5",
     ),
 ];
 

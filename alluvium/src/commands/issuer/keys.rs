@@ -39,7 +39,7 @@ pub(super) struct SignArgs {
     /// Issuer name
     name: String,
 
-    /// Device id: the value of the routing tag in its rows
+    /// Device id: the value of the device tag in its rows
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     device: String,
 

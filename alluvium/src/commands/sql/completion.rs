@@ -81,7 +81,7 @@ const KEYWORDS: [&str; 62] = [
     "WHERE",
 ];
 
-const FUNCTIONS: [&str; 53] = [
+const FUNCTIONS: [&str; 54] = [
     "abs",
     "anomaly_score",
     "approx_distinct",
@@ -95,6 +95,7 @@ const FUNCTIONS: [&str; 53] = [
     "date_part",
     "date_trunc",
     "delta",
+    "device_state",
     "first",
     "first_value",
     "floor",

@@ -14,7 +14,7 @@ use super::protocol::{PartitionFetch, Position};
 use super::route::Route;
 use crate::destination::{Destination, JSON_PATH};
 
-const TABLE: &str = "kafka_offsets";
+const TABLE: &str = model::schema::KAFKA_OFFSETS_TABLE;
 const COLUMNS: &str = "topic TAG, partition_id TAG, target TAG, cluster_id TAG, next_offset BIGINT, \
     lag BIGINT, expired BIGINT, rejected BIGINT, updated_at BIGINT, topic_id TEXT, \
     leader_epoch BIGINT, stored_in TEXT";

@@ -127,10 +127,10 @@ async fn read(
         .database(database)
         .and_then(|schema| {
             let table = schema.tables.get(target.table.as_str())?;
-            Some((table, table.column(&schema.routing_tag)?))
+            Some((table, table.device_column()?))
         })
         .filter(|(table, _)| !table.is_attribute_table);
-    let Some((table, routing_tag)) = found else {
+    let Some((table, device_tag)) = found else {
         let message = format!(
             "table '{:.255}' not found among the tables of devices in database '{database:.255}'",
             target.table
@@ -140,7 +140,7 @@ async fn read(
 
     let sql = build_statement(
         table,
-        routing_tag,
+        device_tag,
         params,
         earliest,
         (engine.options().clock)(),
@@ -191,7 +191,7 @@ fn authorize(
 /// Returns the query for the device `$device`, which reads no row before `earliest`.
 fn build_statement(
     table: &TableSchema,
-    routing_tag: &Column,
+    device_tag: &Column,
     params: &Params,
     earliest: Option<Timestamp>,
     now: Timestamp,
@@ -205,7 +205,7 @@ fn build_statement(
     let tags = tags.join(", ");
     let fields = select_fields(table, &params.fields, width_ns.is_some())?;
 
-    let mut conditions = vec![format!("{} = $device", quote_identifier(&routing_tag.name))];
+    let mut conditions = vec![format!("{} = $device", quote_identifier(&device_tag.name))];
     let from = parse_time("from", &params.from, now)?.max(earliest);
     let to = parse_time("to", &params.to, now)?;
     conditions

@@ -163,11 +163,8 @@ fn resolve_filter(filter: &mut RowFilter, catalog: &Catalog) -> Result<(), Reque
             .filter(|table| name == ALL_TABLES || name == &*table.name);
         tables.any(|table| table.column(tag).is_some_and(Column::is_tag))
     };
-    filter.devices = filter
-        .tags
-        .remove(&*database.routing_tag)
-        .unwrap_or_default();
-    if let Some(tag) = filter.tags.keys().find(|tag| !has_tag(tag)) {
+    let is_known = |tag: &str| has_tag(tag) || database.implied_tags(name).contains(&tag);
+    if let Some(tag) = filter.tags.keys().find(|tag| !is_known(tag)) {
         return Err(bad_request(format!(
             "table '{name}' has no tag '{tag:.255}': system.columns lists its tags"
         )));
@@ -176,6 +173,10 @@ fn resolve_filter(filter: &mut RowFilter, catalog: &Catalog) -> Result<(), Reque
     filter
         .table
         .take_if(|name| name == ALL_TABLES && !database.has_name(name));
+    if filter.has_routed_devices(catalog) {
+        let devices = filter.tags.remove(&*database.routing_tag);
+        filter.devices = devices.unwrap_or_default();
+    }
     Ok(())
 }
 
