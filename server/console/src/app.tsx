@@ -32,6 +32,7 @@ import { isCurrentPage, linkTo, navigate, route, setParams } from "./state/route
 import { theme, toggleTheme } from "./state/theme";
 import { Button, Icon, Select } from "./ui/controls";
 import { Loaded, Loading } from "./ui/layout";
+import { ZonePicker } from "./ui/time-controls";
 
 const PAGES = [
   { id: "overview", title: "Overview", icon: LayoutDashboard },
@@ -97,6 +98,7 @@ function TopBar({ db, databases }: { db: string; databases: string[] }) {
           value={db}
           onChange={(db) => navigate(linkTo(page, { db, q: params.q, view: params.view }))}
         />
+        <ZonePicker />
         <Button
           variant="quiet"
           icon={isDark ? Sun : Moon}
@@ -137,7 +139,7 @@ function Page({ db, onSchemaChange }: { db: string; onSchemaChange: () => void }
         <Loaded resource={catalog}>
           {(data) =>
             telemetryTables(data).length > 0 ? (
-              <OverviewPage catalog={data} />
+              <OverviewPage catalog={data} onSchemaChange={reload} />
             ) : (
               <FirstPoint catalog={data} reloadCatalog={reload} />
             )
@@ -163,7 +165,7 @@ function Page({ db, onSchemaChange }: { db: string; onSchemaChange: () => void }
             params.device ? (
               <DevicePage catalog={data} device={params.device} />
             ) : (
-              <FleetPage catalog={data} />
+              <FleetPage catalog={data} onSchemaChange={reload} />
             )
           }
         </Loaded>

@@ -134,6 +134,106 @@ def test_editor_completes_names_underlines_errors_and_keeps_history(server, cons
 
 
 @slow
+def test_editor_runs_the_statement_at_the_cursor(server, console):
+    write(server, sensor_lines("a"))
+    page = console.open("query")
+    value = page.locator(".grid tbody td").nth(1)
+    script = """SELECT 'a;b' AS "c;"; -- one; two
+/* ; */ DROP TABLE sensor;
+SELECT count(*)
+
+FROM sensor;;
+-- The last one.
+SELECT 7; SELECT nope FROM sensor;
+"""
+    console.run(script)
+    expect(page.locator(".cm-lintRange-error")).to_have_text("nope")
+    console.allow_errors("status of 400")
+
+    def move_to(line, key="Home"):
+        for step in ("Control+Home", *["ArrowDown"] * (line - 1), key):
+            console.editor.press(step)
+
+    for line, key, expected in [(1, "End", "a;b"), (4, "Home", "120"), (6, "End", "7")]:
+        move_to(line, key)
+        console.editor.press("Control+Enter")
+        expect(value).to_have_text(expected)
+    expect(page.locator(".cm-currentStatement")).to_have_text("SELECT 7;")
+    console.assert_accessible()
+
+    move_to(5, "End")
+    console.button("Explain").click()
+    expect(page.locator(".plan")).to_be_visible()
+    console.button("Run").click()
+    expect(value).to_have_text("120")
+
+    # The link has one statement, and the tab keeps the others.
+    assert "DROP" not in page.url
+    page.reload()
+    expect(value).to_have_text("120")
+    expect(console.editor).to_contain_text("DROP TABLE sensor")
+    console.link("Show recent rows").click()
+    expect(console.editor).not_to_contain_text("DROP")
+
+
+@slow
+def test_categories_are_charted_as_bars(server, console):
+    sql = "SELECT * FROM (VALUES ('z', 30), ('a', -10), ('m', NULL), ('b', 15)) t(model, kmh)"
+    page = console.open("query", q=sql, view="chart")
+    rows = page.get_by_role("region", name="Chart of the result").locator("tbody tr")
+    expect(rows).to_have_text(["z30", "a-10", "mNULL", "b15"])
+    longest, negative, half = (bar.bounding_box() for bar in page.locator(".bar").all())
+    assert longest["width"] == pytest.approx(2 * half["width"], abs=1)
+    assert negative["x"] + negative["width"] == pytest.approx(longest["x"], abs=1)
+    console.assert_accessible()
+
+    console.run("SELECT value AS hour, value * 2 AS n FROM range(150) ORDER BY 1")
+    expect(page.get_by_text("Showing the first 100 of 150 rows")).to_be_visible()
+    expect(rows.get_by_role("rowheader")).to_have_text([str(hour) for hour in range(100)])
+
+
+@slow
+def test_legend_says_which_point_its_number_is(server, console):
+    write(server, [f"m,device_id=a v={v} {1767225600 + 600 * n}" for n, v in enumerate([41, 137])])
+    bounds = {"from": "2026-01-01T00:00:00Z", "to": "2026-01-01T00:30:00Z"}
+    page = console.open("devices", device="a", **bounds)
+    expect(page.locator(".legend")).to_have_text("5s average last point: 137")
+    page.locator(".u-over").hover(position={"x": 2, "y": 20})
+    expect(page.locator(".legend")).to_have_text("5s average at 00:00:00: 41")
+
+
+@slow
+def test_times_are_in_the_zone_of_the_browser_until_utc_is_chosen(browser, server):
+    # The second row is in summer time.
+    lines = "m,device_id=a v=1 1767225600123456789\nm,device_id=a v=2 1782864000000000000"
+    assert server.request("/write", lines)[0] == 204
+    console = Console(browser, server.url, timezone_id="America/St_Johns")
+    page = console.open("query", q="SELECT time FROM m WHERE time BETWEEN $from AND $to ORDER BY 1")
+    zone, times = page.get_by_label("Show times in"), page.locator(".grid td.time")
+    expect(zone).to_have_value("America/St_Johns")
+    expect(page.locator(".facts")).to_contain_text("2025-12-31 20:30:00 UTC-3:30")
+
+    page.get_by_label("Time range").select_option("Custom range…")
+    page.get_by_label("From (America/St_Johns)").fill("2025-12-31T20:29")
+    page.get_by_label("To (America/St_Johns)").fill("2026-06-30T21:31")
+    console.button("Apply").click()
+    local = ["2025-12-31T20:30:00.123456789-03:30", "2026-06-30T21:30:00-02:30"]
+    expect(times).to_have_text(local)
+    expect(page).to_have_url(re.compile("from=2025-12-31T23%3A59.*to=2026-07-01T00%3A01"))
+
+    zone.select_option("UTC")
+    page.reload()
+    expect(times).to_have_text(["2026-01-01T00:00:00.123456789Z", "2026-07-01T00:00:00Z"])
+
+    zone.select_option("America/St_Johns")
+    for column, expected in [("time", "06-30 21:30"), ("time::DATE", "07-01 00:00")]:
+        console.open("query", q=f"SELECT {column} AS t, v FROM m", view="chart").reload()
+        page.locator(".u-over").hover(position={"x": 900, "y": 20})
+        expect(page.locator(".chart-time")).to_have_text(f"2026-{expected}:00 UTC-2:30")
+    console.close()
+
+
+@slow
 def test_values_are_exact_on_the_page_and_in_downloads(server, console, tmp_path):
     line = 'm big=9007199254740993i,high=18446744073709551615u,text="a,\\"b",blank="" '
     assert server.request("/write", line + "1767225600123456789")[0] == 204
@@ -294,7 +394,7 @@ def test_device_page_marks_anomalies_forecasts_and_zooms(server, console):
     page = console.open("devices", device="a", range="6h")
     celsius, count = (page.locator("section", has_text=name) for name in ("celsius", "count"))
     expect(celsius).to_contain_text("1 anomaly")
-    expect(count.locator(".legend")).to_have_text("average299")
+    expect(count.locator(".legend")).to_have_text("1m average last point: 299")
     console.button("Forecast").click()
     expect(count.locator(".legend")).to_contain_text("forecast")
     console.assert_accessible()
@@ -313,7 +413,9 @@ def test_series_of_one_device_are_not_averaged_together(server, console):
     write(server, lines)
     page = console.open("devices", device="a")
     legend = page.locator(".legend button")
-    expect(legend).to_have_text(["celsius · average20", "pascal · average1,000"])
+    expect(legend).to_have_text(
+        ["celsius · 5m average last point: 20", "pascal · 5m average last point: 1,000"]
+    )
     expect(page.locator(".chip")).to_have_text(["site lab"])
     console.button("Forecast").click()
     expect(legend.filter(has_text="forecast")).to_have_count(2)
@@ -328,7 +430,7 @@ def test_schema_charts_an_old_field_that_is_a_tag_of_another_table(server, conso
     page = console.open("query")
     expect(page.locator(".facts")).to_contain_text("2017-07-14")
     page.get_by_title("Chart level").click()
-    expect(page.locator(".legend")).to_have_text("level80")
+    expect(page.locator(".legend")).to_have_text("level last point: 80")
 
 
 @slow
@@ -425,6 +527,44 @@ def test_preview_shows_the_rows_of_a_message_and_its_url_stores_them(server, con
     subprocess.run(["curl", "--fail", url, "--data-binary", message], check=True)
     assert server.sql("SELECT * FROM sensor WHERE id = '2'") == [
         {"time": "2026-03-01T12:00:00Z", "id": "2", "c": -18}
+    ]
+
+
+@slow
+def test_preview_warns_of_a_table_without_tags_and_offers_the_remedies(server, console):
+    server.sql("CREATE DATABASE cars WITH (device_tag = 'vin')")
+    page = console.open("write", db="cars")
+    expect(page.locator(".snippet")).to_contain_text("sensor,vin=kitchen")
+    expect(page.get_by_label("Topic")).to_have_value("sensors/{vin}")
+    console.button("HTTP").click()
+    message, url = page.get_by_label("JSON message"), page.locator(".template code")
+    rows = page.get_by_label("Preview of the rows").locator("tbody tr")
+    warning = page.locator(".preview .notice.warning")
+
+    message.fill('{"time": 1767225600, "car": "A", "hz": 2, "uv": [5, 6]}')
+    expect(warning).to_contain_text("device_key")
+    console.assert_accessible()
+    page.get_by_label("One series, without tags").check()
+    expect(url).to_have_text(re.compile("table=sensor&tags=$"))
+    expect(rows).to_have_count(1)
+    expect(warning).to_have_count(0)
+
+    for label, value in {"Device key": "car", "Samples": "uv", "Sample rate": "hz"}.items():
+        page.get_by_label(label, exact=True).fill(value)
+    expect(url).to_have_text(re.compile("sensor&device_key=car&samples=uv&sample_rate=hz$"))
+    expect(rows).to_contain_text(["00:00:00ZA", "00:00:00.500ZA"])
+
+    for label in ("Samples", "Sample rate"):
+        page.get_by_label(label, exact=True).fill("")
+    body = "".join(f'{{"time": 1767225600, "car": "A", "v": {v}}}\n' for v in (1, 2))
+    message.fill(body)
+    expect(page.get_by_role("alert")).to_contain_text("duplicates")
+    page.get_by_role("combobox", name="Duplicates").select_option("Keep")
+    expect(rows).to_contain_text(["00:00:00ZA1", "00:00:00.000000001ZA2"])
+    subprocess.run(["curl", "--fail", url.inner_text(), "--data-binary", body], check=True)
+    assert server.sql("SELECT vin, v FROM sensor ORDER BY time", db="cars") == [
+        {"vin": "A", "v": 1},
+        {"vin": "A", "v": 2},
     ]
 
 

@@ -114,15 +114,20 @@ export async function select<Row = Record<string, Cell>>(
  */
 const lanes: Promise<unknown>[] = [Promise.resolve(), Promise.resolve()];
 
+/** Runs `task` when a lane is free. The queries of one task do not wait for others. */
+export function enqueue<T>(task: () => Promise<T>): Promise<T> {
+  const result = lanes.shift()!.then(task);
+  // The caller handles the error.
+  lanes.push(result.catch(() => {}));
+  return result;
+}
+
 /** Like {@link select}, for one of many queries that a page starts at once. */
 export function selectQueued<Row = Record<string, Cell>>(
   statement: Statement,
   signal: AbortSignal,
 ): Promise<Row[]> {
-  const rows = lanes.shift()!.then(() => select<Row>(statement, signal));
-  // The caller handles the error.
-  lanes.push(rows.catch(() => {}));
-  return rows;
+  return enqueue(() => select<Row>(statement, signal));
 }
 
 /** Quotes the name of a table or column. */

@@ -7,7 +7,7 @@ import { useState } from "preact/hooks";
 import { select } from "../api/sql";
 import { useResource } from "../state/resource";
 import { Button } from "../ui/controls";
-import { formatBytes, formatCount, formatDuration, formatTime } from "../ui/format";
+import { formatBytes, formatCount, formatDuration, formatZonedTime } from "../ui/format";
 import { Badge, Card, Empty, ErrorNotice, Loaded, Scroller, type Tone } from "../ui/layout";
 
 const INTERVAL_MS = 10_000;
@@ -29,7 +29,7 @@ const text: Render = (value) => value;
 const bytes: Render = (value) => formatBytes(Number(value));
 const period: Render = (nanoseconds) => formatDuration(Number(nanoseconds) / 1e6);
 const state: Render = (value) => <Badge tone={TONES[value] ?? "neutral"}>{value}</Badge>;
-const time: Render = (value) => formatTime(value);
+const time: Render = (value) => formatZonedTime(value);
 const count: Render = (value) => formatCount(value);
 const undo: Render = (sql, run) => (
   <Button icon={Undo2} title={sql} onClick={() => run(sql)}>

@@ -13,8 +13,11 @@ const PAUSE_FACTOR = 5;
 /** Number of times that the watched device may have changed. */
 let changes = 0;
 
-/** Watches the rows with `tag`, given as `NAME=VALUE`, while the tab is visible. Returns the failure, if any. */
-export function useLiveRows(db: string, tag: string, isEnabled: boolean): Error | undefined {
+/**
+ * Watches the rows that have one of `tags`, each given as `NAME=VALUE`, while the tab is visible.
+ * Returns the failure, if any.
+ */
+export function useLiveRows(db: string, tags: string[], isEnabled: boolean): Error | undefined {
   const [error, setError] = useState<Error>();
   const isActive = useIsVisible() && isEnabled;
 
@@ -26,7 +29,7 @@ export function useLiveRows(db: string, tag: string, isEnabled: boolean): Error 
       changes++;
       setError(undefined);
     };
-    const watch = async () => {
+    const watch = async (tag: string) => {
       while (!signal.aborted) {
         await watchRows(db, tag, onChange, signal).catch(
           (error) => signal.aborted || setError(error),
@@ -34,9 +37,9 @@ export function useLiveRows(db: string, tag: string, isEnabled: boolean): Error 
         await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
       }
     };
-    void watch();
+    for (const tag of tags) void watch(tag);
     return () => controller.abort();
-  }, [db, tag, isActive]);
+  }, [db, JSON.stringify(tags), isActive]);
 
   return isActive ? error : undefined;
 }

@@ -1,11 +1,12 @@
 // The data model of a time-series chart, and its translation into uPlot's options.
 
 import uPlot from "uplot";
+import { timeZone, toWallClock, UTC } from "../state/time-zone";
 import { formatCompact, formatValue } from "./format";
 import { splitAtOutages } from "./outages";
 
 /** Number of series colors in styles/tokens.css. */
-const PALETTE_SIZE = 8;
+export const PALETTE_SIZE = 8;
 
 export interface Series {
   name: string;
@@ -42,7 +43,7 @@ export function drawingOptions(series: Series[], startsAtZero: boolean) {
   const lines = series.filter(({ style }) => !style).length;
   return {
     ms: 1,
-    tzDate: (ms) => uPlot.tzDate(new Date(ms), "Etc/UTC"),
+    tzDate: (ms) => (timeZone.value === UTC ? uPlot.tzDate(new Date(ms), "Etc/UTC") : new Date(ms)),
     padding: [12, 28, 0, 0],
     legend: { show: false },
     scales: { y: startsAtZero ? { range: (_plot, _min, max) => [0, max * 1.15 || 1] } : {} },
@@ -120,13 +121,13 @@ function findIsolatedPoints(plot: uPlot, seriesIndex: number): number[] {
 
 /** Labels a tick of the time axis. `stepMs` is the distance between ticks. */
 function timeLabel(ms: number, stepMs: number): string {
-  const date = new Date(ms);
-  if (stepMs >= 28 * 86_400e3) return date.toISOString().slice(0, 7);
-  if (ms % 86_400e3 === 0)
-    return date.toLocaleDateString("en", { month: "short", day: "numeric", timeZone: "UTC" });
-  return date
-    .toISOString()
-    .slice(stepMs < 1e3 ? 14 : 11, stepMs < 1e3 ? 23 : stepMs < 60e3 ? 19 : 16);
+  const text = toWallClock(ms);
+  if (stepMs >= 28 * 86_400e3) return text.slice(0, 7);
+  if (stepMs >= 86_400e3 || text.endsWith("T00:00:00.000")) {
+    const style = { month: "short", day: "numeric", timeZone: timeZone.value } as const;
+    return new Date(ms).toLocaleDateString("en", style);
+  }
+  return text.slice(stepMs < 1e3 ? 14 : 11, stepMs < 1e3 ? 23 : stepMs < 60e3 ? 19 : 16);
 }
 
 /** Labels the ticks of the value axis, in short form if that is still exact. */

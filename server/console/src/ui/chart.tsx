@@ -4,9 +4,10 @@
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
 import { theme } from "../state/theme";
+import { timeZone } from "../state/time-zone";
 import { type ChartData, drawingOptions, type Series, seriesColor } from "./chart-options";
 import { Button } from "./controls";
-import { formatTime, formatValue } from "./format";
+import { formatTime, formatValue, formatZonedTime } from "./format";
 
 type Bounds = { from: number; to: number };
 
@@ -29,7 +30,7 @@ export function Chart({ data, label, bounds, startsAtZero = false, group, onZoom
   const [cursor, setCursor] = useState<number | null>(null);
   const [zoom, setZoom] = useState<Bounds | null>(null);
   const [hidden, setHidden] = useState<string[]>([]);
-  const shape = JSON.stringify([theme.value, data.series.map(({ name }) => name)]);
+  const shape = JSON.stringify([theme.value, timeZone.value, data.series.map(({ name }) => name)]);
 
   useLayoutEffect(() => {
     const element = container.current!;
@@ -86,7 +87,7 @@ export function Chart({ data, label, bounds, startsAtZero = false, group, onZoom
   return (
     <div class="chart">
       <div class="chart-plot" ref={container} role="img" aria-label={label} />
-      {time !== undefined && <span class="chart-time">{formatTime(time)} UTC</span>}
+      {time !== undefined && <span class="chart-time">{formatZonedTime(time)}</span>}
       {zoom && (
         <span class="chart-reset">
           <Button onClick={() => setZoom(null)}>Reset zoom</Button>
@@ -106,8 +107,10 @@ export function Chart({ data, label, bounds, startsAtZero = false, group, onZoom
                   class={`swatch ${series.style ?? ""}`}
                   style={{ color: `var(${seriesColor(series, index)})` }}
                 />
-                <span class="legend-name">{series.name}</span>
-                {series.style !== "marks" && <b>{legendValue(series, cursor)}</b>}
+                <span class="legend-name">{series.name}</span>{" "}
+                {series.style !== "marks" && (
+                  <LegendValue series={series} times={data.times} cursor={cursor} />
+                )}
               </button>
             ),
         )}
@@ -120,10 +123,26 @@ function aligned({ times, series }: ChartData): uPlot.AlignedData {
   return [times, ...series.map(({ values }) => values)];
 }
 
-/** Returns the value at the cursor. A line has its last value before the cursor, or overall. */
-function legendValue({ values, style }: Series, cursor: number | null): string {
+interface LegendValueProps {
+  series: Series;
+  times: number[];
+  cursor: number | null;
+}
+
+/** The value at the cursor, with its time. A line has its last value before the cursor, or overall. */
+function LegendValue({ series: { values, style }, times, cursor }: LegendValueProps) {
   let index = cursor ?? (style ? -1 : values.length - 1);
   while (!style && index > 0 && values[index] == null) index--;
   const value = values[index];
-  return value == null ? "" : formatValue(value);
+  if (value == null) return <span class="legend-value" />;
+
+  // The date is left out if it is that of the cursor, which the chart shows.
+  const cursorDate = formatTime(times[cursor ?? index] ?? 0).slice(0, 11);
+  const time = formatTime(times[index]).replace(cursorDate, "");
+  return (
+    <span class="legend-value">
+      <span class="muted">{cursor === null ? "last point" : `at ${time}`}:</span>{" "}
+      <b>{formatValue(value)}</b>
+    </span>
+  );
 }

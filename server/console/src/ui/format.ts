@@ -1,4 +1,6 @@
-// Formatting of numbers, sizes, durations and times for people. All times are in UTC, as in SQL.
+// Formatting of numbers, sizes, durations and times for people. Times are in the selected zone.
+
+import { offsetMinutes, toWallClock } from "../state/time-zone";
 
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const precise = new Intl.NumberFormat("en", { maximumSignificantDigits: 6 });
@@ -49,6 +51,25 @@ export function formatAge(seconds: number): string {
 
 /** Formats RFC 3339 text or milliseconds since the Unix epoch as "2026-01-01 12:00:00". */
 export function formatTime(time: string | number): string {
-  const text = typeof time === "string" ? time : new Date(time).toISOString();
-  return text.slice(0, 19).replace("T", " ");
+  return toWallClock(new Date(time).getTime()).slice(0, 19).replace("T", " ");
+}
+
+/** Like {@link formatTime}, for a place that does not name the zone: "2026-01-01 12:00:00 UTC+1". */
+export function formatZonedTime(time: string | number): string {
+  const offset = formatOffset(new Date(time).getTime());
+  return `${formatTime(time)} UTC${offset.replace(/^Z$|:00$/, "").replace(/^(.)0/, "$1")}`;
+}
+
+/** Converts a timestamp of the server to RFC 3339 in the zone. It keeps every digit. */
+export function formatExactTime(text: string): string {
+  const [, seconds, fraction] = text.match(/^(.{10}T.{8})(\.\d+|)Z$/) ?? [];
+  const ms = Date.parse(`${seconds}Z`);
+  return Number.isNaN(ms) ? text : toWallClock(ms).slice(0, 19) + fraction + formatOffset(ms);
+}
+
+/** Formats the zone's offset at `ms` as "Z" or "+01:00". */
+function formatOffset(ms: number): string {
+  const minutes = offsetMinutes(ms);
+  if (minutes === 0) return "Z";
+  return (minutes < 0 ? "-" : "+") + new Date(Math.abs(minutes) * 60e3).toISOString().slice(11, 16);
 }

@@ -105,9 +105,9 @@ export function Empty({ icon, title, detail, children }: HeadedProps & { icon?: 
   );
 }
 
-export function Notice({ children }: { children: ComponentChildren }) {
+export function Notice({ tone, children }: { tone?: Tone; children: ComponentChildren }) {
   return (
-    <div class="notice" role="status">
+    <div class={`notice ${tone ?? ""}`} role="status">
       <Icon of={Info} />
       <span>{children}</span>
     </div>

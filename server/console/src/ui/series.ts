@@ -2,6 +2,7 @@
 // of values in the text columns.
 
 import type { Cell } from "../api/csv";
+import { parseWallClock } from "../state/time-zone";
 import type { ChartData, Series } from "./chart-options";
 
 export const MAX_SERIES = 24;
@@ -33,6 +34,11 @@ export function inferTypes(
   });
 }
 
+/** Returns the indexes of the columns that have `type`. */
+export function indexesOf(types: ColumnType[], type: ColumnType): number[] {
+  return types.flatMap((other, index) => (other === type ? [index] : []));
+}
+
 export interface Pivot extends ChartData {
   /** Whether there are more than {@link MAX_SERIES} series. */
   hasMoreSeries: boolean;
@@ -42,8 +48,7 @@ export interface Pivot extends ChartData {
 
 /** Builds series over the first time column. There are none if the result has no such column. */
 export function pivot(columns: string[], types: ColumnType[], rows: Cell[][]): Pivot {
-  const ofType = (type: ColumnType) =>
-    types.flatMap((other, index) => (other === type ? [index] : []));
+  const ofType = (type: ColumnType) => indexesOf(types, type);
   const [[timeColumn], valueColumns, labelColumns] = [
     ofType("time"),
     ofType("number"),
@@ -97,6 +102,9 @@ export function pivotRecords(records: Record<string, Cell>[]): Pivot {
 
 /** Returns milliseconds since the Unix epoch, with microseconds as the fraction. */
 function parseTime(text: string): number {
+  // A date has no zone, and must stay the same day.
+  if (!text.includes("T")) return parseWallClock(`${text}T00:00:00`);
+
   const microseconds = text.length > 24 ? Number(text.slice(23, 26)) : 0;
   return Date.parse(text) + microseconds / 1e3;
 }

@@ -1,6 +1,6 @@
-// The time-range picker and the auto-refresh selector. Both keep their state in the URL.
+// The pickers of the time range and of auto-refresh, whose state is in the URL, and of the zone.
 
-import { Clock, RefreshCw } from "lucide";
+import { Clock, Globe, RefreshCw } from "lucide";
 import { useRef } from "preact/hooks";
 import { route, setParams } from "../state/route";
 import {
@@ -11,6 +11,14 @@ import {
   selectedRange,
   setRange,
 } from "../state/time-range";
+import {
+  BROWSER_ZONE,
+  parseWallClock,
+  setTimeZone,
+  timeZone,
+  toWallClock,
+  UTC,
+} from "../state/time-zone";
 import { Button, Select } from "./controls";
 import { formatTime } from "./format";
 
@@ -29,14 +37,16 @@ export function RangePicker() {
   const choose = (value: string) => {
     if (Object.hasOwn(RANGES, value)) return setRange(value);
     const bounds = rangeParams(range);
-    from.current!.value = bounds.from.slice(0, 19);
-    to.current!.value = bounds.to.slice(0, 19);
+    from.current!.value = toWallClock(Date.parse(bounds.from)).slice(0, 19);
+    to.current!.value = toWallClock(Date.parse(bounds.to)).slice(0, 19);
     dialog.current!.showModal();
   };
   const apply = (event: Event) => {
     event.preventDefault();
-    // The number of a `datetime-local` input interprets its text as UTC.
-    const bounds = { from: from.current!.valueAsNumber, to: to.current!.valueAsNumber };
+    const bounds = {
+      from: parseWallClock(from.current!.value),
+      to: parseWallClock(to.current!.value),
+    };
     to.current!.setCustomValidity(
       bounds.from < bounds.to ? "" : "The end must be after the start.",
     );
@@ -58,11 +68,11 @@ export function RangePicker() {
         <form class="form" noValidate onSubmit={apply}>
           <h2>Custom range</h2>
           <label>
-            From (UTC)
+            From ({timeZone.value})
             <input ref={from} type="datetime-local" step={1} />
           </label>
           <label>
-            To (UTC)
+            To ({timeZone.value})
             <input ref={to} type="datetime-local" step={1} />
           </label>
           <div class="controls">
@@ -86,6 +96,18 @@ export function RefreshPicker() {
       options={[["", "Manual"], ...intervals]}
       value={refreshIntervalMs() ? route.value.params.refresh! : ""}
       onChange={(refresh) => setParams({ refresh }, "replace")}
+    />
+  );
+}
+
+export function ZonePicker() {
+  return (
+    <Select
+      icon={Globe}
+      label="Show times in"
+      options={[...new Set([BROWSER_ZONE, UTC])].map((zone) => [zone, zone])}
+      value={timeZone.value}
+      onChange={setTimeZone}
     />
   );
 }

@@ -4,6 +4,7 @@ import { Trash2 } from "lucide";
 import { useState } from "preact/hooks";
 import { quoteName, select, type Statement } from "../../api/sql";
 import { linkTo } from "../../state/route";
+import { timeZone } from "../../state/time-zone";
 import { Button } from "../../ui/controls";
 import { formatCount, formatTime } from "../../ui/format";
 import { Badge, ErrorNotice, Scroller } from "../../ui/layout";
@@ -37,7 +38,7 @@ export function DefinitionTable({ db, alerts, onDrop }: DefinitionTableProps) {
               <th>State</th>
               <th>Alert</th>
               <th>Definition</th>
-              <th class="narrow">Last run (UTC)</th>
+              <th class="narrow">Last run ({timeZone.value})</th>
               <th class="narrow">
                 <span class="visually-hidden">Action</span>
               </th>

@@ -2,7 +2,8 @@
 
 import type { Cell } from "../../api/csv";
 import { linkTo } from "../../state/route";
-import { formatTime, formatValue } from "../../ui/format";
+import { timeZone } from "../../state/time-zone";
+import { formatTime, formatValue, formatZonedTime } from "../../ui/format";
 import { Badge, Scroller, type Tone } from "../../ui/layout";
 import type { Instance } from "./queries";
 
@@ -31,7 +32,9 @@ export function InstanceTable({ label, timeHeading, instances }: InstanceTablePr
             <th>Alert</th>
             <th>Device</th>
             <th>Details</th>
-            <th class="narrow">{timeHeading} (UTC)</th>
+            <th class="narrow">
+              {timeHeading} ({timeZone.value})
+            </th>
           </tr>
         </thead>
         <tbody>
@@ -98,6 +101,7 @@ function parsePairs(json: Cell): [string, string][] {
 
 /** Shortens timestamps and long fractions. */
 function formatAnnotation(value: string): string {
-  if (/^\d{4}-\d\d-\d\dT[\d:.]+Z?$/.test(value)) return formatTime(value);
+  const ms = Date.parse(value.replace(/Z?$/, "Z"));
+  if (/^\d{4}-\d\d-\d\dT[\d:.]+Z?$/.test(value) && !Number.isNaN(ms)) return formatZonedTime(ms);
   return /^-?\d+\.\d{7,}$/.test(value) ? formatValue(Number(value)) : value;
 }

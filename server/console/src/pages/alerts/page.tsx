@@ -2,7 +2,7 @@
 
 import { Bell } from "lucide";
 import { useEffect } from "preact/hooks";
-import { ALERT_HISTORY, type Catalog } from "../../api/catalog";
+import { ALERT_HISTORY, type Catalog, type Table } from "../../api/catalog";
 import { select } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { linkTo, route } from "../../state/route";
@@ -34,10 +34,10 @@ export function AlertsPage({
   const name = route.value.params.alert;
   const status = useAlertStatus(db, MAX_ROWS, name);
   const alerts = status.data?.alerts.filter((alert) => !name || alert.name === name) ?? [];
-  const hasHistory = tables.some((table) => table.name === ALERT_HISTORY);
+  const history = tables.find((table) => table.name === ALERT_HISTORY);
   // The first alert of a database creates the history table.
   useEffect(() => {
-    if (alerts.length > 0 && !hasHistory) onSchemaChange();
+    if (alerts.length > 0 && !history) onSchemaChange();
   }, [status.data]);
 
   return (
@@ -75,7 +75,7 @@ export function AlertsPage({
           )
         }
       </Loaded>
-      {hasHistory && <History catalog={catalog} name={name} />}
+      {history && <History db={db} table={history} name={name} />}
     </div>
   );
 }
@@ -109,9 +109,9 @@ function Active({ alerts, instances }: AlertStatus) {
   );
 }
 
-function History({ catalog: { db, routingTag }, name }: { catalog: Catalog; name?: string }) {
+function History({ db, table, name }: { db: string; table: Table; name?: string }) {
   const range = selectedRange();
-  const sql = historySql(routingTag, MAX_ROWS, name);
+  const sql = historySql(table, MAX_ROWS, name);
   const history = useResource(
     (signal) => select<Instance>({ db, sql, params: rangeParams(range) }, signal),
     [db, sql, range],

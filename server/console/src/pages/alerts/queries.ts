@@ -1,7 +1,7 @@
 // The SQL that reads alerts. An alert can have an instance for every device, so each query either
 // aggregates or has a limit.
 
-import { ALERT_HISTORY, IN_DATABASE } from "../../api/catalog";
+import { ALERT_HISTORY, IN_DATABASE, type Table, tagNames } from "../../api/catalog";
 import type { Cell } from "../../api/csv";
 import { quoteName, quoteText, select } from "../../api/sql";
 import { useResource } from "../../state/resource";
@@ -75,8 +75,10 @@ export function countInstances(
 }
 
 /** Returns a query for the latest changes of state in the time range, as {@link Instance} rows. */
-export function historySql(routingTag: string, limit: number, name?: string): string {
-  return `SELECT time, name, state, ${quoteName(routingTag)} AS device, labels, annotations
+export function historySql(history: Table, limit: number, name?: string): string {
+  // The first tag holds the device.
+  const [device] = tagNames(history);
+  return `SELECT time, name, state, ${quoteName(device)} AS device, labels, annotations
 FROM ${ALERT_HISTORY}
 WHERE time BETWEEN $from AND $to${hasName(name)}
 ORDER BY time DESC, name, labels LIMIT ${limit}`;

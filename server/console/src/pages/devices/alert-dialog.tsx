@@ -1,6 +1,6 @@
 // The dialog that creates a threshold or silence alert from the chart of a field.
 
-import { Bell, ChartLine, Clock } from "lucide";
+import { Bell, Clock } from "lucide";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { select } from "../../api/sql";
 import { useResource } from "../../state/resource";
@@ -9,8 +9,10 @@ import { Button, Segmented, Select } from "../../ui/controls";
 import { ErrorNotice } from "../../ui/layout";
 import { listTargets } from "../alerts/queries";
 import { type AlertDraft, type AlertSubject, createAlertSql, defaultName } from "./alert-sql";
+import { chooseSensorTags, chosenSensorTags, SensorTags } from "./sensor-tags";
 
 type Options = [string, string][];
+type TextKey = Exclude<keyof AlertDraft, "sensorTags">;
 
 const CONDITIONS: Options = [
   ["above", "Above"],
@@ -29,11 +31,10 @@ const DELAYS: Options = [
   ["1h", "After 1 hour"],
 ];
 const SILENCES = ["1 minute", "10 minutes", "1 hour", "6 hours", "1 day", "7 days"];
-const INITIAL_DRAFT: AlertDraft = {
+const INITIAL_DRAFT: Record<TextKey, string> = {
   name: "",
   condition: "above",
   scope: "device",
-  grouping: "series",
   threshold: "",
   delay: "",
   silence: "10 minutes",
@@ -49,19 +50,24 @@ interface Binding {
 interface AlertDialogProps {
   db: string;
   subject: AlertSubject;
+  /** The tags that separate the lines of the chart. */
+  splitTags: string[];
   onClose: () => void;
 }
 
 /** A modal dialog. It opens the Alerts page once the alert exists. */
-export function AlertDialog({ db, subject, onClose }: AlertDialogProps) {
+export function AlertDialog({ db, subject, splitTags, onClose }: AlertDialogProps) {
   const dialog = useRef<HTMLDialogElement>(null);
-  const [draft, setDraft] = useState(INITIAL_DRAFT);
+  const [texts, setTexts] = useState(INITIAL_DRAFT);
+  const { table } = subject.source;
+  // Until the user answers, each line is compared, so that no sensor can hide another.
+  const draft = { ...texts, sensorTags: chosenSensorTags(db, table, subject.tags) ?? splitTags };
   const [state, setState] = useState<{ isCreating?: boolean; error?: Error }>({});
   useLayoutEffect(() => dialog.current!.showModal(), []);
   const sql = createAlertSql(subject, draft);
-  const bind = (key: keyof AlertDraft): Binding => ({
+  const bind = (key: TextKey): Binding => ({
     value: draft[key],
-    onChange: (value) => setDraft((old) => ({ ...old, [key]: value })),
+    onChange: (value) => setTexts((old) => ({ ...old, [key]: value })),
   });
 
   const create = async (event: Event) => {
@@ -94,6 +100,19 @@ export function AlertDialog({ db, subject, onClose }: AlertDialogProps) {
         ) : (
           <ThresholdFields subject={subject} bind={bind} />
         )}
+        {draft.condition !== "silent" && subject.tags.length > 0 && (
+          <div>
+            <SensorTags
+              tags={subject.tags}
+              chosen={draft.sensorTags}
+              onChange={(tags) => chooseSensorTags(db, table, tags)}
+            />
+            <small class="muted">
+              Each sensor is compared separately. Leave out a tag that changes, such as a firmware
+              version; otherwise the last value under its old version keeps firing.
+            </small>
+          </div>
+        )}
         <div class="form-row">
           <label>
             Name
@@ -116,15 +135,11 @@ export function AlertDialog({ db, subject, onClose }: AlertDialogProps) {
 
 interface FieldsProps {
   subject: AlertSubject;
-  bind: (key: keyof AlertDraft) => Binding;
+  bind: (key: TextKey) => Binding;
 }
 
-function ThresholdFields({ subject: { field, splitTags }, bind }: FieldsProps) {
+function ThresholdFields({ subject: { field }, bind }: FieldsProps) {
   const threshold = bind("threshold");
-  const groupings: Options = [
-    ["series", `Each ${splitTags.join(" · ")} separately`],
-    ["device", "Only the newest value of a device"],
-  ];
   return (
     <>
       <p class="muted">
@@ -148,12 +163,6 @@ function ThresholdFields({ subject: { field, splitTags }, bind }: FieldsProps) {
           <Select icon={Clock} label="Fire" options={DELAYS} {...bind("delay")} />
         </label>
       </div>
-      {splitTags.length > 0 && (
-        <label>
-          Compare
-          <Select icon={ChartLine} label="Compare" options={groupings} {...bind("grouping")} />
-        </label>
-      )}
     </>
   );
 }

@@ -2,7 +2,7 @@
 
 import { quoteName, quoteText } from "../../api/sql";
 import { sqlName } from "../query/language";
-import type { Source } from "./queries";
+import { deviceStateSql, type Source } from "./queries";
 
 const EVALUATION_INTERVAL = "30s";
 
@@ -10,7 +10,8 @@ const EVALUATION_INTERVAL = "30s";
 export interface AlertSubject {
   source: Source;
   field: string;
-  splitTags: string[];
+  /** The tags of the table, without its device tag. */
+  tags: string[];
 }
 
 /** The values of the dialog's controls. */
@@ -21,8 +22,8 @@ export interface AlertDraft {
   condition: string;
   /** "device" or "all". */
   scope: string;
-  /** "series" compares each line of the chart with the threshold, and "device" only the newest. */
-  grouping: string;
+  /** The tags for whose values the threshold is checked separately. */
+  sensorTags: string[];
   threshold: string;
   /** Time for which the threshold must be crossed, or empty. */
   delay: string;
@@ -57,21 +58,19 @@ ${conditionSql(subject, draft)}`;
 }
 
 /** Returns the alert's query. It has no time range, so a device that goes silent keeps firing. */
-function conditionSql({ source, field, splitTags }: AlertSubject, draft: AlertDraft): string {
-  const device = sqlName(source.routingTag);
-  const filter = draft.scope === "device" ? ` WHERE ${device} = ${quoteText(source.device)}` : "";
-  const from = `FROM ${sqlName(source.table)}${filter}`;
+function conditionSql({ source, field }: AlertSubject, draft: AlertDraft): string {
+  const device = sqlName(source.deviceTag);
+  const isDevice = draft.scope === "device" && `${device} = ${quoteText(source.device)}`;
   if (draft.condition === "silent") {
-    return `SELECT ${device}, max(time) AS last_seen
-${from}
-GROUP BY ${device}
-HAVING max(time) < now() - INTERVAL ${quoteText(draft.silence)}`;
+    // The time is NULL if all rows of the device come from a wrong clock.
+    const isSilent = `time IS NULL OR time < now() - INTERVAL ${quoteText(draft.silence)}`;
+    return `SELECT ${device}, time AS last_seen
+FROM ${deviceStateSql(source.table, [])}
+WHERE ${isDevice ? `${isDevice} AND (${isSilent})` : isSilent}`;
   }
 
-  const keys = [device, ...(draft.grouping === "series" ? splitTags.map(sqlName) : [])].join(", ");
-  const last = `last(${sqlName(field)}, time)`;
-  return `SELECT ${keys}, ${last} AS ${sqlName(field)}
-${from}
-GROUP BY ${keys}
-HAVING ${last} ${draft.condition === "above" ? ">" : "<"} ${draft.threshold || "…"}`;
+  const isBeyond = `${sqlName(field)} ${draft.condition === "above" ? ">" : "<"} ${draft.threshold || "…"}`;
+  return `SELECT ${[source.deviceTag, ...draft.sensorTags, field].map(sqlName).join(", ")}
+FROM ${deviceStateSql(source.table, draft.sensorTags)}
+WHERE ${isDevice ? `${isDevice} AND ${isBeyond}` : isBeyond}`;
 }

@@ -1,6 +1,11 @@
 // The attributes of one device: its rows in each attribute table.
 
-import { type Catalog, deviceAttributeTables, type Table } from "../../api/catalog";
+import {
+  type Catalog,
+  deviceAttributeTables,
+  type TableOfDevices,
+  tagNames,
+} from "../../api/catalog";
 import type { Cell } from "../../api/csv";
 import { selectQueued } from "../../api/sql";
 import { useResource } from "../../state/resource";
@@ -20,7 +25,8 @@ interface Attributes {
 export function DeviceAttributes({ catalog, device }: { catalog: Catalog; device: string }) {
   const tables = deviceAttributeTables(catalog);
   const attributes = useResource(
-    (signal) => Promise.all(tables.map((table) => loadAttributes(catalog, table, device, signal))),
+    (signal) =>
+      Promise.all(tables.map((table) => loadAttributes(catalog.db, table, device, signal))),
     [catalog.db, tables, device],
     refreshIntervalMs(),
   );
@@ -44,17 +50,17 @@ export function DeviceAttributes({ catalog, device }: { catalog: Catalog; device
 }
 
 async function loadAttributes(
-  { db, routingTag }: Catalog,
-  table: Table,
+  db: string,
+  table: TableOfDevices,
   device: string,
   signal: AbortSignal,
 ): Promise<Attributes> {
-  const tags = table.columns.filter(({ kind }) => kind === "tag").map(({ name }) => sqlName(name));
-  const sql = `SELECT * FROM ${sqlName(table.name)} WHERE ${sqlName(routingTag)} = $device
+  const tags = tagNames(table).map(sqlName);
+  const sql = `SELECT * FROM ${sqlName(table.name)} WHERE ${sqlName(table.deviceTag)} = $device
 ORDER BY ${tags.join(", ")} LIMIT ${MAX_ROWS + 1}`;
   return {
     table: table.name,
-    columns: table.columns.map(({ name }) => name).filter((name) => name !== routingTag),
+    columns: table.columns.map(({ name }) => name).filter((name) => name !== table.deviceTag),
     rows: await selectQueued({ db, sql, params: { device } }, signal),
   };
 }

@@ -6,7 +6,7 @@ import { useResource } from "../../state/resource";
 import { linkTo, route, setParams } from "../../state/route";
 import { refreshIntervalMs } from "../../state/time-range";
 import { Icon } from "../../ui/controls";
-import { formatAge, formatTime } from "../../ui/format";
+import { formatAge, formatZonedTime } from "../../ui/format";
 import { Badge, ErrorNotice, Scroller } from "../../ui/layout";
 import { setFilter } from "./label-filter";
 import { type LabelSet, loadLabels } from "./labels";
@@ -101,10 +101,10 @@ export function DeviceTable({ db, labels, devices, sort, isDescending }: DeviceT
                 <td>
                   <StatusBadge device={device} />
                 </td>
-                <td title={device.last_seen}>
-                  {formatAge(Number(device.age))}{" "}
-                  {labels.labels.length === 0 && (
-                    <span class="muted wide-only">· {formatTime(device.last_seen)} UTC</span>
+                <td title={device.last_seen ?? undefined}>
+                  {formatLastSeen(device)}{" "}
+                  {labels.labels.length === 0 && device.last_seen && (
+                    <span class="muted wide-only">· {formatZonedTime(device.last_seen)}</span>
                   )}
                 </td>
                 {names.map((name) => (
@@ -142,10 +142,24 @@ function LabelCell({ name, values }: { name: string; values: string[] }) {
   );
 }
 
+export function formatLastSeen({ age }: Device): string {
+  return age === null ? "unknown" : formatAge(Number(age));
+}
+
 export function StatusBadge({ device }: { device: Device }) {
-  return device.silent === "true" ? (
-    <Badge tone="warning">Silent</Badge>
-  ) : (
-    <Badge tone="good">Active</Badge>
+  return (
+    <>
+      {device.silent === "true" ? (
+        <Badge tone="warning">Silent</Badge>
+      ) : (
+        <Badge tone="good">Active</Badge>
+      )}{" "}
+      <ClockBadge device={device} />
+    </>
   );
+}
+
+/** Marks a device that has a row more than five minutes ahead. */
+export function ClockBadge({ device }: { device: Device }) {
+  return device.clock_ahead === "true" ? <Badge tone="bad">Clock ahead</Badge> : null;
 }

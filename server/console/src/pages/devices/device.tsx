@@ -1,12 +1,13 @@
-// The page of one device: its attributes, its track, its tags and a chart of each of its numeric fields.
+// The page of one device: its current values, attributes and track, and the history of each field.
 
 import { Clock, Cpu, Radio, TrendingUp } from "lucide";
 import { useState } from "preact/hooks";
 import {
   type Catalog,
-  hasRoutingTag,
+  deviceTagsInUse,
+  hasDeviceTag,
   numericFields,
-  type Table,
+  otherTags,
   telemetryTables,
 } from "../../api/catalog";
 import type { Cell } from "../../api/csv";
@@ -15,45 +16,48 @@ import { useLiveReload, useLiveRows } from "../../state/live";
 import { useResource } from "../../state/resource";
 import { linkTo, route, setParams } from "../../state/route";
 import { rangeParams, refreshIntervalMs, selectedRange, setRange } from "../../state/time-range";
+import { timeZone } from "../../state/time-zone";
 import { Button } from "../../ui/controls";
-import { formatAge, formatCount, formatDuration, formatTime } from "../../ui/format";
+import { formatCount, formatDuration, formatTime, formatZonedTime } from "../../ui/format";
 import { Empty, Loaded, Notice, PageHeader, Stat } from "../../ui/layout";
 import { RangePicker, RefreshPicker } from "../../ui/time-controls";
 import { findPositionSources } from "../positions/sources";
 import { TrackCard } from "../positions/track";
 import { DeviceAttributes } from "./attributes";
-import { StatusBadge } from "./device-table";
+import { CurrentValues } from "./current-values";
+import { formatLastSeen, StatusBadge } from "./device-table";
 import { FieldChart } from "./field-chart";
-import { type DeviceHistory, deviceSql, seriesTagsSql, silenceLimit, type Source } from "./queries";
+import {
+  type DeviceHistory,
+  deviceSql,
+  type Membership,
+  seriesTagsSql,
+  silenceLimit,
+} from "./queries";
+import { States } from "./states";
 
 /** Number of charts of a table that are shown at first, and that "Show more" adds. */
 const CHARTS_PER_STEP = 24;
 /** The status also changes when no rows arrive. */
 const LIVE_STATUS_INTERVAL_MS = 30_000;
-
-/** A table that has rows of the device, and the tags of these rows. */
-interface Membership {
-  table: Table;
-  source: Source;
-  /** Names and values of the tags that all series of the device share. */
-  sharedTags: [string, Cell][];
-  /** Tags that tell its series apart, such as the core of a CPU. */
-  splitTags: string[];
-}
+/** Each device tag needs its own stream, and a browser opens only six connections to a node. */
+const MAX_STREAMS = 2;
 
 export function DevicePage({ catalog, device }: { catalog: Catalog; device: string }) {
   const { db } = catalog;
   const hasForecast = route.value.params.forecast === "on";
   const isLive = route.value.params.live !== "off";
   const { silence } = route.value.params;
+  const intervalMs = refreshIntervalMs() ?? (isLive ? LIVE_STATUS_INTERVAL_MS : undefined);
   const status = useResource(
     (signal) =>
       select<DeviceHistory>({ db, sql: deviceSql(device, silenceLimit(silence)) }, signal),
     [db, device, silence],
-    refreshIntervalMs() ?? (isLive ? LIVE_STATUS_INTERVAL_MS : undefined),
+    intervalMs,
   );
   const tables = useResource((signal) => findTables(catalog, device, signal), [catalog, device]);
-  const liveError = useLiveRows(db, `${catalog.routingTag}=${device}`, isLive);
+  const watched = watchedTags(catalog, tables.data ?? []).map((tag) => `${tag}=${device}`);
+  const liveError = useLiveRows(db, watched, isLive);
   useLiveReload(status);
   useLiveReload(tables);
   const row = status.data?.[0];
@@ -82,7 +86,7 @@ export function DevicePage({ catalog, device }: { catalog: Catalog; device: stri
             {row && <StatusBadge device={row} />}
           </>
         }
-        detail={`Averages per ${rangeParams(selectedRange()).bucket}, in UTC. Drag across a chart to zoom in.`}
+        detail={`Charts show averages per ${rangeParams(selectedRange()).bucket}. Times are in ${timeZone.value}. Drag across a chart to zoom in.`}
       >
         <Button
           icon={TrendingUp}
@@ -118,11 +122,25 @@ export function DevicePage({ catalog, device }: { catalog: Catalog; device: stri
           ) : (
             <>
               <dl class="card stats">
-                <Stat label="Last seen">{formatAge(Number(row.age))}</Stat>
-                <Stat label="First seen">{formatTime(row.first_seen).slice(0, 10)}</Stat>
+                <Stat label="Last seen">{formatLastSeen(row)}</Stat>
+                <Stat label="First seen">
+                  {row.first_seen ? formatTime(row.first_seen).slice(0, 10) : "–"}
+                </Stat>
                 <Stat label="Average interval">{formatSpacing(row)}</Stat>
                 <Stat label="Points">{formatCount(row.rows)}</Stat>
               </dl>
+              {row.clock_ahead === "true" && (
+                <Notice tone="warning">
+                  This device has rows that are dated in the future, so check its clock. Rows more
+                  than a day ahead are stored, but are not its last report or its current values.
+                </Notice>
+              )}
+              <CurrentValues
+                key={`${db} ${device}`}
+                db={db}
+                memberships={tables.data ?? []}
+                intervalMs={intervalMs}
+              />
               {description}
               {isInRange(row) ? (
                 <Loaded resource={tables}>
@@ -153,14 +171,12 @@ async function findTables(
   device: string,
   signal: AbortSignal,
 ): Promise<Membership[]> {
-  const { db, routingTag } = catalog;
+  const { db } = catalog;
   const lookups = telemetryTables(catalog)
-    .filter((table) => hasRoutingTag(catalog, table))
+    .filter(hasDeviceTag)
     .map(async (table) => {
-      const source = { table: table.name, routingTag, device };
-      const tags = table.columns
-        .filter(({ kind, name }) => kind === "tag" && name !== routingTag)
-        .map(({ name }) => name);
+      const source = { table: table.name, deviceTag: table.deviceTag, device };
+      const tags = otherTags(table);
       const rows = await selectQueued({ db, sql: seriesTagsSql(source, tags) }, signal);
       if (rows.length === 0) return [];
       const splitTags = tags.filter((tag) => rows.some((row) => row[tag] !== rows[0][tag]));
@@ -172,31 +188,50 @@ async function findTables(
   return (await Promise.all(lookups)).flat();
 }
 
+/** Returns the device tags to subscribe to. Those of the tables that have the device come first. */
+function watchedTags(catalog: Catalog, memberships: Membership[]): string[] {
+  const tags = new Set([
+    ...memberships.map(({ source }) => source.deviceTag),
+    ...deviceTagsInUse(catalog),
+  ]);
+  return [...tags].slice(0, MAX_STREAMS).sort();
+}
+
 /** Formats the average time between the points of a device. */
 function formatSpacing(device: DeviceHistory): string {
   return Number(device.spacing) > 0 ? formatDuration(Number(device.spacing) * 1e3) : "–";
 }
 
-function isInRange(device: DeviceHistory): boolean {
+function isInRange({ first_seen, last_seen, clock_ahead }: DeviceHistory): boolean {
   const { from, to } = rangeParams(selectedRange());
-  return (
-    Date.parse(device.last_seen) >= Date.parse(from) &&
-    Date.parse(device.first_seen) <= Date.parse(to)
-  );
+  // Rows from a wrong clock are after `last_seen`, so any range that ends in the future may have some.
+  if (clock_ahead === "true" && Date.parse(to) > Date.now()) return true;
+  if (!first_seen || !last_seen) return false;
+  return Date.parse(last_seen) >= Date.parse(from) && Date.parse(first_seen) <= Date.parse(to);
 }
 
-function OutOfRange({ device }: { device: DeviceHistory }) {
-  const all = { from: Date.parse(device.first_seen) - 1e3, to: Date.parse(device.last_seen) + 1e3 };
+function OutOfRange({ device: { first_seen, last_seen } }: { device: DeviceHistory }) {
+  const span = first_seen &&
+    last_seen && { from: Date.parse(first_seen), to: Date.parse(last_seen) };
   return (
     <div class="card">
       <Empty
         icon={Clock}
         title="No points in this time range"
-        detail={`This device reported from ${formatTime(device.first_seen)} to ${formatTime(device.last_seen)} UTC.`}
+        detail={
+          span
+            ? `This device reported from ${formatZonedTime(span.from)} to ${formatZonedTime(span.to)}.`
+            : "All its points are more than a day ahead. Choose a custom range to see them."
+        }
       >
-        <Button variant="primary" onClick={() => setRange(all)}>
-          Show all its data
-        </Button>
+        {span && (
+          <Button
+            variant="primary"
+            onClick={() => setRange({ from: span.from - 1e3, to: span.to + 1e3 })}
+          >
+            Show all its data
+          </Button>
+        )}
       </Empty>
     </div>
   );
@@ -204,12 +239,10 @@ function OutOfRange({ device }: { device: DeviceHistory }) {
 
 function TableCharts({
   db,
-  table,
-  source,
-  sharedTags,
-  splitTags,
   hasForecast,
+  ...membership
 }: Membership & { db: string; hasForecast: boolean }) {
+  const { table, sharedTags, splitTags } = membership;
   const [limit, setLimit] = useState(CHARTS_PER_STEP);
   const fields = numericFields(table);
   return (
@@ -222,18 +255,11 @@ function TableCharts({
           </span>
         ))}
         {splitTags.length > 0 && <span class="muted">One line per {splitTags.join(" · ")}</span>}
-        {fields.length === 0 && <span class="muted">This table has no numeric fields.</span>}
       </div>
+      <States db={db} {...membership} />
       <div class="chart-grid">
         {fields.slice(0, limit).map(({ name }) => (
-          <FieldChart
-            key={name}
-            db={db}
-            source={source}
-            splitTags={splitTags}
-            field={name}
-            hasForecast={hasForecast}
-          />
+          <FieldChart key={name} db={db} {...membership} field={name} hasForecast={hasForecast} />
         ))}
       </div>
       {fields.length > limit && (

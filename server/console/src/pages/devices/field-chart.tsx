@@ -2,6 +2,7 @@
 
 import { BellPlus } from "lucide";
 import { useState } from "preact/hooks";
+import { otherTags } from "../../api/catalog";
 import { selectQueued } from "../../api/sql";
 import { useLiveReload } from "../../state/live";
 import { useResource } from "../../state/resource";
@@ -11,17 +12,15 @@ import { Button } from "../../ui/controls";
 import { Badge, Card, Empty, Loaded, Notice, OpenAsSql } from "../../ui/layout";
 import { MAX_SERIES, pivotRecords } from "../../ui/series";
 import { AlertDialog } from "./alert-dialog";
-import { fieldSql, type Source } from "./queries";
+import { fieldSql, type Membership } from "./queries";
 
-interface FieldChartProps {
+interface FieldChartProps extends Membership {
   db: string;
-  source: Source;
-  splitTags: string[];
   field: string;
   hasForecast: boolean;
 }
 
-export function FieldChart({ db, source, splitTags, field, hasForecast }: FieldChartProps) {
+export function FieldChart({ db, table, source, splitTags, field, hasForecast }: FieldChartProps) {
   const [isDialogOpen, setDialogOpen] = useState(false);
   const range = selectedRange();
   const sql = fieldSql(source, splitTags, field, hasForecast);
@@ -30,6 +29,8 @@ export function FieldChart({ db, source, splitTags, field, hasForecast }: FieldC
       const params = rangeParams(range);
       const rows = await selectQueued({ db, sql, params }, signal);
       const data = pivotRecords(rows);
+      for (const series of data.series)
+        series.name = series.name.replace(/average$/, `${params.bucket} average`);
       // The axis covers the whole range, so that the silence of a device is visible.
       const bounds = {
         from: Date.parse(params.from),
@@ -86,7 +87,8 @@ export function FieldChart({ db, source, splitTags, field, hasForecast }: FieldC
       {isDialogOpen && (
         <AlertDialog
           db={db}
-          subject={{ source, field, splitTags }}
+          subject={{ source, field, tags: otherTags(table) }}
+          splitTags={splitTags}
           onClose={() => setDialogOpen(false)}
         />
       )}

@@ -2,7 +2,7 @@
 
 import { Cpu, Search, WifiOff } from "lucide";
 import { useEffect, useState } from "preact/hooks";
-import { type Catalog, telemetryTables } from "../../api/catalog";
+import { type Catalog, devicesKey, deviceTagsInUse, telemetryTables } from "../../api/catalog";
 import { select } from "../../api/sql";
 import { SEARCH_DELAY_MS } from "../../state/debounce";
 import { useResource } from "../../state/resource";
@@ -14,6 +14,7 @@ import { Empty, Loaded, PageHeader, Stat } from "../../ui/layout";
 import { RefreshPicker } from "../../ui/time-controls";
 import { NoData } from "../no-data";
 import { COLUMNS, DeviceTable } from "./device-table";
+import { DeviceTagChooser } from "./device-tag";
 import { LabelFilters, selectedFilters } from "./label-filter";
 import { findLabels, matchingDevicesQuery } from "./labels";
 import {
@@ -26,20 +27,37 @@ import {
   silenceLimit,
 } from "./queries";
 
-export function FleetPage({ catalog }: { catalog: Catalog }) {
+export function FleetPage({
+  catalog,
+  onSchemaChange,
+}: {
+  catalog: Catalog;
+  onSchemaChange: () => void;
+}) {
+  const tags = deviceTagsInUse(catalog);
   return (
     <div class="page">
       <PageHeader
         title="Devices"
         detail={
-          <>
-            Every value of the tag <code>{catalog.routingTag}</code>.
-          </>
+          tags.length > 0 && (
+            <>
+              Every value of the device {tags.length > 1 ? "tags" : "tag"}{" "}
+              {tags.map((tag, index) => (
+                <>
+                  {index > 0 && ", "}
+                  <code>{tag}</code>
+                </>
+              ))}
+              .
+            </>
+          )
         }
       >
         <SilencePicker />
         <RefreshPicker />
       </PageHeader>
+      <DeviceTagChooser key={catalog.db} catalog={catalog} onChange={onSchemaChange} />
       {telemetryTables(catalog).length === 0 ? (
         <div class="card">
           <NoData db={catalog.db} />
@@ -64,7 +82,7 @@ export function SilencePicker() {
 }
 
 function Fleet({ catalog }: { catalog: Catalog }) {
-  const { db, routingTag } = catalog;
+  const { db } = catalog;
   const { params } = route.value;
   const limit = silenceLimit(params.silence);
   const labels = findLabels(catalog, limit);
@@ -83,12 +101,12 @@ function Fleet({ catalog }: { catalog: Catalog }) {
   const pageQuery = fleetPageQuery(filter, sort, isDescending, page);
   const summary = useResource(
     (signal) => select<FleetSummary>({ db, ...summaryQuery }, signal),
-    [db, summaryQuery],
+    [devicesKey(catalog), summaryQuery],
     refreshIntervalMs(),
   );
   const devices = useResource(
     (signal) => select<Device>({ db, ...pageQuery }, signal),
-    [db, pageQuery],
+    [devicesKey(catalog), pageQuery],
     refreshIntervalMs(),
   );
   const totals = summary.data?.[0];
@@ -98,7 +116,7 @@ function Fleet({ catalog }: { catalog: Catalog }) {
       <Empty
         icon={Cpu}
         title="No devices"
-        detail={`No point in this database has the tag ${routingTag}. If another tag identifies your devices, such as Telegraf's host, write to a database made with CREATE DATABASE name WITH (routing_tag = 'host').`}
+        detail="No point in this database has a value in the device tag of its table."
       />
     ) : (
       <Empty icon={Search} title="No matching devices" detail="Change the search or the filters." />

@@ -3,9 +3,11 @@
 import {
   type Catalog,
   deviceAttributeTables,
-  hasRoutingTag,
+  HAS_PLAUSIBLE_TIME,
+  hasDeviceTag,
   isAttributeTable,
-  type Table,
+  otherTags,
+  type TableOfDevices,
   telemetryTables,
 } from "../../api/catalog";
 import { type Query, selectQueued } from "../../api/sql";
@@ -22,13 +24,12 @@ export interface Label {
   /** The name of the column. An attribute has its table in front if that name is taken. */
   name: string;
   column: string;
-  tables: Table[];
+  tables: TableOfDevices[];
 }
 
 /** The labels of a database, and the settings with which their values are read. */
 export interface LabelSet {
   labels: Label[];
-  routingTag: string;
   /** A series that ended this many seconds before its device's last row has outdated tags. */
   limit: string;
 }
@@ -38,24 +39,24 @@ export type LabelValues = Map<string, Set<string>>;
 
 /** Returns the labels of a database, attributes first. */
 export function findLabels(catalog: Catalog, limit: string): LabelSet {
-  const { routingTag } = catalog;
   const tags = new Map<string, Label>();
-  for (const table of telemetryTables(catalog).filter((table) => hasRoutingTag(catalog, table))) {
-    for (const { name, kind } of table.columns) {
-      if (kind !== "tag" || name === routingTag) continue;
+  for (const table of telemetryTables(catalog).filter(hasDeviceTag)) {
+    for (const name of otherTags(table)) {
       if (!tags.has(name)) tags.set(name, { name, column: name, tables: [] });
       tags.get(name)!.tables.push(table);
     }
   }
 
   const columns = deviceAttributeTables(catalog).flatMap((table) =>
-    table.columns.filter(({ name }) => name !== routingTag).map(({ name }) => ({ table, name })),
+    table.columns
+      .filter(({ name }) => name !== table.deviceTag)
+      .map(({ name }) => ({ table, name })),
   );
   const attributes = columns.map(({ table, name }) => {
     const isTaken = tags.has(name) || columns.filter((other) => other.name === name).length > 1;
     return { name: isTaken ? `${table.name}.${name}` : name, column: name, tables: [table] };
   });
-  return { labels: [...attributes, ...tags.values()], routingTag, limit };
+  return { labels: [...attributes, ...tags.values()], limit };
 }
 
 /** Returns a query for each `device` that has all `filters`, which are pairs of label and value. */
@@ -86,14 +87,14 @@ export async function loadLabels(
 ): Promise<Map<string, LabelValues>> {
   const params = Object.fromEntries(devices.map((device, index) => [`d${index}`, device]));
   const placeholders = Object.keys(params).map((name) => `$${name}`);
-  const filter = `WHERE ${sqlName(set.routingTag)} IN (${placeholders.join(", ")})`;
   const tables = [...new Set(set.labels.flatMap(({ tables }) => tables))];
 
   const lookups = tables.slice(0, MAX_LISTED_TABLES).map(async (table) => {
     const labels = set.labels.filter(({ tables }) => tables.includes(table));
     const columns = labels.map(({ column }, index) => `${asText(column)} AS v${index}`);
     const order = isAttributeTable(table) ? "2" : "time DESC, 2";
-    const sql = `SELECT ${sqlName(set.routingTag)} AS device, ${columns.join(", ")}
+    const filter = `WHERE ${sqlName(table.deviceTag)} IN (${placeholders.join(", ")})`;
+    const sql = `SELECT ${sqlName(table.deviceTag)} AS device, ${columns.join(", ")}
 FROM ${currentRowsSql(set, table, filter)} ORDER BY ${order} LIMIT ${MAX_LABEL_ROWS}`;
     return { labels, rows: await selectQueued({ db, sql, params }, signal) };
   });
@@ -116,18 +117,22 @@ function valuesSql(set: LabelSet, name: string): string {
   const label = set.labels.find((label) => label.name === name);
   if (!label) return "SELECT '' AS device, '' AS value WHERE false";
 
-  const columns = `${sqlName(set.routingTag)} AS device, ${asText(label.column)} AS value`;
   return label.tables
-    .map((table) => `SELECT ${columns} FROM ${currentRowsSql(set, table)}`)
+    .map(
+      (table) => `SELECT ${sqlName(table.deviceTag)} AS device, ${asText(label.column)} AS value
+FROM ${currentRowsSql(set, table)}`,
+    )
     .join(" UNION ALL ");
 }
 
 /** Returns a relation with the rows of `table` that describe devices now. It reads no history. */
-function currentRowsSql({ routingTag, limit }: LabelSet, table: Table, filter = ""): string {
+function currentRowsSql({ limit }: LabelSet, table: TableOfDevices, filter = ""): string {
   if (isAttributeTable(table)) return `(SELECT * FROM ${sqlName(table.name)} ${filter})`;
 
+  // A row from a wrong clock must not make the other series look outdated.
+  const lastSeen = `max(CASE WHEN ${HAS_PLAUSIBLE_TIME} THEN time END) OVER (PARTITION BY ${sqlName(table.deviceTag)})`;
   return `(SELECT * FROM latest(${sqlName(table.name)}) ${filter}
-  QUALIFY time >= max(time) OVER (PARTITION BY ${sqlName(routingTag)}) - INTERVAL '${limit} seconds')`;
+  QUALIFY time >= coalesce(${lastSeen}, time) - INTERVAL '${limit} seconds')`;
 }
 
 function asText(column: string): string {

@@ -2,11 +2,12 @@
 
 import type { Resource } from "../../state/resource";
 import { linkTo, route } from "../../state/route";
-import { formatAge, formatCount } from "../../ui/format";
+import { formatCount } from "../../ui/format";
 import { Card, Empty, ErrorNotice, Loaded, OpenAsSql, Scroller } from "../../ui/layout";
 import { InstanceTable } from "../alerts/instances";
 import { type AlertStatus, countInstances } from "../alerts/queries";
 import { ActivityChart } from "../cluster/activity";
+import { ClockBadge, formatLastSeen } from "../devices/device-table";
 import { type Fleet, INGEST_SQL, type IngestSample, LISTED_ROWS } from "./queries";
 
 export function AlertsCard({ status }: { status: Resource<AlertStatus> }) {
@@ -70,14 +71,21 @@ export function SilentCard({ fleet }: { fleet: Resource<Fleet> }) {
                   </tr>
                 </thead>
                 <tbody>
-                  {silentDevices.map(({ device_id: device, last_seen, age }) => (
-                    <tr key={device}>
+                  {silentDevices.map((row) => (
+                    <tr key={row.device_id}>
                       <td class="wrap">
-                        <a class="link" href={linkTo("devices", { device, silence })}>
-                          {device}
+                        <a
+                          class="link"
+                          href={linkTo("devices", { device: row.device_id, silence })}
+                        >
+                          {row.device_id}
                         </a>
                       </td>
-                      <td title={last_seen}>{formatAge(Number(age))}</td>
+                      <td title={row.last_seen ?? undefined}>
+                        {formatLastSeen(row)}
+                        {row.clock_ahead === "true" && " "}
+                        <ClockBadge device={row} />
+                      </td>
                     </tr>
                   ))}
                 </tbody>

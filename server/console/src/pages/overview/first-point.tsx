@@ -17,7 +17,7 @@ export function FirstPoint({
   catalog: Catalog;
   reloadCatalog: () => void;
 }) {
-  const { db, routingTag } = catalog;
+  const { db } = catalog;
   // Each loaded catalog starts one timer, so a slow load is never aborted by the next.
   useEffect(() => {
     const timer = setTimeout(() => document.hidden || reloadCatalog(), POLL_INTERVAL_MS);
@@ -43,7 +43,7 @@ export function FirstPoint({
           Write from the browser
         </a>
       </PageHeader>
-      <Snippets db={db} routingTag={routingTag} />
+      <Snippets db={db} catalog={catalog} />
       <RejectedLines db={db} limit={LISTED_ROWS} />
     </div>
   );

@@ -5,6 +5,7 @@ import { linkTo, route } from "../../state/route";
 import { formatCompact, formatCount } from "../../ui/format";
 import { PageHeader, Stat, type Tone } from "../../ui/layout";
 import { countInstances, useAlertStatus } from "../alerts/queries";
+import { DeviceTagChooser } from "../devices/device-tag";
 import { SilencePicker } from "../devices/fleet";
 import { silenceLimit } from "../devices/queries";
 import { FleetMap } from "../positions/fleet-map";
@@ -23,10 +24,16 @@ import {
 /** A node keeps this many rejected lines, so a count that reaches it is a lower bound. */
 const MAX_RETAINED_LINES = 1_000;
 
-export function OverviewPage({ catalog }: { catalog: Catalog }) {
+export function OverviewPage({
+  catalog,
+  onSchemaChange,
+}: {
+  catalog: Catalog;
+  onSchemaChange: () => void;
+}) {
   const { db } = catalog;
   const { silence } = route.value.params;
-  const fleet = useFleet(db, silenceLimit(silence));
+  const fleet = useFleet(catalog, silenceLimit(silence));
   const status = useAlertStatus(db, LISTED_ROWS);
   const ingest = useIngest(db);
   const rejected = useRejectedCount(db);
@@ -38,6 +45,7 @@ export function OverviewPage({ catalog }: { catalog: Catalog }) {
       <PageHeader title="Overview" detail={`The current state of the database “${db}”.`}>
         <SilencePicker />
       </PageHeader>
+      <DeviceTagChooser key={db} catalog={catalog} onChange={onSchemaChange} />
       <dl class="card stats">
         <Figure label="Active devices" value={fleet.data?.active} href={linkToDevices("active")} />
         <Figure
@@ -68,7 +76,12 @@ export function OverviewPage({ catalog }: { catalog: Catalog }) {
       </dl>
       <AlertsCard status={status} />
       {sources.length > 0 && (
-        <FleetMap key={db} db={db} sources={sources} intervalMs={mapIntervalMs(fleet.data)} />
+        <FleetMap
+          key={`map ${db}`}
+          db={db}
+          sources={sources}
+          intervalMs={mapIntervalMs(fleet.data)}
+        />
       )}
       <div class="columns">
         <IngestCard ingest={ingest} />

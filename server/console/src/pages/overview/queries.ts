@@ -1,5 +1,6 @@
 // The data of the Overview page. No query reads the history of a table or returns a row per device.
 
+import { type Catalog, devicesKey } from "../../api/catalog";
 import { select } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { historySql, INGEST_RATE } from "../cluster/activity";
@@ -33,7 +34,8 @@ export interface Fleet {
 export type IngestSample = { time: string; lines: string };
 
 /** Polls the state of the fleet. A device is silent after `limit` seconds. */
-export function useFleet(db: string, limit: string) {
+export function useFleet(catalog: Catalog, limit: string) {
+  const { db } = catalog;
   const filter = { search: "", status: "silent", limit };
   const load = async (signal: AbortSignal): Promise<Fleet> => {
     const [totals] = await select<FleetSummary>({ db, ...fleetSummaryQuery(filter) }, signal);
@@ -46,7 +48,7 @@ export function useFleet(db: string, limit: string) {
       silentDevices: devices.slice(0, LISTED_ROWS),
     };
   };
-  return useResource(load, [db, limit], FLEET_INTERVAL_MS);
+  return useResource(load, [devicesKey(catalog), limit], FLEET_INTERVAL_MS);
 }
 
 /** Returns the time between two loads of the map. */

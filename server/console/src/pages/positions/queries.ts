@@ -1,7 +1,7 @@
 // The SQL behind the maps. The size of each result is bounded, whatever the size of the fleet or
 // the length of the time range.
 
-import { isAttributeTable } from "../../api/catalog";
+import { HAS_PLAUSIBLE_TIME, isAttributeTable } from "../../api/catalog";
 import type { Query } from "../../api/sql";
 import type { Bounds } from "../../map/types";
 import { geohashLength, nearestLongitude } from "../../ui/geo";
@@ -47,14 +47,17 @@ WHERE NOT (${IS_VALID}) ORDER BY device LIMIT ${MAX_LISTED_DEVICES}`;
 /**
  * Returns the relation `p`, which has the last position of each device.
  *
- * The last-value cache serves the aggregate only if its input is filtered by nothing but
- * `IS NOT NULL`, so all conditions on values come after it.
+ * Like `device_state`, it groups by device alone and ignores wrong clocks. That function is not used,
+ * because it has no tags, which may be the coordinates, and could combine those of two rows.
+ *
+ * The last-value cache serves the aggregate only if its input is filtered by nothing but the time
+ * and `IS NOT NULL`, so all conditions on values come after it.
  */
 function lastPositionsSql(sources: PositionSource[]): string {
   return `(
   SELECT device, last(lat, time) AS lat, last(lon, time) AS lon
   FROM (${sources.map(rowsSql).join("\n    UNION ALL ")})
-  WHERE device IS NOT NULL AND lat IS NOT NULL AND lon IS NOT NULL
+  WHERE device IS NOT NULL AND lat IS NOT NULL AND lon IS NOT NULL AND ${HAS_PLAUSIBLE_TIME}
   GROUP BY device) p`;
 }
 
@@ -79,7 +82,8 @@ WHERE lat BETWEEN $south AND $north AND ${HAS_FIX}
 
 /** Returns a query for the last valid {@link PositionRow} of `device`. */
 export function lastPositionQuery(source: PositionSource, device: string): Query {
-  const sql = `SELECT time, lat, lon ${fromValidPositions(source)} ORDER BY time DESC LIMIT 1`;
+  const sql = `SELECT time, lat, lon ${fromValidPositions(source)} AND ${HAS_PLAUSIBLE_TIME}
+ORDER BY time DESC LIMIT 1`;
   return { sql, params: { device } };
 }
 

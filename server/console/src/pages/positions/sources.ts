@@ -4,7 +4,7 @@ import {
   type Catalog,
   type Column,
   deviceAttributeTables,
-  hasRoutingTag,
+  hasDeviceTag,
   isAttributeTable,
   numericFields,
   type Table,
@@ -27,15 +27,15 @@ export interface PositionSource {
   lon: string;
 }
 
-/** Returns the tables that have the routing tag, a latitude and a longitude. */
+/** Returns the tables that have a device tag, a latitude and a longitude. */
 export function findPositionSources(catalog: Catalog): PositionSource[] {
   return [...telemetryTables(catalog), ...deviceAttributeTables(catalog)]
-    .filter((table) => hasRoutingTag(catalog, table))
+    .filter(hasDeviceTag)
     .flatMap((table) => {
       const pair = findCoordinates(table);
       if (!pair) return [];
       const time = isAttributeTable(table) ? "TIMESTAMP '1970-01-01T00:00:00Z'" : "time";
-      const device = sqlName(catalog.routingTag);
+      const device = sqlName(table.deviceTag);
       return [{ table, device, time, lat: asDegrees(pair.lat), lon: asDegrees(pair.lon) }];
     })
     .slice(0, MAX_SOURCES);

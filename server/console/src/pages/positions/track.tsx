@@ -12,7 +12,7 @@ import {
   selectedRange,
   type TimeRange,
 } from "../../state/time-range";
-import { formatTime } from "../../ui/format";
+import { formatZonedTime } from "../../ui/format";
 import { boundsOfPoint, unionOf, unwrapTrack } from "../../ui/geo";
 import { Card, ErrorNotice } from "../../ui/layout";
 import { MapView } from "../../ui/map";
@@ -97,7 +97,7 @@ function describe({ source: { table }, track, last }: Location): string {
   const coordinates = `${last.lat.toFixed(5)}, ${last.lon.toFixed(5)}`;
   if (isAttributeTable(table)) return `${coordinates}, from ${table.name}`;
 
-  const place = `${coordinates} at ${formatTime(last.time)} UTC`;
+  const place = `${coordinates} at ${formatZonedTime(last.time)}`;
   return track.length > 0 ? `ends at ${place}` : `${place}, outside this time range`;
 }
 
@@ -105,6 +105,6 @@ function toMarkers(device: string, { track, last }: Location): Marker[] {
   const end: Marker = { ...last, key: "end", kind: "device", label: device };
   if (track.length < 2) return [end];
 
-  const label = `Start, ${formatTime(track[0].time)} UTC`;
+  const label = `Start, ${formatZonedTime(track[0].time)}`;
   return [{ ...track[0], key: "start", kind: "start", label }, end];
 }

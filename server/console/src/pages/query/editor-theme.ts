@@ -13,6 +13,7 @@ export const editorTheme = [
     ".cm-gutters": { background: "var(--surface)", color: "var(--text-muted)", border: "none" },
     ".cm-lineNumbers .cm-gutterElement": { padding: "0 8px 0 16px" },
     ".cm-placeholder": { color: "var(--text-muted)" },
+    ".cm-currentStatement": { background: "var(--accent-soft)", padding: "2px 0" },
     ".cm-lintRange-error": {
       backgroundImage: "none",
       textDecoration: "underline wavy var(--bad)",

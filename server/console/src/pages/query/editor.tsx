@@ -7,27 +7,37 @@ import { acceptCompletion, autocompletion, closeBrackets } from "@codemirror/aut
 import { defaultKeymap, history, historyKeymap } from "@codemirror/commands";
 import { type Diagnostic, setDiagnostics } from "@codemirror/lint";
 import { Compartment, type EditorState } from "@codemirror/state";
-import { EditorView, keymap, lineNumbers, placeholder } from "@codemirror/view";
+import { Decoration, EditorView, keymap, lineNumbers, placeholder } from "@codemirror/view";
 import { useLayoutEffect, useRef } from "preact/hooks";
 import type { Catalog } from "../../api/catalog";
 import type { ErrorBody } from "../../api/http";
 import { useResource } from "../../state/resource";
 import { editorTheme } from "./editor-theme";
 import { loadBuiltIns, sqlLanguage } from "./language";
+import { statementAt } from "./statements";
 
 const language = new Compartment();
+
+/** Marks the statement that would run, if there are several. */
+const currentStatement = EditorView.decorations.compute(["doc", "selection"], (state) => {
+  const { from, to } = statementAt(state.doc.toString(), state.selection.main.head);
+  if (to - from === state.doc.length) return Decoration.none;
+  return Decoration.set(Decoration.mark({ class: "cm-currentStatement" }).range(from, to));
+});
 
 interface EditorProps {
   catalog: Catalog;
   text: string;
-  /** The server's error for `text`. */
+  /** The server's error for the statement that starts at `errorOffset` in `text`. */
   error?: ErrorBody;
+  errorOffset: number;
   onChange: (text: string) => void;
-  onRun: (text: string) => void;
+  onMoveCursor: (cursor: number) => void;
+  onRun: (text: string, cursor: number) => void;
 }
 
 export function Editor(props: EditorProps) {
-  const { catalog, text, error } = props;
+  const { catalog, text, error, errorOffset } = props;
   const host = useRef<HTMLDivElement>(null);
   const view = useRef<EditorView>(null);
   const latest = useRef(props);
@@ -35,12 +45,16 @@ export function Editor(props: EditorProps) {
   const builtIns = useResource((signal) => loadBuiltIns(catalog.db, signal), null).data;
 
   useLayoutEffect(() => {
-    const run = ({ state }: EditorView) => (latest.current.onRun(state.doc.toString()), true);
+    const run = ({ state }: EditorView) => (
+      latest.current.onRun(state.doc.toString(), state.selection.main.head),
+      true
+    );
     view.current = new EditorView({
       parent: host.current!.attachShadow({ mode: "open" }),
       extensions: [
         editorTheme,
         language.of([]),
+        currentStatement,
         lineNumbers(),
         history(),
         closeBrackets(),
@@ -57,6 +71,7 @@ export function Editor(props: EditorProps) {
         EditorView.contentAttributes.of({ "aria-label": "SQL", tabindex: "0" }),
         EditorView.updateListener.of(({ docChanged, state }) => {
           if (docChanged) latest.current.onChange(state.doc.toString());
+          latest.current.onMoveCursor(state.selection.main.head);
         }),
       ],
     });
@@ -72,8 +87,10 @@ export function Editor(props: EditorProps) {
     const { doc } = editor.state;
     if (doc.toString() !== text)
       editor.dispatch({ changes: { from: 0, to: doc.length, insert: text } });
-    editor.dispatch(setDiagnostics(editor.state, error ? diagnostics(editor.state, error) : []));
-  }, [text, error]);
+    editor.dispatch(
+      setDiagnostics(editor.state, error ? diagnostics(editor.state, error, errorOffset) : []),
+    );
+  }, [text, error, errorOffset]);
 
   return <div class="editor" ref={host} />;
 }
@@ -89,9 +106,17 @@ function replaceSelection({ inputType, data }: InputEvent, view: EditorView): bo
 }
 
 /** Marks the word at the error's position. Lines and columns count from 1, in code points. */
-function diagnostics(state: EditorState, { line, column, message }: ErrorBody): Diagnostic[] {
-  if (!line || line > state.doc.lines) return [];
-  const { text, from: lineStart, to: lineEnd } = state.doc.line(line);
+function diagnostics(
+  state: EditorState,
+  { line, column, message }: ErrorBody,
+  offset: number,
+): Diagnostic[] {
+  const linesBefore = state.doc.lineAt(offset).number - 1;
+  if (!line || linesBefore + line > state.doc.lines) return [];
+
+  const { from: start, to: lineEnd } = state.doc.line(linesBefore + line);
+  const lineStart = Math.max(start, offset);
+  const text = state.sliceDoc(lineStart, lineEnd);
   const position = lineStart + [...text].slice(0, (column ?? 1) - 1).join("").length;
   const from = Math.max(lineStart, Math.min(position, lineEnd - 1));
   const to = Math.min(lineEnd, Math.max(from + 1, state.wordAt(from)?.to ?? 0));

@@ -2,6 +2,8 @@
 
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import type { Result } from "../../api/sql";
+import { timeZone, UTC } from "../../state/time-zone";
+import { formatExactTime } from "../../ui/format";
 import type { ColumnType } from "../../ui/series";
 
 /** Height of a row in pixels, as in styles/query.css. */
@@ -11,6 +13,8 @@ const OVERSCAN = 10;
 /** Limits on the width of a column, in characters. A tooltip shows longer values. */
 const MIN_WIDTH = 4;
 const MAX_WIDTH = 80;
+/** Characters that an offset such as "+01:00" has more than "Z". */
+const OFFSET_WIDTH = 5;
 
 export function Grid({ result, types }: { result: Result; types: ColumnType[] }) {
   const { columns, rows, offset } = result;
@@ -24,15 +28,17 @@ export function Grid({ result, types }: { result: Result; types: ColumnType[] })
     return () => observer.disconnect();
   }, []);
 
+  const extraWidth = (index: number) =>
+    types[index] === "time" && timeZone.value !== UTC ? OFFSET_WIDTH : 0;
   const widths = useMemo(
     () =>
       columns.map((name, index) =>
         rows.reduce(
-          (width, row) => Math.max(width, row[index]?.length ?? 0),
+          (width, row) => Math.max(width, (row[index]?.length ?? 0) + extraWidth(index)),
           Math.max(name.length, MIN_WIDTH),
         ),
       ),
-    [result],
+    [result, timeZone.value],
   );
   const width = (characters: number) => ({
     width: `calc(${Math.min(characters, MAX_WIDTH)}ch + 26px)`,
@@ -76,7 +82,13 @@ export function Grid({ result, types }: { result: Result; types: ColumnType[] })
                   class={`${types[index]} ${cell === null ? "muted" : ""}`}
                   title={cell && cell.length > MAX_WIDTH ? cell : undefined}
                 >
-                  {cell ?? <i>NULL</i>}
+                  {cell === null ? (
+                    <i>NULL</i>
+                  ) : types[index] === "time" ? (
+                    formatExactTime(cell)
+                  ) : (
+                    cell
+                  )}
                 </td>
               ))}
               <td />

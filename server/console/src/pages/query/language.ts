@@ -14,7 +14,7 @@ const KEYWORDS =
   "true false null top into fetch lateral unnest array current_date current_time current_timestamp " +
   "struct trim insert update delete attribute";
 
-const dialect = SQLDialect.define({
+export const dialect = SQLDialect.define({
   keywords: KEYWORDS,
   types: "bigint boolean double timestamp varchar",
   specialVar: "$",

@@ -1,7 +1,7 @@
 // The Query page: the schema and history on the left, and the editor above its result.
 
 import { Activity, ListTree, Play, ShieldAlert, Square } from "lucide";
-import { useLayoutEffect, useState } from "preact/hooks";
+import { useState } from "preact/hooks";
 import type { Catalog } from "../../api/catalog";
 import { ApiError } from "../../api/http";
 import { ConfirmationRequest } from "../../api/sql";
@@ -16,9 +16,8 @@ import { useExecution, usesRange } from "./execution";
 import { History, remember } from "./history";
 import { ResultView } from "./result";
 import { SchemaTree } from "./schema-tree";
+import { explain, useScript } from "./script";
 import { examples } from "./starters";
-
-const EXPLAIN_PREFIX = /^\s*explain(\s+analyze)?\s+/i;
 
 export function QueryPage({
   catalog,
@@ -29,16 +28,20 @@ export function QueryPage({
 }) {
   const execution = useExecution(catalog.db, onSchemaChange);
   const { sql, result, pending } = execution;
-  const [draft, setDraft] = useState(sql);
+  const script = useScript(sql);
   const [panel, setPanel] = useState("schema");
-  useLayoutEffect(() => setDraft(sql), [sql]);
 
   const run = (text: string, mayWrite = true) => {
     if (!text.trim()) return;
     remember(catalog.db, text);
     execution.run(text, mayWrite);
   };
-  const error = result.error instanceof ApiError && draft === sql ? result.error.body : undefined;
+  const runExplained = () => {
+    const statement = script.takeStatement();
+    if (statement.trim()) run(explain(statement), false);
+  };
+  const error =
+    result.error instanceof ApiError && script.offset !== undefined ? result.error.body : undefined;
 
   return (
     <div class="query-page">
@@ -59,24 +62,23 @@ export function QueryPage({
           <div hidden={panel !== "schema"}>
             <SchemaTree catalog={catalog} />
           </div>
-          {panel === "history" && <History onOpen={setDraft} />}
+          {panel === "history" && <History onOpen={script.setText} />}
         </Scroller>
       </aside>
       <section class="card" aria-label="Editor">
         <div class="card-header">
-          <Button variant="primary" icon={Play} title="Ctrl+Enter" onClick={() => run(draft)}>
+          <Button
+            variant="primary"
+            icon={Play}
+            title="Ctrl+Enter"
+            onClick={() => run(script.takeStatement())}
+          >
             Run
           </Button>
           <Button icon={Square} disabled={!result.isLoading} onClick={result.cancel}>
             Cancel
           </Button>
-          <Button
-            icon={ListTree}
-            title="Run with EXPLAIN ANALYZE"
-            onClick={() =>
-              draft.trim() && run(`EXPLAIN ANALYZE ${draft.replace(EXPLAIN_PREFIX, "")}`, false)
-            }
-          >
+          <Button icon={ListTree} title="Run with EXPLAIN ANALYZE" onClick={runExplained}>
             Explain
           </Button>
           <div class="controls">
@@ -84,12 +86,20 @@ export function QueryPage({
             <RefreshPicker />
           </div>
         </div>
-        <Editor catalog={catalog} text={draft} error={error} onChange={setDraft} onRun={run} />
+        <Editor
+          catalog={catalog}
+          text={script.text}
+          error={error}
+          errorOffset={script.offset ?? 0}
+          onChange={script.setText}
+          onMoveCursor={script.moveCursor}
+          onRun={(text, cursor) => run(script.takeStatement(text, cursor))}
+        />
         <p class="editor-hint muted">
           <span>
-            <kbd>Ctrl</kbd> <kbd>Enter</kbd> runs
+            <kbd>Ctrl</kbd> <kbd>Enter</kbd> runs the statement at the cursor
           </span>
-          {usesRange(draft) ? (
+          {usesRange(script.text) ? (
             <span>
               The time range sets <code>$from</code>, <code>$to</code> and <code>$bucket</code>
             </span>

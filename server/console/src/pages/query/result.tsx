@@ -5,6 +5,8 @@ import { useMemo, useState } from "preact/hooks";
 import type { Catalog } from "../../api/catalog";
 import { type Result, send, type Statement } from "../../api/sql";
 import { route, setParams } from "../../state/route";
+import { timeZone } from "../../state/time-zone";
+import { Bars, findBarColumns } from "../../ui/bars";
 import { Chart } from "../../ui/chart";
 import { Button, Segmented } from "../../ui/controls";
 import { formatCount, formatDuration, plural } from "../../ui/format";
@@ -123,13 +125,19 @@ export function ResultView({
 }
 
 function ResultChart({ result, types }: { result: Result; types: ColumnType[] }) {
-  const data = useMemo(() => pivot(result.columns, types, result.rows), [result]);
+  const data = useMemo(() => pivot(result.columns, types, result.rows), [result, timeZone.value]);
+  const bars = !types.includes("time") && findBarColumns(types);
+  if (bars)
+    return (
+      <Bars label="Chart of the result" columns={result.columns} rows={result.rows} {...bars} />
+    );
+
   if (data.series.length === 0) {
     return (
       <Empty
         icon={ChartLine}
         title="Nothing to chart"
-        detail="A chart needs a timestamp column and a numeric column. Text columns split the rows into lines."
+        detail="A chart needs a numeric column. With a timestamp column it has lines, and otherwise bars."
       />
     );
   }

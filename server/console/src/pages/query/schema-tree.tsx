@@ -20,7 +20,7 @@ import {
   formatCompact,
   formatCount,
   formatDuration,
-  formatTime,
+  formatZonedTime,
   plural,
 } from "../../ui/format";
 import { Empty } from "../../ui/layout";
@@ -107,9 +107,11 @@ function TableNode({ catalog, table, index, size }: TableNodeProps) {
             {hasTime ? (
               <>
                 <dt>From</dt>
-                <dd title={stats?.first ?? ""}>{stats?.first ? formatTime(stats.first) : "–"}</dd>
+                <dd title={stats?.first ?? ""}>
+                  {stats?.first ? formatZonedTime(stats.first) : "–"}
+                </dd>
                 <dt>To</dt>
-                <dd title={stats?.last ?? ""}>{stats?.last ? formatTime(stats.last) : "–"}</dd>
+                <dd title={stats?.last ?? ""}>{stats?.last ? formatZonedTime(stats.last) : "–"}</dd>
               </>
             ) : (
               <>
@@ -131,7 +133,7 @@ function TableNode({ catalog, table, index, size }: TableNodeProps) {
                 class="tree-row"
                 title={`Chart ${column.name}`}
                 href={linkTo("query", {
-                  q: fieldOverTime(catalog, table, column.name),
+                  q: fieldOverTime(table, column.name),
                   view: "chart",
                   ...(stats?.first && rangeCovering(stats.first, stats.last!)),
                 })}

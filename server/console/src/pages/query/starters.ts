@@ -2,8 +2,10 @@
 
 import {
   type Catalog,
+  hasDeviceTag,
   isAttributeTable,
   numericFields,
+  otherTags,
   type Table,
   telemetryTables,
 } from "../../api/catalog";
@@ -18,12 +20,10 @@ export function recentRows(table: Table): string {
 }
 
 /** Returns a query for the average of `field` over the time range, with a line per value of a tag. */
-export function fieldOverTime(catalog: Catalog, table: Table, field: string): string {
+export function fieldOverTime(table: Table, field: string): string {
   // Identifiers have too many values for one chart.
-  const tag = table.columns.findLast(
-    ({ kind, name }) => kind === "tag" && name !== catalog.routingTag && !IDENTIFIER_TAG.test(name),
-  );
-  const group = tag ? `, ${sqlName(tag.name)}` : "";
+  const tag = otherTags(table).findLast((name) => !IDENTIFIER_TAG.test(name));
+  const group = tag ? `, ${sqlName(tag)}` : "";
   return `SELECT time_bucket($bucket, time) AS time${group}, avg(${sqlName(field)}) AS ${sqlName(field)}
 FROM ${sqlName(table.name)}
 WHERE time BETWEEN $from AND $to
@@ -35,9 +35,12 @@ export function examples(catalog: Catalog): { title: string; sql: string; view?:
   const table = telemetryTables(catalog).find((table) => numericFields(table).length > 0);
   if (!table) return [];
   const field = numericFields(table)[0].name;
+  const name = sqlName(table.name);
   return [
-    { title: `Chart ${field} over time`, sql: fieldOverTime(catalog, table, field), view: "chart" },
+    { title: `Chart ${field} over time`, sql: fieldOverTime(table, field), view: "chart" },
     { title: `Recent rows of ${table.name}`, sql: recentRows(table) },
-    { title: "Latest row of each device", sql: `SELECT * FROM latest(${sqlName(table.name)})` },
+    hasDeviceTag(table)
+      ? { title: "Current state of each device", sql: `SELECT * FROM device_state(${name})` }
+      : { title: "Latest row of each series", sql: `SELECT * FROM latest(${name})` },
   ];
 }

@@ -4,7 +4,16 @@ import { request } from "../../api/http";
 
 /** The options of docs/reference/json.md. An empty one is not set. */
 export type Options = Record<
-  "tags" | "time_key" | "time_format" | "time_zone" | "records" | "format",
+  | "device_key"
+  | "tags"
+  | "time_key"
+  | "time_format"
+  | "time_zone"
+  | "records"
+  | "samples"
+  | "sample_rate"
+  | "duplicates"
+  | "format",
   string
 >;
 
@@ -14,6 +23,8 @@ export interface Mapping {
   /** An MQTT topic with tags in braces. */
   topic: string;
   options: Options;
+  /** Whether the table has one series, which an empty `tags=` declares. */
+  isOneSeries: boolean;
 }
 
 /** The response to a dry run. */
@@ -24,6 +35,7 @@ export interface Preview {
   merged_rows: number;
   uses_arrival_time: boolean;
   absent_values: number;
+  warnings: string[];
   rejected: { line_number: number; error_message: string }[];
 }
 
@@ -33,8 +45,10 @@ function queryString(parameters: [string, string][]): string {
   return parameters.map(([name, value]) => `${name}=${escape(value)}`).join("&");
 }
 
-function setOptions({ options }: Mapping): [string, string][] {
-  return Object.entries(options).filter(([, value]) => value !== "");
+function setOptions({ options, isOneSeries }: Mapping): [string, string][] {
+  return Object.entries(options).filter(
+    ([name, value]) => value !== "" || (name === "tags" && isOneSeries),
+  );
 }
 
 /** Returns the value for `--mqtt-topic` and `alluvium subscribe --topic`. */

@@ -2,14 +2,14 @@
 
 import { Clock, Send } from "lucide";
 import { useState } from "preact/hooks";
-import { type Catalog, telemetryTables } from "../../api/catalog";
+import { type Catalog, deviceTagOf, telemetryTables } from "../../api/catalog";
 import { linkTo } from "../../state/route";
 import { Button, Select } from "../../ui/controls";
 import { formatCount, plural } from "../../ui/format";
 import { Badge, Card, ErrorNotice, PageHeader, Scroller } from "../../ui/layout";
 import { MessagePreview } from "./preview";
 import { RejectedLines } from "./rejected";
-import { Snippets } from "./snippets";
+import { EXAMPLE_TABLE, exampleSeries, Snippets } from "./snippets";
 import { submitLines, type WriteOutcome } from "./submit";
 
 const PRECISIONS: [string, string][] = [
@@ -21,12 +21,12 @@ const PRECISIONS: [string, string][] = [
 ];
 
 /** Returns lines for three points of one device, an hour apart, that end now. */
-function exampleLines(routingTag: string): string {
+function exampleLines(deviceTag: string): string {
   const now = Math.floor(Date.now() / 1e3);
   return [21.5, 21.9, 22.4]
     .map(
       (celsius, index) =>
-        `sensor,${routingTag}=kitchen celsius=${celsius} ${now - 3_600 * (2 - index)}`,
+        `${exampleSeries(deviceTag)} celsius=${celsius} ${now - 3_600 * (2 - index)}`,
     )
     .join("\n");
 }
@@ -47,7 +47,7 @@ export function WritePage({
     outcome?: WriteOutcome;
     error?: Error;
   }>({});
-  const routingTag = catalog?.routingTag ?? "device_id";
+  const deviceTag = deviceTagOf(catalog, EXAMPLE_TABLE);
   const isEmpty = catalog && telemetryTables(catalog).length === 0;
   const canWrite = text.trim() !== "" && !state.isWriting;
 
@@ -78,7 +78,7 @@ export function WritePage({
           title="Line protocol"
           detail="one point per line"
           actions={
-            <Button variant="quiet" onClick={() => setText(exampleLines(routingTag))}>
+            <Button variant="quiet" onClick={() => setText(exampleLines(deviceTag))}>
               Insert example
             </Button>
           }
@@ -86,7 +86,7 @@ export function WritePage({
           <textarea
             class="lines"
             aria-label="Lines"
-            placeholder={`table,${routingTag}=name field=1.5 [timestamp]`}
+            placeholder={`table,${deviceTag}=name field=1.5 [timestamp]`}
             spellcheck={false}
             wrap="off"
             value={text}
@@ -120,9 +120,9 @@ export function WritePage({
             <Outcome outcome={state.outcome} />
           </div>
         )}
-        <Snippets db={db} routingTag={routingTag} />
+        <Snippets db={db} catalog={catalog} />
       </div>
-      <MessagePreview db={db} routingTag={routingTag} />
+      <MessagePreview db={db} catalog={catalog} />
       <RejectedLines db={db} version={state.outcome?.rejected} />
     </div>
   );

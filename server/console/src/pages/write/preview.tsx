@@ -1,10 +1,11 @@
 // Previews the rows that a JSON message would become, and offers its options as a template or URL.
 
-import { Braces } from "lucide";
+import { Braces, CopyCheck } from "lucide";
 import { useRef, useState } from "preact/hooks";
+import { type Catalog, deviceTagOf } from "../../api/catalog";
 import { useResource } from "../../state/resource";
-import { Button, CopyButton, Segmented } from "../../ui/controls";
-import { plural } from "../../ui/format";
+import { Button, CopyButton, Segmented, Select } from "../../ui/controls";
+import { formatExactTime, plural } from "../../ui/format";
 import { Card, Empty, ErrorNotice, Loaded, Notice, Scroller } from "../../ui/layout";
 import {
   dryRun,
@@ -14,27 +15,42 @@ import {
   topicTemplate,
   writeUrl,
 } from "./mapping";
+import { EXAMPLE_TABLE } from "./snippets";
 
 /** The time without typing after which the preview is requested. */
 const DEBOUNCE_MS = 250;
 
 const NO_OPTIONS: Options = {
+  device_key: "",
   tags: "",
   time_key: "",
   time_format: "",
   time_zone: "",
   records: "",
+  samples: "",
+  sample_rate: "",
+  duplicates: "",
   format: "",
 };
 
 /** The option, its label and its default. */
 const OPTION_FIELDS: [keyof Options, string, string][] = [
+  ["device_key", "Device key", "key that names the device"],
   ["tags", "Tags", "keys, with commas"],
   ["time_key", "Time key", "time or timestamp"],
   ["time_format", "Time format", "ISO 8601 or Unix"],
   ["time_zone", "Time zone", "UTC"],
   ["records", "Records", "key of an array of rows"],
+  ["samples", "Samples", "keys of arrays of readings"],
+  ["sample_rate", "Sample rate", "hertz, or its key"],
   ["format", "Format", "json or senml"],
+];
+
+/** What happens to rows of one message that have equal tags and time. */
+const DUPLICATES: [string, string][] = [
+  ["", "Reject"],
+  ["overwrite", "Overwrite"],
+  ["keep", "Keep"],
 ];
 
 const EXAMPLE = `{
@@ -51,15 +67,25 @@ const EXAMPLE_OPTIONS = {
   records: "probes",
 };
 
-export function MessagePreview({ db, routingTag }: { db: string; routingTag: string }) {
+export function MessagePreview({ db, catalog }: { db: string; catalog?: Catalog }) {
   const [message, setMessage] = useState("");
-  const [table, setTable] = useState("sensor");
+  const [table, setTable] = useState(EXAMPLE_TABLE);
   const [topic, setTopic] = useState<string>();
   const [options, setOptions] = useState(NO_OPTIONS);
+  const [isOneSeries, setOneSeries] = useState(false);
   const [transport, setTransport] = useState("mqtt");
   const isMqtt = transport === "mqtt";
-  const mqttTopic = topic ?? `sensors/{${routingTag}}`;
-  const mapping: Mapping = { db, table, topic: isMqtt ? mqttTopic : "", options };
+  const hasOwnTags = options.device_key !== "" || options.tags !== "";
+  const deviceLevel = options.device_key ? "+" : `{${deviceTagOf(catalog, table)}}`;
+  const declaresOneSeries = isOneSeries && !hasOwnTags;
+  const mqttTopic = topic ?? (declaresOneSeries ? "sensors" : `sensors/${deviceLevel}`);
+  const mapping: Mapping = {
+    db,
+    table,
+    topic: isMqtt ? mqttTopic : "",
+    options,
+    isOneSeries: declaresOneSeries,
+  };
 
   const showExample = () => {
     setMessage(EXAMPLE);
@@ -109,6 +135,25 @@ export function MessagePreview({ db, routingTag }: { db: string; routingTag: str
               onChange={(value) => setOptions({ ...options, [name]: value })}
             />
           ))}
+          <label>
+            Duplicates
+            <Select
+              icon={CopyCheck}
+              label="Duplicates"
+              options={DUPLICATES}
+              value={options.duplicates}
+              onChange={(duplicates) => setOptions({ ...options, duplicates })}
+            />
+          </label>
+          <label class="checkbox">
+            <input
+              type="checkbox"
+              checked={declaresOneSeries}
+              disabled={hasOwnTags}
+              onChange={() => setOneSeries(!isOneSeries)}
+            />
+            One series, without tags
+          </label>
         </div>
       </Card>
       <Card title="Rows of the message">
@@ -191,6 +236,9 @@ function Rows({ preview }: { preview: Preview }) {
       {rejected.slice(0, 3).map(({ line_number, error_message }) => (
         <ErrorNotice error={new Error(`Record ${line_number}: ${error_message}`)} />
       ))}
+      {preview.warnings.map((warning) => (
+        <Notice tone="warning">{warning}</Notice>
+      ))}
       {remarks.length > 0 && <Notice>{remarks.join(" ")}</Notice>}
       {rows.length > 0 && (
         <Scroller label="Preview of the rows">
@@ -208,8 +256,11 @@ function Rows({ preview }: { preview: Preview }) {
             <tbody>
               {rows.map((row) => (
                 <tr>
-                  {columns.map(({ name }) => (
-                    <td>{Object.hasOwn(row, name) && String(row[name])}</td>
+                  {columns.map(({ name, kind }) => (
+                    <td>
+                      {Object.hasOwn(row, name) &&
+                        (kind === "time" ? formatExactTime : String)(String(row[name]))}
+                    </td>
                   ))}
                 </tr>
               ))}

@@ -3,6 +3,7 @@
 import { IN_DATABASE } from "../../api/catalog";
 import { select } from "../../api/sql";
 import { useResource } from "../../state/resource";
+import { timeZone } from "../../state/time-zone";
 import { formatTime } from "../../ui/format";
 import { Card, Empty, Loaded, Scroller } from "../../ui/layout";
 
@@ -45,7 +46,7 @@ ORDER BY time DESC, line_number LIMIT ${limit}`;
               <table class="list stacked">
                 <thead>
                   <tr>
-                    <th class="narrow">Time (UTC)</th>
+                    <th class="narrow">Time ({timeZone.value})</th>
                     <th>Line and reason</th>
                   </tr>
                 </thead>

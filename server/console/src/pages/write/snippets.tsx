@@ -2,13 +2,22 @@
 // never contains it.
 
 import { useRef, useState } from "preact/hooks";
+import { type Catalog, deviceTagOf } from "../../api/catalog";
 import { token } from "../../api/http";
 import { CopyButton, Segmented } from "../../ui/controls";
 import { Card } from "../../ui/layout";
 
-function snippets(db: string, routingTag: string, hasAuth: boolean): Record<string, string> {
+/** The table that examples write to. */
+export const EXAMPLE_TABLE = "sensor";
+
+/** Returns the start of a line of the example device, up to its fields. */
+export function exampleSeries(deviceTag: string): string {
+  return `${EXAMPLE_TABLE},${deviceTag.replace(/[ ,=]/g, "\\$&")}=kitchen`;
+}
+
+function snippets(db: string, deviceTag: string, hasAuth: boolean): Record<string, string> {
   const url = new URL(".", location.href).href.replace(/\/$/, "");
-  const line = `sensor,${routingTag}=kitchen celsius=21.5`;
+  const line = `${exampleSeries(deviceTag)} celsius=21.5`;
   const shell = (text: string) => `'${text.replaceAll("'", "'\\''")}'`;
   // A JSON string is also valid in Python and TOML.
   const quote = JSON.stringify;
@@ -27,7 +36,7 @@ line = ${quote(line)}
 with InfluxDBClient(${quote(url)}, token, org="any") as client:
     client.write_api(SYNCHRONOUS).write(${quote(db)}, record=line)`,
     Telegraf: `[global_tags]
-  ${quote(routingTag)} = "kitchen"
+  ${quote(deviceTag)} = "kitchen"
 
 [[outputs.influxdb_v2]]
   urls = [${quote(url)}]
@@ -37,10 +46,10 @@ with InfluxDBClient(${quote(url)}, token, org="any") as client:
   };
 }
 
-export function Snippets({ db, routingTag }: { db: string; routingTag: string }) {
+export function Snippets({ db, catalog }: { db: string; catalog?: Catalog }) {
   const [client, setClient] = useState("curl");
   const code = useRef<HTMLPreElement>(null);
-  const all = snippets(db, routingTag, token.value !== null);
+  const all = snippets(db, deviceTagOf(catalog, EXAMPLE_TABLE), token.value !== null);
   return (
     <Card
       title="From your code"
