@@ -43,7 +43,7 @@ def main():
     with launch() as browser:
         with demo() as url:
             device = {"device": "watch-000001", "range": "2d", "forecast": "on"}
-            take(browser, url, "device", "dark", "devices", **device)
+            take(browser, url, "device", "dark", "devices", height=920, **device)
             take(browser, url, "query", "light", "query", q=SQL, view="chart", range="2d")
             take(
                 browser,
@@ -54,7 +54,8 @@ def main():
                 height=640,
                 **{"where.plan": "business"},
             )
-            take(browser, url, "track", "dark", "devices", height=1000, device="car-000017")
+            car = {"device": "car-000017", "range": "2d"}
+            take(browser, url, "track", "dark", "devices", height=1100, **car)
             time.sleep(OVERVIEW_WARM_UP_S)
             take(browser, url, "overview", "light", "overview", height=930)
         with demo("--cluster") as url:
