@@ -10,6 +10,7 @@
 //! ```
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use datafusion::catalog::view::ViewTable;
 use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
@@ -18,10 +19,11 @@ use datafusion::datasource::provider_as_source;
 use datafusion::logical_expr::{Expr, ExprFunctionExt, LogicalPlanBuilder, ident, lit};
 use model::schema::{TIME_COLUMN, sql_name};
 use model::text::quote_literal;
-use model::time::DAY;
+use model::time::{DAY, MINUTE};
+use model::view::bucket_last;
 use model::{DatabaseSchema, TableSchema};
 
-use super::materialized_view::merge::{aggregate_call, call};
+use super::materialized_view::merge::aggregate_call;
 use crate::runtime::context::QueryContext;
 use crate::scan::latest::resolve_table;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
@@ -43,6 +45,8 @@ impl TableFunctionImpl for DeviceStateFunction {
         let (database, table) = resolve_table(&query_ctx, name)?;
         let keys = group_keys(database, table, tags)?;
 
+        let is_plausible = ident(TIME_COLUMN).lt_eq(latest_plausible_time(&query_ctx));
+        let without_wrong_clocks = |call: Expr| call.filter(is_plausible.clone()).build();
         let time = aggregate_call("max", vec![ident(TIME_COLUMN)])?;
         let mut calls = vec![without_wrong_clocks(time)?.alias(TIME_COLUMN)];
         for field in table.fields() {
@@ -133,18 +137,13 @@ fn tag_list(table: &TableSchema) -> String {
     names.join(", ")
 }
 
-/// Makes the aggregate `call` ignore the rows whose time is not [plausible](is_plausible).
-pub(crate) fn without_wrong_clocks(call: Expr) -> Result<Expr> {
-    call.filter(is_plausible(ident(TIME_COLUMN))?).build()
-}
-
-/// Returns the condition that `time` is at most a day ahead. A device that sends its local time as
-/// UTC is up to 14 hours ahead.
-pub(crate) fn is_plausible(time: Expr) -> Result<Expr> {
-    Ok(time.lt_eq(from_now(DAY)?))
-}
-
-/// Returns the time that is `nanos` after `now()`. The call keeps the plan out of the plan cache.
-pub(crate) fn from_now(nanos: i64) -> Result<Expr> {
-    Ok(call("now", Vec::new())? + lit(ScalarValue::new_interval_mdn(0, 0, nanos)))
+/// Returns the time beyond which a row comes from a wrong clock: a day after the end of the current
+/// minute. A device that sends its local time as UTC is up to 14 hours ahead.
+///
+/// The time is rounded so that the plan can be cached for the rest of that minute.
+pub(crate) fn latest_plausible_time(query_ctx: &QueryContext) -> Expr {
+    let end = bucket_last(query_ctx.now.0, MINUTE);
+    query_ctx.plan_expires_at.fetch_min(end, Ordering::Relaxed);
+    let limit = end.saturating_add(DAY);
+    lit(ScalarValue::TimestampNanosecond(Some(limit), None))
 }

@@ -48,6 +48,8 @@ pub(crate) struct ScanSpec {
     /// The projected columns that are integers in the planner's schema.
     integer_columns: Vec<ColumnId>,
     latest: bool,
+    #[serde(default)]
+    with_expired: bool,
     /// Set if the scan may omit all but these rows.
     latest_rows: Option<LatestRows>,
     /// The protobuf form of the series filter.
@@ -95,6 +97,7 @@ impl ScanSpec {
                 .map(|column| column.id)
                 .collect(),
             latest: scan_config.kind == ScanKind::Latest,
+            with_expired: scan_config.kind == ScanKind::WithExpired,
             latest_rows: (scan_config.kind == ScanKind::LatestIfCached)
                 .then(|| LatestRows::clone(&scan_config.latest_rows)),
             series_filter: scan_config
@@ -271,6 +274,7 @@ impl ScanSpec {
             name: self.name,
             kind: match (self.latest, self.latest_rows.is_some()) {
                 (true, _) => ScanKind::Latest,
+                _ if self.with_expired => ScanKind::WithExpired,
                 // The latest rows have no order. All rows are correct too.
                 _ if self.ordered => ScanKind::All,
                 (false, true) => ScanKind::LatestIfCached,

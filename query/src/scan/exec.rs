@@ -765,6 +765,7 @@ impl DisplayAs for ShardScanExec {
         let kind = match self.local_kind() {
             ScanKind::All if self.config.summary.is_some() => "summary",
             ScanKind::All => "rows",
+            ScanKind::WithExpired => "rows, also expired ones",
             ScanKind::Buckets(_) => "materialized view",
             ScanKind::Latest => "latest row of each series",
             ScanKind::LatestIfCached => "latest row of each series if cached",

@@ -192,6 +192,7 @@ impl LocalScan {
 
         match self.kind {
             ScanKind::All => scan_bytes(),
+            ScanKind::WithExpired => view.with_expired_rows().estimate_scan_bytes(&self.request),
             ScanKind::Buckets(scope) => view.estimate_bucket_scan_bytes(&self.request, scope),
             ScanKind::Latest => view.estimate_latest_bytes(&self.request),
             ScanKind::LatestIfCached => view.estimate_latest_bytes(&self.request).max(scan_bytes()),
@@ -226,6 +227,7 @@ fn open_scan(
     }
     let rows = match (method.kind, method.time_order, method.order) {
         (ScanKind::Buckets(scope), ..) => view.scan_buckets(&request, scope),
+        (ScanKind::WithExpired, ..) => view.with_expired_rows().scan(&request),
         (ScanKind::Latest, ..) => latest::latest_rows(&view, method.optimizations, &request),
         (_, Some((direction, time, time_filter)), _) => {
             scan_time_ranges(view, request, direction, time, time_filter)

@@ -29,6 +29,8 @@ use crate::scan::resources::ScanResources;
 pub(crate) enum ScanKind {
     /// All rows.
     All,
+    /// All rows, and the expired ones that are still stored.
+    WithExpired,
     /// The latest row of each series: `latest(TABLE)`.
     Latest,
     /// At least the wanted [`LatestRows`] of each series within the time range. For results that
@@ -189,6 +191,7 @@ impl ShardedTable {
                 times: match self.kind {
                     ScanKind::Buckets(BucketScope::Rows) => self.source_times.clone(),
                     ScanKind::All
+                    | ScanKind::WithExpired
                     | ScanKind::LatestIfCached
                     | ScanKind::Buckets(BucketScope::History | BucketScope::Frozen) => {
                         bounds.times()

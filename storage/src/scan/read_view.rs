@@ -320,6 +320,14 @@ impl ReadView {
                 .any(|rows| rows.lacks_routing_tag())
     }
 
+    /// Returns a view whose scans also have the expired rows that are still stored.
+    pub fn with_expired_rows(&self) -> ReadView {
+        ReadView {
+            cutoffs: Arc::default(),
+            ..self.clone()
+        }
+    }
+
     /// Returns whether the table is in the last-value cache or has no files, so that its latest
     /// rows can be found without reading files.
     pub(crate) fn has_cached_latest(&self, table: TableId) -> bool {

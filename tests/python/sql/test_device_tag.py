@@ -105,6 +105,7 @@ def test_later_device_tag_applies_to_tables_that_lack_their_own(db):
 
     message = db.name_tag("vin")
     assert f'and of car, "{db.name}/week".car; also of cpu once' in message
+    assert "watch keeps device_id unless you run ALTER TABLE watch SET" in message
     assert db.devices() == ["A", "w"]
 
     db.write("both,device_id=x,vin=D v=1", "old,device_id=y v=1", "cpu,device_id=z v=1")
@@ -263,10 +264,16 @@ def test_wrong_clocks_hide_neither_a_reading_nor_silence(db):
     wait_until("the alerts fire", lambda: db.sql(firing) == expected)
 
 
+@pytest.mark.slow
 def test_repeated_query_sees_a_row_once_it_is_less_than_a_day_ahead(db):
-    db.write(f"m,device_id=a v=1 {T0}", f"m,device_id=a v=2 {int(time.time()) + 86_400 + 3}")
-    state = "SELECT v FROM device_state(m) WHERE device_id = 'a'"
-    wait_until("the row counts", lambda: db.sql(state) == [(2,)])
+    # The limit advances with each minute.
+    time.sleep(60 - time.time() % 60)
+    db.write(f"m,device_id=a v=1 {T0}", f"m,device_id=a v=2 {int(time.time()) + 86_400 + 61}")
+    state = "SELECT v FROM device_state(m)"
+    assert db.sql(state) == db.sql(state) == [(1,)]
+
+    time.sleep(60 - time.time() % 60)
+    assert db.sql(state) == [(2,)]
 
 
 def test_erasure_is_refused_until_the_device_tag_is_named(db):
@@ -313,6 +320,39 @@ def test_erasure_is_refused_for_a_row_without_a_device(db):
     refusal = db.error("ERASE DEVICE 'a'")
     db.sql(statement(refusal, r"DELETE FROM m WHERE .*?'ID'").replace("'ID'", "'a'"))
     assert db.erase("a") == {"m": 1}
+
+
+@pytest.mark.parametrize("value", ['"356938035643809"', "356938035643809", "356938035643809i"])
+def test_erasure_is_refused_for_an_id_that_was_written_as_a_field(db, value):
+    db.create("device_tag = 'imei'")
+    db.write(f"m imei={value},v=1 1")
+    refusal = db.error("ERASE DEVICE '356938035643809'")
+    deletion = statement(refusal, r"DELETE FROM m WHERE .*?'ID'")
+    db.sql(deletion.replace("'ID'", "'356938035643809'"))
+    assert db.erase("356938035643809") == {None: 0}
+
+
+@pytest.mark.parametrize("altered", ["TABLE car", "DATABASE {}"])
+def test_erasure_checks_the_rows_that_a_shortened_retention_hides(db, altered):
+    db.write(f"car,vin=A v=1 {T0}", "m,device_id=b,site=A v=1")
+    db.sql("FLUSH")
+    db.sql(f"ALTER {altered.format(db.name)} SET retention = '1d'")
+    assert db.erase("other") == {None: 0}
+
+    refusal = db.error("ERASE DEVICE 'A'")
+    db.sql(statement(refusal, r"UNDROP [^;]+"))
+    db.sql(statement(refusal, r"ALTER TABLE car SET device_tag = 'vin'"))
+    assert db.erase("A") == {"car": 1}
+
+
+def test_remedy_for_a_view_names_only_its_columns(db):
+    db.write(f"car,vin=A v=1 {T0}", f"car,device_id=A v=5 {T0}")
+    hourly = "SELECT time_bucket('1h', time) AS t, device_id AS d, avg(v) AS v FROM car GROUP BY 1, 2"
+    db.sql(f"CREATE MATERIALIZED VIEW hourly AS {hourly}")
+    db.sql("ALTER TABLE car SET retention = '1d' PURGE")
+
+    db.sql(statement(db.error("ERASE DEVICE 'A'"), r"DELETE FROM hourly WHERE d IS NULL"))
+    assert db.erase("A") == {"hourly": 1}
 
 
 @pytest.mark.parametrize("is_restricted", [False, True])
@@ -423,6 +463,9 @@ def test_device_token_is_checked_against_the_device_tag(db, node, tmp_path):
         assert not is_stored("car,device_id=A,vin=B v=3 4") and not is_stored("car,device_id=A v=3")
         assert not is_stored("site,device_id=A v=3")
     assert db.sql("SELECT max(v) FROM car") == [(2,)]
+
+    options = {"db": db.name, "table": "car", "tag": "device_id=A"}
+    assert b"{vin}" in node.request("/api/v1/write/json", '{"v":3}', headers, **options)[2]
 
 
 def test_device_tag_waits_for_the_upgrade_and_survives_a_crash(tmp_path):

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use datafusion::catalog::view::ViewTable;
 use datafusion::catalog::{MemTable, Session, TableProvider};
-use datafusion::common::{Column, Result, plan_err};
+use datafusion::common::{Column, Result, ScalarValue, plan_err};
 use datafusion::datasource::provider_as_source;
 use datafusion::functions_aggregate::expr_fn::{count, max, min, sum};
 use datafusion::logical_expr::{
-    Expr, LogicalPlan, LogicalPlanBuilder, TableType, Union, lit, when,
+    Expr, ExprFunctionExt, LogicalPlan, LogicalPlanBuilder, TableType, Union, lit, when,
 };
 use datafusion::physical_plan::ExecutionPlan;
 use futures::future::BoxFuture;
@@ -21,7 +21,8 @@ use model::schema::{ALERT_HISTORY_TABLE, TIME_COLUMN};
 use model::time::MINUTE;
 use sql::boxed_future::ready;
 
-use crate::catalog::device_state::{from_now, is_plausible, without_wrong_clocks};
+use crate::catalog::device_state::latest_plausible_time;
+use crate::catalog::materialized_view::merge::call;
 use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
@@ -50,6 +51,13 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
     }
 
     let column = |name: &str| Expr::Column(Column::new_unqualified(name));
+    let limit = latest_plausible_time(query_ctx);
+    let is_plausible = |name: &str| column(name).lt_eq(limit.clone());
+    let last_seen = max(column(TIME_COLUMN))
+        .filter(is_plausible(TIME_COLUMN))
+        .build()?;
+    let tolerance = lit(ScalarValue::new_interval_mdn(0, 0, CLOCK_AHEAD_NS));
+
     let mut inputs = Vec::new();
     for (i, (table, device_tag)) in tables.into_iter().enumerate() {
         let source = provider_as_source(Arc::new(ShardedTable::new(
@@ -63,7 +71,7 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
                 vec![column(&device_tag.name).alias("device_id")],
                 vec![
                     min(column(TIME_COLUMN)).alias("first_seen"),
-                    without_wrong_clocks(max(column(TIME_COLUMN)))?.alias("last_seen"),
+                    last_seen.clone().alias("last_seen"),
                     count(lit(1)).alias("rows"),
                     max(column(TIME_COLUMN)).alias("newest"),
                 ],
@@ -90,13 +98,13 @@ pub(crate) fn view(query_ctx: &QueryContext) -> Result<Arc<dyn TableProvider>> {
         )?
         .project([
             column("device_id"),
-            when(is_plausible(column("first_seen"))?, column("first_seen"))
+            when(is_plausible("first_seen"), column("first_seen"))
                 .end()?
                 .alias("first_seen"),
             column("last_seen"),
             column("rows"),
             column("newest")
-                .gt(from_now(CLOCK_AHEAD_NS)?)
+                .gt(call("now", Vec::new())? + tolerance)
                 .alias("clock_ahead"),
         ])?
         .build()?;

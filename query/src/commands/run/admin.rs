@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use cluster::{Cluster, Removal, TaskKind};
 use model::schema::{DEFAULT_DATABASE, NewColumn, sql_name};
-use model::{DatabaseOption, DatabaseSchema, TableId};
+use model::text::quote_literal;
+use model::{Column, DatabaseOption, DatabaseSchema, TableId};
 
 use super::CommandContext;
 use super::undo::with_undo_hint;
@@ -281,16 +282,20 @@ async fn set_device_tag(cluster: &Cluster, database: &str, tag: &str) -> Result<
     let catalog = cluster.catalog_service();
     catalog.set_device_tag(database, tag).await?;
 
-    let (mut present, mut absent) = (Vec::new(), Vec::new());
+    let (mut present, mut absent, mut unchanged) = (Vec::new(), Vec::new(), Vec::new());
     for policy in cluster.catalog().policies(database) {
         for table in policy.tables.values() {
             let earlier = before.table(table.id);
-            if earlier.is_some_and(|(_, earlier)| earlier.device_tag != table.device_tag) {
-                let name = table_path(database, policy, &table.name);
-                match table.device_column() {
-                    Some(_) => present.push(name),
-                    None => absent.push(name),
+            let has_changed =
+                earlier.is_some_and(|(_, earlier)| earlier.device_tag != table.device_tag);
+            let name = table_path(database, policy, &table.name);
+            match table.device_column() {
+                Some(_) if has_changed => present.push(name),
+                None if has_changed => absent.push(name),
+                Some(own) if *own.name != *tag && table.column(tag).is_some_and(Column::is_tag) => {
+                    unchanged.push((name, own.name.clone()));
                 }
+                _ => {}
             }
         }
     }
@@ -301,6 +306,12 @@ async fn set_device_tag(cluster: &Cluster, database: &str, tag: &str) -> Result<
     }
     if !absent.is_empty() {
         message += &format!("; also of {} once a row has it", absent.join(", "));
+    }
+    for (table, own) in unchanged {
+        message += &format!(
+            "; {table} keeps {own} unless you run ALTER TABLE {table} SET device_tag = {}",
+            quote_literal(tag)
+        );
     }
     Ok(message)
 }

@@ -10,11 +10,14 @@ use cluster::ErasureScope;
 use datafusion::arrow::array::{ArrayRef, Int64Array, RecordBatch, StringArray};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::ScalarValue;
-use datafusion::logical_expr::{Case, Expr, ident, lit};
+use datafusion::logical_expr::{Case, Expr, cast, ident, lit, try_cast};
 use model::device_tag::is_internal_table;
 use model::schema::{ALERT_HISTORY_TABLE, sql_name};
 use model::text::quote_literal;
-use model::{Catalog, Column, DatabaseSchema, DeviceTag, TableSchema};
+use model::view::ViewOutput;
+use model::{
+    Catalog, Column, ColumnKind, ColumnType, DatabaseSchema, DeviceTag, DroppedObject, TableSchema,
+};
 use storage::scan::BucketScope;
 use tokio::time::{Instant, timeout_at};
 
@@ -57,6 +60,16 @@ impl Object<'_> {
             None => of_table,
         };
         ShardedTable::new(self.policy.clone(), self.table.clone(), kind)
+    }
+
+    /// Returns the SQL name of `column`, unless this is a view that does not select it.
+    fn visible_name(&self, column: &Column) -> Option<String> {
+        let Some((_, view)) = self.table.as_view() else {
+            return Some(sql_name(&column.name));
+        };
+        let mut outputs = view.definition.columns.iter();
+        let (name, _) = outputs.find(|(_, output)| *output == ViewOutput::Tag(column.id))?;
+        Some(sql_name(name))
     }
 
     /// Returns the table whose device tag applies.
@@ -103,9 +116,8 @@ impl CommandContext<'_> {
 
         let ids: Vec<Expr> = devices.iter().map(lit).collect();
         for object in &objects {
-            if let Some(tag) = self.find_id_in_other_tag(object, &scope, &ids).await? {
-                return Err(self.other_tag_error(&catalog, &objects, object, &tag.name));
-            }
+            self.check_other_columns(&catalog, &scope, &objects, object, &ids)
+                .await?;
             if &*object.table.name == ALERT_HISTORY_TABLE && has_history(object.policy) {
                 self.check_alert_labels(object, devices).await?;
             }
@@ -139,81 +151,128 @@ impl CommandContext<'_> {
         Ok(found)
     }
 
-    /// Returns a tag that has one of `ids` in a row without a device, which the erasure would keep.
-    async fn find_id_in_other_tag<'o>(
+    /// Fails if a row of `object` that has no device has one of `ids` in another column. The
+    /// erasure would keep that row.
+    async fn check_other_columns(
         &self,
-        object: &'o Object<'_>,
+        catalog: &Catalog,
         scope: &ErasureScope<'_>,
+        objects: &[Object<'_>],
+        object: &Object<'_>,
         ids: &[Expr],
-    ) -> Result<Option<&'o Column>> {
+    ) -> Result<()> {
         let table = &object.table;
+        if table.device_tag == DeviceTag::None || is_internal_table(&table.name) {
+            return Ok(());
+        }
         let erased = scope.tags(object.policy, table);
         let mut others = table.tags();
         others.retain(|tag| !erased.contains(tag));
-        if others.is_empty()
-            || table.device_tag == DeviceTag::None
-            || is_internal_table(&table.name)
+        others.extend(misplaced_device_fields(object));
+
+        // The latest row of a series has all its tags.
+        let kind = if others.iter().all(|column| column.is_tag()) {
+            ScanKind::Latest
+        } else {
+            ScanKind::All
+        };
+        let rows = object.scan(kind, BucketScope::History);
+        let mut found = self.find_id(rows, &erased, &others, ids).await?;
+        let mut hidden_by = find_drop(catalog, object);
+        if found.is_none()
+            && let Some(shortening) = find_shortening(catalog, object)
         {
+            let rows = object.scan(ScanKind::WithExpired, BucketScope::History);
+            found = self.find_id(rows, &erased, &others, ids).await?;
+            hidden_by = hidden_by.or(Some(shortening));
+        }
+        let Some(column) = found else {
+            return Ok(());
+        };
+
+        let mut remedy = self.remedies(objects, object, column);
+        if let Some(hidden_by) = hidden_by {
+            remedy = format!(
+                "they are hidden by entry {id} of system.dropped, so run PURGE DROPPED {id} to \
+                 remove all that it hides, or {}; then, {remedy}",
+                hidden_by.undo_statement(catalog),
+                id = hidden_by.id
+            );
+        }
+        Err(Error::sql(format!(
+            "nothing was erased, because rows of {} that have no device tag have one of the ids in \
+             column {}: {remedy}",
+            table_path(self.database, object.policy, &table.name),
+            quote_literal(&column.name)
+        )))
+    }
+
+    /// Returns one of `columns` that has one of `ids` in a row that has none of `device_tags`.
+    async fn find_id<'c>(
+        &self,
+        rows: ShardedTable,
+        device_tags: &[&Column],
+        columns: &[&'c Column],
+        ids: &[Expr],
+    ) -> Result<Option<&'c Column>> {
+        if columns.is_empty() {
             return Ok(None);
         }
-
-        let lacks_device = erased.iter().map(|tag| ident(&*tag.name).is_null());
+        let lacks_device = device_tags.iter().map(|tag| ident(&*tag.name).is_null());
         let filter = lacks_device.reduce(Expr::and).unwrap_or(lit(true));
-        let cases = others.iter().zip(0_u64..);
+        let cases = columns.iter().zip(0_u64..);
         let cases = cases.map(|(tag, index)| (Box::new(is_in(tag, ids)), Box::new(lit(index))));
         let index = Expr::Case(Case::new(None, cases.collect(), None));
 
-        // One row of each series has all its tags.
-        let series = object.scan(ScanKind::Latest, BucketScope::History);
         let first = aggregate_call("min", vec![index])?;
-        Ok(match self.aggregate_rows(series, filter, first).await? {
-            ScalarValue::UInt64(Some(index)) => Some(others[index as usize]),
+        Ok(match self.aggregate_rows(rows, filter, first).await? {
+            ScalarValue::UInt64(Some(index)) => Some(columns[index as usize]),
             _ => None,
         })
     }
 
-    /// Returns the error for an id in `tag` of `object`, with the statements that decide the case.
-    fn other_tag_error(
-        &self,
-        catalog: &Catalog,
-        objects: &[Object<'_>],
-        object: &Object<'_>,
-        tag: &str,
-    ) -> Error {
+    /// Returns the statements that decide the case of an id in `column` of `object`.
+    fn remedies(&self, objects: &[Object<'_>], object: &Object<'_>, column: &Column) -> String {
         let name = table_path(self.database, object.policy, &object.table.name);
         let source = table_path(self.database, object.policy, &object.source().name);
-        let quoted = quote_literal(tag);
-        let has_own_tag = |other: &Object<'_>| {
-            other.table.device_column().is_some() && !is_internal_table(&other.table.name)
-        };
+        let device_tag = object.table.device_column();
+        let mut remedies = Vec::new();
 
-        let mut remedy = match object.table.device_column() {
-            Some(device_tag) => format!(
-                "if they are the device's, run DELETE FROM {name} WHERE {} IS NULL AND {} = 'ID' for \
-                 each id; if that tag names the devices, run ALTER TABLE {source} SET device_tag = \
-                 {quoted}",
-                sql_name(&device_tag.name),
-                sql_name(tag)
-            ),
-            None if objects.iter().any(has_own_tag) => format!(
-                "if that tag names the devices, run ALTER TABLE {source} SET device_tag = {quoted}"
-            ),
-            None => format!(
-                "if that tag names the devices, run ALTER DATABASE {} SET device_tag = {quoted}",
-                sql_name(&object.policy.name)
-            ),
-        };
-        remedy += &format!(
-            "; if the table has no devices, run ALTER TABLE {source} SET device_tag = none"
-        );
-        if let Some(undo) = undo_advice(catalog, object) {
-            remedy = format!("{undo}; then, {remedy}");
+        if device_tag.is_some() || !column.is_tag() {
+            let lacks_device = device_tag.and_then(|tag| object.visible_name(tag));
+            let lacks_device = lacks_device.map(|tag| format!("{tag} IS NULL"));
+            let has_id = object.visible_name(column);
+            let has_id = has_id.map(|column| format!("{column} = 'ID'"));
+            let terms: Vec<String> = lacks_device.into_iter().chain(has_id).collect();
+            remedies.push(if terms.is_empty() {
+                format!("if they are the device's, run DROP MATERIALIZED VIEW {name} PURGE")
+            } else {
+                let condition = terms.join(" AND ");
+                format!(
+                    "if they are the device's, run DELETE FROM {name} WHERE {condition} for each id"
+                )
+            });
         }
 
-        Error::sql(format!(
-            "nothing was erased, because rows of {name} that have no device tag have one of the ids \
-             in the tag {quoted}: {remedy}"
-        ))
+        if column.is_tag() {
+            let has_own_tag = |other: &Object<'_>| {
+                other.table.device_column().is_some() && !is_internal_table(&other.table.name)
+            };
+            let target = if objects.iter().any(has_own_tag) {
+                format!("TABLE {source}")
+            } else {
+                format!("DATABASE {}", sql_name(&object.policy.name))
+            };
+            remedies.push(format!(
+                "if that tag names the devices, run ALTER {target} SET device_tag = {}",
+                quote_literal(&column.name)
+            ));
+        }
+
+        remedies.push(format!(
+            "if the table has no devices, run ALTER TABLE {source} SET device_tag = none"
+        ));
+        remedies.join("; ")
     }
 
     /// Fails if an alert has recorded one of `devices` as a label only. It does so if it was created
@@ -290,12 +349,33 @@ impl CommandContext<'_> {
     }
 }
 
-fn is_in(tag: &Column, ids: &[Expr]) -> Expr {
-    ident(&*tag.name).in_list(ids.to_vec(), false)
+/// Returns the condition that `column` has one of `ids`. JSON stores a numeric id as a float.
+fn is_in(column: &Column, ids: &[Expr]) -> Expr {
+    let value = ident(&*column.name);
+    let text = match column.kind {
+        ColumnKind::Tag { .. } | ColumnKind::Field(ColumnType::Str) => value,
+        ColumnKind::Field(ColumnType::F64) => {
+            cast(try_cast(value, DataType::Int64), DataType::Utf8)
+        }
+        ColumnKind::Field(_) => cast(value, DataType::Utf8),
+    };
+    text.in_list(ids.to_vec(), false)
 }
 
-/// Returns the advice to bring back or purge `object` or its container, if one of them is dropped.
-fn undo_advice(catalog: &Catalog, object: &Object<'_>) -> Option<String> {
+/// Returns the fields that were written under the name of the device tag. The check of other fields
+/// would read whole tables.
+fn misplaced_device_fields<'o>(object: &'o Object<'_>) -> Vec<&'o Column> {
+    let Some(tag) = object.policy.device_tag_in(&object.table) else {
+        return Vec::new();
+    };
+    let fields = object.table.fields();
+    fields
+        .filter(|field| matches!(field.name.strip_prefix(&**tag), Some("" | "_field")))
+        .collect()
+}
+
+/// Returns the drop of `object` or of its outermost dropped container.
+fn find_drop<'c>(catalog: &'c Catalog, object: &Object<'_>) -> Option<&'c DroppedObject> {
     let policy = object.policy.id;
     let containers = [
         (*catalog.hidden_with.get(&policy).unwrap_or(&policy), None),
@@ -303,16 +383,19 @@ fn undo_advice(catalog: &Catalog, object: &Object<'_>) -> Option<String> {
         (policy, Some(object.source().id)),
         (policy, Some(object.table.id)),
     ];
-    let dropped = containers.into_iter().find_map(|container| {
+    containers.into_iter().find_map(|container| {
         let mut drops = catalog.dropped.values();
         drops.find(|drop| !drop.kind.is_retention() && (drop.database, drop.table) == container)
-    })?;
-    Some(format!(
-        "the {} is dropped, so run PURGE DROPPED {} to remove all its rows, or {}",
-        dropped.kind.name(),
-        dropped.id,
-        dropped.undo_statement(catalog)
-    ))
+    })
+}
+
+/// Returns the oldest shortened retention whose undoing could bring back rows of `object`.
+fn find_shortening<'c>(catalog: &'c Catalog, object: &Object<'_>) -> Option<&'c DroppedObject> {
+    catalog.dropped.values().find(|entry| {
+        entry.kind.is_retention()
+            && entry.database == object.policy.id
+            && entry.table.is_none_or(|table| table == object.table.id)
+    })
 }
 
 /// Returns the result of the erasure `id`: a row for each of `found`, or one with a notice.

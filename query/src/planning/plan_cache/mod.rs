@@ -28,6 +28,7 @@ mod fingerprint;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
@@ -160,6 +161,7 @@ impl PlanCache {
                 verified,
                 catalog_version: query_ctx.catalog.version,
                 shard_map_epoch: query_ctx.shard_map.epoch,
+                expires_at: query_ctx.plan_expires_at.load(Ordering::Relaxed),
             },
         );
     }
@@ -177,12 +179,15 @@ struct CachedPlan {
     verified: Vec<bool>,
     catalog_version: u64,
     shard_map_epoch: Epoch,
+    /// See [`QueryContext::plan_expires_at`].
+    expires_at: i64,
 }
 
 impl CachedPlan {
     fn is_valid_for(&self, query_ctx: &QueryContext) -> bool {
         self.catalog_version == query_ctx.catalog.version
             && self.shard_map_epoch == query_ctx.shard_map.epoch
+            && query_ctx.now.0 < self.expires_at
     }
 
     /// Compares this entry with `plan`, which was freshly planned with `values`, and returns for

@@ -11,7 +11,7 @@ pub(crate) mod placement;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -96,6 +96,8 @@ pub(crate) struct QueryContext {
     /// The leading keys by which the query sorts rows that are not aggregated. A scan merges its
     /// sources to declare an ordering only if that starts with one of them.
     pub sort_keys: Mutex<BTreeSet<String>>,
+    /// The time from which a plan of this statement must not be reused, in nanoseconds.
+    pub plan_expires_at: AtomicI64,
     /// Whether all nodes share final aggregates and joins. Otherwise the coordinator gathers their input.
     pub shuffles: AtomicBool,
     /// Set when the coordinator has gathered so much that a shuffle would be better.
@@ -175,6 +177,7 @@ impl QueryContext {
             placement: ArcSwap::from_pointee(params.placement),
             is_remote: false,
             users: AtomicUsize::new(1),
+            plan_expires_at: AtomicI64::new(i64::MAX),
             shuffles: AtomicBool::new(false),
             gather_overflow: SetOnce::new(),
             plan_rejection: SetOnce::new(),
