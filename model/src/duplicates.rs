@@ -5,6 +5,7 @@
 //! limited size.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::hash::{BuildHasherDefault, Hasher};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -23,6 +24,14 @@ pub struct Conflict {
     pub columns: Vec<u32>,
 }
 
+/// A row whose fields have not been remembered. See [`DuplicateCheck::defer_row`].
+#[derive(Clone, Copy, Debug)]
+pub struct DeferredRow {
+    /// The caller's number of the row.
+    pub number: usize,
+    key: u64,
+}
+
 /// Compares each row with the rows before it.
 ///
 /// Pass the values of a row to [`tag`](Self::tag) and [`field`](Self::field) in any order, leaving
@@ -32,6 +41,8 @@ pub struct DuplicateCheck {
     current: Generation,
     previous: Generation,
     has_forgotten: bool,
+    /// The number of each deferred row.
+    deferred: RowMap<usize>,
     /// For a row whose time was repeated, a later time before which its series has no free one.
     next_free_times: RowMap<Timestamp>,
     /// See [`take_cost`](Self::take_cost).
@@ -67,6 +78,7 @@ impl DuplicateCheck {
             current: Generation::default(),
             previous: Generation::default(),
             has_forgotten: false,
+            deferred: RowMap::default(),
             next_free_times: RowMap::default(),
             cost_bytes: 0,
             series: 0,
@@ -100,6 +112,48 @@ impl DuplicateCheck {
     pub fn reserve(&mut self, rows: usize, values: usize) {
         self.current.rows.reserve(rows);
         self.current.fields.reserve(rows * values);
+    }
+
+    /// Allocates space for `rows` further deferred rows.
+    pub fn reserve_deferred(&mut self, rows: usize) {
+        self.deferred.reserve(rows);
+    }
+
+    /// Remembers only the tags and the time of the current row, whatever the window. Returns `false`
+    /// instead if a deferred row has the same. Before it compares any row, the caller must then
+    /// [restore](Self::restore_row) each row of [`take_deferred`](Self::take_deferred).
+    #[inline]
+    pub fn defer_row(&mut self, time: Timestamp, number: usize) -> bool {
+        let Entry::Vacant(entry) = self.deferred.entry(self.key(time)) else {
+            return false;
+        };
+        entry.insert(number);
+        self.cost_bytes += ROW_BYTES;
+        true
+    }
+
+    /// Removes the deferred rows, and returns them in the order of their numbers.
+    pub fn take_deferred(&mut self) -> Vec<DeferredRow> {
+        let rows = std::mem::take(&mut self.deferred).into_iter();
+        let mut rows: Vec<_> = rows
+            .map(|(key, number)| DeferredRow { number, key })
+            .collect();
+        rows.sort_unstable_by_key(|row| row.number);
+        rows
+    }
+
+    /// Ends the current row, and remembers its fields as those of `row`.
+    pub fn restore_row(&mut self, row: DeferredRow) {
+        self.remember(row.key);
+        self.cost_bytes -= ROW_BYTES;
+        self.discard_row();
+    }
+
+    /// Returns whether [`keep_row`](Self::keep_row) has moved a row with the tags of the current
+    /// one past `time`.
+    #[inline]
+    pub fn has_moved_past(&self, time: Timestamp) -> bool {
+        self.next_free_times.contains_key(&self.key(time))
     }
 
     /// Returns a hash of the tags of the current row.

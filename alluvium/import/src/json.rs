@@ -191,7 +191,9 @@ impl<'a> Reader<'a> {
                     _ => {}
                 }
             }
-            refusal.get_or_insert_with(|| self.missing_time(rows.row()));
+            if has_fallback || !rows.row().is_envelope {
+                refusal.get_or_insert_with(|| self.missing_time(rows.row()));
+            }
         }
 
         match refusal {
@@ -267,6 +269,14 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Returns whether `row` has a key of the time, or a `timestamp` that is one.
+    fn has_time(&self, row: &Row<'_>) -> bool {
+        row.values().any(|value| match value.role {
+            Role::FallbackTime => is_time(&self.check.times, &value),
+            role => matches!(role, Role::Time(_)),
+        })
+    }
+
     /// Returns the parts of the time, joined by a space. A time that lacks a part is no time.
     fn time_text(&self, row: &Row<'_>) -> Option<String> {
         let mut parts: Vec<RowValue<'_>> = row
@@ -302,6 +312,10 @@ impl<'a> Reader<'a> {
 
     /// Appends the current record of `rows`, which is one row unless it has samples.
     fn push_record(&mut self, rows: &mut Rows<'_>, position: u64) -> Result<()> {
+        if rows.row().is_envelope && !self.has_time(rows.row()) {
+            return Ok(());
+        }
+
         self.start_row(rows.row(), position);
         let time = self.resolve_time(rows.row())?;
         if let Err(warning) = rows.start_samples(time) {

@@ -278,6 +278,12 @@ impl<'a> RecordSink<'a> {
         &mut self.parser.record
     }
 
+    /// Returns the current record.
+    #[inline]
+    pub(crate) fn record(&self) -> &Record {
+        &self.parser.record
+    }
+
     /// Sets the time of the current record.
     #[inline]
     pub(crate) fn set_time(&mut self, time: Option<Timestamp>) {

@@ -57,6 +57,13 @@ impl Span {
         let from = if self.is_copied { buffer } else { source };
         &from[self.start as usize..self.end as usize]
     }
+
+    /// Like [`text`](Self::text), without the cost of checking the boundaries of characters.
+    #[inline]
+    pub(crate) fn bytes_in<'a>(self, source: &'a str, buffer: &'a str) -> &'a [u8] {
+        let from = if self.is_copied { buffer } else { source };
+        &from.as_bytes()[self.start as usize..self.end as usize]
+    }
 }
 
 /// A field value.

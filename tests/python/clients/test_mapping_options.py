@@ -17,6 +17,13 @@ OFFSET = f"time::BIGINT - {T}000000000"
 OPTIONS = {
     "car": "device_key=car.vin",
     "health": "records=data.metrics.data&device_key=user&tags=name",
+    "levels": "records=readings&device_key=id",
+    "outer": "records=readings&device_key=$.id",
+    "inner": "records=readings&device_key=readings.id",
+    "middle": "records=hubs.readings&device_key=hubs.id",
+    "idle": "records=readings&device_key=id",
+    "idle_hubs": "records=hubs.readings&device_key=$.id",
+    "door": "",
     "ecg": "samples=uv&sample_rate=130",
     "motion": "records=bursts&samples=x,y&sample_rate=hz",
     "odd": "samples=x,y&sample_rate=hz",
@@ -142,6 +149,47 @@ def test_records_pass_through_several_arrays(node, db):
     ]
 
 
+def test_levels_that_disagree_on_the_device_are_rejected(node, db):
+    readings = [{"id": 1001, "time": T, "t": 1}, {"id": "dev1", "time": T, "t": 2}]
+    reports = send(node, db, "levels", {"id": "dev1", "readings": readings})
+
+    assert "device_key=$.id" in reports and "device_key=readings.id" in reports
+    assert rows(node, "SELECT device_id, t FROM levels", db) == [("dev1", 2)]
+
+
+def test_path_names_the_level_of_the_device_key(node, db):
+    hub = {"id": "hub", "readings": [{"id": "probe", "time": T, "t": 1}]}
+    for table, message, expected in [
+        ("outer", hub, ("hub", "probe")),
+        ("inner", hub, ("probe", "hub")),
+        ("middle", {"id": "site", "hubs": [hub]}, ("hub", "probe")),
+    ]:
+        send(node, db, table, message)
+        assert rows(node, f'SELECT device_id, id FROM "{table}"', db) == [expected]
+
+
+def test_values_beside_an_empty_array_are_a_row_if_they_have_a_time(node, db):
+    messages = [
+        {"id": "a", "time": T, "battery": 5, "readings": []},
+        {"id": "b", "timestamp": T, "battery": 6, "readings": [[]]},
+        {"id": "c", "time": T, "readings": []},
+        {"id": "d", "timestamp": 12, "battery": 7, "readings": []},
+        {"page": 3, "readings": []},
+    ]
+    reports = send(node, db, "idle", *messages)
+    assert "reject" not in reports and (db == "file" or not reports)
+    assert rows(node, "SELECT device_id, battery FROM idle ORDER BY 1", db) == [("a", 5), ("b", 6)]
+
+    empty = {"n": 1, "readings": []}
+    messages = [
+        {"id": "a", "time": T, "battery": 5, "hubs": [empty]},
+        {"id": "b", "time": T, "battery": 6, "hubs": [empty, {**empty, "time": T + 1}]},
+    ]
+    send(node, db, "idle_hubs", *messages)
+    sql = "SELECT device_id, battery, n FROM idle_hubs ORDER BY 1"
+    assert rows(node, sql, db) == [("a", 5, None), ("b", 6, 1)]
+
+
 def test_each_sample_is_a_row_at_its_own_rounded_time(node, db):
     first = reading(uv=list(range(130)), battery=80)
     send(node, db, "ecg", first, reading(time=T + 1, uv=list(range(130, 142))))
@@ -227,6 +275,46 @@ def test_mqtt_keeps_a_duplicate_of_one_message_and_merges_messages(node):
     assert send(node, "mqtt", "plain", *messages).count("duplicate row, kept") == 2
     stored = [v for (v,) in rows(node, "SELECT v FROM plain ORDER BY time", "mqtt")]
     assert stored == [-3, -2, -1, *range(1, 100, 2)]
+
+
+def test_mqtt_keeps_every_row_after_a_duplicate_in_order(node):
+    states = ["open", "closed", "open"]
+    beats = [812, 790, 812, 790, 800]
+    door = [reading(state=state) for state in states]
+    heart = [reading(device_id="b", rr=rr) for rr in beats]
+    send(node, "mqtt", "door", door, heart, heart)
+
+    stored = rows(node, "SELECT state, rr FROM door ORDER BY device_id, time", "mqtt")
+    assert [state or rr for state, rr in stored] == states + beats
+
+
+def test_first_repeat_is_compared_with_every_earlier_row(node):
+    readings = [{"time": T + n, "v": n, "note": "é\n", "at": {"x": n}} for n in range(5)]
+    first = {"device_id": "a", "readings": [7, *readings]}
+    again = {"device_id": "a", "readings": [readings[3], {**readings[1], "at": {"x": 0}}]}
+    _, error = post(node, [first, again], table="repeat", records="readings")
+
+    assert [line["line_number"] for line in error["data"]] == [1, 8]
+    assert "'at_x'" in error["data"][1]["error_message"]
+
+
+def test_template_that_misses_the_device_tag_is_reported(tmp_path):
+    templates = ["v/{device_id}=cars.tele", "w/{vin}=cars.tele", "n/{device_id}=cars.fresh"]
+    flags = [f"--mqtt-topic={template}" for template in templates]
+    node = Server(tmp_path / "data", "--mqtt-listen", "127.0.0.1:0", *flags)
+    try:
+        node.sql("CREATE DATABASE cars WITH (device_tag = 'vin')")
+        post(node, {"vin": "A", "v": 0}, db="cars", table="tele")
+        with Publisher(node.mqtt_port) as publisher:
+            messages = [("v/gateway", '{"vin":"A","v":1}'), ("w/B", "2"), ("n/C", "3")]
+            publisher.publish([*messages, ("v/D", '[{"v":4},{"v":5}]')])
+
+        sql = "SELECT request_id, error_message FROM system.rejected_lines"
+        reports = sorted((origin[-3:], "{vin}" in reason) for origin, reason in rows(node, sql))
+        assert reports == [("n/C", True), ("v/D", True)]
+        assert rows(node, "SELECT sum(v) FROM tele WHERE device_id = 'D'", "cars") == [(9,)]
+    finally:
+        node.kill()
 
 
 @pytest.mark.parametrize("kind", ["csv", "parquet"])

@@ -103,6 +103,16 @@ def test_messages_are_stored_and_invalid_ones_reported(node, broker, subscribe):
     assert subscriber.process.wait(TIMEOUT_S) == 0
 
 
+def test_template_that_misses_the_device_tag_is_reported(node, broker, subscribe):
+    node.request("/api/v3/write_lp", "cars,vin=A value=0", db="home")
+    node.sql("ALTER TABLE cars SET device_tag = 'vin'", db="home")
+    subscriber = subscribe("cars")
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish([("tele/B/SENSOR", "1")])
+    subscriber.wait_for("{vin} in a topic template")
+    assert select(node, "SELECT value FROM cars WHERE device_id = 'B'") == [1]
+
+
 def test_lost_response_stores_a_message_without_a_time_once(node, broker, subscribe):
     failures = [429, 502, 504]
     with lossy_proxy(node, failures) as url, Publisher(broker.port, V3) as publisher:

@@ -347,7 +347,9 @@ def test_erasure_checks_the_rows_that_a_shortened_retention_hides(db, altered):
 
 def test_remedy_for_a_view_names_only_its_columns(db):
     db.write(f"car,vin=A v=1 {T0}", f"car,device_id=A v=5 {T0}")
-    hourly = "SELECT time_bucket('1h', time) AS t, device_id AS d, avg(v) AS v FROM car GROUP BY 1, 2"
+    hourly = (
+        "SELECT time_bucket('1h', time) AS t, device_id AS d, avg(v) AS v FROM car GROUP BY 1, 2"
+    )
     db.sql(f"CREATE MATERIALIZED VIEW hourly AS {hourly}")
     db.sql("ALTER TABLE car SET retention = '1d' PURGE")
 

@@ -4,7 +4,7 @@
 use model::Timestamp;
 
 use super::records::Records;
-use super::rows::{Flattener, Leaf, Origin, RecordsArray, Row};
+use super::rows::{Flattener, Leaf, Origin, RecordsArray, Role, Row, ValueKind};
 use super::samples::Samples;
 use super::senml::Pack;
 use crate::mapping::Mapping;
@@ -35,6 +35,9 @@ struct Envelope<'a> {
     /// The length of the text of those values.
     text_bytes: usize,
     rows: usize,
+    /// The text of the object with the array, if it has a field and a time of its own, and no record
+    /// has taken those yet.
+    unused_object: Option<&'a [u8]>,
 }
 
 /// A cursor over the rows of a JSON body.
@@ -82,9 +85,13 @@ impl<'a> Rows<'a> {
     #[inline]
     pub fn advance(&mut self, has_text_column: &dyn Fn(&str) -> bool) -> Option<RawRow<'a>> {
         self.row.shared_bytes = 0;
+        self.row.is_envelope = false;
         let (raw, flattened) = self.next_record(has_text_column)?;
         match (&self.mapping.device_key, flattened) {
-            (Some(key), Ok(())) => Some((raw, self.row.assign_device(key, self.device_tag))),
+            (Some(key), Ok(())) => {
+                let records = self.mapping.records.as_deref();
+                Some((raw, self.row.assign_device(key, self.device_tag, records)))
+            }
             (_, flattened) => Some((raw, flattened)),
         }
     }
@@ -131,7 +138,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Advances to the next object that has no array of `records`.
+    /// Advances to the next object that has no array of `records`, or whose array has no rows.
     #[inline]
     fn next_object(&mut self, has_text_column: &dyn Fn(&str) -> bool) -> Option<RawRow<'a>> {
         loop {
@@ -141,7 +148,10 @@ impl<'a> Rows<'a> {
             } else {
                 self.next_element(has_text_column)
             };
-            if self.envelopes.len() == depth {
+            if object.is_some() && self.envelopes.len() <= depth {
+                for envelope in &mut self.envelopes {
+                    envelope.unused_object = None;
+                }
                 return object;
             }
 
@@ -183,8 +193,7 @@ impl<'a> Rows<'a> {
     fn next_element(&mut self, has_text_column: &dyn Fn(&str) -> bool) -> Option<RawRow<'a>> {
         let envelope = self.envelopes.last_mut()?;
         let Some((raw, syntax)) = envelope.elements.next_record(&mut self.flattener.members) else {
-            self.envelopes.pop();
-            return None;
+            return self.close_envelope();
         };
 
         let row = &mut self.row;
@@ -202,7 +211,7 @@ impl<'a> Rows<'a> {
         let path = envelope.path;
         if raw.starts_with(b"[") {
             let range = offset..offset + raw.len();
-            self.open_envelope(RecordsArray { range, path }, 0);
+            self.open_envelope(RecordsArray { range, path }, raw, 0);
             return Some((raw, Ok(())));
         }
         let read = syntax.and_then(|()| self.read_object(raw, offset, path, has_text_column));
@@ -214,7 +223,7 @@ impl<'a> Rows<'a> {
     #[inline]
     fn read_object(
         &mut self,
-        raw: &[u8],
+        raw: &'a [u8],
         offset: usize,
         records: Option<&'a str>,
         has_text_column: &dyn Fn(&str) -> bool,
@@ -224,16 +233,17 @@ impl<'a> Rows<'a> {
             return Err(LineError::record_too_long(max_bytes));
         }
 
-        let found = self
-            .flattener
-            .flatten(&mut self.row, offset, records, has_text_column)?;
+        let device_key = self.device_key_at(records);
+        let found =
+            self.flattener
+                .flatten(&mut self.row, offset, records, device_key, has_text_column)?;
         let text_bytes = raw.len() - found.records.as_ref().map_or(0, |array| array.range.len());
         if text_bytes > max_bytes {
             return Err(LineError::record_too_long(max_bytes));
         }
 
         match (records, found.records) {
-            (_, Some(array)) => self.open_envelope(array, text_bytes),
+            (_, Some(array)) => self.open_envelope(array, raw, text_bytes),
             // An object without any array is a row, such as a status on the same topic.
             (Some(key), None) if found.has_array => {
                 return Err(LineError::parse(format!(
@@ -245,10 +255,33 @@ impl<'a> Rows<'a> {
         Ok(())
     }
 
-    /// Starts to read `array`, to whose rows the values of the current row apply. `text_bytes` is
-    /// the length of those that are not in an envelope yet.
-    fn open_envelope(&mut self, array: RecordsArray<'a>, text_bytes: usize) {
+    /// Returns the rest of `device_key`, if it starts with the path of the object below which the
+    /// path `records` remains. `$` is the path of the message.
+    #[inline]
+    fn device_key_at(&self, records: Option<&str>) -> Option<&'a str> {
+        let key = self.mapping.device_key.as_deref()?;
+        let from_message = key.strip_prefix("$.");
+        let path = self.mapping.records.as_deref().unwrap_or_default();
+        if self.envelopes.is_empty() {
+            return from_message;
+        }
+
+        let level = records.map_or(path, |rest| &path[..path.len() - rest.len() - 1]);
+        let rest = from_message.unwrap_or(key).strip_prefix(level)?;
+        rest.strip_prefix('.')
+    }
+
+    /// Starts to read `array` of `object`, to whose rows the values of the current row apply.
+    /// `text_bytes` is the length of those that are not in an envelope yet.
+    fn open_envelope(&mut self, array: RecordsArray<'a>, object: &'a [u8], text_bytes: usize) {
         let mut leaves = std::mem::take(&mut self.row.leaves);
+        let values = || leaves.iter().filter(|leaf| leaf.kind != ValueKind::Null);
+        let has_field = values().any(|leaf| matches!(leaf.role, Role::Field | Role::Samples));
+        let has_time = values().any(|leaf| {
+            leaf.origin != Origin::Envelope
+                && matches!(leaf.role, Role::Time(_) | Role::FallbackTime)
+        });
+        let is_row = has_field && has_time && self.pack.is_none();
         for leaf in &mut leaves {
             leaf.origin = Origin::Envelope;
         }
@@ -263,6 +296,17 @@ impl<'a> Rows<'a> {
             buffer_len: self.row.buffer.len(),
             text_bytes: outer_bytes + text_bytes,
             rows: 0,
+            unused_object: is_row.then_some(object),
         });
+    }
+
+    /// Ends the innermost envelope. Its values become the current row if they would be lost.
+    fn close_envelope(&mut self) -> Option<RawRow<'a>> {
+        let envelope = self.envelopes.pop()?;
+        let object = envelope.unused_object?;
+        self.row.buffer.truncate(envelope.buffer_len);
+        self.row.leaves = envelope.leaves;
+        self.row.is_envelope = true;
+        Some((object, Ok(())))
     }
 }

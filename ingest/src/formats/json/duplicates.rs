@@ -2,9 +2,12 @@
 //!
 //! A record is compared before it is bound to its table. The outcome therefore depends neither on
 //! the fields that its sender may add, nor on whether the schema has its columns yet.
+//!
+//! Most messages never repeat the tags and time of a row, so only those are remembered at first. At
+//! the first repeat, the earlier records are read once more for their fields.
 
 use model::Timestamp;
-use model::duplicates::{Conflict, DuplicateCheck, suggest_tag};
+use model::duplicates::{Conflict, DeferredRow, DuplicateCheck, suggest_tag};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Row;
@@ -17,6 +20,8 @@ use crate::rows::record::{Record, Span, Value};
 const MAX_RESERVED_ROWS: usize = 1 << 13;
 /// Maximum number of values of each such row.
 const MAX_RESERVED_VALUES: usize = 16;
+/// The start of the warning about a duplicate from a sender that cannot react.
+const KEPT: &str = "duplicate row, kept at the next free nanosecond";
 
 /// The time at which a row is stored.
 pub(super) struct Placement {
@@ -30,30 +35,73 @@ pub(super) struct EarlierRows {
     rule: Duplicates,
     /// See [`JsonDecoder::is_unattended`](super::JsonDecoder::is_unattended).
     is_unattended: bool,
+    /// Whether the fields of the rows have not been needed yet.
+    is_deferring: bool,
     check: DuplicateCheck,
     /// The id of the name of each column of the table, once it has been computed.
     column_ids: Vec<Option<u32>>,
 }
 
 impl EarlierRows {
-    /// Creates the state for a message that probably has `rows` rows like `first`.
+    /// Creates the state for a message that probably has `rows` rows like `first`. `can_defer`
+    /// says that each record is one row.
     pub(super) fn new(
         rule: Duplicates,
         is_unattended: bool,
+        can_defer: bool,
         first: &Row<'_>,
         rows: usize,
     ) -> EarlierRows {
         // A body has fewer rows than bytes, so none is forgotten.
         let mut check = DuplicateCheck::new(MAX_BODY_BYTES);
-        let values = first.leaves.len().min(MAX_RESERVED_VALUES);
-        check.reserve(rows.min(MAX_RESERVED_ROWS), values);
+        let rows = rows.min(MAX_RESERVED_ROWS);
+        let is_deferring = can_defer && rule == Duplicates::Reject;
+        if is_deferring {
+            check.reserve_deferred(rows);
+        } else {
+            check.reserve(rows, first.leaves.len().min(MAX_RESERVED_VALUES));
+        }
 
         EarlierRows {
             rule,
             is_unattended,
+            is_deferring,
             check,
             column_ids: Vec::new(),
         }
+    }
+
+    /// Returns whether record `number` can keep its time without being [placed](Self::place),
+    /// because no row has repeated the tags and time of another one.
+    #[inline]
+    pub(super) fn defer(
+        &mut self,
+        record: &Record,
+        source: &str,
+        time: Timestamp,
+        number: usize,
+    ) -> bool {
+        self.is_deferring && {
+            self.start_row(record, source);
+            self.check.defer_row(time, number)
+        }
+    }
+
+    pub(super) fn is_deferring(&self) -> bool {
+        self.is_deferring
+    }
+
+    /// Stops deferring. Returns the rows to [`restore`](Self::restore) before one is placed.
+    pub(super) fn take_deferred(&mut self) -> Vec<DeferredRow> {
+        self.is_deferring = false;
+        self.check.take_deferred()
+    }
+
+    /// Remembers the fields of `record` as those of `row`.
+    pub(super) fn restore(&mut self, row: DeferredRow, record: &Record, source: &str) {
+        self.check.discard_row();
+        self.add_fields(record, source);
+        self.check.restore_row(row);
     }
 
     /// Compares `record`, which was built from `row`, with the earlier rows and remembers it.
@@ -67,12 +115,18 @@ impl EarlierRows {
         self.start_row(record, row.source);
 
         let mut warning = None;
-        if self.rule == Duplicates::Reject {
+        if self.rule == Duplicates::Reject && self.check.has_moved_past(time) {
+            // If it merged with the first row of its time, a return to that value would be lost.
+            warning = Some(LineError::warning(format!(
+                "{KEPT}: it follows another duplicate with the same time and tags; set \
+                 duplicates=keep to store each without this report"
+            )));
+        } else if self.rule == Duplicates::Reject {
+            self.add_fields(record, row.source);
             match self.check.compare_row(time) {
                 Ok(()) => return Ok(Placement { time, warning }),
                 Err(conflict) if self.is_unattended => {
-                    let outcome = "duplicate row, kept at the next free nanosecond";
-                    warning = Some(LineError::warning(describe(outcome, &conflict, row)));
+                    warning = Some(LineError::warning(describe(KEPT, &conflict, row)));
                 }
                 Err(conflict) => {
                     // A newer schema may have the tag that tells the rows apart.
@@ -105,12 +159,13 @@ impl EarlierRows {
         self.check.discard_row();
         for &(name, value) in &record.tags {
             let id = self.column_id(name, || text(name));
-            self.check.tag(id, text(value).as_bytes());
+            self.check.tag(id, value.bytes_in(source, &record.buffer));
         }
-        if self.rule == Duplicates::Keep {
-            return;
-        }
+    }
 
+    #[inline]
+    fn add_fields(&mut self, record: &Record, source: &str) {
+        let text = |span: Span| record.text(source, span);
         for &(name, value) in &record.fields {
             let id = self.column_id(name, || text(name));
             let bits = match value {

@@ -15,11 +15,12 @@ mod senml;
 #[cfg(test)]
 mod tests;
 
+use model::schema::DEFAULT_ROUTING_TAG;
 use model::{ColumnType, Timestamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub use self::cursor::Rows;
-use self::duplicates::EarlierRows;
+use self::duplicates::{EarlierRows, Placement};
 use self::records::Records;
 use self::rows::Leaf;
 pub use self::rows::{Role, Row, RowValue, ValueKind};
@@ -66,6 +67,26 @@ impl JsonDecoder {
         std::iter::from_fn(move || Some(records.next_record(&mut members)?.0))
     }
 
+    /// Returns a cursor at the start of `body`.
+    fn rows<'a, 's: 'a>(&'a self, body: &'a [u8], sink: &RecordSink<'s>) -> Rows<'a> {
+        let constant_names = self.constant_tags.iter().map(|(name, _)| name.as_str());
+        let tags: Vec<&'a str> = sink.implied_tags(&self.table);
+        // A replay must yield the same times, so neither the schema nor the clock may affect them.
+        let tags = tags
+            .into_iter()
+            .filter(|tag| !sink.is_framed() || *tag != FALLBACK_TIME_KEY);
+        let device_key = self.mapping.device_key.as_ref();
+        let device_tag = device_key.and_then(|_| sink.device_tag(&self.table));
+        let max_bytes = sink.options().limits.line_bytes;
+        Rows::new(
+            body,
+            &self.mapping,
+            tags.chain(constant_names),
+            device_tag,
+            max_bytes,
+        )
+    }
+
     /// Returns the value of the constant tag `name`.
     #[inline]
     fn constant(&self, name: &str) -> Option<&str> {
@@ -80,15 +101,13 @@ impl JsonDecoder {
 impl Decoder for JsonDecoder {
     fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
         let options = sink.options();
-        let constant_names = self.constant_tags.iter().map(|(name, _)| name.as_str());
-        let tags = sink.implied_tags(&self.table).into_iter();
-        // A replay must yield the same times, so neither the schema nor the clock may affect them.
-        let tags = tags.filter(|tag| !sink.is_framed() || *tag != FALLBACK_TIME_KEY);
-        let max_bytes = options.limits.line_bytes;
         let device_key = self.mapping.device_key.as_ref();
         let device_tag = device_key.and_then(|_| sink.device_tag(&self.table));
-        let tags = tags.chain(constant_names);
-        let mut rows = Rows::new(body, &self.mapping, tags, device_tag, max_bytes);
+        let unset_device_tag = self
+            .constant(DEFAULT_ROUTING_TAG)
+            .and_then(|_| sink.device_tag(&self.table))
+            .filter(|tag| self.constant(tag).is_none());
+        let mut rows = self.rows(body, sink);
 
         let mut builder = RecordBuilder {
             decoder: self,
@@ -98,10 +117,12 @@ impl Decoder for JsonDecoder {
             is_unattended: self.is_unattended || sink.is_framed(),
             needs_tags: !self.mapping.allows_no_tags && sink.is_new_table(&self.table),
             constant_device: device_tag.and_then(|tag| Some((tag, self.constant(tag)?))),
+            unset_device_tag,
             repeated_hour: RepeatedHour::default(),
             earlier_rows: None,
             columns: Vec::new(),
-            body_bytes: body.len(),
+            has_new_names: false,
+            body,
             raw: &[],
             number: 0,
         };
@@ -145,12 +166,16 @@ struct RecordBuilder<'a> {
     needs_tags: bool,
     /// The device tag and its constant value, if `device_key` names the device too.
     constant_device: Option<(&'a str, &'a str)>,
+    /// The device tag, if a topic sets `device_id` instead, until a row has been reported for that.
+    unset_device_tag: Option<&'a str>,
     repeated_hour: RepeatedHour,
     /// `None` if the body has only one row, or if rows may overwrite each other.
     earlier_rows: Option<EarlierRows>,
     /// The index in the table of the column for each [`Leaf::name_id`], once it has been looked up.
     columns: Vec<Option<Option<u16>>>,
-    body_bytes: usize,
+    /// Whether the current row has a name that is missing from `columns`.
+    has_new_names: bool,
+    body: &'a [u8],
     /// The text of the current record.
     raw: &'a [u8],
     /// The 1-based position of the current record in the body.
@@ -172,10 +197,11 @@ impl RecordBuilder<'_> {
             && rule != Duplicates::Overwrite
             && (has_samples || rows.has_more())
         {
-            let expected = self.body_bytes / self.raw.len().max(1);
+            let expected = self.body.len() / self.raw.len().max(1);
             self.earlier_rows = Some(EarlierRows::new(
                 rule,
                 self.is_unattended,
+                !has_samples,
                 rows.row(),
                 expected,
             ));
@@ -187,6 +213,9 @@ impl RecordBuilder<'_> {
             Some(time) => (Some(self.senml_time(time, row, sink)?), false),
             None => self.time_of(row, sink)?,
         };
+        if row.is_envelope && time.is_none() {
+            return Ok(());
+        }
         let time = time.map(|time| {
             let is_batch = self.number > 1 || rows.has_more();
             let arrival = sink.message_arrival();
@@ -221,9 +250,39 @@ impl RecordBuilder<'_> {
         warning: Option<LineError>,
         sink: &mut RecordSink<'_>,
     ) -> Result<(), LineError> {
-        self.look_up_columns(row, sink);
+        self.fill_record(sink.begin_record(), row, is_fallback_time)?;
+        if self.has_new_names {
+            self.look_up_columns(row, sink);
+        }
 
-        let record = sink.begin_record();
+        let mut duplicate = None;
+        if let (Some(earlier_rows), Some(time)) = (&mut self.earlier_rows, &mut time) {
+            if earlier_rows.defer(sink.record(), row.source, *time, self.number) {
+                sink.charge_bytes(earlier_rows.take_cost());
+            } else {
+                let placement = self.place_row(row, *time, sink)?;
+                *time = placement.time;
+                duplicate = placement.warning;
+            }
+        }
+        sink.set_time(time);
+
+        let appended = sink.append(row.source, self.number);
+        let may_report = self.needs_tags || self.unset_device_tag.is_some();
+        if appended.is_ok() && !may_report && warning.is_none() && duplicate.is_none() {
+            return Ok(());
+        }
+        self.report_row(row, time, appended, [warning, duplicate], sink)
+    }
+
+    /// Fills the empty `record` with the values of `row`, other than its time.
+    #[inline(always)]
+    fn fill_record(
+        &mut self,
+        record: &mut Record,
+        row: &Row<'_>,
+        is_fallback_time: bool,
+    ) -> Result<(), LineError> {
         // The spans of the row stay valid, because the record's buffer is empty.
         record.copy(&row.buffer);
         self.add_constants(record);
@@ -235,18 +294,84 @@ impl RecordBuilder<'_> {
                 _ => self.add_field(record, row, leaf)?,
             }
         }
+        Ok(())
+    }
 
-        let mut duplicate = None;
-        if let (Some(earlier_rows), Some(time)) = (&mut self.earlier_rows, &mut time) {
-            let placement = earlier_rows.place(record, row, *time);
-            sink.charge_bytes(earlier_rows.take_cost());
-            let placement = placement?;
-            *time = placement.time;
-            duplicate = placement.warning;
+    /// Compares the current record, which was built from `row`, with the earlier rows.
+    #[inline(never)]
+    fn place_row(
+        &mut self,
+        row: &Row<'_>,
+        time: Timestamp,
+        sink: &mut RecordSink<'_>,
+    ) -> Result<Placement, LineError> {
+        if self
+            .earlier_rows
+            .as_ref()
+            .is_some_and(EarlierRows::is_deferring)
+        {
+            self.restore_deferred_rows(sink);
         }
-        sink.set_time(time);
 
-        let appended = sink.append(row.source, self.number);
+        let earlier_rows = self.earlier_rows.as_mut().expect("rows are compared");
+        let placement = earlier_rows.place(sink.record(), row, time);
+        sink.charge_bytes(earlier_rows.take_cost());
+        placement
+    }
+
+    /// Reads the earlier records again, so that their fields can be compared.
+    #[cold]
+    fn restore_deferred_rows(&mut self, sink: &mut RecordSink<'_>) {
+        let mut earlier_rows = self.earlier_rows.take().expect("rows are compared");
+        // The ids of names belong to the first cursor.
+        let columns = std::mem::take(&mut self.columns);
+        let decoder = self.decoder;
+        let mut rows = decoder.rows(self.body, sink);
+        let mut record = Record::default();
+
+        let mut number = 0;
+        for deferred in earlier_rows.take_deferred() {
+            for _ in number..deferred.number {
+                rows.advance(&|name| sink.has_text_column(&decoder.table, name));
+            }
+            number = deferred.number;
+
+            let row = rows.row();
+            let is_fallback_time = row.senml_time.is_none()
+                && self
+                    .time_of(row, sink)
+                    .is_ok_and(|(_, is_fallback)| is_fallback);
+            record.clear();
+            if self.fill_record(&mut record, row, is_fallback_time).is_ok() {
+                earlier_rows.restore(deferred, &record, row.source);
+                sink.charge_bytes(earlier_rows.take_cost());
+            }
+        }
+
+        self.columns = columns;
+        self.earlier_rows = Some(earlier_rows);
+    }
+
+    /// Reports what is wrong with `row` if it was stored, and returns `appended`.
+    #[inline(never)]
+    fn report_row(
+        &mut self,
+        row: &Row<'_>,
+        time: Option<Timestamp>,
+        mut appended: Result<(), LineError>,
+        warnings: [Option<LineError>; 2],
+        sink: &mut RecordSink<'_>,
+    ) -> Result<(), LineError> {
+        let record = sink.record();
+        let missing_tag = self.unset_device_tag.filter(|tag| {
+            let mut names = record.tags.iter().map(|&(name, _)| name);
+            !record.fields.is_empty() && !names.any(|name| record.text(row.source, name) == *tag)
+        });
+        if let (Some(tag), Err(error)) = (missing_tag, &mut appended)
+            && error.kind == RejectionKind::WrongDevice
+        {
+            error.reason = format!("{}; {}", error.reason, describe_unset_device_tag(tag));
+        }
         let is_rejected = |error: &LineError| error.kind != RejectionKind::OmittedFields;
         if appended.as_ref().is_err_and(is_rejected) {
             return appended;
@@ -257,10 +382,19 @@ impl RecordBuilder<'_> {
             let reason = self.describe_missing_tags(row);
             sink.expect_tags(self.raw, self.number, reason, self.is_unattended);
         }
-        if let Some(warning) = warning {
-            sink.reject(self.raw, self.number, warning);
+        // The device tag of a new table is known when the body is decoded again.
+        if let Some(tag) = missing_tag
+            && self.is_unattended
+            && !sink.is_new_table(&self.decoder.table)
+        {
+            self.unset_device_tag = None;
+            let reason = format!(
+                "row stored without a device: {}",
+                describe_unset_device_tag(tag)
+            );
+            sink.reject(self.raw, self.number, LineError::warning(reason));
         }
-        if let Some(warning) = duplicate {
+        for warning in warnings.into_iter().flatten() {
             sink.reject(self.raw, self.number, warning);
         }
         appended
@@ -360,8 +494,8 @@ impl RecordBuilder<'_> {
         }))
     }
 
-    #[inline]
     fn look_up_columns(&mut self, row: &Row<'_>, sink: &mut RecordSink<'_>) {
+        self.has_new_names = false;
         for leaf in &row.leaves {
             let Some(id) = leaf.name_id.map(usize::from) else {
                 continue;
@@ -376,11 +510,14 @@ impl RecordBuilder<'_> {
 
     /// Returns the name of `leaf`, with its column if that is known.
     #[inline]
-    fn name_of(&self, leaf: &Leaf) -> Span {
+    fn name_of(&mut self, leaf: &Leaf) -> Span {
         let mut name = leaf.name;
-        name.column = leaf
-            .name_id
-            .and_then(|id| self.columns[usize::from(id)].flatten());
+        if let Some(id) = leaf.name_id {
+            match self.columns.get(usize::from(id)) {
+                Some(&Some(column)) => name.column = column,
+                _ => self.has_new_names = true,
+            }
+        }
         name
     }
 
@@ -398,7 +535,12 @@ impl RecordBuilder<'_> {
     }
 
     #[inline]
-    fn add_tag(&self, record: &mut Record, row: &Row<'_>, leaf: &Leaf) -> Result<(), LineError> {
+    fn add_tag(
+        &mut self,
+        record: &mut Record,
+        row: &Row<'_>,
+        leaf: &Leaf,
+    ) -> Result<(), LineError> {
         if leaf.kind == ValueKind::Null {
             return Ok(());
         }
@@ -413,7 +555,12 @@ impl RecordBuilder<'_> {
     }
 
     #[inline(always)]
-    fn add_field(&self, record: &mut Record, row: &Row<'_>, leaf: &Leaf) -> Result<(), LineError> {
+    fn add_field(
+        &mut self,
+        record: &mut Record,
+        row: &Row<'_>,
+        leaf: &Leaf,
+    ) -> Result<(), LineError> {
         let value = match leaf.kind {
             ValueKind::Null | ValueKind::Placeholder => None,
             ValueKind::Bool(value) => Some(Value::Bool(value)),
@@ -449,6 +596,13 @@ impl RowValue<'_> {
             _ => ColumnType::F64,
         }
     }
+}
+
+fn describe_unset_device_tag(tag: &str) -> String {
+    format!(
+        "the device tag of the table is '{tag}', not '{DEFAULT_ROUTING_TAG}'; give the constant tag \
+         that name, such as {{{tag}}} in a topic template"
+    )
 }
 
 fn series_hash(row: &Row<'_>) -> u64 {

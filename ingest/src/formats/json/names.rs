@@ -5,7 +5,8 @@ use std::borrow::Cow;
 
 use hashbrown::HashMap;
 
-use super::rows::Role;
+use super::rows::{Role, Row};
+use crate::rows::record::Span;
 
 /// Maximum number of names that get an id, and of positions that are remembered.
 const MAX_KNOWN_NAMES: usize = u8::MAX as usize;
@@ -39,10 +40,18 @@ impl<'a> Names<'a> {
     /// Returns the role of the member at `position` of an object, and the id of its name if it has
     /// one. No two different names have the same id.
     #[inline]
-    pub(super) fn look_up(&mut self, position: usize, name: &str) -> (Role, Option<u8>) {
+    pub(super) fn look_up(
+        &mut self,
+        position: usize,
+        row: &Row<'_>,
+        name: Span,
+    ) -> (Role, Option<u8>) {
+        let bytes = name.bytes_in(row.source, &row.buffer);
         match self.by_position.get(position) {
-            Some(Some(known)) if *known.text == *name => (known.role, Some(known.id)),
-            _ => (self.remember(position, name), None),
+            Some(Some(known)) if is_equal(known.text.as_bytes(), bytes) => {
+                (known.role, Some(known.id))
+            }
+            _ => (self.remember(position, row.text(name)), None),
         }
     }
 
@@ -64,4 +73,20 @@ impl<'a> Names<'a> {
         }
         role
     }
+}
+
+/// Compares two names. For the usual lengths, two words are faster than a call to `memcmp`.
+#[inline(always)]
+fn is_equal(a: &[u8], b: &[u8]) -> bool {
+    #[inline(always)]
+    fn have_equal_ends<const N: usize>(a: &[u8], b: &[u8]) -> bool {
+        a.first_chunk::<N>() == b.first_chunk() && a.last_chunk::<N>() == b.last_chunk()
+    }
+
+    a.len() == b.len()
+        && match a.len() {
+            8..=16 => have_equal_ends::<8>(a, b),
+            4..8 => have_equal_ends::<4>(a, b),
+            _ => a == b,
+        }
 }

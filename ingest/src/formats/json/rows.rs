@@ -109,6 +109,9 @@ pub struct Row<'a> {
     pub(super) leaves: Vec<Leaf>,
     /// The time of a SenML record.
     pub senml_time: Option<SenmlTime>,
+    /// Whether these are the values beside an array of `records` that has no rows. They are a row
+    /// only if they turn out to have a time.
+    pub is_envelope: bool,
     /// The number of rows before this one in its `records` array, SenML pack or top-level array.
     pub(super) index: usize,
     /// The size in bytes of the values that this row shares with the others of its message.
@@ -164,8 +167,13 @@ impl Row<'_> {
     }
 
     /// Renames the value of `key` to the device tag. A key with that name and another value becomes
-    /// a field.
-    pub(super) fn assign_device(&mut self, key: &str, tag: Option<&str>) -> Result<(), LineError> {
+    /// a field. `records` is the option of that name.
+    pub(super) fn assign_device(
+        &mut self,
+        key: &str,
+        tag: Option<&str>,
+        records: Option<&str>,
+    ) -> Result<(), LineError> {
         let tag = tag.ok_or_else(|| LineError::for_schema(NO_DEVICE_TAG.to_owned()))?;
         let is_id = |leaf: &Leaf| leaf.kind != ValueKind::Null && leaf.value.bytes() > 0;
         let mut leaves = self.leaves.iter();
@@ -176,6 +184,22 @@ impl Row<'_> {
             )));
         };
         let id = self.leaves[id].value;
+        let disagrees = |leaf: &&Leaf| {
+            leaf.role == Role::Device && is_id(leaf) && self.text(leaf.value) != self.text(id)
+        };
+        if let Some(other) = self.leaves.iter().find(disagrees) {
+            let remedy = records.map_or("send only one".to_owned(), |path| {
+                format!(
+                    "name the level with device_key=$.{key:.255} for the message, or \
+                     device_key={path:.255}.{key:.255} for the elements"
+                )
+            });
+            return Err(LineError::parse(format!(
+                "conflicting devices: '{key:.255}' is both '{:.255}' and '{:.255}'; {remedy}",
+                self.text(other.value),
+                self.text(id)
+            )));
+        }
 
         let mut leaves = std::mem::take(&mut self.leaves);
         leaves.retain(|leaf| {
@@ -207,14 +231,24 @@ impl Row<'_> {
         Ok(())
     }
 
-    /// Lets the keys of an element override those beside its array.
+    /// Makes `key` of the innermost object the device key.
+    fn mark_device(&mut self, key: &str) {
+        for leaf in &mut self.leaves {
+            let name = leaf.name.text(self.source, &self.buffer);
+            if leaf.origin != Origin::Envelope && is_same_path(key, name) {
+                leaf.role = Role::Device;
+            }
+        }
+    }
+
+    /// Lets the keys of an element override those beside its array, except for the device key.
     ///
     /// # Errors
     ///
     /// Fails if a flattened name equals another name.
     fn resolve_equal_names(&mut self, order: &mut Vec<usize>) -> Result<(), LineError> {
         order.clear();
-        order.extend(0..self.leaves.len());
+        order.extend((0..self.leaves.len()).filter(|&at| self.leaves[at].role != Role::Device));
         let name_of = |index: usize| self.leaves[index].name.text(self.source, &self.buffer);
         order.sort_unstable_by_key(|&index| (name_of(index), index));
 
@@ -315,12 +349,14 @@ impl<'a> Flattener<'a> {
 
     /// Appends the members, whose positions count from `offset`, to `row`. The first array on the
     /// path `records` is left out, and one for which `has_text_column` holds is not flattened.
+    /// `device_key` names the device in this object alone.
     #[inline]
     pub(super) fn flatten(
         &mut self,
         row: &mut Row<'_>,
         offset: usize,
         records: Option<&'a str>,
+        device_key: Option<&str>,
         has_text_column: &dyn Fn(&str) -> bool,
     ) -> Result<Arrays<'a>, LineError> {
         let mut arrays = Arrays::default();
@@ -343,7 +379,7 @@ impl<'a> Flattener<'a> {
                 self.prefix.truncate(self.prefix_ends[*depth - 1]);
                 nested_name(row, &self.prefix, key, offset, self.max_bytes)?
             };
-            let (mut role, name_id) = self.names.look_up(position, row.text(name));
+            let (mut role, name_id) = self.names.look_up(position, row, name);
             if role == Role::Samples && !matches!(value.kind, Kind::Array { .. }) {
                 role = Role::Field;
             }
@@ -415,6 +451,9 @@ impl<'a> Flattener<'a> {
         }
 
         self.names.finish_object();
+        if let Some(key) = device_key {
+            row.mark_device(key);
+        }
         if may_have_equal_names {
             row.resolve_equal_names(&mut self.order)?;
         }
