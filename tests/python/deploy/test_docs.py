@@ -46,7 +46,13 @@ MQTT_TOPIC = re.compile(r"--mqtt-topic '([^']+)'")
 ALERT_TARGET = re.compile(r"--alert-target '(\w+=\w+):")
 EXAMPLE_PAGES = [
     str(page.relative_to(ROOT))
-    for pattern in ("README.md", "docs/tutorial.md", "docs/concepts.md", "docs/guides/*.md", "docs/reference/*.md")
+    for pattern in (
+        "README.md",
+        "docs/tutorial.md",
+        "docs/concepts.md",
+        "docs/guides/*.md",
+        "docs/reference/*.md",
+    )
     for page in sorted(ROOT.glob(pattern))
     if page.name not in generate_reference.PAGES
 ]

@@ -103,7 +103,8 @@ def test_erased_devices_leave_every_file_and_system_table(start_server):
     assert any("dropped" in path.parts for path in traces)
     assert names_erased_device(server.sql("SELECT * FROM system.queries"))
 
-    assert server.sql(ERASE + " WAIT") == [{"id": 1}]
+    report = [tuple(row.values()) for row in server.sql(ERASE + " WAIT")]
+    assert report == [(1, "m", 62, None), (1, "dropped (dropped)", 4, None)]
 
     assert find_traces(server.data_dir) == []
     [erasure] = server.sql("SELECT * FROM system.erasures")
@@ -125,7 +126,7 @@ def test_erased_devices_leave_every_file_and_system_table(start_server):
     # The rows are invisible without WAIT too, and later writes are unaffected.
     address = f"postgresql://127.0.0.1:{server.pg_port}/default"
     with psycopg.connect(address, autocommit=True) as connection:
-        assert connection.execute("ERASE DEVICE %s", [KEPT[0]]).fetchall() == [(2,)]
+        assert connection.execute("ERASE DEVICE %s", [KEPT[0]]).fetchone()[:2] == (2, "m")
     assert KEPT[0] not in rows_per_device(server.sql, "m")
     write(server, f"m,device_id={KEPT[0]} v=1 {START_NS}")
     server.kill()
@@ -404,7 +405,7 @@ def test_erasure_waits_for_a_node_that_is_down_and_then_purges_it(tmp_path):
         cluster.kill_all([down])
         cluster.count()
 
-        assert cluster.sql(ERASE) == [{"id": 1}]
+        assert {row["id"] for row in cluster.sql(ERASE)} == {1}
 
         assert rows_per_device(cluster.sql, "m") == dict.fromkeys(KEPT, 32)
         cluster.wait("the others have confirmed", lambda: erasure()["pending_nodes"] == down)

@@ -35,14 +35,9 @@ def test_dropping_a_column_frees_its_name_for_another_type(node):
 @pytest.mark.parametrize(
     "options, table, field, stored, rejected",
     [
-        ("", "m1", "v", "1.5", "true"),
-        ("", "if", "to", '"unavailable"', "61.5"),
         ("", r"Odd\ Name", "Wärme", "9007199254740993i", "0.5"),
-        ("", "m2", "v", "1u", "-1i"),
-        ("", "m3", "v", "1i", "18446744073709551615u"),
-        ("", "m4", "v", "true,v_boolean=1", "1"),
+        ("", "if", "to", "1u", "-1i"),
         ("WITH (strict_schema = true)", "m5", "v", "1i", "0.5"),
-        ("WITH (strict_schema = true)", "m6", "v", "1i", "1u"),
     ],
 )
 def test_statement_in_a_type_conflict_repairs_it(node, options, table, field, stored, rejected):

@@ -1,4 +1,4 @@
-"""Tests the device tag, `device_state`, wrong clocks, and what `ERASE DEVICE` reports and refuses."""
+"""Tests the device tag, `device_state`, wrong clocks, and the checks of `ERASE DEVICE`."""
 
 import itertools
 import json
@@ -222,7 +222,7 @@ def test_device_state_equals_a_model(db):
         lines = []
         for second in batch:
             vin = f"v{rng.randrange(20 if second < YEAR_2046 else 24)}"
-            fields = {name: second % 997 for name in rng.sample("abc", rng.randint(1, 2))}
+            fields = dict.fromkeys(rng.sample("abc", rng.randint(1, 2)), second % 997)
             rows[second] = (vin, fields)
             values = ",".join(f"{name}={value}" for name, value in fields.items())
             lines.append(f"m,vin={vin},fw={rng.randrange(3)} {values} {second}")
