@@ -85,10 +85,11 @@ pub(crate) fn call(function: Math, arguments: &[Number]) -> Result<Number> {
         && function.keeps_kind()
     {
         let is_changed = *kind == Kind::Float || name == "abs";
-        let sql = if is_changed {
-            format!("{name}({sql})")
-        } else {
-            sql.clone()
+        let sql = match name {
+            _ if !is_changed => sql.clone(),
+            // With one argument, SQL rounds a tie to the even number, not away from zero.
+            "round" => format!("round({sql}, 0)"),
+            _ => format!("{name}({sql})"),
         };
         return Ok(Number { sql, kind: *kind });
     }

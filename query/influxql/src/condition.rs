@@ -62,13 +62,22 @@ pub(crate) fn column(table: &TableSchema, name: &str, kind: Kind) -> Option<Stri
         _ => find_field(table, name)?,
     };
     let stored = kind_of(column.kind);
-    let name = quote_identifier(&column.name);
+    let mut name = quote_identifier(&column.name);
+    // InfluxQL has no type for times, so it shows the stored integers.
+    if column.is_temporal() {
+        name = format!("arrow_cast({name}, 'Int64')");
+    }
+    // InfluxQL truncates a float where SQL rounds it.
+    let whole = match stored {
+        Kind::Float => format!("trunc({name})"),
+        _ => name.clone(),
+    };
     match kind {
         _ if kind == stored => Some(name),
         _ if !stored.is_numeric() => None,
         Kind::Float => Some(format!("CAST({name} AS DOUBLE)")),
-        Kind::Integer => Some(format!("CAST({name} AS BIGINT)")),
-        Kind::Unsigned => Some(format!("CAST({name} AS BIGINT UNSIGNED)")),
+        Kind::Integer => Some(format!("CAST({whole} AS BIGINT)")),
+        Kind::Unsigned => Some(format!("CAST({whole} AS BIGINT UNSIGNED)")),
         _ => None,
     }
 }

@@ -10,6 +10,7 @@
 //! | [`bucket_steps`] | division of the steps of `increase` and its relatives between time buckets |
 //! | [`asof_join`], [`gap_fill`] | `ASOF JOIN`; `time_bucket_gapfill`, `locf` and `interpolate` |
 //! | [`cancellation`] | cancellation checks in operators and rules that do not yield |
+//! | [`conformance`] | PostgreSQL's values for expressions that DataFusion reads differently |
 //! | [`workarounds`] | fixes for cases in which DataFusion deviates from SQL semantics |
 //! | [`session_zone`] | PostgreSQL's timestamp types and the time zone of a session |
 //! | [`functions`] | the available SQL functions and their limits |
@@ -24,6 +25,7 @@ pub mod asof_join;
 pub mod boxed_future;
 pub mod bucket_steps;
 pub mod cancellation;
+pub mod conformance;
 pub mod expr_util;
 pub mod functions;
 pub mod gap_fill;

@@ -9,7 +9,7 @@ use crate::workarounds::numeric::floats;
 use crate::workarounds::subquery::row_in;
 use crate::workarounds::window::named_windows;
 use crate::workarounds::{unsupported_syntax, varchar_length};
-use crate::{Result, asof_join, limits};
+use crate::{Result, asof_join, conformance, limits};
 
 /// Prepares a parsed statement for planning.
 ///
@@ -17,6 +17,7 @@ use crate::{Result, asof_join, limits};
 ///
 /// Fails if the statement is unsupported or exceeds a limit.
 pub fn rewrite(ast: &mut ast::Statement, session: &SessionState) -> Result<()> {
+    conformance::syntax::rewrite(ast)?;
     row_in::rewrite_row_subqueries(ast);
     function_aliases::resolve(ast);
     date_formats::translate_date_formats(ast)?;

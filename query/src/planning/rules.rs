@@ -9,6 +9,7 @@ use datafusion::optimizer::{Analyzer, AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use sql::asof_join::{PlanAsOfJoin, PushFilterBelowAsOfJoin};
 use sql::bucket_steps::PlanBucketSteps;
+use sql::conformance::Conformance;
 use sql::functions::operators::LimitOperators;
 use sql::functions::pattern_checks::LimitPatterns;
 use sql::functions::time_bucket::NormalizeBucketArguments;
@@ -26,6 +27,7 @@ use super::optimizer::run_aggregate::RunAggregation;
 use super::optimizer::series_filter::SeriesFilterPushdown;
 use super::optimizer::summary::SummaryPushdown;
 use super::optimizer::time_ordered_limit::TimeOrderedLimit;
+use super::plan_paths::varies_in_series;
 use crate::catalog::materialized_view::rewrite::UseMaterializedViews;
 use crate::options::Optimizations;
 
@@ -33,6 +35,7 @@ use crate::options::Optimizations;
 pub(super) fn analyzer(time_zone: Option<&TimeZone>) -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {
     let mut rules = RuleList::new(Analyzer::new().rules, |rule| rule.name());
     rules.add(Arc::new(LimitPatterns));
+    rules.add(Arc::new(Conformance::BeforeCoercion));
     if time_zone.is_some() {
         rules.add(Arc::new(UnifyTimestampOperands));
     }
@@ -53,6 +56,7 @@ pub(super) fn analyzer(time_zone: Option<&TimeZone>) -> Vec<Arc<dyn AnalyzerRule
     if let Some(zone) = time_zone {
         rules.add(Arc::new(ApplyTimeZone(zone.clone())));
     }
+    rules.add(Arc::new(Conformance::AfterCoercion));
     rules.add(Arc::new(functional_deps::RemoveInvalidKeys));
     rules.add(Arc::new(aggregate::null_sum::CastNullSums));
     rules.add(Arc::new(temporal::zones::AssumeUtcAfterCoercion));
@@ -67,7 +71,6 @@ pub(super) fn analyzer(time_zone: Option<&TimeZone>) -> Vec<Arc<dyn AnalyzerRule
     rules.add(Arc::new(numeric::negative_zero::NormalizeZeroLiterals));
     rules.add(Arc::new(numeric::negative_zero::NormalizeZeroKeys));
     rules.add(Arc::new(temporal::interval_comparison::IntervalsByLength));
-    rules.add(Arc::new(temporal::years::WrapDatePart));
     rules.add(Arc::new(LimitOperators));
     rules.add(Arc::new(numeric::checked_arithmetic::CheckedArithmetic));
     rules.add(Arc::new(numeric::canonical_nan::CanonicalizeNan));
@@ -82,7 +85,7 @@ pub(super) fn logical(optimizations: Optimizations) -> Vec<Arc<dyn OptimizerRule
     let mut rules = RuleList::new(disabled_rules::optimizer_rules(), |rule| rule.name());
     rules.add_builtin_before("push_down_filter");
 
-    rules.add(Arc::new(PlanBucketSteps));
+    rules.add(Arc::new(PlanBucketSteps { varies_in_series }));
     if optimizations == Optimizations::On {
         rules.add(Arc::new(UseMaterializedViews));
     }

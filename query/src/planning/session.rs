@@ -21,6 +21,7 @@ use datafusion::physical_planner::{DefaultPhysicalPlanner, PhysicalPlanner};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sql::cancellation::{make_cancellable, planner_rules, with_cancellable_window_aggregates};
+use sql::conformance::{self, ConformancePlanner};
 use sql::functions::call_budget::insert_budget_checks;
 use sql::functions::operators::{LimitOperators, limit_regex_operators};
 use sql::operator_planner::OperatorPlanner;
@@ -35,8 +36,8 @@ use sql::{asof_join, functions, gap_fill, workarounds};
 
 use super::optimizer::last_value::use_latest_rows;
 use super::rules;
-use crate::catalog::CatalogList;
 use crate::catalog::device_state::DeviceStateFunction;
+use crate::catalog::plain_view::ViewPlanner;
 use crate::catalog::postgres::pg_catalog::PgCatalog;
 use crate::catalog::system::SystemTables;
 use crate::names::CATALOG;
@@ -122,7 +123,7 @@ impl SessionCache {
 
     /// Returns the session for one query.
     pub(crate) fn session(
-        &self,
+        self: &Arc<SessionCache>,
         query_ctx: &Arc<QueryContext>,
         system_tables: &Arc<SystemTables>,
     ) -> SessionState {
@@ -132,14 +133,13 @@ impl SessionCache {
             time_zone: query_ctx.time_zone.clone(),
         });
         query_ctx.attach_to(state.config_mut());
-        state.register_catalog_list(Arc::new(CatalogList {
-            query_ctx: query_ctx.clone(),
-            system_tables: system_tables.clone(),
-        }));
+        let views = ViewPlanner::new(query_ctx, system_tables, self);
+        state.register_catalog_list(Arc::new(views.catalog_list()));
         if query_ctx.dialect == Dialect::Postgres {
             let catalog = PgCatalog {
                 query_ctx: query_ctx.clone(),
                 system_tables: system_tables.clone(),
+                views,
             };
             catalog.register_functions(&mut state);
         }
@@ -249,12 +249,14 @@ impl SessionCache {
             .with_expr_planners(vec![
                 Arc::new(DateArithmeticPlanner { timestamp }),
                 Arc::new(IntervalArithmeticPlanner),
+                Arc::new(ConformancePlanner),
                 Arc::new(LimitOperators),
             ])
             .with_relation_planners(vec![
                 Arc::new(RemoveInvalidKeys),
                 Arc::new(TableFunctionPlanner {
                     time_zone: time_zone.cloned().map(ApplyTimeZone),
+                    rewrite_argument: conformance::rewrite_argument,
                 }),
             ])
             .with_default_features()
@@ -274,6 +276,7 @@ impl SessionCache {
         gap_fill::register(&mut state);
         asof_join::register(&mut state);
         session_zone::register(&mut state, time_zone.is_some());
+        conformance::register(&mut state);
         workarounds::register(&mut state);
         functions::apply_limits(&mut state);
         state.register_udtf("latest", Arc::new(LatestFunction));

@@ -398,22 +398,22 @@ async fn ordered_array_agg_of_nested_values_reports_its_actual_size() {
     for (list, probes, expected) in [
         (
             "array_agg([v, 0] ORDER BY time)",
-            "x[1][1], x[-1][1]",
+            "x[1][1], x[array_length(x)][1]",
             "30000,1,30000",
         ),
         (
             "array_agg({v: v, d: device_id} ORDER BY time DESC)",
-            "x[1]['v'], x[-1]['d']",
+            "x[1]['v'], x[array_length(x)]['d']",
             "30000,30000,p1",
         ),
         (
             "array_agg(v ORDER BY [v % 2, v])",
-            "x[1], x[-1]",
+            "x[1], x[array_length(x)]",
             "30000,2,29999",
         ),
         (
             "array_agg(CASE WHEN v > 9 THEN [v] END ORDER BY time) IGNORE NULLS",
-            "x[1][1], x[-1][1]",
+            "x[1][1], x[array_length(x)][1]",
             "29991,10,30000",
         ),
         (

@@ -275,11 +275,14 @@ def test_conditions_on_missing_names_and_other_types_match_influxdb(node, oracle
     lines = """w,h=a,wired=true v=1,s="x",ok=true,n=4i 1
 w,h=b,wired=false v=-2,ok=false,n=-3i 2
 w,h=c v=0,n=6i 3
-x,h=c v=5 4"""
+x,h=c v=5 4
+q q=3.7 5"""
     write_to_both(node, oracle, "odd", lines)
     conditions = ["x::field != 'a'", "x::field = ''", "x::field !~ /a/", "x::field =~ /.*/"]
     conditions += ["s != 'a'", "_name = 'x'", "n / 4 = 1", "v / 0 = 0", "n / v = 0", "n ^ 1 = 5"]
+    conditions += ["round(v + 1.5) = 3", "round(v - 0.5) = -3"]
     texts = [f"SELECT v FROM w, x WHERE {condition}" for condition in conditions]
+    texts.append("SELECT q::integer FROM q WHERE q::integer = 3")
     texts += [f"SELECT v FROM (SELECT * FROM w) WHERE {c}" for c in ["ok != true", "wired != 'x'"]]
     for condition in ["wired = true", "wired != 1 AND h != 'a'", "s = 'z'", "x::field != 'z'"]:
         for statement in ["TAG VALUES FROM w WITH KEY = h", "TAG KEYS FROM w", "SERIES FROM w"]:

@@ -16,10 +16,12 @@ use crate::walk::visit_expressions_mut;
 const FUNCTIONS: [&str; 3] = ["to_char", "to_date", "to_timestamp"];
 
 /// The patterns and their translations. A pattern precedes its prefixes.
-const PATTERNS: [(&str, &str); 21] = [
+const PATTERNS: [(&str, &str); 23] = [
     ("YYYY", "%Y"),
     ("IYYY", "%G"),
     ("YY", "%y"),
+    ("FMMonth", "%B"),
+    ("FMDay", "%A"),
     ("Month", "%B"),
     ("Mon", "%b"),
     ("MM", "%m"),
@@ -47,10 +49,10 @@ const PATTERNS: [(&str, &str); 21] = [
 /// Fails if such a format has an unsupported pattern.
 pub fn translate_date_formats(statement: &mut Statement) -> Result<()> {
     let outcome = visit_expressions_mut(statement, |expr| {
-        if let Some(format) = literal_format(expr)
+        if let Some((format, is_output)) = literal_format(expr)
             && !format.contains('%')
         {
-            match translate(format) {
+            match translate(format, is_output) {
                 Ok(translated) => *format = translated,
                 Err(error) => return ControlFlow::Break(error),
             }
@@ -60,8 +62,9 @@ pub fn translate_date_formats(statement: &mut Statement) -> Result<()> {
     outcome.break_value().map_or(Ok(()), Err)
 }
 
-/// Returns the second argument of one of [`FUNCTIONS`], if it is a string literal.
-fn literal_format(expr: &mut Expr) -> Option<&mut String> {
+/// Returns the second argument of one of [`FUNCTIONS`], if it is a string literal, and whether the
+/// function writes text.
+fn literal_format(expr: &mut Expr) -> Option<(&mut String, bool)> {
     let Expr::Function(call) = expr else {
         return None;
     };
@@ -74,12 +77,24 @@ fn literal_format(expr: &mut Expr) -> Option<&mut String> {
         ] = &mut list.args[..]
         && let Value::SingleQuotedString(format) = &mut literal.value
     {
-        return Some(format);
+        return Some((format, name == "to_char"));
     }
     None
 }
 
-fn translate(format: &str) -> Result<String> {
+/// Returns whether `strftime` writes the same as PostgreSQL for `pattern`, which `text` starts with
+/// in any case. PostgreSQL pads full names, and gives names the case of their pattern.
+fn writes_same_text(pattern: &str, text: &str) -> bool {
+    match pattern {
+        "Month" | "Day" => false,
+        "FMMonth" | "FMDay" | "Mon" | "Dy" | "AM" | "PM" => text.starts_with(pattern),
+        // `SSSS` is the seconds since midnight.
+        "SS" => !text[2..].starts_with(['S', 's']),
+        _ => text.starts_with(pattern) || text.starts_with(&pattern.to_ascii_lowercase()),
+    }
+}
+
+fn translate(format: &str, is_output: bool) -> Result<String> {
     let mut output = String::new();
     let mut rest = format;
     let mut is_quoted = false;
@@ -94,10 +109,12 @@ fn translate(format: &str) -> Result<String> {
                 let start = rest.get(..pattern.len());
                 start.is_some_and(|start| start.eq_ignore_ascii_case(pattern))
             });
+            let found = found.filter(|(pattern, _)| !is_output || writes_same_text(pattern, rest));
             let (pattern, translation) = found.ok_or_else(|| {
                 Error::sql(format!(
                     "unsupported date format at '{rest:.20}': use strftime syntax such as \
-                     '%Y-%m-%d %H:%M', or put literal text in double quotes"
+                     '%Y-%m-%d %H:%M', or put literal text in double quotes; names are written \
+                     FMMonth, Mon, FMDay and Dy"
                 ))
             })?;
             output.push_str(translation);

@@ -1,5 +1,6 @@
 //! The SQL dialect: sqlparser's `GenericDialect` with a few fixes.
 //!
+//! - Operators have PostgreSQL's precedence: `-2 ^ 2` is 4, and `a | b & c` is read from the left.
 //! - sqlparser parses `a IS DISTINCT FROM b AND c` with `b AND c` as the right operand. Here the
 //!   operand is `b`.
 //! - Clauses that DataFusion would silently ignore are not parsed: `PREWHERE`,
@@ -12,10 +13,11 @@
 use std::any::TypeId;
 use std::cell::Cell;
 
-use datafusion::sql::sqlparser::ast::Expr;
-use datafusion::sql::sqlparser::dialect::{Dialect, GenericDialect, Precedence};
+use datafusion::sql::sqlparser::ast::{Expr, UnaryOperator};
+use datafusion::sql::sqlparser::dialect::{Dialect, GenericDialect, PostgreSqlDialect, Precedence};
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::parser::{Parser, ParserError};
+use datafusion::sql::sqlparser::tokenizer::Token;
 
 /// Maximum number of attempts to parse an expression: about 100 ms of work.
 const MAX_PARSE_ATTEMPTS: usize = 100_000;
@@ -60,7 +62,44 @@ impl Dialect for AlluviumDialect {
         self.parse_attempts.set(self.parse_attempts.get() + 1);
         let is_within_budget = self.parse_attempts.get()
             <= MAX_PARSE_ATTEMPTS + PARSE_ATTEMPTS_PER_TOKEN * parser.index();
-        (!is_within_budget).then_some(Err(ParserError::RecursionLimitExceeded))
+        if !is_within_budget {
+            return Some(Err(ParserError::RecursionLimitExceeded));
+        }
+
+        // A sign binds more tightly than `^`.
+        let op = match parser.peek_token_ref().token {
+            Token::Minus => UnaryOperator::Minus,
+            Token::Plus => UnaryOperator::Plus,
+            _ => return None,
+        };
+        parser.advance_token();
+        let operand = parser.parse_subexpr(self.prec_value(Precedence::Caret));
+        Some(operand.map(|operand| Expr::UnaryOp {
+            op,
+            expr: Box::new(operand),
+        }))
+    }
+
+    fn prec_value(&self, precedence: Precedence) -> u8 {
+        PostgreSqlDialect {}.prec_value(precedence)
+    }
+
+    fn get_next_precedence(&self, parser: &Parser<'_>) -> Option<Result<u8, ParserError>> {
+        let is_other_operator = matches!(
+            parser.peek_token_ref().token,
+            Token::StringConcat
+                | Token::ShiftLeft
+                | Token::ShiftRight
+                | Token::Tilde
+                | Token::TildeAsterisk
+                | Token::ExclamationMarkTilde
+                | Token::ExclamationMarkTildeAsterisk
+                | Token::DoubleTilde
+                | Token::DoubleTildeAsterisk
+                | Token::ExclamationMarkDoubleTilde
+                | Token::ExclamationMarkDoubleTildeAsterisk
+        );
+        is_other_operator.then(|| Ok(self.prec_value(Precedence::PgOther)))
     }
 
     fn parse_infix(

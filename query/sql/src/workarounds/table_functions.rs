@@ -42,6 +42,8 @@ use crate::walk::WalkTree;
 pub struct TableFunctionPlanner {
     /// The rule of a PostgreSQL session.
     pub time_zone: Option<ApplyTimeZone>,
+    /// Applies the other analyzer rules that affect the value of an argument.
+    pub rewrite_argument: fn(Expr) -> Result<Expr>,
 }
 
 impl RelationPlanner for TableFunctionPlanner {
@@ -84,6 +86,7 @@ impl RelationPlanner for TableFunctionPlanner {
         let arguments: Vec<Expr> = raw_args
             .iter()
             .map(|argument| plan_argument(argument, self.time_zone.as_ref(), context))
+            .map(|argument| argument.and_then(self.rewrite_argument))
             .collect::<Result<_>>()?;
         let name = name.to_ascii_lowercase();
         let scan_name = scan_name(&name, &arguments);

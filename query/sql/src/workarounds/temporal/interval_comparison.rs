@@ -14,22 +14,15 @@
 //! hours per day as in PostgreSQL.
 //!
 //! For `extract(epoch FROM a - b)`, DataFusion's `date_part` counts seconds in 32 bits and returns
-//! NULL beyond 68 years, which one stray point in 1970 is enough to cause. Milliseconds and smaller
-//! units lose their fraction beyond two seconds and wrap. Here the results are exact, or an error
-//! on overflow.
+//! NULL beyond 68 years, which one stray point in 1970 is enough to cause. Here the result is exact.
 //!
-//! Further cases:
+//! A further case:
 //!
 //! ```sql
 //! -- A duration of more than 68 years.
 //! SELECT extract(epoch FROM to_timestamp(3000000000) - to_timestamp(0))
 //! -- correct: 3000000000.0
 //! -- stock: NULL
-//!
-//! -- The fraction of a second.
-//! SELECT extract(millisecond FROM to_timestamp(2.5) - to_timestamp(0))
-//! -- correct: 2500
-//! -- stock: 2000
 //! ```
 
 use std::sync::Arc;
@@ -37,7 +30,6 @@ use std::sync::Arc;
 use datafusion::arrow::array::{
     Array, ArrayRef, AsArray, Decimal128Array, IntervalMonthDayNanoArray,
 };
-use datafusion::arrow::compute::kernels::cast_utils::IntervalUnit as Unit;
 use datafusion::arrow::datatypes::{
     DECIMAL128_MAX_PRECISION, DataType, IntervalMonthDayNano, IntervalMonthDayNanoType,
     IntervalUnit, TimeUnit,
@@ -59,7 +51,7 @@ use model::time::DAY;
 use crate::expr_util::rewrite_all_exprs_with_schema;
 use crate::workarounds::comparison_operands;
 
-pub(super) const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
+pub(crate) const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
 /// Length of a month wherever a fixed length is needed.
 pub(super) const DAYS_PER_MONTH: i32 = 30;
 
@@ -105,15 +97,15 @@ fn compare_by_length(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     {
         return Transformed::no(expr);
     }
-    let length_udf = Arc::new(ScalarUDF::new_from_impl(IntervalLengthUdf::new()));
     for interval in operands {
-        let normalized = cast(std::mem::take(interval), INTERVAL);
-        *interval = Expr::ScalarFunction(ScalarFunction::new_udf(
-            length_udf.clone(),
-            vec![normalized],
-        ));
+        *interval = length_of(std::mem::take(interval));
     }
     Transformed::yes(expr)
+}
+
+/// Returns an expression for the length of an interval, by which it is compared.
+pub(crate) fn length_of(interval: Expr) -> Expr {
+    ScalarUDF::new_from_impl(IntervalLengthUdf::new()).call(vec![cast(interval, INTERVAL)])
 }
 
 /// Rewrites `least` and `greatest` of intervals to compare their lengths.
@@ -230,7 +222,7 @@ impl ScalarUDFImpl for IntervalLengthUdf {
     }
 }
 
-/// Rewrites the extraction of the epoch or of a sub-second unit from a duration to use 64 bits.
+/// Rewrites the extraction of the epoch from a duration to use 64 bits.
 fn rewrite_date_part(expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     let Expr::ScalarFunction(ScalarFunction { func, args }) = &expr else {
         return Transformed::no(expr);
@@ -244,22 +236,6 @@ fn rewrite_date_part(expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     ) else {
         return Transformed::no(expr);
     };
-
-    let fraction = match field.parse() {
-        Ok(Unit::Millisecond) => Some(TimeUnit::Millisecond),
-        Ok(Unit::Microsecond) => Some(TimeUnit::Microsecond),
-        Ok(Unit::Nanosecond) => Some(TimeUnit::Nanosecond),
-        _ => None,
-    };
-    if let (Some(fraction), Ok(data_type)) = (fraction, expr.get_type(schema)) {
-        return Transformed::yes(cast(
-            cast(
-                cast(duration.clone(), DataType::Duration(fraction)),
-                DataType::Int64,
-            ),
-            data_type,
-        ));
-    }
 
     if !field.eq_ignore_ascii_case("epoch") {
         return Transformed::no(expr);

@@ -59,7 +59,8 @@ pub(crate) fn complete_literal(mut sub_expr: Expr) -> Result<Transformed<Expr>> 
             Ok(Transformed::yes(sub_expr))
         }
         (DataType::Interval(_), Some(text))
-            if text.trim().parse::<f64>().is_ok_and(|number| number != 0.0) =>
+            if let Some(last) = text.split_whitespace().last()
+                && last.parse::<f64>().is_ok_and(|number| number != 0.0) =>
         {
             plan_err!("interval '{text}' has no unit; write '{text} seconds'")
         }

@@ -9,63 +9,60 @@
 //! -- stock: NULL
 //! ```
 //!
-//! [`WrapDatePart`] substitutes a `date_part` that skips the rewrite in that case.
+//! The `date_part` here skips the rewrite in that case. It also declares seconds and milliseconds as
+//! floats, which [`crate::conformance`] computes.
 
+use std::any::Any;
 use std::sync::Arc;
 
+use datafusion::arrow::compute::kernels::cast_utils::IntervalUnit;
 use datafusion::arrow::datatypes::{DataType, FieldRef};
 use datafusion::common::Result;
-use datafusion::common::config::ConfigOptions;
-use datafusion::common::tree_node::Transformed;
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::preimage::PreimageResult;
 use datafusion::logical_expr::simplify::SimplifyContext;
 use datafusion::logical_expr::{
-    ColumnarValue, Documentation, Expr, LogicalPlan, ReturnFieldArgs, ScalarFunctionArgs,
-    ScalarUDF, ScalarUDFImpl, Signature,
+    ColumnarValue, Documentation, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF,
+    ScalarUDFImpl, Signature,
 };
-use datafusion::optimizer::AnalyzerRule;
-
-use crate::expr_util::rewrite_all_exprs;
 
 const NAME: &str = "date_part";
 
-/// Replaces DataFusion's `date_part`. Calls that the planner generates itself are replaced by
-/// [`WrapDatePart`].
+/// Replaces DataFusion's `date_part`.
 pub(crate) fn register(session: &mut SessionState) {
-    let inner = session
-        .udf(NAME)
-        .expect("built-in function should be registered");
     session
-        .register_udf(Arc::new(ScalarUDF::new_from_impl(DatePartUdf { inner })))
+        .register_udf(Arc::new(date_part()))
         .expect("registering a function cannot fail");
 }
 
-/// Analyzer rule that substitutes `DatePartUdf` for DataFusion's `date_part`.
-#[derive(Debug)]
-pub struct WrapDatePart;
+/// Returns the function `date_part`.
+pub(crate) fn date_part() -> ScalarUDF {
+    DatePartUdf::function(false)
+}
 
-impl AnalyzerRule for WrapDatePart {
-    fn name(&self) -> &str {
-        "wrap_date_part"
-    }
+/// Returns the function of the syntax `extract`. PostgreSQL gives it another result type.
+pub(crate) fn extract() -> ScalarUDF {
+    DatePartUdf::function(true)
+}
 
-    fn analyze(&self, plan: LogicalPlan, _config: &ConfigOptions) -> Result<LogicalPlan> {
-        rewrite_all_exprs(plan, |expr| match expr {
-            Expr::ScalarFunction(ScalarFunction { func, args }) if func.name() == NAME => {
-                let func = Arc::new(ScalarUDF::new_from_impl(DatePartUdf { inner: func }));
-                Transformed::yes(Expr::ScalarFunction(ScalarFunction { func, args }))
-            }
-            other => Transformed::no(other),
-        })
-    }
+/// Returns whether `function` is [`extract`].
+pub(crate) fn is_extract(function: &ScalarUDF) -> bool {
+    let function = (function.inner().as_ref() as &dyn Any).downcast_ref::<DatePartUdf>();
+    function.is_some_and(|function| function.is_extract)
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct DatePartUdf {
     inner: Arc<ScalarUDF>,
+    is_extract: bool,
+}
+
+impl DatePartUdf {
+    fn function(is_extract: bool) -> ScalarUDF {
+        let inner = datafusion::functions::datetime::date_part();
+        ScalarUDF::new_from_impl(DatePartUdf { inner, is_extract })
+    }
 }
 
 impl ScalarUDFImpl for DatePartUdf {
@@ -86,7 +83,15 @@ impl ScalarUDFImpl for DatePartUdf {
     }
 
     fn return_field_from_args(&self, args: ReturnFieldArgs) -> Result<FieldRef> {
-        self.inner.return_field_from_args(args)
+        let part = args.scalar_arguments.first().copied().flatten();
+        let unit = part.and_then(|part| part.try_as_str()??.parse().ok());
+        let field = self.inner.return_field_from_args(args)?;
+        Ok(match unit {
+            Some(IntervalUnit::Second | IntervalUnit::Millisecond) => {
+                Arc::new(field.as_ref().clone().with_data_type(DataType::Float64))
+            }
+            _ => field,
+        })
     }
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {

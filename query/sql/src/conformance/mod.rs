@@ -1,0 +1,29 @@
+//! PostgreSQL's values for expressions that DataFusion reads differently (decision 0070).
+//!
+//! An expression that PostgreSQL also accepts has PostgreSQL's value, or is refused. No function
+//! that a plan can name changes its result, so a node of release 0.1 either computes the same value
+//! or rejects the plan. `tests/python/sql/test_dialect.py` compares with a real PostgreSQL.
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`upgrade`] | finds the expressions that had another value in release 0.1 |
+//! | `rule` | the rewrites that depend on types |
+//! | `decimals` | the floats that are decimals in PostgreSQL |
+//! | `planner` | the rewrites that change a type |
+//! | [`syntax`] | the rewrites of the syntax tree |
+//! | `rows` | comparisons of rows |
+//! | `functions` | the functions that those rewrites call |
+//!
+//! The precedence of operators is in [`crate::syntax::dialect`].
+
+mod decimals;
+mod functions;
+mod planner;
+mod rows;
+mod rule;
+pub mod syntax;
+pub mod upgrade;
+
+pub use self::functions::register;
+pub use self::planner::ConformancePlanner;
+pub use self::rule::{Conformance, rewrite_argument};
