@@ -16,7 +16,7 @@ use model::view::ViewDefinition;
 const SECOND: i128 = 1_000_000_000;
 const DAY: i128 = model::time::DAY as i128;
 const WEEK: i128 = 7 * DAY;
-/// 2000-01-03, where weeks start in a time zone, as in TimescaleDB.
+/// 2000-01-03, where weeks start, as in TimescaleDB.
 const FIRST_MONDAY: i128 = 10_959 * DAY;
 /// Maximum width in months. Like the maximum fixed width, it is 292 years.
 const MAX_MONTHS: i32 = 292 * 12;
@@ -25,6 +25,18 @@ const MAX_MONTHS: i32 = 292 * 12;
 enum Width {
     Nanoseconds(i128),
     Months(i128),
+}
+
+/// Returns the start of one bucket, if a query names no origin: a Monday for multiples of seven days,
+/// and otherwise the Unix epoch.
+pub fn default_origin(width: IntervalMonthDayNano) -> i64 {
+    let nanoseconds = i128::from(width.days) * DAY + i128::from(width.nanoseconds);
+    if nanoseconds > 0 && nanoseconds % WEEK == 0 {
+        // The distance to an origin near the epoch fits into 64 bits for nearly all times.
+        (FIRST_MONDAY % nanoseconds) as i64
+    } else {
+        0
+    }
 }
 
 /// A division of time into consecutive buckets.
@@ -42,6 +54,7 @@ impl Calendar {
     /// exceeds 292 years.
     pub fn new(width: IntervalMonthDayNano, origin: i64, zone: Option<Tz>) -> Option<Calendar> {
         let nanoseconds = i128::from(width.days) * DAY + i128::from(width.nanoseconds);
+        let default_origin = i128::from(default_origin(width));
         let width = match (width.months, i64::try_from(nanoseconds)) {
             (0, Ok(1..)) => Width::Nanoseconds(nanoseconds),
             (months @ 1..=MAX_MONTHS, Ok(0)) => Width::Months(months.into()),
@@ -49,8 +62,7 @@ impl Calendar {
         };
         let origin = match zone {
             None => i128::from(origin),
-            Some(_) if nanoseconds > 0 && nanoseconds % WEEK == 0 => FIRST_MONDAY,
-            Some(_) => 0,
+            Some(_) => default_origin,
         };
         Some(Calendar {
             width,

@@ -3,6 +3,7 @@
 use std::ops::Deref;
 
 use arrow_util::calendar::Calendar;
+pub use arrow_util::calendar::default_origin;
 use datafusion::arrow::array::timezone::Tz;
 use datafusion::arrow::datatypes::{DataType, IntervalMonthDayNano, TimeUnit};
 use datafusion::common::{Result, ScalarValue, plan_datafusion_err, plan_err};

@@ -4,9 +4,11 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, AsArray, TimestampNanosecondArray};
-use datafusion::arrow::compute::cast;
+use datafusion::arrow::array::{
+    Array, ArrayRef, AsArray, TimestampNanosecondArray, new_null_array,
+};
 use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
+use datafusion::arrow::compute::{cast, concat, partition};
 use datafusion::arrow::datatypes::{
     DataType, IntervalMonthDayNano, IntervalUnit, TimeUnit, TimestampNanosecondType,
 };
@@ -16,6 +18,7 @@ use datafusion::common::{Result, ScalarValue, exec_err, plan_err};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::functions::datetime::date_bin;
+use datafusion::logical_expr::simplify::{ExprSimplifyResult, SimplifyContext};
 use datafusion::logical_expr::sort_properties::{ExprProperties, SortProperties};
 use datafusion::logical_expr::{
     ColumnarValue, Expr, LogicalPlan, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature,
@@ -24,7 +27,7 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::AnalyzerRule;
 use model::time::{DAY, DurationError, Units, parse_duration};
 
-use super::buckets::{Alignment, Buckets};
+use super::buckets::{Alignment, Buckets, default_origin};
 use crate::expr_util::rewrite_all_exprs;
 
 /// The `time_bucket` scalar function.
@@ -179,6 +182,11 @@ impl ScalarUDFImpl for TimeBucket {
             }
         };
 
+        if let Some(origin) = implied_origin(interval, args.args.len()) {
+            args.arg_fields.push(args.arg_fields[1].clone());
+            args.args.push(ColumnarValue::Scalar(origin));
+        }
+
         match &mut args.args[..] {
             [_, ColumnarValue::Array(times)] => {
                 if let Some(buckets) = compute_buckets(interval, 0, times) {
@@ -187,12 +195,17 @@ impl ScalarUDFImpl for TimeBucket {
             }
             [_, times, ColumnarValue::Scalar(alignment)] => match Alignment::parse(alignment)? {
                 Alignment::Origin(origin) => {
+                    if let ColumnarValue::Array(times) = times
+                        && let Some(buckets) = compute_buckets(interval, origin, times)
+                    {
+                        return Ok(ColumnarValue::Array(buckets));
+                    }
                     *alignment = ScalarValue::TimestampNanosecond(Some(origin), None);
                 }
                 zone => return local_buckets(&Buckets::new(interval, zone)?, times),
             },
-            [_, _, ColumnarValue::Array(_)] => {
-                return plan_err!("the origin or time zone of time_bucket must be a constant");
+            [_, times, ColumnarValue::Array(zones)] => {
+                return buckets_by_zone(interval, &times.to_array(zones.len())?, zones);
             }
             _ => {}
         }
@@ -209,6 +222,18 @@ impl ScalarUDFImpl for TimeBucket {
         }
     }
 
+    // The plan names the origin of weeks, because release 0.1 would start them on Thursday.
+    fn simplify(&self, mut args: Vec<Expr>, _: &SimplifyContext) -> Result<ExprSimplifyResult> {
+        let width = args.first().and_then(Expr::as_literal);
+        let width = width.and_then(|width| positive_interval(width, self.name()).ok());
+        let Some(origin) = width.and_then(|width| implied_origin(width, args.len())) else {
+            return Ok(ExprSimplifyResult::Original(args));
+        };
+        args.push(lit(origin));
+        let function = ScalarUDF::new_from_impl(TimeBucket::new());
+        Ok(ExprSimplifyResult::Simplified(function.call(args)))
+    }
+
     // The function is monotonic in time, so `GROUP BY` on time-ordered input needs neither a sort
     // nor a hash table.
     fn output_ordering(&self, input: &[ExprProperties]) -> Result<SortProperties> {
@@ -221,6 +246,14 @@ impl ScalarUDFImpl for TimeBucket {
             Ok(SortProperties::Unordered)
         }
     }
+}
+
+/// Returns the origin of a call that has `argument_count` arguments, if it names none and the default
+/// is not the Unix epoch.
+fn implied_origin(width: IntervalMonthDayNano, argument_count: usize) -> Option<ScalarValue> {
+    let origin = default_origin(width);
+    (argument_count == 2 && origin != 0)
+        .then_some(ScalarValue::TimestampNanosecond(Some(origin), None))
 }
 
 /// Returns the start of each time's bucket, in the type of `times`.
@@ -237,6 +270,39 @@ fn local_buckets(buckets: &Buckets, times: &ColumnarValue) -> Result<ColumnarVal
         ColumnarValue::Array(_) => ColumnarValue::Array(starts),
         ColumnarValue::Scalar(_) => ColumnarValue::Scalar(ScalarValue::try_from_array(&starts, 0)?),
     })
+}
+
+/// Returns the start of each time's bucket in the zone of its row, or NULL if that is NULL.
+fn buckets_by_zone(
+    interval: IntervalMonthDayNano,
+    times: &ArrayRef,
+    zones: &ArrayRef,
+) -> Result<ColumnarValue> {
+    let constant_origin =
+        || plan_err!("the origin of time_bucket must be a constant; a column may hold a time zone");
+    let Some(names) = zones.as_string_opt::<i32>() else {
+        return constant_origin();
+    };
+
+    // The rows of a device are adjacent, so each run is long enough to share the work.
+    let mut starts = Vec::new();
+    for run in partition(std::slice::from_ref(zones))?.ranges() {
+        if names.is_null(run.start) {
+            starts.push(new_null_array(times.data_type(), run.len()));
+            continue;
+        }
+        let zone @ Alignment::Zone(_) = Alignment::parse(&names.value(run.start).into())? else {
+            return constant_origin();
+        };
+        let times = ColumnarValue::Array(times.slice(run.start, run.len()));
+        starts.push(local_buckets(&Buckets::new(interval, zone)?, &times)?.into_array(run.len())?);
+    }
+
+    let starts: Vec<&dyn Array> = starts.iter().map(AsRef::as_ref).collect();
+    Ok(ColumnarValue::Array(match starts[..] {
+        [] => times.clone(),
+        _ => concat(&starts)?,
+    }))
 }
 
 /// Fast path for `date_bin`, which divides once per row. Rows are mostly in time order, so this

@@ -11,7 +11,7 @@ use model::text::quote_identifier;
 use model::time::DAY;
 use model::view::{AggregateKind, ViewDefinition, ViewOutput};
 use model::{ColumnId, ColumnKind, TableSchema};
-use sql::functions::buckets::{Alignment, Buckets};
+use sql::functions::buckets::{Alignment, Buckets, default_origin};
 use sql::functions::time_bucket::positive_interval;
 
 use super::patterns::{
@@ -141,7 +141,7 @@ fn classify_outputs(
         let Some(parsed) = as_aggregate(call, table) else {
             return Err(unsupported(&format!(
                 "it cannot store {}; use count(*), or count, sum, avg, min, max, first or last of \
-                 one field, without DISTINCT or FILTER",
+                 one field, without DISTINCT or FILTER; the field cannot be a TIMESTAMP or DATE",
                 call.schema_name()
             )));
         };
@@ -188,6 +188,12 @@ fn parse_bucket(key: &Expr) -> Result<BucketKey> {
         ));
     }
 
+    // A stored view without a zone counts its buckets from the Unix epoch, like `date_bin`.
+    let starts_on_monday = default_origin(interval) != 0
+        && matches!(key, Expr::ScalarFunction(call) if call.name() == "time_bucket");
+    let zone = zone.and_then(|zone| zone.try_as_str()?);
+    let zone = zone.or(starts_on_monday.then_some("UTC"));
+
     let nanoseconds =
         i128::from(interval.days) * i128::from(DAY) + i128::from(interval.nanoseconds);
     Ok(BucketKey {
@@ -195,7 +201,7 @@ fn parse_bucket(key: &Expr) -> Result<BucketKey> {
             0 => format_seconds(nanoseconds / i128::from(SECOND)).into(),
             months => format!("{months}mo").into(),
         },
-        zone: zone.and_then(|zone| zone.try_as_str()?).map(Arc::from),
+        zone: zone.map(Arc::from),
         width_ns,
     })
 }
@@ -206,6 +212,13 @@ fn format_seconds(seconds: i128) -> String {
     let unit = units.into_iter().find(|(size, _)| seconds % size == 0);
     let (size, name) = unit.unwrap_or((1, "s"));
     format!("{}{name}", seconds / size)
+}
+
+/// Returns whether the buckets of a view are weeks that start on Thursday, unlike those of
+/// `time_bucket` without an origin.
+pub(super) fn has_weeks_from_epoch(definition: &ViewDefinition) -> bool {
+    let interval = positive_interval(&ScalarValue::from(&*definition.interval), "time_bucket");
+    definition.zone.is_none() && interval.is_ok_and(|interval| default_origin(interval) != 0)
 }
 
 /// Returns the query of a view, with the current names of its table and columns.
@@ -220,6 +233,10 @@ pub(crate) fn view_query(source: &TableSchema, definition: &ViewDefinition) -> S
     let mut keys = Vec::new();
     for (name, output) in &definition.columns {
         let value = match *output {
+            ViewOutput::Bucket if has_weeks_from_epoch(definition) => {
+                let days = definition.interval.trim_end_matches('d');
+                format!("date_bin(INTERVAL '{days} days', {TIME_COLUMN})")
+            }
             ViewOutput::Bucket => {
                 let zone = definition.zone.as_ref().map(|zone| format!(", '{zone}'"));
                 let interval = &definition.interval;

@@ -14,7 +14,7 @@ use model::{DatabaseSchema, TableSchema};
 use sql::functions::time_bucket::positive_interval;
 use storage::scan::BucketScope;
 
-use super::definition::view_query;
+use super::definition::{has_weeks_from_epoch, view_query};
 use super::merge::{StateMerge, call, column};
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
@@ -99,5 +99,8 @@ pub(crate) fn bucket_key(definition: &ViewDefinition) -> Result<Expr> {
     }
     let mut arguments = vec![lit(text), column(TIME_COLUMN)];
     arguments.extend(definition.zone.as_deref().map(lit));
+    if has_weeks_from_epoch(definition) {
+        arguments.push(lit(ScalarValue::TimestampNanosecond(Some(0), None)));
+    }
     call("time_bucket", arguments)
 }
