@@ -33,6 +33,9 @@ pub struct AlertDefinition {
     pub(crate) dialect: Dialect,
     /// The time zone of that session, if it had one.
     pub(crate) time_zone: Option<String>,
+    /// Whether the query was written for PostgreSQL's values (decision 0070). Release 0.1 omits it.
+    #[serde(default)]
+    pub(crate) has_postgres_values: bool,
 }
 
 impl AlertDefinition {
@@ -52,6 +55,7 @@ impl AlertDefinition {
             access: alert_access(name, database),
             access_mode: AccessMode::ReadOnly,
             dialect: self.dialect,
+            is_from_first_release: !self.has_postgres_values,
             time_zone: self.time_zone.as_deref().and_then(TimeZone::from_name),
             ..RunOptions::default()
         }

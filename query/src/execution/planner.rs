@@ -20,6 +20,7 @@ use datafusion::sql::sqlparser::ast;
 use datafusion::sql::sqlparser::tokenizer::{TokenWithSpan, Tokenizer};
 use futures::TryStreamExt;
 use futures::future::try_join_all;
+use sql::conformance::upgrade;
 use sql::syntax::dialect::AlluviumDialect;
 use sql::syntax::names::quote_keyword_names;
 use sql::syntax::{column_names, fetch, parameters, read_only};
@@ -78,6 +79,7 @@ impl QueryExecution {
         let has_default_options = query_ctx.optimizations == Optimizations::On
             && query_ctx.batch_rows == self.executor.options.batch_rows
             && query_ctx.dialect == Dialect::Native
+            && !self.options.is_from_first_release
             && self.options.parameters.is_empty();
         if !has_default_options {
             return None;
@@ -158,7 +160,36 @@ impl QueryExecution {
         let plan = self.logical_plan(session, sql).await?;
         limits::check_plan(&plan)?;
         read_only::ensure_read_only(&plan)?;
+        if self.options.is_from_first_release {
+            self.ensure_same_meaning(session, sql, &plan)?;
+        }
         self.physical_plan(query_ctx, session, plan).await
+    }
+
+    /// Rejects a query that release 0.1 has stored, if its result may have changed since.
+    fn ensure_same_meaning(
+        &self,
+        session: &SessionState,
+        sql: &str,
+        plan: &LogicalPlan,
+    ) -> Result<()> {
+        let query_ctx = QueryContext::from_config(session.config())?;
+        let mut tokens = limits::tokenize(sql, self.executor.options.max_sql_bytes)?;
+        quote_keyword_names(&mut tokens, &query_ctx.catalog, &self.database)?;
+        let input = ParserInput::Tokens(compat::rewrite_tokens(query_ctx.dialect, &tokens));
+        let mut statement = parse_one(sql, input)?;
+
+        if upgrade::has_changed_precedence(&tokens)
+            || sql_statement(&mut statement).is_some_and(|ast| upgrade::has_changed_syntax(ast))
+            || upgrade::has_changed_value(plan, session)?
+        {
+            return Err(Error::sql(
+                "the query was written for alluvium 0.1, and has an expression whose value has \
+                 changed, such as ^, a cast to an integer, round, extract or a bucket of weeks: \
+                 check it against the changelog, and confirm it with CREATE OR REPLACE ALERT",
+            ));
+        }
+        Ok(())
     }
 
     /// Continues [`QueryExecution::plan`] with a logical plan that has passed its checks.
@@ -530,7 +561,7 @@ fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
 
 /// Parses `input`, which must be exactly one statement with the text `sql`. Applies `rewrite`, and
 /// then the AST-level limits and rewrites.
-fn parse(
+pub(crate) fn parse(
     session: &SessionState,
     sql: &str,
     input: ParserInput<'_>,

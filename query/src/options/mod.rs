@@ -186,6 +186,8 @@ pub struct RunOptions {
     pub process_id: Option<i32>,
     /// Whether to return only the schema of the result, without running the statement.
     pub describe_only: bool,
+    /// Whether release 0.1 stored the statement. It then fails if its result may have changed.
+    pub is_from_first_release: bool,
     /// Whether a statement that cannot be undone only reports what it would remove, in
     /// [`ResultStream::irreversible_effect`](crate::ResultStream::irreversible_effect).
     pub previews_irreversible: bool,

@@ -105,6 +105,7 @@ impl CommandContext<'_> {
             query: sql.trim().to_owned(),
             dialect: self.options.dialect,
             time_zone: time_zone.map(|zone| zone.name().to_owned()),
+            has_postgres_values: true,
             ..AlertDefinition::default()
         };
 
