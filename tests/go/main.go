@@ -80,6 +80,10 @@ func testPgx(url string) {
 		expect([]any{at.Sub(start), v, n, ok == nil}, []any{time.Minute, 2.5, int64(2), true})
 	}
 
+	var count int64
+	check(conn.QueryRow(ctx, "SELECT count(*) FROM m WHERE n = ANY($1)", []int64{2, 3, 4}).Scan(&count))
+	expect(count, int64(2))
+
 	batch := &pgx.Batch{}
 	counts := make([]int64, 2)
 	for i, device := range []string{"a", "b"} {

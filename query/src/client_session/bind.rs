@@ -206,6 +206,8 @@ fn literal(parameter: &Parameter) -> String {
 }
 
 /// Returns the statement with each placeholder cast to its type in `types`, where that is known.
+///
+/// Otherwise `n = ANY($1)` becomes `n = ($1)`, from which DataFusion infers the type of an element.
 pub(super) fn with_typed_placeholders(
     statement: &PreparedStatement,
     types: &[Option<DataType>],
@@ -213,7 +215,13 @@ pub(super) fn with_typed_placeholders(
     let mut sql = String::new();
     let mut copied = 0;
     for placeholder in &statement.placeholders {
-        sql.push_str(&statement.sql[copied..placeholder.range.start]);
+        match placeholder.quantifier_start {
+            Some(start) if types[placeholder.index].is_none() => {
+                sql.push_str(&statement.sql[copied..start]);
+                sql.push('(');
+            }
+            _ => sql.push_str(&statement.sql[copied..placeholder.range.start]),
+        }
         copied = placeholder.range.end;
         let name = &statement.parameter_names()[placeholder.index];
         sql.push_str(&match &types[placeholder.index] {

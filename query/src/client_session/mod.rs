@@ -30,6 +30,7 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use model::text::quote_identifier;
 use sql::runtime::cancel::AbortOnDrop;
 use sql::session_zone::{self, TimeZone};
 use tokio::sync::{Notify, mpsc};
@@ -40,6 +41,7 @@ pub use self::kind::{Control, StatementKind};
 pub use self::prepared::PreparedStatement;
 pub use self::settings::{DEFAULT_READ_ONLY, TRANSACTION_READ_ONLY};
 use crate::Result;
+use crate::catalog::plain_view::untyped_schema;
 pub use crate::catalog::postgres::rewrite::arrays::split_array;
 use crate::catalog::{compat, is_readable};
 pub use crate::commands::syntax::copy::{CopyOption, CopyStatement};
@@ -87,6 +89,8 @@ pub struct SchemaListing {
     pub name: String,
     /// The names and columns of its tables.
     pub tables: Vec<(String, SchemaRef)>,
+    /// The names and columns of its plain views.
+    pub views: Vec<(String, SchemaRef)>,
 }
 
 /// Cancels the work of a session from another task.
@@ -203,9 +207,18 @@ impl Session {
                 .access
                 .allows(Permission::Read, Some(visible_name))
             {
+                let mut views = Vec::new();
+                for view in database.plain_views.values() {
+                    // One invalid view must not fail the listing.
+                    let columns = self.describe_view(name, &view.name).await;
+                    let columns = columns.unwrap_or_else(|_| untyped_schema(view));
+                    views.push((view.name.to_string(), columns));
+                }
+
                 let tables = database.tables.values();
                 listings.push(SchemaListing {
                     name: name.to_owned(),
+                    views,
                     tables: tables
                         .map(|table| (table.name.to_string(), sql_schema(table)))
                         .collect(),
@@ -214,6 +227,12 @@ impl Session {
         }
 
         Ok(listings)
+    }
+
+    async fn describe_view(&self, database: &str, view: &str) -> Result<SchemaRef> {
+        let (database, view) = (quote_identifier(database), quote_identifier(view));
+        let statement = self.bind_text(&format!("SELECT * FROM {database}.{view}"))?;
+        self.describe_bound(&statement).await
     }
 
     /// Waits until this node's catalog is current, as a query on the catalog does.
@@ -296,18 +315,23 @@ impl Session {
             .iter()
             .map(|field| (field.name().trim_start_matches('$'), field.data_type()))
             .collect();
-        let parameters = known
-            .into_iter()
-            .zip(statement.parameter_names())
-            .map(|(known, name)| {
-                known.unwrap_or_else(|| match inferred.get(name.as_str()) {
-                    Some(local) if session_zone::is_wall_clock(local) => (*local).clone(),
-                    // A client must send an instant to compare with `time`, not its local time.
-                    Some(DataType::Timestamp(..)) => prepared::instant_type(),
-                    Some(data_type) => (*data_type).clone(),
-                    None => DataType::Utf8,
-                })
-            });
+        let lists = statement.list_parameters();
+        let names = statement.parameter_names().iter().enumerate();
+        let parameters = known.into_iter().zip(names).map(|(known, (index, name))| {
+            let inferred = match inferred.get(name.as_str()) {
+                Some(local) if session_zone::is_wall_clock(local) => (*local).clone(),
+                // A client must send an instant to compare with `time`, not its local time.
+                Some(DataType::Timestamp(..)) => prepared::instant_type(),
+                Some(data_type) => (*data_type).clone(),
+                None => DataType::Utf8,
+            };
+            match known {
+                Some(known) => known,
+                None if !lists.contains(&index) => inferred,
+                None if inferred.is_string() => DataType::new_list(DataType::Utf8, true),
+                None => DataType::new_list(inferred, true),
+            }
+        });
 
         Ok(Description {
             parameters: parameters.collect(),

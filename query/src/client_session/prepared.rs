@@ -1,6 +1,6 @@
 //! Splits SQL text into statements and finds the placeholders of their parameters.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
 use datafusion::arrow::datatypes::{DataType, IntervalUnit, TimeUnit};
@@ -57,6 +57,8 @@ pub(super) struct Placeholder {
     pub is_time_bound: bool,
     /// Whether it is the value of `LIMIT`, `OFFSET` or `FETCH FIRST`.
     pub is_limit: bool,
+    /// The byte at which `ANY`, `SOME` or `ALL` starts, if it is the list of such a comparison.
+    pub quantifier_start: Option<usize>,
     /// The type that the adjacent tokens require.
     hint: Option<DataType>,
 }
@@ -107,6 +109,13 @@ impl PreparedStatement {
             .take(position.line.saturating_sub(1) as usize);
         let before: usize = earlier_lines.map(|line| line.chars().count() + 1).sum();
         Some(start + before + position.column as usize)
+    }
+
+    /// Returns the positions of the parameters that are the list of `ANY`, `SOME` or `ALL`.
+    pub(super) fn list_parameters(&self) -> HashSet<usize> {
+        let lists = self.placeholders.iter();
+        let lists = lists.filter(|placeholder| placeholder.quantifier_start.is_some());
+        lists.map(|placeholder| placeholder.index).collect()
     }
 
     /// Returns the type of each parameter that is `declared` or evident from the text.
@@ -294,14 +303,16 @@ fn prepare(
                 _ => {}
             },
             Token::Placeholder(text) => {
+                let before = &tokens[..position];
+                let after = &tokens[position + 1..];
+                let quantifier_start =
+                    quantifier(before, after).map(|word| cursor.advance(word.span.start));
                 let bytes = cursor.advance(token.span.start)..cursor.advance(token.span.end);
                 // Tokens inside an optimizer hint comment have no reliable location.
                 if sql[bytes.clone()] != **text {
                     return Err(Error::sql(format!("parameter {text} is inside a comment")));
                 }
 
-                let before = &tokens[..position];
-                let after = &tokens[position + 1..];
                 let cast_type = cast_type(before, after);
                 placeholders.push(Placeholder {
                     range: bytes.start - first_byte..bytes.end - first_byte,
@@ -310,7 +321,11 @@ fn prepare(
                     is_cast: cast_type.is_some(),
                     is_time_bound: is_time_bound(before, after),
                     is_limit: is_limit(before),
-                    hint: cast_type.map_or_else(|| position_hint(before), type_hint),
+                    quantifier_start: quantifier_start.map(|start| start - first_byte),
+                    hint: match cast_type {
+                        Some(name) => type_hint(name),
+                        None => is_limit(before).then_some(DataType::Int64),
+                    },
                 });
             }
             _ => {}
@@ -430,17 +445,18 @@ fn type_hint(tokens: &[TokenWithSpan]) -> Option<DataType> {
     })
 }
 
-/// Returns the type of a placeholder in a position for which DataFusion infers none.
-fn position_hint(before: &[TokenWithSpan]) -> Option<DataType> {
-    match before {
-        _ if is_limit(before) => Some(DataType::Int64),
-        [.., word, open]
-            if open.token == Token::LParen && (is_word(word, "any") || is_word(word, "all")) =>
-        {
-            Some(DataType::new_list(DataType::Utf8, true))
-        }
-        _ => None,
-    }
+/// Returns the word `ANY`, `SOME` or `ALL`, if the placeholder between `before` and `after` is its
+/// whole operand.
+fn quantifier<'a>(
+    before: &'a [TokenWithSpan],
+    after: &[TokenWithSpan],
+) -> Option<&'a TokenWithSpan> {
+    let [.., word, open] = before else {
+        return None;
+    };
+    let is_enclosed = open.token == Token::LParen && after.first()?.token == Token::RParen;
+    let is_quantifier = ["any", "some", "all"].iter().any(|q| is_word(word, q));
+    (is_enclosed && is_quantifier).then_some(word)
 }
 
 fn is_limit(before: &[TokenWithSpan]) -> bool {
