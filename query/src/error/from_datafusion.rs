@@ -76,7 +76,7 @@ impl From<DataFusionError> for Error {
         let sql_error = |message: String| Error::Sql {
             position: error_position(&e),
             cause: sql_error_cause(e.find_root(), &message),
-            message,
+            message: hints::without_syntax_tree(message),
         };
         if is_spill_full(&e) {
             return Error::MemoryLimitExceeded {
@@ -124,7 +124,7 @@ impl From<DataFusionError> for Error {
                 sql_error(first_line(message))
             }
             DataFusionError::Internal(message) => Error::Internal {
-                message: first_line(message),
+                message: hints::without_syntax_tree(first_line(message)),
             },
             DataFusionError::External(source) => Error::Internal {
                 message: source.to_string(),

@@ -4,6 +4,10 @@
 //! the start of its message, which contains no value from the statement; `tests/sql/errors.slt`
 //! detects when that changes. All other errors keep DataFusion's message.
 
+use std::sync::LazyLock;
+
+use regex::Regex;
+
 /// Prefixes that DataFusion adds when it nests one error in another.
 const ERROR_PREFIXES: [&str; 3] = [
     "Error during planning: ",
@@ -12,7 +16,16 @@ const ERROR_PREFIXES: [&str; 3] = [
 ];
 
 /// Pairs of a message prefix and the replacement message.
-const REPLACEMENTS: [(&str, &str); 9] = [
+const REPLACEMENTS: [(&str, &str); 11] = [
+    (
+        "Unsupported Interval Expression with",
+        "an interval takes no precision or range of fields: write it as INTERVAL '1 day 2 hours'",
+    ),
+    (
+        "Argument #",
+        "an argument of the table function has the wrong type: use a BIGINT, a timestamp, a date or \
+         an interval",
+    ),
     (
         "Physical plan does not support logical expression WindowFunction",
         "window functions are only allowed in SELECT, QUALIFY and ORDER BY: filter on one with \
@@ -80,6 +93,33 @@ pub(super) fn reword(message: &str) -> Option<String> {
         .or_else(|| group_by_hint(line))
         .or_else(|| missing_over_hint(line))
         .or_else(|| timestamp_operand_hint(line))
+}
+
+/// Removes the syntax tree or plan that many of DataFusion's messages end with, in `Debug` format.
+/// Only the name of its root remains, which is the kind of construct.
+pub(super) fn without_syntax_tree(message: String) -> String {
+    /// The start of a value in `Debug` format: `Name { field: ` or `Name(Name(`.
+    static TREE: LazyLock<Regex> = LazyLock::new(|| {
+        Regex::new(r"([A-Z][a-z]\w*)(?:\(\[?[A-Z]\w*)*(?: \{ [a-z_]+: |\(\[?[A-Z]\w*\([\[A-Z\x22])")
+            .expect("the pattern is valid")
+    });
+
+    let Some(root) = TREE.captures(&message).and_then(|tree| tree.get(1)) else {
+        return message;
+    };
+    let is_tree = [" { ", "Span(", "Number("]
+        .iter()
+        .any(|sign| message[root.end()..].contains(sign));
+    if !is_tree {
+        return message;
+    }
+    let start = message[..root.start()]
+        .replace("ast node in sqltorel", "expression")
+        .replace("ast node", "table expression");
+    format!(
+        "{start}{}: see the SQL reference for the supported syntax",
+        root.as_str()
+    )
 }
 
 fn strip_error_prefixes(mut message: &str) -> &str {

@@ -1,5 +1,6 @@
 //! Query errors and their positions in the SQL text.
 
+mod foreign_syntax;
 mod from_datafusion;
 mod hints;
 mod influxql_hints;
@@ -417,6 +418,14 @@ impl Error {
         catalog: &Catalog,
         database: &str,
     ) -> Error {
+        if !self.is_not_found()
+            && let Error::Sql { message, .. } = &mut self
+            && let Some(hint) = foreign_syntax::hint(tokens)
+        {
+            *message = format!("{message} ({hint})");
+            return self;
+        }
+
         let (message, hint) = match &mut self {
             Error::Sql {
                 message,
