@@ -81,11 +81,14 @@ const KEYWORDS: [&str; 62] = [
     "WHERE",
 ];
 
-const FUNCTIONS: [&str; 54] = [
+const FUNCTIONS: [&str; 62] = [
     "abs",
+    "age",
     "anomaly_score",
     "approx_distinct",
     "approx_percentile_cont",
+    "arg_max",
+    "arg_min",
     "array_agg",
     "avg",
     "ceil",
@@ -116,11 +119,14 @@ const FUNCTIONS: [&str; 54] = [
     "length",
     "locf",
     "lower",
+    "lttb",
     "max",
     "median",
     "min",
+    "mode",
     "now",
     "nullif",
+    "percentile_disc",
     "power",
     "rank",
     "rate",
@@ -133,9 +139,11 @@ const FUNCTIONS: [&str; 54] = [
     "sum",
     "time_bucket",
     "time_bucket_gapfill",
+    "time_in_state",
     "time_weighted_avg",
     "to_timestamp",
     "upper",
+    "width_bucket",
 ];
 
 pub(super) const META_COMMANDS: [&str; 9] = [

@@ -1,9 +1,11 @@
 //! Order-preserving encoding of numbers and timestamps as `i64`, so that one implementation can
 //! sort and search all of these types.
 
-use datafusion::arrow::array::{Array, AsArray, Int64Array};
+use std::sync::Arc;
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, Int64Array};
 use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type, UInt64Type};
+use datafusion::arrow::datatypes::{DataType, Float32Type, Float64Type, Int64Type, UInt64Type};
 use datafusion::common::Result;
 
 /// The way in which the values of a type map to sort keys.
@@ -63,6 +65,18 @@ impl SortKeyEncoding {
             SortKeyEncoding::Float => self.decode(to) - self.decode(from),
             _ => (i128::from(to) - i128::from(from)) as f64,
         }
+    }
+}
+
+/// Removes the sign of zeros and of NaN, so that Arrow orders floats as SQL does. Other types are
+/// returned unchanged.
+pub(crate) fn canonical_floats(values: &ArrayRef) -> ArrayRef {
+    if let Some(floats) = values.as_primitive_opt::<Float64Type>() {
+        Arc::new(floats.unary::<_, Float64Type>(|x| if x < 0.0 { x } else { x.abs() }))
+    } else if let Some(floats) = values.as_primitive_opt::<Float32Type>() {
+        Arc::new(floats.unary::<_, Float32Type>(|x| if x < 0.0 { x } else { x.abs() }))
+    } else {
+        values.clone()
     }
 }
 

@@ -15,6 +15,8 @@
 //! | `time_bucket`, `buckets` | The `time_bucket` function, intervals and bucket boundaries |
 //! | `time_series` | Aggregate and window functions for time series |
 //! | `geo` | Distances, polygons and geohashes |
+//! | `json` | The operators `->` and `->>` |
+//! | `age`, `width_bucket` | PostgreSQL's functions of these names |
 //! | `operators` | Limits for `\|\|`, `~` and `[a, b]` |
 //! | `pattern_checks` | Limits on the patterns of `~` and `LIKE` |
 //! | `regex`, `percentiles`, `casts` | Limits on regular expressions, centroids and cast types |
@@ -22,18 +24,21 @@
 //! | `cancellable_window` | Cancellation checks in window functions |
 //! | `identity` | Functions that hide or inspect a value without changing it |
 
+mod age;
 pub mod buckets;
 pub mod call_budget;
 pub(crate) mod cancellable_window;
 pub mod casts;
 mod geo;
 pub(crate) mod identity;
+mod json;
 pub mod operators;
 pub mod pattern_checks;
 mod percentiles;
 mod regex;
 pub mod time_bucket;
 pub(crate) mod time_series;
+mod width_bucket;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -93,6 +98,9 @@ pub fn register(session: &mut SessionState) {
     time_bucket::register(session);
     time_series::register(session);
     geo::register(session);
+    json::register(session);
+    age::register(session);
+    width_bucket::register(session);
     casts::register(session);
     operators::register(session);
     pattern_checks::register(session);
@@ -145,7 +153,7 @@ enum CostModel {
 }
 
 /// Functions whose output can exceed their input, or that can be slow.
-const LIMITED_FUNCTIONS: [(&str, CostModel); 41] = [
+const LIMITED_FUNCTIONS: [(&str, CostModel); 43] = [
     ("repeat", CostModel::Repeat),
     ("lpad", CostModel::Pad),
     ("rpad", CostModel::Pad),
@@ -158,6 +166,8 @@ const LIMITED_FUNCTIONS: [(&str, CostModel); 41] = [
     ("initcap", CostModel::Linear(1)),
     ("reverse", CostModel::Linear(1)),
     ("split_part", CostModel::Linear(1)),
+    (json::AS_JSON, CostModel::Linear(1)),
+    (json::AS_TEXT, CostModel::Linear(1)),
     // Each part needs a 16-byte view.
     ("string_to_array", CostModel::Linear(16)),
     ("overlay", CostModel::Linear(1)),

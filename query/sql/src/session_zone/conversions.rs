@@ -213,6 +213,7 @@ impl ApplyTimeZone {
                     as_text(field).is_some_and(|name| name.eq_ignore_ascii_case("epoch"));
                 !is_epoch && self.attach_zone(time, schema)
             }
+            ("age", [a, b]) => self.attach_zone(a, schema) | self.attach_zone(b, schema),
             ("to_date", [time]) => self.prepare_cast(time, &DataType::Date32, schema),
             (name, [time]) if name.starts_with("to_timestamp") || name == "to_unixtime" => {
                 self.prepare_cast(time, &INSTANT, schema)

@@ -128,7 +128,7 @@ fn operands(expr: &mut Expr) -> Vec<&mut Expr> {
         }) => vec![expr, low, high],
         Expr::InList(InList { expr, list, .. }) => list.iter_mut().chain([&mut **expr]).collect(),
         Expr::ScalarFunction(call) => match call.name() {
-            "coalesce" | "nvl" | "nullif" | "greatest" | "least" | "make_array" => {
+            "age" | "coalesce" | "nvl" | "nullif" | "greatest" | "least" | "make_array" => {
                 call.args.iter_mut().collect()
             }
             _ => Vec::new(),

@@ -369,10 +369,10 @@ impl Visitor for UnsupportedSyntaxVisitor<'_> {
                 name.span(),
             );
         }
-        // Every row would hold its own copy of the predictions.
-        if call.over.is_some() && is_named(call, "forecast") {
+        // Every row would hold its own copy of the list.
+        if call.over.is_some() && (is_named(call, "forecast") || is_named(call, "lttb")) {
             return reject(
-                "forecast is not supported as a window function; use it with GROUP BY".to_owned(),
+                format!("{name} is not supported as a window function; use it with GROUP BY"),
                 name.span(),
             );
         }
@@ -493,6 +493,7 @@ fn unsupported_type_hint(sql_type: &DataType, depth: usize) -> Option<&'static s
     use ExactNumberInfo::PrecisionAndScale;
     match sql_type {
         _ if depth > MAX_TYPE_DEPTH => Some("reduce its nesting depth"),
+        DataType::JSON | DataType::JSONB => Some("omit the cast, since -> and ->> apply to text"),
         // A fixed-size list takes its full size in every row, even when NULL.
         DataType::Array(ArrayElemTypeDef::SquareBracket(_, Some(_))) => {
             Some("omit the length, as in BIGINT[]")

@@ -7,9 +7,21 @@ use sql::walk::WalkTree;
 use super::insert::lineage::{Tags, computed_from, trace_tags};
 
 /// The aggregates that return one of the values of their first argument.
-const SELECTORS: [&str; 6] = ["min", "max", "first", "last", "first_value", "last_value"];
+const SELECTORS: [&str; 10] = [
+    "min",
+    "max",
+    "first",
+    "last",
+    "first_value",
+    "last_value",
+    "arg_min",
+    "arg_max",
+    "mode",
+    "percentile_disc",
+];
 
 /// The roles of the columns of a query.
+#[derive(PartialEq, Eq)]
 pub(super) struct AlertColumns {
     /// The default for `BY`.
     pub labels: Vec<String>,

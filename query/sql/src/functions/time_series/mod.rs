@@ -8,16 +8,21 @@
 //! |---|---|
 //! | `aggregate` | Signatures and arguments of the aggregates |
 //! | `accumulator` | The accumulators that the aggregates share |
-//! | `selector` | `first` and `last` |
+//! | `ordered` | Signatures of `arg_max`, `arg_min`, `mode` and `percentile_disc` |
+//! | `selector` | `first`, `last`, `arg_max` and `arg_min` |
+//! | `frequencies` | `mode` and `percentile_disc` |
 //! | `series` | The aggregates that collect the points of a group |
 //! | `summary` | The summary of a bucket, from which steps between buckets are computed |
-//! | `steps` | `delta`, `increase`, `rate`, `integral` and `time_weighted_avg` |
-//! | `forecast` | `forecast` |
+//! | `steps` | `delta`, `increase`, `rate`, `integral`, `time_weighted_avg` and `time_in_state` |
+//! | `forecast`, `lttb` | The aggregates that return a list of points |
 //! | `window` | `session_number`, `state_number` and `anomaly_score` |
 
 mod accumulator;
 mod aggregate;
 mod forecast;
+mod frequencies;
+mod lttb;
+mod ordered;
 mod selector;
 mod series;
 mod steps;
@@ -39,6 +44,7 @@ pub(crate) use self::summary::Summary;
 /// Registers the functions.
 pub(super) fn register(session: &mut SessionState) {
     aggregate::register(session);
+    ordered::register(session);
     window::register(session);
 }
 
