@@ -27,6 +27,8 @@ use super::{INSTANT, is_wall_clock, wall_clock_type};
 
 /// The name of [`Conversion::Timezone`] in the statements of a PostgreSQL session.
 pub(super) const TIMEZONE: &str = "timezone";
+/// The name of [`Conversion::Timezone`] in plans.
+pub(crate) const LOCAL_TIME: &str = "alluvium.timezone";
 /// The name of [`Conversion::Date`].
 pub(crate) const LOCAL_DATE: &str = "alluvium.local_date";
 pub(super) const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
@@ -87,7 +89,7 @@ struct ConversionUdf {
 impl ScalarUDFImpl for ConversionUdf {
     fn name(&self) -> &str {
         match self.conversion {
-            Conversion::Timezone => "alluvium.timezone",
+            Conversion::Timezone => LOCAL_TIME,
             Conversion::Date => LOCAL_DATE,
             Conversion::Offset => "alluvium.zone_offset",
             Conversion::Format => "alluvium.format_time",

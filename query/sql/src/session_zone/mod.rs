@@ -25,7 +25,7 @@ pub use chrono::NaiveDateTime;
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 
 pub use self::conversions::ApplyTimeZone;
-pub(crate) use self::functions::LOCAL_DATE;
+pub(crate) use self::functions::{LOCAL_DATE, LOCAL_TIME};
 pub use self::functions::register;
 pub use self::operands::UnifyTimestampOperands;
 pub use self::syntax::{WallClockTypes, rewrite_syntax};
