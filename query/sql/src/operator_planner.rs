@@ -56,7 +56,7 @@ impl ExtensionPlanner for OperatorPlanner {
                 .map(|fill: &GapFill| fill.plan(input, self.max_buckets, plan_expr)),
             [input] => node
                 .downcast_ref()
-                .map(|steps: &BucketSteps| steps.plan(input, plan_expr)),
+                .map(|steps: &BucketSteps| steps.plan(input, self.max_buckets, plan_expr)),
             _ => None,
         };
         ready(operator.transpose())

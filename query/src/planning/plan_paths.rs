@@ -73,6 +73,14 @@ pub(crate) fn sharded_table(scan: &TableScan) -> Option<ShardedTable> {
     scan.fetch.is_none().then(|| table.clone())
 }
 
+/// Returns whether a column of `scan` is the time or a field of a table with a history.
+pub(crate) fn varies_in_series(scan: &TableScan, name: &str) -> bool {
+    sharded_table(scan).is_some_and(|provider| {
+        let table = provider.table();
+        !table.is_attribute_table && table.column(name).is_none_or(|column| !column.is_tag())
+    })
+}
+
 /// Returns whether the rows of input `side` that have no match are without effect on the result.
 pub(crate) fn drops_unmatched_rows(join: &Join, side: usize) -> bool {
     match join.join_type {

@@ -230,8 +230,18 @@ async fn time_series_functions_order_by_time_and_skip_nulls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn peaks_distributions_and_json_skip_nulls_and_reject_bad_arguments() {
+    check_script("functions.slt", &ALL_STATES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn steps_are_divided_at_bucket_boundaries() {
     check_script("bucket_steps.slt", &MEMORY_AND_COMPACTED).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_holds_until_it_changes() {
+    check_script("states.slt", &ALL_STATES).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

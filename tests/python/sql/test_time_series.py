@@ -4,16 +4,19 @@ The data comes from a fixed seed. Its rows are irregular, have missing fields, a
 random order, half of them before a flush. Times are whole seconds since the Unix epoch.
 """
 
+import bisect
 import datetime
 import itertools
 import json
 import math
+import operator
 import os
 import random
 import statistics
 import zoneinfo
 
 import duckdb
+import psycopg
 import pytest
 
 from harness import TIMEOUT_S
@@ -320,9 +323,7 @@ def steps_between(points, start, end):
 
 
 def test_buckets_of_any_width_add_up(db):
-    seed = int(os.environ.get("SEED", random.randrange(2**32)))
-    print(f"SEED={seed}")
-    rng = random.Random(seed)
+    rng = seeded_random()
 
     # The readings of a site come from several devices, so they interleave across shards.
     sites = {}
@@ -348,14 +349,221 @@ def test_buckets_of_any_width_add_up(db):
         for site, points in sites.items():
             start = START
             for end, inside in itertools.groupby((time for time, _ in points), bucket_end):
+                first = next(inside)
+                # Sums include the empty buckets before this one, and averages do not.
+                seconds = range(int(start), first + 1)
+                own_start = seconds[bisect.bisect_left(seconds, end, key=bucket_end)]
                 end = min(end, points[-1][0])
-                expected.append((site, iso(next(inside)), *steps_between(points, start, end)))
+                sums = steps_between(points, start, end)[:5]
+                averages = steps_between(points, own_start, end)[5:]
+                expected.append((site, iso(first), *sums, *averages))
                 start = end
         assert_rows(db.rows(f"{query} ORDER BY site, t"), expected)
 
         sums = "sum(d), sum(i), sum(s), sum(a), sum(g)"
         sums = db.rows(f"SELECT {sums} FROM ({query}) GROUP BY site ORDER BY site")
         assert_rows(sums, [total[:5] for total in totals])
+
+
+def random_filled_buckets(rng):
+    """Returns a key of gap filling, and a function from a time to the start of its bucket."""
+    zone = rng.choice(["Europe/Stockholm", "Asia/Kathmandu", "America/New_York", "UTC"])
+
+    def local_day(time):
+        day = datetime.datetime.fromtimestamp(time, zoneinfo.ZoneInfo(zone))
+        return int(day.replace(hour=0, minute=0, fold=0).timestamp())
+
+    def local_hour(time):
+        return time - 60 * datetime.datetime.fromtimestamp(time, zoneinfo.ZoneInfo(zone)).minute
+
+    width = 60 * rng.randint(10, 900)
+    origin = START + 60 * rng.randrange(60)
+    return rng.choice(
+        [
+            (f"'1d', time, '{zone}'", local_day),
+            (f"'1h', time, '{zone}'", local_hour),
+            (f"'{width}s', time, '{iso(origin)}'", lambda time: time - (time - origin) % width),
+        ]
+    )
+
+
+def random_minutes(rng):
+    """Returns the times of a device that is often silent for hours, within about four days."""
+    gaps = [60 * rng.randint(1, rng.choice([5, 90, 900])) for _ in range(rng.randint(1, 35))]
+    return list(itertools.accumulate(gaps, initial=START + 60 * rng.randrange(-600, 3000)))
+
+
+def random_range(rng, times):
+    """Returns a start, an end, the condition for them, and a function that applies it."""
+    candidates = {*rng.sample(times, 2), *(START + 60 * rng.randrange(7000) for _ in range(3))}
+    start, end = sorted(rng.sample(sorted(candidates), 2))
+    lower, is_after = rng.choice([(">=", operator.ge), (">", operator.gt)])
+    upper, is_before = rng.choice([("<", operator.lt), ("<=", operator.le)])
+    condition = f"time {lower} '{iso(start)}' AND time {upper} '{iso(end)}'"
+    return start, end, condition, lambda time: is_after(time, start) and is_before(time, end)
+
+
+def seeded_random():
+    seed = int(os.environ.get("SEED", random.randrange(2**32)))
+    print(f"SEED={seed}")
+    return random.Random(seed)
+
+
+def test_gap_filled_buckets_have_their_own_shares(db):
+    rng = seeded_random()
+    devices = {f"d{n}": random_counter(rng, random_minutes(rng)) for n in range(6)}
+    db.write_in_halves(
+        [
+            f"sparse,device_id={d} x={x} {time}"
+            for d, points in devices.items()
+            for time, x in points
+        ]
+    )
+    times = [time for points in devices.values() for time, _ in points]
+    sums = STEP_AGGREGATES.removesuffix(", time_weighted_avg(x, time, 'locf') AS h")
+
+    for _ in range(12):
+        start, end, condition, is_in_range = random_range(rng, times)
+        arguments, bucket_of = random_filled_buckets(rng)
+        minutes = range(start, end + 60 * is_in_range(end), 60)
+        buckets = sorted({bucket_of(minute) for minute in minutes})
+
+        expected = []
+        for device, points in devices.items():
+            points = [point for point in points if is_in_range(point[0])]
+            for low, high in itertools.pairwise([*buckets, math.inf] if points else []):
+                first, last = max(low, points[0][0]), min(high, points[-1][0])
+                has_rows = any(low <= time < high for time, _ in points)
+                shares = list(steps_between(points, first, last)[:7])
+                is_measured = any(
+                    u - t <= 2 * HOUR and max(t, low) < min(u, high)
+                    for (t, _), (u, _) in itertools.pairwise(points)
+                )
+                if not has_rows and not is_measured:
+                    shares[4] = None
+                if not has_rows and first >= last:
+                    shares = [None] * 7
+                expected.append((device, iso(low), *shares))
+
+        query = (
+            f"SELECT device_id, time_bucket_gapfill({arguments}) AS t, {sums} FROM sparse "
+            f"WHERE {condition} GROUP BY 1, 2 ORDER BY 1, 2"
+        )
+        print(query)
+        assert_same_rows(db.rows(query), expected)
+
+
+def assert_same_rows(actual, expected):
+    if actual or expected:
+        assert_rows(actual, expected)
+
+
+def states_by_minute(rows, start, end, max_gap):
+    """Returns the value in each minute from `start` to `end` in which it is known."""
+    reported = {time: value for time, value in rows if value is not None}
+    known = {}
+    since = None
+    for minute in range(min(reported, default=end), end, 60):
+        since = minute if minute in reported else since
+        if minute >= start and minute - since < max_gap:
+            known[minute] = reported[since]
+    return known
+
+
+def state_results(values, has_value):
+    """Returns the seconds above 1, and the average, of the values of some minutes."""
+    if not values:
+        return (0.0 if has_value else None, None)
+    return (60.0 * sum(value > 1 for value in values), statistics.fmean(values))
+
+
+def test_states_match_a_simulation_of_every_minute(db):
+    rng = seeded_random()
+    levels = [0, 1, 2, 3, None]
+    devices = {f"d{n}": [(t, rng.choice(levels)) for t in random_minutes(rng)] for n in range(6)}
+    # A new firmware starts another series of the same device, which may be in another shard.
+    lines = [
+        f"valve,device_id={device},firmware=v{rng.randrange(3)} "
+        + ("rssi=1" if level is None else f"level={level}i")
+        + f" {time}"
+        for device, rows in devices.items()
+        for time, level in rows
+    ]
+    rng.shuffle(lines)
+    db.write_in_halves([*lines, f"valve,device_id=late level=0i {START + 900 * HOUR}"])
+    times = [time for rows in devices.values() for time, _ in rows]
+
+    for _ in range(12):
+        start, end, condition, is_in_range = random_range(rng, times)
+        arguments, bucket_of = random_filled_buckets(rng)
+        minutes = range(start, end + 60 * is_in_range(end), 60)
+        buckets = sorted({bucket_of(minute) for minute in minutes})
+        max_gap = rng.choice([math.inf, 60 * rng.randint(1, 600)])
+        option = "" if max_gap == math.inf else f", '{max_gap}s'"
+
+        totals, filled, unfilled = [], [], []
+        for device, rows in devices.items():
+            inside = [row for row in rows if is_in_range(row[0])]
+            read = inside + [row for row in rows if start - max_gap <= row[0] <= start]
+            if not read:
+                continue
+            known = states_by_minute(rows, start, end, max_gap)
+            has_value = any(level is not None for _, level in read)
+            totals.append((device, len(inside), *state_results([*known.values()], has_value)))
+
+            by_bucket = dict(grouped(known, bucket_of))
+            for bucket in buckets:
+                own = [level for time, level in inside if bucket_of(time) == bucket]
+                values = [known[minute] for minute in by_bucket.get(bucket, [])]
+                seconds, average = state_results(values, any(x is not None for x in own))
+                filled.append((device, iso(bucket), len(own) or None, seconds, average))
+                unfilled += [(device, iso(bucket), average)] if own else []
+
+        average = f"time_weighted_avg(level, time, 'locf'{option})"
+        calls = f"count(*), time_in_state(level > 1, time{option}), {average}"
+        for columns, keys, expected in [
+            (calls, "1", totals),
+            (f"time_bucket_gapfill({arguments}), {calls}", "1, 2", filled),
+            (f"time_bucket({arguments}), {average}", "1, 2", unfilled),
+        ]:
+            query = f"SELECT device_id, {columns} FROM valve WHERE {condition} GROUP BY {keys}"
+            print(query)
+            assert_same_rows(db.rows(f"{query} ORDER BY {keys}"), expected)
+
+
+@pytest.mark.parametrize("db", ["node"], indirect=True)
+@pytest.mark.parametrize(
+    "condition", ["running", "NOT running", "bar * 2 > 1.5", "n > 0.5", "mode IN ('a', 'b')"]
+)
+def test_look_back_does_not_read_the_history(db, condition):
+    fields = 'running=true,bar=1,n=1i,mode="a"'
+    db.write("\n".join(f"pump,device_id=p {fields} {START + n}" for n in range(20_000)))
+    db.rows("FLUSH")
+    query = (
+        f"SELECT time_in_state({condition}, time) FROM pump WHERE time >= '{iso(START + 19_990)}' "
+        f"AND time < '{iso(START + 20_090)}' GROUP BY device_id"
+    )
+    assert db.rows(query) == [(0 if condition == "NOT running" else 100,)]
+    text = query.replace("'", "''")
+    [(scanned,)] = db.rows(f"SELECT rows_scanned FROM system.queries WHERE sql = '{text}'")
+    assert scanned < 2000
+
+
+@pytest.mark.parametrize("db", ["node"], indirect=True)
+def test_state_is_not_answered_from_a_cached_plan_or_a_view(db):
+    db.write(f"lamp,device_id=l lit=1i {START}\nlamp,device_id=l lit=0i {START + 90 * 60}")
+    db.rows(
+        "CREATE MATERIALIZED VIEW lamp_1h AS SELECT time_bucket('1h', time) AS time, device_id, "
+        "last(lit, time) AS lit FROM lamp GROUP BY 1, 2"
+    )
+    query = "SELECT time_in_state(lit = 1, time) FROM {} WHERE device_id = 'l' AND time >= '{}'"
+    for minutes in [10, 20, 30, 10]:
+        start = iso(START + 60 * minutes)
+        assert db.rows(query.format("lamp", start)) == [(60 * (90 - minutes),)]
+        assert db.rows(query.format("lamp_1h", start)) == [(60 * (60 - minutes),)]
+
+    until_now = f"{query.format('lamp', iso(START))} AND time < '2200-01-01'".replace("= 1", "= 0")
+    assert db.rows(until_now) < db.rows(until_now)
 
 
 @pytest.mark.parametrize("db", ["node"], indirect=True)
@@ -500,3 +708,22 @@ def test_asof_join_matches_duckdb(db, operator):
     )
     assert len(actual) == 20_000
     assert actual == expected
+
+
+def test_state_follows_the_parameters_and_the_zone_of_a_postgres_session(tmp_path):
+    server = Server(tmp_path, "--pg-listen", "127.0.0.1:0")
+    try:
+        server.request("/write?precision=s", f"fan,device_id=f running=true {START - 24 * HOUR}")
+        address = f"host=127.0.0.1 port={server.pg_port} dbname=default user=test"
+        with psycopg.connect(address, autocommit=True) as connection:
+            connection.execute("SET TIME ZONE 'Europe/Stockholm'")
+            query = (
+                "SELECT time_in_state(running, time) / 3600 FROM fan "
+                "WHERE time >= %s AND time < '2026-10-26' GROUP BY device_id"
+            )
+            days = ", time_bucket_gapfill('1d', time, 'Europe/Stockholm') ORDER BY 1"
+            start = [datetime.date(2026, 10, 24)]
+            assert connection.execute(query, start).fetchall() == [(49,)]
+            assert connection.execute(query + days, start).fetchall() == [(24,), (25,)]
+    finally:
+        server.kill()

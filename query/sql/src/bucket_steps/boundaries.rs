@@ -1,4 +1,4 @@
-//! Finds the time at which a bucket ends, by evaluating its `GROUP BY` keys between two rows.
+//! Finds the boundaries of a bucket, by evaluating its `GROUP BY` keys between two rows.
 //!
 //! A search needs no knowledge of widths, origins, months or zones, so it cannot disagree with the
 //! function that has formed the groups.
@@ -6,9 +6,11 @@
 use std::sync::Arc;
 
 use datafusion::arrow::array::{
-    Array, ArrayRef, RecordBatch, TimestampNanosecondArray, make_comparator,
+    Array, ArrayRef, RecordBatch, TimestampNanosecondArray, UInt64Array, make_comparator,
+    new_null_array,
 };
-use datafusion::arrow::compute::SortOptions;
+use datafusion::arrow::compute::{SortOptions, take};
+use datafusion::arrow::datatypes::DataType;
 use datafusion::common::Result;
 use datafusion::physical_expr::PhysicalExpr;
 
@@ -24,38 +26,46 @@ pub(super) struct BucketColumn {
     pub(super) index: usize,
     /// Computes the key from a batch of [`time_schema`].
     pub(super) function: Arc<dyn PhysicalExpr>,
+    /// The index of the column with the zone, if `function` needs one.
+    pub(super) zone: Option<usize>,
 }
 
-/// The time between two consecutive points that are in different buckets.
+/// A span of time that contains a boundary of a bucket.
 #[derive(Debug)]
 pub(super) struct Crossing {
-    /// The input rows of the two buckets.
+    /// The input rows of the bucket and of its neighbor, if it has one.
     pub(super) rows: [usize; 2],
-    /// A time in the earlier bucket.
+    /// A time in the bucket.
     pub(super) inside: i64,
-    /// A later time that is not in that bucket.
+    /// An earlier or later time that counts as not in the bucket.
     pub(super) outside: i64,
 }
 
 impl Crossing {
-    /// Returns the next time to test, or `None` if `outside` is the boundary.
+    /// Returns the later of the two times, which is the boundary once the search has ended.
+    pub(super) fn boundary(&self) -> i64 {
+        self.inside.max(self.outside)
+    }
+
+    /// Returns the next time to test, or `None` if the boundary has been found.
     fn next_probe(&self) -> Option<i64> {
-        if self.outside <= self.inside.saturating_add(1) {
+        let (earlier, later) = (self.inside.min(self.outside), self.boundary());
+        if later <= earlier.saturating_add(1) {
             return None;
         }
         UNITS.into_iter().find_map(|unit| {
-            let first = self.inside.div_euclid(unit) + 1;
-            let last = (self.outside - 1).div_euclid(unit);
+            let first = earlier.div_euclid(unit) + 1;
+            let last = (later - 1).div_euclid(unit);
             if first <= last {
                 Some(first.midpoint(last) * unit)
             } else {
-                (self.outside % unit == 0).then_some(self.outside - 1)
+                (later % unit == 0).then_some(later - 1)
             }
         })
     }
 }
 
-/// Narrows each crossing until its `outside` is the end of the earlier bucket.
+/// Narrows each crossing until its two times are adjacent.
 pub(super) fn find_boundaries(
     crossings: &mut [Crossing],
     keys: &[BucketColumn],
@@ -73,9 +83,18 @@ pub(super) fn find_boundaries(
         let insides: Vec<i64> = open.iter().map(|crossing| crossing.inside).collect();
         let mut is_outside = vec![false; open.len()];
         for key in keys {
+            let rows = open.iter().map(|crossing| crossing.rows[0] as u64);
+            let zones = match key.zone {
+                Some(zone) => take(
+                    input.column(zone),
+                    &UInt64Array::from_iter_values(rows),
+                    None,
+                )?,
+                None => new_null_array(&DataType::Utf8, open.len()),
+            };
             let compare = make_comparator(
-                &evaluate(key, &insides)?,
-                &evaluate(key, &probes)?,
+                &evaluate(key, &insides, &zones)?,
+                &evaluate(key, &probes, &zones)?,
                 SortOptions::default(),
             )?;
             // A key that is not in the grouping set is NULL in both rows.
@@ -96,12 +115,12 @@ pub(super) fn find_boundaries(
     }
 }
 
-/// Returns the value of `key` at each time.
-fn evaluate(key: &BucketColumn, times: &[i64]) -> Result<ArrayRef> {
+/// Returns the value of `key` at each time, in the zone at the same position.
+fn evaluate(key: &BucketColumn, times: &[i64], zones: &ArrayRef) -> Result<ArrayRef> {
     let schema = Arc::new(time_schema());
     let column = TimestampNanosecondArray::from(times.to_vec())
         .with_data_type(schema.field(0).data_type().clone());
-    let batch = RecordBatch::try_new(schema, vec![Arc::new(column)])?;
+    let batch = RecordBatch::try_new(schema, vec![Arc::new(column), zones.clone()])?;
     key.function.evaluate(&batch)?.into_array(times.len())
 }
 

@@ -3,13 +3,17 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, AsArray, Float64Array, RecordBatch};
-use datafusion::arrow::compute::partition;
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, Float64Array, RecordBatch};
+use datafusion::arrow::compute::{filter, partition};
 use datafusion::common::Result;
 
-use super::boundaries::{BucketColumn, Crossing, find_boundaries};
+use super::boundaries::BucketColumn;
+use super::spans::{self, Span};
+use super::states::Period;
+use super::zones::ensure_one_zone;
 use crate::arrays::sort_keys::SortKeyEncoding;
 use crate::functions::time_series::{Point, Statistic, Summary, Totals};
+use crate::gap_fill::BucketGrid;
 use crate::runtime::cancel::check_current;
 
 /// An input column that holds summaries.
@@ -20,6 +24,14 @@ pub(super) struct SummaryColumn {
     pub(super) encoding: SortKeyEncoding,
 }
 
+/// The period of the states, and the indices of the columns that [`super::states`] adds.
+#[derive(Debug)]
+pub(super) struct StateColumns {
+    pub(super) period: Period,
+    pub(super) has_rows: usize,
+    pub(super) all_points: Option<usize>,
+}
+
 /// The roles of the input columns.
 #[derive(Debug)]
 pub(super) struct Division {
@@ -27,6 +39,9 @@ pub(super) struct Division {
     pub(super) series: Vec<usize>,
     pub(super) buckets: Vec<BucketColumn>,
     pub(super) summaries: Vec<SummaryColumn>,
+    /// The buckets of gap filling. There is then exactly one bucket key.
+    pub(super) grid: Option<BucketGrid>,
+    pub(super) states: Option<StateColumns>,
 }
 
 impl Division {
@@ -39,127 +54,182 @@ impl Division {
         Ok(partition(input.project(&self.series)?.columns())?.ranges())
     }
 
-    /// Returns the columns of `input`, which holds whole series, with statistics for summaries.
-    pub(super) fn apply(&self, input: &RecordBatch) -> Result<Vec<ArrayRef>> {
-        let series = self.series_ranges(input)?;
-        let mut columns = input.columns().to_vec();
-        for column in &self.summaries {
-            columns[column.index] = Arc::new(self.compute(column, input, &series)?);
-        }
-        Ok(columns)
+    /// Returns the description of the states, if `column` is for one.
+    pub(super) fn states_of(&self, column: &SummaryColumn) -> Option<&StateColumns> {
+        column.statistic.max_hold().and(self.states.as_ref())
     }
 
-    fn compute(
+    /// Returns whether `row` is a group of rows within the time range.
+    pub(super) fn has_rows(&self, input: &RecordBatch, row: usize) -> bool {
+        let states = self.states.as_ref();
+        states.is_none_or(|states| input.column(states.has_rows).is_valid(row))
+    }
+
+    /// Returns the columns of `input`, which holds whole series, with statistics for summaries. The
+    /// rows that only carry a value from before the range are left out.
+    pub(super) fn apply(&self, input: &RecordBatch) -> Result<Vec<ArrayRef>> {
+        let series = self.series_ranges(input)?;
+        ensure_one_zone(self, input, &series)?;
+        let mut columns = input.columns().to_vec();
+        let mut is_output: Vec<bool> = (0..input.num_rows())
+            .map(|row| self.has_rows(input, row))
+            .collect();
+
+        for column in &self.summaries {
+            let summaries = decode_summaries(input, column.index);
+            let timelines = Timeline::of_each(&summaries, &series)?;
+            let spans = self.spans(column, input, &series, &timelines)?;
+            for span in spans.iter().flatten() {
+                is_output[span.row] = true;
+            }
+            columns[column.index] = Arc::new(self.compute(column, &summaries, timelines, &spans)?);
+        }
+
+        let is_output = BooleanArray::from(is_output);
+        let output = columns.iter().map(|column| Ok(filter(column, &is_output)?));
+        output.collect()
+    }
+
+    /// Returns the spans of each series, in time order.
+    fn spans(
         &self,
         column: &SummaryColumn,
         input: &RecordBatch,
         series: &[Range<usize>],
-    ) -> Result<Float64Array> {
-        let encoded = input.column(column.index).as_binary::<i64>();
-        let summaries: Vec<Option<Summary<'_>>> = encoded
-            .iter()
-            .map(|bytes| Summary::decode(bytes?))
-            .collect();
-
-        let mut timelines = Vec::new();
-        let mut crossings = Vec::new();
-        for rows in series {
-            check_current()?;
-            timelines.push(Timeline::merge(&summaries, rows.clone(), &mut crossings));
+        timelines: &[Timeline],
+    ) -> Result<Vec<Vec<Span>>> {
+        if let Some(grid) = &self.grid {
+            return spans::of_grid(grid, input.column(self.buckets[0].index), series);
         }
-        find_boundaries(&mut crossings, &self.buckets, input)?;
-
-        let inner: Vec<Option<Totals>> = summaries
-            .iter()
-            .map(|summary| summary.as_ref()?.inner)
-            .collect();
-        let mut totals: Vec<Totals> = inner.iter().map(|sum| sum.unwrap_or_default()).collect();
-        for timeline in &timelines {
-            timeline.add_steps(column, &crossings, &inner, &mut totals);
+        if self.buckets.is_empty() {
+            let whole = |rows: &Range<usize>| {
+                let row = rows.clone().find(|row| self.has_rows(input, *row));
+                vec![Span::all_time(row.unwrap_or(rows.start))]
+            };
+            return Ok(series.iter().map(whole).collect());
         }
 
-        let results = totals.into_iter().enumerate().map(|(row, totals)| {
-            let result = column.statistic.finish(totals);
-            result.filter(|_| encoded.is_valid(row))
-        });
-        Ok(results.collect())
+        // A state also holds in a bucket whose rows have no value.
+        let states = self.states_of(column);
+        let mut spans = match states.and_then(|states| states.all_points) {
+            Some(index) => {
+                spans::of_points(&Timeline::of_each(&decode_summaries(input, index), series)?)
+            }
+            None => spans::of_points(timelines),
+        };
+
+        let period = states.map(|states| states.period).unwrap_or_default();
+        spans::find_ends(&mut spans, period, &self.buckets, input)?;
+        if column.statistic.is_average() {
+            spans::find_starts(&mut spans, period, &self.buckets, input)?;
+        } else {
+            spans::close_gaps(&mut spans);
+        }
+        Ok(spans)
     }
+
+    /// Returns the statistic of each row. It is NULL if the row has neither values nor a share.
+    fn compute(
+        &self,
+        column: &SummaryColumn,
+        summaries: &[Option<Summary<'_>>],
+        timelines: Vec<Timeline>,
+        spans: &[Vec<Span>],
+    ) -> Result<Float64Array> {
+        let period = self.states_of(column).map(|states| states.period);
+        let period = period.unwrap_or_default();
+        let mut totals: Vec<Option<Totals>> = summaries
+            .iter()
+            .map(|summary| Some(summary.as_ref()?.inner.unwrap_or_default()))
+            .collect();
+
+        for (mut timeline, spans) in timelines.into_iter().zip(spans) {
+            check_current()?;
+            let Some(last) = timeline.points.last().map(|point| point.time) else {
+                continue;
+            };
+            // Without buckets, a value from before the range counts even if it adds no time.
+            if self.buckets.is_empty() {
+                let max_hold = column.statistic.max_hold().unwrap_or(u64::MAX);
+                let expiry = last.saturating_add_unsigned(max_hold);
+                let is_known = period.start.is_none_or(|start| start <= expiry);
+                let total = &mut totals[spans[0].row];
+                *total = is_known.then(|| total.unwrap_or_default());
+            }
+
+            let end = period.end.filter(|end| *end > last);
+            timeline.points.extend(end.map(Point::end_of_state));
+            timeline.add_steps(column, summaries, period, spans, &mut totals);
+        }
+
+        let finish = |totals: Option<Totals>| column.statistic.finish(totals?);
+        Ok(totals.into_iter().map(finish).collect())
+    }
+}
+
+/// Returns the summary of each row in the column at `index`.
+pub(super) fn decode_summaries(input: &RecordBatch, index: usize) -> Vec<Option<Summary<'_>>> {
+    let encoded = input.column(index).as_binary::<i64>();
+    encoded
+        .iter()
+        .map(|bytes| Summary::decode(bytes?))
+        .collect()
 }
 
 /// The points of one series in time order.
-struct Timeline {
-    points: Vec<Point>,
-    /// The input row of each point's bucket.
-    rows: Vec<usize>,
-    /// The position of the series' first crossing among those of all series.
-    first_crossing: usize,
-    /// The points that a crossing follows.
-    last_in_bucket: Vec<usize>,
+pub(super) struct Timeline {
+    pub(super) points: Vec<Point>,
+    /// The input row of each point's bucket. The end of a state has none.
+    pub(super) rows: Vec<usize>,
 }
 
 impl Timeline {
-    /// Merges the summaries in `rows`, and appends the crossings between them to `crossings`.
-    fn merge(
+    /// Merges the summaries of each series.
+    fn of_each(
         summaries: &[Option<Summary<'_>>],
-        rows: Range<usize>,
-        crossings: &mut Vec<Crossing>,
-    ) -> Timeline {
-        let mut merged = Vec::new();
-        for row in rows {
-            let points = summaries[row].iter().flat_map(Summary::points);
-            merged.extend(points.map(|point| (point, row)));
-        }
-        merged.sort_unstable();
-        let (points, rows): (Vec<Point>, Vec<usize>) = merged.into_iter().unzip();
-
-        let first_crossing = crossings.len();
-        let last_in_bucket: Vec<usize> = (0..rows.len().saturating_sub(1))
-            .filter(|&point| rows[point] != rows[point + 1])
-            .collect();
-        crossings.extend(last_in_bucket.iter().map(|&point| Crossing {
-            rows: [rows[point], rows[point + 1]],
-            inside: points[point].time,
-            outside: points[point + 1].time,
-        }));
-
-        Timeline {
-            points,
-            rows,
-            first_crossing,
-            last_in_bucket,
-        }
+        series: &[Range<usize>],
+    ) -> Result<Vec<Timeline>> {
+        let merge = |rows: &Range<usize>| {
+            check_current()?;
+            let mut merged = Vec::new();
+            for row in rows.clone() {
+                let points = summaries[row].iter().flat_map(Summary::points);
+                merged.extend(points.map(|point| (point, row)));
+            }
+            merged.sort_unstable();
+            let (points, rows) = merged.into_iter().unzip();
+            Ok(Timeline { points, rows })
+        };
+        series.iter().map(merge).collect()
     }
 
-    /// Adds the parts of all steps to the totals of their rows. A bucket receives a step up to its
-    /// own end, so the share of a bucket without points goes to the next one.
-    ///
-    /// The steps within a bucket are skipped if its summary has summed them as `inner`.
+    /// Adds to the totals of each span's row the parts of the steps that lie within the span and
+    /// the period. The steps within a bucket are skipped if its summary has summed them.
     fn add_steps(
         &self,
         column: &SummaryColumn,
-        crossings: &[Crossing],
-        inner: &[Option<Totals>],
-        totals: &mut [Totals],
+        summaries: &[Option<Summary<'_>>],
+        period: Period,
+        spans: &[Span],
+        totals: &mut [Option<Totals>],
     ) {
-        let crossings = &crossings[self.first_crossing..];
-        let mut crossings = self.last_in_bucket.iter().zip(crossings).peekable();
-
         let statistic = column.statistic;
         statistic.for_each_step(&self.points, column.encoding, |step| {
-            let last_row = self.rows[step.to];
-            if self.rows[step.from] == last_row && inner[last_row].is_some() {
+            let row = self.rows[step.from];
+            let is_summed = summaries[row].as_ref().is_some_and(|s| s.inner.is_some());
+            if is_summed && self.rows.get(step.to) == Some(&row) {
                 return;
             }
 
-            let mut start = self.points[step.from].time;
-            while let Some((point, crossing)) = crossings.next_if(|(point, _)| **point < step.to) {
-                // An earlier crossing belongs to a step that was longer than the maximum gap.
-                if *point >= step.from {
-                    totals[self.rows[*point]] += step.part(start, crossing.outside);
-                    start = crossing.outside;
+            let start = step.start.max(period.start.unwrap_or(i64::MIN));
+            let later = &spans[spans.partition_point(|span| span.end <= start)..];
+            for span in later.iter().take_while(|span| span.start <= step.end) {
+                let (from, to) = (start.max(span.start), step.end.min(span.end));
+                // A counter can grow between two rows with the same time.
+                if from < to || (from, to) == (step.start, step.end) {
+                    *totals[span.row].get_or_insert_default() += step.part(from, to);
                 }
             }
-            totals[last_row] += step.part(start, self.points[step.to].time);
         });
     }
 }

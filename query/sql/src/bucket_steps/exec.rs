@@ -26,6 +26,7 @@ use datafusion::physical_plan::{
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::divide::Division;
+use super::missing::add_missing_buckets;
 use crate::arrays::row_size::retained_bytes;
 
 /// Memory per byte of buffered input: the input, its concatenation and the decoded points.
@@ -43,6 +44,11 @@ impl BucketStepsExec {
     pub(super) fn new(input: Arc<dyn ExecutionPlan>, division: Arc<Division>) -> BucketStepsExec {
         let input_schema = input.schema();
         let mut fields = input_schema.fields().to_vec();
+        if division.grid.is_some() {
+            for field in &mut fields {
+                *field = Arc::new(Field::clone(field).with_nullable(true));
+            }
+        }
         for column in &division.summaries {
             let name = input_schema.field(column.index).name();
             fields[column.index] = Arc::new(Field::new(name, DataType::Float64, true));
@@ -195,9 +201,12 @@ impl SeriesBuffer {
         let Some(first) = self.batches.first() else {
             return Ok(RecordBatch::new_empty(self.output_schema.clone()));
         };
-        let input = concat_batches(&first.schema(), &self.batches)?;
+        let mut input = concat_batches(&first.schema(), &self.batches)?;
         self.batches.clear();
 
+        if let Some(grid) = &self.division.grid {
+            input = add_missing_buckets(&input, &self.division, grid, &self.memory)?;
+        }
         let columns = self.division.apply(&input)?;
         self.memory.free();
         Ok(RecordBatch::try_new(self.output_schema.clone(), columns)?)

@@ -6,12 +6,14 @@ use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Column, DFSchema, Result, plan_err};
 use datafusion::logical_expr::{Aggregate, Expr, ExprSchemable, JoinType, LogicalPlan, cast};
 
-use crate::session_zone::LOCAL_DATE;
+use crate::session_zone::{LOCAL_DATE, LOCAL_TIME};
 use crate::walk::WalkTree;
 use crate::workarounds::ordering::ordering_barrier::without_opaque;
 
-/// The name of the only column in a function of time.
+/// The name of the time in a function of time.
 const TIME: &str = "alluvium.time";
+/// The name of the series' zone in a function of time, and in the output of the aggregate.
+pub(super) const ZONE: &str = "alluvium.zone";
 const UTC: &str = "+00:00";
 /// Maximum number of nodes in an expression that is traced into a subquery. Each subquery can
 /// double it.
@@ -20,7 +22,10 @@ const MAX_TRACED_NODES: usize = 1000;
 /// Returns the schema of the input of a function of time.
 pub(super) fn time_schema() -> Schema {
     let timestamp = DataType::Timestamp(TimeUnit::Nanosecond, Some(UTC.into()));
-    Schema::new(vec![Field::new(TIME, timestamp, true)])
+    Schema::new(vec![
+        Field::new(TIME, timestamp, true),
+        Field::new(ZONE, DataType::Utf8, true),
+    ])
 }
 
 /// Returns `key` as an expression over [`time_schema`], if its value depends only on that of
@@ -41,6 +46,13 @@ pub(super) fn as_function_of_time(
     }
     if let Some(function) = substitute_time(key, time, plan.schema())? {
         return Ok(Some(function));
+    }
+
+    if column_zone(key, time)?.is_some() {
+        return plan_err!(
+            "cannot divide steps between buckets whose time zone is a column: write time_bucket('1d', \
+             time, zone) in the GROUP BY of the aggregate, and not in a subquery"
+        );
     }
 
     let is_bucket = key.exists_dyn(|expr| Ok(bucketed_time(expr).is_some()))?;
@@ -73,6 +85,23 @@ pub(super) fn as_function_of_time(
     Ok(functions.pop().flatten().filter(|_| functions.is_empty()))
 }
 
+/// Returns the zone to which `key` converts the columns of `time`, if that depends on the row.
+pub(super) fn column_zone(key: &Expr, time: &Expr) -> Result<Option<Expr>> {
+    let mut found = None;
+    key.apply_dyn(|expr| {
+        if let Expr::ScalarFunction(call) = expr
+            && let ("time_bucket", [_, converted, zone]) | (LOCAL_TIME, [zone, converted]) =
+                (call.name(), &call.args[..])
+            && zone.any_column_refs()
+            && !converted.column_refs().is_disjoint(&time.column_refs())
+        {
+            found = Some(zone.clone());
+        }
+        Ok(TreeNodeRecursion::Continue)
+    })?;
+    Ok(found)
+}
+
 /// Returns whether a function of time is known never to return to an earlier value, so that its
 /// groups do not interleave.
 pub(super) fn is_monotonic(function: &Expr) -> bool {
@@ -84,6 +113,16 @@ pub(super) fn is_monotonic(function: &Expr) -> bool {
         }
         other => bucketed_time(other).is_some_and(is_monotonic),
     }
+}
+
+/// Returns whether a function of time is a bucket of that time itself.
+pub(super) fn is_bucket_of_time(function: &Expr) -> Result<bool> {
+    let schema = DFSchema::try_from(time_schema())?;
+    let mut time = bucketed_time(without_conversions(function, &schema));
+    while let Some(Expr::Cast(cast)) = time.map(without_opaque) {
+        time = Some(&cast.expr);
+    }
+    Ok(matches!(time.map(without_opaque), Some(Expr::Column(_))))
 }
 
 /// Returns the time that `expr` rounds down, if it is a bucket function or a cast to a date.
@@ -99,7 +138,7 @@ fn bucketed_time(expr: &Expr) -> Option<&Expr> {
 }
 
 /// Removes the wrappers of a time that do not change the instant.
-fn without_conversions<'a>(time: &'a Expr, schema: &DFSchema) -> &'a Expr {
+pub(super) fn without_conversions<'a>(time: &'a Expr, schema: &DFSchema) -> &'a Expr {
     let inner = match without_opaque(time) {
         Expr::Alias(alias) => &alias.expr,
         // An aggregate's `FILTER` guards its arguments in this way.
@@ -126,8 +165,8 @@ fn keeps_instant(value: &Expr, target: &DataType, schema: &DFSchema) -> bool {
 }
 
 /// Replaces `time` in `key` with the column of [`time_schema`]. Returns `None` if the result
-/// depends on anything else.
-fn substitute_time(key: &Expr, time: &Expr, schema: &DFSchema) -> Result<Option<Expr>> {
+/// depends on anything else but the zone of that schema.
+pub(super) fn substitute_time(key: &Expr, time: &Expr, schema: &DFSchema) -> Result<Option<Expr>> {
     let column = Expr::Column(Column::new_unqualified(TIME));
     let replacement = cast(column, time.get_type(schema)?);
 
@@ -136,6 +175,9 @@ fn substitute_time(key: &Expr, time: &Expr, schema: &DFSchema) -> Result<Option<
         if expr == *time {
             let replacement = replacement.clone();
             return Ok(Transformed::new(replacement, true, TreeNodeRecursion::Jump));
+        }
+        if expr.try_as_col() == Some(&Column::new_unqualified(ZONE)) {
+            return Ok(Transformed::no(expr));
         }
         has_other_input |= expr.is_volatile_node()
             || matches!(
@@ -153,7 +195,7 @@ fn substitute_time(key: &Expr, time: &Expr, schema: &DFSchema) -> Result<Option<
 
 /// Rewrites an expression over the output of `plan` as one over `input`, which is an input of
 /// `plan`. Returns `None` if that is not possible.
-fn trace(expr: &Expr, plan: &LogicalPlan, input: &LogicalPlan) -> Result<Option<Expr>> {
+pub(super) fn trace(expr: &Expr, plan: &LogicalPlan, input: &LogicalPlan) -> Result<Option<Expr>> {
     let definition = |column: &Column| {
         let index = plan.schema().maybe_index_of_column(column)?;
         match plan {
@@ -199,9 +241,8 @@ fn aggregated_value(aggregate: &Aggregate, index: usize) -> Option<Expr> {
     match outputs.nth(index)?.clone().unalias() {
         Expr::GroupingSet(_) => None,
         Expr::AggregateFunction(call) => match call.func.name() {
-            "min" | "max" | "first" | "last" | "first_value" | "last_value" => {
-                call.params.args.into_iter().next()
-            }
+            "min" | "max" | "first" | "last" | "first_value" | "last_value" | "arg_min"
+            | "arg_max" => call.params.args.into_iter().next(),
             _ => None,
         },
         key => Some(key),

@@ -1,28 +1,39 @@
-//! Division of steps at bucket boundaries, for `delta`, `increase`, `rate`, `integral` and
-//! `time_weighted_avg` (decision 0050).
+//! Division of steps at bucket boundaries, for `delta`, `increase`, `rate`, `integral`,
+//! `time_weighted_avg` and `time_in_state` (decisions 0050 and 0071).
 //!
 //! The step from the last row of one bucket to the first row of the next belongs to both, so an
 //! aggregate cannot compute it. The aggregate therefore returns a summary of each bucket, and an
 //! operator on the coordinator joins the summaries of each series.
 //!
 //! A *bucket key* is a `GROUP BY` key that depends only on the function's time argument. The other
-//! keys identify the *series*.
+//! keys identify the *series*. A *state* is a value that holds until the next one, also from before
+//! the time range and to its end.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `rewrite` | The optimizer rule |
+//! | `states` | The plan that looks back for the last values before the range |
+//! | `time_range` | The time range of `WHERE`, and the check of the other conditions |
 //! | `node` | The logical plan node and its physical planning |
 //! | `exec` | The operator, which collects whole series |
+//! | `missing` | The rows for buckets that have a share of a step but no rows |
 //! | `divide` | The results of the buckets of whole series |
-//! | `boundaries` | The search for the time at which a bucket ends |
+//! | `spans` | The time that each bucket covers |
+//! | `boundaries` | The search for the times at which a bucket starts and ends |
+//! | `zones` | Bucket keys whose time zone is a column |
 //! | `keys` | Recognition of bucket keys |
 
 mod boundaries;
 mod divide;
 mod exec;
 mod keys;
+mod missing;
 mod node;
 mod rewrite;
+mod spans;
+mod states;
+mod time_range;
+mod zones;
 
 pub use self::exec::BucketStepsExec;
 pub(crate) use self::node::BucketSteps;

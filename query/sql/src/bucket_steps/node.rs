@@ -12,11 +12,13 @@ use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_plan::ExecutionPlan;
 
 use super::boundaries::BucketColumn;
-use super::divide::{Division, SummaryColumn};
+use super::divide::{Division, StateColumns, SummaryColumn};
 use super::exec::BucketStepsExec;
-use super::keys::time_schema;
+use super::keys::{ZONE, time_schema};
+use super::states::{ALL_POINTS, HAS_ROWS, Period};
 use crate::arrays::sort_keys::SortKeyEncoding;
 use crate::functions::time_series::Statistic;
+use crate::gap_fill::FilledBuckets;
 
 /// A `GROUP BY` key that depends only on the time.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -24,6 +26,8 @@ pub(super) struct BucketKey {
     pub(super) column: Column,
     /// The key as an expression over [`time_schema`].
     pub(super) function: Expr,
+    /// The value of the zone in `function`, if it has one.
+    pub(super) zone: Option<Expr>,
 }
 
 /// The keys of an aggregate.
@@ -31,6 +35,8 @@ pub(super) struct BucketKey {
 pub(super) struct Grouping {
     pub(super) series: Vec<Column>,
     pub(super) buckets: Vec<BucketKey>,
+    /// The buckets of gap filling, if that is the only bucket key.
+    pub(super) filled: Option<FilledBuckets>,
 }
 
 /// A column that holds summaries in the input, and a statistic in the output.
@@ -41,12 +47,16 @@ pub(super) struct Call {
     pub(super) encoding: SortKeyEncoding,
 }
 
-/// Replaces the summaries of buckets with their statistics.
+/// Replaces the summaries of buckets with their statistics. With gap filling, it adds the buckets
+/// that have a share of a step but no rows.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(crate) struct BucketSteps {
     input: LogicalPlan,
     grouping: Grouping,
     calls: Vec<Call>,
+    /// The time for which states hold, if a call is for one. The input then has the additional rows
+    /// and columns that [`super::states`] describes.
+    period: Option<Period>,
     schema: DFSchemaRef,
 }
 
@@ -55,12 +65,14 @@ impl BucketSteps {
         input: LogicalPlan,
         grouping: Grouping,
         calls: Vec<Call>,
+        period: Option<Period>,
     ) -> Result<BucketSteps> {
-        let mut fields: Vec<_> = input
-            .schema()
-            .iter()
-            .map(|(table, field)| (table.cloned(), field.clone()))
-            .collect();
+        let mut fields = Vec::new();
+        for (table, field) in input.schema().iter() {
+            let is_nullable = field.is_nullable() || grouping.filled.is_some();
+            let field = Field::clone(field).with_nullable(is_nullable);
+            fields.push((table.cloned(), Arc::new(field)));
+        }
         for call in &calls {
             let index = input.schema().index_of_column(&call.column)?;
             fields[index].1 = Arc::new(Field::new(&call.column.name, DataType::Float64, true));
@@ -71,6 +83,7 @@ impl BucketSteps {
             input,
             grouping,
             calls,
+            period,
             schema: Arc::new(schema),
         })
     }
@@ -133,7 +146,12 @@ impl UserDefinedLogicalNodeCore for BucketSteps {
         mut inputs: Vec<LogicalPlan>,
     ) -> Result<BucketSteps> {
         let input = inputs.swap_remove(0);
-        BucketSteps::try_new(input, self.grouping.clone(), self.calls.clone())
+        BucketSteps::try_new(
+            input,
+            self.grouping.clone(),
+            self.calls.clone(),
+            self.period,
+        )
     }
 }
 
@@ -142,16 +160,19 @@ impl BucketSteps {
     pub(crate) fn plan(
         &self,
         input: &Arc<dyn ExecutionPlan>,
+        max_buckets: usize,
         plan_expr: impl Fn(&Expr, &DFSchema) -> Result<Arc<dyn PhysicalExpr>>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         let index_of = |column: &Column| self.input.schema().index_of_column(column);
 
         let time_schema = DFSchema::try_from(time_schema())?;
         let mut buckets = Vec::new();
-        for BucketKey { column, function } in &self.grouping.buckets {
+        for key in &self.grouping.buckets {
+            let zone = key.zone.as_ref().map(|_| Column::new_unqualified(ZONE));
             buckets.push(BucketColumn {
-                index: index_of(column)?,
-                function: plan_expr(function, &time_schema)?,
+                index: index_of(&key.column)?,
+                function: plan_expr(&key.function, &time_schema)?,
+                zone: zone.as_ref().map(index_of).transpose()?,
             });
         }
 
@@ -164,11 +185,23 @@ impl BucketSteps {
             });
         }
 
+        let find = |name: &str| self.input.schema().index_of_column_by_name(None, name);
+        let states = self.period.zip(find(HAS_ROWS));
+        let states = states.map(|(period, has_rows)| StateColumns {
+            period,
+            has_rows,
+            all_points: find(ALL_POINTS),
+        });
+
+        let filled = self.grouping.filled.as_ref();
+        let grid = filled.map(|filled| filled.evaluate(max_buckets, &plan_expr));
         let series = self.grouping.series.iter().map(index_of);
         let division = Division {
             series: series.collect::<Result<_>>()?,
             buckets,
             summaries,
+            grid: grid.transpose()?,
+            states,
         };
         let exec = BucketStepsExec::new(input.clone(), Arc::new(division));
         Ok(Arc::new(exec))

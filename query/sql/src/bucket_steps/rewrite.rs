@@ -1,4 +1,4 @@
-//! Optimizer rule that adds a [`BucketSteps`] node above an aggregate with bucket keys.
+//! Optimizer rule that adds a [`BucketSteps`] node above an aggregate with bucket keys or states.
 //!
 //! ```text
 //!                                           BucketSteps: series=[id], buckets=[hour]
@@ -7,101 +7,223 @@
 
 use std::sync::Arc;
 
+use datafusion::arrow::datatypes::DataType;
 use datafusion::common::tree_node::Transformed;
-use datafusion::common::{Result, ScalarValue};
+use datafusion::common::{Column, Result, ScalarValue, plan_err};
 use datafusion::logical_expr::expr::AggregateFunction;
 use datafusion::logical_expr::utils::grouping_set_to_exprlist;
-use datafusion::logical_expr::{Aggregate, Expr, ExprSchemable, Extension, LogicalPlan, lit};
+use datafusion::logical_expr::{
+    Aggregate, Expr, ExprSchemable, Extension, LogicalPlan, Projection, TableScan, cast, lit, when,
+};
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 
-use super::keys::{as_function_of_time, is_monotonic};
+use super::keys::{as_function_of_time, is_bucket_of_time, is_monotonic};
 use super::node::{BucketKey, BucketSteps, Call, Grouping};
+use super::states::{ALL_POINTS, HAS_ROWS, States};
+use super::zones::{as_function_of_local_time, keys_with_zone};
 use crate::arrays::sort_keys::SortKeyEncoding;
 use crate::functions::time_series::{Statistic, summary_udaf};
-use crate::gap_fill::IN_RANGE;
+use crate::gap_fill::{FilledBuckets, GapFill, IN_RANGE};
+use crate::walk::WalkTree;
 
-/// The optimizer rule. It must run before filters are pushed down, because a condition on the
-/// bucket in `HAVING` or in an outer query must not remove rows from the aggregate's input.
+/// The optimizer rule. It must run after constants are evaluated and before filters are pushed
+/// down, because a condition on the bucket in `HAVING` or in an outer query must neither remove rows
+/// from the aggregate's input nor change its time range.
 #[derive(Debug)]
-pub struct PlanBucketSteps;
+pub struct PlanBucketSteps {
+    /// Returns whether the column of a scan with this name is the time or a field.
+    pub varies_in_series: fn(&TableScan, &str) -> bool,
+}
 
 impl OptimizerRule for PlanBucketSteps {
     fn name(&self) -> &str {
         "plan_bucket_steps"
     }
 
+    /// Gap filling must be seen before its aggregate.
     fn apply_order(&self) -> Option<ApplyOrder> {
-        Some(ApplyOrder::BottomUp)
+        Some(ApplyOrder::TopDown)
     }
 
     fn rewrite(
         &self,
         plan: LogicalPlan,
-        _config: &dyn OptimizerConfig,
+        config: &dyn OptimizerConfig,
     ) -> Result<Transformed<LogicalPlan>> {
+        let now = config.query_execution_start_time();
+        let now = now.and_then(|now| now.timestamp_nanos_opt());
+        let now = now.unwrap_or(i64::MAX);
+
         if let LogicalPlan::Aggregate(aggregate) = &plan
-            && let Some(divided) = plan_aggregate(aggregate)?
+            && let Some(divided) = self.plan_aggregate(aggregate, None, now)?
         {
-            return Ok(Transformed::yes(divided));
+            let columns = aggregate.schema.columns().into_iter().map(Expr::Column);
+            return project(columns.collect(), divided.plan).map(Transformed::yes);
+        }
+
+        if let LogicalPlan::Extension(Extension { node }) = &plan
+            && let Some(fill) = node.as_any().downcast_ref::<GapFill>()
+        {
+            let buckets = fill.buckets();
+            return plan.map_children_dyn(|input| {
+                Ok(match self.plan_filled(&input, &buckets, now)? {
+                    Some(divided) => Transformed::yes(divided.with_null_arguments()?),
+                    None => Transformed::no(input),
+                })
+            });
         }
         Ok(Transformed::no(plan))
     }
 }
 
-/// Returns the replacement of `aggregate`, or `None` if it has no steps to divide.
-fn plan_aggregate(aggregate: &Aggregate) -> Result<Option<LogicalPlan>> {
-    let first_call = aggregate.schema.fields().len() - aggregate.aggr_expr.len();
-    let mut summaries = Vec::new();
-    // Calls with different time arguments can have different bucket keys.
-    let mut nodes: Vec<(Grouping, Vec<Call>)> = Vec::new();
+/// The replacement of an aggregate. It has the column [`HAS_ROWS`] and may have others in addition.
+struct Divided {
+    plan: LogicalPlan,
+    /// The columns with statistics.
+    statistics: Vec<Column>,
+}
 
+impl Divided {
+    /// Returns the input of gap filling, in which the arguments of `locf` and `interpolate` that use
+    /// no statistic are NULL in added rows, even if they call `coalesce`.
+    fn with_null_arguments(self) -> Result<LogicalPlan> {
+        let LogicalPlan::Projection(projection) = self.plan else {
+            return Ok(self.plan);
+        };
+        let mut values = projection.expr;
+        for value in &mut values {
+            let uses = |column: &Column| value.column_refs().contains(column);
+            if !self.statistics.iter().any(uses)
+                && let Expr::Alias(alias) = value
+                && !matches!(*alias.expr, Expr::Column(_))
+            {
+                *alias.expr = when(has_rows(), std::mem::take(&mut *alias.expr)).end()?;
+            }
+        }
+        project(values, Arc::unwrap_or_clone(projection.input))
+    }
+}
+
+/// A call of a statistic in an aggregate.
+struct FoundCall {
+    /// The position among the aggregate's calls.
+    index: usize,
+    call: Call,
+    /// The call with a numeric first argument.
+    function: AggregateFunction,
+    grouping: Grouping,
+}
+
+impl FoundCall {
+    fn is_state(&self) -> bool {
+        self.call.statistic.max_hold().is_some()
+    }
+}
+
+impl PlanBucketSteps {
+    /// Returns the replacement of the input of gap filling, or `None` if it has no steps to divide.
+    fn plan_filled(
+        &self,
+        plan: &LogicalPlan,
+        buckets: &FilledBuckets,
+        now: i64,
+    ) -> Result<Option<Divided>> {
+        match plan {
+            LogicalPlan::Aggregate(aggregate) => self.plan_aggregate(aggregate, Some(buckets), now),
+            LogicalPlan::Projection(Projection { expr, input, .. }) => {
+                let Some(divided) = self.plan_filled(input, buckets, now)? else {
+                    return Ok(None);
+                };
+                let values = expr.iter().cloned().chain([has_rows()]);
+                let plan = project(values.collect(), divided.plan)?;
+                Ok(Some(Divided { plan, ..divided }))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns the replacement of `aggregate`, or `None` if it has no steps to divide.
+    fn plan_aggregate(
+        &self,
+        aggregate: &Aggregate,
+        filled: Option<&FilledBuckets>,
+        now: i64,
+    ) -> Result<Option<Divided>> {
+        let mut found = find_calls(aggregate, filled)?;
+        // The lowest node computes the states, and removes the rows from before the range.
+        found.sort_by_key(|found| !found.is_state());
+        let Some(first) = found.first() else {
+            return Ok(None);
+        };
+
+        let state_calls = found.iter().filter(|found| found.is_state());
+        let state_calls = state_calls.map(|found| (&found.call, &found.function));
+        let states = first.is_state().then(|| {
+            let calls = state_calls.collect();
+            States::new(aggregate, &first.grouping, calls, self.varies_in_series)
+        });
+        let states = states.transpose()?;
+
+        let mut plan = summarize(aggregate, &found, states.as_ref())?;
+        if let Some(states) = &states {
+            plan = states.with_earlier_values(plan)?;
+        }
+
+        // Calls with different time arguments can have different bucket keys.
+        let mut period = states.map(|states| states.period(now));
+        let mut remaining: Vec<&FoundCall> = found.iter().collect();
+        while let Some(&FoundCall { grouping, .. }) = remaining.first() {
+            let same = remaining.extract_if(.., |found| found.grouping == *grouping);
+            let calls = same.map(|found| found.call.clone()).collect();
+            let node = BucketSteps::try_new(plan, grouping.clone(), calls, period.take())?;
+            let node = Arc::new(node);
+            plan = LogicalPlan::Extension(Extension { node });
+        }
+
+        let statistics = found.iter().map(|found| found.call.column.clone());
+        let statistics = statistics.collect();
+        Ok(Some(Divided { plan, statistics }))
+    }
+}
+
+/// Returns the calls that the aggregate cannot compute by itself.
+fn find_calls(aggregate: &Aggregate, filled: Option<&FilledBuckets>) -> Result<Vec<FoundCall>> {
+    let first_call = aggregate.schema.fields().len() - aggregate.aggr_expr.len();
+    let mut found = Vec::new();
     for (index, expr) in aggregate.aggr_expr.iter().enumerate() {
         let Some((function, statistic)) = as_statistic(expr)? else {
             continue;
         };
-        let [value, time, ..] = &function.params.args[..] else {
+        let mut function = function.clone();
+        let [value, time, ..] = &mut function.params.args[..] else {
             continue;
         };
+        if matches!(statistic, Statistic::TimeInState { .. }) {
+            *value = cast(std::mem::take(value), DataType::Int64);
+        }
         let value_type = value.get_type(aggregate.input.schema())?;
         let Some(encoding) = SortKeyEncoding::for_type(&value_type) else {
             continue;
         };
-        let grouping = classify_keys(aggregate, time)?;
-        if grouping.buckets.is_empty() {
+        let grouping = classify_keys(aggregate, time, filled)?;
+        if grouping.buckets.is_empty() && statistic.max_hold().is_none() {
             continue;
         }
 
-        let (table, field) = aggregate.schema.qualified_field(first_call + index);
-        let summary = summary_call(function, &grouping);
-        summaries.push((index, summary.alias_qualified(table.cloned(), field.name())));
-
         let call = Call {
-            column: (table, field).into(),
+            column: aggregate.schema.qualified_field(first_call + index).into(),
             statistic,
             encoding,
         };
-        match nodes.iter_mut().find(|(other, _)| *other == grouping) {
-            Some((_, calls)) => calls.push(call),
-            None => nodes.push((grouping, vec![call])),
-        }
+        found.push(FoundCall {
+            index,
+            call,
+            function,
+            grouping,
+        });
     }
-    if nodes.is_empty() {
-        return Ok(None);
-    }
-
-    let mut calls = aggregate.aggr_expr.clone();
-    for (index, summary) in summaries {
-        calls[index] = summary;
-    }
-    let keys = aggregate.group_expr.clone();
-    let mut plan =
-        LogicalPlan::Aggregate(Aggregate::try_new(aggregate.input.clone(), keys, calls)?);
-    for (grouping, calls) in nodes {
-        let node = Arc::new(BucketSteps::try_new(plan, grouping, calls)?);
-        plan = LogicalPlan::Extension(Extension { node });
-    }
-    Ok(Some(plan))
+    Ok(found)
 }
 
 /// Returns the call and its statistic, if `expr` is a sum over steps. Calls with `DISTINCT` or with
@@ -128,7 +250,11 @@ fn as_statistic(expr: &Expr) -> Result<Option<(&AggregateFunction, Statistic)>> 
 }
 
 /// Separates the keys of `aggregate` into those that depend only on `time`, and the others.
-fn classify_keys(aggregate: &Aggregate, time: &Expr) -> Result<Grouping> {
+fn classify_keys(
+    aggregate: &Aggregate,
+    time: &Expr,
+    filled: Option<&FilledBuckets>,
+) -> Result<Grouping> {
     let keys = grouping_set_to_exprlist(&aggregate.group_expr)?;
     let mut columns = aggregate.schema.columns();
     // With grouping sets, the keys are followed by the id of the set.
@@ -138,33 +264,106 @@ fn classify_keys(aggregate: &Aggregate, time: &Expr) -> Result<Grouping> {
     for (index, column) in columns.into_iter().enumerate() {
         // The rows that gap filling reads before the range do not pass `WHERE`, so no step may lead
         // from them into the range.
-        let function = match keys.get(index).filter(|_| column.name != IN_RANGE) {
-            Some(key) => as_function_of_time(key, time, &aggregate.input)?,
-            None => None,
+        let Some(key) = keys.get(index).filter(|_| column.name != IN_RANGE) else {
+            grouping.series.push(column);
+            continue;
+        };
+        let (function, zone) = match as_function_of_local_time(key, time, aggregate.input.schema())?
+        {
+            Some((function, zone)) => (Some(function), Some(zone)),
+            None => (as_function_of_time(key, time, &aggregate.input)?, None),
         };
         match function {
-            Some(function) => grouping.buckets.push(BucketKey { column, function }),
+            Some(function) => grouping.buckets.push(BucketKey {
+                column,
+                function,
+                zone,
+            }),
             None => grouping.series.push(column),
         }
+    }
+
+    if let Some(filled) = filled
+        && let Some(key) = grouping.buckets.iter().find(|k| k.column == filled.column)
+    {
+        if grouping.buckets.len() > 1 || !is_bucket_of_time(&key.function)? {
+            return plan_err!(
+                "cannot divide steps between buckets: time_bucket_gapfill must have the \
+                 aggregate's time argument and be the only GROUP BY key that depends on it; use \
+                 the same time in both, and compute other keys from the bucket in an outer query"
+            );
+        }
+        grouping.filled = Some(filled.clone());
     }
     Ok(grouping)
 }
 
-/// Returns the call that summarizes each bucket for `call`.
-fn summary_call(call: &AggregateFunction, grouping: &Grouping) -> Expr {
-    let mut params = call.params.clone();
-    if grouping
-        .buckets
-        .iter()
-        .all(|key| is_monotonic(&key.function))
+/// Returns `aggregate` with summaries instead of the `found` calls, and with [`HAS_ROWS`].
+fn summarize(
+    aggregate: &Aggregate,
+    found: &[FoundCall],
+    states: Option<&States<'_>>,
+) -> Result<LogicalPlan> {
+    let in_range = aggregate.group_expr.iter().find_map(|key| match key {
+        Expr::Alias(alias) if alias.name == IN_RANGE => Some(&*alias.expr),
+        _ => None,
+    });
+
+    let mut calls = aggregate.aggr_expr.clone();
+    for found in found {
+        let mut params = found.function.params.clone();
+        let mut name = found.function.func.name();
+        if found.is_state() {
+            // Both statistics have the same summary. A node of 0.1 would ignore the maximum gap of
+            // `time_weighted_avg`, but keeps all points for a name that it does not know.
+            if matches!(found.call.statistic, Statistic::LocfAverage { .. }) {
+                params.args.remove(2);
+            }
+            name = "time_in_state";
+            // A state has its own look-back.
+            let terms = params.filter.as_deref().into_iter().chain(in_range);
+            params.filter = terms.cloned().reduce(Expr::and).map(Box::new);
+        }
+
+        let func = summary_udaf();
+        params.args = summary_arguments(params.args, name, &found.grouping);
+        let Column { relation, name, .. } = found.call.column.clone();
+        let summary = Expr::AggregateFunction(AggregateFunction { func, params });
+        calls[found.index] = summary.alias_qualified(relation, name);
+    }
+
+    if let (Some(states), [FoundCall { grouping, .. }, ..]) = (states, found)
+        && !grouping.buckets.is_empty()
+        && grouping.filled.is_none()
     {
-        params.args.insert(2, lit(call.func.name()));
+        let arguments = summary_arguments(vec![lit(0i64), states.time.clone()], "delta", grouping);
+        calls.push(summary_udaf().call(arguments).alias(ALL_POINTS));
+    }
+
+    let buckets = found.iter().flat_map(|found| &found.grouping.buckets);
+    let keys = keys_with_zone(aggregate, buckets.filter_map(|key| key.zone.as_ref()))?;
+    let groups = Aggregate::try_new(aggregate.input.clone(), keys, calls)?;
+    let columns = groups.schema.columns().into_iter().map(Expr::Column);
+    let columns = columns.chain([lit(true).alias(HAS_ROWS)]);
+    project(columns.collect(), LogicalPlan::Aggregate(groups))
+}
+
+/// Turns the arguments of the statistic `function` into those of the summary of each bucket.
+fn summary_arguments(mut arguments: Vec<Expr>, function: &str, grouping: &Grouping) -> Vec<Expr> {
+    let mut keys = grouping.buckets.iter();
+    if keys.all(|key| is_monotonic(&key.function)) {
+        arguments.insert(2, lit(function));
     } else {
         // Groups such as the hour of the day interleave, so every point may be next to a boundary.
-        params.args.truncate(2);
+        arguments.truncate(2);
     }
-    Expr::AggregateFunction(AggregateFunction {
-        func: summary_udaf(),
-        params,
-    })
+    arguments
+}
+
+fn has_rows() -> Expr {
+    Expr::Column(Column::new_unqualified(HAS_ROWS))
+}
+
+fn project(values: Vec<Expr>, input: LogicalPlan) -> Result<LogicalPlan> {
+    Projection::try_new(values, Arc::new(input)).map(LogicalPlan::Projection)
 }

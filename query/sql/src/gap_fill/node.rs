@@ -17,7 +17,7 @@ use datafusion::physical_plan::ExecutionPlan;
 use super::Fill;
 use super::exec::{GapFillConfig, GapFillExec};
 use crate::error::Error;
-use crate::functions::buckets::{Alignment, Buckets};
+use crate::functions::buckets::{Alignment, Buckets, default_origin};
 use crate::functions::time_bucket::positive_interval;
 
 /// The part of a `GapFill` node that optimization does not change.
@@ -104,17 +104,49 @@ impl UserDefinedLogicalNodeCore for GapFill {
     }
 }
 
-impl GapFill {
-    /// Returns the start of each bucket in the range. `constants` are the node's, evaluated.
-    fn bucket_starts(&self, constants: &[ScalarValue], max_buckets: usize) -> Result<Vec<i64>> {
-        let operators = &self.spec.bound_operators;
+/// The buckets that a [`GapFill`] node returns.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct FilledBuckets {
+    /// The column with the start of the bucket.
+    pub(crate) column: Column,
+    bound_operators: Vec<Operator>,
+    constants: Vec<Expr>,
+}
+
+/// The evaluated form of [`FilledBuckets`].
+#[derive(Debug)]
+pub(crate) struct BucketGrid {
+    pub(crate) calendar: Buckets,
+    /// The start of each bucket in the range, in nanoseconds since the Unix epoch.
+    pub(crate) starts: Vec<i64>,
+}
+
+impl FilledBuckets {
+    /// Enumerates the buckets. `plan_expr` creates a physical expression.
+    pub(crate) fn evaluate(
+        &self,
+        max_buckets: usize,
+        plan_expr: impl Fn(&Expr, &DFSchema) -> Result<Arc<dyn PhysicalExpr>>,
+    ) -> Result<BucketGrid> {
+        let no_rows = RecordBatch::new_empty(Arc::new(Schema::empty()));
+        let mut constants = Vec::new();
+        for expr in &self.constants {
+            let value = plan_expr(expr, &DFSchema::empty())?;
+            let ColumnarValue::Scalar(value) = value.evaluate(&no_rows)? else {
+                return plan_err!("time_bucket_gapfill requires a constant instead of {expr}");
+            };
+            constants.push(value);
+        }
+
+        let operators = &self.bound_operators;
         let (bounds, arguments) = constants.split_at(operators.len());
         let mut first = i64::MIN;
         let mut last = i64::MAX;
         for (op, bound) in operators.iter().zip(bounds) {
             // No row passes a comparison with NULL.
             let ScalarValue::TimestampNanosecond(Some(time), _) = *bound else {
-                return Ok(Vec::new());
+                (first, last) = (i64::MAX, i64::MIN);
+                break;
             };
             match op {
                 Operator::Gt => first = first.max(time.saturating_add(1)),
@@ -127,10 +159,11 @@ impl GapFill {
         let width = positive_interval(&arguments[0], "time_bucket_gapfill")?;
         let alignment = match arguments.get(1) {
             Some(alignment) => Alignment::parse(alignment)?,
-            None => Alignment::Origin(0),
+            None => Alignment::Origin(default_origin(width)),
         };
 
-        let starts: Vec<i64> = Buckets::new(width, alignment)?
+        let calendar = Buckets::new(width, alignment)?;
+        let starts: Vec<i64> = calendar
             .starts_between(first, last)
             .take(max_buckets.saturating_add(1))
             .collect();
@@ -145,7 +178,21 @@ impl GapFill {
             return Err(error.into_datafusion());
         }
 
-        Ok(starts)
+        Ok(BucketGrid { calendar, starts })
+    }
+}
+
+impl GapFill {
+    pub(crate) fn buckets(&self) -> FilledBuckets {
+        let mut columns = self.spec.columns.iter();
+        let (column, _) = columns
+            .find(|(_, fill)| *fill == Fill::Bucket)
+            .expect("one column is the bucket");
+        FilledBuckets {
+            column: column.clone(),
+            bound_operators: self.spec.bound_operators.clone(),
+            constants: self.constants.clone(),
+        }
     }
 
     /// Creates the operator. `plan_expr` creates a physical expression.
@@ -155,16 +202,6 @@ impl GapFill {
         max_buckets: usize,
         plan_expr: impl Fn(&Expr, &DFSchema) -> Result<Arc<dyn PhysicalExpr>>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        let no_rows = RecordBatch::new_empty(Arc::new(Schema::empty()));
-        let mut constants = Vec::new();
-        for expr in &self.constants {
-            let value = plan_expr(expr, &DFSchema::empty())?;
-            let ColumnarValue::Scalar(value) = value.evaluate(&no_rows)? else {
-                return plan_err!("time_bucket_gapfill requires a constant instead of {expr}");
-            };
-            constants.push(value);
-        }
-
         let spec = &self.spec;
         let input_schema = input.schema();
         let index_of = |column: &Column| self.input.schema().index_of_column(column);
@@ -181,7 +218,7 @@ impl GapFill {
             schema: Arc::new(Schema::new(fields)),
             columns,
             in_range: spec.in_range.as_ref().map(index_of).transpose()?,
-            bucket_starts: self.bucket_starts(&constants, max_buckets)?,
+            bucket_starts: self.buckets().evaluate(max_buckets, plan_expr)?.starts,
         };
         let exec = GapFillExec::new(input.clone(), Arc::new(config));
         Ok(Arc::new(exec))

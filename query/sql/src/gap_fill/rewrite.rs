@@ -194,7 +194,10 @@ fn plan_aggregate(aggregate: Aggregate, calls: &[Expr]) -> Result<LogicalPlan> {
         .alias(columns[bucket].0.name.clone());
     let time = without_casts(arguments.remove(1));
     if arguments.iter().any(Expr::any_column_refs) {
-        return plan_err!("the interval and the zone of time_bucket_gapfill must be constants");
+        return plan_err!(
+            "the interval and the zone of time_bucket_gapfill must be constants; use \
+             time_bucket for a zone from a column, or fill each zone in its own query"
+        );
     }
 
     let mut input = Arc::unwrap_or_clone(aggregate.input);

@@ -11,6 +11,9 @@ const GAP_FILL: &str = "SELECT time_bucket_gapfill('20m', time, 'Asia/Kolkata') 
 const BUCKET_STEPS: &str = "SELECT os, time_bucket('20m', time) AS t, increase(steps, time) AS i, \
      delta(steps, time) AS d, integral(celsius, time, '1h', INTERVAL '30 minutes') AS a FROM phone \
      GROUP BY 1, 2 ORDER BY 1, 2";
+const STATES: &str = "SELECT device_id, time_bucket_gapfill('20m', time) AS t, count(*) AS n, \
+     time_in_state(steps > 4, time, '3h') AS s FROM phone WHERE time >= '1970-01-01T02:30:00Z' AND \
+     time < '1970-01-01T06:00:00Z' GROUP BY 1, 2 ORDER BY 1, 2";
 const ASOF_JOIN: &str = "SELECT p.device_id, p.time, w.time AS seen, w.pulse FROM phone p ASOF \
      JOIN watch w MATCH_CONDITION (p.time >= w.time) ON p.device_id = w.device_id";
 const LAST_PER_DEVICE: &str =
@@ -40,6 +43,7 @@ async fn time_series_queries_match_a_standalone_node() {
         LAST_PER_DEVICE,
         GAP_FILL,
         BUCKET_STEPS,
+        STATES,
         format!("{ASOF_JOIN} ORDER BY 1, 2").as_str(),
     ] {
         assert_matches_standalone(&standalone, &test_cluster, [0, 3], sql).await;
@@ -55,6 +59,11 @@ async fn time_series_queries_match_a_standalone_node() {
     assert!(
         plan.contains("BucketStepsExec") && plan.contains("Network"),
         "the partial aggregates should run next to the shards:\n{plan}"
+    );
+    let plan = explain(coordinator, STATES).await;
+    assert!(
+        plan.contains("UnionExec") && plan.contains("Network"),
+        "the look-back should run next to the shards:\n{plan}"
     );
     let one_device = "SELECT * FROM (SELECT device_id, increase(steps, time) FROM phone GROUP BY \
          1, time::DATE) WHERE device_id = 'p2'";

@@ -15,6 +15,7 @@ use datafusion::logical_expr::{
 
 use super::accumulator::{GroupedAccumulator, SingleAccumulator};
 use super::forecast::{self, MAX_STEPS};
+use super::lttb;
 use super::selector::Selector;
 use super::series::{SeriesAggregation, SeriesOutput};
 use super::steps::Statistic;
@@ -30,12 +31,14 @@ enum AggregateKind {
     Rate,
     Integral,
     TimeWeightedAvg,
+    TimeInState,
     Forecast,
+    Lttb,
     Summary,
 }
 
 /// The name of each aggregate, and its arguments as error messages show them.
-const AGGREGATES: [(AggregateKind, &str, &str); 8] = [
+const AGGREGATES: [(AggregateKind, &str, &str); 10] = [
     (AggregateKind::First, "first", "value, time"),
     (AggregateKind::Last, "last", "value, time"),
     (AggregateKind::Delta, "delta", "number, time"),
@@ -53,9 +56,15 @@ const AGGREGATES: [(AggregateKind, &str, &str); 8] = [
     (
         AggregateKind::TimeWeightedAvg,
         "time_weighted_avg",
-        "number, time [, 'linear' or 'locf']",
+        "number, time [, 'linear' or 'locf' [, max_gap]]",
+    ),
+    (
+        AggregateKind::TimeInState,
+        "time_in_state",
+        "condition, time [, max_gap]",
     ),
     (AggregateKind::Forecast, "forecast", "number, time, steps"),
+    (AggregateKind::Lttb, "lttb", "time, number, points"),
 ];
 
 /// Registers the aggregates.
@@ -70,6 +79,7 @@ pub(super) fn register(session: &mut SessionState) {
 
 /// Returns the internal aggregate that computes the [`Summary`](super::Summary) of a bucket. The
 /// value and the time may be followed by the name and the options of the aggregate that it is for.
+/// For `last`, the summary has only the last point. For a name that a node does not know, it has all.
 pub(crate) fn summary_udaf() -> Arc<AggregateUDF> {
     let usage = "number, time [, function, options]";
     new_udaf(AggregateKind::Summary, "alluvium.summary", usage)
@@ -103,12 +113,17 @@ impl TimeSeriesUdaf {
         matches!(self.kind, AggregateKind::First | AggregateKind::Last)
     }
 
+    /// Returns the position of the value among the first two arguments. The other is the time.
+    fn value_position(&self) -> usize {
+        usize::from(self.kind == AggregateKind::Lttb)
+    }
+
     fn computation(&self, args: &AccumulatorArgs<'_>) -> Result<Computation> {
         if args.is_distinct {
             return plan_err!("{}(DISTINCT …) is not supported; omit DISTINCT", self.name);
         }
 
-        let data_type = args.expr_fields[0].data_type().clone();
+        let data_type = args.expr_fields[self.value_position()].data_type().clone();
         let options = args
             .exprs
             .iter()
@@ -123,17 +138,22 @@ impl TimeSeriesUdaf {
             AggregateKind::Forecast => {
                 SeriesOutput::Forecast(parse_steps(options.first().copied())?)
             }
-            AggregateKind::Summary => SeriesOutput::Summary(match options.split_first() {
-                Some((function, options)) => Statistic::parse(&function.to_string(), options)?,
-                None => None,
-            }),
+            AggregateKind::Lttb => SeriesOutput::Lttb(lttb::parse_limit(options.first().copied())?),
+            AggregateKind::Summary => match options.split_first() {
+                Some((function, [])) if function.to_string() == "last" => SeriesOutput::LastPoint,
+                Some((function, options)) => {
+                    SeriesOutput::Summary(Statistic::parse(&function.to_string(), options)?)
+                }
+                None => SeriesOutput::Summary(None),
+            },
             _ => {
                 let statistic = Statistic::parse(self.name, &options)?;
                 SeriesOutput::Statistic(statistic.expect("the other aggregates are statistics"))
             }
         };
 
-        match SortKeyEncoding::for_type(&data_type) {
+        let as_integer = (data_type == DataType::Boolean).then_some(SortKeyEncoding::Signed);
+        match SortKeyEncoding::for_type(&data_type).or(as_integer) {
             Some(encoding) => Ok(Computation::Series(SeriesAggregation { output, encoding })),
             None => invalid_arguments(self.name, &[data_type], self.usage),
         }
@@ -159,15 +179,18 @@ impl AggregateUDFImpl for TimeSeriesUdaf {
 
     fn coerce_types(&self, arg_types: &[DataType]) -> Result<Vec<DataType>> {
         let arity: std::ops::RangeInclusive<usize> = match self.kind {
-            AggregateKind::Increase | AggregateKind::Rate | AggregateKind::TimeWeightedAvg => 2..=3,
-            AggregateKind::Integral => 2..=4,
+            AggregateKind::Increase | AggregateKind::Rate | AggregateKind::TimeInState => 2..=3,
+            AggregateKind::Integral | AggregateKind::TimeWeightedAvg => 2..=4,
             AggregateKind::Summary => 2..=5,
-            AggregateKind::Forecast => 3..=3,
+            AggregateKind::Forecast | AggregateKind::Lttb => 3..=3,
             _ => 2..=2,
         };
         let coerce = |(position, data_type): (usize, &DataType)| match position {
-            0 if !self.is_selector() => coerce_number(data_type),
-            1 => coerce_time(data_type),
+            0 | 1 if position != self.value_position() => coerce_time(data_type),
+            0 if self.kind == AggregateKind::TimeInState => {
+                matches!(data_type, DataType::Boolean | DataType::Null).then_some(DataType::Boolean)
+            }
+            0 | 1 if !self.is_selector() => coerce_number(data_type),
             _ => Some(data_type.clone()),
         };
         let coerced: Option<Vec<DataType>> = arg_types.iter().enumerate().map(coerce).collect();
@@ -181,6 +204,7 @@ impl AggregateUDFImpl for TimeSeriesUdaf {
         Ok(match self.kind {
             AggregateKind::First | AggregateKind::Last => arg_types[0].clone(),
             AggregateKind::Forecast => DataType::List(forecast::list_element()),
+            AggregateKind::Lttb => DataType::List(lttb::list_element()),
             AggregateKind::Summary => DataType::LargeBinary,
             _ => DataType::Float64,
         })

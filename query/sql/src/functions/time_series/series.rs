@@ -1,5 +1,5 @@
 //! Aggregates that depend on consecutive points: `delta`, `increase`, `rate`, `integral`,
-//! `time_weighted_avg` and `forecast`.
+//! `time_weighted_avg`, `time_in_state`, `forecast` and `lttb`.
 //!
 //! The points of different partitions may interleave in time, so a partial result cannot be merged.
 //! A group therefore collects its points and sorts them at the end. `delta` keeps only two.
@@ -13,9 +13,9 @@ use datafusion::arrow::datatypes::TimestampNanosecondType;
 use datafusion::common::Result;
 
 use super::accumulator::{Aggregation, GroupState, Groups};
-use super::forecast;
 use super::steps::{Point, Statistic};
 use super::summary::{decode_points, encode_points, summarize};
+use super::{forecast, lttb};
 use crate::arrays::sort_keys::SortKeyEncoding;
 use crate::runtime::cancel::check_current;
 
@@ -31,8 +31,12 @@ pub(super) enum SeriesOutput {
     Statistic(Statistic),
     /// The summary of a bucket for this statistic, or else with all points.
     Summary(Option<Statistic>),
+    /// A summary with only the last point.
+    LastPoint,
     /// A forecast of this many steps.
     Forecast(usize),
+    /// At most this many of the points.
+    Lttb(usize),
 }
 
 /// Collects the points of each group and computes `output` from them.
@@ -43,12 +47,21 @@ pub(super) struct SeriesAggregation {
 }
 
 impl SeriesAggregation {
+    /// Returns the points of each group as pairs of a time and a value.
+    fn decode(&self, states: &[Vec<Point>]) -> impl Iterator<Item = Vec<(i64, f64)>> {
+        let decode = |point: &Point| (point.time, self.encoding.decode(point.key));
+        states
+            .iter()
+            .map(move |points| points.iter().map(decode).collect())
+    }
+
     fn add(&self, points: &mut Vec<Point>, point: Point) {
         points.push(point);
         let needs_only_ends = matches!(
             self.output,
             SeriesOutput::Statistic(Statistic::Delta)
                 | SeriesOutput::Summary(Some(Statistic::Delta))
+                | SeriesOutput::LastPoint
         );
         if points.len() == 3 && needs_only_ends {
             points.sort_unstable();
@@ -66,8 +79,12 @@ impl Aggregation for SeriesAggregation {
         arguments: &[ArrayRef],
         rows: impl Iterator<Item = (usize, usize)>,
     ) -> Result<()> {
-        let keys = self.encoding.encode(arguments[0].as_ref())?;
-        let times = arguments[1].as_primitive::<TimestampNanosecondType>();
+        let (values, times) = match self.output {
+            SeriesOutput::Lttb(_) => (&arguments[1], &arguments[0]),
+            _ => (&arguments[0], &arguments[1]),
+        };
+        let keys = self.encoding.encode(values.as_ref())?;
+        let times = times.as_primitive::<TimestampNanosecondType>();
         for (row, group) in rows {
             let time = times.value(row);
             let key = keys.value(row);
@@ -124,13 +141,15 @@ impl Aggregation for SeriesAggregation {
                     .collect();
                 Ok(Arc::new(summaries))
             }
-            SeriesOutput::Forecast(steps) => {
-                let decode = |point: &Point| (point.time, self.encoding.decode(point.key));
-                let series = states
+            SeriesOutput::LastPoint => {
+                let summaries: LargeBinaryArray = states
                     .iter()
-                    .map(|points| points.iter().map(decode).collect::<Vec<_>>());
-                forecast::forecast_each(series, steps)
+                    .map(|points| summarize(&[*points.last()?], None, self.encoding))
+                    .collect();
+                Ok(Arc::new(summaries))
             }
+            SeriesOutput::Forecast(steps) => forecast::forecast_each(self.decode(states), steps),
+            SeriesOutput::Lttb(limit) => lttb::downsample_each(self.decode(states), limit),
         }
     }
 }

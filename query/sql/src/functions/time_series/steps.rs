@@ -1,5 +1,5 @@
 //! Steps between consecutive points, and the statistics that are sums over them: `delta`,
-//! `increase`, `rate`, `integral` and `time_weighted_avg`.
+//! `increase`, `rate`, `integral`, `time_weighted_avg` and `time_in_state`.
 
 use std::ops::AddAssign;
 
@@ -19,6 +19,13 @@ pub(crate) struct Point {
     pub(crate) time: i64,
     /// The value's sort key, which is exact for all numeric types.
     pub(super) key: i64,
+}
+
+impl Point {
+    /// Returns the point at which the last value of a state stops holding. Its value has no effect.
+    pub(crate) fn end_of_state(time: i64) -> Point {
+        Point { time, key: 0 }
+    }
 }
 
 /// The decreases of a counter that are resets to zero.
@@ -42,8 +49,14 @@ pub(crate) enum Statistic {
         max_gap: u64,
     },
     LinearAverage,
-    /// The average if each value holds until the next point.
-    LocfAverage,
+    /// The average if each value holds until the next point, for at most `max_gap` nanoseconds.
+    LocfAverage {
+        max_gap: u64,
+    },
+    /// The seconds for which values of 0 and 1 that hold likewise are 1.
+    TimeInState {
+        max_gap: u64,
+    },
 }
 
 impl Statistic {
@@ -72,16 +85,45 @@ impl Statistic {
                 max_gap: duration(1, u64::MAX)?,
             },
             "time_weighted_avg" => match keyword().as_deref() {
+                Some("linear") if options.len() > 1 => {
+                    return plan_err!(
+                        "time_weighted_avg has a maximum gap only with 'locf'; use that method, or \
+                         omit the gap"
+                    );
+                }
                 None | Some("linear") => Statistic::LinearAverage,
-                Some("locf") => Statistic::LocfAverage,
+                Some("locf") => Statistic::LocfAverage {
+                    max_gap: duration(1, u64::MAX)?,
+                },
                 Some(other) => {
                     return plan_err!(
                         "invalid method '{other}' for time_weighted_avg; use 'linear' or 'locf'"
                     );
                 }
             },
+            "time_in_state" => Statistic::TimeInState {
+                max_gap: duration(0, u64::MAX)?,
+            },
             _ => return Ok(None),
         }))
+    }
+
+    /// Returns the nanoseconds for which a value holds at most, if this is a statistic of a state.
+    pub(crate) fn max_hold(self) -> Option<u64> {
+        match self {
+            Statistic::LocfAverage { max_gap } | Statistic::TimeInState { max_gap } => {
+                Some(max_gap)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns whether the statistic is divided by the time that its steps cover.
+    pub(crate) fn is_average(self) -> bool {
+        matches!(
+            self,
+            Statistic::Rate(_) | Statistic::LinearAverage | Statistic::LocfAverage { .. }
+        )
     }
 
     /// Visits the steps of sorted points in order.
@@ -102,10 +144,17 @@ impl Statistic {
             let shape = match self {
                 Statistic::Delta => Shape::Growth(encoding.difference(pair[0].key, pair[1].key)),
                 Statistic::Integral { max_gap, .. } if elapsed > max_gap => continue,
-                Statistic::LocfAverage => Shape::Area { first, last: first },
+                Statistic::LocfAverage { .. } | Statistic::TimeInState { .. } => {
+                    Shape::Level(first)
+                }
                 _ => Shape::Area { first, last },
             };
-            visit(Step::new(points, index, index + 1, shape));
+
+            let mut step = Step::new(points, index, index + 1, shape);
+            if let Some(max_gap) = self.max_hold() {
+                step.end = step.end.min(step.start.saturating_add_unsigned(max_gap));
+            }
+            visit(step);
         }
     }
 
@@ -123,7 +172,8 @@ impl Statistic {
             Statistic::Delta | Statistic::Increase(_) => totals.amount,
             Statistic::Rate(_) => totals.amount / (covered? / SECOND as f64),
             Statistic::Integral { unit, .. } => totals.amount / unit as f64,
-            Statistic::LinearAverage | Statistic::LocfAverage => totals.amount / covered?,
+            Statistic::TimeInState { .. } => totals.amount / SECOND as f64,
+            Statistic::LinearAverage | Statistic::LocfAverage { .. } => totals.amount / covered?,
         })
     }
 }
@@ -188,6 +238,8 @@ enum Shape {
     Growth(f64),
     /// The area under the line between two values.
     Area { first: f64, last: f64 },
+    /// The area under one value.
+    Level(f64),
 }
 
 /// The change from one point to a later one.
@@ -197,8 +249,9 @@ pub(crate) struct Step {
     pub(crate) from: usize,
     /// The index of the later point.
     pub(crate) to: usize,
-    start: i64,
-    end: i64,
+    pub(crate) start: i64,
+    /// The time of the later point, or the time at which a value stops holding.
+    pub(crate) end: i64,
     shape: Shape,
 }
 
@@ -245,6 +298,7 @@ impl Step {
                 let (at_start, at_end) = interpolate(first, last);
                 at_start.midpoint(at_end) * nanoseconds as f64
             }
+            Shape::Level(value) => value * nanoseconds as f64,
         };
         Totals {
             amount,

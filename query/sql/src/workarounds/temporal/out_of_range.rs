@@ -159,13 +159,15 @@ impl RangeLimit {
         ))
     }
 
-    /// Builds a predicate that is `result` for every timestamp and NULL for NULL.
+    /// Builds a predicate that is `result` for every timestamp and NULL for NULL. A lower bound
+    /// does not become an upper one, to which a state would hold.
     fn constant_predicate(&self, time: &Expr, result: bool) -> Expr {
-        binary_expr(
-            time.clone(),
-            if result { Operator::LtEq } else { Operator::Gt },
-            self.literal(Some(i64::MAX)),
-        )
+        let (op, limit) = match (result, self.timestamp) {
+            (true, i64::MIN) => (Operator::GtEq, i64::MIN),
+            (true, _) => (Operator::LtEq, i64::MAX),
+            (false, _) => (Operator::Gt, i64::MAX),
+        };
+        binary_expr(time.clone(), op, self.literal(Some(limit)))
     }
 }
 

@@ -16,7 +16,7 @@ use datafusion::common::{Column, DFSchemaRef, JoinType, ScalarValue};
 use datafusion::logical_expr::expr::NullTreatment;
 use datafusion::logical_expr::utils::{split_binary, split_conjunction};
 use datafusion::logical_expr::{
-    BinaryExpr, Expr, Filter, Join, LogicalPlan, Operator, SortExpr, TableScan,
+    BinaryExpr, Expr, Filter, Join, LogicalPlan, Operator, SortExpr, TableScan, lit,
 };
 use model::schema::TIME_COLUMN;
 use model::{ColumnId, ColumnKind};
@@ -30,13 +30,14 @@ use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// Maximum number of scans that are followed through one join, which limits the planning time.
 const MAX_JOINED_SCANS: usize = 8;
-/// Functions that are NULL exactly if an argument is. The first four are inserted by
-/// `sql::workarounds::numeric`.
-const CONVERSION_FUNCTIONS: [&str; 8] = [
+/// Functions that are NULL exactly if an argument is. The first five are inserted by
+/// `sql::workarounds`.
+const CONVERSION_FUNCTIONS: [&str; 9] = [
     "+",
     "-",
     "*",
     "alluvium.nan",
+    "alluvium.opaque",
     "abs",
     "ceil",
     "floor",
@@ -316,6 +317,13 @@ impl Lineage {
                 _ => {}
             }
         }
+        if let Expr::BinaryExpr(BinaryExpr { left, op, right }) = expr
+            && op.is_logic_operator()
+            && let kind @ ExprKind::Field(_) = self.classify(left)
+            && self.classify(right) == kind
+        {
+            return kind;
+        }
         if let Some(kind @ ExprKind::Field(_)) = converted_value(expr).map(|v| self.classify(v)) {
             return kind;
         }
@@ -360,6 +368,10 @@ impl Lineage {
             ("min" | "max", [value]) if value.is_series_constant() => false,
             ("count", [value]) if value.is_series_constant() && call.is_distinct => false,
             ("last", [_, ExprKind::Time]) => true,
+            // The look-back of a state (`sql::bucket_steps`).
+            ("alluvium.summary", [_, ExprKind::Time, _]) if call.arguments[2] == lit("last") => {
+                true
+            }
             (name @ ("first_value" | "last_value"), [_])
                 if self.is_ordered_by_time(call.order_by, name == "first_value") =>
             {
@@ -433,16 +445,19 @@ impl Lineage {
     }
 }
 
-/// Returns the operand of a step of a unit conversion such as `round(v * 1.8 + 32, 1)`. The step is
-/// NULL exactly if its operand is.
+/// Returns the operand of a step of a unit conversion such as `round(v * 1.8 + 32, 1)`, or of a
+/// comparison with constants. The step is NULL exactly if its operand is.
 fn converted_value(expr: &Expr) -> Option<&Expr> {
-    use Operator::{Divide, Minus, Multiply, Plus};
+    use Operator::{Divide, Eq, Gt, GtEq, Lt, LtEq, Minus, Multiply, NotEq, Plus};
 
     let operands: Vec<&Expr> = match expr {
-        Expr::Negative(value) => vec![value],
+        Expr::Negative(value) | Expr::Not(value) => vec![value],
+        Expr::InList(test) if test.list.iter().all(|item| item.as_literal().is_some()) => {
+            test.list.iter().chain([&*test.expr]).collect()
+        }
         Expr::BinaryExpr(BinaryExpr {
             left,
-            op: Plus | Minus | Multiply | Divide,
+            op: Plus | Minus | Multiply | Divide | Eq | NotEq | Lt | LtEq | Gt | GtEq,
             right,
         }) => vec![left, right],
         Expr::ScalarFunction(call) if CONVERSION_FUNCTIONS.contains(&call.name()) => {

@@ -1,0 +1,107 @@
+//! Adds a row for each bucket of gap filling that may have a share of a step, but has no rows.
+//!
+//! The gap-filling operator comes too late for that, because `locf` and `interpolate` take the
+//! results of the division as their input. It still adds the buckets before and after the steps.
+
+use std::collections::HashSet;
+use std::ops::{Range, RangeInclusive};
+
+use datafusion::arrow::array::{Array, RecordBatch, TimestampNanosecondArray, UInt64Array};
+use datafusion::arrow::compute::{cast, take};
+use datafusion::arrow::datatypes::DataType;
+use datafusion::common::Result;
+use datafusion::execution::memory_pool::MemoryReservation;
+
+use super::divide::{Division, decode_summaries};
+use super::spans::bucket_starts;
+use crate::arrays::row_size::retained_bytes;
+use crate::functions::time_series::Summary;
+use crate::gap_fill::BucketGrid;
+use crate::runtime::cancel::check_current;
+
+/// Memory for the indices, the span and the totals of an added row.
+const ROW_BYTES: usize = 128;
+
+/// Returns `input`, which holds whole series, with the added rows after those of their series. They
+/// are NULL except for the keys.
+pub(super) fn add_missing_buckets(
+    input: &RecordBatch,
+    division: &Division,
+    grid: &BucketGrid,
+    memory: &MemoryReservation,
+) -> Result<RecordBatch> {
+    let bucket_key = division.buckets[0].index;
+    let starts = bucket_starts(input.column(bucket_key))?;
+    let summaries: Vec<_> = division
+        .summaries
+        .iter()
+        .map(|column| decode_summaries(input, column.index))
+        .collect();
+    let key_bytes = retained_bytes(&input.project(&division.series)?) / input.num_rows();
+    let row_bytes = ROW_BYTES + 2 * (key_bytes + size_of::<i128>() * input.num_columns());
+
+    let mut key_rows: Vec<u64> = Vec::new();
+    let mut value_rows: Vec<Option<u64>> = Vec::new();
+    let mut buckets: Vec<Option<i64>> = Vec::new();
+    for rows in division.series_ranges(input)? {
+        check_current()?;
+        let existing = starts.slice(rows.start, rows.len());
+        let present: HashSet<i64> = existing.iter().flatten().collect();
+        let times = covered_times(division, &summaries, rows.clone());
+        let mut wanted = overlapping_buckets(grid, &times);
+        // A series whose rows all precede the range needs one row to be included.
+        if wanted.is_empty() && present.is_empty() {
+            wanted = &grid.starts[..grid.starts.len().min(1)];
+        }
+        memory.try_grow(row_bytes * wanted.len())?;
+
+        value_rows.extend(rows.clone().map(|row| Some(row as u64)));
+        buckets.extend(&existing);
+        let missing = wanted.iter().filter(|start| !present.contains(*start));
+        buckets.extend(missing.map(|start| Some(*start)));
+        value_rows.resize(buckets.len(), None);
+        key_rows.resize(buckets.len(), rows.start as u64);
+    }
+
+    let (key_rows, value_rows) = (UInt64Array::from(key_rows), UInt64Array::from(value_rows));
+    let buckets = TimestampNanosecondArray::from(buckets);
+    let mut columns = Vec::new();
+    for (index, column) in input.columns().iter().enumerate() {
+        let column = match column.data_type() {
+            data_type @ DataType::Timestamp(_, zone) if index == bucket_key => {
+                cast(&buckets.clone().with_timezone_opt(zone.clone()), data_type)?
+            }
+            _ if division.series.contains(&index) => take(column, &key_rows, None)?,
+            _ => take(column, &value_rows, None)?,
+        };
+        columns.push((input.schema_ref().field(index).name(), column));
+    }
+    Ok(RecordBatch::try_from_iter(columns)?)
+}
+
+/// Returns the times from the first point of a series to the end of its last step.
+fn covered_times(
+    division: &Division,
+    summaries: &[Vec<Option<Summary<'_>>>],
+    rows: Range<usize>,
+) -> RangeInclusive<i64> {
+    let (mut first, mut last) = (i64::MAX, i64::MIN);
+    for (column, summaries) in division.summaries.iter().zip(summaries) {
+        let end = division.states_of(column).and_then(|s| s.period.end);
+        let summaries = summaries[rows.clone()].iter().flatten();
+        for point in summaries.flat_map(Summary::points) {
+            first = first.min(point.time);
+            last = last.max(point.time).max(end.unwrap_or(i64::MIN));
+        }
+    }
+    first..=last
+}
+
+/// Returns the starts of the buckets of the range that overlap `times`.
+fn overlapping_buckets<'a>(grid: &'a BucketGrid, times: &RangeInclusive<i64>) -> &'a [i64] {
+    if times.is_empty() {
+        return &[];
+    }
+    let started_by = |time: &i64| grid.starts.partition_point(|start| start <= time);
+    &grid.starts[started_by(times.start()).saturating_sub(1)..started_by(times.end())]
+}
