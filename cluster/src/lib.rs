@@ -86,7 +86,7 @@ pub use replica::write::ApplyResult;
 pub use routing::ShardRouter;
 pub use routing::probe::PeerProbe;
 pub use rpc::DEFAULT_ELECTION_TIMEOUT;
-pub use service::catalog::{AddColumnsResult, CatalogService};
+pub use service::catalog::{AddColumnsResult, CatalogService, DeclaredTypes};
 pub use service::delete::DeleteService;
 pub use service::dropped::Removal;
 pub use service::erasure::{

@@ -67,6 +67,7 @@ fn schema(parser: &mut Parser, bodies: &[Vec<u8>]) -> Arc<DatabaseSchema> {
         retention_ns: None,
         options: Default::default(),
         view_names: Default::default(),
+        plain_views: Default::default(),
         hidden_tables: Default::default(),
         tables: BTreeMap::new(),
     };

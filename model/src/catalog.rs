@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::dropped::DroppedObject;
 use crate::ids::{DatabaseId, TableId};
+use crate::plain_view::PlainView;
 use crate::policy::RetentionPolicy;
 use crate::schema::{SchemaError, TableSchema, validate_name};
 use crate::view::MaterializedView;
@@ -30,6 +31,9 @@ pub struct DatabaseSchema {
     /// The names of the materialized views of all tables, which share the tables' namespace.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub view_names: BTreeSet<Arc<str>>,
+    /// The plain views by name. They too share the tables' namespace.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub plain_views: BTreeMap<Arc<str>, Arc<PlainView>>,
     /// The tables that were dropped and are not purged yet.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hidden_tables: BTreeMap<TableId, Arc<TableSchema>>,
@@ -45,6 +49,7 @@ impl DatabaseSchema {
             retention_ns: None,
             options: DatabaseOptions::default(),
             view_names: Default::default(),
+            plain_views: Default::default(),
             hidden_tables: Default::default(),
             tables: BTreeMap::new(),
         }
@@ -78,27 +83,33 @@ impl DatabaseSchema {
 
     /// Returns whether a visible table or view has this name.
     pub fn has_name(&self, name: &str) -> bool {
-        self.tables.contains_key(name) || self.view_names.contains(name)
+        self.tables.contains_key(name)
+            || self.view_names.contains(name)
+            || self.plain_views.contains_key(name)
     }
 
     /// Checks the name of a table that is about to be created.
     ///
     /// # Errors
     ///
-    /// Fails if the name is invalid or belongs to a materialized view.
+    /// Fails if the name is invalid or belongs to a view.
     pub fn validate_new_table(&self, name: &str) -> Result<(), SchemaError> {
         validate_name("table", name)?;
-        match self.view(name) {
-            None => Ok(()),
-            Some((source, _)) => Err(SchemaError::InvalidName {
-                object_kind: "table".to_owned(),
-                name: name.to_owned(),
-                reason: format!(
-                    "belongs to a materialized view; write to '{}' or choose another name",
-                    source.name
-                ),
-            }),
-        }
+        let reason = match self.view(name) {
+            Some((source, _)) => format!(
+                "belongs to a materialized view; write to '{}' or choose another name",
+                source.name
+            ),
+            None if self.plain_views.contains_key(name) => {
+                "belongs to a view; write to one of its tables or choose another name".to_owned()
+            }
+            None => return Ok(()),
+        };
+        Err(SchemaError::InvalidName {
+            object_kind: "table".to_owned(),
+            name: name.to_owned(),
+            reason,
+        })
     }
 
     /// Returns the retention period of one of its tables, or of the state table of a view, in
@@ -330,6 +341,7 @@ mod tests {
                 retention_ns: None,
                 options: Default::default(),
                 view_names: Default::default(),
+                plain_views: Default::default(),
                 hidden_tables: Default::default(),
                 tables,
             };

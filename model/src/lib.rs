@@ -10,6 +10,7 @@
 //! | [`point`] | [`Timestamp`], [`FieldValue`], [`SeriesKey`] and the routing hash |
 //! | [`batch`] | [`PointBatch`], a columnar batch for one table, and its encoding |
 //! | [`schema`] | [`TableSchema`], schema conflicts and name validation |
+//! | [`declared_type`] | [`DeclaredType`], such as `DATE` for a field that stores integers |
 //! | [`table_change`] | [`TableChange`], the changes of `ALTER TABLE` |
 //! | [`catalog`] | [`DatabaseSchema`] and [`Catalog`] |
 //! | [`device_tag`] | [`DeviceTag`], the tag that names the devices of a table |
@@ -19,6 +20,7 @@
 //! | [`duplicates`] | Detects rows of a file or statement that would overwrite each other |
 //! | [`time`] | Units of time; durations, ISO 8601 times and zones as text |
 //! | [`view`] | Materialized views and the schema of their state |
+//! | [`plain_view`] | [`PlainView`], a named query |
 //! | [`text`] | Quoting for SQL, and shortening for messages |
 //! | [`escape`] | Escaping for programs that write line protocol |
 //! | [`keyed_hash`](mod@keyed_hash) | Flooding-resistant hash for in-memory hash tables |
@@ -29,6 +31,7 @@
 pub mod batch;
 pub mod catalog;
 pub mod cutoffs;
+pub mod declared_type;
 pub mod device_tag;
 pub mod dropped;
 pub mod duplicates;
@@ -37,6 +40,7 @@ pub mod escape;
 pub mod ids;
 pub mod keyed_hash;
 pub mod log_limiter;
+pub mod plain_view;
 pub mod point;
 pub mod policy;
 pub mod prefetch;
@@ -49,11 +53,13 @@ pub mod view;
 pub use batch::{Bitmap, FieldColumn, PointBatch, Strings, Values};
 pub use catalog::{Catalog, DatabaseOption, DatabaseOptions, DatabaseSchema};
 pub use cutoffs::{Cutoffs, Expiries, Expiry};
+pub use declared_type::DeclaredType;
 pub use device_tag::DeviceTag;
 pub use dropped::{DroppedKind, DroppedObject, UndoWindow};
 pub use error::{DecodeError, ErrorKind};
 pub use ids::{ColumnId, DatabaseId, Epoch, LogIndex, NodeId, ReplicaId, ShardId, TableId, Term};
 pub use keyed_hash::keyed_hash;
+pub use plain_view::PlainView;
 pub use point::{FieldValue, SeriesKey, Timestamp, routing_hash};
 pub use policy::RetentionPolicy;
 pub use prefetch::prefetch;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::declared_type::DeclaredType;
 use crate::device_tag::DeviceTag;
 use crate::ids::{ColumnId, DatabaseId, TableId};
 use crate::point::Timestamp;
@@ -151,6 +152,9 @@ pub struct Column {
     pub name: Arc<str>,
     /// Tag or field.
     pub kind: ColumnKind,
+    /// The declared type of a field, if it differs from the stored one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub declared: Option<DeclaredType>,
     /// Set if an integer column may hold a value beyond [`MAX_EXACT_INTEGER`]. It prevents widening.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub large_value: Option<LargeValue>,
@@ -173,10 +177,11 @@ pub enum LargeValue {
 }
 
 impl Column {
-    /// Returns whether this is an integer column without a recorded large value.
+    /// Returns whether this is a column of plain integers without a recorded large value.
     pub fn can_widen(&self) -> bool {
         matches!(self.kind, ColumnKind::Field(kind) if kind.is_integer())
             && self.large_value.is_none()
+            && !self.is_temporal()
     }
 
     /// Returns whether this is a tag.
@@ -586,6 +591,7 @@ impl TableSchema {
             id,
             name: new.name.clone(),
             kind,
+            declared: None,
             large_value: None,
             has_generated_name: false,
             was_cleared: false,
@@ -605,7 +611,9 @@ impl TableSchema {
             return false;
         }
         match alteration {
-            Alteration::WidenToFloat => column.kind = ColumnKind::Field(ColumnType::F64),
+            Alteration::WidenToFloat => {
+                (column.kind, column.declared) = (ColumnKind::Field(ColumnType::F64), None)
+            }
             Alteration::RecordLargeValue(value) => {
                 column.large_value = Some(LargeValue::Recorded(value))
             }

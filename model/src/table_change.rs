@@ -193,17 +193,19 @@ impl TableSchema {
     fn widen_column(&mut self, id: ColumnId) -> Result<(), String> {
         let index = self.index_of(id)?;
         let column = &mut self.columns[index];
-        if !matches!(
+        let is_number = matches!(
             column.kind,
             ColumnKind::Field(ColumnType::F64 | ColumnType::I64 | ColumnType::U64)
-        ) {
+        );
+        if !is_number || column.is_temporal() {
             return Err(format!(
                 "column '{}' is type {}, but only integers can become DOUBLE; rename or drop the \
                  column, and the next write creates it with its new type",
                 column.name,
-                column.kind.name()
+                column.type_name()
             ));
         }
+        column.declared = None;
         (column.kind, column.large_value) = (ColumnKind::Field(ColumnType::F64), None);
         Ok(())
     }

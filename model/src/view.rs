@@ -208,6 +208,7 @@ impl MaterializedView {
                 id: state.id,
                 name: format!("{}({argument})", state.kind.name()).into(),
                 kind,
+                declared: None,
                 large_value: None,
                 has_generated_name: false,
                 was_cleared: false,

@@ -1,19 +1,23 @@
 //! Catalog operations for other crates: creating and altering databases and tables. The metadata
 //! group commits each change.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::schema::{NewColumn, SchemaError};
-use model::{Catalog, DatabaseOption, DatabaseSchema, TableId, TableSchema};
+use model::{Catalog, DatabaseOption, DatabaseSchema, DeclaredType, TableId, TableSchema};
 
 use crate::context::NodeContext;
 use crate::controller::retention::RetentionController;
 use crate::metadata::MetadataClient;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
-use crate::state::command::{Command, CommandResult};
+use crate::state::command::{Command, CommandResult, split_columns};
 use crate::state::missing_columns;
-use crate::{Error, Result};
+use crate::{ClusterVersion, Error, Result};
+
+/// The declared types of new fields, by name.
+pub type DeclaredTypes = BTreeMap<Arc<str>, DeclaredType>;
 
 /// The result of a request to add columns.
 #[derive(Clone, Debug)]
@@ -135,6 +139,24 @@ impl CatalogService {
         columns: Vec<NewColumn>,
         time_position: Option<u16>,
     ) -> Result<bool> {
+        let types = DeclaredTypes::new();
+        self.create_declared_table(database, table, columns, &types, time_position)
+            .await
+    }
+
+    /// Like [`create_table`](Self::create_table), and gives some of the fields declared `types`.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if a type needs an upgrade that is incomplete.
+    pub async fn create_declared_table(
+        &self,
+        database: &str,
+        table: &str,
+        columns: Vec<NewColumn>,
+        types: &DeclaredTypes,
+        time_position: Option<u16>,
+    ) -> Result<bool> {
         self.metadata.refresh().await?;
         let catalog = self.metadata.catalog();
         let schema = catalog
@@ -161,14 +183,12 @@ impl CatalogService {
         }
 
         let Some(time_position) = time_position else {
-            return self.create_attribute_table(database, table, columns).await;
+            return self
+                .create_attribute_table(database, table, columns, types)
+                .await;
         };
-        let added = self
-            .add_columns(database, vec![(table.into(), columns)])
+        self.add_declared_columns(database, table, columns, types)
             .await?;
-        if let Some(error) = added.rejected.into_iter().next() {
-            return Err(Error::Schema(error));
-        }
 
         let command = Command::DeclareColumnOrder {
             database: database.into(),
@@ -183,6 +203,81 @@ impl CatalogService {
         Ok(true)
     }
 
+    /// Adds `columns` to one table, and gives some of the fields declared `types`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Schema`] if a column is rejected, and fails if a type needs an upgrade that
+    /// is incomplete.
+    pub async fn add_declared_columns(
+        &self,
+        database: &str,
+        table: &str,
+        columns: Vec<NewColumn>,
+        types: &DeclaredTypes,
+    ) -> Result<()> {
+        let first_error = |rejected: Vec<SchemaError>| match rejected.into_iter().next() {
+            Some(error) => Err(Error::Schema(error)),
+            None => Ok(()),
+        };
+        let tables = vec![(table.into(), columns)];
+        if !self.records_types(types)? {
+            return first_error(self.add_columns(database, tables).await?.rejected);
+        }
+
+        for tables in split_columns(tables) {
+            let columns = tables.iter().flat_map(|(_, columns)| columns);
+            let command = Command::DeclareTypes {
+                database: database.into(),
+                table: table.into(),
+                types: columns
+                    .filter_map(|column| Some((column.name.clone(), *types.get(&column.name)?)))
+                    .collect(),
+                addition: Box::new(Command::AddColumns {
+                    database: database.into(),
+                    tables,
+                    column_limit: self.column_limit(),
+                }),
+            };
+            match self.metadata.propose(command).await? {
+                CommandResult::ColumnsAdded { rejected } => first_error(rejected)?,
+                other => other.into_result(database, None)?,
+            }
+        }
+
+        // A node without the column would take text for it as a new string field.
+        self.metadata.wait_for_propagation().await;
+        self.ensure_declared(database, table, types)
+    }
+
+    /// Returns whether `types` are to be committed. Until an upgrade is complete, `INTEGER` and
+    /// `REAL` mean what they meant before it, and the other types are refused.
+    fn records_types(&self, types: &DeclaredTypes) -> Result<bool> {
+        let version = self.metadata.version();
+        if types.values().any(|declared| declared.is_temporal()) {
+            version.ensure_at_least(ClusterVersion::FLEETS)?;
+        }
+        Ok(!types.is_empty() && version >= ClusterVersion::FLEETS)
+    }
+
+    /// Fails if a write created one of the fields first, so that it lacks its temporal type.
+    fn ensure_declared(&self, database: &str, table: &str, types: &DeclaredTypes) -> Result<()> {
+        let catalog = self.metadata.catalog();
+        let schema = catalog.database(database).and_then(|d| d.tables.get(table));
+        for (name, declared) in types.iter().filter(|(_, declared)| declared.is_temporal()) {
+            let column = schema.and_then(|schema| schema.column(name));
+            if let Some(column) = column.filter(|column| column.declared != Some(*declared)) {
+                return Err(Error::Schema(SchemaError::Conflict {
+                    table: table.into(),
+                    column: name.clone(),
+                    existing: column.type_name().to_owned(),
+                    requested: declared.name().to_owned(),
+                }));
+            }
+        }
+        Ok(())
+    }
+
     /// Creates an attribute table in one command, so that it never holds a point. Returns `false` if
     /// a write has just created a table of that name.
     async fn create_attribute_table(
@@ -190,12 +285,21 @@ impl CatalogService {
         database: &str,
         table: &str,
         columns: Vec<NewColumn>,
+        types: &DeclaredTypes,
     ) -> Result<bool> {
-        let command = Command::CreateAttributeTable {
+        let mut command = Command::CreateAttributeTable {
             database: database.into(),
             table: table.into(),
             columns,
         };
+        if self.records_types(types)? {
+            command = Command::DeclareTypes {
+                database: database.into(),
+                table: table.into(),
+                types: types.clone(),
+                addition: Box::new(command),
+            };
+        }
         let result = self.metadata.propose(command).await?;
         result.into_result(database, None)?;
 

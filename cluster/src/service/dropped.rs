@@ -153,7 +153,7 @@ impl CatalogService {
         Ok(())
     }
 
-    fn next_request_id(&self) -> u128 {
+    pub(super) fn next_request_id(&self) -> u128 {
         self.context.id_generator.lock().next_id()
     }
 

@@ -1,8 +1,10 @@
-//! Creates materialized views (decision 0035).
+//! Creates materialized views (decision 0035), and creates and drops plain ones (decision 0072).
 
 use futures::future::try_join_all;
+use model::plain_view::MAX_VIEW_BYTES;
+use model::schema::validate_name;
 use model::view::ViewDefinition;
-use model::{TableId, TableSchema};
+use model::{DatabaseSchema, PlainView, TableId, TableSchema};
 use storage::Entry;
 use storage::manifest::ManifestEdit;
 use storage::materialized::ViewSpec;
@@ -52,5 +54,60 @@ impl CatalogService {
         }
         self.metadata.wait_for_propagation().await;
         Ok(spec.id)
+    }
+
+    /// Creates a plain view, or replaces one if `or_replace` is set. The caller has checked its
+    /// query.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a name is invalid or taken, a limit is reached or an upgrade is incomplete.
+    pub async fn create_plain_view(
+        &self,
+        database: &DatabaseSchema,
+        view: PlainView,
+        or_replace: bool,
+    ) -> Result<()> {
+        let name = view.name.clone();
+        validate_name("view", &name).map_err(Error::Schema)?;
+        for column in &view.columns {
+            validate_name("column", &column.name).map_err(Error::Schema)?;
+        }
+        if view.size() > MAX_VIEW_BYTES {
+            return Err(Error::InvalidRequest(format!(
+                "cannot create view '{name}': its query and column names exceed {MAX_VIEW_BYTES} \
+                 bytes (limit max_view_bytes, fixed); divide it into several views"
+            )));
+        }
+
+        let command = Command::CreatePlainView {
+            database: database.id,
+            view,
+            or_replace,
+            request_id: self.next_request_id(),
+        };
+        let result = self.metadata.propose(command).await?;
+        result.into_result(&database.name, Some(&name))?;
+
+        // A node with the earlier definition would go on answering from it.
+        self.metadata.wait_for_propagation().await;
+        Ok(())
+    }
+
+    /// Drops a plain view.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database has been purged or the metadata group is unavailable.
+    pub async fn drop_plain_view(&self, database: &DatabaseSchema, id: TableId) -> Result<()> {
+        let command = Command::DropPlainView {
+            database: database.id,
+            id,
+        };
+        let result = self.metadata.propose(command).await?;
+        result.into_result(&database.name, None)?;
+
+        self.metadata.wait_for_propagation().await;
+        Ok(())
     }
 }

@@ -4,14 +4,15 @@
 //! entry = | format u8 = 2 | JSON array of commands |
 //! ```
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use model::schema::{ColumnChange, NewColumn, SchemaError};
 use model::view::ViewDefinition;
 use model::{
-    DatabaseOption, DecodeError, Epoch, NodeId, ShardId, TableChange, TableId, Timestamp,
-    UndoWindow,
+    DatabaseId, DatabaseOption, DeclaredType, DecodeError, Epoch, NodeId, PlainView, ShardId,
+    TableChange, TableId, Timestamp, UndoWindow,
 };
 use serde::{Deserialize, Serialize};
 
@@ -138,6 +139,16 @@ pub(crate) enum Command {
         /// The proposer has checked that they form a valid table.
         columns: Vec<NewColumn>,
     },
+    /// Applies `addition`, and declares the types of the fields that it adds to `table`. It is one
+    /// command, so that no write meets such a field without its type.
+    DeclareTypes {
+        database: Arc<str>,
+        table: Arc<str>,
+        types: BTreeMap<Arc<str>, DeclaredType>,
+        /// [`AddColumns`](Command::AddColumns) or
+        /// [`CreateAttributeTable`](Command::CreateAttributeTable).
+        addition: Box<Command>,
+    },
     /// Sets options of a database.
     SetDatabaseOptions {
         database: Arc<str>,
@@ -191,6 +202,15 @@ pub(crate) enum Command {
         source: TableId,
         view: ViewDefinition,
     },
+    /// Creates a plain view, or replaces one if `or_replace` is set.
+    CreatePlainView {
+        database: DatabaseId,
+        view: PlainView,
+        or_replace: bool,
+        request_id: u128,
+    },
+    /// Drops a plain view. Succeeds if it does not exist.
+    DropPlainView { database: DatabaseId, id: TableId },
     /// Records the progress of a backup, and renews its lease.
     RecordBackup {
         progress: BackupProgress,
@@ -254,6 +274,8 @@ pub(crate) enum CommandResult {
     LastAdminToken,
     /// A change to the issuers was refused.
     Issuer(IssuerError),
+    /// A plain view cannot be created, for this reason.
+    InvalidPlainView(String),
     /// The maximum number of tasks has been reached.
     TooManyTasks,
     /// The command was based on stale state, or refers to something that does not exist.
@@ -286,6 +308,10 @@ impl CommandResult {
                 name: name.to_owned(),
                 reason,
             }),
+            CommandResult::InvalidPlainView(reason) => Err(Error::InvalidRequest(format!(
+                "cannot create view '{}': {reason}",
+                table.unwrap_or_default()
+            ))),
             CommandResult::TooManyTokens => Err(Error::TooManyTokens),
             CommandResult::TooManyTasks => Err(Error::InvalidRequest(format!(
                 "too many tasks: database '{name}' may have {MAX_TASKS_PER_DATABASE}, and the \
@@ -314,6 +340,9 @@ impl Command {
             // The proposer has checked that every node supports the new version.
             Command::SetVersion { .. } => ClusterVersion::OLDEST,
             Command::SetDeviceTag { .. }
+            | Command::DeclareTypes { .. }
+            | Command::CreatePlainView { .. }
+            | Command::DropPlainView { .. }
             | Command::AlterTable {
                 change: TableChange::SetDeviceTag(_),
                 ..
@@ -400,6 +429,8 @@ pub(crate) fn estimated_size(command: &Command) -> usize {
                 Command::encode(std::slice::from_ref(command)).len()
             }
             Command::CreateView { view, .. } => view_size(view),
+            Command::CreatePlainView { view, .. } => view.size(),
+            Command::DeclareTypes { addition, .. } => 2 * estimated_size(addition),
             Command::AlterColumn { change, .. } => change.table.len() + change.column.len(),
             _ => 0,
         }

@@ -382,6 +382,12 @@ impl ClusterState {
                 table,
                 columns,
             } => self.create_attribute_table(database, table, columns),
+            Command::DeclareTypes {
+                database,
+                table,
+                types,
+                addition,
+            } => self.declare_types(database, table, types, addition),
             Command::SetDatabaseOptions { database, options } => {
                 self.set_database_options(database, options)
             }
@@ -419,6 +425,15 @@ impl ClusterState {
             Command::Retention(command) => self.apply_retention(command),
             Command::AlterTable { table, change } => self.alter_table(*table, change),
             Command::CreateView { source, view } => self.create_view(*source, view),
+            Command::CreatePlainView {
+                database,
+                view,
+                or_replace,
+                request_id,
+            } => self.apply_once(*request_id, |state| {
+                state.create_plain_view(*database, view, *or_replace)
+            }),
+            Command::DropPlainView { database, id } => self.drop_plain_view(*database, *id),
             Command::RecordBackup { progress, at } => self.record_backup(progress, *at),
             Command::RecordClaim(claim) => {
                 Arc::make_mut(&mut self.claims).record(*claim);

@@ -1,5 +1,6 @@
 //! Schema commands (databases, tables and columns) and schema size accounting.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::catalog::TableIndex;
@@ -8,10 +9,13 @@ use model::schema::{
     Alteration, ColumnChange, MAX_SCHEMA_BYTES, MAX_TABLES_PER_DATABASE, NewColumn, SchemaError,
     TIME_COLUMN, validate_database_name, validate_name,
 };
-use model::{Catalog, ColumnId, DatabaseId, DatabaseOption, DatabaseSchema, TableId, TableSchema};
+use model::{
+    Catalog, ColumnId, DatabaseId, DatabaseOption, DatabaseSchema, DeclaredType, TableId,
+    TableSchema,
+};
 
 use super::ClusterState;
-use crate::state::command::{CommandResult, OVERHEAD_BYTES, view_size};
+use crate::state::command::{Command, CommandResult, OVERHEAD_BYTES, view_size};
 
 impl ClusterState {
     /// Returns whether the schema size limit has been reached, so that no tables or columns can be
@@ -193,6 +197,30 @@ impl ClusterState {
         }
     }
 
+    pub(super) fn declare_types(
+        &mut self,
+        database: &str,
+        table: &str,
+        types: &BTreeMap<Arc<str>, DeclaredType>,
+        addition: &Command,
+    ) -> CommandResult {
+        let find =
+            |state: &ClusterState| state.catalog.database(database)?.tables.get(table).cloned();
+        let before = find(self);
+        let result = self.apply(addition);
+
+        if let Some(after) = find(self).filter(|after| before.as_ref() != Some(after)) {
+            self.update_table(after.id, |table| {
+                for (name, declared) in types {
+                    if before.as_ref().is_none_or(|old| old.column(name).is_none()) {
+                        table.declare_type(name, *declared);
+                    }
+                }
+            });
+        }
+        result
+    }
+
     pub(super) fn set_database_options(
         &mut self,
         database: &str,
@@ -269,10 +297,9 @@ pub(super) fn table_size(table: &TableSchema) -> usize {
 }
 
 pub(super) fn database_size(database: &DatabaseSchema) -> usize {
-    database
-        .stored_tables()
-        .map(|table| table_size(table))
-        .sum()
+    let views = database.plain_views.values().map(|view| view.size());
+    let tables = database.stored_tables().map(|table| table_size(table));
+    tables.chain(views).sum()
 }
 
 /// Returns the requested columns for which the database has no identical definition.

@@ -50,6 +50,7 @@ fn catalog() -> Catalog {
         retention_ns: None,
         options: Default::default(),
         view_names: Default::default(),
+        plain_views: Default::default(),
         hidden_tables: Default::default(),
         tables: [(table.name.clone(), Arc::new(table))].into(),
     };

@@ -71,6 +71,7 @@ pub(crate) fn catalog() -> Catalog {
         retention_ns: None,
         options: Default::default(),
         view_names: Default::default(),
+        plain_views: Default::default(),
         hidden_tables: Default::default(),
         tables: [(table.name.clone(), table)].into(),
     };

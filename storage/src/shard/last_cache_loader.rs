@@ -373,6 +373,7 @@ mod tests {
             retention_ns: None,
             options: Default::default(),
             view_names: Default::default(),
+            plain_views: Default::default(),
             hidden_tables: Default::default(),
             tables,
         };

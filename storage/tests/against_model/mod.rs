@@ -112,6 +112,7 @@ fn initial_catalog() -> Catalog {
         retention_ns: None,
         options: Default::default(),
         view_names: Default::default(),
+        plain_views: Default::default(),
         hidden_tables: Default::default(),
         tables: BTreeMap::new(),
     };

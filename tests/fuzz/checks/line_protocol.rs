@@ -80,6 +80,7 @@ impl TestDatabase {
             retention_ns: None,
             options: Default::default(),
             view_names: Default::default(),
+            plain_views: Default::default(),
             hidden_tables: Default::default(),
             tables: BTreeMap::new(),
         });

@@ -90,6 +90,15 @@ impl LiveService {
                 )));
             }
 
+            if let Some(database) = catalog.database(&filter.database)
+                && let Some(name) = &filter.table
+                && database.plain_views.contains_key(&**name)
+            {
+                return Err(Error::InvalidRequest(format!(
+                    "view '{name}' has no live rows: subscribe to one of its tables"
+                )));
+            }
+
             Subscription::start(self.clone(), filter, slot).await
         })
     }

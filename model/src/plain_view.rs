@@ -1,0 +1,50 @@
+//! Plain views: named queries that store no rows (decision 0072).
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::TableId;
+
+/// Maximum number of plain views per database (the fixed limit `max_views_per_database`).
+pub const MAX_VIEWS_PER_DATABASE: usize = 1_000;
+/// Maximum [size](PlainView::size) of a plain view (the fixed limit `max_view_bytes`).
+pub const MAX_VIEW_BYTES: usize = 64 << 10;
+
+/// A view from `CREATE VIEW`. Its query is planned anew for each statement that reads it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlainView {
+    /// An id that no table has. It is assigned when the view is committed, and survives a
+    /// replacement.
+    pub id: TableId,
+    /// The name, in the namespace of the tables.
+    pub name: Arc<str>,
+    /// The text of the query.
+    pub query: Arc<str>,
+    /// A further name by which the query may refer to its database, such as `public`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database_alias: Option<Arc<str>>,
+    /// The columns. They are fixed, even if the query has a `*` and its table grows.
+    pub columns: Vec<ViewColumn>,
+}
+
+/// A column of a [`PlainView`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ViewColumn {
+    /// The name in the view.
+    pub name: Arc<str>,
+    /// The name in the result of the query.
+    pub source: Arc<str>,
+}
+
+impl PlainView {
+    /// Returns the approximate encoded size in bytes.
+    pub fn size(&self) -> usize {
+        const OVERHEAD_BYTES: usize = 24;
+        let columns = self
+            .columns
+            .iter()
+            .map(|column| column.name.len() + column.source.len() + OVERHEAD_BYTES);
+        2 * (self.name.len() + OVERHEAD_BYTES) + self.query.len() + columns.sum::<usize>()
+    }
+}
