@@ -35,7 +35,10 @@ impl DryRun {
             .iter()
             .map(|(name, field)| NewColumn {
                 name: name.as_str().into(),
-                field: *field,
+                field: existing
+                    .temporal_fields
+                    .get(name)
+                    .map_or(*field, |declared| Some(declared.stored())),
             })
             .collect();
         let schema = get_or_create(&mut self.databases, database, &existing.routing_tag);
@@ -43,7 +46,11 @@ impl DryRun {
         add_columns(schema, table, &columns)?;
 
         if let Some(table) = Arc::make_mut(schema).tables.get_mut(table) {
-            Arc::make_mut(table).is_attribute_table = existing.is_attribute_table;
+            let table = Arc::make_mut(table);
+            table.is_attribute_table = existing.is_attribute_table;
+            for (name, declared) in &existing.temporal_fields {
+                table.declare_type(name, *declared);
+            }
         }
         Ok(())
     }

@@ -2,9 +2,9 @@
 
 use client::{Client, Retrier};
 use http::StatusCode;
-use model::ColumnType;
 use model::policy::{split_policy, system_table_filter};
 use model::text::quote_literal;
+use model::{ColumnType, DeclaredType};
 use serde::Deserialize;
 
 use crate::error::Result;
@@ -46,7 +46,12 @@ pub(crate) async fn fetch_table(
     for row in rows {
         let mut types = (1..).map_while(ColumnType::from_u8);
         let field = types.find(|field| row.kind == "field" && field.name() == row.type_name);
+        let mut temporal = [DeclaredType::Timestamp, DeclaredType::Date].into_iter();
         match row.kind.as_str() {
+            "field" if let Some(declared) = temporal.find(|t| t.name() == row.type_name) => {
+                existing.temporal_fields.insert(row.name.clone(), declared);
+                existing.columns.insert(row.name, Some(ColumnType::Str));
+            }
             "routing" => existing.routing_tag = row.name,
             "device" if !has_own_device_tag => existing.device_tag = Some(row.name),
             "own_device" => existing.device_tag = Some(row.name).filter(|name| !name.is_empty()),

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use bytes::Bytes;
 use ingest::mapping::Mapping;
 use model::schema::DEFAULT_ROUTING_TAG;
-use model::{ColumnType, Timestamp};
+use model::{ColumnType, DeclaredType, Timestamp};
 use tokio::sync::mpsc;
 
 use crate::batcher::LineBatcher;
@@ -119,7 +119,16 @@ pub(crate) struct ExistingTable {
     pub(crate) device_tag: Option<String>,
     /// The type of each field, and `None` for each tag. Empty for a new table.
     pub(crate) columns: BTreeMap<String, Option<ColumnType>>,
+    /// The `TIMESTAMP` and `DATE` fields. They are text in `columns`, which the server parses.
+    pub(crate) temporal_fields: BTreeMap<String, DeclaredType>,
     pub(crate) is_attribute_table: bool,
+}
+
+impl ExistingTable {
+    /// Returns whether `name` is a `TIMESTAMP` field.
+    pub(crate) fn is_timestamp(&self, name: &str) -> bool {
+        self.temporal_fields.get(name) == Some(&DeclaredType::Timestamp)
+    }
 }
 
 impl Default for ExistingTable {
@@ -128,6 +137,7 @@ impl Default for ExistingTable {
             routing_tag: DEFAULT_ROUTING_TAG.to_owned(),
             device_tag: Some(DEFAULT_ROUTING_TAG.to_owned()),
             columns: BTreeMap::new(),
+            temporal_fields: BTreeMap::new(),
             is_attribute_table: false,
         }
     }

@@ -467,6 +467,12 @@ impl<'a> Reader<'a> {
             // A SenML record may have a label of that name.
             let renamed = (value.name == time_key).then(|| format!("{time_key}_field"));
             write_key(&mut self.body, renamed.as_deref().unwrap_or(value.name))?;
+            if self.context.existing.is_timestamp(value.name)
+                && let Ok(instant) = self.check.times.field_text(value.text)
+            {
+                serde_json::to_writer(&mut self.body, &instant)?;
+                continue;
+            }
             match value.kind {
                 ValueKind::Text => serde_json::to_writer(&mut self.body, value.text)?,
                 _ => self.body.extend_from_slice(value.text.as_bytes()),

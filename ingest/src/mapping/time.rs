@@ -28,6 +28,10 @@ impl TimeZone {
     pub fn as_str(&self) -> &str {
         &self.name
     }
+
+    pub(crate) fn rules(&self) -> Zone {
+        self.rules
+    }
 }
 
 impl FromStr for TimeZone {
@@ -138,6 +142,20 @@ impl<'a> TimeParser<'a> {
             Ok(raw) => self.parse_digits(text, raw),
             Err(_) => self.parse_other(text),
         }
+    }
+
+    /// Like [`parse`](Self::parse), but ISO 8601 without an offset is in `zone`, if that is given.
+    pub(crate) fn parse_in_zone(
+        &self,
+        text: &str,
+        zone: Option<Zone>,
+    ) -> Result<ParsedTime, TimeError> {
+        let zone = zone.map(|rules| TimeZone {
+            name: String::new(),
+            rules,
+        });
+        let zone = zone.as_ref().or(self.zone);
+        TimeParser { zone, ..*self }.parse(text)
     }
 
     /// Returns whether `time` lies between the year 2000 and tomorrow.

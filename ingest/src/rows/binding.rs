@@ -33,6 +33,9 @@ impl Parser {
         {
             self.check_attribute_row(source, table, options)?;
         }
+        if let Some(table) = table.filter(|&table| self.tables.get(table).has_temporal_fields) {
+            self.convert_temporal_values(source, table, options)?;
+        }
         if let Some(bound) = table.and_then(|table| self.bind_existing(source, table, rules)) {
             return Ok(Some(bound));
         }

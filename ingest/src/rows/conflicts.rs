@@ -205,6 +205,7 @@ impl ConflictRules {
         let name = &*column.name;
         let requested = self.type_of(value);
         let detail = match (value.integer(), column.large_value) {
+            _ if column.is_temporal() => ", which takes ISO 8601 text or an integer".to_owned(),
             _ if !is_number(requested) || !is_number(existing) => String::new(),
             _ if self.is_strict => " (the database has strict_schema)".to_owned(),
             (Some(integer), _) => format!(", which cannot represent {integer}"),
@@ -222,7 +223,7 @@ impl ConflictRules {
              {}{detail}; {}",
             schema.name,
             requested.name(),
-            existing.name(),
+            column.type_name(),
             self.remedy(schema, column, existing, value)
         ))
     }
@@ -247,7 +248,7 @@ impl ConflictRules {
         );
 
         let fits_float = self.convert(value, ColumnType::F64).is_some();
-        if !existing.is_integer() || !fits_float {
+        if !existing.is_integer() || !fits_float || column.is_temporal() {
             return remedy;
         }
 

@@ -40,6 +40,7 @@ mod row_builder;
 mod schema_changes;
 pub(crate) mod series_cache;
 pub(crate) mod table_cache;
+pub(crate) mod temporal;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod text_values;

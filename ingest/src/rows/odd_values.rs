@@ -110,7 +110,9 @@ impl Target<'_> {
                 if is_placeholder(text) {
                     return None;
                 }
-                parse_text(text).unwrap_or(value)
+                // Text that is left for a time or a date is neither.
+                let number = parse_text(text).filter(|_| !column.is_some_and(Column::is_temporal));
+                number.unwrap_or(value)
             }
             _ => value,
         };

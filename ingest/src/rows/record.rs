@@ -4,6 +4,7 @@
 use hashbrown::HashMap;
 use model::ColumnType;
 use model::schema::MAX_EXACT_INTEGER;
+use model::time::Zone;
 
 use super::Precision;
 use super::numbers::{parse_float, parse_integer, parse_unsigned};
@@ -139,6 +140,8 @@ pub(crate) struct Record {
     /// Whether the format declares no types, like JSON. An integer then counts as a float unless
     /// its column is an integer column, and the rules of `odd_values` apply.
     pub(crate) is_untyped: bool,
+    /// The zone of the texts without an offset that go to `TIMESTAMP` fields. The default is UTC.
+    pub(crate) zone: Option<Zone>,
     /// Number of fields that were left out because they are null or a placeholder.
     pub(crate) absent_values: usize,
     /// Text that does not occur literally in the source.
@@ -153,6 +156,7 @@ impl Record {
         self.buffer.clear();
         self.time = None;
         self.is_untyped = false;
+        self.zone = None;
         self.absent_values = 0;
     }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use model::{ColumnId, ColumnKind, ColumnType, DatabaseSchema, TableSchema};
+use model::{ColumnId, ColumnKind, ColumnType, DatabaseSchema, DeclaredType, TableSchema};
 
 use super::column_builder::{BatchBuilder, RawCell};
 use super::numbers::{load_word, low_bytes_mask};
@@ -38,7 +38,7 @@ pub(crate) struct FieldMatcher {
     /// The bits of `words` that belong to `name=`.
     masks: [u64; 3],
     /// Length of `name=`, or 0 if the fast path cannot match the column: a tag, a name that needs
-    /// escapes, or a long name.
+    /// escapes, a long name, or a date, whose range must be checked.
     pub(crate) len: u8,
     /// The field type.
     pub(crate) kind: ColumnType,
@@ -57,6 +57,7 @@ impl FieldMatcher {
         let name = column.name.as_bytes();
 
         if let ColumnKind::Field(field) = column.kind
+            && column.declared != Some(DeclaredType::Date)
             && name.len() < 24
             && !name
                 .iter()
@@ -155,6 +156,8 @@ pub(crate) struct CachedTable {
     pub(crate) columns: Vec<CachedColumn>,
     /// Number of field columns.
     fields: usize,
+    /// Whether a field is a `TIMESTAMP` or a `DATE`.
+    pub(super) has_temporal_fields: bool,
     /// One fast-path matcher per entry of `columns`.
     pub(crate) matchers: Vec<FieldMatcher>,
     /// Column index of the first field of the previous line.
@@ -179,6 +182,7 @@ impl CachedTable {
             schema,
             columns,
             fields: 0,
+            has_temporal_fields: false,
             matchers,
             first_field: 0,
             tag_predictions: Vec::new(),
@@ -193,6 +197,7 @@ impl CachedTable {
 
     fn rebuild_columns(&mut self) {
         self.fields = self.schema.columns().len() - self.schema.tags().len();
+        self.has_temporal_fields = self.schema.fields().any(model::Column::is_temporal);
         self.columns.clear();
         self.matchers.clear();
         self.by_name.clear();

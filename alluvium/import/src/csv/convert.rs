@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-use model::ColumnType;
 use model::escape::{push_name, push_string, push_table};
+use model::{ColumnType, DeclaredType};
 
 use super::numbers::{Number, is_absent, overflows};
 use super::records::{Cell, Record, trimmed};
@@ -247,6 +247,7 @@ impl RowFormat {
         out: &mut String,
         row: &[Cell<'_>],
         check: &mut RowCheck<'_>,
+        context: &ReadContext,
     ) -> Result<bool> {
         let mut separator = ' ';
         for index in 0..self.columns.len() {
@@ -259,6 +260,16 @@ impl RowFormat {
             }
             let (Role::Field(field), Some(cell)) = (column.role, column.value(row, index)) else {
                 continue;
+            };
+
+            let instant;
+            let cell = match context.existing.temporal_fields.get(&column.name) {
+                Some(_) if is_absent(cell.trim()) => continue,
+                Some(DeclaredType::Timestamp) => {
+                    instant = check.times.field_text(cell)?;
+                    &instant
+                }
+                _ => cell,
             };
 
             let start = out.len();
@@ -398,7 +409,7 @@ impl LineBuffer {
             "" => None,
             text => Some(check.text_time(text)?),
         };
-        if !format.push_fields(out, row, check)? && !context.existing.is_attribute_table {
+        if !format.push_fields(out, row, check, context)? && !context.existing.is_attribute_table {
             return Ok(false);
         }
 

@@ -127,7 +127,10 @@ pub(super) fn convert(
         if layout.tags.contains(&index) {
             tags.push(Column::new(name, batch.column(index).clone())?);
         } else if !layout.time.contains(&index) {
-            let array = replace_non_finite(batch.column(index))?;
+            let mut array = replace_non_finite(batch.column(index))?;
+            if context.existing.is_timestamp(name) {
+                array = to_instants(array, check)?;
+            }
             let absent = array.null_count() - batch.column(index).null_count();
             check.summary.absent_values += absent as u64;
             if array.logical_null_count() < array.len() {
@@ -288,6 +291,23 @@ impl<'a> Column<'a> {
             Values::Text(texts) => texts.value(row).as_bytes(),
         })
     }
+}
+
+/// Applies the zone and the precision of the file to the values of a `TIMESTAMP` field. The server
+/// rejects those that are not times.
+fn to_instants(column: ArrayRef, check: &RowCheck<'_>) -> Result<ArrayRef> {
+    if matches!(column.data_type(), DataType::Timestamp(_, Some(_))) {
+        return Ok(column);
+    }
+    let convert = |text: &str| {
+        check
+            .times
+            .field_text(text)
+            .unwrap_or_else(|_| text.to_owned())
+    };
+    let texts = join_as_text(&[&column])?;
+    let instants: StringArray = texts.iter().map(|text| text.map(convert)).collect();
+    Ok(Arc::new(instants))
 }
 
 /// Joins the values of each row by a space. The result is NULL if any of them is. Midnight without a

@@ -153,6 +153,19 @@ impl<'a> Times<'a> {
         }
     }
 
+    /// Returns the value of a `TIMESTAMP` field in UTC, because the requests have neither the zone
+    /// nor the precision of the file.
+    pub(crate) fn field_text(&self, text: &str) -> Result<String> {
+        let parser = TimeParser {
+            format: None,
+            ..self.parser
+        };
+        let time = parser.parse(text).map_err(|error| {
+            Error::invalid_input(format!("invalid TIMESTAMP '{text:.64}': {error}"))
+        })?;
+        Ok(time.earliest().to_rfc3339())
+    }
+
     /// Returns the kind of time that `text` can be, whatever the other rows are.
     pub(crate) fn kind(&self, text: &str) -> Option<TimeKind> {
         let text = text.trim();

@@ -1,25 +1,30 @@
 //! Parses the values of one column, in PostgreSQL's text or binary format.
 //!
-//! A table does not remember whether a column was declared as `INTEGER`, `REAL` or `NUMERIC`, so a
-//! binary number is recognized by its length. `int4` and `float4` have the same length, and are told
-//! apart by their magnitude.
+//! The binary format names no types, so a number is recognized by its length. `int4` and `float4`
+//! have the same length. A column that was declared as `INTEGER` or `REAL` decides between them, and
+//! any other rejects the magnitudes that suggest the other type.
 
 use std::fmt::Write;
 use std::ops::Range;
 use std::str::FromStr;
 
 use arrow::array::{
-    ArrayBuilder, ArrayRef, BooleanBuilder, Float64Builder, Int64Builder, StringBuilder,
-    TimestampNanosecondBuilder, UInt64Builder,
+    ArrayBuilder, ArrayRef, BooleanBuilder, Date32Builder, Float64Builder, Int64Builder,
+    StringBuilder, TimestampNanosecondBuilder, UInt64Builder,
 };
 use arrow::datatypes::DataType;
+use model::declared_type::DATE_RANGE;
+use model::schema::TIME_COLUMN;
 
 use super::ParseTime;
 use crate::mapping::TimeError;
 use crate::rows::numbers::{parse_float, parse_integer};
+use crate::rows::temporal::parse_date;
 
 /// Microseconds from the Unix epoch to PostgreSQL's, 2000-01-01.
 const EPOCH_MICROS: i64 = 946_684_800_000_000;
+/// The same distance in days.
+const EPOCH_DAYS: i32 = 10_957;
 
 /// The magnitudes at which four bytes count as a `float4`. As an `int4`, the same bytes have a
 /// magnitude of 0.73 to 1.42 billion, which excludes small numbers and current Unix times.
@@ -28,17 +33,28 @@ const FLOAT4_MAGNITUDES: Range<f32> = 1e-12..1e12;
 /// The decoded values of a column.
 pub(super) enum ColumnBuilder {
     Time(TimestampNanosecondBuilder),
+    /// A `TIMESTAMP` field, which unlike the time may be NULL.
+    Timestamp(TimestampNanosecondBuilder),
+    Date(Date32Builder),
     Float(Float64Builder),
+    Real(Float64Builder),
     Integer(Int64Builder),
+    Int4(Int64Builder),
     Unsigned(UInt64Builder),
     Boolean(BooleanBuilder),
     Text(StringBuilder),
 }
 
 impl ColumnBuilder {
-    pub(super) fn new(data_type: &DataType) -> ColumnBuilder {
+    pub(super) fn new(name: &str, data_type: &DataType) -> ColumnBuilder {
         match data_type {
-            DataType::Timestamp(..) => ColumnBuilder::Time(Default::default()),
+            DataType::Timestamp(..) if name == TIME_COLUMN => {
+                ColumnBuilder::Time(Default::default())
+            }
+            DataType::Timestamp(..) => ColumnBuilder::Timestamp(Default::default()),
+            DataType::Date32 => ColumnBuilder::Date(Default::default()),
+            DataType::Float32 => ColumnBuilder::Real(Default::default()),
+            DataType::Int32 => ColumnBuilder::Int4(Default::default()),
             DataType::Float64 => ColumnBuilder::Float(Default::default()),
             DataType::Int64 => ColumnBuilder::Integer(Default::default()),
             DataType::UInt64 => ColumnBuilder::Unsigned(Default::default()),
@@ -50,9 +66,16 @@ impl ColumnBuilder {
     /// Returns the values since the last call.
     pub(super) fn finish(&mut self) -> ArrayRef {
         match self {
-            ColumnBuilder::Time(values) => ArrayBuilder::finish(values),
-            ColumnBuilder::Float(values) => ArrayBuilder::finish(values),
-            ColumnBuilder::Integer(values) => ArrayBuilder::finish(values),
+            ColumnBuilder::Time(values) | ColumnBuilder::Timestamp(values) => {
+                ArrayBuilder::finish(values)
+            }
+            ColumnBuilder::Date(values) => ArrayBuilder::finish(values),
+            ColumnBuilder::Float(values) | ColumnBuilder::Real(values) => {
+                ArrayBuilder::finish(values)
+            }
+            ColumnBuilder::Integer(values) | ColumnBuilder::Int4(values) => {
+                ArrayBuilder::finish(values)
+            }
             ColumnBuilder::Unsigned(values) => ArrayBuilder::finish(values),
             ColumnBuilder::Boolean(values) => ArrayBuilder::finish(values),
             ColumnBuilder::Text(values) => ArrayBuilder::finish(values),
@@ -63,8 +86,10 @@ impl ColumnBuilder {
     pub(super) fn append_null(&mut self) -> Result<(), String> {
         match self {
             ColumnBuilder::Time(_) => return Err("it must not be NULL".to_owned()),
-            ColumnBuilder::Float(values) => values.append_null(),
-            ColumnBuilder::Integer(values) => values.append_null(),
+            ColumnBuilder::Timestamp(values) => values.append_null(),
+            ColumnBuilder::Date(values) => values.append_null(),
+            ColumnBuilder::Float(values) | ColumnBuilder::Real(values) => values.append_null(),
+            ColumnBuilder::Integer(values) | ColumnBuilder::Int4(values) => values.append_null(),
             ColumnBuilder::Unsigned(values) => values.append_null(),
             ColumnBuilder::Boolean(values) => values.append_null(),
             ColumnBuilder::Text(values) => values.append_null(),
@@ -83,16 +108,20 @@ impl ColumnBuilder {
             format!("invalid value '{text:.64}': expected {expected}")
         };
         match self {
-            ColumnBuilder::Time(values) => {
+            ColumnBuilder::Time(values) | ColumnBuilder::Timestamp(values) => {
                 let time = parse_time(to_str(text)?);
                 let expected = "a time such as 2026-01-31 12:00:00+01, between 1678 and 2261";
                 values.append_value(time.ok_or_else(|| invalid(expected))?.0);
             }
-            ColumnBuilder::Float(values) => {
+            ColumnBuilder::Date(values) => {
+                let days = parse_date(to_str(text)?);
+                values.append_value(days.ok_or_else(|| invalid("a date such as 2026-01-31"))?);
+            }
+            ColumnBuilder::Float(values) | ColumnBuilder::Real(values) => {
                 let number = parse_float(text).ok().or_else(|| parse_padded(text));
                 values.append_value(number.ok_or_else(|| invalid("a number"))?);
             }
-            ColumnBuilder::Integer(values) => {
+            ColumnBuilder::Integer(values) | ColumnBuilder::Int4(values) => {
                 let number = parse_integer(text).ok().or_else(|| parse_padded(text));
                 values.append_value(number.ok_or_else(|| invalid("a 64-bit integer"))?);
             }
@@ -116,12 +145,19 @@ impl ColumnBuilder {
             format!("invalid binary value of {length} bytes: expected {expected}")
         };
         match self {
-            ColumnBuilder::Time(values) => {
+            ColumnBuilder::Time(values) | ColumnBuilder::Timestamp(values) => {
                 let micros = bytes.try_into().map_err(|_| invalid("timestamptz"))?;
                 let time = i64::from_be_bytes(micros)
                     .checked_add(EPOCH_MICROS)
                     .and_then(|micros| micros.checked_mul(1_000));
                 values.append_value(time.ok_or_else(|| TimeError::OutOfRange.to_string())?);
+            }
+            ColumnBuilder::Date(values) => {
+                let days = bytes.try_into().map_err(|_| invalid("date"))?;
+                let days = i32::from_be_bytes(days)
+                    .checked_add(EPOCH_DAYS)
+                    .filter(|days| DATE_RANGE.contains(&i64::from(*days)));
+                values.append_value(days.ok_or_else(|| invalid("a date in the years 1 to 9999"))?);
             }
             ColumnBuilder::Float(_) if is_float4(bytes) == Some(false) => {
                 return Err("the binary value may be an int4: send the column as float8".to_owned());
@@ -129,10 +165,10 @@ impl ColumnBuilder {
             ColumnBuilder::Integer(_) if is_float4(bytes) == Some(true) => {
                 return Err("the binary value may be a float4: send the column as int8".to_owned());
             }
-            ColumnBuilder::Float(values) => {
+            ColumnBuilder::Float(values) | ColumnBuilder::Real(values) => {
                 values.append_value(binary_float(bytes).ok_or_else(|| invalid("float8"))?);
             }
-            ColumnBuilder::Integer(values) => {
+            ColumnBuilder::Integer(values) | ColumnBuilder::Int4(values) => {
                 values.append_value(binary_integer(bytes).ok_or_else(|| invalid("int8"))?);
             }
             ColumnBuilder::Unsigned(values) => {

@@ -87,13 +87,13 @@ pub struct CopyDecoder {
 }
 
 impl CopyDecoder {
-    /// Creates a decoder for rows with `schema`, which has at least one column and the types in
-    /// which values are stored.
+    /// Creates a decoder for rows with `schema`, which has at least one column and the declared
+    /// types. `Int32` and `Float32` are decoded to 64 bits.
     pub fn new(options: Options, schema: &Schema, parse_time: ParseTime) -> CopyDecoder {
         let fields = schema.fields().iter().enumerate();
         let columns = fields.map(|(cell, field)| Column {
             name: field.name().clone(),
-            values: ColumnBuilder::new(field.data_type()),
+            values: ColumnBuilder::new(field.name(), field.data_type()),
             cell,
             is_csv_tag: false,
             is_forced_null: options.force_null.contains(field.name()),

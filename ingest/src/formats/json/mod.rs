@@ -525,6 +525,7 @@ impl RecordBuilder<'_> {
     #[inline]
     fn add_constants(&self, record: &mut Record) {
         record.is_untyped = true;
+        record.zone = self.times.zone.map(|zone| zone.rules());
         record.table = record.copy(&self.decoder.table);
         for (name, value) in &self.decoder.constant_tags {
             if !value.is_empty() {
