@@ -5,7 +5,7 @@ pub(crate) const CATALOG: &str = "alluvium";
 /// Name of the schema that contains the system tables.
 pub(crate) const SYSTEM: &str = "system";
 /// Names of all system tables.
-pub(crate) const SYSTEM_TABLES: [&str; 18] = [
+pub(crate) const SYSTEM_TABLES: [&str; 19] = [
     "nodes",
     "shards",
     "files",
@@ -24,4 +24,5 @@ pub(crate) const SYSTEM_TABLES: [&str; 18] = [
     "dropped",
     "tasks",
     "alerts",
+    "views",
 ];

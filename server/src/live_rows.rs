@@ -5,10 +5,11 @@
 
 use std::borrow::Cow;
 
+use arrow::temporal_conversions::date32_to_datetime;
 use cluster::{Gap, LiveRows, Subscription};
 use model::point::KeyTags;
 use model::schema::TIME_COLUMN;
-use model::{ColumnKind, ColumnType, Timestamp, Values};
+use model::{ColumnKind, ColumnType, DeclaredType, Timestamp, Values};
 use serde::Serialize;
 
 /// Size of the encoded rows after which a connection writes them, even if more are ready.
@@ -120,6 +121,13 @@ impl Row<'_> {
                 None => write_member(out, name, ()),
                 Some(Values::Bool(values)) => write_member(out, name, values.get(row)),
                 Some(Values::Str(values)) => write_member(out, name, values.get(row)),
+                Some(Values::I64(values)) if field.declared == Some(DeclaredType::Timestamp) => {
+                    write_member(out, name, Timestamp(values[row]).to_rfc3339())
+                }
+                Some(Values::I64(values)) if field.declared == Some(DeclaredType::Date) => {
+                    let date = i32::try_from(values[row]).ok().and_then(date32_to_datetime);
+                    write_member(out, name, date.map(|date| date.date().to_string()))
+                }
                 Some(Values::I64(values)) if !is_float => write_member(out, name, values[row]),
                 Some(Values::U64(values)) if !is_float => write_member(out, name, values[row]),
                 Some(numbers) => write_member(out, name, numbers.float(row)),

@@ -42,7 +42,7 @@ impl TableFunctionImpl for DeviceStateFunction {
             return plan_err!("{USAGE}");
         };
         let query_ctx = QueryContext::from_config(args.session().config())?;
-        let (database, table) = resolve_table(&query_ctx, name)?;
+        let (database, table) = resolve_table(&query_ctx, args.session(), name)?;
         let keys = group_keys(database, table, tags)?;
 
         let is_plausible = ident(TIME_COLUMN).lt_eq(latest_plausible_time(&query_ctx));

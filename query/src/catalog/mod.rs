@@ -9,10 +9,12 @@ mod ast_util;
 pub(crate) mod compat;
 pub(crate) mod device_state;
 pub(crate) mod materialized_view;
+pub(crate) mod plain_view;
 pub(crate) mod postgres;
 pub(crate) mod system;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
 use datafusion::catalog::{CatalogProvider, CatalogProviderList, SchemaProvider, TableProvider};
@@ -24,11 +26,13 @@ use model::policy::is_default_database;
 use model::{Catalog, DatabaseSchema};
 use sql::boxed_future::ready;
 
+use self::plain_view::ViewPlanner;
 use self::postgres::PG_CATALOG;
 use self::postgres::pg_catalog::PgCatalog;
 use self::system::SystemTables;
 use crate::catalog::compat::database_alias;
 use crate::catalog::materialized_view::provider::view_provider;
+use crate::error::Error;
 use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
 use crate::options::{Dialect, Optimizations};
 use crate::runtime::context::QueryContext;
@@ -70,6 +74,7 @@ pub(crate) fn is_catalog_query(tokens: &[TokenWithSpan], database: &str) -> bool
 pub(crate) struct CatalogList {
     pub query_ctx: Arc<QueryContext>,
     pub system_tables: Arc<SystemTables>,
+    pub views: ViewPlanner,
 }
 
 impl std::fmt::Debug for CatalogList {
@@ -99,6 +104,7 @@ impl CatalogProviderList for CatalogList {
             Arc::new(DatabaseCatalog {
                 query_ctx: self.query_ctx.clone(),
                 system_tables: self.system_tables.clone(),
+                views: self.views.clone(),
             }) as Arc<dyn CatalogProvider>
         })
     }
@@ -107,6 +113,7 @@ impl CatalogProviderList for CatalogList {
 struct DatabaseCatalog {
     query_ctx: Arc<QueryContext>,
     system_tables: Arc<SystemTables>,
+    views: ViewPlanner,
 }
 
 impl std::fmt::Debug for DatabaseCatalog {
@@ -132,9 +139,14 @@ impl CatalogProvider for DatabaseCatalog {
     }
 
     fn schema(&self, name: &str) -> Option<Arc<dyn SchemaProvider>> {
-        let dialect = self.query_ctx.dialect;
+        let dialect = if self.views.is_inside_view() {
+            Dialect::Native
+        } else {
+            self.query_ctx.dialect
+        };
         if dialect == Dialect::Postgres && name == PG_CATALOG {
             return Some(Arc::new(PgCatalog {
+                views: self.views.clone(),
                 query_ctx: self.query_ctx.clone(),
                 system_tables: self.system_tables.clone(),
             }));
@@ -150,37 +162,61 @@ impl CatalogProvider for DatabaseCatalog {
                 system_tables: self.system_tables.clone(),
             }));
         }
-        let database = self.query_ctx.catalog.database(name)?.clone();
-        Some(Arc::new(DatabaseSchemaProvider(
-            database,
-            self.query_ctx.optimizations,
-        )))
+        Some(Arc::new(DatabaseSchemaProvider {
+            database: self.views.database(name)?,
+            optimizations: self.query_ctx.optimizations,
+            views: self.views.clone(),
+            is_listing: AtomicBool::new(false),
+        }))
     }
 }
 
-/// Schema provider for the tables of one database.
-#[derive(Debug)]
-struct DatabaseSchemaProvider(Arc<DatabaseSchema>, Optimizations);
+/// Schema provider for the tables and views of one database. Each lookup of a schema creates one.
+struct DatabaseSchemaProvider {
+    database: Arc<DatabaseSchema>,
+    optimizations: Optimizations,
+    views: ViewPlanner,
+    /// Whether it serves `information_schema`, which requests all names and then each table.
+    is_listing: AtomicBool,
+}
+
+impl std::fmt::Debug for DatabaseSchemaProvider {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.database.name.fmt(f)
+    }
+}
 
 impl DatabaseSchemaProvider {
-    fn provider(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
-        let table = self.0.tables.get(name).cloned();
-        if table.is_none()
-            && let Some((source, view)) = self.0.view(name)
-        {
-            return view_provider(&self.0, source, view).map(Some);
+    async fn provider(&self, name: &str) -> Result<Option<Arc<dyn TableProvider>>> {
+        let database = &self.database;
+        if let Some(table) = database.tables.get(name) {
+            let table = ShardedTable::new(database.clone(), table.clone(), ScanKind::All);
+            return Ok(Some(Arc::new(table.with_exact_filters(self.optimizations))));
         }
-        Ok(table.map(|t| {
-            let table = ShardedTable::new(self.0.clone(), t, ScanKind::All);
-            Arc::new(table.with_exact_filters(self.1)) as Arc<dyn TableProvider>
-        }))
+        if let Some((source, view)) = database.view(name) {
+            return view_provider(database, source, view).map(Some);
+        }
+
+        let provider = match database.plain_views.get(name) {
+            None => return Ok(None),
+            Some(view) if self.is_listing.load(Ordering::Relaxed) => {
+                Box::pin(self.views.listed_provider(database, view)).await
+            }
+            Some(view) => Box::pin(self.views.provider(database, view)).await,
+        };
+        provider.map(Some).map_err(Error::into_datafusion)
     }
 }
 
 impl SchemaProvider for DatabaseSchemaProvider {
     fn table_names(&self) -> Vec<String> {
-        let views = self.0.views().map(|(_, view)| &view.definition.name);
-        let names = self.0.tables.keys().chain(views);
+        self.is_listing.store(true, Ordering::Relaxed);
+        let database = &self.database;
+        let views = database
+            .view_names
+            .iter()
+            .chain(database.plain_views.keys());
+        let names = database.tables.keys().chain(views);
         names.map(|name| name.to_string()).collect()
     }
 
@@ -193,7 +229,7 @@ impl SchemaProvider for DatabaseSchemaProvider {
         'b: 'f,
         Self: 'f,
     {
-        ready(self.provider(name))
+        Box::pin(self.provider(name))
     }
 
     fn table_type<'a, 'b, 'f>(&'a self, name: &'b str) -> BoxFuture<'f, Result<Option<TableType>>>
@@ -202,15 +238,15 @@ impl SchemaProvider for DatabaseSchemaProvider {
         'b: 'f,
         Self: 'f,
     {
-        ready(Ok(if self.0.tables.contains_key(name) {
+        ready(Ok(if self.database.tables.contains_key(name) {
             Some(TableType::Base)
         } else {
-            self.0.view(name).map(|_| TableType::View)
+            self.table_exist(name).then_some(TableType::View)
         }))
     }
 
     fn table_exist(&self, name: &str) -> bool {
-        self.0.tables.contains_key(name) || self.0.view(name).is_some()
+        self.database.has_name(name)
     }
 }
 

@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{Fields, Schema, SchemaRef};
+use model::TableSchema;
 use model::schema::DEFAULT_ROUTING_TAG;
 use model::text::quote_identifier;
-use model::{ColumnType, TableSchema};
 use sql::syntax::source_table::find_source_table;
 
 use super::{Bound, Session};
 use crate::Result;
 use crate::catalog::compat;
-use crate::commands::columns::{self, ColumnDef, Role, TableDefinition};
+use crate::commands::columns::{self, ColumnDef, TableDefinition};
 use crate::commands::syntax::copy::{CopyStatement, CopySubject, CopyTable};
 use crate::commands::syntax::cursor::TableName;
 use crate::options::row_input::{InputStream, RowInput};
@@ -155,7 +155,7 @@ impl Session {
         Ok(Arc::new(Schema::new(marked.collect::<Fields>())))
     }
 
-    fn bind_text(&self, sql: &str) -> Result<Bound> {
+    pub(super) fn bind_text(&self, sql: &str) -> Result<Bound> {
         self.bind(&self.prepare(sql)?, &[])
     }
 
@@ -190,15 +190,7 @@ impl Session {
             ("TABLE", columns::declare(table.columns, &tags)?)
         };
         let texts = definitions.iter().map(|column| {
-            let sql_type = match column.role {
-                Role::Time => "TIMESTAMP",
-                Role::Tag => "TAG",
-                Role::Field(ColumnType::F64) => "DOUBLE",
-                Role::Field(ColumnType::I64) => "BIGINT",
-                Role::Field(ColumnType::U64) => "BIGINT UNSIGNED",
-                Role::Field(ColumnType::Bool) => "BOOLEAN",
-                Role::Field(ColumnType::Str) => "TEXT",
-            };
+            let sql_type = column.role.sql_name();
             format!("{} {sql_type}", quote_identifier(&column.name))
         });
         Ok((kind, texts.collect::<Vec<_>>().join(", ")))

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use cluster::DeclaredTypes;
 use datafusion::arrow::datatypes::{DataType, Field, TimeUnit};
-use model::schema::TIME_COLUMN;
-use model::{Column, ColumnKind, ColumnType, TableSchema};
+use model::schema::{NewColumn, TIME_COLUMN};
+use model::{Column, ColumnKind, ColumnType, DeclaredType, TableSchema};
 
 use crate::Result;
 use crate::error::Error;
@@ -15,16 +16,50 @@ pub(crate) enum Role {
     Time,
     Tag,
     Field(ColumnType),
+    /// A field with a declared type.
+    Declared(DeclaredType),
 }
 
 impl Role {
-    /// Returns the type in which values are written.
+    /// Returns the stored type of a field.
+    pub(crate) fn field_type(self) -> Option<ColumnType> {
+        match self {
+            Role::Time | Role::Tag => None,
+            Role::Field(column_type) => Some(column_type),
+            Role::Declared(declared) => Some(declared.stored()),
+        }
+    }
+
+    /// Returns whether the values are instants: the time, or a `TIMESTAMP` field.
+    pub(crate) fn is_instant(self) -> bool {
+        matches!(self, Role::Time | Role::Declared(DeclaredType::Timestamp))
+    }
+
+    /// Returns whether this is a `TIMESTAMP` or `DATE` field.
+    pub(crate) fn is_temporal_field(self) -> bool {
+        matches!(self, Role::Declared(declared) if declared.is_temporal())
+    }
+
+    /// Returns the type in `CREATE TABLE`.
+    pub(crate) fn sql_name(self) -> &'static str {
+        match self {
+            Role::Time => "TIMESTAMP",
+            Role::Tag => "TAG",
+            Role::Field(column_type) => column_type.sql_name(),
+            Role::Declared(declared) => declared.sql_name(),
+        }
+    }
+
+    /// Returns the type that values have in SQL.
     pub(crate) fn data_type(self) -> DataType {
         match self {
-            Role::Time => DataType::Timestamp(TimeUnit::Nanosecond, None),
+            Role::Time | Role::Declared(DeclaredType::Timestamp) => {
+                DataType::Timestamp(TimeUnit::Nanosecond, None)
+            }
+            Role::Declared(DeclaredType::Date) => DataType::Date32,
             Role::Tag | Role::Field(ColumnType::Str) => DataType::Utf8,
-            Role::Field(ColumnType::F64) => DataType::Float64,
-            Role::Field(ColumnType::I64) => DataType::Int64,
+            Role::Field(ColumnType::F64) | Role::Declared(DeclaredType::Real) => DataType::Float64,
+            Role::Field(ColumnType::I64) | Role::Declared(DeclaredType::Integer) => DataType::Int64,
             Role::Field(ColumnType::U64) => DataType::UInt64,
             Role::Field(ColumnType::Bool) => DataType::Boolean,
         }
@@ -36,6 +71,7 @@ impl Role {
             Role::Time => "timestamp",
             Role::Tag => "tag",
             Role::Field(column_type) => column_type.name(),
+            Role::Declared(declared) => declared.name(),
         }
     }
 }
@@ -63,7 +99,13 @@ impl ColumnDef {
             plain => plain,
         };
         let role = match data_type {
-            DataType::Timestamp(..) | DataType::Date32 | DataType::Date64 => Role::Time,
+            DataType::Timestamp(..) | DataType::Date32 | DataType::Date64
+                if name == TIME_COLUMN =>
+            {
+                Role::Time
+            }
+            DataType::Timestamp(..) => Role::Declared(DeclaredType::Timestamp),
+            DataType::Date32 | DataType::Date64 => Role::Declared(DeclaredType::Date),
             _ if data_type.is_string() && is_tag => Role::Tag,
             _ if data_type.is_string() => Role::Field(ColumnType::Str),
             DataType::Boolean => Role::Field(ColumnType::Bool),
@@ -73,7 +115,7 @@ impl ColumnDef {
             _ => {
                 return Err(Error::sql(format!(
                     "column '{name}' has type {data_type}, which cannot be stored: cast it to \
-                     DOUBLE, BIGINT, BOOLEAN or TEXT"
+                     DOUBLE, BIGINT, BOOLEAN, TIMESTAMP or TEXT"
                 )));
             }
         };
@@ -81,7 +123,7 @@ impl ColumnDef {
     }
 
     pub(crate) fn is_field(&self) -> bool {
-        matches!(self.role, Role::Field(_))
+        self.role.field_type().is_some()
     }
 }
 
@@ -91,10 +133,28 @@ impl From<&Column> for ColumnDef {
             name: column.name.to_string(),
             role: match column.kind {
                 ColumnKind::Tag { .. } => Role::Tag,
-                ColumnKind::Field(column_type) => Role::Field(column_type),
+                ColumnKind::Field(stored) => {
+                    column.declared.map_or(Role::Field(stored), Role::Declared)
+                }
             },
         }
     }
+}
+
+/// Returns `columns` without `time` as the catalog takes them, and their declared types.
+pub(crate) fn to_new_columns(columns: &[ColumnDef]) -> (Vec<NewColumn>, DeclaredTypes) {
+    let mut stored = Vec::new();
+    let mut types = DeclaredTypes::new();
+    for column in columns.iter().filter(|column| column.role != Role::Time) {
+        if let Role::Declared(declared) = column.role {
+            types.insert(column.name.as_str().into(), declared);
+        }
+        stored.push(NewColumn {
+            name: column.name.as_str().into(),
+            field: column.role.field_type(),
+        });
+    }
+    (stored, types)
 }
 
 /// Returns the columns of `table` in the order of `SELECT *`.
@@ -148,14 +208,16 @@ impl TableDefinition {
 
     /// Turns the fields that identify a series into tags, and returns their names. They are the
     /// columns of the primary key or, in a table without any tag, the text columns before the first
-    /// number or boolean. Tools such as pandas cannot declare a tag.
+    /// number or boolean, or else before the last timestamp or date field. Tools such as pandas cannot declare a tag.
     pub(crate) fn infer_tags(&mut self, implied_tags: &[&str]) -> Vec<String> {
         let is_tag =
             |column: &ColumnDef| column.role == Role::Tag || implied_tags.contains(&&*column.name);
         let is_key =
             |column: &ColumnDef| column.is_field() && self.primary_key.contains(&column.name);
+        let is_text = |column: &ColumnDef| column.role == Role::Field(ColumnType::Str);
+        let is_temporal = |column: &ColumnDef| column.role.is_temporal_field();
         let is_measurement =
-            |column: &ColumnDef| column.is_field() && column.role != Role::Field(ColumnType::Str);
+            |column: &ColumnDef| column.is_field() && !is_text(column) && !is_temporal(column);
 
         let has_tags = self
             .columns
@@ -163,12 +225,13 @@ impl TableDefinition {
             .any(|column| is_tag(column) || is_key(column));
         let first_measurement = self.columns.iter().position(is_measurement);
         let leading_columns = first_measurement
+            .or_else(|| self.columns.iter().rposition(is_temporal))
             .filter(|_| !has_tags && !self.is_attribute_table)
             .unwrap_or(0);
 
         let mut inferred = Vec::new();
         for (position, column) in self.columns.iter_mut().enumerate() {
-            if is_key(column) || (column.is_field() && position < leading_columns) {
+            if is_key(column) || (is_text(column) && position < leading_columns) {
                 column.role = Role::Tag;
                 inferred.push(column.name.clone());
             }
@@ -184,11 +247,10 @@ pub(crate) fn declare(
     implied_tags: &[&str],
 ) -> Result<Vec<ColumnDef>> {
     for column in &mut columns {
-        if (column.name == TIME_COLUMN) != (column.role == Role::Time) {
+        if column.name == TIME_COLUMN && column.role != Role::Time {
             return Err(Error::sql(format!(
-                "column '{}' has type {}, but a table has exactly one timestamp column, named \
-                 time: rename the column or change its type",
-                column.name,
+                "column 'time' has type {}, but it is the timestamp of every row: rename the \
+                 column or change its type",
                 column.role.name()
             )));
         }
@@ -206,12 +268,11 @@ pub(crate) fn declare_attributes(
     implied_tags: &[&str],
 ) -> Result<Vec<ColumnDef>> {
     for column in &mut columns {
-        if column.name == TIME_COLUMN || column.role == Role::Time {
-            return Err(Error::sql(format!(
-                "column '{}' is a time, which an attribute table cannot have: store a date as TEXT \
-                 under another name than time, or use CREATE TABLE to keep a history",
-                column.name
-            )));
+        if column.name == TIME_COLUMN {
+            return Err(Error::sql(
+                "an attribute table cannot have the column 'time': give it another name, or use \
+                 CREATE TABLE to keep a history",
+            ));
         }
         if implied_tags.contains(&&*column.name) {
             column.role = Role::Tag;
@@ -251,7 +312,7 @@ pub(crate) fn validate(columns: &[ColumnDef]) -> Result<()> {
     ensure_distinct(columns)?;
     if !columns.iter().any(|column| column.role == Role::Time) {
         return Err(Error::sql(
-            "missing column 'time': every row needs a timestamp of that name, such as now(); only \
+            "missing column 'time': every row needs a timestamp named time, such as now(); only \
              a table from CREATE ATTRIBUTE TABLE has none",
         ));
     }

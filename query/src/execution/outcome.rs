@@ -15,29 +15,42 @@ pub enum CommandOutcome {
     Message(String),
     /// The number of affected rows, in the column `count`.
     Rows(u64),
+    /// Like `Rows`, with a remark about a side effect in the column `notice`.
+    RowsWithNotice(u64, String),
     /// The id of a job that the command started, in the column `id`.
     JobId(i64),
 }
 
 impl CommandOutcome {
-    /// Returns the outcome as one row with one column.
+    /// Returns the outcome as one row.
     pub fn to_batch(&self) -> RecordBatch {
         let column: (&str, ArrayRef) = match self {
             CommandOutcome::Message(message) => (
                 "result",
                 Arc::new(StringArray::from(vec![message.as_str()])),
             ),
-            CommandOutcome::Rows(rows) => ("count", Arc::new(UInt64Array::from(vec![*rows]))),
+            CommandOutcome::Rows(rows) | CommandOutcome::RowsWithNotice(rows, _) => {
+                ("count", Arc::new(UInt64Array::from(vec![*rows])))
+            }
             CommandOutcome::JobId(id) => ("id", Arc::new(Int64Array::from(vec![*id]))),
         };
-        RecordBatch::try_from_iter([column]).expect("one column is a valid batch")
+        let mut columns = vec![column];
+        if let CommandOutcome::RowsWithNotice(_, notice) = self {
+            columns.push(("notice", Arc::new(StringArray::from(vec![notice.as_str()]))));
+        }
+        RecordBatch::try_from_iter(columns).expect("every column has one row")
     }
 
     /// Reverses [`CommandOutcome::to_batch`].
     pub(crate) fn from_batch(batch: &RecordBatch) -> Option<CommandOutcome> {
         let column = batch.columns().first()?;
         if let Some(counts) = column.as_primitive_opt::<UInt64Type>() {
-            return Some(CommandOutcome::Rows(counts.iter().next()??));
+            let rows = counts.iter().next()??;
+            let notice = batch.column_by_name("notice");
+            let notice = notice.and_then(|notice| notice.as_string_opt::<i32>()?.iter().next()?);
+            return Some(notice.map_or(CommandOutcome::Rows(rows), |notice| {
+                CommandOutcome::RowsWithNotice(rows, notice.to_owned())
+            }));
         }
         if let Some(ids) = column.as_primitive_opt::<Int64Type>() {
             return Some(CommandOutcome::JobId(ids.iter().next()??));
@@ -50,7 +63,7 @@ impl CommandOutcome {
     pub fn rows(&self) -> Option<u64> {
         match self {
             CommandOutcome::Message(_) | CommandOutcome::JobId(_) => None,
-            CommandOutcome::Rows(rows) => Some(*rows),
+            CommandOutcome::Rows(rows) | CommandOutcome::RowsWithNotice(rows, _) => Some(*rows),
         }
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 /// The target columns of a statement.
 pub struct InputColumns {
-    /// Their names, and the types in which values are stored.
+    /// Their names, and their declared types.
     pub schema: Schema,
     /// The names of those that are tags.
     pub tags: Vec<String>,

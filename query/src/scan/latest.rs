@@ -10,13 +10,14 @@ use arrow_util::batch_size::compact_batch;
 use datafusion::arrow::array::{ArrayRef, RecordBatch, UInt32Array};
 use datafusion::arrow::compute::kernels::partition::partition;
 use datafusion::arrow::compute::{concat_batches, take_record_batch};
-use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
+use datafusion::catalog::{Session, TableFunctionArgs, TableFunctionImpl, TableProvider};
 use datafusion::common::{Column, Result, plan_err};
 use datafusion::logical_expr::Expr;
 use model::{DatabaseSchema, TableSchema};
 use storage::scan::BatchIter;
 use storage::{ReadView, ScanColumn, ScanRequest};
 
+use crate::catalog::plain_view::ensure_not_plain_view;
 use crate::error::Error;
 use crate::options::Optimizations;
 use crate::runtime::context::QueryContext;
@@ -32,7 +33,7 @@ impl TableFunctionImpl for LatestFunction {
             return plan_err!("latest() expects one table name, as in latest(phone)");
         };
         let query_ctx = QueryContext::from_config(args.session().config())?;
-        let (database, table) = resolve_table(&query_ctx, name)?;
+        let (database, table) = resolve_table(&query_ctx, args.session(), name)?;
         let table = ShardedTable::new(database.clone(), table.clone(), ScanKind::Latest);
         Ok(Arc::new(table.with_exact_filters(query_ctx.optimizations)))
     }
@@ -41,12 +42,16 @@ impl TableFunctionImpl for LatestFunction {
 /// Looks up the table that the argument of a table function names. It is parsed as a column.
 pub(crate) fn resolve_table<'a>(
     query_ctx: &'a QueryContext,
+    session: &dyn Session,
     name: &Column,
 ) -> Result<(&'a Arc<DatabaseSchema>, &'a Arc<TableSchema>)> {
-    let database = name
-        .relation
-        .as_ref()
-        .map_or(&*query_ctx.database, |r| r.table());
+    // Inside a view, this is not the database of the request.
+    let default = &session.config_options().catalog.default_schema;
+    let database = name.relation.as_ref().map_or(&**default, |r| r.table());
+    let remedy = "pass one of its tables to the function";
+    ensure_not_plain_view(&query_ctx.catalog, database, &name.name, remedy)
+        .map_err(Error::into_datafusion)?;
+
     let lookup = query_ctx
         .catalog
         .database(database)

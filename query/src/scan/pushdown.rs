@@ -101,7 +101,7 @@ fn comparison_range(
 fn as_field<'a>(expr: &Expr, table: &'a TableSchema) -> Option<(&'a Column, ColumnType)> {
     match expr {
         Expr::Column(column) => {
-            let column = table.column(&column.name)?;
+            let column = table.column(&column.name).filter(|c| !c.is_temporal())?;
             match column.kind {
                 ColumnKind::Field(kind) if kind != ColumnType::Str => Some((column, kind)),
                 _ => None,

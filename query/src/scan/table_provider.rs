@@ -6,14 +6,16 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::{Schema, SchemaRef};
+use datafusion::arrow::datatypes::{DataType, Schema, SchemaRef};
 use datafusion::catalog::{Session, TableProvider};
 use datafusion::common::Result;
 use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
-use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::empty::EmptyExec;
+use datafusion::physical_plan::projection::ProjectionExec;
+use datafusion::physical_plan::{ExecutionPlan, expressions};
 use futures::future::BoxFuture;
-use model::{DatabaseSchema, TableSchema};
+use model::{Column, DatabaseSchema, DeclaredType, TableSchema};
+use sql::session_zone::INSTANT;
 use storage::scan::{BucketScope, LatestRows, arrow_schema, full_layout};
 use storage::{ScanColumn, ScanRequest};
 
@@ -49,6 +51,8 @@ pub(crate) struct ShardedTable {
     /// The rows that [`ScanKind::LatestIfCached`] looks for.
     latest_rows: Arc<LatestRows>,
     schema: SchemaRef,
+    /// Like `schema`, with the types that shards return.
+    stored_schema: SchemaRef,
     /// The exact times of the source rows that a scan with [`BucketScope::Rows`] summarizes.
     source_times: RangeInclusive<i64>,
     /// Whether time and tag filters may be removed from the plan above the scan.
@@ -61,13 +65,15 @@ impl ShardedTable {
         table: Arc<TableSchema>,
         kind: ScanKind,
     ) -> ShardedTable {
-        let schema = sql_schema(&table);
+        let stored_schema = stored_schema(&table);
+        let schema = with_declared_types(&stored_schema, &table);
         ShardedTable {
             database,
             table,
             kind,
             latest_rows: Arc::default(),
             schema,
+            stored_schema,
             source_times: i64::MIN..=i64::MAX,
             has_exact_filters: false,
         }
@@ -169,11 +175,12 @@ impl ShardedTable {
             let projection: Vec<usize> = projection
                 .cloned()
                 .unwrap_or_else(|| (0..columns.len()).collect());
-            let schema = Arc::new(self.schema.project(&projection)?);
+            let declared = Arc::new(self.schema.project(&projection)?);
             if shards.is_empty() {
-                return Ok(Arc::new(EmptyExec::new(schema)) as Arc<dyn ExecutionPlan>);
+                return Ok(Arc::new(EmptyExec::new(declared)) as Arc<dyn ExecutionPlan>);
             }
 
+            let schema = Arc::new(self.stored_schema.project(&projection)?);
             let projection: Vec<ScanColumn> = projection.iter().map(|&i| columns[i]).collect();
             let filters_fields = matches!(self.kind, ScanKind::All | ScanKind::LatestIfCached)
                 && query_ctx.optimizations.enables("field_filters");
@@ -217,7 +224,7 @@ impl ShardedTable {
             .await?;
             let limit = limit.filter(|_| filters.is_empty());
             let scan = scan.with_latest_rows(self.latest_rows.clone());
-            Ok(Arc::new(scan.with_limit(limit)))
+            cast_to_declared(Arc::new(scan.with_limit(limit)), &declared)
         })
     }
 }
@@ -231,6 +238,48 @@ fn sql_columns(table: &TableSchema) -> Vec<ScanColumn> {
 
 /// Returns the Arrow schema of [`sql_columns`].
 pub(crate) fn sql_schema(table: &TableSchema) -> SchemaRef {
+    with_declared_types(&stored_schema(table), table)
+}
+
+fn with_declared_types(stored: &SchemaRef, table: &TableSchema) -> SchemaRef {
+    if !table.fields().any(Column::is_temporal) {
+        return stored.clone();
+    }
+    let fields = stored.fields().iter().map(|field| {
+        let field = field.as_ref().clone();
+        match table
+            .column(field.name())
+            .and_then(|column| column.declared)
+        {
+            Some(DeclaredType::Timestamp) => field.with_data_type(INSTANT),
+            Some(DeclaredType::Date) => field.with_data_type(DataType::Date32),
+            _ => field,
+        }
+    });
+    let metadata = stored.metadata().clone();
+    Arc::new(Schema::new_with_metadata(Vec::from_iter(fields), metadata))
+}
+
+/// Casts the integers of `TIMESTAMP` and `DATE` fields. Any other scan is returned as it is.
+fn cast_to_declared(
+    scan: Arc<dyn ExecutionPlan>,
+    declared: &SchemaRef,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    let stored = scan.schema();
+    if stored == *declared {
+        return Ok(scan);
+    }
+
+    let mut columns = Vec::new();
+    for (index, field) in declared.fields().iter().enumerate() {
+        let column = Arc::new(expressions::Column::new(field.name(), index));
+        let value = expressions::cast(column, &stored, field.data_type().clone())?;
+        columns.push((value, field.name().clone()));
+    }
+    Ok(Arc::new(ProjectionExec::try_new(columns, scan)?))
+}
+
+fn stored_schema(table: &TableSchema) -> SchemaRef {
     let schema = arrow_schema(table);
     if table.is_attribute_table {
         Arc::new(Schema::new(schema.fields()[1..].to_vec()))

@@ -20,6 +20,7 @@ use super::{Result, unsupported};
 /// The name of the catalog, as in `information_schema`.
 const CATALOG: &str = "alluvium";
 const TABLE: &str = "TABLE";
+const VIEW: &str = "VIEW";
 
 /// Returns the result of a metadata command.
 pub(super) async fn fetch(caller: &Caller, command: Command) -> Result<RecordBatch> {
@@ -55,12 +56,16 @@ fn build(command: Command, schemas: &[SchemaListing]) -> Result<RecordBatch, Fli
                 for (table, columns) in &schema.tables {
                     builder.append(CATALOG, &schema.name, table, TABLE, &wire_schema(columns))?;
                 }
+                for (view, columns) in &schema.views {
+                    builder.append(CATALOG, &schema.name, view, VIEW, &wire_schema(columns))?;
+                }
             }
             builder.build()
         }
         Command::CommandGetTableTypes(command) => {
             let mut builder = command.into_builder();
             builder.append(TABLE);
+            builder.append(VIEW);
             builder.build()
         }
         Command::CommandGetPrimaryKeys(_) => Ok(without_rows(primary_key_fields())),

@@ -58,13 +58,17 @@ impl Connection {
                     Ok(outcome) => {
                         // The message says how the change can be undone, what a view is missing, or
                         // which columns have become tags or labels.
-                        if let CommandOutcome::Message(message) = &outcome
-                            && (*is_destructive
-                                || matches!(
-                                    &**tag,
-                                    "CREATE TABLE" | "CREATE MATERIALIZED VIEW" | "CREATE ALERT"
-                                ))
-                        {
+                        let shows_message = *is_destructive
+                            || matches!(
+                                &**tag,
+                                "CREATE TABLE" | "CREATE MATERIALIZED VIEW" | "CREATE ALERT"
+                            );
+                        let notice = match &outcome {
+                            CommandOutcome::Message(message) if shows_message => Some(message),
+                            CommandOutcome::RowsWithNotice(_, notice) => Some(notice),
+                            _ => None,
+                        };
+                        if let Some(message) = notice {
                             let fields = response_fields("NOTICE", "00000", message);
                             self.writer.send(NoticeResponse::new(fields))?;
                         }

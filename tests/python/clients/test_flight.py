@@ -55,7 +55,7 @@ def test_small_message_cannot_bind_large_values(node):
 def test_adbc_lists_the_catalog(node):
     with connect(node) as connection:
         assert connection.adbc_get_info()["vendor_name"] == "alluvium"
-        assert connection.adbc_get_table_types() == ["TABLE"]
+        assert connection.adbc_get_table_types() == ["TABLE", "VIEW"]
         (catalog,) = connection.adbc_get_objects().read_all().to_pylist()
         tables = {
             (schema["db_schema_name"], table["table_name"]): len(table["table_columns"])

@@ -271,7 +271,7 @@ def test_client_can_abort_a_copy(postgres):
         ("VACUUM m", "VACUUM is not"),
         ("GRANT SELECT ON m TO me", "GRANT is not"),
         ("CREATE UNIQUE INDEX i ON m (h)", "CREATE UNIQUE INDEX is not"),
-        ("CREATE OR REPLACE VIEW v AS SELECT 1", "CREATE OR REPLACE VIEW is not"),
+        ("CREATE TEMP VIEW v AS SELECT 1", "CREATE TEMP VIEW is not"),
         ("DROP ROLE me", "DROP ROLE is not"),
     ],
 )

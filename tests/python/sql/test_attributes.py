@@ -125,7 +125,7 @@ def test_pipe_that_is_too_long_to_infer_a_type_adds_no_column(node):
         ("UPDATE owners SET owner = upper(owner)", "list every column"),
         ("ALTER TABLE owners SET retention = '1d'", "never expire"),
         ("CREATE ATTRIBUTE TABLE x (name TEXT, floor BIGINT)", "missing tag"),
-        ("CREATE ATTRIBUTE TABLE x (h TAG, since TIMESTAMP)", "store a date as TEXT"),
+        ("CREATE ATTRIBUTE TABLE x (h TAG, time TIMESTAMP)", "give it another name"),
         ("CREATE ATTRIBUTE TABLE m (h TAG)", "already exists"),
         ("CREATE TABLE x (h TAG, owner TEXT)", "CREATE ATTRIBUTE TABLE"),
     ],

@@ -134,7 +134,8 @@ pub(crate) fn as_aggregate(expr: &Expr, table: &TableSchema) -> Option<FieldAggr
         _ => return None,
     };
 
-    let column = as_column(value, table)?;
+    // The state of a view has no declared types.
+    let column = as_column(value, table).filter(|column| !column.is_temporal())?;
     let ColumnKind::Field(field_type) = column.kind else {
         return None;
     };

@@ -106,16 +106,26 @@ pub(crate) fn io_functions() -> impl Iterator<Item = (i64, String)> {
     (FIRST_FUNCTION_OID..).zip(names)
 }
 
-/// Returns the type of a table column.
+/// Returns the type of a column of a table or view. A list is reported as text.
 pub(crate) fn column_type(data_type: &DataType) -> PgType {
-    match data_type {
-        DataType::Boolean => BOOL,
-        DataType::Int64 => INT8,
-        DataType::UInt64 => NUMERIC,
-        DataType::Float64 => FLOAT8,
-        DataType::Timestamp(..) => TIMESTAMPTZ,
-        _ => TEXT,
-    }
+    let name = match data_type {
+        DataType::Boolean => "bool",
+        DataType::Int8 | DataType::UInt8 | DataType::Int16 => "int2",
+        DataType::Int32 => "int4",
+        DataType::Int64 | DataType::UInt16 | DataType::UInt32 => "int8",
+        DataType::UInt64 | DataType::Decimal128(_, 0..) => "numeric",
+        DataType::Float32 => "float4",
+        _ if data_type.is_numeric() => "float8",
+        _ if sql::session_zone::is_wall_clock(data_type) => "timestamp",
+        DataType::Timestamp(..) => "timestamptz",
+        DataType::Date32 | DataType::Date64 => "date",
+        DataType::Time32(_) | DataType::Time64(_) => "time",
+        DataType::Interval(_) | DataType::Duration(_) => "interval",
+        DataType::Binary | DataType::LargeBinary | DataType::BinaryView => "bytea",
+        _ => "text",
+    };
+    let mut types = TYPES.into_iter();
+    types.find(|pg_type| pg_type.name == name).unwrap_or(TEXT)
 }
 
 /// The lowest object identifier of a user-defined object (`FirstNormalObjectId`).

@@ -25,13 +25,14 @@ use crate::runtime::context::QueryContext;
 use crate::runtime::registry::{QueryInfo, QueryRegistry};
 
 /// The system tables whose rows are derived from the catalog.
-pub(crate) const CATALOG_TABLES: [&str; 6] = [
+pub(crate) const CATALOG_TABLES: [&str; 7] = [
     "alerts",
     "databases",
     "tables",
     "columns",
     "devices",
     "materialized_views",
+    "views",
 ];
 
 /// The state of a node as `system.nodes` shows it.
@@ -126,6 +127,7 @@ impl SystemTables {
             "tables" => schemas::tables(&query_ctx.catalog),
             "columns" => schemas::columns(&query_ctx.catalog),
             "materialized_views" => schemas::materialized_views(&query_ctx.catalog),
+            "views" => schemas::views(&query_ctx.catalog),
             "queries" => schemas::queries(&self.queries(query_ctx).await),
             "moves" => {
                 // Refresh, so that recently committed operations are listed.

@@ -12,7 +12,7 @@ use datafusion::arrow::array::{
     TimestampNanosecondArray, UInt64Array,
 };
 use model::schema::TIME_COLUMN;
-use model::{Catalog, ColumnKind, NodeId, ShardId};
+use model::{Catalog, NodeId, ShardId};
 use storage::file_meta::FileMeta;
 
 use crate::catalog::alert::AlertDefinition;
@@ -315,6 +315,22 @@ pub(crate) fn materialized_views(catalog: &Catalog) -> Columns {
     ]
 }
 
+pub(crate) fn views(catalog: &Catalog) -> Columns {
+    let all: Vec<_> = catalog
+        .databases
+        .values()
+        .flat_map(|d| d.plain_views.values().map(move |view| (d, view)))
+        .collect();
+    vec![
+        ("database", strings(all.iter().map(|(d, _)| &*d.name))),
+        ("name", strings(all.iter().map(|(_, view)| &*view.name))),
+        (
+            "definition",
+            strings(all.iter().map(|(_, view)| &*view.query)),
+        ),
+    ]
+}
+
 /// Lists the changes that can be undone within `scope`, or else in all databases.
 pub(crate) fn dropped(catalog: &Catalog, scope: Option<&str>) -> Columns {
     let all: Vec<_> = catalog
@@ -440,10 +456,7 @@ pub(crate) fn columns(catalog: &Catalog) -> Columns {
                 .tags()
                 .into_iter()
                 .map(|c| (&*c.name, "tag", "string"));
-            let fields = table.fields().map(|c| match c.kind {
-                ColumnKind::Field(data_type) => (&*c.name, "field", data_type.name()),
-                ColumnKind::Tag { .. } => unreachable!("fields() returns no tags"),
-            });
+            let fields = table.fields().map(|c| (&*c.name, "field", c.type_name()));
 
             for (position, (column, kind, data_type)) in
                 time.into_iter().chain(tags).chain(fields).enumerate()

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cluster::{Cluster, Removal, TaskKind};
-use model::schema::{DEFAULT_DATABASE, NewColumn, sql_name};
+use model::schema::{DEFAULT_DATABASE, sql_name};
 use model::text::quote_literal;
 use model::{Column, DatabaseOption, DatabaseSchema, TableId};
 
@@ -11,6 +11,7 @@ use super::CommandContext;
 use super::undo::with_undo_hint;
 use crate::Result;
 use crate::catalog::materialized_view::materialize;
+use crate::catalog::plain_view::ensure_not_plain_view;
 use crate::commands::columns::{self, Role, TableDefinition};
 use crate::commands::syntax::alter_table::{Action, AlterTable, new_columns};
 use crate::commands::syntax::cursor::TableName;
@@ -134,6 +135,12 @@ impl CommandContext<'_> {
         let cluster = self.cluster;
         let table_database = name.database.as_deref().unwrap_or(self.database);
         let lookup = find_table(cluster, self.database, &name).await;
+        ensure_not_plain_view(
+            &cluster.catalog(),
+            table_database,
+            &name.table,
+            "use DROP VIEW",
+        )?;
         let is_view = cluster
             .catalog()
             .database(table_database)
@@ -205,6 +212,7 @@ impl CommandContext<'_> {
         cluster.metadata().refresh().await?;
         let database = name.database.as_deref().unwrap_or(self.database);
         let catalog = cluster.catalog();
+        ensure_not_plain_view(&catalog, database, &name.table, "use DROP VIEW")?;
         let view = catalog.database(database).and_then(|d| d.view(&name.table));
         let Some(id) = view.map(|(_, view)| view.id) else {
             let message = format!("materialized view {} does not exist", name.table);
@@ -341,6 +349,8 @@ pub(super) async fn alter_table(
     cluster.metadata().refresh().await?;
     let database = find_database(cluster, name.database.as_deref().unwrap_or(database)).await?;
     let name = name.table;
+    let remedy = "use CREATE OR REPLACE VIEW";
+    ensure_not_plain_view(&cluster.catalog(), &database.name, &name, remedy)?;
     let kind = if is_view {
         "materialized view"
     } else {
@@ -380,12 +390,11 @@ pub(super) async fn alter_table(
 
     if let Action::AddColumns(added) = action {
         let columns = new_columns(&table, &database.implied_tags(&name), added)?;
-        let tables = vec![(table.name.clone(), columns)];
-        let mut result = catalog.add_columns(&database.name, tables).await?;
-        return match result.rejected.pop() {
-            Some(error) => Err(cluster::Error::Schema(error).into()),
-            None => Ok(message),
-        };
+        let (columns, types) = columns::to_new_columns(&columns);
+        catalog
+            .add_declared_columns(&database.name, &name, columns, &types)
+            .await?;
+        return Ok(message);
     }
 
     let Some(change) = action.resolve(&table)? else {
@@ -411,23 +420,11 @@ pub(super) async fn create_table(
         columns::declare(definition.columns, &schema.implied_tags(table))?
     };
 
-    let mut stored = Vec::new();
-    let mut time_position = None;
-    for column in declared {
-        let field = match column.role {
-            Role::Time => {
-                time_position = Some(u16::try_from(stored.len()).unwrap_or(u16::MAX));
-                continue;
-            }
-            Role::Tag => None,
-            Role::Field(column_type) => Some(column_type),
-        };
-        let name = column.name.into();
-        stored.push(NewColumn { name, field });
-    }
-
+    let time = declared.iter().position(|column| column.role == Role::Time);
+    let time_position = time.map(|position| u16::try_from(position).unwrap_or(u16::MAX));
+    let (stored, types) = columns::to_new_columns(&declared);
     Ok(catalog
-        .create_table(database, table, stored, time_position)
+        .create_declared_table(database, table, stored, &types, time_position)
         .await?)
 }
 

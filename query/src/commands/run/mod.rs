@@ -7,7 +7,9 @@ mod create_view;
 mod delete;
 mod erase;
 mod insert;
+mod plain_view;
 mod preview;
+mod show_create;
 mod undo;
 
 use std::sync::Arc;
@@ -85,6 +87,11 @@ impl<'a> CommandContext<'a> {
             Command::Update(ref update) => self.run_update(update).boxed(),
             Command::Erase(ref erase) => self.run_erase(erase).boxed(),
             Command::CreateView(ref create) => self.respond(self.create_view(create)),
+            Command::CreatePlainView(ref create) => self.respond(self.create_plain_view(create)),
+            Command::DropPlainView { name, if_exists } => {
+                self.apply(self.drop_plain_view(name, if_exists))
+            }
+            Command::ShowCreate { name } => self.show_create(name).boxed(),
             Command::CreateAlert(ref create) => self.respond(self.create_alert(create)),
             Command::AlterTable(alter) => self.apply(alter_table(cluster, self.database, alter)),
             Command::Undrop(statement) => {
@@ -146,7 +153,7 @@ impl<'a> CommandContext<'a> {
     }
 
     fn authorize(&self, command: &Command) -> Result<()> {
-        let is_read = matches!(command, Command::Show { .. });
+        let is_read = matches!(command, Command::Show { .. } | Command::ShowCreate { .. });
         if self.options.access_mode == AccessMode::ReadOnly && !is_read {
             return Err(Error::ReadOnly {
                 statement: command.name().to_owned(),
@@ -196,10 +203,11 @@ impl<'a> CommandContext<'a> {
         self.respond(command)
     }
 
-    async fn show(&self, sql: String, target: Option<ShowTarget>) -> Result<PlanOutput> {
+    async fn show(&self, mut sql: String, target: Option<ShowTarget>) -> Result<PlanOutput> {
         if let Some(target) = target {
             self.ensure_fresh_catalog().await?;
             target.ensure_exists(&self.query_ctx.catalog)?;
+            sql = self.view_columns_query(&target).unwrap_or(sql);
         }
         let tokens = limits::tokenize(&sql, self.execution.executor.options.max_sql_bytes)?;
         self.execution

@@ -13,7 +13,7 @@
 
 use cluster::Removal;
 use datafusion::sql::sqlparser::tokenizer::Token;
-use model::schema::{NewColumn, TIME_COLUMN};
+use model::schema::TIME_COLUMN;
 use model::{ColumnId, ColumnType, TableChange, TableRetention, TableSchema};
 
 use super::cursor::{TableName, TokenCursor};
@@ -114,8 +114,8 @@ fn parse_double_type(cursor: &mut TokenCursor<'_>) -> Result<()> {
     cursor.expect_keyword("TYPE")?;
     let error = cursor.expected_error("DOUBLE (for another type, rename or drop the column)");
     let words: Vec<String> = std::iter::from_fn(|| cursor.next_word()).collect();
-    match role_of_type(&words.join(" ")) {
-        Some(Role::Field(ColumnType::F64)) => Ok(()),
+    match role_of_type(&words.join(" ")).and_then(Role::field_type) {
+        Some(ColumnType::F64) => Ok(()),
         _ => Err(error),
     }
 }
@@ -183,7 +183,7 @@ pub(crate) fn new_columns(
     table: &TableSchema,
     implied_tags: &[&str],
     added: Vec<AddedColumn>,
-) -> Result<Vec<NewColumn>> {
+) -> Result<Vec<ColumnDef>> {
     let mut columns = Vec::new();
     for AddedColumn {
         column,
@@ -203,20 +203,12 @@ pub(crate) fn new_columns(
             )));
         }
 
-        let field = match column.role {
-            Role::Field(column_type) if !implied_tags.contains(&&*name) => Some(column_type),
-            Role::Field(_) | Role::Tag => None,
-            Role::Time => {
-                return Err(Error::sql(format!(
-                    "column '{name}' cannot be a timestamp, because a table has only the one named \
-                     time: use BIGINT or TEXT"
-                )));
-            }
+        let role = if implied_tags.contains(&&*name) {
+            Role::Tag
+        } else {
+            column.role
         };
-        columns.push(NewColumn {
-            name: name.into(),
-            field,
-        });
+        columns.push(ColumnDef { name, role });
     }
     Ok(columns)
 }

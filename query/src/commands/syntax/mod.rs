@@ -16,4 +16,5 @@ pub(crate) mod transfer;
 pub(crate) mod undo;
 mod unsupported;
 pub(crate) mod update;
+pub(crate) mod upsert;
 pub(crate) mod view;

@@ -9,12 +9,14 @@
 //! ALTER DATABASE d SET option = value, … [PURGE]
 //! CREATE TABLE [IF NOT EXISTS] [d.]t (column type, … [, PRIMARY KEY (column, …)]) | AS query
 //! CREATE ATTRIBUTE TABLE [IF NOT EXISTS] [d.]t (column type, … [, PRIMARY KEY (column, …)])
-//! INSERT INTO [d.]t [(column, …)] query
+//! INSERT INTO [d.]t [AS alias] [(column, …)] query [ON CONFLICT (column, …) DO UPDATE SET …]
 //! COPY [d.]t [(column, …)] FROM STDIN
 //! ALTER TABLE [IF EXISTS] [d.]t action
 //! DELETE FROM [d.]t [WHERE condition]
 //! UPDATE [d.]t SET field = constant, … [WHERE condition]
 //! ERASE DEVICE 'id' [, …] [WAIT]
+//! CREATE [OR REPLACE] VIEW [IF NOT EXISTS] [d.]v [(column, …)] AS query
+//! DROP VIEW [IF EXISTS] [d.]v
 //! CREATE MATERIALIZED VIEW [IF NOT EXISTS] [d.]v [WITH (retention = '5y')] AS query
 //! DROP MATERIALIZED VIEW [IF EXISTS] [d.]v [PURGE]
 //! ALTER MATERIALIZED VIEW [IF EXISTS] [d.]v action
@@ -23,9 +25,10 @@
 //! DROP ALERT [IF EXISTS] a
 //! KILL QUERY n
 //! SHOW DATABASES | TABLES [FROM d] | COLUMNS FROM [d.]t | QUERIES
+//! SHOW CREATE TABLE | [MATERIALIZED] VIEW [d.]t
 //! ```
 //!
-//! `SHOW` is rewritten into a query on the system tables.
+//! Any other `SHOW` than `SHOW CREATE` is rewritten into a query on the system tables.
 
 use cluster::{Permission, Removal};
 use datafusion::catalog::information_schema::{INFORMATION_SCHEMA, INFORMATION_SCHEMA_TABLES};
@@ -46,7 +49,7 @@ use super::table::{self, Destination, Insert};
 use super::undo::{Undrop, UndropTarget, parse_purge, parse_removal, parse_undrop};
 use super::unsupported;
 use super::update::{self, Update};
-use super::view::{CreateView, parse_create_view};
+use super::view::{CreatePlainView, CreateView, parse_create_plain_view, parse_create_view};
 use crate::Result;
 use crate::catalog::is_readable;
 use crate::commands::columns::TableDefinition;
@@ -110,6 +113,14 @@ pub(crate) enum Command {
         if_exists: bool,
         removal: Removal,
     },
+    CreatePlainView(CreatePlainView),
+    DropPlainView {
+        name: TableName,
+        if_exists: bool,
+    },
+    ShowCreate {
+        name: TableName,
+    },
     CreateAlert(CreateAlert),
     DropAlert {
         name: String,
@@ -140,9 +151,9 @@ impl ShowTarget {
         let has_table = |table: &str| match database.as_str() {
             SYSTEM => SYSTEM_TABLES.contains(&table),
             INFORMATION_SCHEMA => INFORMATION_SCHEMA_TABLES.contains(&table),
-            _ => catalog
-                .database(database)
-                .is_some_and(|database| database.tables.contains_key(table)),
+            _ => catalog.database(database).is_some_and(|database| {
+                database.tables.contains_key(table) || database.plain_views.contains_key(table)
+            }),
         };
         if let Some(table) = table
             && !has_table(table)
@@ -197,9 +208,11 @@ impl Command {
             Command::Erase(_) | Command::CreateAlert(_) | Command::DropAlert { .. } => {
                 (Permission::Admin, Some(database))
             }
-            Command::CreateView(CreateView { name, .. }) | Command::DropView { name, .. } => {
-                (Permission::Admin, Some(database_of(name)))
-            }
+            Command::ShowCreate { name } => (Permission::Read, Some(database_of(name))),
+            Command::CreateView(CreateView { name, .. })
+            | Command::CreatePlainView(CreatePlainView { name, .. })
+            | Command::DropPlainView { name, .. }
+            | Command::DropView { name, .. } => (Permission::Admin, Some(database_of(name))),
             Command::Undrop(undrop) => match &undrop.target {
                 UndropTarget::Database(name) => (Permission::Admin, Some(name)),
                 UndropTarget::Table(_, name) => (Permission::Admin, Some(database_of(name))),
@@ -223,6 +236,7 @@ impl Command {
             })
             | Command::Copy(_)
             | Command::KillQuery { .. }
+            | Command::ShowCreate { .. }
             | Command::Show { .. } => return None,
             Command::CreateDatabase { name, .. }
             | Command::DropDatabase { name, .. }
@@ -241,6 +255,8 @@ impl Command {
             | Command::DropTable { name, .. }
             | Command::AlterTable(AlterTable { name, .. })
             | Command::CreateView(CreateView { name, .. })
+            | Command::CreatePlainView(CreatePlainView { name, .. })
+            | Command::DropPlainView { name, .. }
             | Command::DropView { name, .. } => name,
             Command::Insert(Insert { table, .. })
             | Command::Delete(Delete { table, .. })
@@ -277,7 +293,9 @@ impl Command {
             Command::CreateAlert(_) => "CREATE ALERT",
             Command::DropAlert { .. } => "DROP ALERT",
             Command::KillQuery { .. } => "KILL QUERY",
-            Command::Show { .. } => "SHOW",
+            Command::CreatePlainView(_) => "CREATE VIEW",
+            Command::DropPlainView { .. } => "DROP VIEW",
+            Command::Show { .. } | Command::ShowCreate { .. } => "SHOW",
         }
     }
 }
@@ -437,11 +455,29 @@ pub(crate) fn parse(
             if_exists: cursor.consume_keywords(&["IF", "EXISTS"]),
             name: cursor.parse_identifier("an alert name")?,
         },
-        "DROP" if cursor.peek_keyword("VIEW") => {
-            return Err(Error::NotAllowed {
-                statement: "DROP VIEW".to_owned(),
-                hint: "all views are materialized, so use DROP MATERIALIZED VIEW".to_owned(),
-            });
+        "CREATE" if cursor.consume_keyword("VIEW") => {
+            Command::CreatePlainView(parse_create_plain_view(&mut cursor, false)?)
+        }
+        "CREATE" if cursor.consume_keywords(&["OR", "REPLACE", "VIEW"]) => {
+            Command::CreatePlainView(parse_create_plain_view(&mut cursor, true)?)
+        }
+        "DROP" if cursor.consume_keyword("VIEW") => Command::DropPlainView {
+            if_exists: cursor.consume_keywords(&["IF", "EXISTS"]),
+            name: cursor.parse_table_name()?,
+        },
+        "SHOW" if cursor.consume_keyword("CREATE") => {
+            let kinds: [&[&str]; 4] = [
+                &["TABLE"],
+                &["ATTRIBUTE", "TABLE"],
+                &["VIEW"],
+                &["MATERIALIZED", "VIEW"],
+            ];
+            if !kinds.iter().any(|kind| cursor.consume_keywords(kind)) {
+                return Err(cursor.expected_error("TABLE, VIEW or MATERIALIZED VIEW"));
+            }
+            Command::ShowCreate {
+                name: cursor.parse_table_name()?,
+            }
         }
         "KILL" => {
             cursor.expect_keyword("QUERY")?;
@@ -476,7 +512,8 @@ pub(crate) fn parse(
                     )
                 }
                 _ => format!(
-                    "SELECT \"table\" FROM system.tables WHERE {} ORDER BY \"table\"",
+                    "SELECT \"table\" FROM system.tables WHERE {0} UNION ALL SELECT name FROM \
+                     system.views WHERE {0} ORDER BY 1",
                     system_table_filter(&target_database)
                 ),
             };

@@ -2,9 +2,11 @@
 
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
-use model::ColumnType;
+use model::schema::TIME_COLUMN;
+use model::{ColumnType, DeclaredType};
 
 use super::cursor::{TableName, TokenCursor};
+use super::upsert::{self, Upsert};
 use crate::Result;
 use crate::commands::columns::{ColumnDef, Role, TableDefinition};
 use crate::error::Error;
@@ -17,8 +19,10 @@ const QUERY_KEYWORDS: [&str; 3] = ["VALUES", "SELECT", "WITH"];
 pub(crate) struct Insert {
     pub table: TableName,
     pub destination: Destination,
-    /// The start of the query, which extends to the end of the statement.
+    /// The start of the query, which extends to `upsert` or to the end of the statement.
     pub query_start: Location,
+    /// The clause `ON CONFLICT`.
+    pub upsert: Option<Upsert>,
     /// Whether the query is a `VALUES` list without subqueries, and so reads no data.
     pub is_values: bool,
 }
@@ -35,8 +39,27 @@ pub(crate) enum Destination {
 impl Insert {
     /// Returns the query of the statement `sql`.
     pub(crate) fn query_text(&self, sql: &str) -> String {
-        text_from(sql, self.query_start)
+        let end = self.upsert.as_ref().map(|upsert| upsert.start);
+        text_from(text_before(sql, end), self.query_start)
     }
+}
+
+/// Returns the part of `sql` before `end`, or all of it.
+pub(crate) fn text_before(sql: &str, end: Option<Location>) -> &str {
+    let Some(end) = end else {
+        return sql;
+    };
+    let mut location = (1, 1);
+    for (offset, character) in sql.char_indices() {
+        if location >= (end.line, end.column) {
+            return &sql[..offset];
+        }
+        location = match character {
+            '\n' => (location.0 + 1, 1),
+            _ => (location.0, location.1 + 1),
+        };
+    }
+    sql
 }
 
 /// Returns `sql` with spaces in place of everything before `start`, so that errors in the rest have
@@ -62,12 +85,31 @@ pub(crate) fn text_from(sql: &str, start: Location) -> String {
 pub(super) fn parse_insert(cursor: &mut TokenCursor<'_>) -> Result<Insert> {
     cursor.expect_keyword("INTO")?;
     let table = cursor.parse_table_name()?;
+    let alias = if cursor.consume_keyword("AS") {
+        cursor.parse_identifier("an alias")?
+    } else {
+        table.table.clone()
+    };
     let mut columns = Vec::new();
     if !is_at_query(cursor) && cursor.consume_token(&Token::LParen) {
         columns = cursor.parse_list(|cursor| cursor.parse_identifier("a column name"))?;
         cursor.expect_token(&Token::RParen)?;
     }
-    parse_query(cursor, table, Destination::Existing { columns })
+
+    let destination = Destination::Existing { columns };
+    let Some(clause) = upsert::find_clause(cursor) else {
+        return parse_query(cursor, table, destination);
+    };
+    let mut query = TokenCursor {
+        tokens: &cursor.tokens[..clause],
+        ..cursor.clone()
+    };
+    let insert = parse_query(&mut query, table, destination)?;
+    cursor.position = clause;
+    Ok(Insert {
+        upsert: Some(upsert::parse(cursor, &alias)?),
+        ..insert
+    })
 }
 
 /// Consumes the rest of the statement as the query whose rows go to `table`.
@@ -89,6 +131,7 @@ pub(super) fn parse_query(
         table,
         destination,
         query_start: tokens[0].span.start,
+        upsert: None,
         is_values: !has_subquery,
     })
 }
@@ -233,12 +276,14 @@ fn parse_column(cursor: &mut TokenCursor<'_>) -> Result<ColumnDeclaration> {
     let Some(role) = role_of_type(declared.trim_end_matches(" NULL")) else {
         let message = format!(
             "unsupported definition '{declared}' of column '{name}': use TIMESTAMP, TAG, DOUBLE, \
-             BIGINT, BIGINT UNSIGNED, BOOLEAN or TEXT, without defaults or constraints other than \
-             PRIMARY KEY"
+             BIGINT, BIGINT UNSIGNED, BOOLEAN, DATE or TEXT, without defaults or constraints other \
+             than PRIMARY KEY"
         );
         return Err(Error::sql_at(message, type_start));
     };
 
+    let is_time = name == TIME_COLUMN && role.is_instant();
+    let role = if is_time { Role::Time } else { role };
     Ok(ColumnDeclaration {
         column: ColumnDef { name, role },
         type_start,
@@ -263,13 +308,15 @@ pub(super) fn role_of_type(sql_type: &str) -> Option<Role> {
         "TIMESTAMP"
         | "TIMESTAMPTZ"
         | "TIMESTAMP WITH TIME ZONE"
-        | "TIMESTAMP WITHOUT TIME ZONE" => Role::Time,
+        | "TIMESTAMP WITHOUT TIME ZONE" => Role::Declared(DeclaredType::Timestamp),
+        "DATE" => Role::Declared(DeclaredType::Date),
+        "INTEGER" | "INT" | "INT4" => Role::Declared(DeclaredType::Integer),
+        "REAL" | "FLOAT4" => Role::Declared(DeclaredType::Real),
         "TAG" => Role::Tag,
-        "DOUBLE" | "DOUBLE PRECISION" | "FLOAT" | "FLOAT4" | "FLOAT8" | "REAL" | "NUMERIC"
-        | "DECIMAL" => Role::Field(ColumnType::F64),
-        "BIGINT" | "INTEGER" | "INT" | "SMALLINT" | "INT2" | "INT4" | "INT8" => {
-            Role::Field(ColumnType::I64)
+        "DOUBLE" | "DOUBLE PRECISION" | "FLOAT" | "FLOAT8" | "NUMERIC" | "DECIMAL" => {
+            Role::Field(ColumnType::F64)
         }
+        "BIGINT" | "SMALLINT" | "INT2" | "INT8" => Role::Field(ColumnType::I64),
         "BIGINT UNSIGNED" | "INTEGER UNSIGNED" | "INT UNSIGNED" | "UNSIGNED" => {
             Role::Field(ColumnType::U64)
         }

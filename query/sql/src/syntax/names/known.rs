@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
-use model::{Catalog, TableSchema};
+use model::{Catalog, DatabaseSchema, TableSchema};
 
 /// Maximum number of tokens that are recognized as one name.
 const MAX_NAME_TOKENS: usize = 8;
@@ -27,7 +27,15 @@ impl<'a> KnownColumns<'a> {
             .filter_map(|end| table_at_end(&tokens[..end], catalog, database))
             .filter(|table| seen.insert(table.id));
         let columns = tables.flat_map(TableSchema::columns);
-        let names: HashSet<&str> = columns.map(|column| &*column.name).collect();
+        let mut names: HashSet<&str> = columns.map(|column| &*column.name).collect();
+
+        let views = (1..=tokens.len())
+            .filter_map(|end| name_at_end(&tokens[..end], catalog, database))
+            .filter_map(|(database, name)| database.plain_views.get(name));
+        let mut seen = HashSet::new();
+        for view in views.filter(|view| seen.insert(view.id)) {
+            names.extend(view.columns.iter().map(|column| &*column.name));
+        }
 
         let is_compound = |name: &&str| {
             name.starts_with(|c: char| c.is_ascii_digit())
@@ -55,6 +63,18 @@ fn table_at_end<'a>(
     catalog: &'a Catalog,
     database: &str,
 ) -> Option<&'a TableSchema> {
+    let (database, name) = name_at_end(tokens, catalog, database)?;
+    let view_source = || database.view(name).map(|(source, _)| source);
+    let table = database.tables.get(name).or_else(view_source)?;
+    Some(table)
+}
+
+/// Returns the name that the last of `tokens` may be, and the database to look it up in.
+fn name_at_end<'a, 't>(
+    tokens: &[&'t TokenWithSpan],
+    catalog: &'a Catalog,
+    database: &str,
+) -> Option<(&'a DatabaseSchema, &'t str)> {
     let mut backwards = tokens.iter().rev().map(|token| &token.token);
     let (name, qualifier) = match (backwards.next()?, backwards.next(), backwards.next()) {
         (Token::Word(name), Some(Token::Period), Some(Token::Word(qualifier))) => {
@@ -67,9 +87,7 @@ fn table_at_end<'a>(
     };
 
     let database = qualifier.or_else(|| catalog.database(database))?;
-    let view_source = || database.view(name).map(|(source, _)| source);
-    let table = database.tables.get(name.as_str()).or_else(view_source)?;
-    Some(table)
+    Some((database, name))
 }
 
 /// Returns the longest name that two or more of the first `tokens` spell.

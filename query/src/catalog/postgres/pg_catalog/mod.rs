@@ -31,6 +31,7 @@ use datafusion::execution::session_state::SessionState;
 use futures::future::BoxFuture;
 
 use self::rows::Rows;
+use crate::catalog::plain_view::ViewPlanner;
 use crate::catalog::system::SystemTables;
 use crate::runtime::context::QueryContext;
 
@@ -40,9 +41,9 @@ const PUBLIC_OID: i64 = 2_200;
 
 type RowSource = fn(&QueryContext) -> Result<Rows>;
 
-/// The relations whose rows this node knows. Apart from [`ACTIVITY`], all others are empty.
+/// The relations whose rows this node knows. Apart from [`COLUMN_RELATIONS`] and [`ACTIVITY`], all
+/// others are empty.
 const ROW_SOURCES: [(&str, RowSource); 16] = [
-    ("pg_attribute", tables::pg_attribute),
     ("pg_class", tables::pg_class),
     ("pg_database", server::pg_database),
     ("pg_get_keywords", server::pg_get_keywords),
@@ -55,16 +56,21 @@ const ROW_SOURCES: [(&str, RowSource); 16] = [
     ("pg_tablespace", server::pg_tablespace),
     ("pg_type", server::pg_type),
     ("pg_user", server::pg_user),
-    ("columns", tables::columns),
+    ("pg_views", tables::pg_views),
     ("schemata", server::schemata),
     ("tables", tables::tables),
+    ("views", tables::views),
 ];
+/// The relations that list the types of columns, for which the plain views must be planned.
+const COLUMN_RELATIONS: [&str; 2] = ["pg_attribute", "columns"];
 /// The relation whose rows are collected from all nodes.
 const ACTIVITY: &str = "pg_stat_activity";
 
 /// Returns whether the catalog relation `name` can have rows.
 pub(crate) fn has_rows(name: &str) -> bool {
-    name == ACTIVITY || ROW_SOURCES.iter().any(|(listed, _)| *listed == name)
+    name == ACTIVITY
+        || COLUMN_RELATIONS.contains(&name)
+        || ROW_SOURCES.iter().any(|(listed, _)| *listed == name)
 }
 
 /// The catalog of one query. It is the schema provider for `pg_catalog`, and the state of the
@@ -73,6 +79,7 @@ pub(crate) fn has_rows(name: &str) -> bool {
 pub(crate) struct PgCatalog {
     pub query_ctx: Arc<QueryContext>,
     pub system_tables: Arc<SystemTables>,
+    pub views: ViewPlanner,
 }
 
 impl PgCatalog {
@@ -91,6 +98,8 @@ impl PgCatalog {
         };
         let rows = match ROW_SOURCES.iter().find(|(listed, _)| *listed == name) {
             Some((_, source)) => source(&self.query_ctx)?,
+            None if name == "pg_attribute" => tables::pg_attribute(self).await?,
+            None if name == "columns" => tables::columns(self).await?,
             None if name == ACTIVITY => activity::pg_stat_activity(self).await?,
             None => Rows::default(),
         };

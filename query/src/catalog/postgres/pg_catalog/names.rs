@@ -129,6 +129,9 @@ impl ObjectNames {
         for (_, view) in database.views() {
             self.insert(table_oid(view.id), quote_ident(&view.definition.name));
         }
+        for view in database.plain_views.values() {
+            self.insert(table_oid(view.id), quote_ident(&view.name));
+        }
     }
 
     fn insert_types(&mut self) {
@@ -203,11 +206,15 @@ struct LookupFunction {
     signature: Signature,
 }
 
-/// Returns the query of each materialized view by its identifier.
+/// Returns the query of each view by its identifier.
 fn view_queries(query_ctx: &QueryContext) -> HashMap<i64, String> {
     let views = database(query_ctx).into_iter().flat_map(|d| d.views());
+    let plain = database(query_ctx)
+        .into_iter()
+        .flat_map(|d| d.plain_views.values());
     views
         .map(|(source, view)| (table_oid(view.id), view_query(source, &view.definition)))
+        .chain(plain.map(|view| (table_oid(view.id), view.query.to_string())))
         .collect()
 }
 

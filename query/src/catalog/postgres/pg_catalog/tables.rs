@@ -1,25 +1,33 @@
-//! The catalog's rows about the tables and materialized views of the session's database. As in
+//! The catalog's rows about the tables and views of the session's database. As in
 //! PostgreSQL, `information_schema` omits materialized views.
 
 use std::sync::Arc;
 
+use datafusion::arrow::datatypes::Schema;
 use datafusion::common::Result;
-use model::{DatabaseSchema, TableSchema};
+use model::{DatabaseSchema, PlainView, TableSchema};
 
 use super::rows::Rows;
-use super::{OWNER_OID, PUBLIC_OID};
+use super::{OWNER_OID, PUBLIC_OID, PgCatalog};
 use crate::catalog::materialized_view::definition::view_query;
 use crate::catalog::materialized_view::provider::view_provider;
+use crate::catalog::plain_view::untyped_schema;
 use crate::catalog::postgres::types::{PgType, column_type, table_oid};
 use crate::catalog::postgres::{OWNER, PG_CATALOG, PUBLIC};
+use crate::error::Error;
 use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::sql_schema;
 
-/// A table or a materialized view.
+/// The values of `relkind`.
+const TABLE: &str = "r";
+const MATERIALIZED_VIEW: &str = "m";
+const VIEW: &str = "v";
+
+/// A table or a view.
 struct Class<'a> {
     oid: i64,
     name: &'a str,
-    is_view: bool,
+    kind: &'static str,
     attributes: Vec<Attribute>,
 }
 
@@ -43,6 +51,24 @@ fn user_tables(query_ctx: &QueryContext) -> impl Iterator<Item = &Arc<TableSchem
         .flat_map(|database| database.tables.values())
 }
 
+fn plain_views(query_ctx: &QueryContext) -> impl Iterator<Item = &Arc<PlainView>> {
+    database(query_ctx)
+        .into_iter()
+        .flat_map(|database| database.plain_views.values())
+}
+
+fn attributes(schema: &Schema, kind: &str) -> Vec<Attribute> {
+    let fields = schema.fields().iter().zip(1..);
+    let attributes = fields.map(|(field, number)| Attribute {
+        name: field.name().clone(),
+        number,
+        pg_type: column_type(field.data_type()),
+        is_nullable: kind != TABLE || field.is_nullable(),
+    });
+    attributes.collect()
+}
+
+/// Returns the tables and views. The columns of plain views do not have their types yet.
 fn classes(query_ctx: &QueryContext) -> Result<Vec<Class<'_>>> {
     let Some(database) = database(query_ctx) else {
         return Ok(Vec::new());
@@ -50,30 +76,39 @@ fn classes(query_ctx: &QueryContext) -> Result<Vec<Class<'_>>> {
 
     let mut schemas = Vec::new();
     for table in database.tables.values() {
-        schemas.push((table.id, &*table.name, sql_schema(table)));
+        schemas.push((table.id, &*table.name, TABLE, sql_schema(table)));
     }
     for (source, view) in database.views() {
         let schema = view_provider(database, source, view)?.schema();
-        schemas.push((view.id, &*view.definition.name, schema));
+        schemas.push((view.id, &*view.definition.name, MATERIALIZED_VIEW, schema));
+    }
+    for view in database.plain_views.values() {
+        schemas.push((view.id, &*view.name, VIEW, untyped_schema(view)));
     }
 
-    let classes = schemas.into_iter().map(|(id, name, schema)| {
-        let is_view = !database.tables.contains_key(name);
-        let fields = schema.fields().iter().zip(1..);
-        let attributes = fields.map(|(field, number)| Attribute {
-            name: field.name().clone(),
-            number,
-            pg_type: column_type(field.data_type()),
-            is_nullable: is_view || field.is_nullable(),
-        });
-        Class {
-            oid: table_oid(id),
-            name,
-            is_view,
-            attributes: attributes.collect(),
-        }
+    let classes = schemas.into_iter().map(|(id, name, kind, schema)| Class {
+        oid: table_oid(id),
+        name,
+        kind,
+        attributes: attributes(&schema, kind),
     });
     Ok(classes.collect())
+}
+
+/// Like [`classes`], with the types of all columns.
+async fn typed_classes(catalog: &PgCatalog) -> Result<Vec<Class<'_>>> {
+    let mut classes = classes(&catalog.query_ctx)?;
+    let Some(database) = database(&catalog.query_ctx) else {
+        return Ok(classes);
+    };
+    for class in &mut classes {
+        if let Some(view) = database.plain_views.get(class.name) {
+            let provider = catalog.views.listed_provider(database, view).await;
+            let schema = provider.map_err(Error::into_datafusion)?.schema();
+            class.attributes = attributes(&schema, VIEW);
+        }
+    }
+    Ok(classes)
 }
 
 pub(super) fn pg_class(query_ctx: &QueryContext) -> Result<Rows> {
@@ -82,10 +117,7 @@ pub(super) fn pg_class(query_ctx: &QueryContext) -> Result<Rows> {
     Ok(Rows::default()
         .integers("oid", all().map(|class| class.oid))
         .strings("relname", all().map(|class| class.name))
-        .strings(
-            "relkind",
-            all().map(|class| if class.is_view { "m" } else { "r" }),
-        )
+        .strings("relkind", all().map(|class| class.kind))
         .integers("relnatts", all().map(|class| class.attributes.len() as i64))
         .constant("relnamespace", PUBLIC_OID)
         .constant("relowner", OWNER_OID)
@@ -95,8 +127,8 @@ pub(super) fn pg_class(query_ctx: &QueryContext) -> Result<Rows> {
         .constant("reltuples", -1))
 }
 
-pub(super) fn pg_attribute(query_ctx: &QueryContext) -> Result<Rows> {
-    let classes = classes(query_ctx)?;
+pub(super) async fn pg_attribute(catalog: &PgCatalog) -> Result<Rows> {
+    let classes = typed_classes(catalog).await?;
     let all = || classes.iter().flat_map(|class| &class.attributes);
     let owners = classes
         .iter()
@@ -138,22 +170,44 @@ pub(super) fn pg_matviews(query_ctx: &QueryContext) -> Result<Rows> {
         .constant("ispopulated", true))
 }
 
-pub(super) fn tables(query_ctx: &QueryContext) -> Result<Rows> {
+pub(super) fn pg_views(query_ctx: &QueryContext) -> Result<Rows> {
     Ok(Rows::default()
-        .strings(
-            "table_name",
-            user_tables(query_ctx).map(|table| &table.name),
-        )
+        .strings("viewname", plain_views(query_ctx).map(|view| &view.name))
+        .strings("definition", plain_views(query_ctx).map(|view| &view.query))
+        .constant("schemaname", PUBLIC)
+        .constant("viewowner", OWNER))
+}
+
+pub(super) fn views(query_ctx: &QueryContext) -> Result<Rows> {
+    let views = || plain_views(query_ctx);
+    Ok(Rows::default()
+        .strings("table_name", views().map(|view| &view.name))
+        .strings("view_definition", views().map(|view| &view.query))
         .constant("table_catalog", &*query_ctx.database)
         .constant("table_schema", PUBLIC)
-        .constant("table_type", "BASE TABLE")
-        .constant("is_insertable_into", "YES")
+        .constant("check_option", "NONE")
+        .constant("is_updatable is_insertable_into is_trigger_updatable", "NO")
+        .constant("is_trigger_deletable is_trigger_insertable_into", "NO"))
+}
+
+pub(super) fn tables(query_ctx: &QueryContext) -> Result<Rows> {
+    let all = || {
+        let tables = user_tables(query_ctx).map(|table| (&table.name, "BASE TABLE", "YES"));
+        tables.chain(plain_views(query_ctx).map(|view| (&view.name, "VIEW", "NO")))
+    };
+    Ok(Rows::default()
+        .strings("table_name", all().map(|(name, ..)| name))
+        .strings("table_type", all().map(|(_, kind, _)| kind))
+        .strings("is_insertable_into", all().map(|(.., answer)| answer))
+        .constant("table_catalog", &*query_ctx.database)
+        .constant("table_schema", PUBLIC)
         .constant("is_typed", "NO"))
 }
 
-pub(super) fn columns(query_ctx: &QueryContext) -> Result<Rows> {
-    let mut tables = classes(query_ctx)?;
-    tables.retain(|class| !class.is_view);
+pub(super) async fn columns(catalog: &PgCatalog) -> Result<Rows> {
+    let query_ctx = &catalog.query_ctx;
+    let mut tables = typed_classes(catalog).await?;
+    tables.retain(|class| class.kind != MATERIALIZED_VIEW);
     let all = || tables.iter().flat_map(|table| &table.attributes);
     let owners = tables
         .iter()

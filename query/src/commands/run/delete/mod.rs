@@ -41,6 +41,7 @@ use super::CommandContext;
 use super::insert::lineage::reads_table;
 use super::preview::{format_rows, preview_of};
 use crate::Result;
+use crate::catalog::plain_view::ensure_not_plain_view;
 use crate::commands::syntax::cursor::TableName;
 use crate::commands::syntax::delete::Delete;
 use crate::distributed::collect_remote_stats;
@@ -229,6 +230,8 @@ impl CommandContext<'_> {
     ) -> Result<Selection<'a>> {
         let name = table.table.as_str();
         let database = table.database.as_deref().unwrap_or(self.database);
+        let remedy = "delete from one of its tables";
+        ensure_not_plain_view(&self.query_ctx.catalog, database, name, remedy)?;
         limits::check_plan(plan)?;
         read_only::ensure_read_only(plan)?;
 

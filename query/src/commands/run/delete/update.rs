@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, AsArray, RecordBatch};
 use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type, UInt64Type};
-use datafusion::common::DataFusionError;
+use datafusion::common::{DFSchema, DataFusionError};
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
+use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, LogicalPlanBuilder, cast};
 use datafusion::sql::sqlparser::ast::{self, Ident, SelectItem, SetExpr};
 use model::schema::{Alteration, ColumnChange, MAX_EXACT_INTEGER, TIME_COLUMN, sql_name};
 use model::{Catalog, Column, FieldValue, TableSchema};
@@ -14,10 +14,11 @@ use storage::FieldUpdate;
 
 use super::{Change, ambiguity, terms};
 use crate::Result;
+use crate::catalog::plain_view::ensure_not_plain_view;
 use crate::commands::columns::{self, ColumnDef};
 use crate::commands::run::CommandContext;
 use crate::commands::run::insert::convert::convert_batch;
-use crate::commands::run::insert::target::{assign_literal_type, assigned_parameters};
+use crate::commands::run::insert::target::{assign_literal_type, assigned_parameters, zoned_type};
 use crate::commands::run::preview::{format_rows, preview_of};
 use crate::commands::syntax::update::Update;
 use crate::error::{Error, SqlErrorCause};
@@ -92,6 +93,11 @@ impl CommandContext<'_> {
         constant: Expr,
         field: &Column,
     ) -> Result<Option<FieldValue>> {
+        let target = ColumnDef::from(field);
+        let constant = match zoned_type(&constant.get_type(&DFSchema::empty())?, target.role) {
+            Some(data_type) => cast(constant.unalias(), data_type),
+            None => constant,
+        };
         let plan = LogicalPlanBuilder::empty(true)
             .project([constant])?
             .build()?;
@@ -102,7 +108,6 @@ impl CommandContext<'_> {
         .await?;
         let batch = RecordBatch::try_from_iter([("value", value.to_array()?)]);
 
-        let target = ColumnDef::from(field);
         let batch = batch.map_err(DataFusionError::from)?;
         let converted = convert_batch(&batch, std::slice::from_ref(&target))?;
         let array = converted.column(0);
@@ -116,7 +121,7 @@ impl CommandContext<'_> {
 
         Ok(Some(match array.data_type() {
             _ if array.is_null(0) => return Ok(None),
-            other if *other != target.role.data_type() => {
+            other if *other != target.role.data_type() && !field.is_temporal() => {
                 let mut remedy = "the type cannot hold it exactly; cast it".to_owned();
                 if target.role.data_type().is_integer() {
                     let name = sql_name(&field.name);
@@ -185,6 +190,7 @@ impl CommandContext<'_> {
 }
 
 fn find_table<'a>(catalog: &'a Catalog, database: &str, name: &str) -> Result<&'a TableSchema> {
+    ensure_not_plain_view(catalog, database, name, "update one of its tables")?;
     let schema = catalog.database(database);
     if let Some((source, _)) = schema.and_then(|schema| schema.view(name)) {
         return Err(Error::sql(format!(

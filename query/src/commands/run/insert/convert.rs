@@ -7,17 +7,18 @@ use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBat
 use datafusion::arrow::compute::{
     CastOptions, cast_with_options, filter_record_batch, is_not_null, or,
 };
-use datafusion::arrow::datatypes::{DataType, Float64Type, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type, TimeUnit};
 use datafusion::arrow::error::ArrowError;
 use datafusion::common::DataFusionError;
-use model::ColumnType;
+use model::declared_type::DATE_RANGE;
 use model::schema::MAX_EXACT_INTEGER;
+use model::{ColumnType, DeclaredType};
 
 use crate::Result;
 use crate::commands::columns::{ColumnDef, Role};
 use crate::error::Error;
 
-/// Returns `batch` with the names and types of `columns`.
+/// Returns `batch` with the names and the stored types of `columns`.
 pub(crate) fn convert_batch(batch: &RecordBatch, columns: &[ColumnDef]) -> Result<RecordBatch> {
     let mut converted = Vec::with_capacity(columns.len());
     for (values, column) in batch.columns().iter().zip(columns) {
@@ -66,6 +67,7 @@ fn convert(values: &ArrayRef, role: Role) -> Result<Option<ArrayRef>, ArrowError
     let target = role.data_type();
     let converted = match (source, role) {
         (DataType::Dictionary(_, plain), _) => return convert(&cast(values, plain)?, role),
+        (_, Role::Declared(declared)) => return convert_declared(values, declared),
         // Only the cast from seconds checks for overflow.
         (DataType::Date32 | DataType::Date64, Role::Time) => {
             let seconds = cast(values, &DataType::Timestamp(TimeUnit::Second, None))?;
@@ -82,6 +84,40 @@ fn convert(values: &ArrayRef, role: Role) -> Result<Option<ArrayRef>, ArrowError
         _ => return Ok(None),
     };
     Ok(Some(converted))
+}
+
+/// Like [`convert`], for a field with a declared type. Times and dates become integers.
+fn convert_declared(
+    values: &ArrayRef,
+    declared: DeclaredType,
+) -> Result<Option<ArrayRef>, ArrowError> {
+    let source = values.data_type();
+    let is_date = source.is_string()
+        || matches!(
+            source,
+            DataType::Null | DataType::Timestamp(..) | DataType::Date32 | DataType::Date64
+        );
+    let days = match declared {
+        DeclaredType::Integer | DeclaredType::Real => {
+            return convert(values, Role::Field(declared.stored()));
+        }
+        DeclaredType::Timestamp => {
+            let times = convert(values, Role::Time)?;
+            return times
+                .map(|times| cast(&times, &DataType::Int64))
+                .transpose();
+        }
+        DeclaredType::Date if is_date => cast(&cast(values, &DataType::Date32)?, &DataType::Int64)?,
+        DeclaredType::Date if source.is_integer() => cast(values, &DataType::Int64)?,
+        DeclaredType::Date => return Ok(None),
+    };
+
+    let mut present = days.as_primitive::<Int64Type>().iter().flatten();
+    if present.any(|days| !DATE_RANGE.contains(&days)) {
+        let reason = "a date must be in the years 1 to 9999".to_owned();
+        return Err(ArrowError::CastError(reason));
+    }
+    Ok(Some(days))
 }
 
 /// Casts numbers to `target` if that changes none of them. Otherwise they keep their kind.

@@ -4,8 +4,9 @@
 //! the rows that a failed statement has stored are the first ones of its data.
 
 use datafusion::arrow::array::RecordBatch;
-use datafusion::arrow::datatypes::{Field, Schema};
+use datafusion::arrow::datatypes::{DataType, Field, Schema};
 use futures::StreamExt;
+use model::DeclaredType;
 
 use super::sink::{RowOrigin, Sink};
 use super::{find_table, target};
@@ -65,7 +66,14 @@ impl CommandContext<'_> {
 }
 
 fn to_input_columns(columns: &[ColumnDef]) -> InputColumns {
-    let field = |column: &ColumnDef| Field::new(&column.name, column.role.data_type(), true);
+    let field = |column: &ColumnDef| {
+        let data_type = match column.role {
+            Role::Declared(DeclaredType::Integer) => DataType::Int32,
+            Role::Declared(DeclaredType::Real) => DataType::Float32,
+            role => role.data_type(),
+        };
+        Field::new(&column.name, data_type, true)
+    };
     let tags = columns.iter().filter(|c| matches!(c.role, Role::Tag));
     InputColumns {
         schema: Schema::new(columns.iter().map(field).collect::<Vec<_>>()),

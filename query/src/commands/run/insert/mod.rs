@@ -11,6 +11,7 @@
 //! | `copy` | `COPY … FROM STDIN`, whose rows come from the client instead |
 //! | `convert` | casts of values to the types of their columns |
 //! | `overwrites` | the check that no row overwrites another |
+//! | `upsert` | `ON CONFLICT`, and the columns that an `INSERT` clears |
 //! | `sink` | writes, with backpressure |
 
 pub(super) mod convert;
@@ -20,6 +21,7 @@ mod overwrites;
 mod sink;
 mod source;
 pub(crate) mod target;
+mod upsert;
 
 use std::sync::Arc;
 
@@ -37,6 +39,7 @@ use self::source::SourceRows;
 use super::CommandContext;
 use super::admin::create_table;
 use crate::Result;
+use crate::catalog::plain_view::ensure_not_plain_view;
 use crate::commands::columns::{self, ColumnDef, TableDefinition};
 use crate::commands::syntax::table::{Destination, Insert};
 use crate::distributed::collect_remote_stats;
@@ -56,6 +59,9 @@ struct InsertPlan<'a> {
     query: LogicalPlan,
     /// The target of each column of the query; empty for a new table.
     columns: Vec<ColumnDef>,
+    /// The positions of the columns in which `ON CONFLICT` forbids a NULL.
+    required: Vec<usize>,
+    notice: Option<String>,
 }
 
 fn ensure_database_exists(catalog: &Catalog, database: &str) -> Result<()> {
@@ -70,6 +76,7 @@ fn ensure_database_exists(catalog: &Catalog, database: &str) -> Result<()> {
 /// Looks up the existing table that a statement writes to.
 fn find_table<'a>(catalog: &'a Catalog, database: &str, name: &str) -> Result<&'a TableSchema> {
     ensure_database_exists(catalog, database)?;
+    ensure_not_plain_view(catalog, database, name, "insert into one of its tables")?;
     let schema = catalog.database(database);
     if let Some((source, _)) = schema.and_then(|schema| schema.view(name)) {
         return Err(Error::sql(format!(
@@ -96,14 +103,19 @@ impl CommandContext<'_> {
             access.check(Permission::Read, Some(self.database))?;
             self.execution.check_catalog(self.query_ctx, tokens).await?;
         }
-        let plan = self.plan_insert(insert).await?;
+        let mut plan = self.plan_insert(insert).await?;
+        let notice = plan.notice.take();
+        let outcome = |rows| match notice {
+            Some(notice) => CommandOutcome::RowsWithNotice(rows, notice),
+            None => CommandOutcome::Rows(rows),
+        };
         if self.options.describe_only {
             let mut parameters = parameter_fields(&plan.query)?;
             parameters.extend(target::assigned_parameters(&plan.query, &plan.columns));
-            return Ok(describe_command(&CommandOutcome::Rows(0), parameters));
+            return Ok(describe_command(&outcome(0), parameters));
         }
         let rows = self.store_rows(plan).await?;
-        Ok(CommandOutcome::Rows(rows).into())
+        Ok(outcome(rows).into())
     }
 
     async fn plan_insert<'a>(&'a self, insert: &'a Insert) -> Result<InsertPlan<'a>> {
@@ -111,7 +123,7 @@ impl CommandContext<'_> {
         let existing = match &insert.destination {
             Destination::Existing { columns } => {
                 let table = find_table(&self.query_ctx.catalog, database, &insert.table.table)?;
-                Some(target::Candidates::new(table, columns)?)
+                Some((table, target::Candidates::new(table, columns)?))
             }
             Destination::New { .. } => {
                 ensure_database_exists(&self.query_ctx.catalog, database)?;
@@ -121,7 +133,7 @@ impl CommandContext<'_> {
 
         let session = self.new_session();
         let sql = insert.query_text(self.sql);
-        let rewrite = existing.as_ref().map(|c| c as &dyn StatementRewrite);
+        let rewrite = existing.as_ref().map(|(_, c)| c as &dyn StatementRewrite);
         let query = self
             .execution
             .rewritten_logical_plan(&session, &sql, rewrite)
@@ -129,14 +141,23 @@ impl CommandContext<'_> {
         limits::check_plan(&query)?;
         read_only::ensure_read_only(&query)?;
 
-        let columns = existing.map(|candidates| candidates.resolve(query.schema().as_arrow()));
-        Ok(InsertPlan {
+        let mut plan = InsertPlan {
             insert,
             database,
             session,
             query,
-            columns: columns.transpose()?.unwrap_or_default(),
-        })
+            columns: Vec::new(),
+            required: Vec::new(),
+            notice: None,
+        };
+        if let Some((table, candidates)) = existing {
+            plan.columns = candidates.resolve(plan.query.schema().as_arrow())?;
+            plan.notice = upsert::clearing_notice(table, &plan.columns);
+            if let Some(clause) = &insert.upsert {
+                plan.required = upsert::check(clause, table, &plan.columns)?;
+            }
+        }
+        Ok(plan)
     }
 
     /// Runs the query, creates the table if it is new, and returns the number of rows written.
@@ -147,6 +168,8 @@ impl CommandContext<'_> {
             session,
             query,
             mut columns,
+            required,
+            ..
         } = plan;
         let table = insert.table.table.as_str();
         let schema = self.query_ctx.catalog.database(database);
@@ -189,7 +212,8 @@ impl CommandContext<'_> {
             table,
             &columns,
             &runtime.memory_pool,
-        )?;
+        )?
+        .with_required(required);
         let row_origin = if insert.is_values {
             RowOrigin::Listed
         } else {

@@ -114,8 +114,8 @@ fn add_values(
                 ))
             }
             (Role::Tag, _) => check.tag(index, text()),
-            (Role::Field(_), DataType::Utf8) => check.field(index, text()),
-            (Role::Field(_), _) => check.field(index, &canonical_number(values, row).to_le_bytes()),
+            (_, DataType::Utf8) => check.field(index, text()),
+            _ => check.field(index, &canonical_number(values, row).to_le_bytes()),
         }
     }
     time
@@ -175,7 +175,7 @@ fn describe_conflict(identity: &str, conflict: &Conflict, columns: &[ColumnDef])
     let mut fields = Vec::new();
     for &index in &conflict.columns {
         let column = &columns[index as usize];
-        if let Role::Field(column_type) = column.role {
+        if let Some(column_type) = column.role.field_type() {
             fields.push((column.name.as_str(), column_type));
         }
     }

@@ -13,6 +13,7 @@ use model::ErrorKind;
 
 use super::convert::{convert_batch, remove_empty_rows};
 use super::overwrites::{Overwrite, OverwriteCheck};
+use super::upsert::null_reason;
 use crate::Result;
 use crate::commands::columns::{ColumnDef, Role};
 use crate::error::Error;
@@ -46,6 +47,8 @@ pub(super) struct Sink<'a> {
     side_effects: &'a SideEffects,
     target: TargetTable,
     columns: &'a [ColumnDef],
+    /// The positions of the columns that must not be NULL.
+    required: Vec<usize>,
     overwrites: OverwriteCheck,
     rows: AtomicU64,
 }
@@ -76,9 +79,15 @@ impl<'a> Sink<'a> {
                 is_attribute_table: columns.iter().all(|column| column.role != Role::Time),
             },
             columns,
+            required: Vec::new(),
             overwrites: OverwriteCheck::new(execution.options.insert_window.clone(), pool),
             rows: AtomicU64::new(0),
         })
+    }
+
+    /// Rejects the rows that have a NULL at one of these positions, as `ON CONFLICT` requires.
+    pub(super) fn with_required(self, required: Vec<usize>) -> Sink<'a> {
+        Sink { required, ..self }
     }
 
     /// Returns the number of rows that were written.
@@ -97,6 +106,18 @@ impl<'a> Sink<'a> {
         for piece in batch_limits::split_batch(rows) {
             let mut batch = convert_batch(&piece, self.columns)
                 .map_err(|e| self.to_query_error(WriteError::Failed(e.kind(), e.to_string())))?;
+            for &position in &self.required {
+                let nulls = batch.column(position).logical_nulls();
+                if let Some(row) = nulls.and_then(|nulls| nulls.iter().position(|valid| !valid)) {
+                    let reason = null_reason(&self.target.table, &self.columns[position].name);
+                    return Err(self.rejection(
+                        row_origin,
+                        self.rows(),
+                        earlier_rows + row,
+                        reason,
+                    ));
+                }
+            }
             if matches!(row_origin, RowOrigin::Computed) && !self.target.is_attribute_table {
                 batch = remove_empty_rows(&batch, self.columns)?;
             }

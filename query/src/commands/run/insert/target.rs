@@ -9,7 +9,7 @@ use datafusion::sql::sqlparser::ast::{
     self, CastKind, ExactNumberInfo, Ident, SelectItem, SetExpr, TimezoneInfo, Value,
 };
 use model::schema::TIME_COLUMN;
-use model::{ColumnType, TableSchema};
+use model::{ColumnType, DeclaredType, TableSchema};
 use sql::session_zone::INSTANT;
 
 use crate::Result;
@@ -140,7 +140,7 @@ pub(crate) fn assign_literal_type(value: &mut ast::Expr, role: Role) {
         // Otherwise the instants in other rows would become wall-clock times, which may be ambiguous.
         ast::Expr::Cast { data_type, .. }
         | ast::Expr::TypedString(ast::TypedString { data_type, .. })
-            if role == Role::Time
+            if role.is_instant()
                 && matches!(
                     data_type,
                     ast::DataType::Timestamp(_, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone)
@@ -157,9 +157,16 @@ pub(crate) fn assign_literal_type(value: &mut ast::Expr, role: Role) {
             return;
         }
         (Value::SingleQuotedString(_), role) => match role {
-            Role::Time => ast::DataType::Timestamp(None, TimezoneInfo::Tz),
-            Role::Field(ColumnType::F64) => ast::DataType::Double(ExactNumberInfo::None),
-            Role::Field(ColumnType::I64) => ast::DataType::BigInt(None),
+            Role::Time | Role::Declared(DeclaredType::Timestamp) => {
+                ast::DataType::Timestamp(None, TimezoneInfo::Tz)
+            }
+            Role::Declared(DeclaredType::Date) => ast::DataType::Date,
+            Role::Field(ColumnType::F64) | Role::Declared(DeclaredType::Real) => {
+                ast::DataType::Double(ExactNumberInfo::None)
+            }
+            Role::Field(ColumnType::I64) | Role::Declared(DeclaredType::Integer) => {
+                ast::DataType::BigInt(None)
+            }
             Role::Field(ColumnType::U64) => ast::DataType::BigIntUnsigned(None),
             Role::Field(ColumnType::Bool) => ast::DataType::Boolean,
             Role::Tag | Role::Field(ColumnType::Str) => return,
@@ -179,33 +186,37 @@ fn cast_value(value: &mut ast::Expr, data_type: ast::DataType) {
     };
 }
 
-/// Casts the column of `query` that becomes the time to an instant, so that the session's zone applies
-/// to text, dates and wall-clock times. `columns` is empty for a new table.
+/// Casts the columns of `query` that become instants or dates, so that the session's zone applies.
+/// `columns` is empty for a new table.
 pub(super) fn with_instants(query: LogicalPlan, columns: &[ColumnDef]) -> Result<LogicalPlan> {
     let mut values = Vec::new();
     for (position, (table, field)) in query.schema().iter().enumerate() {
-        let is_time = match field.data_type() {
-            DataType::Timestamp(..) | DataType::Date32 | DataType::Date64 => columns
-                .get(position)
-                .is_none_or(|column| column.role == Role::Time),
-            data_type => {
-                data_type.is_string()
-                    && columns
-                        .get(position)
-                        .is_some_and(|column| column.role == Role::Time)
-            }
+        let role = match columns.get(position) {
+            Some(column) => Some(column.role),
+            None => ColumnDef::for_field(field, false).ok().map(|new| new.role),
         };
         let value = Expr::Column((table, field).into());
-        values.push(if is_time {
-            cast(value, INSTANT).alias_qualified(table.cloned(), field.name())
-        } else {
-            value
-        });
+        values.push(
+            match role.and_then(|role| zoned_type(field.data_type(), role)) {
+                Some(target) => cast(value, target).alias_qualified(table.cloned(), field.name()),
+                None => value,
+            },
+        );
     }
     Ok(LogicalPlan::Projection(Projection::try_new(
         values,
         Arc::new(query),
     )?))
+}
+
+/// Returns the type of `role`, if the cast to it from `source` depends on the session's zone.
+pub(crate) fn zoned_type(source: &DataType, role: Role) -> Option<DataType> {
+    let is_timestamp = matches!(source, DataType::Timestamp(..));
+    let is_local = source.is_string() || matches!(source, DataType::Date32 | DataType::Date64);
+    match role {
+        Role::Declared(DeclaredType::Date) => is_timestamp.then_some(DataType::Date32),
+        _ => (role.is_instant() && (is_timestamp || is_local)).then_some(INSTANT),
+    }
 }
 
 /// Returns the parameters that are whole values of `query`, with the types of their `columns`.

@@ -1,0 +1,212 @@
+//! `CREATE VIEW` and `DROP VIEW` (decision 0072).
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use cluster::TaskKind;
+use datafusion::logical_expr::LogicalPlan;
+use model::plain_view::ViewColumn;
+use model::schema::{ALERT_HISTORY_TABLE, KAFKA_OFFSETS_TABLE};
+use model::text::quote_literal;
+use model::{DatabaseSchema, PlainView, TableId};
+use sql::syntax::column_names::visible_name;
+
+use super::CommandContext;
+use super::admin::find_target_database;
+use super::alert_columns::AlertColumns;
+use crate::Result;
+use crate::catalog::alert::AlertDefinition;
+use crate::catalog::compat::database_alias;
+use crate::catalog::plain_view::ViewPlanner;
+use crate::commands::syntax::cursor::TableName;
+use crate::commands::syntax::parser::ShowTarget;
+use crate::commands::syntax::table::{text_before, text_from};
+use crate::commands::syntax::view::CreatePlainView;
+use crate::error::Error;
+use crate::execution::side_effects::Progress;
+
+impl CommandContext<'_> {
+    /// Runs `create`, and returns its status message.
+    pub(super) async fn create_plain_view(&self, create: &CreatePlainView) -> Result<String> {
+        let name = create.name.table.as_str();
+        let database_name = create.name.database.as_deref().unwrap_or(self.database);
+        if [ALERT_HISTORY_TABLE, KAFKA_OFFSETS_TABLE].contains(&name) {
+            return Err(Error::sql(format!(
+                "the name {name} is reserved for a table that alluvium maintains: choose another"
+            )));
+        }
+        self.ensure_fresh_catalog().await?;
+        let database = match self.query_ctx.catalog.database(database_name) {
+            Some(database) => database.clone(),
+            None => find_target_database(self.cluster, database_name).await?,
+        };
+
+        let exists = database.plain_views.contains_key(name);
+        if exists && !create.or_replace {
+            let message = format!("view {name} already exists");
+            return if create.if_not_exists {
+                Ok(message)
+            } else {
+                Err(Error::sql(format!(
+                    "{message}: use CREATE OR REPLACE VIEW to change it"
+                )))
+            };
+        }
+
+        let sql = text_from(text_before(self.sql, create.query_end), create.query_start);
+        let alias =
+            database_alias(self.options.dialect).filter(|_| database.is_named(self.database));
+        let mut view = PlainView {
+            id: TableId(0),
+            name: name.into(),
+            query: sql.trim().into(),
+            database_alias: alias.map(Arc::from),
+            columns: Vec::new(),
+        };
+        let planner = self.view_planner();
+        let query = planner
+            .plan_query(&database, &Arc::new(view.clone()), &sql)
+            .await?;
+        view.columns = view_columns(&query, &create.columns)?;
+        self.check_alerts(&database, &view).await?;
+
+        self.side_effects.set(Progress::Started);
+        let catalog = self.cluster.catalog_service();
+        catalog
+            .create_plain_view(&database, view, create.or_replace)
+            .await?;
+        let verb = if exists { "replaced" } else { "created" };
+        Ok(format!("{verb} view {name}"))
+    }
+
+    pub(super) async fn drop_plain_view(&self, name: TableName, if_exists: bool) -> Result<String> {
+        // Another node may just have created the view, or dropped and re-created it.
+        self.cluster.metadata().refresh().await?;
+        let catalog = self.cluster.catalog();
+        let database = catalog.database(name.database.as_deref().unwrap_or(self.database));
+        let name = name.table.as_str();
+
+        match database.map(|database| (database, database.plain_views.get(name))) {
+            Some((database, Some(view))) => {
+                let service = self.cluster.catalog_service();
+                service.drop_plain_view(database, view.id).await?;
+                Ok(format!("dropped view {name}"))
+            }
+            Some((database, None)) if database.tables.contains_key(name) => {
+                Err(Error::sql(format!("{name} is a table: use DROP TABLE")))
+            }
+            Some((database, None)) if database.has_name(name) => Err(Error::sql(format!(
+                "{name} is a materialized view: use DROP MATERIALIZED VIEW"
+            ))),
+            _ if if_exists => Ok(format!("view {name} does not exist")),
+            _ => Err(Error::sql(format!(
+                "view {name} does not exist: see system.views"
+            ))),
+        }
+    }
+
+    /// Returns the query for `SHOW COLUMNS`, if its target is a plain view.
+    pub(super) fn view_columns_query(&self, target: &ShowTarget) -> Option<String> {
+        let database = self.query_ctx.catalog.database(&target.database)?;
+        let view = database.plain_views.get(target.table.as_deref()?)?;
+        let alias = database_alias(self.query_ctx.dialect);
+        let schema = alias.filter(|_| database.is_named(self.database));
+        Some(format!(
+            "SELECT column_name AS \"column\", 'field' AS kind, data_type AS type FROM \
+             information_schema.columns WHERE table_schema = {} AND table_name = {} ORDER BY \
+             ordinal_position",
+            quote_literal(schema.unwrap_or(&database.name)),
+            quote_literal(&view.name)
+        ))
+    }
+
+    fn view_planner(&self) -> ViewPlanner {
+        let executor = &self.execution.executor;
+        ViewPlanner::new(self.query_ctx, &executor.system_tables, &executor.sessions)
+    }
+
+    /// Fails if `view` would move the device ids of an alert to a column of its history in which
+    /// `ERASE` does not look. An alert whose query becomes invalid fails visibly instead.
+    async fn check_alerts(&self, database: &DatabaseSchema, view: &PlainView) -> Result<()> {
+        let mut draft = database.clone();
+        draft
+            .plain_views
+            .insert(view.name.clone(), Arc::new(view.clone()));
+
+        for listed in self.cluster.task_service().list() {
+            if listed.task.kind != TaskKind::Alert || *listed.database != *database.base_name() {
+                continue;
+            }
+            let alert = AlertDefinition::load(&listed.task)?;
+            let before = self.alert_devices(&listed.database, &alert, database).await;
+            let after = self.alert_devices(&listed.database, &alert, &draft).await;
+            let is_safe = |roles: &AlertColumns| {
+                roles.beyond_erasure.is_empty()
+                    && (roles.device.is_none() || roles.device == alert.device_column)
+            };
+            if after != before && after.is_some_and(|roles| !is_safe(&roles)) {
+                return Err(Error::sql(format!(
+                    "view {} would put device ids into the history of alert {} where ERASE cannot \
+                     find them: keep the device's column unchanged, or drop the alert first",
+                    view.name, listed.task.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the roles of the columns of `alert` if `policy` is as given, unless its query is
+    /// invalid then.
+    async fn alert_devices(
+        &self,
+        database: &str,
+        alert: &AlertDefinition,
+        policy: &DatabaseSchema,
+    ) -> Option<AlertColumns> {
+        let planner = self.view_planner().with_draft(policy.clone());
+        let alias = database_alias(alert.dialect);
+        let plan = planner
+            .plan_alert(database, alias, &alert.query)
+            .await
+            .ok()?;
+        let fields = plan.schema().fields().iter();
+        let names: Vec<String> = fields.map(|f| visible_name(f.name()).to_owned()).collect();
+        Some(AlertColumns::of(&plan, &names, policy.device_tag()))
+    }
+}
+
+/// Returns the columns of a view with this `query`. The first ones have the `listed` names.
+fn view_columns(query: &LogicalPlan, listed: &[String]) -> Result<Vec<ViewColumn>> {
+    let fields = query.schema().fields();
+    if listed.len() > fields.len() {
+        return Err(Error::sql(format!(
+            "the view lists {} columns, but its query has {}: list one name for each",
+            listed.len(),
+            fields.len()
+        )));
+    }
+
+    let (mut names, mut sources) = (HashSet::new(), HashSet::new());
+    let mut columns = Vec::new();
+    for (position, field) in fields.iter().enumerate() {
+        let source = field.name().as_str();
+        let name = listed
+            .get(position)
+            .map_or(visible_name(source), |name| name);
+        let repeated = if !names.insert(name) {
+            Some(name)
+        } else {
+            (!sources.insert(source)).then_some(source)
+        };
+        if let Some(name) = repeated {
+            return Err(Error::sql(format!(
+                "column '{name}' occurs more than once in the view: give each its own name with AS"
+            )));
+        }
+        columns.push(ViewColumn {
+            name: name.into(),
+            source: source.into(),
+        });
+    }
+    Ok(columns)
+}
