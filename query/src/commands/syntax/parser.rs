@@ -871,12 +871,12 @@ mod tests {
         for sql in [
             "COPY t TO '/tmp/x'",
             "CREATE EXTERNAL TABLE t STORED AS CSV LOCATION '/etc/passwd'",
-            "CREATE VIEW v AS SELECT 1",
+            "CREATE TEMPORARY VIEW v AS SELECT 1",
             "UPDATE t SET x = u.x FROM u",
             "SET datafusion.execution.batch_size = 1",
             "PREPARE p AS SELECT 1",
             "TRUNCATE TABLE t",
-            "DROP VIEW v",
+            "ALTER VIEW v RENAME TO w",
         ] {
             assert!(
                 matches!(parse_sql(sql), Err(Error::NotAllowed { .. })),
