@@ -28,7 +28,7 @@ DIFFERENCES = {
     r"regexp_replace.*(\\&|\$1)": "Regular expressions have the syntax of Rust's regex crate.",
     r"array_remove\(.*NULL.*NULL": "Removing a computed NULL from a list gives NULL.",
     r"<<|>>": "An integer literal has 64 bits, so a shift does not wrap at 32.",
-    r"(trunc|ceil|floor|round)\(.*::text|(trunc|round)\(.*\|\||(/|\^).*numeric.*::text": (
+    r"(trunc|ceil|floor|round|extract)\(.*::text|(trunc|round)\(.*\|\||(/|\^).*numeric.*::text": (
         "Decimal literals and the results of functions are floats, whose text has no fixed scale."
     ),
 }
@@ -101,6 +101,7 @@ REFUSED = {
     "(regexp_match('b', '(a)?(b)'))[1]": "(a?)",
     "(ARRAY[1, 2])[-1]": "array_element",
     "ARRAY[1.7]::INT[]": "each element",
+    " ^ ".join(["1"] * 900): "limit is 20",
     "'abc'::CHAR": "VARCHAR",
     r"'\x41'::BYTEA": "decode",
     "'1 day 5'::INTERVAL": "seconds",

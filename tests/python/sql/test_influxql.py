@@ -280,7 +280,6 @@ q q=3.7 5"""
     write_to_both(node, oracle, "odd", lines)
     conditions = ["x::field != 'a'", "x::field = ''", "x::field !~ /a/", "x::field =~ /.*/"]
     conditions += ["s != 'a'", "_name = 'x'", "n / 4 = 1", "v / 0 = 0", "n / v = 0", "n ^ 1 = 5"]
-    conditions += ["round(v + 1.5) = 3", "round(v - 0.5) = -3"]
     texts = [f"SELECT v FROM w, x WHERE {condition}" for condition in conditions]
     texts.append("SELECT q::integer FROM q WHERE q::integer = 3")
     texts += [f"SELECT v FROM (SELECT * FROM w) WHERE {c}" for c in ["ok != true", "wired != 'x'"]]
@@ -338,6 +337,12 @@ def test_results_that_are_not_finite_are_null(node):
     assert values(node, text, db="domain", epoch="ns") == [[3, 1]]
     text = "SELECT v FROM (SELECT v FROM m) WHERE log(v, 2) = 0"
     assert values(node, text, db="domain", epoch="ns") == [[3, 1]]
+
+
+def test_condition_rounds_a_tie_away_from_zero(node):
+    assert node.request("/write", "m v=2.5 1", db="ties")[0] == 204
+    (result,) = query(node, "SELECT v FROM m WHERE round(v) = 3", db="ties")["results"]
+    assert [row[1] for row in result["series"][0]["values"]] == [2.5]
 
 
 def test_unsigned_counter_does_not_wrap_around(node):

@@ -350,7 +350,8 @@ fn replace_call(expr: &Expr, schema: &DFSchema) -> Option<Expr> {
         ("array_length", [_, _]) => nullif().call(vec![expr.clone(), lit(0_u64)]),
         _ => return None,
     };
-    Some(cast(replacement, expr.get_type(schema).ok()?))
+    let data_type = expr.get_type(schema).ok()?;
+    replacement.cast_to(&data_type, schema).ok()
 }
 
 /// Returns a field of `value`, unless DataFusion's `date_part` returns the same.

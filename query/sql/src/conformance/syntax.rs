@@ -13,6 +13,9 @@ use crate::Result;
 use crate::error::Error;
 use crate::walk::visit_expressions_mut;
 
+/// Maximum length of a chain of `^`. Each is a nested function call, which is slow to plan.
+const MAX_CHAINED_POWERS: usize = 20;
+
 /// Rewrites `statement`, and returns whether that has changed it.
 ///
 /// # Errors
@@ -38,9 +41,13 @@ fn rewrite_expr(expr: &mut Expr) -> Result<bool> {
 
     match expr {
         Expr::BinaryOp {
+            left,
             op: op @ BinaryOperator::BitwiseXor,
             ..
-        } => *op = BinaryOperator::PGExp,
+        } => {
+            check_powers(left)?;
+            *op = BinaryOperator::PGExp;
+        }
         // DataFusion would put the sign into the text, where it applies only to the first part.
         Expr::UnaryOp {
             op: UnaryOperator::Minus,
@@ -76,6 +83,26 @@ fn rewrite_expr(expr: &mut Expr) -> Result<bool> {
         _ => return Ok(false),
     }
     Ok(true)
+}
+
+/// Rejects a power whose `base` ends a chain of too many others.
+fn check_powers(base: &Expr) -> Result<()> {
+    let bases = std::iter::successors(Some(base), |base| match base {
+        Expr::BinaryOp {
+            left,
+            op: BinaryOperator::PGExp,
+            ..
+        } => Some(&**left),
+        _ => None,
+    });
+    if bases.count() > MAX_CHAINED_POWERS {
+        return Err(Error::TooLarge {
+            description: "a chain of ^ has too many operators".to_owned(),
+            limit: MAX_CHAINED_POWERS,
+            setting: "",
+        });
+    }
+    Ok(())
 }
 
 fn take(expr: &mut Expr) -> Expr {

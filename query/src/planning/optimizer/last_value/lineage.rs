@@ -32,7 +32,8 @@ use crate::scan::table_provider::{ScanKind, ShardedTable};
 const MAX_JOINED_SCANS: usize = 8;
 /// Functions that are NULL exactly if an argument is. The first five are inserted by
 /// `sql::workarounds`.
-const CONVERSION_FUNCTIONS: [&str; 9] = [
+const CONVERSION_FUNCTIONS: [&str; 10] = [
+    "alluvium.round_to_even",
     "+",
     "-",
     "*",
