@@ -25,8 +25,8 @@ pub use chrono::NaiveDateTime;
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 
 pub use self::conversions::ApplyTimeZone;
-pub(crate) use self::functions::{LOCAL_DATE, LOCAL_TIME};
 pub use self::functions::register;
+pub(crate) use self::functions::{LOCAL_DATE, LOCAL_TIME};
 pub use self::operands::UnifyTimestampOperands;
 pub use self::syntax::{WallClockTypes, rewrite_syntax};
 pub use self::text::{format_wall_clock, parse_timestamp};

@@ -72,8 +72,10 @@ impl RelationPlanner for TableFunctionPlanner {
             _ => return Ok(RelationPlanning::Original(Box::new(table))),
         };
 
-        if let [FunctionArg::Unnamed(FunctionArgExpr::Expr(ast::Expr::Identifier(table_name))), ..] =
-            &raw_args[..]
+        if let [
+            FunctionArg::Unnamed(FunctionArgExpr::Expr(ast::Expr::Identifier(table_name))),
+            ..,
+        ] = &raw_args[..]
             && ["latest", "device_state"].contains(&&*name.to_ascii_lowercase())
             && is_cte(table_name, context)
         {
