@@ -26,6 +26,7 @@ pub(crate) const DEFAULT_BATCH_LINES: usize = 5_000;
 
 /// One unit of a reader's output. A position is a one-based line number, or a row number in
 /// Parquet and in a JSON array.
+#[expect(clippy::large_enum_variant, reason = "nearly all items are batches")]
 pub(crate) enum Item {
     Batch(Batch),
     /// An InfluxQL statement of an InfluxDB export.
