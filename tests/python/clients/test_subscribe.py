@@ -233,9 +233,9 @@ def test_duplicates_are_kept_within_a_message_and_merge_across_messages(node, br
 
 
 def test_table_without_tags_is_created_with_a_warning(node, broker, subscribe):
-    subscriber = subscribe("unused", "--topic", "cars=home.cars")
+    subscriber = subscribe("unused", "--topic", "vans=home.vans")
     with Publisher(broker.port, V3) as publisher:
-        publisher.publish([("cars", json.dumps({"time": START, "vin": "A"}))])
+        publisher.publish([("vans", json.dumps({"time": START, "vin": "A"}))])
 
-    subscriber.wait_for("warning: missing tags: the new table 'cars'")
-    assert select(node, "SELECT vin FROM cars") == ["A"]
+    subscriber.wait_for("warning: missing tags: the new table 'vans'")
+    assert select(node, "SELECT vin FROM vans") == ["A"]
