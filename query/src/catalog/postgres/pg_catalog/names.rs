@@ -14,7 +14,7 @@ use datafusion::logical_expr::{
 };
 
 use super::server::SCHEMAS;
-use super::tables::database;
+use super::tables::{database, may_read_queries};
 use super::{OWNER_OID, PgCatalog, definitions};
 use crate::catalog::materialized_view::definition::view_query;
 use crate::catalog::postgres::keywords::{parse_ident, quote_ident};
@@ -206,8 +206,12 @@ struct LookupFunction {
     signature: Signature,
 }
 
-/// Returns the query of each view by its identifier.
+/// Returns the query of each view by its identifier, if the client may see them.
 fn view_queries(query_ctx: &QueryContext) -> HashMap<i64, String> {
+    if !may_read_queries(query_ctx) {
+        return HashMap::new();
+    }
+
     let views = database(query_ctx).into_iter().flat_map(|d| d.views());
     let plain = database(query_ctx)
         .into_iter()

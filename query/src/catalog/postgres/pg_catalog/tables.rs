@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use cluster::Permission;
+use datafusion::arrow::array::{ArrayRef, StringArray};
 use datafusion::arrow::datatypes::Schema;
 use datafusion::common::Result;
 use model::{DatabaseSchema, PlainView, TableSchema};
@@ -43,6 +45,22 @@ struct Attribute {
 /// Returns the session's database, unless it has not been created yet.
 pub(super) fn database(query_ctx: &QueryContext) -> Option<&Arc<DatabaseSchema>> {
     query_ctx.catalog.database(&query_ctx.database)
+}
+
+/// Returns whether the client may see the queries of views, whose constants may be data.
+pub(super) fn may_read_queries(query_ctx: &QueryContext) -> bool {
+    let access = &query_ctx.access;
+    access.allows(Permission::Read, Some(&query_ctx.database))
+}
+
+/// Returns a column of the `queries` of views. It is NULL if the client may not see them.
+fn query_column<T: AsRef<str>>(
+    query_ctx: &QueryContext,
+    queries: impl Iterator<Item = T>,
+) -> ArrayRef {
+    let is_visible = may_read_queries(query_ctx);
+    let queries: StringArray = queries.map(|query| is_visible.then_some(query)).collect();
+    Arc::new(queries)
 }
 
 fn user_tables(query_ctx: &QueryContext) -> impl Iterator<Item = &Arc<TableSchema>> {
@@ -163,7 +181,7 @@ pub(super) fn pg_matviews(query_ctx: &QueryContext) -> Result<Rows> {
             "matviewname",
             views().map(|(_, view)| &view.definition.name),
         )
-        .strings("definition", queries)
+        .array("definition", query_column(query_ctx, queries))
         .constant("schemaname", PUBLIC)
         .constant("matviewowner", OWNER)
         .constant("hasindexes", false)
@@ -171,18 +189,20 @@ pub(super) fn pg_matviews(query_ctx: &QueryContext) -> Result<Rows> {
 }
 
 pub(super) fn pg_views(query_ctx: &QueryContext) -> Result<Rows> {
+    let queries = plain_views(query_ctx).map(|view| &view.query);
     Ok(Rows::default()
         .strings("viewname", plain_views(query_ctx).map(|view| &view.name))
-        .strings("definition", plain_views(query_ctx).map(|view| &view.query))
+        .array("definition", query_column(query_ctx, queries))
         .constant("schemaname", PUBLIC)
         .constant("viewowner", OWNER))
 }
 
 pub(super) fn views(query_ctx: &QueryContext) -> Result<Rows> {
     let views = || plain_views(query_ctx);
+    let queries = views().map(|view| &view.query);
     Ok(Rows::default()
         .strings("table_name", views().map(|view| &view.name))
-        .strings("view_definition", views().map(|view| &view.query))
+        .array("view_definition", query_column(query_ctx, queries))
         .constant("table_catalog", &*query_ctx.database)
         .constant("table_schema", PUBLIC)
         .constant("check_option", "NONE")
