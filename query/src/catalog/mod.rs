@@ -97,10 +97,7 @@ impl CatalogProviderList for CatalogList {
     }
 
     fn catalog(&self, name: &str) -> Option<Arc<dyn CatalogProvider>> {
-        // In PostgreSQL, the catalog is the database.
-        let is_alias =
-            self.query_ctx.dialect == Dialect::Postgres && *name == *self.query_ctx.database;
-        (name == CATALOG || is_alias).then(|| {
+        (name == CATALOG || self.views.is_catalog_alias(name)).then(|| {
             Arc::new(DatabaseCatalog {
                 query_ctx: self.query_ctx.clone(),
                 system_tables: self.system_tables.clone(),

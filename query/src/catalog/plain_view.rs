@@ -27,6 +27,7 @@ use super::system::SystemTables;
 use crate::Result;
 use crate::error::Error;
 use crate::execution::planner::parse;
+use crate::options::Dialect;
 use crate::planning::plan_paths::sharded_table;
 use crate::planning::session::SessionCache;
 use crate::runtime::context::QueryContext;
@@ -107,6 +108,16 @@ impl ViewPlanner {
     /// apply.
     pub(super) fn is_inside_view(&self) -> bool {
         !self.enclosing.is_empty()
+    }
+
+    /// Returns whether `name` stands for the catalog, as the name of the database does in PostgreSQL.
+    pub(super) fn is_catalog_alias(&self, name: &str) -> bool {
+        match self.enclosing.last() {
+            Some((database, _)) => database.is_named(name),
+            None => {
+                self.query_ctx.dialect == Dialect::Postgres && *name == *self.query_ctx.database
+            }
+        }
     }
 
     /// Looks up a database in the caller's catalog.
@@ -239,6 +250,42 @@ impl ViewPlanner {
         let session = self.enter(&database, &unnamed)?.session();
         let statement = self.parse(&session, &database, sql)?;
         Ok(session.statement_to_plan(statement).await?)
+    }
+
+    /// Returns the name of a view in `catalog` whose query refers to `name` in `database`.
+    pub(crate) async fn find_reader(
+        &self,
+        catalog: &Catalog,
+        database: &DatabaseSchema,
+        name: &str,
+    ) -> Option<String> {
+        let session = self.session();
+        let reads = |owner: &DatabaseSchema, view: &PlainView| -> Result<bool> {
+            let statement = self.parse(&session, owner, &view.query)?;
+            let tables = session.resolve_table_references(&statement)?;
+            let mut tables = tables.iter().filter(|table| table.table() == name);
+            Ok(tables.any(|table| match table.schema() {
+                Some(schema) if view.database_alias.as_deref() != Some(schema) => {
+                    database.is_named(schema)
+                }
+                _ => owner.id == database.id,
+            }))
+        };
+
+        // A view may read the other retention policies of its database.
+        for owner in catalog.databases.values() {
+            if owner.base_name() != database.base_name() {
+                continue;
+            }
+            for view in owner.plain_views.values() {
+                tokio::task::yield_now().await;
+                // A query that cannot be parsed any more reads nothing.
+                if reads(owner, view).unwrap_or(false) {
+                    return Some(view.name.to_string());
+                }
+            }
+        }
+        None
     }
 
     fn parse(

@@ -4,6 +4,7 @@ import json
 
 import duckdb
 import psycopg
+import pyarrow.flight
 import pytest
 import sqlalchemy
 
@@ -140,6 +141,62 @@ def test_view_reads_its_own_database_with_the_rights_of_the_caller(node, sql):
         connection.execute("SELECT answer FROM constant, pg_class")
 
 
+@pytest.mark.parametrize("permissions, count", [("write", 0), ("read", 1)])
+def test_catalog_shows_the_query_of_a_view_only_with_read(node, sql, permissions, count):
+    sql(HIGH)
+    sql("CREATE MATERIALIZED VIEW sums AS SELECT time_bucket('1h', time), sum(v) FROM m GROUP BY 1")
+    token = node.create_token(f"lists-{permissions}", permissions, "home")
+    with node.connect(token=token) as connection:
+        for column, source in [
+            ("definition", "pg_views"),
+            ("definition", "pg_matviews"),
+            ("view_definition", "information_schema.views"),
+            ("pg_get_viewdef(oid)", "pg_class WHERE relname = 'high'"),
+            ("pg_get_viewdef(oid, true)", "pg_class WHERE relname = 'sums'"),
+        ]:
+            query = f"SELECT count(*), count({column}) FROM {source}"
+            assert connection.execute(query).fetchall() == [(1, count)], query
+    sql("DROP MATERIALIZED VIEW sums PURGE")
+
+    listing = {"database": "home", "sql_query": "SELECT definition FROM information_schema.views"}
+    if permissions == "write":
+        with pytest.raises(pyarrow.flight.FlightUnauthorizedError):
+            node.do_get(listing, token)
+
+
+def test_commands_accept_the_three_part_names_of_queries(node, sql):
+    with node.connect() as connection:
+        for statement in [
+            'CREATE TABLE "home"."public"."made" AS (SELECT time, h, v FROM "home"."public"."m")',
+            'ALTER TABLE "home"."public"."made" RENAME TO "parts"',
+            "UPDATE home.public.parts SET v = 7 WHERE h = 'b'",
+            "DELETE FROM home.public.parts WHERE h = 'a'",
+            'CREATE VIEW "home"."public"."x__dbt_tmp" AS (SELECT v FROM "home"."public"."parts");',
+        ]:
+            connection.execute(statement)
+        assert sql("SELECT * FROM x__dbt_tmp") == select(node, "SELECT * FROM x__dbt_tmp") == [(7,)]
+
+        with pytest.raises(psycopg.Error, match=r"other\.parts if other is the database"):
+            connection.execute("DROP TABLE other.public.parts")
+        connection.execute('DROP VIEW IF EXISTS "home"."public"."x__dbt_tmp" CASCADE')
+    sql("DROP TABLE alluvium.home.parts")
+    assert not {("parts",), ("x__dbt_tmp",)} & set(sql("SHOW TABLES"))
+
+
+@pytest.mark.parametrize("behavior", ["CASCADE", "RESTRICT"])
+@pytest.mark.parametrize("name", ["high", "home.high", "public.high", "home.public.high"])
+def test_drop_behavior_is_accepted_unless_another_view_reads_it(node, sql, behavior, name):
+    with node.connect() as connection:
+        connection.execute(HIGH)
+        connection.execute(f"CREATE VIEW reader AS SELECT (SELECT max(v) FROM {name}) AS v")
+        connection.execute("CREATE VIEW unrelated AS WITH high AS (SELECT 1) SELECT * FROM high")
+        with pytest.raises(psycopg.Error, match="is read by view reader"):
+            connection.execute(f"DROP VIEW high {behavior}")
+        for view in ["reader", "high", "missing"]:
+            connection.execute(f"DROP VIEW IF EXISTS public.{view} {behavior}")
+    assert sql("SELECT name FROM system.views") == [("unrelated",)]
+
+
 def test_equal_views_of_two_databases_are_kept_apart(node, sql):
     for database, value in [("home", 1), ("default", 2)]:
         node.write(database, f"twin v={value} 1")
@@ -174,6 +231,7 @@ def test_view_from_a_postgresql_session_works_over_http(node, sql):
         ("CREATE OR REPLACE VIEW m AS SELECT 1 AS one", "of that name exists"),
         ("CREATE VIEW kafka_offsets AS SELECT 1", "is reserved"),
         ("DROP VIEW m", "use DROP TABLE"),
+        ("DROP TABLE m CASCADE", "omit it"),
         ("CREATE VIEW v AS SELECT nothing FROM m", "nothing"),
         ("CREATE VIEW v AS SELECT max(v), max(n) FROM m", "more than once"),
         ("CREATE VIEW v (a, b) AS SELECT 1", "one name for each"),

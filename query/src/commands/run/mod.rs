@@ -88,9 +88,11 @@ impl<'a> CommandContext<'a> {
             Command::Erase(ref erase) => self.run_erase(erase).boxed(),
             Command::CreateView(ref create) => self.respond(self.create_view(create)),
             Command::CreatePlainView(ref create) => self.respond(self.create_plain_view(create)),
-            Command::DropPlainView { name, if_exists } => {
-                self.apply(self.drop_plain_view(name, if_exists))
-            }
+            Command::DropPlainView {
+                name,
+                if_exists,
+                checks_readers,
+            } => self.apply(self.drop_plain_view(name, if_exists, checks_readers)),
             Command::ShowCreate { name } => self.show_create(name).boxed(),
             Command::CreateAlert(ref create) => self.respond(self.create_alert(create)),
             Command::AlterTable(alter) => self.apply(alter_table(cluster, self.database, alter)),

@@ -79,7 +79,12 @@ impl CommandContext<'_> {
         Ok(format!("{verb} view {name}"))
     }
 
-    pub(super) async fn drop_plain_view(&self, name: TableName, if_exists: bool) -> Result<String> {
+    pub(super) async fn drop_plain_view(
+        &self,
+        name: TableName,
+        if_exists: bool,
+        checks_readers: bool,
+    ) -> Result<String> {
         // Another node may just have created the view, or dropped and re-created it.
         self.cluster.metadata().refresh().await?;
         let catalog = self.cluster.catalog();
@@ -88,6 +93,16 @@ impl CommandContext<'_> {
 
         match database.map(|database| (database, database.plain_views.get(name))) {
             Some((database, Some(view))) => {
+                let planner = self.view_planner();
+                if checks_readers
+                    && let Some(reader) = planner.find_reader(&catalog, database, name).await
+                {
+                    return Err(Error::sql(format!(
+                        "view {name} is read by view {reader}: drop that first, or omit CASCADE and \
+                         RESTRICT to keep it, failing until {name} exists again"
+                    )));
+                }
+
                 let service = self.cluster.catalog_service();
                 service.drop_plain_view(database, view.id).await?;
                 Ok(format!("dropped view {name}"))

@@ -4,6 +4,7 @@ use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
 use crate::Result;
 use crate::error::{Error, SqlPosition};
+use crate::names::CATALOG;
 
 /// A table name, optionally qualified with a database other than the request's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +20,8 @@ pub(super) struct TokenCursor<'a> {
     pub position: usize,
     /// The client's name for the request's database, such as `public`.
     pub database_alias: Option<&'a str>,
+    /// The client's name for the catalog. In PostgreSQL, that is the request's database.
+    pub catalog_alias: Option<&'a str>,
 }
 
 impl TokenCursor<'_> {
@@ -95,19 +98,30 @@ impl TokenCursor<'_> {
         }
     }
 
+    /// Parses `[[catalog.]database.]table`, with the names that a query accepts.
     pub(super) fn parse_table_name(&mut self) -> Result<TableName> {
-        let first = self.parse_identifier("a table name")?;
-        if self.consume_token(&Token::Period) {
-            Ok(TableName {
-                database: Some(first).filter(|name| Some(name.as_str()) != self.database_alias),
-                table: self.parse_identifier("a table name")?,
-            })
-        } else {
-            Ok(TableName {
-                database: None,
-                table: first,
-            })
+        let start = self.position;
+        let mut parts = vec![self.parse_identifier("a table name")?];
+        while parts.len() < 3 && self.consume_token(&Token::Period) {
+            parts.push(self.parse_identifier("a table name")?);
         }
+
+        if let [catalog, database, table] = &parts[..]
+            && catalog != CATALOG
+            && Some(catalog.as_str()) != self.catalog_alias
+        {
+            let message = format!(
+                "cannot use the catalog {catalog} here: write {database}.{table}, or \
+                 {catalog}.{table} if {catalog} is the database"
+            );
+            return Err(Error::sql_at(message, self.tokens[start].span.start));
+        }
+        let table = parts.pop().unwrap_or_default();
+        let database = parts.pop();
+        Ok(TableName {
+            database: database.filter(|name| Some(name.as_str()) != self.database_alias),
+            table,
+        })
     }
 
     pub(super) fn parse_optional_table(&mut self) -> Result<Option<TableName>> {

@@ -16,7 +16,7 @@
 //! UPDATE [d.]t SET field = constant, … [WHERE condition]
 //! ERASE DEVICE 'id' [, …] [WAIT]
 //! CREATE [OR REPLACE] VIEW [IF NOT EXISTS] [d.]v [(column, …)] AS query
-//! DROP VIEW [IF EXISTS] [d.]v
+//! DROP VIEW [IF EXISTS] [d.]v [CASCADE | RESTRICT]
 //! CREATE MATERIALIZED VIEW [IF NOT EXISTS] [d.]v [WITH (retention = '5y')] AS query
 //! DROP MATERIALIZED VIEW [IF EXISTS] [d.]v [PURGE]
 //! ALTER MATERIALIZED VIEW [IF EXISTS] [d.]v action
@@ -46,12 +46,15 @@ use super::database::{DatabaseSettings, parse_settings};
 use super::delete::{self, Delete};
 use super::erase::{Erase, parse_erase};
 use super::table::{self, Destination, Insert};
-use super::undo::{Undrop, UndropTarget, parse_purge, parse_removal, parse_undrop};
+use super::undo::{
+    Undrop, UndropTarget, parse_purge, parse_removal, parse_table_removal, parse_undrop,
+};
 use super::unsupported;
 use super::update::{self, Update};
 use super::view::{CreatePlainView, CreateView, parse_create_plain_view, parse_create_view};
 use crate::Result;
 use crate::catalog::is_readable;
+use crate::catalog::postgres::PUBLIC;
 use crate::commands::columns::TableDefinition;
 use crate::error::Error;
 use crate::names::{SYSTEM, SYSTEM_TABLES};
@@ -117,6 +120,8 @@ pub(crate) enum Command {
     DropPlainView {
         name: TableName,
         if_exists: bool,
+        /// Whether it has `CASCADE` or `RESTRICT`, which are equal if no other view reads it.
+        checks_readers: bool,
     },
     ShowCreate {
         name: TableName,
@@ -343,6 +348,7 @@ pub(crate) fn parse(
         tokens,
         position: 0,
         database_alias,
+        catalog_alias: (database_alias == Some(PUBLIC)).then_some(database),
     };
     let Some(first) = cursor.next_word() else {
         return Ok(None);
@@ -407,7 +413,7 @@ pub(crate) fn parse(
             Command::DropTable {
                 name: cursor.parse_table_name()?,
                 if_exists,
-                removal: parse_removal(&mut cursor),
+                removal: parse_table_removal(&mut cursor)?,
             }
         }
         "ALTER" if cursor.consume_keyword("DATABASE") => {
@@ -436,7 +442,7 @@ pub(crate) fn parse(
             Command::DropView {
                 name: cursor.parse_table_name()?,
                 if_exists,
-                removal: parse_removal(&mut cursor),
+                removal: parse_table_removal(&mut cursor)?,
             }
         }
         "CREATE" if cursor.consume_keyword("ALERT") => {
@@ -464,6 +470,7 @@ pub(crate) fn parse(
         "DROP" if cursor.consume_keyword("VIEW") => Command::DropPlainView {
             if_exists: cursor.consume_keywords(&["IF", "EXISTS"]),
             name: cursor.parse_table_name()?,
+            checks_readers: cursor.consume_keyword("CASCADE") || cursor.consume_keyword("RESTRICT"),
         },
         "SHOW" if cursor.consume_keyword("CREATE") => {
             let kinds: [&[&str]; 4] = [

@@ -102,6 +102,7 @@ pub(crate) fn parse(
         tokens,
         position: 0,
         database_alias,
+        catalog_alias: None,
     };
     let transfer = match cursor.next_word().as_deref() {
         Some("COPY") => Transfer::Copy(parse_copy(&mut cursor)?),

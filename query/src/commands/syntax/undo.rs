@@ -10,6 +10,7 @@ use model::DroppedKind;
 
 use super::cursor::{TableName, TokenCursor};
 use crate::Result;
+use crate::error::Error;
 
 /// An `UNDROP` statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +35,18 @@ pub(super) fn parse_removal(cursor: &mut TokenCursor<'_>) -> Removal {
         Removal::Immediate
     } else {
         Removal::AfterUndoWindow
+    }
+}
+
+/// Parses what follows the name in `DROP TABLE` or `DROP MATERIALIZED VIEW`.
+pub(super) fn parse_table_removal(cursor: &mut TokenCursor<'_>) -> Result<Removal> {
+    let mut behaviors = ["CASCADE", "RESTRICT"].into_iter();
+    match behaviors.find(|word| cursor.peek_keyword(word)) {
+        Some(word) => Err(Error::sql(format!(
+            "{word} is supported only in DROP VIEW: omit it; a view that reads the dropped name is \
+             kept, and fails until that exists again"
+        ))),
+        None => Ok(parse_removal(cursor)),
     }
 }
 
