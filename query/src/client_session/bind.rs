@@ -137,6 +137,10 @@ impl Bound {
             {
                 return self.push_parameter(Parameter::Text(text.clone()), name, placeholder);
             }
+            // The function parses the text itself. A cast would read `1M` as a minute.
+            Value::Interval(text) if placeholder.is_duration => {
+                return self.push_parameter(Parameter::Text(text.clone()), name, placeholder);
+            }
             Value::List(elements) => {
                 let mut bytes = 0;
                 self.sql.push_str(" ARRAY[");

@@ -8,12 +8,14 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `prepared` | splits text into statements and finds their parameters |
+//! | `arguments` | the types of parameters that are arguments of functions |
 //! | `kind` | classifies statements, and parses those that control the session |
 //! | `bind` | parameter values, and their substitution into a statement |
 //! | `many` | runs a command for many rows of values |
 //! | `bulk` | `COPY`, and loads of Arrow batches |
 //! | `settings` | the settings of a session |
 
+mod arguments;
 mod bind;
 mod bulk;
 mod kind;
@@ -294,7 +296,7 @@ impl Session {
         statement: &PreparedStatement,
         declared: &[Option<DataType>],
     ) -> Result<Description> {
-        let mut known = statement.known_types(declared);
+        let mut known = statement.known_types(declared, self.options.is_postgres_session());
         for data_type in known.iter_mut().flatten() {
             // This is the type of `$1::timestamp`.
             if *data_type == session_zone::INSTANT && self.options.is_postgres_session() {

@@ -9,6 +9,7 @@ use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan, Toke
 use model::schema::TIME_COLUMN;
 use sql::syntax::dialect::AlluviumDialect;
 
+use super::arguments::Calls;
 use super::bulk::select_text;
 use super::kind::{self, StatementKind};
 use crate::Result;
@@ -57,6 +58,8 @@ pub(super) struct Placeholder {
     pub is_time_bound: bool,
     /// Whether it is the value of `LIMIT`, `OFFSET` or `FETCH FIRST`.
     pub is_limit: bool,
+    /// Whether it is the duration of a function that also accepts text such as `5m` or `1M`.
+    pub is_duration: bool,
     /// The byte at which `ANY`, `SOME` or `ALL` starts, if it is the list of such a comparison.
     pub quantifier_start: Option<usize>,
     /// The type that the adjacent tokens require.
@@ -119,12 +122,19 @@ impl PreparedStatement {
     }
 
     /// Returns the type of each parameter that is `declared` or evident from the text.
-    pub(super) fn known_types(&self, declared: &[Option<DataType>]) -> Vec<Option<DataType>> {
+    ///
+    /// A duration is an interval only if `is_postgres`, because that protocol can send any type as
+    /// text.
+    pub(super) fn known_types(
+        &self,
+        declared: &[Option<DataType>],
+        is_postgres: bool,
+    ) -> Vec<Option<DataType>> {
         let mut types = declared.to_vec();
         types.resize(self.parameter_names.len(), None);
         for placeholder in &self.placeholders {
             let known = &mut types[placeholder.index];
-            if known.is_none() {
+            if known.is_none() && (is_postgres || !placeholder.is_duration) {
                 known.clone_from(&placeholder.hint);
             }
         }
@@ -285,7 +295,9 @@ fn prepare(
     let first_row = find_first_row(tokens);
     let mut is_in_condition = false;
     let mut enclosing = Vec::new();
+    let mut calls = Calls::default();
     for (position, token) in tokens.iter().enumerate() {
+        calls.advance(&tokens[..position], token);
         if Some(position) == first_row {
             values_start = Some(cursor.advance(token.span.start) - first_byte);
         }
@@ -314,6 +326,7 @@ fn prepare(
                 }
 
                 let cast_type = cast_type(before, after);
+                let argument_type = calls.argument_type(before, after);
                 placeholders.push(Placeholder {
                     range: bytes.start - first_byte..bytes.end - first_byte,
                     index: indexes.next().unwrap_or_default(),
@@ -321,10 +334,12 @@ fn prepare(
                     is_cast: cast_type.is_some(),
                     is_time_bound: is_time_bound(before, after),
                     is_limit: is_limit(before),
+                    is_duration: matches!(argument_type, Some(DataType::Interval(_))),
                     quantifier_start: quantifier_start.map(|start| start - first_byte),
                     hint: match cast_type {
                         Some(name) => type_hint(name),
-                        None => is_limit(before).then_some(DataType::Int64),
+                        None if is_limit(before) => Some(DataType::Int64),
+                        None => argument_type,
                     },
                 });
             }
