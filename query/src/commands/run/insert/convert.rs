@@ -34,7 +34,17 @@ pub(crate) fn convert_batch(batch: &RecordBatch, columns: &[ColumnDef]) -> Resul
             Ok(Some(values)) => values,
             Ok(None) => {
                 let found = values.data_type();
-                return Err(invalid(format!("the value has type {found}; cast it")));
+                let remedy = match column.role {
+                    Role::Declared(DeclaredType::Timestamp) if found.is_numeric() => {
+                        "name its unit with to_timestamp (seconds), to_timestamp_millis or \
+                         to_timestamp_nanos"
+                    }
+                    Role::Declared(DeclaredType::Date) if found.is_numeric() => {
+                        "write a date such as '2026-01-31', or to_timestamp(seconds)::DATE"
+                    }
+                    _ => "cast it",
+                };
+                return Err(invalid(format!("the value has type {found}; {remedy}")));
             }
             Err(error) => return Err(invalid(error.to_string())),
         };
@@ -86,7 +96,8 @@ fn convert(values: &ArrayRef, role: Role) -> Result<Option<ArrayRef>, ArrowError
     Ok(Some(converted))
 }
 
-/// Like [`convert`], for a field with a declared type. Times and dates become integers.
+/// Like [`convert`], for a field with a declared type. Times and dates become integers, but an
+/// integer is neither, because it has no unit.
 fn convert_declared(
     values: &ArrayRef,
     declared: DeclaredType,
@@ -101,15 +112,14 @@ fn convert_declared(
         DeclaredType::Integer | DeclaredType::Real => {
             return convert(values, Role::Field(declared.stored()));
         }
+        _ if !is_date => return Ok(None),
         DeclaredType::Timestamp => {
             let times = convert(values, Role::Time)?;
             return times
                 .map(|times| cast(&times, &DataType::Int64))
                 .transpose();
         }
-        DeclaredType::Date if is_date => cast(&cast(values, &DataType::Date32)?, &DataType::Int64)?,
-        DeclaredType::Date if source.is_integer() => cast(values, &DataType::Int64)?,
-        DeclaredType::Date => return Ok(None),
+        DeclaredType::Date => cast(&cast(values, &DataType::Date32)?, &DataType::Int64)?,
     };
 
     let mut present = days.as_primitive::<Int64Type>().iter().flatten();
