@@ -154,7 +154,8 @@ fn parse_text(text: &str) -> Option<Value> {
     Value::parse_number(text.strip_prefix('+').unwrap_or(text), true)
 }
 
-fn suffix_of(value: Value) -> &'static str {
+/// Returns the suffix of the field that takes `value` if its own does not.
+pub(super) fn suffix_of(value: Value) -> &'static str {
     match value {
         Value::Str(_) => STRING_SUFFIX,
         Value::Bool(_) => "_boolean",

@@ -142,6 +142,8 @@ pub(crate) struct Record {
     pub(crate) is_untyped: bool,
     /// The zone of the texts without an offset that go to `TIMESTAMP` fields. The default is UTC.
     pub(crate) zone: Option<Zone>,
+    /// The report of the first value that a `TIMESTAMP` or `DATE` field leaves to another field.
+    pub(crate) warning: Option<String>,
     /// Number of fields that were left out because they are null or a placeholder.
     pub(crate) absent_values: usize,
     /// Text that does not occur literally in the source.
@@ -157,6 +159,7 @@ impl Record {
         self.time = None;
         self.is_untyped = false;
         self.zone = None;
+        self.warning = None;
         self.absent_values = 0;
     }
 

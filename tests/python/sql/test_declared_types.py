@@ -24,13 +24,14 @@ def trip(node):
     node.create_table("trip", "time TIMESTAMP, h TAG, ended TIMESTAMP, day DATE, n INT, r REAL")
 
 
-def write_json(node, record, **options):
+def write_json(node, record, expected=204, **options):
     headers = {"Content-Type": "application/json"}
     body = json.dumps({"h": "a", **record})
     status, _, body = node.request(
         "/api/v1/write/json", body, headers, db="home", table="trip", **options
     )
-    assert status == 204, body
+    assert status == expected, body
+    return body.decode()
 
 
 def test_catalogs_show_the_declared_type(node):
@@ -83,9 +84,24 @@ def test_json_value_is_read_like_the_time_of_a_row(node, ended, options):
     assert select(node, STORED) == [(ENDED, DAY)]
 
 
-def test_odd_json_value_is_kept_in_another_field(node):
-    write_json(node, {"ended": "soon", "day": 20260131, "n": 1})
-    write_json(node, {"ended": "N/A", "day": "99999999", "n": 2})
+@pytest.mark.parametrize("year", ["0001", "9999"])
+def test_time_beyond_the_range_is_refused_for_that(node, year):
+    status, _, body = node.request("/write", f'trip ended="{year}-12-31T23:59:59Z"', db="home")
+    assert status == 400 and b"years 1678 to 2261" in body, body
+
+
+def test_date_in_milliseconds_is_reported_each_time(node):
+    # This is how pandas writes a date by default.
+    for n in (1, 2):
+        report = write_json(node, {"day": 1_767_571_200_000, "n": n}, 400)
+        assert "'day_float'" in report and "date_format='iso'" in report
+    write_json(node, {"ended": "N/A", "day": "2026-01-31T00:00:00.000", "n": 3})
+    assert select(node, "SELECT day, n FROM trip ORDER BY n") == [(None, 1), (None, 2), (DAY, 3)]
+
+
+def test_odd_json_value_is_kept_in_another_field_and_reported(node):
+    assert "'soon'" in write_json(node, {"ended": "soon", "day": 20260131, "n": 1}, 400)
+    assert "'99999999'" in write_json(node, {"ended": "N/A", "day": "99999999", "n": 2}, 400)
     query = "SELECT ended, day, ended_string, day_float, day_string FROM trip ORDER BY n"
     assert select(node, query) == [
         (None, None, "soon", 20260131, None),
@@ -175,6 +191,7 @@ def test_queries_compute_with_times_and_dates(node, maintenance):
 
     for query, expected in [
         ("SELECT ended - time FROM trip WHERE day = '2026-01-31'", [(hour / 2,)]),
+        ("SELECT ended FROM trip WHERE (ended - time) > '1 hour'", [(eleven,)]),
         ("SELECT min(ended), max(day), count(day) FROM trip", [(ENDED, DAY, 2)]),
         ("SELECT max(ended) FROM trip GROUP BY h ORDER BY h", [(eleven,), (None,)]),
         ("SELECT ended FROM trip WHERE ended > '2026-01-01 10:45'", [(eleven,)]),
@@ -220,8 +237,12 @@ def test_new_and_altered_tables_get_the_types_of_their_columns(node):
     "statement, message",
     [
         ("ALTER TABLE trip ALTER COLUMN ended TYPE DOUBLE", "is type timestamp"),
-        ("INSERT INTO trip (time, day) VALUES (now(), 1.5)", "cast it"),
-        ("INSERT INTO trip (time, day) VALUES (now(), 20260131)", "years 1 to 9999"),
+        ("INSERT INTO trip (time, day) VALUES (now(), 1.5)", "write a date"),
+        ("INSERT INTO trip (time, day) VALUES (now(), 2026)", "write a date"),
+        ("INSERT INTO trip (time, day) VALUES (now(), DATE '9999-12-31' + 1)", "years 1 to 9999"),
+        ("INSERT INTO trip (time, ended) VALUES (now(), 1767225600)", "to_timestamp"),
+        ("INSERT INTO trip (time, ended) SELECT time, n FROM m", "to_timestamp"),
+        ("UPDATE trip SET ended = 1767225600", "to_timestamp"),
         ("CREATE TABLE t (time DATE, v DOUBLE)", "column 'time' has type date"),
         (
             "CREATE MATERIALIZED VIEW v AS SELECT time_bucket('1h', time), max(ended) FROM trip "

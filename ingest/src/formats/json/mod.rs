@@ -269,7 +269,9 @@ impl RecordBuilder<'_> {
 
         let appended = sink.append(row.source, self.number);
         let may_report = self.needs_tags || self.unset_device_tag.is_some();
-        if appended.is_ok() && !may_report && warning.is_none() && duplicate.is_none() {
+        let has_warning =
+            warning.is_some() || duplicate.is_some() || sink.record().warning.is_some();
+        if appended.is_ok() && !may_report && !has_warning {
             return Ok(());
         }
         self.report_row(row, time, appended, [warning, duplicate], sink)
@@ -363,6 +365,8 @@ impl RecordBuilder<'_> {
         sink: &mut RecordSink<'_>,
     ) -> Result<(), LineError> {
         let record = sink.record();
+        // After an error, the value may have been left out instead.
+        let moved = record.warning.clone().filter(|_| appended.is_ok());
         let missing_tag = self.unset_device_tag.filter(|tag| {
             let mut names = record.tags.iter().map(|&(name, _)| name);
             !record.fields.is_empty() && !names.any(|name| record.text(row.source, name) == *tag)
@@ -394,7 +398,8 @@ impl RecordBuilder<'_> {
             );
             sink.reject(self.raw, self.number, LineError::warning(reason));
         }
-        for warning in warnings.into_iter().flatten() {
+        let warnings = warnings.into_iter().flatten();
+        for warning in warnings.chain(moved.map(LineError::warning)) {
             sink.reject(self.raw, self.number, warning);
         }
         appended
