@@ -12,7 +12,7 @@ struct Construct {
     spelling: &'static str,
 }
 
-const CONSTRUCTS: [Construct; 8] = [
+const CONSTRUCTS: [Construct; 9] = [
     Construct {
         tokens: &["sample", "by"],
         name: "SAMPLE BY",
@@ -57,6 +57,11 @@ const CONSTRUCTS: [Construct; 8] = [
         spelling: "time_bucket('1d', time, 'Europe/Berlin'), or time_bucket_gapfill with the same \
                    arguments",
     },
+    Construct {
+        tokens: &["#", ">"],
+        name: "the operator #> or #>>",
+        spelling: "one step for each key, as in j -> 'a' ->> 'b', on text without a cast to JSON",
+    },
 ];
 
 const PIVOT: &str = "an aggregate for each column, as in avg(x) FILTER (WHERE sensor = 'a') AS a, \
@@ -68,10 +73,18 @@ const ASOF_JOIN: &str =
 pub(super) fn hint(tokens: &[TokenWithSpan]) -> Option<String> {
     let words: Vec<String> = tokens
         .iter()
-        .map(|token| match &token.token {
-            Token::Word(word) if word.quote_style.is_none() => word.value.to_ascii_lowercase(),
-            Token::LParen => "(".to_owned(),
-            _ => String::new(),
+        .flat_map(|token| match &token.token {
+            // Without a space, the tokenizer takes the start of the operator for part of a name.
+            Token::Word(word) if word.quote_style.is_none() && word.value.ends_with('#') => {
+                vec!["#".to_owned()]
+            }
+            Token::Word(word) if word.quote_style.is_none() => {
+                vec![word.value.to_ascii_lowercase()]
+            }
+            Token::HashArrow | Token::HashLongArrow => vec!["#".to_owned(), ">".to_owned()],
+            Token::Gt | Token::ShiftRight => vec![">".to_owned()],
+            Token::LParen => vec!["(".to_owned()],
+            _ => vec![String::new()],
         })
         .collect();
     let Construct { name, spelling, .. } = CONSTRUCTS.iter().find(|construct| {

@@ -7,12 +7,13 @@ use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
 use datafusion::common::{Result, ScalarValue, plan_err};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::expr::AggregateFunction;
+use datafusion::logical_expr::expr::{AggregateFunction, AggregateFunctionParams};
 use datafusion::logical_expr::function::{AccumulatorArgs, StateFieldsArgs};
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult, RawAggregateExpr};
 use datafusion::logical_expr::utils::{AggregateOrderSensitivity, format_state_name};
 use datafusion::logical_expr::{
     Accumulator, AggregateUDF, AggregateUDFImpl, Expr, GroupsAccumulator, Signature, Volatility,
+    udaf_default_schema_name,
 };
 use datafusion::physical_expr::expressions::Literal;
 
@@ -139,6 +140,17 @@ impl AggregateUDFImpl for OrderedUdaf {
             (Kind::Percentile, true) => "alluvium.percentile_disc_descending",
             _ => self.sql_name(),
         }
+    }
+
+    // The name of a result column must not show the internal name, but must differ by direction.
+    fn schema_name(&self, params: &AggregateFunctionParams) -> Result<String> {
+        let name = udaf_default_schema_name(self, params)?;
+        Ok(match name.strip_prefix(self.name()) {
+            Some(call) if self.name() != self.sql_name() => {
+                format!("{}{call} DESC", self.sql_name())
+            }
+            _ => name,
+        })
     }
 
     fn signature(&self) -> &Signature {
