@@ -85,6 +85,7 @@ FORMS = {
         "power(<float>, <float>)",
         "{abs|ceil|floor|round|trunc|sign|sqrt|cbrt|exp|ln|log|log10}(<float>)",
         "{ceil|floor|round|trunc|sqrt|ln|log}(<int>)",
+        "({ceil|floor|round|trunc}(<int>) / <int>)",
         "{round|trunc|ceil|floor}(<literal>)",
         "{sin|cos|tan|cot|asin|acos|atan|sinh|cosh|tanh|asinh|acosh|atanh}(<float>)",
         "{degrees|radians}(<float>)",

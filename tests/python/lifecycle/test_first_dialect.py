@@ -18,6 +18,12 @@ WEEKS = "SELECT time_bucket('1 week', time) AS time, sum(n) AS n FROM m GROUP BY
 THURSDAYS = [{"time": "2026-01-01T00:00:00Z", "n": 3}, {"time": "2026-01-08T00:00:00Z", "n": 5}]
 MONDAYS = [{"time": "2026-01-05T00:00:00Z", "n": 8}]
 
+
+def in_buckets(value, key):
+    rows = "m WHERE time >= '2026-01-06' AND time < '2026-01-10'"
+    return f"0 < (SELECT max(x) FROM (SELECT {value} AS x FROM {rows} GROUP BY {key}))"
+
+
 # Conditions that were true for a row in release 0.1.
 CHANGED = {
     "power": "n ^ 1 = 2",
@@ -25,16 +31,25 @@ CHANGED = {
     "round": "round(v) = 3",
     "duration": "extract(hour FROM time - TIMESTAMP '2026-01-01') = 120",
     "quotient": "extract(day FROM time) / 4 = 1",
+    "rounded_dividend": "round(n) / 2 = 1",
+    "rounded_divisor": "7 / round(n, 1) = 2",
     "week": "time_bucket('1w', time) = '2026-01-01'",
     "text": "(n * 1.0)::TEXT = '3.0'",
     "precedence": "4 | n & 1 = 5",
     "subquery": "n IN (SELECT v::INT FROM m)",
+    "state": "v = (SELECT time_weighted_avg(v, time, 'locf') FROM m)",
+    "filled": in_buckets("increase(n, time)", "time_bucket_gapfill('1d', time)"),
+    "rate": in_buckets("rate(n, time)", "time::DATE"),
+    "average": in_buckets("time_weighted_avg(v, time)", "date_trunc('day', time)"),
 }
 UNCHANGED = {
     "plain": "v > 3 AND n / 2 = 2",
     "whole": "floor(v)::INT = 3 AND n::INT = 5 AND round(v, 1) > 3",
+    "rounded": "round(n) = 3 AND round(n, -1) = 0",
     "fields": "extract(day FROM time) = 6 AND extract(epoch FROM now() - time) <> 0",
     "day": "time_bucket('1d', time) = '2026-01-06'",
+    "sum": in_buckets("increase(n, time)", "time_bucket('1d', time)"),
+    "linear": in_buckets("rate(n, time) + time_weighted_avg(v, time, 'linear')", "device_id"),
 }
 
 

@@ -14,11 +14,12 @@ import re
 
 import asyncpg
 import psycopg
+import pyarrow
 import pytest
 
 from harness import expressions
 from harness.dev_cluster import DevCluster
-from harness.protocol_node import START, failure, select
+from harness.protocol_node import START, adbc, failure, select
 
 # The accepted differences: a pattern that the expression contains, and the reason.
 DIFFERENCES = {
@@ -47,6 +48,17 @@ VALUES = {
     "x::NUMERIC(5, 1)::INT": 3,
     "round(x)": 2,
     "round(2.5)": 3,
+    "round(n) / 2": 3.5,
+    "round(n, 2) / 2": 3.5,
+    "21 / (round(n, -1) + 2)": 1.75,
+    "CASE WHEN n > 0 THEN round(n) END / 2": 3.5,
+    "(SELECT round(sum(n)) / 2 FROM operands)": 3.5,
+    "round(n)::BIGINT / 2": 3,
+    "(round(n - 2) / 2)::INT": 2,
+    "(round(n - 2, 0) / 2)::INT": 3,
+    "(round(9007199254740993, 0) / 1)::BIGINT": 9007199254740993,
+    "time - TIMESTAMPTZ '2026-01-06' > '3 hours'": True,
+    "'1 day' <= time - TIMESTAMPTZ '2026-01-06'": False,
     "round((n - 2) / 2.0)": 3,
     "((n - 2)::FLOAT8 / 2.0)::INT": 2,
     "(SELECT round(avg(a)) FROM (VALUES (2), (3)) t(a))": 3,
@@ -108,6 +120,7 @@ REFUSED = {
     "to_char(time - time, 'HH24')": "extract",
     "INTERVAL '1.5' HOUR": "inside the quotes",
     "INTERVAL '1.55 years'": "months",
+    "time - time > '6m'": "write out the unit",
     "to_char(time, 'Month')": "FMMonth",
     "to_char(time, 'DY')": "strftime",
 }
@@ -261,9 +274,65 @@ def test_list_of_any_has_the_type_of_the_column(postgres):
     asyncio.run(run())
 
 
+# Queries whose arguments are parameters: their values, and the same as literals.
+HOUR = (datetime.timedelta(hours=1), "'1h'")
+SECONDS = (datetime.timedelta(seconds=20), "'20s'")
+IN_RANGE = "WHERE time >= '2026-01-01' AND time < '2026-01-01 03:00'"
+CALLS = {
+    "width_bucket(v, $1, $2, $3) FROM m": [(0, "0"), (4.5, "4.5"), (3, "3")],
+    "width_bucket(v, $1) FROM m": [([2.0, 50.0], "[2, 50]")],
+    "cardinality(lttb(time, coalesce(v, 0), $1)) FROM m": [(2, "2")],
+    "percentile_disc($1) WITHIN GROUP (ORDER BY v) FROM m": [(0.5, "0.5")],
+    "round(v, $1) FROM m": [(-1, "-1")],
+    "round(n) / $1 FROM m": [(2, "2")],
+    "lag(n, $1) OVER (ORDER BY n) FROM m": [(2, "2")],
+    "session_number(time, $1) OVER (ORDER BY time) FROM m": [SECONDS],
+    "integral(v, time, $1, $2) FROM m GROUP BY h": [SECONDS, HOUR],
+    f"time_in_state(v > 2, time, $1) FROM m {IN_RANGE} GROUP BY h": [SECONDS],
+    f"time_weighted_avg(v, time, 'locf', $1) FROM m {IN_RANGE} GROUP BY h": [SECONDS],
+    f"time_bucket_gapfill($1, time), max(v) FROM m {IN_RANGE} GROUP BY 1": [HOUR],
+    "time_bucket($1, time), max(v) FROM m GROUP BY time_bucket($1, time)": [HOUR],
+    "time_bucket($1, time, $2) FROM m": [
+        (datetime.timedelta(days=7), "'1w'"),
+        ("Asia/Tokyo", "'Asia/Tokyo'"),
+    ],
+}
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_parameter_has_the_type_that_its_function_takes(node, call):
+    values, literals = zip(*CALLS[call], strict=True)
+    query = f"SELECT {call} ORDER BY 1"
+    written = re.sub(r"\$(\d)", lambda number: literals[int(number[1]) - 1], query)
+
+    async def run():
+        connection = await asyncpg.connect(node.pg_url())
+        assert await connection.fetch(query, *values) == await connection.fetch(written)
+        await connection.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("width", ["5m", "1h30m", "60.000s", "1M", "1mo", "1w", "5 minutes"])
+def test_width_of_a_bucket_can_still_be_bound_as_text(node, width):
+    query = "SELECT time_bucket({}, time + INTERVAL '100 hours')::TEXT AS start FROM m ORDER BY 1"
+    expected = select(node, query.format(f"'{width}'"))
+    with node.connect() as connection:
+        assert connection.execute(query.format("%s"), [width]).fetchall() == expected
+    with adbc(node) as connection, connection.cursor() as cursor:
+        assert cursor.adbc_prepare(query.format("?")).types == [pyarrow.string()]
+
+
+def test_descending_order_shows_no_internal_name(node):
+    query = "SELECT mode() WITHIN GROUP (ORDER BY n), mode() WITHIN GROUP (ORDER BY n DESC) FROM m"
+    assert node.sql(query, "home") == [{"mode(m.n)": -1, "mode(m.n) DESC": 3}]
+
+
 @pytest.mark.parametrize(
     ("sql", "spelling"),
     [
+        ("SELECT note #>> '{a,b}' FROM m", "j -> 'a' ->> 'b'"),
+        ("SELECT note::json#>>'{a,b}' FROM m", "j -> 'a' ->> 'b'"),
         ("SELECT time, avg(v) FROM m SAMPLE BY 1h", "time_bucket("),
         ("SELECT avg(v) FROM m WHERE v > 0 sample by 15m FILL(PREV)", "time_bucket("),
         ("SELECT * FROM m LATEST ON time PARTITION BY h", "latest("),

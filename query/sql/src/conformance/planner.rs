@@ -16,12 +16,15 @@ use datafusion::logical_expr::{
 use datafusion::sql::sqlparser::ast::BinaryOperator;
 
 use crate::walk::WalkTree;
+use crate::workarounds::temporal::interval_comparison::INTERVAL;
 use crate::workarounds::temporal::years::extract;
 
 /// Minimum number of decimal places of a dividend. Arrow gives the quotient four more.
 const DIVIDEND_SCALE: i8 = 8;
+/// The type of a dividend whose quotient is a decimal.
+const DECIMAL_DIVIDEND: DataType = DataType::Decimal128(DECIMAL128_MAX_PRECISION, DIVIDEND_SCALE);
 
-/// Expression planner for `extract`, division and subscripts.
+/// Expression planner for `extract`, division, comparisons of durations and subscripts.
 #[derive(Debug)]
 pub struct ConformancePlanner;
 
@@ -39,6 +42,12 @@ impl ExprPlanner for ConformancePlanner {
         mut binary: RawBinaryExpr,
         schema: &DFSchema,
     ) -> Result<PlannerResult<RawBinaryExpr>> {
+        use BinaryOperator::{Eq, Gt, GtEq, Lt, LtEq, NotEq};
+
+        if matches!(binary.op, Eq | NotEq | Lt | LtEq | Gt | GtEq) {
+            type_duration_literal(&mut binary.left, &binary.right, schema)?;
+            type_duration_literal(&mut binary.right, &binary.left, schema)?;
+        }
         if binary.op == BinaryOperator::Divide
             && let Some(data_type) = dividend_type(&binary.left, &binary.right, schema)
         {
@@ -84,25 +93,47 @@ fn dividend_type(left: &Expr, right: &Expr, schema: &DFSchema) -> Option<DataTyp
     // This avoids walking a long chain of divisions once per divisor.
     if matches!(left, Expr::BinaryExpr(inner) if inner.op == Operator::Divide)
         && !divisor.is_decimal()
-        && !is_date_field(right, schema)
+        && quotient_type(right, schema).is_none()
     {
         return None;
     }
 
-    let decimal = DataType::Decimal128(DECIMAL128_MAX_PRECISION, DIVIDEND_SCALE);
-    match left.get_type(schema).ok()? {
-        _ if !divisor.is_integer() && !divisor.is_decimal() => None,
-        DataType::Decimal128(_, ..DIVIDEND_SCALE) => Some(decimal),
-        dividend if !dividend.is_integer() => None,
-        _ if divisor.is_decimal() => Some(decimal),
-        _ if is_date_field(left, schema) || is_date_field(right, schema) => Some(DataType::Float64),
+    let dividend = left.get_type(schema).ok()?;
+    let is_exact = divisor.is_integer() || divisor.is_decimal();
+    match dividend {
+        DataType::Decimal128(_, ..DIVIDEND_SCALE) if is_exact => Some(DECIMAL_DIVIDEND),
+        _ if !dividend.is_integer() => None,
+        _ if divisor.is_decimal() => Some(DECIMAL_DIVIDEND),
+        // A parameter has no type while its statement is described.
+        _ if is_exact || divisor.is_null() => {
+            quotient_type(left, schema).or_else(|| quotient_type(right, schema))
+        }
         _ => None,
+    }
+}
+
+/// Returns the type of a quotient with this `operand`, if that is computed from a function whose
+/// result is an integer here but not in PostgreSQL.
+///
+/// There, `round` of an integer is a float, or with a number of places a decimal. Here it stays an
+/// integer until it is divided, so that a large one keeps its digits.
+pub(super) fn quotient_type(operand: &Expr, schema: &DFSchema) -> Option<DataType> {
+    if is_date_field(operand, schema) || has_integer_call(operand, "round", 1, schema) {
+        Some(DataType::Float64)
+    } else {
+        has_integer_call(operand, "round", 2, schema).then_some(DECIMAL_DIVIDEND)
     }
 }
 
 /// Returns whether `expr` is computed from a whole field of `extract`, which is an integer here but
 /// not in PostgreSQL.
 pub(super) fn is_date_field(expr: &Expr, schema: &DFSchema) -> bool {
+    has_integer_call(expr, "date_part", 2, schema)
+}
+
+/// Returns whether `expr` gets its type from a call of `function` with `arity` arguments that returns
+/// an integer.
+fn has_integer_call(expr: &Expr, function: &str, arity: usize, schema: &DFSchema) -> bool {
     use Operator::{Minus, Modulo, Multiply, Plus};
 
     let outcome = expr.apply_dyn(|part| {
@@ -112,12 +143,25 @@ pub(super) fn is_date_field(expr: &Expr, schema: &DFSchema) -> bool {
                 op: Plus | Minus | Multiply | Modulo,
                 ..
             }) => return Ok(TreeNodeRecursion::Continue),
+            Expr::Case(case) => {
+                let branches = case.when_then_expr.iter().map(|(_, result)| result);
+                let mut results = branches.chain(&case.else_expr);
+                if results.any(|result| has_integer_call(result, function, arity, schema)) {
+                    return Ok(TreeNodeRecursion::Stop);
+                }
+                ""
+            }
+            Expr::ScalarFunction(call) if call.name() == function && call.args.len() == arity => {
+                if part.get_type(schema)?.is_integer() {
+                    return Ok(TreeNodeRecursion::Stop);
+                }
+                ""
+            }
             Expr::ScalarFunction(call) => call.name(),
             Expr::AggregateFunction(call) => call.func.name(),
             _ => "",
         };
         Ok(match name {
-            "date_part" if part.get_type(schema)?.is_integer() => TreeNodeRecursion::Stop,
             "abs" | "coalesce" | "greatest" | "least" | "nullif" | "min" | "max" | "sum" => {
                 TreeNodeRecursion::Continue
             }
@@ -125,4 +169,24 @@ pub(super) fn is_date_field(expr: &Expr, schema: &DFSchema) -> bool {
         })
     });
     matches!(outcome, Ok(TreeNodeRecursion::Stop))
+}
+
+/// Casts `operand` to an interval, if it is a string literal that is compared with a duration.
+fn type_duration_literal(operand: &mut Expr, other: &Expr, schema: &DFSchema) -> Result<()> {
+    let Some(text) = operand.as_literal().and_then(|text| text.try_as_str()?) else {
+        return Ok(());
+    };
+    if !matches!(other.get_type(schema), Ok(DataType::Duration(_))) {
+        return Ok(());
+    }
+
+    // `DELETE` and `UPDATE` refuse these, but cannot recognize an interval without its keyword.
+    let unit = text.trim_matches(|c: char| !c.is_alphabetic() && c != ':');
+    if unit.is_empty() || unit.eq_ignore_ascii_case("m") {
+        return plan_err!(
+            "ambiguous interval '{text:.40}': write out the unit, such as minutes, days or months"
+        );
+    }
+    *operand = cast(take(operand), INTERVAL);
+    Ok(())
 }

@@ -2,8 +2,7 @@
 //!
 //! The checks look at the kind of expression and the types of its operands, not at values.
 
-use datafusion::arrow::datatypes::DataType;
-use datafusion::common::tree_node::Transformed;
+use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result};
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::simplify::SimplifyContext;
@@ -12,11 +11,13 @@ use datafusion::optimizer::simplify_expressions::ExprSimplifier;
 use datafusion::sql::sqlparser::ast::Statement;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
-use super::planner::is_date_field;
+use super::planner::quotient_type;
 use super::rule::RULE_PREFIX;
+use crate::bucket_steps::has_changed_steps;
 use crate::expr_util::rewrite_all_exprs_with_schema;
 use crate::functions::buckets::default_origin;
 use crate::functions::time_bucket::positive_interval;
+use crate::walk::WalkPlan;
 
 /// Returns whether the text has operators whose precedence among each other has changed.
 pub fn has_changed_precedence(tokens: &[TokenWithSpan]) -> bool {
@@ -55,6 +56,13 @@ pub fn has_changed_value(plan: &LogicalPlan, session: &SessionState) -> Result<b
         Ok(Transformed::no(expr))
     })?;
 
+    plan.apply_with_subqueries_dyn(|node| {
+        if let LogicalPlan::Aggregate(aggregate) = node {
+            is_changed.set(is_changed.get() || has_changed_steps(aggregate)?);
+        }
+        Ok(TreeNodeRecursion::Continue)
+    })?;
+
     let config = session.config_options();
     let analyzer = session.analyzer();
     analyzer.execute_and_check(previous.clone(), config, |next, rule| {
@@ -74,8 +82,12 @@ fn is_planned_differently(expr: &Expr, schema: &DFSchema) -> bool {
             op: Operator::Divide,
             right,
         }) => {
-            matches!(&**left, Expr::Cast(cast) if *cast.field.data_type() == DataType::Float64
-                && (is_date_field(&cast.expr, schema) || is_date_field(right, schema)))
+            let Expr::Cast(cast) = &**left else {
+                return false;
+            };
+            let planned =
+                quotient_type(&cast.expr, schema).or_else(|| quotient_type(right, schema));
+            planned.as_ref() == Some(cast.field.data_type())
         }
         Expr::ScalarFunction(call) => match (call.name(), &call.args[..]) {
             ("time_bucket" | "time_bucket_gapfill", [width, _]) => !starts_at_epoch(width),
