@@ -185,8 +185,9 @@ impl QueryExecution {
         {
             return Err(Error::sql(
                 "the query was written for alluvium 0.1, and has an expression whose value has \
-                 changed, such as ^, a cast to an integer, round, extract or a bucket of weeks: \
-                 check it against the changelog, and confirm it with CREATE OR REPLACE ALERT",
+                 changed, such as ^, a cast to an integer, round, extract, a bucket of weeks, \
+                 'locf', or steps between buckets: check it against the changelog, and confirm it \
+                 with CREATE OR REPLACE ALERT",
             ));
         }
         Ok(())

@@ -81,6 +81,12 @@ pub(crate) fn varies_in_series(scan: &TableScan, name: &str) -> bool {
     })
 }
 
+/// Returns the name of the device tag of the table that `scan` reads.
+pub(crate) fn device_tag(scan: &TableScan) -> Option<String> {
+    let provider = sharded_table(scan)?;
+    Some(provider.table().device_column()?.name.to_string())
+}
+
 /// Returns whether the rows of input `side` that have no match are without effect on the result.
 pub(crate) fn drops_unmatched_rows(join: &Join, side: usize) -> bool {
     match join.join_type {

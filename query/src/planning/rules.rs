@@ -27,7 +27,7 @@ use super::optimizer::run_aggregate::RunAggregation;
 use super::optimizer::series_filter::SeriesFilterPushdown;
 use super::optimizer::summary::SummaryPushdown;
 use super::optimizer::time_ordered_limit::TimeOrderedLimit;
-use super::plan_paths::varies_in_series;
+use super::plan_paths::{device_tag, varies_in_series};
 use crate::catalog::materialized_view::rewrite::UseMaterializedViews;
 use crate::options::Optimizations;
 
@@ -85,7 +85,10 @@ pub(super) fn logical(optimizations: Optimizations) -> Vec<Arc<dyn OptimizerRule
     let mut rules = RuleList::new(disabled_rules::optimizer_rules(), |rule| rule.name());
     rules.add_builtin_before("push_down_filter");
 
-    rules.add(Arc::new(PlanBucketSteps { varies_in_series }));
+    rules.add(Arc::new(PlanBucketSteps {
+        varies_in_series,
+        device_tag,
+    }));
     if optimizations == Optimizations::On {
         rules.add(Arc::new(UseMaterializedViews));
     }

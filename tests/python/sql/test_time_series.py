@@ -531,6 +531,40 @@ def test_states_match_a_simulation_of_every_minute(db):
             assert_same_rows(db.rows(f"{query} ORDER BY {keys}"), expected)
 
 
+def test_state_of_several_fields_or_devices_is_right_or_refused(db):
+    rng = seeded_random()
+    rows = {
+        f"d{n}": [(t, rng.randrange(4), rng.randrange(3)) for t in random_minutes(rng)]
+        for n in range(4)
+    }
+    # Table `joint` has both fields in the same rows, and `apart` has one of them in each.
+    lines = []
+    for device, readings in rows.items():
+        for time, a, b in readings:
+            lines.append(f"joint,device_id={device} a={a}i,b={b}i {time}")
+            lines.append(f"joint,device_id={device} rssi=1 {time + 1}")
+            lines.append(f"apart,device_id={device} a={a}i {time}")
+            lines.append(f"apart,device_id={device} b={b}i {time + 60}")
+    db.write_in_halves([*lines, f"joint,device_id=other a=0i,b=0i {START}"])
+
+    start, end = START + 10 * HOUR, START + 60 * HOUR
+    query = (
+        "SELECT time_in_state((a > b) IS TRUE, time) FROM {} "
+        f"WHERE time >= '{iso(start)}' AND time < '{iso(end)}' {{}}"
+    )
+    for device, readings in rows.items():
+        known = states_by_minute([(t, a > b) for t, a, b in readings], start, end, math.inf)
+        [(seconds,)] = db.rows(query.format("joint", f"AND device_id = '{device}'"))
+        assert (seconds or 0) == 60 * sum(known.values())
+
+    for table, clause, remedy in [
+        ("apart", "GROUP BY device_id", b"IGNORE NULLS"),
+        ("joint", "", b"group by device"),
+    ]:
+        status, body = db.request("/sql", query.format(table, clause))
+        assert status == 400 and remedy in body, body
+
+
 @pytest.mark.parametrize("db", ["node"], indirect=True)
 @pytest.mark.parametrize(
     "condition", ["running", "NOT running", "bar * 2 > 1.5", "n > 0.5", "mode IN ('a', 'b')"]

@@ -28,6 +28,8 @@ pub(super) struct BucketColumn {
     pub(super) function: Arc<dyn PhysicalExpr>,
     /// The index of the column with the zone, if `function` needs one.
     pub(super) zone: Option<usize>,
+    /// Whether the key may return to an earlier value.
+    pub(super) may_recur: bool,
 }
 
 /// A span of time that contains a boundary of a bucket.
@@ -116,7 +118,7 @@ pub(super) fn find_boundaries(
 }
 
 /// Returns the value of `key` at each time, in the zone at the same position.
-fn evaluate(key: &BucketColumn, times: &[i64], zones: &ArrayRef) -> Result<ArrayRef> {
+pub(super) fn evaluate(key: &BucketColumn, times: &[i64], zones: &ArrayRef) -> Result<ArrayRef> {
     let schema = Arc::new(time_schema());
     let column = TimestampNanosecondArray::from(times.to_vec())
         .with_data_type(schema.field(0).data_type().clone());

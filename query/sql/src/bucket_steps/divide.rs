@@ -6,8 +6,11 @@ use std::sync::Arc;
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, Float64Array, RecordBatch};
 use datafusion::arrow::compute::{filter, partition};
 use datafusion::common::Result;
+use datafusion::execution::memory_pool::MemoryReservation;
 
 use super::boundaries::BucketColumn;
+use super::inputs::StateRows;
+use super::recurring::RecurringKeys;
 use super::spans::{self, Span};
 use super::states::Period;
 use super::zones::ensure_one_zone;
@@ -22,6 +25,7 @@ pub(super) struct SummaryColumn {
     pub(super) index: usize,
     pub(super) statistic: Statistic,
     pub(super) encoding: SortKeyEncoding,
+    pub(super) rows: StateRows,
 }
 
 /// The period of the states, and the indices of the columns that [`super::states`] adds.
@@ -67,7 +71,11 @@ impl Division {
 
     /// Returns the columns of `input`, which holds whole series, with statistics for summaries. The
     /// rows that only carry a value from before the range are left out.
-    pub(super) fn apply(&self, input: &RecordBatch) -> Result<Vec<ArrayRef>> {
+    pub(super) fn apply(
+        &self,
+        input: &RecordBatch,
+        memory: &MemoryReservation,
+    ) -> Result<Vec<ArrayRef>> {
         let series = self.series_ranges(input)?;
         ensure_one_zone(self, input, &series)?;
         let mut columns = input.columns().to_vec();
@@ -75,10 +83,12 @@ impl Division {
             .map(|row| self.has_rows(input, row))
             .collect();
 
+        let mut recurring = RecurringKeys::new(self, input, memory);
         for column in &self.summaries {
+            column.rows.verify(input, &series)?;
             let summaries = decode_summaries(input, column.index);
             let timelines = Timeline::of_each(&summaries, &series)?;
-            let spans = self.spans(column, input, &series, &timelines)?;
+            let spans = self.spans(column, input, &series, &timelines, &mut recurring)?;
             for span in spans.iter().flatten() {
                 is_output[span.row] = true;
             }
@@ -97,6 +107,7 @@ impl Division {
         input: &RecordBatch,
         series: &[Range<usize>],
         timelines: &[Timeline],
+        recurring: &mut RecurringKeys<'_>,
     ) -> Result<Vec<Vec<Span>>> {
         if let Some(grid) = &self.grid {
             return spans::of_grid(grid, input.column(self.buckets[0].index), series);
@@ -111,13 +122,16 @@ impl Division {
 
         // A state also holds in a bucket whose rows have no value.
         let states = self.states_of(column);
-        let mut spans = match states.and_then(|states| states.all_points) {
-            Some(index) => {
-                spans::of_points(&Timeline::of_each(&decode_summaries(input, index), series)?)
-            }
-            None => spans::of_points(timelines),
-        };
+        let all_points = states
+            .and_then(|states| states.all_points)
+            .map(|index| Timeline::of_each(&decode_summaries(input, index), series))
+            .transpose()?;
+        let points = all_points.as_deref().unwrap_or(timelines);
+        for ((rows, values), points) in series.iter().zip(timelines).zip(points) {
+            recurring.verify(column, rows, &values.points, &points.points)?;
+        }
 
+        let mut spans = spans::of_points(points);
         let period = states.map(|states| states.period).unwrap_or_default();
         spans::find_ends(&mut spans, period, &self.buckets, input)?;
         if column.statistic.is_average() {

@@ -207,7 +207,7 @@ impl SeriesBuffer {
         if let Some(grid) = &self.division.grid {
             input = add_missing_buckets(&input, &self.division, grid, &self.memory)?;
         }
-        let columns = self.division.apply(&input)?;
+        let columns = self.division.apply(&input, &self.memory)?;
         self.memory.free();
         Ok(RecordBatch::try_new(self.output_schema.clone(), columns)?)
     }

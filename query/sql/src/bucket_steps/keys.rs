@@ -115,6 +115,11 @@ pub(super) fn is_monotonic(function: &Expr) -> bool {
     }
 }
 
+/// Returns whether a function of time may return to a value after it has had others for a while.
+pub(super) fn may_recur(function: &Expr) -> bool {
+    !is_monotonic(function) && bucketed_time(without_opaque(function)).is_none()
+}
+
 /// Returns whether a function of time is a bucket of that time itself.
 pub(super) fn is_bucket_of_time(function: &Expr) -> Result<bool> {
     let schema = DFSchema::try_from(time_schema())?;

@@ -13,6 +13,7 @@
 //! |---|---|
 //! | `rewrite` | The optimizer rule |
 //! | `states` | The plan that looks back for the last values before the range |
+//! | `inputs` | The rows that report a state |
 //! | `time_range` | The time range of `WHERE`, and the check of the other conditions |
 //! | `node` | The logical plan node and its physical planning |
 //! | `exec` | The operator, which collects whole series |
@@ -20,21 +21,27 @@
 //! | `divide` | The results of the buckets of whole series |
 //! | `spans` | The time that each bucket covers |
 //! | `boundaries` | The search for the times at which a bucket starts and ends |
+//! | `recurring` | The check of bucket keys that return to earlier values |
 //! | `zones` | Bucket keys whose time zone is a column |
 //! | `keys` | Recognition of bucket keys |
+//! | `upgrade` | The results that differ from those of release 0.1 |
 
 mod boundaries;
 mod divide;
 mod exec;
+mod inputs;
 mod keys;
 mod missing;
 mod node;
+mod recurring;
 mod rewrite;
 mod spans;
 mod states;
 mod time_range;
+mod upgrade;
 mod zones;
 
 pub use self::exec::BucketStepsExec;
 pub(crate) use self::node::BucketSteps;
 pub use self::rewrite::PlanBucketSteps;
+pub(crate) use self::upgrade::has_changed_steps;

@@ -14,7 +14,8 @@ use datafusion::physical_plan::ExecutionPlan;
 use super::boundaries::BucketColumn;
 use super::divide::{Division, StateColumns, SummaryColumn};
 use super::exec::BucketStepsExec;
-use super::keys::{ZONE, time_schema};
+use super::inputs::StateRows;
+use super::keys::{ZONE, may_recur, time_schema};
 use super::states::{ALL_POINTS, HAS_ROWS, Period};
 use crate::arrays::sort_keys::SortKeyEncoding;
 use crate::functions::time_series::Statistic;
@@ -45,6 +46,8 @@ pub(super) struct Call {
     pub(super) column: Column,
     pub(super) statistic: Statistic,
     pub(super) encoding: SortKeyEncoding,
+    /// The rows that count, if the statistic is for a state.
+    pub(super) rows: StateRows,
 }
 
 /// Replaces the summaries of buckets with their statistics. With gap filling, it adds the buckets
@@ -173,6 +176,7 @@ impl BucketSteps {
                 index: index_of(&key.column)?,
                 function: plan_expr(&key.function, &time_schema)?,
                 zone: zone.as_ref().map(index_of).transpose()?,
+                may_recur: may_recur(&key.function),
             });
         }
 
@@ -182,6 +186,7 @@ impl BucketSteps {
                 index: index_of(&call.column)?,
                 statistic: call.statistic,
                 encoding: call.encoding,
+                rows: call.rows.clone(),
             });
         }
 

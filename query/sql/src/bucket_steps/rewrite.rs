@@ -18,6 +18,7 @@ use datafusion::logical_expr::{
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 
+use super::inputs::StateRows;
 use super::keys::{as_function_of_time, is_bucket_of_time, is_monotonic};
 use super::node::{BucketKey, BucketSteps, Call, Grouping};
 use super::states::{ALL_POINTS, HAS_ROWS, States};
@@ -34,6 +35,8 @@ use crate::walk::WalkTree;
 pub struct PlanBucketSteps {
     /// Returns whether the column of a scan with this name is the time or a field.
     pub varies_in_series: fn(&TableScan, &str) -> bool,
+    /// Returns the name of the tag that identifies the devices of a scan.
+    pub device_tag: fn(&TableScan) -> Option<String>,
 }
 
 impl OptimizerRule for PlanBucketSteps {
@@ -151,12 +154,21 @@ impl PlanBucketSteps {
         now: i64,
     ) -> Result<Option<Divided>> {
         let mut found = find_calls(aggregate, filled)?;
+        if found.is_empty() {
+            return Ok(None);
+        }
         // The lowest node computes the states, and removes the rows from before the range.
         found.sort_by_key(|found| !found.is_state());
-        let Some(first) = found.first() else {
-            return Ok(None);
-        };
 
+        let mut aggregate = aggregate.clone();
+        for found in found.iter_mut().filter(|found| found.is_state()) {
+            let (index, statistic) = (found.index, found.call.statistic);
+            found.call.rows =
+                StateRows::new(self, &mut aggregate, index, statistic, &found.function)?;
+        }
+        let aggregate = &aggregate;
+
+        let first = &found[0];
         let state_calls = found.iter().filter(|found| found.is_state());
         let state_calls = state_calls.map(|found| (&found.call, &found.function));
         let states = first.is_state().then(|| {
@@ -215,6 +227,7 @@ fn find_calls(aggregate: &Aggregate, filled: Option<&FilledBuckets>) -> Result<V
             column: aggregate.schema.qualified_field(first_call + index).into(),
             statistic,
             encoding,
+            rows: StateRows::default(),
         };
         found.push(FoundCall {
             index,
@@ -321,8 +334,8 @@ fn summarize(
             }
             name = "time_in_state";
             // A state has its own look-back.
-            let terms = params.filter.as_deref().into_iter().chain(in_range);
-            params.filter = terms.cloned().reduce(Expr::and).map(Box::new);
+            found.call.rows.restrict(&mut params, in_range);
+            calls.extend(found.call.rows.checks(&params, false));
         }
 
         let func = summary_udaf();

@@ -85,6 +85,11 @@ pub(crate) fn summary_udaf() -> Arc<AggregateUDF> {
     new_udaf(AggregateKind::Summary, "alluvium.summary", usage)
 }
 
+/// Returns the aggregate `last`.
+pub(crate) fn last_udaf() -> Arc<AggregateUDF> {
+    new_udaf(AggregateKind::Last, "last", "value, time")
+}
+
 fn new_udaf(kind: AggregateKind, name: &'static str, usage: &'static str) -> Arc<AggregateUDF> {
     Arc::new(AggregateUDF::new_from_impl(TimeSeriesUdaf {
         kind,
@@ -189,6 +194,9 @@ impl AggregateUDFImpl for TimeSeriesUdaf {
             0 | 1 if position != self.value_position() => coerce_time(data_type),
             0 if self.kind == AggregateKind::TimeInState => {
                 matches!(data_type, DataType::Boolean | DataType::Null).then_some(DataType::Boolean)
+            }
+            0 if self.kind == AggregateKind::TimeWeightedAvg && *data_type == DataType::Boolean => {
+                Some(DataType::Int64)
             }
             0 | 1 if !self.is_selector() => coerce_number(data_type),
             _ => Some(data_type.clone()),

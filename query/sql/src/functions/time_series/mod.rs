@@ -37,7 +37,7 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::Literal;
 
-pub(crate) use self::aggregate::summary_udaf;
+pub(crate) use self::aggregate::{last_udaf, summary_udaf};
 pub(crate) use self::steps::{Point, Statistic, Totals};
 pub(crate) use self::summary::Summary;
 
