@@ -33,6 +33,7 @@ CHANGED = {
     "quotient": "extract(day FROM time) / 4 = 1",
     "rounded_dividend": "round(n) / 2 = 1",
     "rounded_divisor": "7 / round(n, 1) = 2",
+    "list": "cardinality([n]) / 2 > 0",
     "week": "time_bucket('1w', time) = '2026-01-01'",
     "text": "(n * 1.0)::TEXT = '3.0'",
     "precedence": "4 | n & 1 = 5",

@@ -28,6 +28,7 @@ DIFFERENCES = {
     ),
     r"regexp_replace.*(\\&|\$1)": "Regular expressions have the syntax of Rust's regex crate.",
     r"array_remove\(.*NULL.*NULL": "Removing a computed NULL from a list gives NULL.",
+    r"regexp_count\(.*\*'": "An empty match directly after another match is not counted.",
     r"<<|>>": "An integer literal has 64 bits, so a shift does not wrap at 32.",
     r"(trunc|ceil|floor|round|extract)\(.*::text|(trunc|round)\(.*\|\||(/|\^).*numeric.*::text": (
         "Decimal literals and the results of functions are floats, whose text has no fixed scale."
@@ -48,11 +49,14 @@ VALUES = {
     "x::NUMERIC(5, 1)::INT": 3,
     "round(x)": 2,
     "round(2.5)": 3,
+    "cardinality(ARRAY[1, 2, 3]) / 2": 1,
+    "(coalesce(array_length(ARRAY[1, 2], 1), 0) + 1) / 2": 1,
+    "n / array_position(ARRAY[1, 2], 2)": 3,
     "round(n) / 2": 3.5,
     "round(n, 2) / 2": 3.5,
     "21 / (round(n, -1) + 2)": 1.75,
     "CASE WHEN n > 0 THEN round(n) END / 2": 3.5,
-    "(SELECT round(sum(n)) / 2 FROM operands)": 3.5,
+    "(SELECT round(max(n)) / 2 FROM operands)": 3.5,
     "round(n)::BIGINT / 2": 3,
     "(round(n - 2) / 2)::INT": 2,
     "(round(n - 2, 0) / 2)::INT": 3,

@@ -24,7 +24,7 @@ const DIVIDEND_SCALE: i8 = 8;
 /// The type of a dividend whose quotient is a decimal.
 const DECIMAL_DIVIDEND: DataType = DataType::Decimal128(DECIMAL128_MAX_PRECISION, DIVIDEND_SCALE);
 
-/// Expression planner for `extract`, division, comparisons of durations and subscripts.
+/// Expression planner for `extract`, arithmetic, comparisons of durations and subscripts.
 #[derive(Debug)]
 pub struct ConformancePlanner;
 
@@ -42,13 +42,22 @@ impl ExprPlanner for ConformancePlanner {
         mut binary: RawBinaryExpr,
         schema: &DFSchema,
     ) -> Result<PlannerResult<RawBinaryExpr>> {
-        use BinaryOperator::{Eq, Gt, GtEq, Lt, LtEq, NotEq};
+        use BinaryOperator::{
+            Divide, Eq, Gt, GtEq, Lt, LtEq, Minus, Modulo, Multiply, NotEq, Plus,
+        };
 
         if matches!(binary.op, Eq | NotEq | Lt | LtEq | Gt | GtEq) {
             type_duration_literal(&mut binary.left, &binary.right, schema)?;
             type_duration_literal(&mut binary.right, &binary.left, schema)?;
         }
-        if binary.op == BinaryOperator::Divide
+        if matches!(binary.op, Plus | Minus | Multiply | Divide | Modulo) {
+            for operand in [&mut binary.left, &mut binary.right] {
+                if is_list_count(operand) {
+                    *operand = cast(take(operand), DataType::Int64);
+                }
+            }
+        }
+        if binary.op == Divide
             && let Some(data_type) = dividend_type(&binary.left, &binary.right, schema)
         {
             binary.left = cast(take(&mut binary.left), data_type);
@@ -169,6 +178,21 @@ fn has_integer_call(expr: &Expr, function: &str, arity: usize, schema: &DFSchema
         })
     });
     matches!(outcome, Ok(TreeNodeRecursion::Stop))
+}
+
+/// Returns whether `expr` is a size of a list, or a position in one. These are unsigned here, so
+/// arithmetic with a signed integer would give a decimal, whose quotient has a fraction.
+pub(super) fn is_list_count(expr: &Expr) -> bool {
+    let Expr::ScalarFunction(call) = expr else {
+        return false;
+    };
+    match (call.name(), &call.args[..]) {
+        ("array_length" | "array_ndims" | "array_position" | "cardinality", _) => true,
+        ("coalesce" | "greatest" | "least" | "nullif", [first, second]) => {
+            matches!(second, Expr::Literal(ScalarValue::Int64(_), _)) && is_list_count(first)
+        }
+        _ => false,
+    }
 }
 
 /// Casts `operand` to an interval, if it is a string literal that is compared with a duration.

@@ -11,13 +11,13 @@ use datafusion::optimizer::simplify_expressions::ExprSimplifier;
 use datafusion::sql::sqlparser::ast::Statement;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
-use super::planner::quotient_type;
+use super::planner::{is_list_count, quotient_type};
 use super::rule::RULE_PREFIX;
 use crate::bucket_steps::has_changed_steps;
 use crate::expr_util::rewrite_all_exprs_with_schema;
 use crate::functions::buckets::default_origin;
 use crate::functions::time_bucket::positive_interval;
-use crate::walk::WalkPlan;
+use crate::walk::{WalkPlan, WalkTree};
 
 /// Returns whether the text has operators whose precedence among each other has changed.
 pub fn has_changed_precedence(tokens: &[TokenWithSpan]) -> bool {
@@ -82,6 +82,9 @@ fn is_planned_differently(expr: &Expr, schema: &DFSchema) -> bool {
             op: Operator::Divide,
             right,
         }) => {
+            if has_list_count(left) || has_list_count(right) {
+                return true;
+            }
             let Expr::Cast(cast) = &**left else {
                 return false;
             };
@@ -98,6 +101,18 @@ fn is_planned_differently(expr: &Expr, schema: &DFSchema) -> bool {
         },
         _ => false,
     }
+}
+
+/// Returns whether a part of `expr` is a size of a list, or a position in one.
+fn has_list_count(expr: &Expr) -> bool {
+    let outcome = expr.apply_dyn(|part| {
+        Ok(if is_list_count(part) {
+            TreeNodeRecursion::Stop
+        } else {
+            TreeNodeRecursion::Continue
+        })
+    });
+    matches!(outcome, Ok(TreeNodeRecursion::Stop))
 }
 
 /// Returns whether buckets of this width are known to be aligned to the Unix epoch.
