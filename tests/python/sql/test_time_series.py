@@ -558,11 +558,11 @@ def test_state_of_several_fields_or_devices_is_right_or_refused(db):
         assert (seconds or 0) == 60 * sum(known.values())
 
     for table, clause, remedy in [
-        ("apart", "GROUP BY device_id", b"IGNORE NULLS"),
-        ("joint", "", b"group by device"),
+        ("apart", "GROUP BY device_id", "IGNORE NULLS"),
+        ("joint", "", "group by device"),
     ]:
         status, body = db.request("/sql", query.format(table, clause))
-        assert status == 400 and remedy in body, body
+        assert status == 400 and remedy in str(body), body
 
 
 @pytest.mark.parametrize("db", ["node"], indirect=True)
