@@ -391,9 +391,10 @@ def test_erasure_checks_the_frozen_buckets_of_a_view(db):
     assert db.sql("SELECT count(*) FROM daily") == [(0,)]
 
 
-def test_erasure_finds_the_labels_of_an_alert_that_is_older_than_the_device_tag(db):
+@pytest.mark.parametrize("column", ["vin", "max('car ' || vin || ' is empty') AS message"])
+def test_erasure_finds_ids_in_an_alert_that_is_older_than_the_device_tag(db, column):
     db.write("car,vin=A soc=1")
-    db.sql("CREATE ALERT low EVERY '1s' AS SELECT vin FROM latest(car)")
+    db.sql(f"CREATE ALERT low EVERY '1s' AS SELECT {column} FROM latest(car)")
     wait_until("the alert fires", lambda: db.sql("SELECT * FROM alert_history"))
     db.name_tag("vin")
 

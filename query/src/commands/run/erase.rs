@@ -38,6 +38,8 @@ use crate::scan::table_provider::{ScanKind, ShardedTable};
 /// Time after which the rows of further tables are reported as unknown. A count must not use up the
 /// timeout of the statement.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of ids in one regular expression, whose compiled size is limited.
+const IDS_PER_PATTERN: usize = 250;
 
 /// The rows of the devices in one table, or their frozen buckets in one view.
 pub(super) struct FoundRows {
@@ -119,7 +121,7 @@ impl CommandContext<'_> {
             self.check_other_columns(&catalog, &scope, &objects, object, &ids)
                 .await?;
             if &*object.table.name == ALERT_HISTORY_TABLE && has_history(object.policy) {
-                self.check_alert_labels(object, devices).await?;
+                self.check_alert_history(object, devices).await?;
             }
         }
         self.check_has_device_tag(&scope, &objects)?;
@@ -275,32 +277,48 @@ impl CommandContext<'_> {
         remedies.join("; ")
     }
 
-    /// Fails if an alert has recorded one of `devices` as a label only. It does so if it was created
-    /// before that tag became the device tag.
-    async fn check_alert_labels(&self, history: &Object<'_>, devices: &[String]) -> Result<()> {
-        let [device, labels, name] =
-            ["device", "labels", "name"].map(|name| history_column(history.policy, name));
-        // Labels are a JSON object, so each value lies between two quotes.
+    /// Fails if an alert has recorded one of `devices` only in its labels or annotations. It does so
+    /// if it was created before that tag became the device tag.
+    async fn check_alert_history(&self, history: &Object<'_>, devices: &[String]) -> Result<()> {
+        let [device, labels, annotations, name] = ["device", "labels", "annotations", "name"]
+            .map(|name| history_column(history.policy, name));
+        // Both columns are JSON objects, so each value lies between two quotes.
         let escaped = devices.iter().map(|id| {
             let json = serde_json::Value::from(id.as_str()).to_string();
-            ScalarValue::from(&json[1..json.len() - 1])
+            regex::escape(&json[1..json.len() - 1])
         });
-        let ids = ScalarValue::new_list_nullable(&Vec::from_iter(escaped), &DataType::Utf8);
-        let words = call("string_to_array", vec![ident(&labels), lit("\"")])?;
-        let has_id = call("array_has_any", vec![words, lit(ScalarValue::List(ids))])?;
+        let ids = Vec::from_iter(escaped);
+        let has_id_between = |column: &str, boundary: &str| -> Result<Expr> {
+            let mut has_id = lit(false);
+            for ids in ids.chunks(IDS_PER_PATTERN) {
+                let pattern = format!("{boundary}(?:{}){boundary}", ids.join("|"));
+                has_id = has_id.or(call("regexp_like", vec![ident(column), lit(pattern)])?);
+            }
+            Ok(has_id)
+        };
 
-        let series = history.scan(ScanKind::Latest, BucketScope::History);
+        let mut has_id = has_id_between(&labels, "\"")?;
+        let mut kind = ScanKind::Latest;
+        // Otherwise `CREATE ALERT` has refused every annotation that could show an id.
+        let mut tables = history.policy.stored_tables();
+        if tables.any(|table| table.device_column().is_some() && !table.device_tag.is_routing()) {
+            has_id = has_id.or(has_id_between(&annotations, "[^[:alnum:]]")?);
+            kind = ScanKind::All;
+        }
+
+        let rows = history.scan(kind, BucketScope::History);
         let filter = ident(&device).is_null().and(has_id);
         let first = aggregate_call("min", vec![ident(&name)])?;
-        let alert = self.aggregate_rows(series, filter, first).await?;
+        let alert = self.aggregate_rows(rows, filter, first).await?;
         let Some(Some(alert)) = alert.try_as_str() else {
             return Ok(());
         };
 
         Err(Error::sql(format!(
-            "nothing was erased, because alert {alert} has one of the ids in a label, and was \
-             created before that was a device tag: drop the alert, run DELETE FROM \
-             {ALERT_HISTORY_TABLE} WHERE {} IS NULL AND {} = {}, and create the alert again",
+            "nothing was erased, because alert {alert} has one of the ids in a label or an \
+             annotation, and was created before that was a device tag: drop the alert, run \
+             DELETE FROM {ALERT_HISTORY_TABLE} WHERE {} IS NULL AND {} = {}, and create the alert \
+             again",
             sql_name(&device),
             sql_name(&name),
             quote_literal(alert)
