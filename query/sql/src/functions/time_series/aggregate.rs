@@ -248,10 +248,7 @@ impl AggregateUDFImpl for TimeSeriesUdaf {
         &self,
         _args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn Accumulator>> {
-        plan_err!(
-            "{} does not support a sliding window frame; group by time_bucket instead",
-            self.name
-        )
+        super::refuse_sliding_frame(self.name)
     }
 
     fn groups_accumulator_supported(&self, _args: AccumulatorArgs<'_>) -> bool {

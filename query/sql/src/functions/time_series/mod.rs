@@ -79,6 +79,11 @@ fn invalid_arguments<T>(function: &str, actual: &[DataType], usage: &str) -> Res
     )
 }
 
+/// Returns the error for an aggregate that cannot remove rows from its state.
+fn refuse_sliding_frame<T>(function: &str) -> Result<T> {
+    plan_err!("{function} does not support a sliding window frame; group by time_bucket instead")
+}
+
 /// Returns the value of an option of `function`, which must be a constant.
 fn constant<'a>(function: &str, argument: &'a Arc<dyn PhysicalExpr>) -> Result<&'a ScalarValue> {
     match argument.downcast_ref::<Literal>() {

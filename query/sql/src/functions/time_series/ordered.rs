@@ -219,10 +219,7 @@ impl AggregateUDFImpl for OrderedUdaf {
         &self,
         _args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn Accumulator>> {
-        plan_err!(
-            "{} does not support a sliding window frame; group by time_bucket instead",
-            self.sql_name()
-        )
+        super::refuse_sliding_frame(self.sql_name())
     }
 
     fn groups_accumulator_supported(&self, _args: AccumulatorArgs<'_>) -> bool {
