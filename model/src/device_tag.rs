@@ -98,7 +98,8 @@ impl TableSchema {
             return Ok(());
         }
 
-        let (table, column) = (sql_name(&self.name), sql_name(name));
+        let table = sql_name(&self.name);
+        let column = sql_name(name);
         Err(format!(
             "column '{name}' is a field, and only a tag can name devices; run ALTER TABLE {table} \
              RENAME COLUMN {column} TO {} to free the name for later rows, or ALTER TABLE {table} \

@@ -232,7 +232,8 @@ impl Session {
     }
 
     async fn describe_view(&self, database: &str, view: &str) -> Result<SchemaRef> {
-        let (database, view) = (quote_identifier(database), quote_identifier(view));
+        let database = quote_identifier(database);
+        let view = quote_identifier(view);
         let statement = self.bind_text(&format!("SELECT * FROM {database}.{view}"))?;
         self.describe_bound(&statement).await
     }

@@ -51,7 +51,8 @@ impl Crossing {
 
     /// Returns the next time to test, or `None` if the boundary has been found.
     fn next_probe(&self) -> Option<i64> {
-        let (earlier, later) = (self.inside.min(self.outside), self.boundary());
+        let earlier = self.inside.min(self.outside);
+        let later = self.boundary();
         if later <= earlier.saturating_add(1) {
             return None;
         }

@@ -238,7 +238,8 @@ impl Timeline {
             let start = step.start.max(period.start.unwrap_or(i64::MIN));
             let later = &spans[spans.partition_point(|span| span.end <= start)..];
             for span in later.iter().take_while(|span| span.start <= step.end) {
-                let (from, to) = (start.max(span.start), step.end.min(span.end));
+                let from = start.max(span.start);
+                let to = step.end.min(span.end);
                 // A counter can grow between two rows with the same time.
                 if from < to || (from, to) == (step.start, step.end) {
                     *totals[span.row].get_or_insert_default() += step.part(from, to);

@@ -140,7 +140,8 @@ impl StateRows {
         let (Some(min), Some(max)) = (column(MIN_DEVICE), column(MAX_DEVICE)) else {
             return Ok(());
         };
-        let (min, max) = (min.as_string::<i32>(), max.as_string::<i32>());
+        let min = min.as_string::<i32>();
+        let max = max.as_string::<i32>();
         for rows in series {
             let [min, max] = [min, max].map(|names| names.slice(rows.start, rows.len()));
             let mut devices = min.iter().chain(max.iter()).flatten();

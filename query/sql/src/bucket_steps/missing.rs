@@ -63,7 +63,8 @@ pub(super) fn add_missing_buckets(
         key_rows.resize(buckets.len(), rows.start as u64);
     }
 
-    let (key_rows, value_rows) = (UInt64Array::from(key_rows), UInt64Array::from(value_rows));
+    let key_rows = UInt64Array::from(key_rows);
+    let value_rows = UInt64Array::from(value_rows);
     let buckets = TimestampNanosecondArray::from(buckets);
     let mut columns = Vec::new();
     for (index, column) in input.columns().iter().enumerate() {
@@ -85,7 +86,8 @@ fn covered_times(
     summaries: &[Vec<Option<Summary<'_>>>],
     rows: Range<usize>,
 ) -> RangeInclusive<i64> {
-    let (mut first, mut last) = (i64::MAX, i64::MIN);
+    let mut first = i64::MAX;
+    let mut last = i64::MIN;
     for (column, summaries) in division.summaries.iter().zip(summaries) {
         let end = division.states_of(column).and_then(|s| s.period.end);
         let summaries = summaries[rows.clone()].iter().flatten();

@@ -80,7 +80,8 @@ impl<'a> RecurringKeys<'a> {
             _ => u64::MAX,
         };
         let is_ambiguous = |(step, ends): (&[Point], &[usize])| {
-            let (from, to) = (ends[0], ends[1]);
+            let from = ends[0];
+            let to = ends[1];
             from + 1 < to
                 && step[1].time.abs_diff(step[0].time) <= max_gap
                 && (runs.values[from] == runs.values[to] || has_group(from + 1..to))
@@ -105,7 +106,8 @@ impl<'a> RecurringKeys<'a> {
 
     /// Returns the runs for the series in `rows`, or `None` if its keys cannot recur.
     fn runs_of(&mut self, rows: &Range<usize>) -> Result<Option<&Runs>> {
-        let (division, input) = (self.division, self.input);
+        let division = self.division;
+        let input = self.input;
         let buckets = &division.buckets;
 
         // A key that is not in the grouping set is NULL.
@@ -174,7 +176,8 @@ impl<'a> RecurringKeys<'a> {
         let period = states.map(|states| states.period).unwrap_or_default();
         let summaries = self.division.summaries.iter().map(|column| column.index);
 
-        let (mut first, mut last) = (i64::MAX, period.end.unwrap_or(i64::MIN));
+        let mut first = i64::MAX;
+        let mut last = period.end.unwrap_or(i64::MIN);
         for index in summaries.chain(states.and_then(|states| states.all_points)) {
             let summaries = decode_summaries(self.input, index);
             for point in summaries.iter().flatten().flat_map(Summary::points) {

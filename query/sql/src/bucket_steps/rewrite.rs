@@ -81,13 +81,13 @@ impl OptimizerRule for PlanBucketSteps {
 }
 
 /// The replacement of an aggregate. It has the column [`HAS_ROWS`] and may have others in addition.
-struct Divided {
+struct DividedPlan {
     plan: LogicalPlan,
     /// The columns with statistics.
     statistics: Vec<Column>,
 }
 
-impl Divided {
+impl DividedPlan {
     /// Returns the input of gap filling, in which the arguments of `locf` and `interpolate` that use
     /// no statistic are NULL in added rows, even if they call `coalesce`.
     fn with_null_arguments(self) -> Result<LogicalPlan> {
@@ -131,7 +131,7 @@ impl PlanBucketSteps {
         plan: &LogicalPlan,
         buckets: &FilledBuckets,
         now: i64,
-    ) -> Result<Option<Divided>> {
+    ) -> Result<Option<DividedPlan>> {
         match plan {
             LogicalPlan::Aggregate(aggregate) => self.plan_aggregate(aggregate, Some(buckets), now),
             LogicalPlan::Projection(Projection { expr, input, .. }) => {
@@ -140,7 +140,7 @@ impl PlanBucketSteps {
                 };
                 let values = expr.iter().cloned().chain([has_rows()]);
                 let plan = project(values.collect(), divided.plan)?;
-                Ok(Some(Divided { plan, ..divided }))
+                Ok(Some(DividedPlan { plan, ..divided }))
             }
             _ => Ok(None),
         }
@@ -152,7 +152,7 @@ impl PlanBucketSteps {
         aggregate: &Aggregate,
         filled: Option<&FilledBuckets>,
         now: i64,
-    ) -> Result<Option<Divided>> {
+    ) -> Result<Option<DividedPlan>> {
         let mut found = find_calls(aggregate, filled)?;
         if found.is_empty() {
             return Ok(None);
@@ -162,7 +162,8 @@ impl PlanBucketSteps {
 
         let mut aggregate = aggregate.clone();
         for found in found.iter_mut().filter(|found| found.is_state()) {
-            let (index, statistic) = (found.index, found.call.statistic);
+            let index = found.index;
+            let statistic = found.call.statistic;
             found.call.rows =
                 StateRows::new(self, &mut aggregate, index, statistic, &found.function)?;
         }
@@ -195,7 +196,7 @@ impl PlanBucketSteps {
 
         let statistics = found.iter().map(|found| found.call.column.clone());
         let statistics = statistics.collect();
-        Ok(Some(Divided { plan, statistics }))
+        Ok(Some(DividedPlan { plan, statistics }))
     }
 }
 

@@ -23,7 +23,7 @@ use datafusion::logical_expr::{
 
 use super::keys::without_conversions;
 use super::node::{Call, Grouping};
-use super::time_range::{Start, TimeRange, Traced};
+use super::time_range::{Start, TimeRange, TracedColumns};
 use crate::functions::time_series::{Statistic, summary_udaf};
 use crate::gap_fill::IN_RANGE;
 
@@ -98,7 +98,7 @@ impl<'a> States<'a> {
         }
 
         let mut range = TimeRange::new(function, varies_in_series);
-        let mut traced = Traced {
+        let mut traced = TracedColumns {
             time: Some(time.clone()),
             constants: HashSet::new(),
             is_direct: true,

@@ -35,7 +35,7 @@ pub(super) struct TimeRange {
 }
 
 /// The expressions that are followed down the plan, in terms of one node's output.
-pub(super) struct Traced {
+pub(super) struct TracedColumns {
     /// `None` if the time is computed in a way that cannot be followed.
     pub(super) time: Option<Expr>,
     /// The columns that must be constant within a series.
@@ -65,7 +65,7 @@ impl TimeRange {
     pub(super) fn extract(
         &mut self,
         plan: &LogicalPlan,
-        mut traced: Traced,
+        mut traced: TracedColumns,
     ) -> Result<LogicalPlan> {
         let mut plan = plan.clone();
         match &mut plan {
@@ -94,7 +94,7 @@ impl TimeRange {
         &mut self,
         predicate: &Expr,
         schema: &DFSchema,
-        traced: &mut Traced,
+        traced: &mut TracedColumns,
     ) -> Result<Expr> {
         let mut others = Vec::new();
         for term in split_conjunction(predicate) {
@@ -117,7 +117,7 @@ impl TimeRange {
     }
 
     /// Adds the columns of `expr` to those that must be constant within a series.
-    pub(super) fn require_constant(&self, expr: &Expr, traced: &mut Traced) -> Result<()> {
+    pub(super) fn require_constant(&self, expr: &Expr, traced: &mut TracedColumns) -> Result<()> {
         if expr.is_volatile() {
             return self.varying_column("random()");
         }
@@ -127,7 +127,7 @@ impl TimeRange {
     }
 
     /// A join on constants repeats whole series, within which its other input is constant.
-    fn add_join_conditions(&self, join: &Join, traced: &mut Traced) -> Result<()> {
+    fn add_join_conditions(&self, join: &Join, traced: &mut TracedColumns) -> Result<()> {
         let mut times = traced.time.iter().flat_map(Expr::column_refs);
         let Some(time) = times.next() else {
             return self.unknown_range();
@@ -149,7 +149,7 @@ impl TimeRange {
         Ok(())
     }
 
-    fn check_constants(&self, plan: &LogicalPlan, traced: &Traced) -> Result<()> {
+    fn check_constants(&self, plan: &LogicalPlan, traced: &TracedColumns) -> Result<()> {
         let mut times = traced.time.iter().flat_map(Expr::column_refs);
         if times.any(|column| traced.constants.contains(column)) {
             return self.unknown_range();
@@ -172,17 +172,17 @@ impl TimeRange {
     /// Returns `traced` in terms of `input`, or `None` if that is the other input of a join.
     fn trace_into(
         &self,
-        traced: &Traced,
+        traced: &TracedColumns,
         plan: &LogicalPlan,
         input: &LogicalPlan,
-    ) -> Result<Option<Traced>> {
+    ) -> Result<Option<TracedColumns>> {
         let time = traced.time.as_ref().map(|time| trace(time, plan, input));
         let time = time.transpose()?.flatten();
         if time.is_none() && traced.time.is_some() && plan.inputs().len() > 1 {
             return Ok(None);
         }
 
-        let mut below = Traced {
+        let mut below = TracedColumns {
             time: time.map(|time| without_conversions(&time, input.schema()).clone()),
             constants: HashSet::new(),
             is_direct: traced.is_direct,

@@ -290,7 +290,9 @@ async fn set_device_tag(cluster: &Cluster, database: &str, tag: &str) -> Result<
     let catalog = cluster.catalog_service();
     catalog.set_device_tag(database, tag).await?;
 
-    let (mut present, mut absent, mut unchanged) = (Vec::new(), Vec::new(), Vec::new());
+    let mut present = Vec::new();
+    let mut absent = Vec::new();
+    let mut unchanged = Vec::new();
     for policy in cluster.catalog().policies(database) {
         for table in policy.tables.values() {
             let earlier = before.table(table.id);

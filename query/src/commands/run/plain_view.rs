@@ -201,7 +201,8 @@ fn view_columns(query: &LogicalPlan, listed: &[String]) -> Result<Vec<ViewColumn
         )));
     }
 
-    let (mut names, mut sources) = (HashSet::new(), HashSet::new());
+    let mut names = HashSet::new();
+    let mut sources = HashSet::new();
     let mut columns = Vec::new();
     for (position, field) in fields.iter().enumerate() {
         let source = field.name().as_str();

@@ -91,7 +91,8 @@ fn materialized_view_statement(source: &TableSchema, view: &ViewDefinition) -> S
     let options = view.retention_ns.map_or(String::new(), |period| {
         format!(" WITH (retention = {})", period_text(period))
     });
-    let (name, query) = (sql_name(&view.name), view_query(source, view));
+    let name = sql_name(&view.name);
+    let query = view_query(source, view);
     format!("CREATE MATERIALIZED VIEW {name}{options} AS {query}")
 }
 
