@@ -11,7 +11,7 @@ pub const MAX_VIEWS_PER_DATABASE: usize = 1_000;
 /// Maximum [size](PlainView::size) of a plain view (the fixed limit `max_view_bytes`).
 pub const MAX_VIEW_BYTES: usize = 64 << 10;
 
-/// A view from `CREATE VIEW`. Its query is planned anew for each statement that reads it.
+/// A view from `CREATE VIEW`. Its query is planned again for each statement that reads it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlainView {
     /// An id that no table has. It is assigned when the view is committed, and survives a
