@@ -22,7 +22,7 @@ use crate::scan_request::{
     BatchIter, KeyFilter, ScanColumn, ScanRequest, full_layout, projected_schema, widen_to,
 };
 use crate::series_keys::KeyColumns;
-use crate::tombstone::Condition;
+use crate::tombstone::{Condition, DeletePredicate};
 
 /// Number of series that are ruled out together by their key range.
 const BLOCK_SERIES: usize = 1024;
@@ -37,6 +37,16 @@ pub(crate) struct LastCache {
 impl LastCache {
     pub(crate) fn get(&self, table: TableId) -> Option<&Arc<TableLastCache>> {
         self.tables.get(&table)
+    }
+
+    /// Returns the cached tables that `predicate` refers to.
+    pub(crate) fn targets_of(
+        &self,
+        predicate: &DeletePredicate,
+    ) -> Vec<(TableId, Arc<TableLastCache>)> {
+        let tables = self.tables.iter();
+        let targets = tables.filter(|(id, rows)| predicate.targets(rows.database, **id));
+        targets.map(|(id, rows)| (*id, rows.clone())).collect()
     }
 
     /// Returns the approximate memory use in bytes.
@@ -62,6 +72,7 @@ impl LastCache {
 /// The latest row of every series of one table.
 #[derive(Debug)]
 pub(crate) struct TableLastCache {
+    database: model::DatabaseId,
     columns: Vec<ScanColumn>,
     rows: RecordBatch,
     /// The series keys, one run per series.
@@ -98,6 +109,7 @@ impl TableLastCache {
         let tags = KeyColumns::for_table(table);
         let keys = SeriesRuns::with_keys(&rows, tags);
         Ok(Some(TableLastCache {
+            database: table.database,
             columns,
             rows,
             keys,
@@ -153,6 +165,7 @@ impl TableLastCache {
         let rows = copy_strings(&rows);
 
         Some(TableLastCache {
+            database: self.database,
             columns: self.columns.clone(),
             keys: SeriesRuns::with_keys(&rows, self.tags),
             rows,

@@ -36,6 +36,13 @@ impl RowSet {
         self.ranges.iter().map(Range::len).sum()
     }
 
+    /// Returns the number of positions that are in this set or in `other`.
+    pub(crate) fn union_len(&self, other: &RowSet) -> usize {
+        let ranges = other.ranges.iter();
+        let shared = ranges.flat_map(|rows| self.within(rows.clone()));
+        self.len() + other.len() - shared.map(|rows| rows.len()).sum::<usize>()
+    }
+
     /// Returns the approximate memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
         size_of_val(&*self.ranges)
@@ -108,6 +115,7 @@ mod tests {
     fn a_window_is_divided_into_members_and_gaps() {
         let set = RowSet::of([0, 1, 1, 5, 8, 9]);
         assert_eq!(set.len(), 5);
+        assert_eq!(set.union_len(&RowSet::of([1, 2, 7, 8, 9])), 7);
         assert_eq!(Vec::from_iter(set.within(1..9)), [1..2, 5..6, 8..9]);
         assert_eq!(set.gaps_within(1..12), [2..5, 6..8, 10..12]);
         assert!(set.gaps_within(8..10).is_empty());

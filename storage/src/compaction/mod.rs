@@ -31,7 +31,7 @@ use crate::overlap::Overlap;
 use crate::row_set::filter_rows;
 use crate::scan::{BatchIter, ScanColumn, ScanRequest, filter_by_hash_range};
 use crate::sst::{EncodingProfile, FileSpec, ParquetFiles};
-use crate::tombstone::{FieldUpdate, Tombstone, TombstoneFilter, updates_of};
+use crate::tombstone::{FieldUpdate, Tombstone, TombstoneFilter, TombstoneList, updates_of};
 use crate::{Result, merge};
 
 /// Rows per merged batch: large enough to amortize per-column overhead, small enough to fit in the
@@ -49,7 +49,7 @@ const MAX_OPEN_COLUMNS: usize = 2_048;
 struct DropCriteria<'a> {
     cutoff: Timestamp,
     range: HashRange,
-    tombstones: &'a [Arc<Tombstone>],
+    tombstones: &'a TombstoneList,
 }
 
 /// Executes a compaction plan and returns the manifest edit to propose.
@@ -76,7 +76,7 @@ pub fn compact(
     let criteria = DropCriteria {
         cutoff,
         range,
-        tombstones,
+        tombstones: &TombstoneList::new(tombstones),
     };
     let result = write_outputs(files, plan, database, table, criteria, &mut outputs)
         .and_then(|()| files.sync_dirs(&outputs));

@@ -153,7 +153,7 @@ impl ReadView {
         let deletes = std::mem::take(&mut source.tombstones);
         let mut series = PreviousTimes::new();
         let mut bytes = 0;
-        if deletes.is_empty() {
+        if deletes.has_only_erasures() {
             return Ok(Some(series));
         }
 

@@ -30,7 +30,7 @@ use crate::scan_request::{KeyFilter, chain_streams};
 use crate::schema_fence::SchemaFences;
 use crate::shared_rows::SourceId;
 use crate::sst::{FilePart, ParquetFiles};
-use crate::tombstone::{Tombstone, TombstoneFilter, updates_of};
+use crate::tombstone::{TombstoneFilter, TombstoneList, updates_of};
 use crate::{Error, Result};
 
 /// Maximum number of day files that a scan by time merges at once, unless a single day has more.
@@ -68,7 +68,7 @@ pub struct ReadView {
     pub(crate) dropped_tables: Arc<BTreeMap<u32, u64>>,
     pub(crate) schema_fences: SchemaFences,
     /// The pending deletes, oldest first. Those up to `flushed` are the manifest's.
-    pub(crate) tombstones: Arc<[Arc<Tombstone>]>,
+    pub(crate) tombstones: Arc<TombstoneList>,
     pub(crate) last_cache: LastCache,
     /// The last-value files, which are not among `files`.
     pub(crate) last_values: LiveFiles,
@@ -104,7 +104,11 @@ impl ReadView {
     }
 
     /// Returns the deletes and updates that may change rows of `request` in `file`.
-    fn file_tombstones(&self, file: &FileMeta, request: &ScanRequest) -> TombstoneFilter {
+    pub(super) fn file_tombstones(
+        &self,
+        file: &FileMeta,
+        request: &ScanRequest,
+    ) -> TombstoneFilter {
         TombstoneFilter::for_file(&self.tombstones, file).restrict_to(request)
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A source answers from metadata if it lies entirely within the time range, and is touched by no tag
 //! filter, tombstone or split. If some of its rows have later versions, that holds only for the
-//! statistics of the time. All other rows are scanned.
+//! statistics of the time. The rows of a file with tombstones are counted by its deletion vector, and
+//! its metadata is used only if that is empty. All other rows are scanned.
 
 use std::sync::Arc;
 
@@ -14,8 +15,8 @@ use super::overlap::SourceGroup;
 use super::sources::coalesce_batches;
 use super::{BatchIter, ReadView, ScanColumn, ScanRequest, Statistic, summary_schema};
 use crate::Result;
+use crate::row_set::RowSet;
 use crate::scan_request::{chain_streams, count_array};
-use crate::tombstone::TombstoneFilter;
 
 /// Maximum number of rows per output batch. Each may take a scan of a full batch.
 const PARTS_PER_BATCH: usize = 64;
@@ -101,13 +102,25 @@ impl ReadView {
         let is_covered =
             |first: i64, last: i64| request.times.contains(&first) && request.times.contains(&last);
         let (source, skipped) = &group.sources[0];
+        let mut deleted = RowSet::default();
         let values = match source {
             SourceRef::File(file) => {
-                let is_whole = is_covered(file.min_time, file.max_time)
-                    && !self.range.is_narrower_than(file.range_version)
-                    && TombstoneFilter::for_file(&self.tombstones, file).is_empty();
-                let is_about_time = |statistic: &Statistic| statistic.column() == ScanColumn::Time;
-                if is_whole && (skipped.is_empty() || statistics.iter().all(is_about_time)) {
+                let tombstones = self.file_tombstones(file, request);
+                if !is_covered(file.min_time, file.max_time)
+                    || self.range.is_narrower_than(file.range_version)
+                    || tombstones.has_updates()
+                    || tombstones.hides_all(file, &request.times)
+                {
+                    return Ok(None);
+                }
+
+                deleted = self.parquet.deleted_rows(file, &tombstones, request)?;
+                let is_exact = |statistic: &Statistic| {
+                    let is_about_time = statistic.column() == ScanColumn::Time;
+                    *statistic == ROWS
+                        || (deleted.is_empty() && (skipped.is_empty() || is_about_time))
+                };
+                if statistics.iter().all(is_exact) {
                     self.parquet.summarize(file, statistics, schema)?
                 } else {
                     None
@@ -138,7 +151,7 @@ impl ReadView {
             SourceRef::Memtable(_, rows) => rows.rows() as u64,
         };
         let without_skipped = |(statistic, value): (&Statistic, ArrayRef)| match *statistic {
-            ROWS => count_array(rows - skipped.len() as u64),
+            ROWS => count_array(rows - skipped.union_len(&deleted) as u64),
             _ => value,
         };
         Ok(values.map(|values| statistics.iter().zip(values).map(without_skipped).collect()))

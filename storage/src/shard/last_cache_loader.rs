@@ -298,16 +298,16 @@ impl Shard {
                 ..request.clone()
             };
             let tombstones = view.memtable_tombstones(Some(sealed.end.1), &flushed_rows);
-            if has_foreign_series || !tombstones.is_empty() || !view.has_cached_latest(id) {
+            // If the last row of a series is deleted, an earlier one takes its place.
+            if has_foreign_series || !tombstones.has_only_erasures() || !view.has_cached_latest(id)
+            {
                 caches.insert(id, None);
                 continue;
             }
 
             let cached = view.last_cache.get(id).map(|cached| cached.read(&request));
-            let sources = cached
-                .into_iter()
-                .chain([rows.last_rows(&request).read(&request)])
-                .collect();
+            let last_rows = tombstones.apply(schema, rows.last_rows(&request).read(&request));
+            let sources = cached.into_iter().chain([last_rows]).collect();
             let merged = merge(
                 schema,
                 &request.projection,

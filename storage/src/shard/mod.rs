@@ -146,6 +146,8 @@ pub struct Shard {
     overwritten_rows: AtomicU64,
     /// Holds the table that was compacted last, for round-robin selection.
     compaction_lock: Mutex<Option<TableId>>,
+    /// See [`Shard::advance_rewrite`].
+    rewrite_through: Mutex<Option<LogIndex>>,
     /// Holds the writer of the manifest file.
     save_lock: Mutex<ManifestLog>,
     rename_lock: Arc<Mutex<()>>,
@@ -225,6 +227,7 @@ impl Shard {
             save_lock: Mutex::new(manifest_log),
             rename_lock: Arc::default(),
             row_counts: Mutex::default(),
+            rewrite_through: Mutex::default(),
             writes_last_values: AtomicBool::new(false),
             last_value_history: Mutex::default(),
             state: Arc::new(Mutex::new(state)),
@@ -534,7 +537,7 @@ impl Shard {
 
         let required = CompactionConstraints {
             first_local_days: self.first_local_days(catalog),
-            rewrite: view.files_to_rewrite(mode),
+            rewrite: self.files_to_rewrite(&view, mode),
             deleted: view.deleted_files(),
             view_tables: view.view_tables(),
             max_input_files: self.options.memory.max_input_files(),

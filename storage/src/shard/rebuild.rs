@@ -157,7 +157,7 @@ impl Shard {
                 files,
                 memtables: memtables.collect(),
                 range,
-                tombstones: Arc::from(captured.tombstones_up_to(last_delete)),
+                tombstones: captured.tombstone_list_up_to(last_delete),
                 ..captured
             };
             (lost, extent, view, splitting)

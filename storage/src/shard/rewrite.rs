@@ -1,7 +1,8 @@
 //! Pending tombstones, and the policy that decides when their files are rewritten.
 //!
 //! Most files contain every device, so one delete can require rewriting a table's entire history.
-//! Tombstones therefore wait for an hour or two, and one rewrite then applies all of them.
+//! Tombstones therefore wait for an hour or two, and one rewrite then applies all of them. Those
+//! of erasures wait until the cluster starts their rewrite, which can take days (decision 0074).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::file_meta::FileMeta;
 use crate::scan::ReadView;
 use crate::tombstone::{
     Condition, DeletePredicate, MAX_PENDING_TOMBSTONE_BYTES, MAX_PENDING_TOMBSTONES, Tombstone,
-    is_file_deleted,
+    TombstoneList, is_file_deleted,
 };
 
 impl Shard {
@@ -52,6 +53,52 @@ impl Shard {
         let state = self.state.lock();
         state.tombstones().iter().any(|pending| pending.id == id)
     }
+
+    /// Makes the tombstones up to log index `at_least` due, and returns the index up to which all are
+    /// due. That includes the later ones once they have reached half of a limit.
+    ///
+    /// The index is not saved. It stays fixed while tombstones arrive, because a rewrite would
+    /// otherwise start again with each of them.
+    pub fn advance_rewrite(&self, at_least: Option<LogIndex>) -> Option<LogIndex> {
+        let pending = self.pending_tombstones();
+        let mut through = self.rewrite_through.lock();
+        *through = at_least.max(*through);
+
+        let later = &pending[pending.partition_point(|t| Some(t.index) <= *through)..];
+        let bytes: usize = later.iter().map(|tombstone| tombstone.bytes()).sum();
+        if later.len() >= MAX_PENDING_TOMBSTONES / 2 || bytes >= MAX_PENDING_TOMBSTONE_BYTES / 2 {
+            *through = later.last().map(|tombstone| tombstone.index);
+        }
+        *through
+    }
+
+    /// Returns the log index up to which a compaction in `mode` must apply even erasures.
+    pub(super) fn last_due_erasure(&self, mode: CompactionMode) -> Option<LogIndex> {
+        match mode {
+            CompactionMode::Full { up_to } => self.advance_rewrite(None).max(Some(up_to)),
+            _ => self.advance_rewrite(None),
+        }
+    }
+
+    /// Returns the paths of the files of `view` that compaction must rewrite even if it has nothing
+    /// to merge them with.
+    pub(super) fn files_to_rewrite(
+        &self,
+        view: &ReadView,
+        mode: CompactionMode,
+    ) -> BTreeSet<String> {
+        let last_erasure = self.last_due_erasure(mode);
+        let last_delete = match mode {
+            CompactionMode::IncludeIdleDays { since } => last_erasure.max(Some(since)),
+            _ => last_erasure,
+        };
+
+        let mut due = view
+            .tombstones_up_to(last_delete.min(view.flushed))
+            .to_vec();
+        due.retain(|tombstone| !tombstone.is_erasure() || Some(tombstone.index) <= last_erasure);
+        view.paths_where(&due, |file| due.iter().any(|t| t.applies_to(file)))
+    }
 }
 
 impl ReadView {
@@ -61,11 +108,9 @@ impl ReadView {
         &self.tombstones[..count]
     }
 
-    /// Returns the paths of the files that compaction must rewrite even if it has nothing to merge
-    /// them with.
-    pub(super) fn files_to_rewrite(&self, mode: CompactionMode) -> BTreeSet<String> {
-        let due = self.tombstones_up_to(last_due(&self.tombstones, mode).min(self.flushed));
-        self.paths_where(due, |file| due.iter().any(|t| t.applies_to(file)))
+    /// Returns the tombstones for a view that ignores those after log index `last`.
+    pub(super) fn tombstone_list_up_to(&self, last: Option<LogIndex>) -> Arc<TombstoneList> {
+        Arc::new(TombstoneList::new(self.tombstones_up_to(last)))
     }
 
     /// Returns the paths of the files whose rows are all deleted.
@@ -94,18 +139,4 @@ impl ReadView {
         let selected = files.filter(|file| is_selected(file));
         selected.map(|file| file.path.clone()).collect()
     }
-}
-
-/// Returns the log index up to which tombstones must be applied now.
-fn last_due(pending: &[Arc<Tombstone>], mode: CompactionMode) -> Option<LogIndex> {
-    let bytes: usize = pending.iter().map(|tombstone| tombstone.bytes()).sum();
-    let is_near_limit =
-        pending.len() >= MAX_PENDING_TOMBSTONES / 2 || bytes >= MAX_PENDING_TOMBSTONE_BYTES / 2;
-    let urgent = pending.iter().rfind(|t| is_near_limit || t.is_erasure());
-    let by_mode = match mode {
-        CompactionMode::Incremental | CompactionMode::IncludeFinishedDays { .. } => None,
-        CompactionMode::IncludeIdleDays { since } => Some(since),
-        CompactionMode::Full { up_to } => Some(up_to),
-    };
-    urgent.map(|tombstone| tombstone.index).max(by_mode)
 }

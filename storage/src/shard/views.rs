@@ -81,7 +81,7 @@ impl Shard {
         let unflushed = current.unflushed_buckets(&progress);
         // Release the memtables before the long read.
         drop(current);
-        flushed.tombstones = flushed.tombstones_up_to(flushed.flushed).into();
+        flushed.tombstones = flushed.tombstone_list_up_to(flushed.flushed);
 
         let (days, last) = choose_days(&flushed, &progress, from);
         let refreshed = TimeSet::from_iter([from..=last]);

@@ -28,6 +28,22 @@ pub(crate) struct DeletionVector {
 }
 
 impl ParquetFiles {
+    /// Returns the [deletion vector](ParquetFiles::deletion_vector) of a file listed in the manifest.
+    /// Records any corruption it encounters.
+    pub(crate) fn deleted_rows(
+        &self,
+        meta: &FileMeta,
+        filter: &TombstoneFilter,
+        request: &ScanRequest,
+    ) -> Result<RowSet> {
+        if filter.is_empty() {
+            return Ok(RowSet::default());
+        }
+        self.open(meta)
+            .and_then(|file| self.deletion_vector(meta, &file, filter, request))
+            .map_err(|error| self.record_error(meta, error))
+    }
+
     /// Returns the rows of `file` that `filter` hides. Unless they are cached, this reads the time
     /// and tags of all rows, with the schema and the cancellation flag of `request`.
     pub(super) fn deletion_vector(

@@ -4,6 +4,7 @@
 //! by their position in the series key, which renames do not change. It has no fields, because only
 //! tags and time may be filtered below the merge (docs/design/guarantees.md#1).
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 
@@ -77,22 +78,33 @@ pub fn device_hash(key: u128, device: &str) -> u128 {
     u128::from_le_bytes(digest[..16].try_into().expect("the digest has 32 bytes"))
 }
 
+/// Returns the [`device_hash`] of the tag at `position` of an encoded series key, if it is present.
+pub(super) fn tag_hash(series_key: &[u8], position: u16, key: u128) -> Option<u128> {
+    let tag = KeyTags::new(series_key).nth(usize::from(position))?;
+    let device = tag.expect("series keys are well-formed")?;
+    Some(device_hash(key, &device))
+}
+
 /// A series key and its decoded tags, by position.
 pub(super) struct SeriesTags<'a> {
     key: &'a [u8],
-    tags: Vec<Option<String>>,
+    /// Decoded on first use.
+    tags: OnceCell<Vec<Option<String>>>,
 }
 
 impl<'a> SeriesTags<'a> {
     pub(crate) fn new(key: &'a [u8]) -> SeriesTags<'a> {
-        let tags = KeyTags::new(key)
-            .map(|tag| tag.expect("series keys are well-formed").map(String::from))
-            .collect();
+        let tags = OnceCell::new();
         SeriesTags { key, tags }
     }
 
     fn tag(&self, position: u16) -> &Option<String> {
-        self.tags.get(usize::from(position)).unwrap_or(&None)
+        let tags = self.tags.get_or_init(|| {
+            KeyTags::new(self.key)
+                .map(|tag| tag.expect("series keys are well-formed").map(String::from))
+                .collect()
+        });
+        tags.get(usize::from(position)).unwrap_or(&None)
     }
 }
 
@@ -148,10 +160,7 @@ impl Condition {
                 position,
                 key,
                 hashes,
-            } => series
-                .tag(*position)
-                .as_deref()
-                .is_some_and(|device| hashes.contains(&device_hash(*key, device))),
+            } => tag_hash(series.key, *position, *key).is_some_and(|hash| hashes.contains(&hash)),
         };
 
         TimeSet::full_if(is_match)

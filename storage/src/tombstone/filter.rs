@@ -7,11 +7,12 @@ use std::sync::Arc;
 use arrow::array::AsArray;
 use arrow::datatypes::TimestampNanosecondType;
 use arrow::record_batch::RecordBatch;
-use model::{LogIndex, TableSchema};
+use model::{DatabaseId, LogIndex, TableId, TableSchema};
 
 use super::condition::SeriesTags;
+use super::list::ErasureSet;
 use super::update::apply_updates;
-use super::{Condition, FieldUpdate, TimeSet, Tombstone};
+use super::{Condition, FieldUpdate, TimeSet, Tombstone, TombstoneList};
 use crate::Error;
 use crate::file_meta::FileMeta;
 use crate::merge::SeriesRuns;
@@ -25,14 +26,27 @@ const BLOCK_SERIES: usize = 128;
 /// The predicates that may hide or update rows of one memtable or file.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TombstoneFilter {
-    /// Each predicate that hides rows, as its tombstone and its position in it.
+    /// Each predicate that hides rows, as its tombstone and its position in it, except erasures.
     predicates: Vec<(Arc<Tombstone>, usize)>,
     /// Likewise those that update rows, oldest first.
     updates: Vec<(Arc<Tombstone>, usize)>,
+    /// The erasures, of which only those from `first_erasure` on apply.
+    erasures: Vec<Arc<ErasureSet>>,
+    first_erasure: LogIndex,
 }
 
 impl TombstoneFilter {
-    pub(crate) fn for_file(tombstones: &[Arc<Tombstone>], file: &FileMeta) -> TombstoneFilter {
+    pub(crate) fn for_file(tombstones: &TombstoneList, file: &FileMeta) -> TombstoneFilter {
+        let first = file.to.max(file.deletes_applied.unwrap_or_default()).next();
+        let filter = TombstoneFilter::without_erasures(&tombstones.index().others, file);
+        filter.with_erasures(tombstones, file.database, file.table, first)
+    }
+
+    /// Returns the filter for the deletes and updates of `file`.
+    pub(super) fn without_erasures(
+        tombstones: &[Arc<Tombstone>],
+        file: &FileMeta,
+    ) -> TombstoneFilter {
         let mut filter = TombstoneFilter::default();
         for tombstone in tombstones {
             filter.extend(tombstone, tombstone.predicates_for(file));
@@ -42,21 +56,39 @@ impl TombstoneFilter {
 
     /// Returns the filter for the rows of `table` in the memtable that was sealed at `sealed_at`.
     pub(crate) fn for_memtable(
-        tombstones: &[Arc<Tombstone>],
+        tombstones: &TombstoneList,
         table: &TableSchema,
         sealed_at: LogIndex,
     ) -> TombstoneFilter {
         let mut filter = TombstoneFilter::default();
-        for tombstone in tombstones.iter().filter(|t| sealed_at <= t.index) {
+        let others = &tombstones.index().others;
+        for tombstone in others.iter().filter(|t| sealed_at <= t.index) {
             let positions = (0..tombstone.predicates.len())
                 .filter(|&i| tombstone.predicates[i].targets(table.database, table.id));
             filter.extend(tombstone, positions);
         }
-        filter
+        filter.with_erasures(tombstones, table.database, table.id, sealed_at)
+    }
+
+    /// Adds the erasures of a table from the log index `first` on.
+    fn with_erasures(
+        self,
+        tombstones: &TombstoneList,
+        database: DatabaseId,
+        table: TableId,
+        first: LogIndex,
+    ) -> TombstoneFilter {
+        let sets = tombstones.index().erasures.iter();
+        let sets = sets.filter(|set| set.last >= first && set.targets(database, table));
+        TombstoneFilter {
+            erasures: sets.cloned().collect(),
+            first_erasure: first,
+            ..self
+        }
     }
 
     fn extend(&mut self, tombstone: &Arc<Tombstone>, positions: impl Iterator<Item = usize>) {
-        for position in positions {
+        for position in positions.filter(|&i| !tombstone.predicates[i].is_erasure()) {
             let list = match tombstone.predicates[position].update {
                 Some(_) => &mut self.updates,
                 None => &mut self.predicates,
@@ -67,6 +99,11 @@ impl TombstoneFilter {
 
     /// Returns whether no row is hidden or updated.
     pub(crate) fn is_empty(&self) -> bool {
+        self.has_only_erasures() && self.erasures.is_empty()
+    }
+
+    /// Returns whether each series is either hidden entirely or unchanged.
+    pub(crate) fn has_only_erasures(&self) -> bool {
         self.predicates.is_empty() && self.updates.is_empty()
     }
 
@@ -89,6 +126,8 @@ impl TombstoneFilter {
         TombstoneFilter {
             predicates: std::mem::take(&mut self.predicates),
             updates: Vec::new(),
+            erasures: std::mem::take(&mut self.erasures),
+            first_erasure: self.first_erasure,
         }
     }
 
@@ -98,7 +137,12 @@ impl TombstoneFilter {
         let is_in_range = |(tombstone, i): &(Arc<Tombstone>, usize)| {
             tombstone.bounds[*i].possible.overlaps(&request.times)
         };
-        if !self.predicates.iter().any(is_in_range) {
+        // Such a request uses no deletion vector.
+        if request.selects_devices() {
+            let first = self.first_erasure;
+            self.erasures.retain(|set| set.may_match(request, first));
+        }
+        if self.erasures.is_empty() && !self.predicates.iter().any(is_in_range) {
             self.predicates.clear();
         }
 
@@ -130,14 +174,25 @@ impl TombstoneFilter {
         stored.without(&hidden).is_empty()
     }
 
-    /// Returns the log index of each predicate. They identify the filter among those of a file.
+    /// Returns the log index of each predicate and of each set of erasures. They identify the filter
+    /// among those of a file.
     pub(crate) fn indexes(&self) -> Vec<LogIndex> {
         let tombstones = self.predicates.iter().map(|(tombstone, _)| tombstone);
-        tombstones.map(|tombstone| tombstone.index).collect()
+        let deletes = tombstones.map(|tombstone| tombstone.index);
+        let erasures = self.erasures.iter().map(|set| set.last);
+        deletes.chain(erasures).collect()
+    }
+
+    fn is_erased(&self, series_key: &[u8]) -> bool {
+        let mut sets = self.erasures.iter();
+        sets.any(|set| set.has_series(series_key, self.first_erasure))
     }
 
     /// Returns the times at which rows of the series with this key are hidden.
     pub(crate) fn deleted_times(&self, key: &[u8]) -> TimeSet {
+        if self.is_erased(key) {
+            return TimeSet::full_if(true);
+        }
         let series = SeriesTags::new(key);
         let predicates = self.predicates.iter();
         TimeSet::union(
@@ -148,7 +203,7 @@ impl TombstoneFilter {
     /// Returns the sorted, disjoint ranges of deleted rows in `batch`, which must be laid out by
     /// [`crate::scan::layout`]. Consecutive rows of one series must be in time order.
     pub(crate) fn deleted_rows(&self, batch: &RecordBatch, tags: KeyColumns) -> Vec<Range<usize>> {
-        if self.predicates.is_empty() {
+        if self.predicates.is_empty() && self.erasures.is_empty() {
             return Vec::new();
         }
         let runs = SeriesRuns::with_keys(batch, tags);
@@ -164,20 +219,20 @@ impl TombstoneFilter {
             .map(|(tombstone, position)| &tombstone.predicates[*position].condition)
             .filter(|condition| condition.may_match_keys(min_key, max_key))
             .collect();
-        if conditions.is_empty() {
+        if conditions.is_empty() && self.erasures.is_empty() {
             return Vec::new();
         }
 
         let mut deleted = Vec::new();
         for run in 0..runs.len() {
-            let series = SeriesTags::new(runs.key(run));
-            let matching = TimeSet::union(conditions.iter().map(|c| c.evaluate(&series)));
-            push_rows_within(
-                &matching,
-                batch,
-                runs.start(run)..runs.end(run),
-                &mut deleted,
-            );
+            let rows = runs.start(run)..runs.end(run);
+            if self.is_erased(runs.key(run)) {
+                deleted.push(rows);
+            } else if !conditions.is_empty() {
+                let series = SeriesTags::new(runs.key(run));
+                let matching = TimeSet::union(conditions.iter().map(|c| c.evaluate(&series)));
+                push_rows_within(&matching, batch, rows, &mut deleted);
+            }
         }
 
         deleted

@@ -12,6 +12,7 @@
 
 mod condition;
 pub(crate) mod filter;
+mod list;
 mod update;
 
 use std::sync::Arc;
@@ -22,12 +23,14 @@ use serde::{Deserialize, Serialize};
 use self::condition::TimeBounds;
 pub use self::condition::{Condition, TagPattern, device_hash};
 pub(crate) use self::filter::TombstoneFilter;
+pub(crate) use self::list::TombstoneList;
 pub use self::update::FieldUpdate;
 use crate::file_meta::FileMeta;
 use crate::hash_range::HashRange;
 pub use crate::time_set::TimeSet;
 
-/// Number of pending tombstones at which a shard refuses deletes.
+/// Number of pending tombstones at which a shard refuses deletes. Erasures are counted separately
+/// from other deletes, here and in the next limit.
 pub const MAX_PENDING_TOMBSTONES: usize = 1_000;
 /// Total encoded size of the pending tombstones, in bytes, at which a shard refuses deletes.
 pub const MAX_PENDING_TOMBSTONE_BYTES: usize = 16 << 20;
@@ -57,8 +60,8 @@ impl DeletePredicate {
     }
 
     /// Returns whether the predicate erases devices.
-    pub(crate) fn is_erasure(&self) -> bool {
-        matches!(self.condition, Condition::DeviceHashes { .. })
+    pub fn is_erasure(&self) -> bool {
+        matches!(self.condition, Condition::DeviceHashes { .. }) && self.update.is_none()
     }
 
     /// Returns the part of the predicate for the shard with `range`, or `None` if no row of that
@@ -148,7 +151,7 @@ pub struct Tombstone {
 
 /// Returns whether `tombstones` together are known to hide every row of `file` from `cutoff` on.
 pub fn is_file_deleted(tombstones: &[Arc<Tombstone>], file: &FileMeta, cutoff: Timestamp) -> bool {
-    TombstoneFilter::for_file(tombstones, file).hides_all(file, &(cutoff.0..=i64::MAX))
+    TombstoneFilter::without_erasures(tombstones, file).hides_all(file, &(cutoff.0..=i64::MAX))
 }
 
 /// Returns the updates of `table` among `tombstones`, oldest first.
@@ -195,7 +198,7 @@ impl Tombstone {
         self.bytes
     }
 
-    /// Returns whether the tombstone erases devices, so that its rows must be removed at once.
+    /// Returns whether the tombstone erases devices.
     pub fn is_erasure(&self) -> bool {
         self.predicates.iter().any(DeletePredicate::is_erasure)
     }

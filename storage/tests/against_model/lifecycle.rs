@@ -120,6 +120,7 @@ impl Harness {
         while let Some(edit) = self.shard.flush(&self.catalog).unwrap() {
             self.propose(Entry::Manifest(edit));
         }
+        self.shard.advance_rewrite(self.shard.stats().applied);
         let mode = CompactionMode::Incremental;
         while let Some(edit) = self.shard.compact(&self.catalog, None, mode).unwrap() {
             self.propose(Entry::Manifest(edit));

@@ -147,6 +147,57 @@ fn background_compaction_applies_tombstones_at_half_of_their_limit() {
     assert_eq!(shard.stats().file_rows, 5);
 }
 
+/// Returns an erasure of `device` from all tables.
+fn erasure_of(id: u64, device: &str) -> Entry {
+    let mut entry = delete_from(id, 0);
+    if let Entry::Delete(delete) = &mut entry {
+        delete.predicates[0].table = None;
+        delete.predicates[0].condition = Condition::DeviceHashes {
+            position: 0,
+            key: 7,
+            hashes: [storage::tombstone::device_hash(7, device)].into(),
+        };
+    }
+    entry
+}
+
+#[test]
+fn erasure_keeps_the_last_value_cache_and_rewrites_nothing_until_it_is_due() {
+    let shard = new_replica(1);
+    let flush = |index| replicate(&[&shard], index, shard.flush(&catalog()).unwrap().unwrap());
+    let idle = CompactionMode::IncludeIdleDays {
+        since: model::LogIndex(100),
+    };
+    apply(&shard, 0, &write(1, 1, &rows("a", 0..5, 1)));
+    let edit = write_and_flush(&[&shard], 1, &write(2, 1, &rows("b", 0..5, 1)));
+    replicate(&[&shard], 3, edit);
+    let edit = shard.compact(&catalog(), None, FULL).unwrap().unwrap();
+    replicate(&[&shard], 4, edit);
+
+    apply(&shard, 5, &write(3, 1, &rows("a", 5..6, 1)));
+    apply(&shard, 6, &erasure_of(1, "a"));
+    flush(7);
+    assert_eq!(cached_latest(&shard), Some(rows("b", 4..5, 1)));
+    assert_eq!(read(&shard.view(), 1), rows("b", 0..5, 1));
+    assert_eq!(shard.compact(&catalog(), None, idle).unwrap(), None);
+
+    shard.advance_rewrite(Some(model::LogIndex(6)));
+    let edit = shard.compact(&catalog(), None, idle).unwrap().unwrap();
+    replicate(&[&shard], 8, edit);
+    assert_eq!((shard.stats().file_rows, shard.stats().tombstones), (5, 0));
+}
+
+#[test]
+fn tombstones_that_arrive_during_a_rewrite_wait_for_the_next_one() {
+    let shard = new_replica(1);
+    let count = MAX_PENDING_TOMBSTONES as u64 / 2;
+    for id in 0..count + 10 {
+        apply(&shard, id, &erasure_of(id, "a"));
+        let expected = (id + 1 >= count).then_some(model::LogIndex(count - 1));
+        assert_eq!(shard.advance_rewrite(None), expected);
+    }
+}
+
 #[test]
 fn erasure_that_is_repeated_after_days_keeps_later_rows() {
     let condition = Condition::DeviceHashes {

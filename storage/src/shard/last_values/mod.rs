@@ -155,7 +155,7 @@ impl Shard {
                     && plan.log_range().1 > stored.to
                     && backlog.should_precede_merge_of(covered.map(|file| file.rows).sum())
             }),
-            None if has_hidden_rows(view, table, up_to) => true,
+            None if has_hidden_rows(view, table, up_to, self.last_due_erasure(mode)) => true,
             None if backlog.is_worthwhile() => {
                 let is_read = view.latest_readers.lock().contains(&table);
                 is_full || is_read || !self.has_unflushed(Some(table))
@@ -217,7 +217,7 @@ impl Shard {
                 history.retry_at.insert(table, Instant::now() + RETRY_DELAY);
                 // A data file that is lost for good must not keep deleted rows in the old file.
                 let is_stuck = matches!(error, Error::Corrupt { .. } | Error::ObjectLost { .. })
-                    && has_hidden_rows(view, table, view.flushed);
+                    && has_hidden_rows(view, table, view.flushed, view.flushed);
                 return is_stuck.then(|| replacement(view, table, None));
             }
         };
@@ -234,7 +234,7 @@ impl Shard {
     ) -> Result<Outcome> {
         // No file reflects a delete after the flushed index.
         let view = &ReadView {
-            tombstones: Arc::from(view.tombstones_up_to(view.flushed)),
+            tombstones: view.tombstone_list_up_to(view.flushed),
             ..view.clone()
         };
 
@@ -362,12 +362,20 @@ impl<'a> Refresh<'a> {
 }
 
 /// Returns whether any last-value file of `table` may have rows of other shards, rows that were
-/// deleted up to log index `up_to`, or rows that expired more than a day ago.
-fn has_hidden_rows(view: &ReadView, table: TableId, up_to: Option<LogIndex>) -> bool {
+/// deleted up to log index `up_to`, or rows that expired more than a day ago. Erasures after
+/// `last_erasure` do not count.
+fn has_hidden_rows(
+    view: &ReadView,
+    table: TableId,
+    up_to: Option<LogIndex>,
+    last_erasure: Option<LogIndex>,
+) -> bool {
     let mut files = view.last_values.get(&table).into_iter().flatten();
     files.any(|file| {
         let cutoff = view.cutoffs.of(file.database, table).0;
-        let mut tombstones = view.tombstones_up_to(up_to).iter();
+        let tombstones = view.tombstones_up_to(up_to).iter();
+        let mut tombstones =
+            tombstones.filter(|t| !t.is_erasure() || Some(t.index) <= last_erasure);
         view.range.is_narrower_than(file.range_version)
             || file.min_time < cutoff.saturating_sub(DAY)
             || tombstones.any(|tombstone| tombstone.applies_to(file))

@@ -84,23 +84,18 @@ impl ShardState {
         self.last_delete = Some(tombstone.index);
         self.pending_flush = None;
         for predicate in &tombstone.predicates {
-            let Some(table) = predicate.table else {
-                return self.reset_last_cache();
-            };
-            let Some(cached) = self
-                .last_cache
-                .get(table)
-                .filter(|cached| cached.has_match(&predicate.condition))
-            else {
-                continue;
-            };
-            if predicate.update.is_none()
-                && let Some(remaining) = cached.without_deleted(&predicate.condition)
-            {
-                self.last_cache.insert(table, Arc::new(remaining));
-            } else {
-                self.last_cache.remove(table);
-                self.pending_cache_loads.insert(table, 0);
+            for (table, cached) in self.last_cache.targets_of(predicate) {
+                if !cached.has_match(&predicate.condition) {
+                    continue;
+                }
+                if predicate.update.is_none()
+                    && let Some(remaining) = cached.without_deleted(&predicate.condition)
+                {
+                    self.last_cache.insert(table, Arc::new(remaining));
+                } else {
+                    self.last_cache.remove(table);
+                    self.pending_cache_loads.insert(table, 0);
+                }
             }
         }
     }
@@ -114,7 +109,13 @@ impl ShardState {
         // that were flushed since, along with their tombstones.
         let flushed = self.local_manifest().tombstones.iter();
         let unflushed = self.sealed.iter().flat_map(|sealed| &sealed.tombstone);
-        self.tombstones = flushed.chain(unflushed).cloned().collect();
+        let current: Vec<Arc<Tombstone>> = flushed.chain(unflushed).cloned().collect();
+
+        // An unchanged list keeps its index.
+        let previous = self.tombstones.iter().map(Arc::as_ptr);
+        if !previous.eq(current.iter().map(Arc::as_ptr)) {
+            self.tombstones = Arc::new(TombstoneList::new(current));
+        }
     }
 
     /// Returns the tombstones that reads need, oldest first.
@@ -132,6 +133,7 @@ impl SealedMemtable {
     /// Returns the filter for the flush of `table`. Only the delete that sealed the memtable is
     /// applied, so that files never reflect an entry after the flushed index.
     pub(in crate::shard) fn flush_filter(&self, table: &model::TableSchema) -> TombstoneFilter {
-        TombstoneFilter::for_memtable(self.tombstone.as_slice(), table, self.end.1)
+        let tombstones = TombstoneList::new(self.tombstone.as_slice());
+        TombstoneFilter::for_memtable(&tombstones, table, self.end.1)
     }
 }

@@ -35,7 +35,7 @@ use crate::scan::ReadView;
 use crate::scan::live_files::LiveFiles;
 use crate::scan::read_view::MemtableView;
 use crate::sst::{FilePurger, ParquetFiles};
-use crate::tombstone::Tombstone;
+use crate::tombstone::{Tombstone, TombstoneList};
 
 /// Time for which orphan files are retained after the log is replayed. A leader that was notified
 /// that this replica has a file references it within minutes, or checks again.
@@ -121,7 +121,7 @@ pub(super) struct ShardState {
     membership: Vec<u8>,
     idempotency: IdempotencyTable,
     /// The tombstones of the local manifest and of the sealed memtables, shared with read views.
-    tombstones: Arc<[Arc<Tombstone>]>,
+    tombstones: Arc<TombstoneList>,
     /// See [`Manifest::prune_tombstones`].
     tombstone_witnesses: BTreeMap<LogIndex, String>,
     /// The index of the last delete that this process has applied.
@@ -184,7 +184,7 @@ impl ShardState {
             dropped_tables: Arc::new(manifest.dropped_tables.clone()),
             membership: manifest.membership.clone(),
             idempotency: IdempotencyTable::decode(&manifest.idempotency_table)?,
-            tombstones: manifest.tombstones.iter().cloned().collect(),
+            tombstones: Arc::new(TombstoneList::new(manifest.tombstones.clone())),
             tombstone_witnesses: BTreeMap::new(),
             last_delete: None,
             last_cache: LastCache::default(),
