@@ -90,7 +90,7 @@ pub use service::catalog::{AddColumnsResult, CatalogService, DeclaredTypes};
 pub use service::delete::DeleteService;
 pub use service::dropped::Removal;
 pub use service::erasure::{
-    ErasureEpoch, ErasureGuard, ErasureScope, ErasureService, ErasureStatus,
+    ErasureEpoch, ErasureGuard, ErasureScope, ErasureService, ErasureStatus, RewriteStart,
 };
 pub use service::live::{LiveRows, LiveService, Subscription};
 pub use service::maintenance::MaintenanceService;

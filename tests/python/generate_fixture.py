@@ -395,6 +395,7 @@ def main():
         set_clock()
         # With a small cache, a small table gets a last-value file.
         options = ("--shards", 1, "--undo-window", LIFETIME, "--last-cache-bytes", "1MiB")
+        options += ("--erasure-deadline", "0s")
         node = FixtureNode(DATA, f"{HERE}/store", *options)
         try:
             populate(node)

@@ -43,6 +43,8 @@ pub struct ClusterOptions {
     pub max_columns_per_table: usize,
     /// Time for which the drops and shortened retentions that this node commits can be undone.
     pub undo_window: Duration,
+    /// Time after an erasure that this node requests by which the rewrite of its files starts.
+    pub erasure_deadline: Duration,
     /// The latest cluster version that this node accepts, normally [`ClusterVersion::LATEST`].
     pub max_cluster_version: ClusterVersion,
     /// The object store to which old days move; `None` keeps all files local.
@@ -73,6 +75,7 @@ impl ClusterOptions {
             memory: MemoryOptions::default(),
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             undo_window: Duration::from_hours(24),
+            erasure_deadline: Duration::from_hours(7 * 24),
             max_cluster_version: ClusterVersion::LATEST,
             tier: None,
             splits: SplitOptions::default(),

@@ -1,6 +1,7 @@
 //! A shard's compaction task, which also scrubs files for corruption and moves old ones to the
 //! object store (`tiering`).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use model::Catalog;
@@ -19,6 +20,8 @@ use super::{
     Backoff, MaintenanceContext, MaintenanceJob, MaintenanceRequest, POLL_INTERVAL, PendingEdit,
     Waiter, edit_size, notify_waiters,
 };
+use crate::state::command::Command;
+use crate::state::erasures::{Erasure, ErasureCommand};
 use crate::{Error, Result};
 
 /// A day partition that has received no file for this long, or up to twice as long, is idle. An
@@ -228,8 +231,56 @@ impl MaintenanceContext {
     /// Returns the time between rounds. It is short during an erasure, whose tiered files are
     /// skipped while the object store is unavailable.
     fn idle_interval(&self) -> Duration {
-        let is_erasing = self.metadata.state().erasures.pending().next().is_some();
+        let erasures = self.metadata.state().erasures.clone();
+        let is_erasing = erasures.started().any(|job| job.completed_at.is_none());
         POLL_INTERVAL * if is_erasing { 1 } else { 12 }
+    }
+
+    /// Calls [`try_schedule_erasures`](Self::try_schedule_erasures). A failure is ignored, because
+    /// other compactions must not depend on the metadata group.
+    async fn schedule_erasures(&self) {
+        if let Err(error) = self.try_schedule_erasures().await {
+            tracing::debug!(group = self.replica.name(), %error, "failed to schedule erasures");
+        }
+    }
+
+    /// Makes the tombstones of the erasures that have started due. If the shard has reached its
+    /// threshold of tombstones, starts the deferred erasures among them in the whole cluster.
+    async fn try_schedule_erasures(&self) -> Result<()> {
+        let store = self.replica.store();
+        let mut tombstones = store.pending_tombstones();
+        tombstones.retain(|tombstone| tombstone.is_erasure());
+        if tombstones.is_empty() {
+            return Ok(());
+        }
+
+        // A tombstone can arrive before its request is in the local copy of the metadata.
+        let mut erasures = self.metadata.state().erasures.clone();
+        let newest = tombstones.last().map(|tombstone| tombstone.id);
+        if !erasures
+            .all()
+            .any(|job| Some(job.request.request_id) == newest)
+        {
+            self.wait_for(self.metadata.refresh()).await?;
+            erasures = self.metadata.state().erasures.clone();
+        }
+        let waiting = erasures.all().skip(erasures.started().count());
+        let waiting: BTreeSet<u128> = waiting.map(|job| job.request.request_id).collect();
+
+        // Compaction applies only flushed tombstones, so a batch waits for the flush of its last one.
+        let flushed = store.stats().flushed;
+        let last_started = tombstones.iter().rfind(|t| !waiting.contains(&t.id));
+        let last_started = last_started.map(|tombstone| tombstone.index);
+        let last_due = store.advance_rewrite(last_started.filter(|&index| Some(index) <= flushed));
+
+        let last_due = tombstones.iter().rfind(|t| Some(t.index) <= last_due);
+        let is_last_due = |job: &&Erasure| last_due.is_some_and(|t| t.id == job.request.request_id);
+        let through = erasures.deferred().find(is_last_due).map(|job| job.id);
+        if let Some(through) = through {
+            let start = Command::Erasure(ErasureCommand::Start { through });
+            self.wait_for(self.metadata.propose(start)).await?;
+        }
+        Ok(())
     }
 
     /// Verifies as much file data as is due after `elapsed`, and returns the advanced scrubber.
@@ -276,6 +327,7 @@ impl MaintenanceContext {
                 return Err(Error::ShuttingDown);
             }
 
+            self.schedule_erasures().await;
             self.replica.store().enable_last_values();
             if !is_tiling_disabled() {
                 self.replica.store().set_tiling(TilingPolicy::Auto);
@@ -292,6 +344,8 @@ impl MaintenanceContext {
             };
 
             let Some(edit) = edit else { return Ok(()) };
+            // The build may have reached the threshold, and its edit may discard the tombstones.
+            self.schedule_erasures().await;
             let size = edit_size(&edit);
             if self.propose_edit(edit, pending_edit).await? == ApplyOutcome::Ignored {
                 tracing::debug!(

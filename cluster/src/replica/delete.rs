@@ -1,7 +1,7 @@
 //! Proposing a delete to a shard's log, subject to the limits on pending tombstones.
 
 use storage::tombstone::{MAX_PENDING_TOMBSTONE_BYTES, MAX_PENDING_TOMBSTONES};
-use storage::{ApplyOutcome, Delete, DeleteScope, Entry};
+use storage::{ApplyOutcome, Delete, DeletePredicate, DeleteScope, Entry};
 
 use super::Replica;
 use crate::{Error, Result};
@@ -16,7 +16,8 @@ impl Replica {
     /// Compaction starts to remove them at half of it.
     pub(crate) async fn delete(&self, mut delete: Delete) -> Result<bool> {
         if self.raft().is_leader() {
-            self.ensure_room_for_tombstone()?;
+            let is_erasure = delete.predicates.iter().any(DeletePredicate::is_erasure);
+            self.ensure_room_for_tombstone(is_erasure)?;
         }
         if delete.scope == DeleteScope::VisibleRows {
             // A new leader may not have applied the latest retention cutoffs yet.
@@ -31,8 +32,11 @@ impl Replica {
         Ok(outcome == ApplyOutcome::Applied)
     }
 
-    fn ensure_room_for_tombstone(&self) -> Result<()> {
-        let pending = self.store().pending_tombstones();
+    /// Erasures and other deletes have separate limits, so that a burst of one kind does not block
+    /// the other.
+    fn ensure_room_for_tombstone(&self, is_erasure: bool) -> Result<()> {
+        let mut pending = self.store().pending_tombstones();
+        pending.retain(|tombstone| tombstone.is_erasure() == is_erasure);
         let bytes: usize = pending.iter().map(|tombstone| tombstone.bytes()).sum();
         let resource = || {
             format!(

@@ -26,9 +26,20 @@ const MAX_DEVICES: usize = 5_000;
 const MAX_HASHES_PER_DELETE: usize = 40_000;
 /// Time for which a request waits until every shard has deleted the rows.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a request waits for the running rewrite if too many erasures are pending.
+const ROOM_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Number of times, a second apart, that [`ErasureService::was_bypassed`] tries to read the metadata.
 const MAX_REFRESH_ATTEMPTS: usize = 600;
+
+/// When the rewrite that removes the bytes of an erasure starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RewriteStart {
+    /// By `erasure_deadline`, together with the other pending erasures.
+    Deferred,
+    /// At once, also for all earlier erasures.
+    Immediate,
+}
 
 /// One row of `system.erasures`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +52,8 @@ pub struct ErasureStatus {
     pub devices: u64,
     /// Time of the request.
     pub requested_at: Timestamp,
+    /// Time by which the rewrite starts.
+    pub deadline: Timestamp,
     /// Time of the completion; `None` while the erasure is pending.
     pub completed_at: Option<Timestamp>,
     /// The names of the nodes that may still hold bytes of the devices.
@@ -68,8 +81,8 @@ pub struct ErasureService {
 }
 
 impl ErasureService {
-    /// Deletes all rows of `database` whose device tag is one of `devices`, and starts removing
-    /// their bytes. Returns the id of the erasure once the rows are invisible.
+    /// Deletes all rows of `database` whose device tag is one of `devices`. Their bytes are removed
+    /// from `start` on. Returns the id of the erasure once the rows are invisible.
     ///
     /// The erasure also covers the retention policies of `database`, and whatever was dropped
     /// under one of these names and is not purged yet.
@@ -78,17 +91,24 @@ impl ErasureService {
     ///
     /// [`Error::Unavailable`] if a shard does not respond. The erasure then continues in the
     /// background, as it does if this future is dropped.
-    pub async fn erase(&self, database: &str, devices: &[String]) -> Result<u64> {
+    pub async fn erase(
+        &self,
+        database: &str,
+        devices: &[String],
+        start: RewriteStart,
+    ) -> Result<u64> {
         self.metadata.refresh().await?;
-        let request = self.new_request(database, devices)?;
-        let request_id = request.request_id;
-        let command = Command::Erasure(ErasureCommand::Request(request));
-        if self.metadata.propose(command).await? != CommandResult::Done {
-            return Err(Error::Busy {
-                resource: "the list of pending erasures".to_owned(),
-                limit: MAX_PENDING_ERASURES,
-            });
-        }
+        let room_deadline = tokio::time::Instant::now() + ROOM_TIMEOUT;
+        let request_id = loop {
+            self.wait_for_room(room_deadline).await?;
+            let mut request = self.new_request(database, devices)?;
+            self.schedule_rewrite(&mut request, start);
+            let request_id = request.request_id;
+            let command = Command::Erasure(ErasureCommand::Request(request));
+            if self.metadata.propose(command).await? == CommandResult::Done {
+                break request_id;
+            }
+        };
 
         let erasures = self.metadata.state().erasures.clone();
         let recorded = erasures
@@ -122,6 +142,7 @@ impl ErasureService {
             database: job.request.database_name.clone(),
             devices: job.device_count,
             requested_at: job.request.requested_at,
+            deadline: job.request.deadline.unwrap_or(job.request.requested_at),
             completed_at: job.completed_at,
             pending_nodes: match job.completed_at {
                 Some(_) => Vec::new(),
@@ -207,6 +228,36 @@ impl ErasureService {
             devices: Some(Arc::new(ErasedDevices::new(key, devices))),
             targets,
             requested_at: self.context.now(),
+            deadline: None,
+            is_deferred: false,
+        })
+    }
+
+    /// Sets the deadline of `request`. Nodes of earlier cluster versions rewrite at once.
+    fn schedule_rewrite(&self, request: &mut ErasureRequest, start: RewriteStart) {
+        if self.metadata.version() >= crate::ClusterVersion::FLEETS {
+            let delay = self.context.options.erasure_deadline.as_nanos();
+            let delay = i64::try_from(delay).unwrap_or(i64::MAX);
+            request.deadline = Some(Timestamp(request.requested_at.0.saturating_add(delay)));
+            request.is_deferred = start == RewriteStart::Deferred;
+        }
+    }
+
+    /// Waits until the list of pending erasures has room. Fails with [`Error::Busy`] from `deadline`
+    /// on.
+    async fn wait_for_room(&self, deadline: tokio::time::Instant) -> Result<()> {
+        let mut changes = self.metadata.subscribe();
+        while tokio::time::Instant::now() < deadline {
+            if self.metadata.state().erasures.has_room() {
+                return Ok(());
+            }
+            if let Ok(changed) = tokio::time::timeout_at(deadline, changes.changed()).await {
+                changed.map_err(|_| Error::ShuttingDown)?;
+            }
+        }
+        Err(Error::Busy {
+            resource: "the list of pending erasures".to_owned(),
+            limit: MAX_PENDING_ERASURES,
         })
     }
 

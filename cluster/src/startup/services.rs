@@ -86,6 +86,7 @@ pub(super) fn build(
         listeners: Default::default(),
         delete_lock: Default::default(),
         cleared_through: Default::default(),
+        cleared_again_through: Default::default(),
         purged: Default::default(),
     });
 

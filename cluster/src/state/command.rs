@@ -339,7 +339,11 @@ impl Command {
         match self {
             // The proposer has checked that every node supports the new version.
             Command::SetVersion { .. } => ClusterVersion::OLDEST,
+            Command::Erasure(ErasureCommand::Request(request)) if request.deadline.is_some() => {
+                ClusterVersion::FLEETS
+            }
             Command::SetDeviceTag { .. }
+            | Command::Erasure(ErasureCommand::Start { .. })
             | Command::DeclareTypes { .. }
             | Command::CreatePlainView { .. }
             | Command::DropPlainView { .. }

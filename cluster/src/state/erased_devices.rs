@@ -52,6 +52,17 @@ impl ErasedDevices {
         }
     }
 
+    /// Adds the devices of `other`, which must have the same key.
+    pub(crate) fn extend(&mut self, other: &ErasedDevices) {
+        assert_eq!(
+            self.key, other.key,
+            "hashes under two keys cannot be combined"
+        );
+        self.hashes.extend(&other.hashes);
+        self.escaped_hashes.extend(&other.escaped_hashes);
+        self.lengths.extend(&other.lengths);
+    }
+
     /// Returns the number of stored hashes.
     pub(crate) fn hash_count(&self) -> usize {
         self.hashes.len() + self.escaped_hashes.len()

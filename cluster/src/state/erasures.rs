@@ -2,7 +2,8 @@
 //!
 //! An erasure is requested, its rows are deleted in every shard, every node confirms that their
 //! bytes have left its disk, and it is completed. Confirmations and completions cover all erasures
-//! up to an id, so those that are pending together share the work.
+//! up to an id, so those that are pending together share the work. To collect them, the rewrite of
+//! the files is deferred (decision 0074).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -34,6 +35,12 @@ pub(crate) struct ErasureRequest {
     /// The tags that hold the ids; empty once the erasure is complete.
     pub(crate) targets: Vec<ErasureTarget>,
     pub(crate) requested_at: Timestamp,
+    /// The time by which the rewrite starts. `None` in requests before cluster version `FLEETS`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) deadline: Option<Timestamp>,
+    /// Whether the rewrite waits for that of a later erasure, or for an [`ErasureCommand::Start`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_deferred: bool,
 }
 
 /// A tag whose value selects the rows to erase.
@@ -67,6 +74,8 @@ pub(crate) enum ErasureCommand {
     Request(ErasureRequest),
     /// Records that every shard has committed an erasure's delete.
     MarkDeleted { id: u64 },
+    /// Starts the rewrite for the erasures up to `through`.
+    Start { through: u64 },
     /// Records that a node has purged the erasures up to `through`, provided that `shards` are all
     /// that it holds.
     Confirm {
@@ -160,6 +169,26 @@ impl Erasures {
         self.all().filter(|job| job.completed_at.is_none())
     }
 
+    /// Returns the erasures whose rewrite has not been requested, newest first.
+    pub(crate) fn deferred(&self) -> impl Iterator<Item = &Erasure> {
+        let newest_first = self.jobs.iter().rev();
+        newest_first.take_while(|job| job.request.is_deferred)
+    }
+
+    /// Returns the erasures whose rewrite has started, including the completed ones, oldest first.
+    /// A batch starts once the rows of its last erasure are deleted, so that no file is rewritten twice.
+    pub(crate) fn started(&self) -> impl Iterator<Item = &Erasure> {
+        let ends_batch = |job: &Erasure| job.is_deleted && !job.request.is_deferred;
+        let last = self.jobs.iter().rposition(ends_batch);
+        self.all().take(last.map_or(0, |last| last + 1))
+    }
+
+    /// Returns whether another erasure can be requested.
+    pub(crate) fn has_room(&self) -> bool {
+        let hashes: usize = self.pending().map(|job| job.request.hash_count()).sum();
+        self.pending().count() < MAX_PENDING_ERASURES && hashes < MAX_PENDING_HASHES
+    }
+
     /// Returns the id of the last completed erasure.
     pub(crate) fn last_completed(&self) -> Option<u64> {
         let completed = self.all().take_while(|job| job.completed_at.is_some());
@@ -170,7 +199,7 @@ impl Erasures {
     /// completed ones if the node was not waited for.
     pub(crate) fn due_on(&self, node: NodeId) -> impl Iterator<Item = &Erasure> {
         let confirmed = self.confirmed_by(node);
-        let deleted = self.all().take_while(|job| job.is_deleted);
+        let deleted = self.started().take_while(|job| job.is_deleted);
         deleted.filter(move |job| job.id > confirmed)
     }
 
@@ -192,8 +221,7 @@ impl Erasures {
         if self.all().any(is_repeat) {
             return CommandResult::Done;
         }
-        let hashes: usize = self.pending().map(|job| job.request.hash_count()).sum();
-        if self.pending().count() >= MAX_PENDING_ERASURES || hashes >= MAX_PENDING_HASHES {
+        if !self.has_room() {
             return CommandResult::PreconditionFailed;
         }
         let id = self.jobs.back().map_or(1, |last| last.id + 1);
@@ -205,7 +233,19 @@ impl Erasures {
             is_deleted: false,
             completed_at: None,
         });
+
+        // The other half of each limit takes the requests that arrive during the rewrite.
+        let hashes: usize = self.deferred().map(|job| job.request.hash_count()).sum();
+        if self.deferred().count() >= MAX_PENDING_ERASURES / 2 || hashes >= MAX_PENDING_HASHES / 2 {
+            self.start(id);
+        }
         CommandResult::Done
+    }
+
+    fn start(&mut self, through: u64) {
+        if let Some(job) = self.jobs.iter_mut().find(|job| job.id == through) {
+            job.request.is_deferred = false;
+        }
     }
 
     fn complete(&mut self, through: u64, at: Timestamp) {
@@ -249,7 +289,9 @@ impl ClusterState {
 
     pub(super) fn apply_erasure(&mut self, command: &ErasureCommand) -> CommandResult {
         let is_applicable = match command {
-            ErasureCommand::Request(_) | ErasureCommand::MarkDeleted { .. } => true,
+            ErasureCommand::Request(_)
+            | ErasureCommand::MarkDeleted { .. }
+            | ErasureCommand::Start { .. } => true,
             ErasureCommand::Confirm { node, shards, .. } => {
                 let is_purged =
                     |shard: ShardId| shards.contains(&shard) && !self.splits.contains_key(&shard);
@@ -271,6 +313,7 @@ impl ClusterState {
                     job.is_deleted |= job.id == *id;
                 }
             }
+            ErasureCommand::Start { through } => erasures.start(*through),
             ErasureCommand::Confirm { node, through, .. } => {
                 let confirmed = erasures.confirmed.entry(*node).or_default();
                 *confirmed = (*confirmed).max(*through);
@@ -308,10 +351,14 @@ mod tests {
             devices: Some(Arc::new(ErasedDevices::new(7, &["w1".to_owned()]))),
             targets: Vec::new(),
             requested_at: Timestamp(1),
+            deadline: Some(Timestamp(9)),
+            is_deferred: true,
         });
         assert!(apply(&mut state, request.clone()) && apply(&mut state, request));
         assert_eq!(state.erasures.due_on(NodeId(1)).count(), 0);
         assert!(apply(&mut state, ErasureCommand::MarkDeleted { id: 1 }));
+        assert_eq!(state.erasures.due_on(NodeId(1)).count(), 0);
+        assert!(apply(&mut state, ErasureCommand::Start { through: 1 }));
         assert_eq!(state.erasures.due_on(NodeId(1)).count(), 1);
         state
     }

@@ -440,6 +440,17 @@ pub struct Settings {
     )]
     pub undo_window: HumanDuration,
 
+    /// Time after ERASE DEVICE by which one rewrite starts to remove the bytes of all pending
+    /// erasures. Use the same value on all nodes
+    #[arg(
+        long,
+        env = "ALLUVIUM_ERASURE_DEADLINE",
+        value_name = "DURATION",
+        default_value = "7d",
+        help_heading = "Writes"
+    )]
+    pub erasure_deadline: HumanDuration,
+
     /// Maximum total size of in-flight request bodies and their decoded values; further requests
     /// return 503, and one that can never fit returns 413 [default: from memory_bytes]
     #[arg(

@@ -434,6 +434,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
             max_live_subscriptions: budgets.max_live_subscriptions,
         },
         undo_window: settings.undo_window.0,
+        erasure_deadline: settings.erasure_deadline.0,
         max_columns_per_table: usize::from(settings.max_columns_per_table),
         max_cluster_version: settings.max_cluster_version,
         tier: settings

@@ -53,7 +53,7 @@ pub(crate) async fn erase(shared: &Shared, node: &Cluster, device: String) {
     let devices = [device];
     if node
         .erasure_service()
-        .erase(DATABASE, &devices)
+        .erase(DATABASE, &devices, cluster::RewriteStart::Immediate)
         .await
         .is_ok()
     {

@@ -25,6 +25,8 @@ from harness.server import Server
 ERASED = ["a-watch-7f3c91", "z-phone-04be52"]
 ERASE = "ERASE DEVICE " + ", ".join(f"'{device}'" for device in ERASED)
 KEPT = [f"m-kept-{n}" for n in range(20)]
+# Starts the rewrite of each erasure at once.
+NO_DEADLINE = ("--erasure-deadline", "0s")
 HOUR_NS = 3_600 * 10**9
 START_NS = 1_700_000_000 * 10**9
 
@@ -85,7 +87,7 @@ def start_server(tmp_path):
 
 
 def test_erased_devices_leave_every_file_and_system_table(start_server):
-    server = start_server("--shards", 3, "--pg-listen", "127.0.0.1:0")
+    server = start_server("--shards", 3, "--pg-listen", "127.0.0.1:0", *NO_DEADLINE)
     write(server, lines("m", range(30)) + "\n" + lines("dropped", range(2)))
     server.sql(
         "CREATE MATERIALIZED VIEW daily AS SELECT time_bucket('1d', time) AS time, device_id, "
@@ -256,7 +258,7 @@ def test_erasure_follows_a_database_that_shares_its_old_directory(start_server):
 def test_restore_completes_a_pending_erasure_and_keeps_later_rows(
     start_server, tmp_path, older_shards
 ):
-    server = start_server("--shards", 2)
+    server = start_server("--shards", 2, *NO_DEADLINE)
     target = tmp_path / "backups"
     later = "later-device"
 
@@ -309,7 +311,7 @@ def test_erasure_resumes_after_kills_at_random_times(start_server):
     seed = random.randrange(2**32)
     print("seed", seed)
     rng = random.Random(seed)
-    server = start_server("--shards", 2)
+    server = start_server("--shards", 2, *NO_DEADLINE)
     pending = "SELECT id FROM system.erasures WHERE state = 'pending'"
     for hours in range(30, 301, 30):
         write(server, lines("m", range(hours - 30, hours - 1)))
@@ -338,7 +340,7 @@ def test_erasure_stays_pending_on_a_leader_without_the_object_store(start_server
     server.sql("DROP TABLE m PURGE")
     server.kill()
 
-    server = start_server("--shards", 1)
+    server = start_server("--shards", 1, *NO_DEADLINE)
     server.sql(ERASE)
     reason = "cannot be swept"
     wait_until("the reason is logged", lambda: any(reason in line for line in server.output))
@@ -373,7 +375,8 @@ def test_erasure_reaches_the_object_store_and_its_cache(start_server, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.serial
-def test_erasure_waits_for_a_node_that_is_down_and_then_purges_it(tmp_path):
+def test_erasure_waits_for_a_node_that_is_down_and_then_purges_it(tmp_path, monkeypatch):
+    monkeypatch.setenv("ALLUVIUM_ERASURE_DEADLINE", "2s")
     cluster = DevCluster(
         tmp_path / "c", "--storage", 3, "--ingest", 1, "--query", 2, "--shards", 2, "--replicas", 3
     )

@@ -41,7 +41,7 @@ def store(tmp_path):
 
 @pytest.fixture
 def original(tmp_path, store):
-    with node(tmp_path, f"file://{store.root}") as server:
+    with node(tmp_path, f"file://{store.root}", "--erasure-deadline", "0s") as server:
         yield server
 
 
@@ -103,7 +103,7 @@ def copy_of(server, name="copy"):
 
 @contextlib.contextmanager
 def started(directory, url):
-    server = Server(directory, "--object-store", url)
+    server = Server(directory, "--object-store", url, "--erasure-deadline", "0s")
     try:
         yield server
     finally:
@@ -368,7 +368,7 @@ def test_truncated_object_is_lost(original, store, tmp_path):
 def s3_original(tmp_path, s3, monkeypatch):
     for name, value in s3.env.items():
         monkeypatch.setenv(name, value)
-    with node(tmp_path, s3.url(tmp_path.name)) as server:
+    with node(tmp_path, s3.url(tmp_path.name), "--erasure-deadline", "0s") as server:
         yield server, Store(s3.filesystem, f"{s3.bucket}/{tmp_path.name}")
 
 

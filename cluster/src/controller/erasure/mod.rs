@@ -2,7 +2,9 @@
 //!
 //! | Step | Runs on | Effect |
 //! |---|---|---|
-//! | delete | the metadata leader | Every shard gets a tombstone, which its leader applies to all files at once. |
+//! | delete | the metadata leader | Every shard gets a tombstone, which hides the rows. |
+//! | forget | every node | The ids are removed from memory. |
+//! | start | the metadata leader | At the first deadline, the shard leaders begin to apply all tombstones to their files. `WAIT` and the threshold of tombstones start that earlier (decision 0074). |
 //! | purge | every node | The old files, log segments and cached copies are removed (`replica`), and the node confirms. |
 //! | complete | the metadata leader | Once all nodes have confirmed, the old objects are removed from the object store. |
 //!
@@ -11,7 +13,7 @@
 
 pub(crate) mod replica;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -31,7 +33,7 @@ use crate::metadata::MetadataClient;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
 use crate::state::command::Command;
-use crate::state::erased_devices::ErasureListener;
+use crate::state::erased_devices::{ErasedDevices, ErasureListener};
 use crate::state::erasures::{Erasure, ErasureCommand};
 use crate::state::shard_map::ShardRange;
 use crate::tier::ObjectSweeper;
@@ -53,8 +55,10 @@ pub(crate) struct ErasureController {
     pub(crate) listeners: Mutex<Vec<Weak<dyn ErasureListener>>>,
     /// Shared by tasks while they write rows that name devices. A delete waits for them.
     pub(crate) delete_lock: Arc<tokio::sync::RwLock<()>>,
-    /// The last erasure that was passed to the listeners.
+    /// The last erasure that was passed to the listeners after its delete.
     pub(crate) cleared_through: AtomicU64,
+    /// The last erasure that was passed to them again after its rewrite.
+    pub(crate) cleared_again_through: AtomicU64,
     /// The local replicas that have purged the erasures up to an id, until that is confirmed.
     pub(crate) purged: Mutex<BTreeSet<(u64, ShardId, ReplicaId)>>,
 }
@@ -64,6 +68,8 @@ impl ErasureController {
     pub(crate) async fn run(self: Arc<Self>) {
         futures::join!(
             self.repeat(Step::Delete),
+            self.repeat(Step::Forget),
+            self.repeat(Step::Start),
             self.repeat(Step::Purge),
             self.repeat(Step::Complete),
         );
@@ -92,9 +98,11 @@ impl ErasureController {
         let pending = self.metadata.state().erasures.pending().count();
         self.context.metrics.pending_erasures.set(pending as i64);
         match step {
+            Step::Forget => self.forget_deleted().await,
             Step::Purge => self.purge_node().await,
             _ if pending == 0 || !self.metadata.is_leader() => Ok(()),
             Step::Delete => self.delete_rows().await,
+            Step::Start => self.start_at_deadline().await,
             Step::Complete => self.complete().await,
         }
     }
@@ -119,6 +127,26 @@ impl ErasureController {
         }
     }
 
+    /// Removes the ids of the erasures whose rows are hidden from this node's memory.
+    async fn forget_deleted(&self) -> Result<()> {
+        let erasures = self.metadata.state().erasures.clone();
+        let deleted = erasures.all().take_while(|job| job.is_deleted);
+        self.clear_memory(&Vec::from_iter(deleted), &self.cleared_through)
+            .await
+    }
+
+    /// Starts the rewrite for all deferred erasures if the next check would be too late for one.
+    async fn start_at_deadline(&self) -> Result<()> {
+        let erasures = self.metadata.state().erasures.clone();
+        let next_check = self.context.now().0 + POLL_INTERVAL.as_nanos() as i64;
+        let is_due = |job: &Erasure| job.request.deadline.is_none_or(|at| at.0 <= next_check);
+        let last = erasures.deferred().next().map(|job| job.id);
+        match last.filter(|_| erasures.deferred().any(is_due)) {
+            Some(through) => self.propose(ErasureCommand::Start { through }).await,
+            None => Ok(()),
+        }
+    }
+
     /// Removes the bytes of all due erasures from this node, and confirms that.
     async fn purge_node(&self) -> Result<()> {
         let node = self.context.node_id();
@@ -130,8 +158,10 @@ impl ErasureController {
             return Ok(());
         };
 
-        self.clear_memory(&jobs).await?;
         let shards = self.purge_replicas(&jobs, through).await?;
+        // Since the delete, scans have cached pages of the old files, and clients have sent the ids.
+        self.clear_memory(&Vec::from_iter(&jobs), &self.cleared_again_through)
+            .await?;
         let context = self.context.clone();
         let open_shards = shards.clone();
         run_blocking(move || purge_directories(&context, &open_shards)).await?;
@@ -155,24 +185,27 @@ impl ErasureController {
         listeners.iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Passes each of `jobs` to the listeners, once.
-    async fn clear_memory(&self, jobs: &[Erasure]) -> Result<()> {
+    /// Passes the devices of those `jobs` that follow `cleared_through` to the listeners, and advances
+    /// it. Erasures of the same databases are combined, because each call searches all texts.
+    async fn clear_memory(&self, jobs: &[&Erasure], cleared_through: &AtomicU64) -> Result<()> {
+        let mut combined: BTreeMap<(BTreeSet<DatabaseId>, u128), ErasedDevices> = BTreeMap::new();
         for Erasure { id, request, .. } in jobs {
-            if self.cleared_through.fetch_max(*id, Ordering::Relaxed) >= *id {
-                continue;
+            let is_new = cleared_through.fetch_max(*id, Ordering::Relaxed) < *id;
+            if let Some(devices) = request.devices.as_deref().filter(|_| is_new) {
+                let databases = request.targets.iter().map(|target| target.database);
+                combined
+                    .entry((databases.collect(), devices.key))
+                    .and_modify(|all| all.extend(devices))
+                    .or_insert_with(|| devices.clone());
             }
+        }
+
+        for ((databases, _), devices) in combined {
             let listeners = self.live_listeners();
-            let request = request.clone();
+            let devices = Arc::new(devices);
             let forget = move || {
-                let databases: BTreeSet<DatabaseId> = request
-                    .targets
-                    .iter()
-                    .map(|target| target.database)
-                    .collect();
-                if let Some(devices) = &request.devices {
-                    for listener in listeners {
-                        listener.forget_devices(&databases, devices);
-                    }
+                for listener in listeners {
+                    listener.forget_devices(&databases, &devices);
                 }
                 Ok(())
             };
@@ -251,6 +284,8 @@ impl ErasureController {
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Delete,
+    Forget,
+    Start,
     Purge,
     Complete,
 }

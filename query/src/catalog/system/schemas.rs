@@ -596,6 +596,10 @@ pub(crate) fn erasures(erasures: &[ErasureStatus]) -> Columns {
         ),
         ("database", strings(erasures.iter().map(|e| &e.database))),
         ("devices", counts(erasures.iter().map(|e| e.devices))),
+        (
+            "deadline",
+            timestamps(erasures.iter().map(|e| e.deadline.0)),
+        ),
     ]
 }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::ErasureScope;
+use cluster::{ErasureScope, RewriteStart};
 use datafusion::arrow::array::{ArrayRef, Int64Array, RecordBatch, StringArray};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::ScalarValue;
@@ -94,7 +94,12 @@ impl CommandContext<'_> {
 
         self.side_effects.set(Progress::Started);
         let erasures = self.cluster.erasure_service();
-        let id = erasures.erase(self.database, &devices).await?;
+        let start = if erase.should_wait {
+            RewriteStart::Immediate
+        } else {
+            RewriteStart::Deferred
+        };
+        let id = erasures.erase(self.database, &devices, start).await?;
         if erase.should_wait {
             erasures.wait(id).await?;
         }
