@@ -17,6 +17,7 @@ NODE_CASES = {
     "copy": (f"{SMALL} --rounds 1", "copy_to_line_protocol"),
     "import": (f"{SMALL} --rounds 1", "parquet_to_bulk"),
     "mqtt": (f"{SMALL} --rounds 2 --idle-connections 50", "one_line_messages"),
+    "erasures": (f"{SMALL} --pending 5 --remembered 100 --rounds 1", "max_time_ratio"),
     "device-tokens": (f"{SMALL} --rounds 1", "own_to_shared"),
     "backup": ("--rows 2000 --devices 20", "second_to_first"),
     "delete": ("--rows 100000 --devices 1000 --rounds 1", "rows_deleted"),
