@@ -89,9 +89,8 @@ pub use rpc::DEFAULT_ELECTION_TIMEOUT;
 pub use service::catalog::{AddColumnsResult, CatalogService, DeclaredTypes};
 pub use service::delete::DeleteService;
 pub use service::dropped::Removal;
-pub use service::erasure::{
-    ErasureEpoch, ErasureGuard, ErasureScope, ErasureService, ErasureStatus, RewriteStart,
-};
+pub use service::erasure::{ErasureScope, ErasureService, ErasureStatus, RewriteStart};
+pub use service::erasure_block::{ErasureBlock, RowVerdict, StatementStart};
 pub use service::live::{LiveRows, LiveService, Subscription};
 pub use service::maintenance::MaintenanceService;
 pub use service::placement::PlacementService;

@@ -37,6 +37,7 @@ pub struct Metrics {
     pub(crate) scrubbed_bytes: Counter,
     pub(crate) disk_stall_seconds: Gauge,
     pub(crate) pending_erasures: Gauge,
+    pub(crate) remembered_devices: Gauge,
     /// Drops and shortened retentions that await their purge.
     pub(crate) dropped_objects: Gauge,
     pub(crate) automatic_splits: Counter,
@@ -82,6 +83,7 @@ impl Metrics {
             scrubbed_bytes: Counter::default(),
             disk_stall_seconds: Gauge::default(),
             pending_erasures: Gauge::default(),
+            remembered_devices: Gauge::default(),
             dropped_objects: Gauge::default(),
             automatic_splits: Counter::default(),
             postponed_splits: Gauge::default(),
@@ -237,6 +239,11 @@ impl Metrics {
             "alluvium_pending_erasures",
             "Erasures in the cluster that are not complete",
             self.pending_erasures.clone(),
+        );
+        r.register(
+            "alluvium_remembered_erased_devices",
+            "Erased devices that the cluster remembers, of at most 1,000,000",
+            self.remembered_devices.clone(),
         );
         r.register(
             "alluvium_dropped_objects",

@@ -107,6 +107,7 @@ fn options(schema: Option<&Arc<DatabaseSchema>>) -> ParseOptions<'_> {
         map: None,
         permit: None,
         appender: None,
+        erasures: None,
     }
 }
 

@@ -82,6 +82,7 @@ async fn run(dir: &std::path::Path, lines: usize, connections: usize, duration: 
         idempotency_key: None,
         base_timestamp: None,
         may_create_database: true,
+        statement: None,
     };
 
     // Generate up to a million rows and send them repeatedly. The cost of a write does not depend

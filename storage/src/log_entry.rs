@@ -11,7 +11,8 @@
 //! write       = | count u32 | shard_write … |
 //! chunk       = | index u32 | count u32 | shard_write |          see WriteChunk
 //! shard_write = | producer_id u128 | sequence u64 | arrived_at i64 | range_version u64 |
-//!               | retry_window u8 | batches u32 | batch … |
+//!               | retry_window u8 | [erasure_generation u64] | batches u32 | batch … |
+//! retry_window  has bit 7 set if the generation follows, which it does unless it is 0
 //! batch       = see model::batch
 //! seal        = empty
 //! manifest    = | ManifestEdit as JSON |                         up to 8 MiB of JSON
@@ -94,6 +95,9 @@ pub struct ShardWrite {
     pub arrived_at: Timestamp,
     /// The version of the shard's hash range that was used to route the points.
     pub range_version: Epoch,
+    /// The generation of the cluster's memory of erased devices that the points were checked
+    /// against. It is 0 until the first erasure in cluster version 13.
+    pub erasure_generation: u64,
     /// The period during which duplicates are detected.
     pub retry_window: RetryWindow,
     /// The points, one batch per table.
@@ -144,7 +148,8 @@ pub enum ApplyOutcome {
         current: Epoch,
     },
     /// Nothing was stored because the write refers to a table that has been dropped, or to its
-    /// schema from before an `ALTER TABLE`.
+    /// schema from before an `ALTER TABLE`, or was not checked against the shard's latest erasure.
+    /// The caller must refresh its metadata and parse the points again.
     TableDropped,
     /// The entry took effect (seal, manifest, retention, delete, drop, split), or the chunk was buffered.
     Applied,
@@ -169,6 +174,8 @@ const DROP_TABLES: u8 = 13;
 const SCHEMA_FENCES: u8 = 15;
 /// The table id of a cutoff that belongs to a whole database.
 const NO_TABLE: u32 = u32::MAX;
+/// Set in the retry window of a write whose erasure generation follows.
+const HAS_ERASURE_GENERATION: u8 = 0x80;
 
 /// Maximum number of tables that one entry drops or fences: an entire database.
 const MAX_TABLES_PER_ENTRY: usize = MAX_TABLES_PER_DATABASE;
@@ -201,7 +208,12 @@ fn encode_shard_write(write: &ShardWrite, encode_batch: BatchEncoder, out: &mut 
     out.extend_from_slice(&write.sequence.to_le_bytes());
     out.extend_from_slice(&write.arrived_at.0.to_le_bytes());
     out.extend_from_slice(&write.range_version.0.to_le_bytes());
-    out.push(write.retry_window as u8);
+    if write.erasure_generation == 0 {
+        out.push(write.retry_window as u8);
+    } else {
+        out.push(write.retry_window as u8 | HAS_ERASURE_GENERATION);
+        out.extend_from_slice(&write.erasure_generation.to_le_bytes());
+    }
     out.extend_from_slice(&(write.batches.len() as u32).to_le_bytes());
     write
         .batches
@@ -501,15 +513,20 @@ fn decode_shard_write(reader: &mut ByteReader<'_>) -> Result<ShardWrite, DecodeE
     let sequence = u64::from_le_bytes(reader.take("sequence")?);
     let arrived_at = Timestamp(i64::from_le_bytes(reader.take("arrival time")?));
     let range_version = Epoch(u64::from_le_bytes(reader.take("range version")?));
-    let retry_window = match reader.take::<1>("retry window")? {
-        [0] => RetryWindow::Recent,
-        [1] => RetryWindow::Day,
+    let [window] = reader.take("retry window")?;
+    let retry_window = match window & !HAS_ERASURE_GENERATION {
+        0 => RetryWindow::Recent,
+        1 => RetryWindow::Day,
         _ => {
             return Err(DecodeError {
                 element: "retry window",
                 offset: reader.offset - 1,
             });
         }
+    };
+    let erasure_generation = match window & HAS_ERASURE_GENERATION {
+        0 => 0,
+        _ => u64::from_le_bytes(reader.take("erasure generation")?),
     };
 
     let batches = u32::from_le_bytes(reader.take("batches")?);
@@ -518,6 +535,7 @@ fn decode_shard_write(reader: &mut ByteReader<'_>) -> Result<ShardWrite, DecodeE
         sequence,
         arrived_at,
         range_version,
+        erasure_generation,
         retry_window,
         batches: Vec::new(),
     };
@@ -560,6 +578,7 @@ mod tests {
             sequence: 4,
             arrived_at: Timestamp(5),
             range_version: Epoch(6),
+            erasure_generation: 0,
             retry_window: RetryWindow::Day,
             batches: vec![batch.clone(), batch],
         };
@@ -567,6 +586,7 @@ mod tests {
             write.clone(),
             ShardWrite {
                 batches: Vec::new(),
+                erasure_generation: 7,
                 retry_window: RetryWindow::Recent,
                 ..write
             },
@@ -666,6 +686,7 @@ mod tests {
                 id: u128::MAX,
                 arrived_at: Timestamp(-1),
                 range_version: Epoch(2),
+                erasure_generation: 0,
                 scope: crate::DeleteScope::AllRows,
                 predicates: vec![crate::DeletePredicate {
                     database: DatabaseId(1),
@@ -813,6 +834,7 @@ mod tests {
             sequence: 2,
             arrived_at: Timestamp(3),
             range_version: Epoch(4),
+            erasure_generation: 0,
             retry_window: RetryWindow::Day,
             batches: Vec::new(),
         };

@@ -26,6 +26,8 @@ pub enum Bug {
     EditBeforeFiles,
     /// The idempotency table is not restored from the manifest.
     IdempotencyForgotten,
+    /// A shard stores a write that was not checked against its latest erasure.
+    ErasureFenceIgnored,
 }
 
 thread_local! {
@@ -34,7 +36,7 @@ thread_local! {
 
 impl Bug {
     /// All bugs.
-    pub const ALL: [Bug; 8] = [
+    pub const ALL: [Bug; 9] = [
         Bug::AckBeforeSync,
         Bug::AckBeforeQuorum,
         Bug::VoteNotSynced,
@@ -43,6 +45,7 @@ impl Bug {
         Bug::ReadFromDeposedLeader,
         Bug::EditBeforeFiles,
         Bug::IdempotencyForgotten,
+        Bug::ErasureFenceIgnored,
     ];
 
     /// Activates this bug on the calling thread, which runs the entire simulation.

@@ -169,6 +169,7 @@ mod tests {
             sequence: 8,
             arrived_at: Timestamp(9),
             range_version: Epoch(1),
+            erasure_generation: 0,
             retry_window: RetryWindow::Day,
             batches: Vec::new(),
         };

@@ -71,6 +71,7 @@ impl DryRun {
             map: None,
             permit: None,
             appender: None,
+            erasures: None,
         };
         let mut decoder = decoder(target);
         if target.has_attribute_rows {

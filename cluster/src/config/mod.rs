@@ -45,6 +45,8 @@ pub struct ClusterOptions {
     pub undo_window: Duration,
     /// Time after an erasure that this node requests by which the rewrite of its files starts.
     pub erasure_deadline: Duration,
+    /// Time for which an erased device is remembered, while this node leads the metadata group.
+    pub erasure_memory: Duration,
     /// The latest cluster version that this node accepts, normally [`ClusterVersion::LATEST`].
     pub max_cluster_version: ClusterVersion,
     /// The object store to which old days move; `None` keeps all files local.
@@ -76,6 +78,7 @@ impl ClusterOptions {
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             undo_window: Duration::from_hours(24),
             erasure_deadline: Duration::from_hours(7 * 24),
+            erasure_memory: Duration::from_hours(90 * 24),
             max_cluster_version: ClusterVersion::LATEST,
             tier: None,
             splits: SplitOptions::default(),

@@ -21,6 +21,7 @@ use crate::metadata::MetadataClient;
 use crate::routing::ShardRouter;
 use crate::rpc::call::{Json, peer_calls};
 use crate::state::command::{Command, CommandResult};
+use crate::state::erasures::ErasureCommand;
 use crate::state::node_info::NodeState;
 use crate::state::retention::RetentionCommand;
 use crate::{Error, Result};
@@ -180,6 +181,24 @@ impl RetentionController {
         }
     }
 
+    /// Removes the erased devices from the memory whose `erasure_memory` has passed.
+    async fn expire_erased_devices(&self) -> Result<()> {
+        let period = self.context.options.erasure_memory.as_nanos();
+        let period = i64::try_from(period).unwrap_or(i64::MAX);
+        let cutoff = |now: Timestamp| Timestamp(now.0.saturating_sub(period));
+        let memory = self.metadata.state().erasure_memory.clone();
+        if !memory.has_erasure_before(cutoff(self.local_time())) {
+            return Ok(());
+        }
+
+        let before = cutoff(self.quorum_time().await?);
+        if memory.has_erasure_before(before) {
+            let command = Command::Erasure(ErasureCommand::Expire { before });
+            self.metadata.propose(command).await?;
+        }
+        Ok(())
+    }
+
     /// Returns this node's time.
     pub(crate) fn local_time(&self) -> Timestamp {
         self.clock.now()
@@ -236,10 +255,16 @@ impl RetentionController {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let dropped = self.metadata.catalog().dropped.len();
             self.context.metrics.dropped_objects.set(dropped as i64);
+            let devices = self.metadata.state().erasure_memory.device_count();
+            self.context.metrics.remembered_devices.set(devices as i64);
 
             // Only the metadata leader needs to do this.
             if !self.metadata.is_leader() {
                 continue;
+            }
+
+            if let Err(error) = self.expire_erased_devices().await {
+                tracing::debug!(%error, "failed to expire erased devices; will retry");
             }
 
             // Leave the other clocks of the quorum time to reach the end of a window.

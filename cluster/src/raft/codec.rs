@@ -450,6 +450,7 @@ mod tests {
             sequence: 2,
             arrived_at: model::Timestamp(3),
             range_version: model::Epoch(1),
+            erasure_generation: 0,
             retry_window: storage::log_entry::RetryWindow::Recent,
             batches: vec![batch],
         }

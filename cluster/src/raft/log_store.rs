@@ -903,6 +903,7 @@ mod tests {
                 sequence: 1,
                 arrived_at: arrived,
                 range_version,
+                erasure_generation: 0,
                 retry_window,
                 batches,
             };

@@ -82,6 +82,7 @@ mod tests {
             sequence: 3,
             arrived_at: Timestamp(0),
             range_version: Epoch(1),
+            erasure_generation: 0,
             retry_window: RetryWindow::Recent,
             batches,
         }

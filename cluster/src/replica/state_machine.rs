@@ -414,6 +414,7 @@ mod tests {
             sequence: 1,
             arrived_at: arrived,
             range_version,
+            erasure_generation: 0,
             retry_window: RetryWindow::Day,
             batches: vec![batch],
         };

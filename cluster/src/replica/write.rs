@@ -37,6 +37,13 @@ impl ApplyResult {
     }
 }
 
+/// Returns a receiver that already has `result`.
+fn completed(result: ApplyResult) -> ResultReceiver {
+    let (result_tx, result_rx) = oneshot::channel();
+    let _ = result_tx.send(Ok(result));
+    result_rx
+}
+
 impl Replica {
     /// Performs a shard write. Returns once it is durable on a quorum, committed and applied.
     pub(crate) async fn write(self: &Arc<Replica>, write: ShardWrite) -> Result<ApplyResult> {
@@ -57,6 +64,13 @@ impl Replica {
             .map_err(|error| self.error_or_redirect(error))?;
         self.ensure_quorum()?;
 
+        // Apply would refuse it too, but only after the log has stored the ids in it.
+        let generation = self.parts.metadata.state().erasure_memory.generation;
+        if write.erasure_generation < generation && self.store().has_missed_erasure(&write) {
+            let outcome = ApplyOutcome::TableDropped;
+            return Ok(completed(ApplyResult { outcome }));
+        }
+
         // Use the leader's clock. There are many routing nodes, and one of them always has a wrong
         // clock.
         let write = ShardWrite {
@@ -74,10 +88,7 @@ impl Replica {
         }
 
         // Box this cold path to keep the write future small.
-        let applied = Box::pin(self.write_chunked(write)).await?;
-        let (result_tx, result_rx) = oneshot::channel();
-        let _ = result_tx.send(Ok(applied));
-        Ok(result_rx)
+        Box::pin(self.write_chunked(write)).await.map(completed)
     }
 
     /// Atomically performs a shard write that does not fit in one entry.

@@ -52,17 +52,21 @@ impl ShardRouter {
         predicates_for: impl Fn(&ShardRange) -> Vec<DeletePredicate>,
     ) -> Result<()> {
         let mut ranges = self.metadata.shard_map().ranges.clone();
+        let generation = self.metadata.state().erasure_memory.generation;
         // Another round follows only a split that has completed meanwhile.
         while !ranges.is_empty() {
             // Validate all parts before the first is proposed (docs/design/guarantees.md#8).
             let mut requests = Vec::new();
             for range in ranges {
+                let predicates = predicates_for(&range);
+                let is_erasure = predicates.iter().any(DeletePredicate::is_erasure);
                 let delete = Delete {
                     id,
                     arrived_at: self.context.now(),
                     range_version: range.version,
+                    erasure_generation: if is_erasure { generation } else { 0 },
                     scope,
-                    predicates: predicates_for(&range),
+                    predicates,
                 };
                 delete.validate().map_err(Error::InvalidRequest)?;
                 if !delete.predicates.is_empty() {

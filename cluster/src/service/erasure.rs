@@ -14,23 +14,22 @@ use crate::controller::erasure::ErasureController;
 use crate::metadata::MetadataClient;
 use crate::state::command::{Command, CommandResult};
 use crate::state::erased_devices::{ErasedDevices, ErasureListener};
+use crate::state::erasure_memory::MAX_REMEMBERED_DEVICES;
 use crate::state::erasures::{
     Erasure, ErasureCommand, ErasureRequest, ErasureTarget, MAX_PENDING_ERASURES,
 };
 use crate::state::shard_map::ShardMap;
+use crate::state::tasks::TaskKind;
 use crate::{Error, Result};
 
 /// Maximum number of devices in one erasure, which keeps its metadata entry small.
-const MAX_DEVICES: usize = 5_000;
+pub(super) const MAX_DEVICES: usize = 5_000;
 /// Maximum product of the numbers of devices and targets, which keeps a delete within its size limit.
 const MAX_HASHES_PER_DELETE: usize = 40_000;
 /// Time for which a request waits until every shard has deleted the rows.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a request waits for the running rewrite if too many erasures are pending.
 const ROOM_TIMEOUT: Duration = Duration::from_hours(1);
-
-/// Number of times, a second apart, that [`ErasureService::was_bypassed`] tries to read the metadata.
-const MAX_REFRESH_ATTEMPTS: usize = 600;
 
 /// When the rewrite that removes the bytes of an erasure starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,19 +57,6 @@ pub struct ErasureStatus {
     pub completed_at: Option<Timestamp>,
     /// The names of the nodes that may still hold bytes of the devices.
     pub pending_nodes: Vec<String>,
-}
-
-/// The latest erasure of a database. It changes with each request and with the end of its delete.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ErasureEpoch {
-    id: u64,
-    is_deleting: bool,
-}
-
-/// Delays the erasures that this node leads.
-pub struct ErasureGuard {
-    _lock: tokio::sync::OwnedRwLockReadGuard<()>,
-    epoch: ErasureEpoch,
 }
 
 /// Erases devices from the cluster.
@@ -104,8 +90,11 @@ impl ErasureService {
             let mut request = self.new_request(database, devices)?;
             self.schedule_rewrite(&mut request, start);
             let request_id = request.request_id;
+            let targets = request.targets.clone();
             let command = Command::Erasure(ErasureCommand::Request(request));
-            if self.metadata.propose(command).await? == CommandResult::Done {
+            let is_recorded = self.metadata.propose(command).await? == CommandResult::Done;
+            // A table or tag that was added meanwhile may have rows, and needs a further erasure.
+            if is_recorded && self.covers_all_tags(database, &targets) {
                 break request_id;
             }
         };
@@ -155,47 +144,51 @@ impl ErasureService {
         state.erasures.all().map(status).collect()
     }
 
-    /// Returns the epoch of the database `D`, from the local copy of the metadata.
-    pub fn epoch(&self, database: &str) -> ErasureEpoch {
-        let state = self.metadata.state();
-        let jobs = state
-            .erasures
-            .all()
-            .filter(|job| model::policy::covers(database, &job.request.database_name));
-        jobs.last()
-            .map_or_else(ErasureEpoch::default, |job| ErasureEpoch {
-                id: job.id,
-                is_deleting: !job.is_deleted,
-            })
-    }
-
-    /// Lets the metadata leader write rows that it derived from reads which began in `epoch`. Later
-    /// erasures wait for the guard. Returns `None` if the rows could bring an erased device back.
-    pub async fn hold_erasures(&self, database: &str, epoch: ErasureEpoch) -> Option<ErasureGuard> {
-        let lock = self.controller.delete_lock.clone().read_owned().await;
-        let guard = ErasureGuard { _lock: lock, epoch };
-        let is_unchanged = !epoch.is_deleting && self.epoch(database) == epoch;
-        (is_unchanged && self.metadata.is_leader()).then_some(guard)
-    }
-
-    /// Releases `guard` after the writes. Returns whether an erasure may have preceded them, because
-    /// another node has become the leader meanwhile. Waits until the metadata can be read.
-    pub async fn was_bypassed(&self, database: &str, guard: ErasureGuard) -> bool {
-        for _ in 0..MAX_REFRESH_ATTEMPTS {
-            if self.metadata.refresh().await.is_ok() {
-                break;
-            }
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
-
-        let epoch = self.epoch(database);
-        let waits_for_guard = epoch.is_deleting && self.metadata.is_leader();
-        epoch != guard.epoch && !waits_for_guard
-    }
-
     /// Registers a component of this node that takes part in every later erasure.
     pub fn add_listener(&self, listener: Weak<dyn ErasureListener>) {
         self.controller.listeners.lock().push(listener);
+    }
+
+    /// Returns whether `targets` include all those that an erasure in `database` would have now.
+    fn covers_all_tags(&self, database: &str, targets: &[ErasureTarget]) -> bool {
+        let tag = |target: &ErasureTarget| (target.database, target.table, target.position);
+        let covered: BTreeSet<_> = targets.iter().map(tag).collect();
+        let catalog = self.metadata.catalog();
+        let current =
+            ErasureScope::new(&catalog, database).targets(&self.metadata.shard_map(), &[]);
+        current.iter().all(|target| covered.contains(&tag(target)))
+    }
+
+    /// Hashes the ids of an erasure in `database`, with the key of its memory if the cluster has one.
+    fn hash_devices(
+        &self,
+        scope: &ErasureScope<'_>,
+        database: &str,
+        devices: &[String],
+    ) -> Result<ErasedDevices> {
+        let state = self.metadata.state();
+        if state.version < crate::ClusterVersion::FLEETS {
+            // Without the memory, an alert could record a device right after its erasure.
+            let is_covered = |id| scope.policies.iter().any(|policy| policy.id == id);
+            let mut tasks = state.tasks.values();
+            if tasks.any(|task| task.kind == TaskKind::Alert && is_covered(task.database)) {
+                state
+                    .version
+                    .ensure_at_least(crate::ClusterVersion::FLEETS)?;
+            }
+            let key = self.context.id_generator.lock().next_id();
+            return Ok(ErasedDevices::new(key, devices));
+        }
+
+        let memory = &state.erasure_memory;
+        if memory.device_count() + devices.len() > MAX_REMEMBERED_DEVICES {
+            return Err(Error::InvalidRequest(format!(
+                "too many erased devices: the cluster remembers at most {MAX_REMEMBERED_DEVICES} \
+                 (limit max_remembered_devices, fixed); shorten the setting erasure_memory"
+            )));
+        }
+        let key = memory.key_for(database, state.cluster.unwrap_or_default());
+        Ok(ErasedDevices::remembered(key, devices))
     }
 
     fn new_request(&self, database: &str, devices: &[String]) -> Result<ErasureRequest> {
@@ -218,14 +211,13 @@ impl ErasureService {
             )));
         }
 
-        let next_id = || self.context.id_generator.lock().next_id();
+        let next_id = self.context.id_generator.lock().next_id();
         // A node that restarts with the same seed must not repeat a request id.
-        let request_id = next_id() ^ u128::from(self.context.local_node.incarnation);
-        let key = next_id();
+        let request_id = next_id ^ u128::from(self.context.local_node.incarnation);
         Ok(ErasureRequest {
             request_id,
             database_name: database.into(),
-            devices: Some(Arc::new(ErasedDevices::new(key, devices))),
+            devices: Some(Arc::new(self.hash_devices(&scope, database, devices)?)),
             targets,
             requested_at: self.context.now(),
             deadline: None,

@@ -84,7 +84,6 @@ pub(super) fn build(
         router: router.clone(),
         sweeper: sweeper.clone(),
         listeners: Default::default(),
-        delete_lock: Default::default(),
         cleared_through: Default::default(),
         cleared_again_through: Default::default(),
         purged: Default::default(),

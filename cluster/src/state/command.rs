@@ -344,6 +344,7 @@ impl Command {
             }
             Command::SetDeviceTag { .. }
             | Command::Erasure(ErasureCommand::Start { .. })
+            | Command::Erasure(ErasureCommand::Allow { .. } | ErasureCommand::Expire { .. })
             | Command::DeclareTypes { .. }
             | Command::CreatePlainView { .. }
             | Command::DropPlainView { .. }

@@ -1,14 +1,15 @@
 //! The devices of an erasure, as keyed hashes (decision 0034).
 //!
-//! The hashes select rows and redact text. An id cannot be read back from them, and each erasure
-//! has its own key, so that equal ids cannot be linked across erasures.
+//! The hashes select rows and redact text. An id cannot be read back from them. From cluster
+//! version `FLEETS` on, all erasures of a database have one key (decision 0073).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::DatabaseId;
 use serde::{Deserialize, Serialize};
 use storage::tombstone::device_hash;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The text that replaces an erased id.
 pub const REDACTED: &str = "<redacted>";
@@ -23,6 +24,16 @@ pub struct ErasedDevices {
     escaped_hashes: BTreeSet<u128>,
     /// The lengths of all hashed texts in bytes, which makes it possible to search for them.
     lengths: BTreeSet<usize>,
+    /// The [`fingerprint`] of each id, in the order of `hashes`. Empty unless the cluster remembers
+    /// the devices.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    fingerprints: Vec<u32>,
+}
+
+/// Returns a short hash of `id` that is fast to compute. It rules out most ids without their SHA-256.
+#[inline]
+pub(super) fn fingerprint(key: u128, id: &str) -> u32 {
+    xxh3_64_with_seed(id.as_bytes(), key as u64) as u32
 }
 
 /// A component that holds device ids outside the shards.
@@ -49,7 +60,26 @@ impl ErasedDevices {
             hashes: hash_all(ids),
             escaped_hashes: hash_all(&escaped),
             lengths: ids.iter().chain(&escaped).map(String::len).collect(),
+            fingerprints: Vec::new(),
         }
+    }
+
+    /// Like [`new`](Self::new), with what the memory of erased devices needs.
+    pub(crate) fn remembered(key: u128, ids: &[String]) -> ErasedDevices {
+        let by_hash: BTreeMap<u128, u32> = ids
+            .iter()
+            .map(|id| (device_hash(key, id), fingerprint(key, id)))
+            .collect();
+        ErasedDevices {
+            fingerprints: by_hash.into_values().collect(),
+            ..ErasedDevices::new(key, ids)
+        }
+    }
+
+    /// Returns the hash and the fingerprint of each id, if they are [remembered](Self::remembered).
+    pub(super) fn with_fingerprints(&self) -> impl ExactSizeIterator<Item = (u128, u32)> {
+        let hashes = self.hashes.iter().copied();
+        hashes.zip(self.fingerprints.iter().copied())
     }
 
     /// Adds the devices of `other`, which must have the same key.
@@ -61,6 +91,7 @@ impl ErasedDevices {
         self.hashes.extend(&other.hashes);
         self.escaped_hashes.extend(&other.escaped_hashes);
         self.lengths.extend(&other.lengths);
+        self.fingerprints.clear();
     }
 
     /// Returns the number of stored hashes.

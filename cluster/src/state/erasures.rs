@@ -85,13 +85,21 @@ pub(crate) enum ErasureCommand {
     },
     /// Completes the erasures up to `through`, provided that every node has confirmed them.
     Complete { through: u64, at: Timestamp },
+    /// Lifts the block that the erasures up to `through` have put on `devices` in the memory `name`.
+    Allow {
+        name: Arc<str>,
+        devices: Arc<ErasedDevices>,
+        through: u64,
+    },
+    /// Removes the devices that were erased before a time from the memory.
+    Expire { before: Timestamp },
 }
 
 impl ErasureCommand {
     /// Returns the approximate encoded size in bytes.
     pub(crate) fn estimated_size(&self) -> usize {
-        /// A `u128` in decimal, and a comma.
-        const HASH_BYTES: usize = 40;
+        /// A `u128` and a `u32` in decimal, each with a comma.
+        const HASH_BYTES: usize = 51;
         /// A target without its list of shards, and one shard of that list.
         const TARGET_BYTES: usize = 80;
         const SHARD_BYTES: usize = 5;
@@ -103,6 +111,7 @@ impl ErasureCommand {
                     .map(|target| TARGET_BYTES + target.unaffected_shards.len() * SHARD_BYTES);
                 request.hash_count() * HASH_BYTES + targets.sum::<usize>()
             }
+            ErasureCommand::Allow { devices, .. } => devices.hash_count() * HASH_BYTES,
             _ => 0,
         }
     }
@@ -136,6 +145,12 @@ impl ErasureRequest {
             predicates.push(predicate(first, BTreeSet::new()));
         }
         predicates
+    }
+
+    /// Returns the devices, if the cluster is to remember them.
+    pub(super) fn remembered_devices(&self) -> Option<&ErasedDevices> {
+        let devices = self.devices.as_deref();
+        devices.filter(|devices| devices.with_fingerprints().len() > 0)
     }
 
     fn hash_count(&self) -> usize {
@@ -289,9 +304,11 @@ impl ClusterState {
 
     pub(super) fn apply_erasure(&mut self, command: &ErasureCommand) -> CommandResult {
         let is_applicable = match command {
-            ErasureCommand::Request(_)
-            | ErasureCommand::MarkDeleted { .. }
-            | ErasureCommand::Start { .. } => true,
+            ErasureCommand::Request(request) => self.erasure_memory.accepts(request),
+            ErasureCommand::MarkDeleted { .. }
+            | ErasureCommand::Start { .. }
+            | ErasureCommand::Allow { .. }
+            | ErasureCommand::Expire { .. } => true,
             ErasureCommand::Confirm { node, shards, .. } => {
                 let is_purged =
                     |shard: ShardId| shards.contains(&shard) && !self.splits.contains_key(&shard);
@@ -307,7 +324,23 @@ impl ClusterState {
 
         let erasures = Arc::make_mut(&mut self.erasures);
         match command {
-            ErasureCommand::Request(request) => return erasures.request(request),
+            ErasureCommand::Request(request) => {
+                let last_id = |erasures: &Erasures| erasures.jobs.back().map(|job| job.id);
+                let previous = last_id(erasures);
+                let result = erasures.request(request);
+                if let Some(id) = last_id(erasures).filter(|id| Some(*id) != previous) {
+                    Arc::make_mut(&mut self.erasure_memory).remember(id, request, &self.catalog);
+                }
+                return result;
+            }
+            ErasureCommand::Allow {
+                name,
+                devices,
+                through,
+            } => Arc::make_mut(&mut self.erasure_memory).allow(name, devices, *through),
+            ErasureCommand::Expire { before } => {
+                Arc::make_mut(&mut self.erasure_memory).forget(*before);
+            }
             ErasureCommand::MarkDeleted { id } => {
                 for job in &mut erasures.jobs {
                     job.is_deleted |= job.id == *id;

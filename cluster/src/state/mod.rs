@@ -9,6 +9,7 @@ pub(crate) mod claims;
 pub(crate) mod command;
 mod devices;
 mod dropped;
+pub(crate) mod erasure_memory;
 pub(crate) mod erasures;
 pub(crate) mod issuers;
 pub(crate) mod move_slots;
@@ -29,6 +30,7 @@ use model::schema::MAX_COLUMNS_PER_TABLE;
 use model::{Catalog, Cutoffs, DatabaseId, Expiries, NodeId, ShardId, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use self::erasure_memory::ErasureMemory;
 use self::erasures::Erasures;
 use self::node_info::{NodeInfo, NodeState};
 use self::schema::database_size;
@@ -95,6 +97,9 @@ pub(crate) struct ClusterState {
     /// Pending and recently completed erasures.
     #[serde(default, skip_serializing_if = "Erasures::is_empty")]
     pub(crate) erasures: Arc<Erasures>,
+    /// The devices whose earlier rows are rejected.
+    #[serde(default, skip_serializing_if = "ErasureMemory::is_unused")]
+    pub(crate) erasure_memory: Arc<ErasureMemory>,
     /// Scheduled tasks, such as continuous queries.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) tasks: Arc<tasks::Tasks>,
@@ -138,6 +143,7 @@ impl Default for ClusterState {
             paused_retention: Arc::default(),
             claims: Arc::default(),
             erasures: Arc::default(),
+            erasure_memory: Arc::default(),
             tasks: Arc::default(),
             recent_results: Arc::default(),
             last_dropped: 0,
@@ -476,6 +482,9 @@ impl ClusterState {
         self.next_table += SKIPPED_IDS;
         self.last_dropped += u64::from(SKIPPED_IDS);
         self.retention_generation += u64::from(SKIPPED_IDS);
+        if self.version >= ClusterVersion::FLEETS {
+            Arc::make_mut(&mut self.erasure_memory).generation += u64::from(SKIPPED_IDS);
+        }
         // Growth can add two shards per node within minutes.
         self.next_shard = self.next_shard_id() + SKIPPED_SHARD_IDS.max(2 * self.nodes.len() as u32);
         let next_table = self.next_table;

@@ -101,6 +101,7 @@ fn shard_write(
         sequence,
         arrived_at: NOW,
         range_version: Epoch(1),
+        erasure_generation: 0,
         retry_window: RetryWindow::Day,
         batches: vec![batch],
     }

@@ -632,6 +632,7 @@ fn shard_write(
             sequence,
             arrived_at: NOW,
             range_version,
+            erasure_generation: 0,
             retry_window: RetryWindow::Day,
             batches: vec![batch],
         },

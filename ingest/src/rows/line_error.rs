@@ -31,6 +31,8 @@ pub enum RejectionKind {
     Limit,
     /// The point is older than the retention cutoff.
     Retention,
+    /// The row is older than the erasure of its device. The text of its line is not reported.
+    Erased,
     /// The sender is a device, and the row is not its own.
     WrongDevice,
     /// The row is valid without some of its fields, for which the sender may not change the schema.

@@ -11,6 +11,7 @@
 //!
 //! `multi_body` parses several small bodies together, which is cheaper. `append` restricts the
 //! senders that are not trusted with the schema, and `attributes` the rows of attribute tables.
+//! `erased` keeps out the rows of erased devices.
 //!
 //! The parser reads no clock, performs no I/O and commits no schema changes. Those are left to the
 //! caller.
@@ -26,6 +27,7 @@ mod conflicts;
 mod conformance_tests;
 mod decoder;
 mod dry_run;
+mod erased;
 #[cfg(test)]
 mod fast_path_tests;
 pub(crate) mod line_error;
@@ -49,7 +51,7 @@ pub mod timestamps;
 use std::ops::Range;
 use std::sync::Arc;
 
-use cluster::{Access, ShardMap};
+use cluster::{Access, ErasureBlock, ShardMap};
 use model::schema::{ColumnChange, NewColumn};
 use model::time::DAY;
 use model::{Cutoffs, DatabaseSchema, PointBatch, TableSchema, Timestamp};
@@ -165,6 +167,8 @@ pub struct ParseOptions<'a> {
     pub permit: Option<&'a AdmissionPermit>,
     /// The sender, if it has only the permission `append`.
     pub appender: Option<&'a Access>,
+    /// The erasures of the database. If `None`, no device counts as erased.
+    pub erasures: Option<&'a ErasureBlock>,
 }
 
 impl ParseOptions<'_> {
@@ -218,6 +222,12 @@ pub struct ParsedBody {
     pub incomplete_rows: usize,
     /// Number of fields that were left out because they are null or a placeholder.
     pub absent_values: usize,
+    /// Number of rows that are left out because their statement began before their erasure.
+    pub skipped_rows: usize,
+    /// Number of rejected lines of the kind [`RejectionKind::Erased`].
+    pub erased_rows: usize,
+    /// The first rejected line of another kind, which `rejected` may have no room for.
+    pub first_invalid: Option<RejectedLine>,
     /// Whether any line was rejected because of the schema, so that a newer schema might accept it.
     pub has_schema_rejections: bool,
     /// The reason of the first rejection of the kind [`RejectionKind::MissingTable`].
@@ -380,6 +390,8 @@ impl Parser {
         if !self.tables.switch_schema(options.schema) {
             self.series.clear();
         }
+        self.series
+            .set_block_version(options.erasures.and_then(ErasureBlock::version));
         self.lookahead.clear();
         self.appended_text_bytes = 0;
         self.has_attribute_rows = false;
@@ -502,20 +514,34 @@ impl Parser {
         if error.kind == RejectionKind::MissingTable && self.parsed.missing_table.is_none() {
             self.parsed.missing_table = Some(error.reason.clone());
         }
-        if self.parsed.rejected.len() < MAX_REPORTED_REJECTIONS {
-            let reason = match self.origin {
-                Some(at) => format!(
-                    "{} (partition {}, offset {})",
-                    error.reason, at.partition, at.offset
-                ),
-                None => error.reason,
-            };
-            self.parsed.rejected.push(RejectedLine {
-                line_number,
-                original_line: reported_text(raw),
-                reason,
-                kind: error.kind,
-            });
+
+        let is_erased = error.kind == RejectionKind::Erased;
+        self.parsed.erased_rows += usize::from(is_erased);
+        let is_listed = self.parsed.rejected.len() < MAX_REPORTED_REJECTIONS;
+        let is_first_invalid = !is_erased && self.parsed.first_invalid.is_none();
+        if !is_listed && !is_first_invalid {
+            return;
+        }
+
+        let reason = match self.origin {
+            Some(at) => format!(
+                "{} (partition {}, offset {})",
+                error.reason, at.partition, at.offset
+            ),
+            None => error.reason,
+        };
+        let line = RejectedLine {
+            line_number,
+            // The line of an erased device must not reach a log, here or at the sender.
+            original_line: reported_text(if is_erased { &[] } else { raw }),
+            reason,
+            kind: error.kind,
+        };
+        if is_first_invalid {
+            self.parsed.first_invalid = Some(line.clone());
+        }
+        if is_listed {
+            self.parsed.rejected.push(line);
         }
     }
 }

@@ -34,10 +34,8 @@ impl Parser {
             self.limit_appended_text();
         }
         self.check_key(source)?;
-        let time = if self.has_attribute_rows {
-            ATTRIBUTE_TIME
-        } else {
-            self.resolve_time(source, number, options)?
+        let Some(time) = self.resolve_time(source, number, options)? else {
+            return Ok(());
         };
         if let Some(table) = self.bind(source, options)? {
             let series = self.resolve_series(source, series_text, table);
@@ -72,7 +70,7 @@ impl Parser {
         options: &ParseOptions<'_>,
     ) -> Result<(), LineError> {
         let time = self.resolve_time(source, number, options)?;
-        let Some(series) = self.record_series else {
+        let Some((time, series)) = time.zip(self.record_series) else {
             return Ok(());
         };
         let [(_, Value::F64(field))] = &mut self.bound_fields[..] else {
@@ -87,13 +85,19 @@ impl Parser {
         Ok(())
     }
 
-    /// Returns the timestamp of the current record, if the database accepts it.
+    /// Returns the timestamp of the current record, if the database accepts it. Returns `None` if
+    /// the record is left out without an error.
     fn resolve_time(
         &mut self,
         source: &str,
         number: usize,
         options: &ParseOptions<'_>,
-    ) -> Result<Timestamp, LineError> {
+    ) -> Result<Option<Timestamp>, LineError> {
+        if self.has_attribute_rows {
+            let is_admitted = self.admit_record(source, None, options)?;
+            return Ok(is_admitted.then_some(ATTRIBUTE_TIME));
+        }
+
         let time = match self.record.time {
             None => self.default_time(number, options)?,
             Some((raw, precision)) => precision.to_timestamp(raw).ok_or_else(|| {
@@ -102,6 +106,10 @@ impl Parser {
                 ))
             })?,
         };
+        // This precedes the other checks, whose errors would record the line.
+        if !self.admit_record(source, Some(time), options)? {
+            return Ok(None);
+        }
 
         let is_from_clock = self.record.time.is_none() && self.origin.is_none();
         let table = options
@@ -138,7 +146,7 @@ impl Parser {
             });
         }
 
-        Ok(time)
+        Ok(Some(time))
     }
 
     /// Charges the row to the cell budget of the body, and starts new batches if the table's batch

@@ -35,6 +35,8 @@ struct SeriesEntry {
     /// `batch_epoch`.
     buffer: u32,
     series_index: u32,
+    /// The `block_epoch` in which the device was found not to be erased, or 0.
+    unblocked_in: u32,
     batch_epoch: u64,
     routing_hash: u64,
     key_hash: u64,
@@ -95,6 +97,9 @@ pub(crate) struct SeriesCache {
     hits: usize,
     /// The number of remaining lines while texts are bypassed. `by_text` is then empty.
     bypass_lines: Option<usize>,
+    /// The version of the erasure block, and the number of its changes.
+    block_version: Option<(u64, u64)>,
+    block_epoch: u32,
 }
 
 impl SeriesCache {
@@ -262,6 +267,7 @@ impl SeriesCache {
                 table: table as u32,
                 buffer: 0,
                 series_index: 0,
+                unblocked_in: 0,
                 batch_epoch: 0,
                 routing_hash: routing_hash(),
                 key_hash,
@@ -311,6 +317,25 @@ impl SeriesCache {
         let entry = &mut self.entries[i];
         (entry.batch_epoch, entry.buffer, entry.series_index) =
             (batch_epoch, buffer as u32, series_index);
+    }
+
+    /// Starts a body whose erasure block has this `version`. A change resets all results of
+    /// [`is_unblocked`](Self::is_unblocked).
+    pub(super) fn set_block_version(&mut self, version: Option<(u64, u64)>) {
+        if self.block_version != version {
+            self.block_version = version;
+            self.block_epoch = self.block_epoch.wrapping_add(1).max(1);
+        }
+    }
+
+    /// Returns whether series `i` is known to belong to no erased device.
+    #[inline]
+    pub(super) fn is_unblocked(&self, i: usize) -> bool {
+        self.entries[i].unblocked_in == self.block_epoch
+    }
+
+    pub(super) fn set_unblocked(&mut self, i: usize) {
+        self.entries[i].unblocked_in = self.block_epoch;
     }
 
     /// Returns the key of series `i`.

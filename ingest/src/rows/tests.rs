@@ -48,6 +48,7 @@ impl TestDatabase {
             map: self.map.as_ref(),
             permit: None,
             appender: None,
+            erasures: None,
         }
     }
 

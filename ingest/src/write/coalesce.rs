@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cluster::{Access, ApplyResult, ShardMap};
+use cluster::{Access, ApplyResult, ErasureBlock, ShardMap};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hashbrown::HashMap;
@@ -149,6 +149,7 @@ impl Ingest {
         is_worthwhile
             && request.idempotency_key.is_none()
             && request.base_timestamp.is_none()
+            && request.statement.is_none()
             && request.decoder.can_coalesce()
             && cluster::trace::current().is_none()
             && !(self.admission.is_half_full() && self.cluster.router().has_stalled_shard())
@@ -279,6 +280,8 @@ impl Ingest {
 
         let map = self.cluster.shard_map();
         let bytes: usize = bodies.iter().map(|body| body.text.len()).sum();
+        let erasures = self.cluster.erasure_service().block(&database);
+        let generation = erasures.generation();
         let parse = {
             let ingest = self.clone();
             let database = database.clone();
@@ -287,7 +290,7 @@ impl Ingest {
                 // The permits of the bodies cover their text. This one covers values that outgrow it.
                 let permit = ingest.admission.empty_permit();
                 (
-                    ingest.parse_group(&database, &map, &bodies, &permit),
+                    ingest.parse_group(&database, &map, &erasures, &bodies, &permit),
                     bodies,
                     permit,
                 )
@@ -324,7 +327,7 @@ impl Ingest {
         self.metrics.coalesced_bodies.observe(proposed.len() as f64);
         let write = |shard_write| {
             let (in_flight, (shard, shard_write)) =
-                self.prepare_shard_write(shard_write, None, arrived_at);
+                self.prepare_shard_write(shard_write, generation, None, arrived_at);
             let shard_index = map.position(in_flight.range.start) as u32;
             let cluster = &self.cluster;
             async move {
@@ -348,6 +351,7 @@ impl Ingest {
         &self,
         database: &Arc<DatabaseSchema>,
         map: &ShardMap,
+        erasures: &ErasureBlock,
         bodies: &[PendingBody],
         permit: &AdmissionPermit,
     ) -> ParsedBodies {
@@ -374,6 +378,7 @@ impl Ingest {
         );
         options.table_cutoffs = table_cutoffs.as_deref();
         options.permit = Some(permit);
+        options.erasures = Some(erasures);
 
         let mut parser = self.parsers.acquire(database.id);
         let parsed = parser.parse_bodies(&bodies, &options);

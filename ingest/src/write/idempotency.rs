@@ -104,6 +104,7 @@ mod tests {
             idempotency_key,
             base_timestamp: None,
             may_create_database: true,
+            statement: None,
         };
         IdempotencyTracker::new(&request, b"cpu v=1")
     }

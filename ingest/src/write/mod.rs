@@ -10,11 +10,13 @@
 //! | `coalesce` | the first attempt for a body, which is shared with other bodies |
 //! | `rounds` | the time at which such a group starts in a cluster |
 //! | `parse`, `schema`, `partition`, `replicate` | the stages, in order |
+//! | `erasures` | the devices that are erased while a body is being written |
 //! | `target` | the rows that remain after a shard was split or a table dropped |
 //! | `preview` | dry runs |
 //! | `idempotency` | deduplication of requests with an idempotency key |
 
 mod coalesce;
+mod erasures;
 mod idempotency;
 mod parse;
 mod partition;
@@ -56,6 +58,8 @@ const EMPTY_WRITE_DELAY: Duration = Duration::from_millis(1);
 /// Maximum number of routing attempts. Each retry uses the shard map that superseded the previous
 /// one.
 const MAX_ROUTING_ATTEMPTS: usize = 4;
+/// Maximum number of attempts, including those that an erasure has overtaken.
+const MAX_ATTEMPTS: usize = 100;
 
 impl Ingest {
     /// Writes the points of `body`. Returns once every line is either durable and visible or
@@ -100,7 +104,9 @@ impl Ingest {
                 rejected_count: 0,
                 incomplete_rows: 0,
                 absent_values: accepted.absent_values as u64,
+                skipped_rows: 0,
                 rejected: Vec::new(),
+                first_invalid: None,
                 warning: None,
                 stored: true,
             },
@@ -158,6 +164,7 @@ impl Ingest {
             idempotency_key: None,
             base_timestamp: None,
             may_create_database: options.may_create_database,
+            statement: Some(&options.statement),
         };
         self.write(&request, body, &mut permit).await
     }
@@ -181,6 +188,7 @@ impl Ingest {
             body,
             arrival,
             permit,
+            erasures: None,
         };
         let mut dedup = IdempotencyTracker::new(request, body);
 
@@ -189,30 +197,36 @@ impl Ingest {
             ControlFlow::Break(rejected) => return Ok(rejected),
         };
 
-        for _ in 0..MAX_ROUTING_ATTEMPTS {
+        let mut routing_attempts = 0;
+        for _ in 0..MAX_ATTEMPTS {
             let map = self.cluster.shard_map();
-            let parsed = self
-                .parse_and_update_schema(write, &mut target, &map)
-                .await?;
+            let (parsed, erasures) = self.parse_without_erased(write, &mut target, &map).await?;
+            let is_refused = request.refuses(&parsed);
             if let Some(reason) = parsed.missing_table {
                 return Err(Error::ListedTableMissing { reason });
             }
             let summary = WriteSummary::new(arrived_at, &parsed);
-            if summary.has_rejected_lines() && !request.accept_partial {
+            if is_refused {
                 return target.reject(summary);
             }
 
             let shard_writes = target.partition(parsed.batches, &map);
+            let generation = erasures.generation();
             let stale = self
-                .replicate(shard_writes, &target, &mut dedup, &summary)
+                .replicate(shard_writes, generation, &target, &mut dedup, &summary)
                 .await?;
             if stale.is_empty() {
                 return Ok(summary.into_stored());
             }
 
-            // A shard was split or a table dropped: refresh, then retry those ranges only.
+            // After a split, a drop or an erasure: refresh, then retry those ranges only.
             dedup.finish_attempt(&stale);
             self.retarget(request, &mut target, &stale).await?;
+            let is_overtaken = self.cluster.erasure_service().is_outdated(&erasures);
+            routing_attempts += usize::from(!is_overtaken || !stale.moved.is_empty());
+            if routing_attempts == MAX_ROUTING_ATTEMPTS {
+                break;
+            }
         }
         Err(target.retryable_error())
     }

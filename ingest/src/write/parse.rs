@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cluster::{Access, ShardMap};
+use cluster::{Access, ErasureBlock, ShardMap};
 use model::{DatabaseSchema, Timestamp};
 
 use super::request::WriteRequest;
@@ -22,6 +22,8 @@ pub(super) struct DirectWrite<'a> {
     pub(super) body: &'a Bytes,
     pub(super) arrival: Arrival,
     pub(super) permit: &'a mut AdmissionPermit,
+    /// The block that the last parse has applied.
+    pub(super) erasures: Option<ErasureBlock>,
 }
 
 /// The arrival time of a body.
@@ -39,6 +41,7 @@ struct ParseInput<'a> {
     decoder: &'a dyn Decoder,
     precision: Precision,
     appender: Option<&'a Access>,
+    erasures: &'a ErasureBlock,
     arrival: Arrival,
 }
 
@@ -50,17 +53,20 @@ impl Ingest {
         database: &Arc<DatabaseSchema>,
         map: &Arc<ShardMap>,
     ) -> Result<ParsedBody, Error> {
+        let erasures = self.erasure_block(write.request, database)?;
         let input = ParseInput {
             body: write.body,
             decoder: &**write.request.decoder,
             precision: write.request.precision,
             appender: write.request.appender(),
+            erasures: &erasures,
             arrival: write.arrival,
         };
         let parsed = match write.body.len() {
             ..=LARGE_BODY_BYTES => self.parse_inline(input, database, map, write.permit)?,
-            _ => self.parse_blocking(write, database, map).await?,
+            _ => self.parse_blocking(write, database, map, &erasures).await?,
         };
+        write.erasures = Some(erasures);
         write.arrival.base_timestamp = parsed.base_timestamp.or(write.request.base_timestamp);
         Ok(parsed)
     }
@@ -71,8 +77,10 @@ impl Ingest {
         write: &mut DirectWrite<'_>,
         database: &Arc<DatabaseSchema>,
         map: &Arc<ShardMap>,
+        erasures: &ErasureBlock,
     ) -> Result<ParsedBody, Error> {
         let ingest = self.clone();
+        let erasures = erasures.clone();
         let database = database.clone();
         let map = map.clone();
         let precision = write.request.precision;
@@ -90,6 +98,7 @@ impl Ingest {
                 decoder: &*decoder,
                 precision,
                 appender: appender.as_ref(),
+                erasures: &erasures,
                 arrival,
             };
             let parsed = ingest.parse_inline(input, &database, &map, &task_permit);
@@ -114,6 +123,7 @@ impl Ingest {
             permit: Some(permit),
             table_cutoffs: table_cutoffs.as_deref(),
             appender: input.appender,
+            erasures: Some(input.erasures),
             ..self.parse_options(input.precision, database, map, input.arrival)
         };
         let mut parser = self.parsers.acquire(database.id);
@@ -122,7 +132,8 @@ impl Ingest {
         parsed
     }
 
-    /// Returns the options for parsing a body, without an admission permit, table cutoffs and a sender.
+    /// Returns the options for parsing a body, without an admission permit, table cutoffs, a sender
+    /// and erasures.
     pub(super) fn parse_options<'a>(
         &'a self,
         precision: Precision,
@@ -146,6 +157,7 @@ impl Ingest {
             map: Some(map),
             permit: None,
             appender: None,
+            erasures: None,
         }
     }
 }

@@ -44,16 +44,23 @@ impl RowFilter {
             } if batch.table <= *newest_table => ranges,
             _ => return Some(batch),
         };
-        let is_selected = |series| {
+        select_series(&batch, |series| {
             let hash = routing_hash(database, batch.key(series));
-            u32::from(ranges.iter().any(|r| r.start <= hash && hash <= r.last))
-        };
-        let selected: Vec<u32> = (0..batch.series()).map(is_selected).collect();
-        batch
-            .split(&selected)
-            .into_iter()
-            .find_map(|(selected, subset)| (selected == 1).then_some(subset))
+            ranges.iter().any(|r| r.start <= hash && hash <= r.last)
+        })
     }
+}
+
+/// Returns the rows of the selected series of `batch`, or `None` if there are none.
+pub(super) fn select_series(
+    batch: &PointBatch,
+    is_selected: impl Fn(usize) -> bool,
+) -> Option<PointBatch> {
+    let selected = (0..batch.series()).map(|series| u32::from(is_selected(series)));
+    batch
+        .split(&Vec::from_iter(selected))
+        .into_iter()
+        .find_map(|(selected, subset)| (selected == 1).then_some(subset))
 }
 
 /// Returns one write for each shard that receives rows, in shard map order. `batches` must have

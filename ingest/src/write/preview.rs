@@ -51,12 +51,14 @@ impl Ingest {
             at: self.now(),
             base_timestamp: None,
         };
+        let erasures = self.erasure_block(request, &before)?;
         let options = ParseOptions {
             timestamps: None,
             table_cutoffs: table_cutoffs.as_deref(),
             map: None,
             permit: Some(permit),
             appender: request.appender(),
+            erasures: Some(&erasures),
             ..self.parse_options(request.precision, &before, &map, arrival)
         };
 

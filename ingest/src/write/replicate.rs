@@ -35,6 +35,7 @@ impl Ingest {
     pub(super) async fn replicate(
         &self,
         mut shard_writes: Vec<ShardBatches>,
+        erasure_generation: u64,
         target: &WriteTarget,
         dedup: &mut IdempotencyTracker,
         summary: &WriteSummary,
@@ -56,7 +57,12 @@ impl Ingest {
         }
         let mut prepare = |shard_write: ShardBatches| {
             let dedup_id = dedup.assign(target.database().id, &shard_write.range);
-            self.prepare_shard_write(shard_write, dedup_id, summary.arrived_at)
+            self.prepare_shard_write(
+                shard_write,
+                erasure_generation,
+                dedup_id,
+                summary.arrived_at,
+            )
         };
 
         // Fast path for the common case of a single shard.
@@ -113,6 +119,7 @@ impl Ingest {
     pub(super) fn prepare_shard_write(
         &self,
         shard_write: ShardBatches,
+        erasure_generation: u64,
         dedup_id: Option<DedupId>,
         arrived_at: Timestamp,
     ) -> (InFlightWrite, (ShardId, ShardWrite)) {
@@ -133,6 +140,7 @@ impl Ingest {
             sequence,
             arrived_at,
             range_version: range.version,
+            erasure_generation,
             retry_window,
             batches,
         };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster::{Access, Permission};
+use cluster::{Access, Permission, StatementStart};
 use model::Timestamp;
 
 use crate::rows::{Decoder, ParsedBody, Precision, RejectedLine, RejectionKind};
@@ -26,9 +26,18 @@ pub struct WriteRequest<'a> {
     pub base_timestamp: Option<Timestamp>,
     /// Whether a missing database is created, provided that the node's settings allow that.
     pub may_create_database: bool,
+    /// The start of the statement or task that has produced the body, if any has.
+    pub statement: Option<&'a StatementStart>,
 }
 
 impl<'a> WriteRequest<'a> {
+    /// Returns whether the rejections in `parsed` keep its other rows from being stored. A statement
+    /// cannot choose `accept_partial`, so the rows of erased devices do not stop it.
+    pub(super) fn refuses(&self, parsed: &ParsedBody) -> bool {
+        let tolerated = self.statement.map_or(0, |_| parsed.erased_rows);
+        !self.accept_partial && parsed.rejected_count > tolerated
+    }
+
     /// Returns the sender if it has only the permission `append`.
     #[inline]
     pub fn appender(&self) -> Option<&'a Access> {
@@ -45,6 +54,8 @@ pub struct BatchOptions {
     pub accept_partial: bool,
     /// See [`WriteRequest::may_create_database`].
     pub may_create_database: bool,
+    /// See [`WriteRequest::statement`].
+    pub statement: StatementStart,
 }
 
 /// The outcome of writing one body.
@@ -63,8 +74,13 @@ pub struct WriteSummary {
     pub incomplete_rows: u64,
     /// Number of fields that were left out because they are null or a placeholder.
     pub absent_values: u64,
+    /// Number of rows that were left out because their statement began before their erasure. They
+    /// are not among the `lines`.
+    pub skipped_rows: u64,
     /// The first rejected lines, in order.
     pub rejected: Vec<RejectedLine>,
+    /// The first rejected line that is not of an erased device.
+    pub first_invalid: Option<Box<RejectedLine>>,
     /// The first row of an [`UntaggedTable`](crate::rows::UntaggedTable) that the body has created.
     /// It does not count as rejected.
     pub warning: Option<Box<RejectedLine>>,
@@ -83,7 +99,9 @@ impl WriteSummary {
             incomplete_rows: parsed.incomplete_rows as u64,
             rejected_count: parsed.rejected_count as u64,
             absent_values: parsed.absent_values as u64,
+            skipped_rows: parsed.skipped_rows as u64,
             rejected: parsed.rejected.clone(),
+            first_invalid: parsed.first_invalid.clone().map(Box::new),
             warning: untagged_table.map(|table| Box::new(table.warning.clone())),
             stored: false,
         }

@@ -45,7 +45,8 @@ impl Ingest {
                 database: &latest,
                 is_catalog_full: self.cluster.metadata().has_full_schema(),
             };
-            if may_accept_after_refresh(before, after) {
+            let may_be_allowed = parsed.erased_rows > 0 && self.has_outdated_erasures(write);
+            if may_be_allowed || may_accept_after_refresh(before, after) {
                 target.set_database(latest);
                 // Free the batches, because the next parse releases their reservation.
                 parsed.batches = Vec::new();
@@ -57,8 +58,7 @@ impl Ingest {
         let mut untagged_table = None;
         for _ in 0..MAX_SCHEMA_UPDATE_ATTEMPTS {
             refuse_untagged_table(&parsed)?;
-            let is_rejected = parsed.rejected_count > 0 && !write.request.accept_partial;
-            if !parsed.needs_schema_change() || is_rejected {
+            if !parsed.needs_schema_change() || write.request.refuses(&parsed) {
                 return Ok(ParsedBody {
                     untagged_table,
                     ..parsed
@@ -150,8 +150,8 @@ impl Ingest {
             return if is_created { Ok(None) } else { Err(refusal) };
         }
 
-        let is_rejected =
-            parsed.rejected_count > 0 && (!parsed.needs_schema_change() || !request.accept_partial);
+        let is_rejected = parsed.rejected_count > 0
+            && (!parsed.needs_schema_change() || request.refuses(&parsed));
         Ok(is_rejected.then(|| WriteSummary::new(write.arrival.at, &parsed)))
     }
 

@@ -186,6 +186,8 @@ impl Ingest {
             rejected_count: 1,
             incomplete_rows: 0,
             absent_values: 0,
+            skipped_rows: 0,
+            first_invalid: Some(Box::new(line.clone())),
             rejected: vec![line],
             warning: None,
             stored: false,
@@ -213,9 +215,15 @@ impl Ingest {
         self.metrics.rejected_lines.inc_by(summary.rejected_count);
         let database: Arc<str> = database.into();
         let warning = summary.warning.as_deref().into_iter();
+
+        // One entry stands for all rows of erased devices. The request id may name such a device.
+        let is_erased = |line: &&RejectedLine| line.kind == RejectionKind::Erased;
+        let erased = summary.rejected.iter().find(is_erased);
+        let request_id = erased.map_or(request_id, |_| "");
         self.rejected_log.record(
             warning
-                .chain(&summary.rejected)
+                .chain(erased)
+                .chain(summary.rejected.iter().filter(|line| !is_erased(line)))
                 .map(|line| RejectedLineRecord {
                     time: summary.arrived_at,
                     database: database.clone(),

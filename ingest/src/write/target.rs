@@ -102,7 +102,7 @@ fn has_moved_tags(old: &DatabaseSchema, new: &DatabaseSchema) -> bool {
 pub(super) struct StaleRanges {
     /// Ranges to retry with a new shard map.
     pub(super) moved: Vec<ShardRange>,
-    /// Ranges to retry with a new catalog.
+    /// Ranges to retry with a new catalog, or with the latest erasures.
     pub(super) dropped: Vec<ShardRange>,
 }
 
@@ -127,7 +127,7 @@ impl Ingest {
     ) -> Result<(), Error> {
         *target = self.resume_target(stale, target.database.clone()).await?;
         if !stale.dropped.is_empty() {
-            // The local catalog did not reflect the drop yet.
+            // The local catalog did not reflect the drop or the erasure yet.
             Box::pin(self.cluster.metadata().refresh()).await?;
             let latest = self.get_or_create_database(request).await?;
             target.set_database(latest);

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::{DataType, TimeUnit};
-use cluster::Permission;
+use cluster::{Permission, StatementStart};
 use datafusion::common::DataFusionError;
 use model::schema::TIME_COLUMN;
 use model::{Catalog, ErrorKind};
-use query::options::batch_writer::{RejectedRows, TargetTable, WriteError};
+use query::options::batch_writer::{RejectedRows, TargetTable, UnstoredRows, WriteError};
 use query::{BATCH_ROWS, Error, Result};
 
 use crate::arrays::{data_type, to_array};
@@ -33,13 +33,13 @@ const OVERLOAD_DELAY: Duration = Duration::from_millis(100);
 pub struct Written {
     /// Number of stored rows.
     pub rows: u64,
-    rejected: Option<RejectedRows>,
+    unstored: UnstoredRows,
 }
 
 impl Written {
     /// Describes the rejected rows in InfluxDB's words, if there were any.
     pub fn rejection(&self) -> Option<String> {
-        let RejectedRows { count, reason } = self.rejected.as_ref()?;
+        let RejectedRows { count, reason } = self.unstored.rejected.as_ref()?;
         Some(format!("partial write: {reason} dropped={count}"))
     }
 }
@@ -89,7 +89,9 @@ pub(crate) async fn write_result(context: &Context, select: &Select, now: i64) -
     check_target(&context.scope, &catalog, select)?;
     let plan = Arc::new(Planner::new(&catalog, &context.scope, now).plan(select)?);
 
-    let mut sink = Sink::new(context, select, plan.shape.clone());
+    let erasures = context.cluster().erasure_service();
+    let start = erasures.start_statement(plan.databases());
+    let mut sink = Sink::new(context, select, start, plan.shape.clone());
     match sink.write_all(Cursor::new(plan)).await {
         Ok(()) => Ok(sink.written),
         Err(error) if sink.written.rows == 0 || matches!(error, Error::Sql { .. }) => Err(error),
@@ -147,6 +149,7 @@ struct Batch {
 struct Sink<'a> {
     context: &'a Context,
     select: &'a Select,
+    start: StatementStart,
     shape: Arc<Shape>,
     /// One for each column of `shape`.
     roles: Vec<Role>,
@@ -158,7 +161,12 @@ struct Sink<'a> {
 }
 
 impl<'a> Sink<'a> {
-    fn new(context: &'a Context, select: &'a Select, shape: Arc<Shape>) -> Sink<'a> {
+    fn new(
+        context: &'a Context,
+        select: &'a Select,
+        start: StatementStart,
+        shape: Arc<Shape>,
+    ) -> Sink<'a> {
         let is_ranked = |column: &Column| {
             let mut ranked = select.fields.iter().flat_map(|f| ranking_columns(&f.expr));
             ranked.any(|expr| matches!(expr, Expr::Column(name, _) if **name == *column.name))
@@ -173,6 +181,7 @@ impl<'a> Sink<'a> {
         Sink {
             context,
             select,
+            start,
             roles: shape.columns.iter().map(role).collect(),
             shape,
             table: String::new(),
@@ -229,7 +238,7 @@ impl<'a> Sink<'a> {
         while let Some(batch) = batches.pop() {
             let rows = batch.num_rows();
             match writer.write_valid_rows(&target, &batch, first_field).await {
-                Ok(rejected) => self.record(rows as u64, rejected),
+                Ok(unstored) => self.record(rows as u64, unstored),
                 Err(WriteError::TooLarge(_)) if rows > 1 => {
                     let half = rows / 2;
                     batches.extend([batch.slice(half, rows - half), batch.slice(0, half)]);
@@ -241,7 +250,14 @@ impl<'a> Sink<'a> {
                 }
                 Err(WriteError::TooLarge(reason) | WriteError::RowRejected { reason, .. }) => {
                     let count = rows as u64;
-                    self.record(count, Some(RejectedRows { count, reason }));
+                    let rejected = Some(RejectedRows { count, reason });
+                    self.record(
+                        count,
+                        UnstoredRows {
+                            rejected,
+                            skipped: 0,
+                        },
+                    );
                 }
                 Err(WriteError::Failed(kind, reason)) => {
                     let table = target.table;
@@ -261,13 +277,9 @@ impl<'a> Sink<'a> {
         Ok(())
     }
 
-    fn record(&mut self, offered_rows: u64, rejected: Option<RejectedRows>) {
-        let rejected_rows = rejected.as_ref().map_or(0, |rejected| rejected.count);
-        self.written.rows += offered_rows.saturating_sub(rejected_rows);
-        match &mut self.written.rejected {
-            Some(earlier) => earlier.count += rejected_rows,
-            None => self.written.rejected = rejected,
-        }
+    fn record(&mut self, offered_rows: u64, unstored: UnstoredRows) {
+        self.written.rows += offered_rows.saturating_sub(unstored.count());
+        self.written.unstored.extend(unstored);
     }
 
     /// Converts the buffered rows to a batch, and empties the buffer.
@@ -310,6 +322,7 @@ impl<'a> Sink<'a> {
         Ok(Batch {
             target: TargetTable {
                 is_attribute_table: false,
+                statement: self.start.clone(),
                 access: self.context.options.access.clone(),
                 database: self.context.scope.database_of(target_of(self.select)),
                 table: self.table.clone(),

@@ -1,11 +1,10 @@
 //! Reads and writes the rows of one alert in `alert_history`.
 
-use std::collections::BTreeSet;
 use std::iter::once;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{Access, ListedTask, Permission};
+use cluster::{ListedTask, StatementStart};
 use datafusion::arrow::array::{
     Array, ArrayRef, AsArray, BooleanArray, Int64Array, RecordBatch, StringArray,
     TimestampNanosecondArray,
@@ -37,6 +36,8 @@ pub(super) struct History<'a> {
     engine: &'a Engine,
     alert: &'a ListedTask,
     database: Arc<DatabaseSchema>,
+    /// It precedes all reads, so no row is appended for a device that is erased after them.
+    start: StatementStart,
     /// The share of the query memory for the rows that have been read.
     pub memory: MemoryReservation,
 }
@@ -46,11 +47,13 @@ impl<'a> History<'a> {
         engine: &'a Engine,
         alert: &'a ListedTask,
         database: Arc<DatabaseSchema>,
+        start: StatementStart,
     ) -> History<'a> {
         let memory = engine.executor().sessions.reserve("alert instances");
         History {
             engine,
             alert,
+            start,
             database,
             memory,
         }
@@ -169,6 +172,7 @@ impl<'a> History<'a> {
         let tags = HISTORY_COLUMNS.iter().filter(|(_, field)| field.is_none());
         let target = TargetTable {
             is_attribute_table: false,
+            statement: self.start.clone(),
             access: alert_access(&self.alert.task.name, &self.alert.database),
             database: self.alert.database.to_string(),
             table: ALERT_HISTORY_TABLE.to_owned(),
@@ -187,8 +191,8 @@ impl<'a> History<'a> {
                 .write_valid_rows(&target, &batch, 1 + target.tags.len())
                 .await
             {
-                Ok(rejected) => {
-                    rejection = rejection.or(rejected);
+                Ok(unstored) => {
+                    rejection = rejection.or(unstored.rejected);
                     rows = &rows[count..];
                 }
                 Err(WriteError::TooLarge(_)) if count > 1 => count /= 2,
@@ -205,27 +209,6 @@ impl<'a> History<'a> {
             }
         }
         rejection.map_or(Ok(()), |rejected| Err(failed(&rejected.reason)))
-    }
-
-    /// Deletes `rows`, which are all the rows of one run.
-    pub(super) async fn delete(&self, rows: impl Iterator<Item = &Instance>) -> Result<()> {
-        let ListedTask { database, task } = self.alert;
-        let times: BTreeSet<Timestamp> = rows.map(|row| row.time).collect();
-        let times = times.iter().map(|time| format!("'{}'", time.to_rfc3339()));
-        let sql = format!(
-            "DELETE FROM {ALERT_HISTORY_TABLE} WHERE {} = '{}' AND time IN ({})",
-            self.quoted("name"),
-            task.name.replace('\'', "''"),
-            times.collect::<Vec<_>>().join(", ")
-        );
-
-        let permissions = [Permission::Read, Permission::Admin];
-        let options = RunOptions {
-            access: Access::internal(&format!("alert {}", task.name), database, &permissions),
-            ..RunOptions::default()
-        };
-        let results = self.engine.run(database, &sql, options).await?;
-        results.collect().await.map(drop)
     }
 
     /// Returns `time` and the [`HISTORY_COLUMNS`] of `rows`.

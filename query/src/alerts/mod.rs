@@ -17,7 +17,7 @@ mod transitions;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{ErasureEpoch, ErasureGuard, ListedTask};
+use cluster::{ListedTask, StatementStart};
 use futures::future::BoxFuture;
 use model::Timestamp;
 use model::time::{MICROSECOND, SECOND};
@@ -50,14 +50,12 @@ pub struct Alert {
 /// The outcome of one run of an alert.
 #[derive(Debug, Default)]
 pub struct Evaluation {
-    /// The time of the run's changes. It is `None` if the query failed or an erasure intervened.
+    /// The time of the run's changes. It is `None` if the query failed.
     pub time: Option<Timestamp>,
     /// Number of rows that it added to the history, or tried to add if it has an error.
     pub changes: usize,
     /// The instances that fire, unless the history could not be read.
     pub firing: Option<FiringInstances>,
-    /// The erasures that preceded the run. After another one, `firing` may name an erased device.
-    pub erasures: ErasureEpoch,
     /// The reason why the run failed. A query that fails changes no instance.
     pub error: Option<Error>,
 }
@@ -67,15 +65,7 @@ impl Alert {
     pub fn evaluate(&self, after: Timestamp) -> BoxFuture<'static, Evaluation> {
         let alert = self.clone();
         let mut task = AbortOnDrop(self.engine.handle().spawn(async move {
-            let erasures = alert
-                .engine
-                .cluster()
-                .erasure_service()
-                .epoch(&alert.listed.database);
-            let mut evaluation = Evaluation {
-                erasures,
-                ..Evaluation::default()
-            };
+            let mut evaluation = Evaluation::default();
             evaluation.error = alert.run(after, &mut evaluation).await.err();
             evaluation
         }));
@@ -97,15 +87,6 @@ impl Alert {
         until: Timestamp,
     ) -> BoxFuture<'_, Result<Vec<Instance>>> {
         Box::pin(async move { self.history().await?.notifications(after, until).await })
-    }
-
-    /// Returns the instances that fire according to the history.
-    pub fn firing(&self) -> BoxFuture<'_, Result<FiringInstances>> {
-        Box::pin(async {
-            Ok(FiringInstances::of(
-                &self.history().await?.active_instances().await?,
-            ))
-        })
     }
 
     async fn run(&self, after: Timestamp, evaluation: &mut Evaluation) -> Result<()> {
@@ -132,44 +113,47 @@ impl Alert {
         let matches = read_matches(rows, &self.definition, &history.memory).await?;
 
         let step = transitions::advance(active, matches, now, self.definition.for_ns);
-        let erasures = self.engine.cluster().erasure_service();
-        let Some(guard) = erasures.hold_erasures(database, evaluation.erasures).await else {
-            return Ok(());
-        };
-
         evaluation.time = Some(now);
         evaluation.changes = step.changes.len();
         evaluation.firing = Some(step.firing);
-        if step.changes.is_empty() && step.superseded.is_empty() {
-            return Ok(());
-        }
-
-        // The run is aborted when this node loses the leadership, but its writes may still arrive.
-        let rows = [step.changes, step.superseded];
-        let recording = self.engine.handle().spawn(self.clone().record(rows, guard));
-        recording.await.map_err(ended_unexpectedly)?
+        history.append(&step.changes).await?;
+        history.append(&step.superseded).await
     }
 
-    /// Appends each list of `rows` to the history. Deletes them again if they may have arrived after
-    /// the erasure of another leader.
-    async fn record(self, rows: [Vec<Instance>; 2], guard: ErasureGuard) -> Result<()> {
-        let history = self.history().await?;
-        let appended = async {
-            history.append(&rows[0]).await?;
-            history.append(&rows[1]).await
-        };
-        let appended = appended.await;
+    /// Returns the position among the erasures of the reads that follow.
+    pub fn start(&self) -> StatementStart {
+        let cluster = self.engine.cluster();
+        let catalog = cluster.catalog();
+        let database = catalog.database(&self.listed.database);
+        let sources = database.map(|database| database.id).into_iter().collect();
+        cluster.erasure_service().start_statement(sources)
+    }
 
-        let erasures = self.engine.cluster().erasure_service();
-        if erasures.was_bypassed(&self.listed.database, guard).await {
-            history.delete(rows.iter().flatten()).await?;
-        }
-        appended
+    /// Returns those of `rows`, which were read after `start`, whose device has not been erased since.
+    pub fn without_erased<'r>(
+        &self,
+        rows: &'r [Instance],
+        start: &StatementStart,
+    ) -> Result<Vec<&'r Instance>> {
+        let cluster = self.engine.cluster();
+        let catalog = cluster.catalog();
+        let Some(database) = catalog.database(&self.listed.database) else {
+            return Ok(Vec::new());
+        };
+        let block = cluster.erasure_service().statement_block(database, start)?;
+        let is_erased = |id: &str| block.was_erased_after_start(id);
+        let remains = |row: &&Instance| !row.device.as_deref().is_some_and(is_erased);
+        Ok(rows.iter().filter(remains).collect())
     }
 
     async fn history(&self) -> Result<History<'_>> {
         let database = ensure_history(self.engine.cluster(), &self.listed.database).await?;
-        Ok(History::new(&self.engine, &self.listed, database))
+        Ok(History::new(
+            &self.engine,
+            &self.listed,
+            database,
+            self.start(),
+        ))
     }
 
     /// Waits for the instances that are about to fire.

@@ -1,7 +1,7 @@
 //! The interface through which statements store rows. The server implements it with the write path
 //! that all other protocols use, so that this crate does not depend on ingestion.
 
-use cluster::Access;
+use cluster::{Access, StatementStart};
 use datafusion::arrow::array::RecordBatch;
 use futures::future::BoxFuture;
 use model::ErrorKind;
@@ -19,6 +19,8 @@ pub struct TargetTable {
     pub tags: Vec<String>,
     /// Whether it is an attribute table. The batches then have no `time`.
     pub is_attribute_table: bool,
+    /// The start of the statement, which writes no row of a device that is erased later.
+    pub statement: StatementStart,
 }
 
 /// The reason why a batch was not acknowledged.
@@ -48,15 +50,42 @@ pub struct RejectedRows {
     pub reason: String,
 }
 
+/// The rows of acknowledged batches that were not stored.
+#[derive(Clone, Debug, Default)]
+pub struct UnstoredRows {
+    /// The rows that the client must be informed of.
+    pub rejected: Option<RejectedRows>,
+    /// Number of rows whose device was erased after the statement began. They are no error.
+    pub skipped: u64,
+}
+
+impl UnstoredRows {
+    /// Returns the number of rejected and skipped rows.
+    pub fn count(&self) -> u64 {
+        self.skipped + self.rejected.as_ref().map_or(0, |rejected| rejected.count)
+    }
+
+    /// Adds the rows of a later batch.
+    pub fn extend(&mut self, later: UnstoredRows) {
+        self.skipped += later.skipped;
+        match (&mut self.rejected, later.rejected) {
+            (Some(earlier), Some(later)) => earlier.count += later.count,
+            (None, later) => self.rejected = later,
+            (Some(_), None) => {}
+        }
+    }
+}
+
 /// Stores batches of rows.
 pub trait BatchWriter: Send + Sync {
-    /// Resolves once all rows of `batch` are durable and visible. It never waits for admission.
-    /// No row gets its arrival time, so writing a batch again is harmless.
+    /// Resolves once all rows of `batch` are durable and visible, except those of erased devices.
+    /// It never waits for admission. No row gets its arrival time, so writing a batch again is
+    /// harmless.
     fn write(
         &self,
         target: &TargetTable,
         batch: &RecordBatch,
-    ) -> BoxFuture<'static, Result<(), WriteError>>;
+    ) -> BoxFuture<'static, Result<UnstoredRows, WriteError>>;
 
     /// Like [`write`](Self::write), but an invalid row does not keep the others from being stored,
     /// and a missing database is not created.
@@ -67,5 +96,5 @@ pub trait BatchWriter: Send + Sync {
         target: &TargetTable,
         batch: &RecordBatch,
         first_field: usize,
-    ) -> BoxFuture<'static, Result<Option<RejectedRows>, WriteError>>;
+    ) -> BoxFuture<'static, Result<UnstoredRows, WriteError>>;
 }

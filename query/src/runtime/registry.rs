@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cluster::{Access, ErasedDevices, REDACTED};
@@ -50,6 +50,8 @@ pub(crate) struct QueryStats {
     pub rows_scanned: AtomicU64,
     pub rows_returned: AtomicU64,
     pub shards: AtomicU64,
+    /// Whether the statement had rows of erased devices. Its text may quote them, and is not kept.
+    pub has_erased_rows: AtomicBool,
 }
 
 impl QueryStats {
@@ -132,7 +134,11 @@ impl RunningQuery {
         QueryInfo {
             id,
             database: self.database.clone(),
-            sql: self.sql.clone(),
+            sql: if self.stats.has_erased_rows.load(Ordering::Relaxed) {
+                REDACTED.to_owned()
+            } else {
+                self.sql.clone()
+            },
             state: state.into(),
             started: self.started,
             elapsed: self.admitted_at.elapsed(),
@@ -310,14 +316,18 @@ impl QueryRegistry {
     }
 }
 
-/// Replaces everything after `ERASE DEVICE` in `sql`, whether or not the statement is valid.
+/// Replaces everything after `ERASE DEVICE` or `ALLOW DEVICE` in `sql`, even if the statement is
+/// invalid.
 fn without_erased_ids(mut sql: String) -> String {
     let is_at = |at: usize, word: &str| {
         let text = sql.get(at..at + word.len());
         text.is_some_and(|text| text.eq_ignore_ascii_case(word))
     };
-    let ids_start = sql.match_indices(['E', 'e']).find_map(|(at, _)| {
-        let after = is_at(at, "ERASE").then(|| &sql[at + "ERASE".len()..])?;
+    let ids_start = sql.match_indices(['E', 'e', 'A', 'a']).find_map(|(at, _)| {
+        let verb = ["ERASE", "ALLOW"]
+            .into_iter()
+            .find(|verb| is_at(at, verb))?;
+        let after = &sql[at + verb.len()..];
         let next = sql.len() - after.trim_start().len();
         is_at(next, "DEVICE").then_some(next + "DEVICE".len())
     });

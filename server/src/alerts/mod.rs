@@ -86,6 +86,7 @@ impl RunningAlert {
             delivery.delivered_until = delivery.delivered_until.min(now);
         }
 
+        let start = self.alert.start();
         let mut evaluation = self.alert.evaluate(written_until).await;
         self.status.send_modify(|status| {
             // The first run also covers what an earlier scheduler wrote and did not deliver.
@@ -98,7 +99,7 @@ impl RunningAlert {
 
             if let Some(firing) = evaluation.firing.take() {
                 status.firing = Some(Arc::new(firing));
-                status.erasures = evaluation.erasures;
+                status.start = start;
             }
             let since = status.failure.as_ref().map_or(now, |failure| failure.since);
             status.failure = evaluation.error.as_ref().map(|error| Failure {

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
-use cluster::{DeliveryProgress, ErasureEpoch};
+use cluster::{DeliveryProgress, StatementStart};
 use model::Timestamp;
 use model::time::SECOND;
 use parking_lot::Mutex;
-use query::alerts::{Alert, FiringInstances};
+use query::alerts::{Alert, FiringInstances, Instance};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -31,8 +31,8 @@ pub(super) struct Status {
     pub written_until: Timestamp,
     /// The instances that fired when the history was last readable.
     pub firing: Option<Arc<FiringInstances>>,
-    /// The erasures that `firing` reflects.
-    pub erasures: ErasureEpoch,
+    /// The start of the run that has returned `firing`.
+    pub start: StatementStart,
     pub failure: Option<Failure>,
 }
 
@@ -118,7 +118,7 @@ impl Notifier {
                 return Ok(());
             }
 
-            let erasures = self.erasures();
+            let start = self.alert.start();
             let rows = self
                 .alert
                 .notifications(after, until)
@@ -128,13 +128,7 @@ impl Notifier {
                 self.progress.lock().delivered_until = until;
             }
             for run in rows.chunk_by(|a, b| a.time == b.time) {
-                if self.erasures() != erasures {
-                    break;
-                }
-                let notifications: Vec<_> = run
-                    .iter()
-                    .map(|row| Notification::of_instance(&self.alert.listed, row))
-                    .collect();
+                let notifications = self.notifications_of(run, &start)?;
                 self.send(&notifications).await?;
                 self.progress.lock().delivered_until = run[0].time;
             }
@@ -186,23 +180,7 @@ impl Notifier {
             }
 
             if should_resend {
-                let current;
-                let firing = if self.erasures() == status.erasures {
-                    &**firing
-                } else {
-                    current = self
-                        .alert
-                        .firing()
-                        .await
-                        .map_err(|error| error.to_string())?;
-                    &current
-                };
-                notifications.extend(
-                    firing
-                        .notified
-                        .iter()
-                        .map(|row| Notification::of_instance(listed, row)),
-                );
+                notifications.extend(self.notifications_of(&firing.notified, &status.start)?);
             }
         }
 
@@ -228,11 +206,15 @@ impl Notifier {
             .await
     }
 
-    fn erasures(&self) -> ErasureEpoch {
-        self.alert
-            .engine
-            .cluster()
-            .erasure_service()
-            .epoch(&self.alert.listed.database)
+    /// Returns the notifications of `rows`, unless their device was erased after `start`.
+    fn notifications_of(
+        &self,
+        rows: &[Instance],
+        start: &StatementStart,
+    ) -> Result<Vec<Notification>, String> {
+        let rows = self.alert.without_erased(rows, start);
+        let rows = rows.map_err(|error| error.to_string())?;
+        let notification = |row| Notification::of_instance(&self.alert.listed, row);
+        Ok(rows.into_iter().map(notification).collect())
     }
 }

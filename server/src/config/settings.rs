@@ -451,6 +451,17 @@ pub struct Settings {
     )]
     pub erasure_deadline: HumanDuration,
 
+    /// Time after ERASE DEVICE for which a database rejects the device's earlier rows. Use the same
+    /// value on all nodes
+    #[arg(
+        long,
+        env = "ALLUVIUM_ERASURE_MEMORY",
+        value_name = "DURATION",
+        default_value = "90d",
+        help_heading = "Writes"
+    )]
+    pub erasure_memory: HumanDuration,
+
     /// Maximum total size of in-flight request bodies and their decoded values; further requests
     /// return 503, and one that can never fit returns 413 [default: from memory_bytes]
     #[arg(

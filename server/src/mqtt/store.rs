@@ -199,6 +199,7 @@ impl MessageWriter<'_> {
             idempotency_key: None,
             base_timestamp: self.base_timestamp,
             may_create_database: true,
+            statement: None,
         };
 
         let mut backoff = Backoff::default();

@@ -7,7 +7,9 @@ use arrow::array::RecordBatch;
 use futures::future::BoxFuture;
 use ingest::{ArrowDecoder, AttributeRows, BatchOptions, Decoder, Ingest, WriteSummary};
 use model::ErrorKind;
-use query::options::batch_writer::{BatchWriter, RejectedRows, TargetTable, WriteError};
+use query::options::batch_writer::{
+    BatchWriter, RejectedRows, TargetTable, UnstoredRows, WriteError,
+};
 use tokio::runtime::Handle;
 
 /// Writes the batches of SQL statements through [`Ingest`].
@@ -53,16 +55,18 @@ impl BatchWriter for IngestWriter {
         &self,
         target: &TargetTable,
         batch: &RecordBatch,
-    ) -> BoxFuture<'static, Result<(), WriteError>> {
+    ) -> BoxFuture<'static, Result<UnstoredRows, WriteError>> {
         let options = BatchOptions {
             access: target.access.clone(),
             accept_partial: false,
             may_create_database: true,
+            statement: target.statement.clone(),
         };
         let write = self.start_write(target, batch, None, options);
         Box::pin(async move {
-            match write.await?.rejected.first() {
-                None => Ok(()),
+            let summary = write.await?;
+            match &summary.first_invalid {
+                None => Ok(unstored_rows(&summary)),
                 Some(first) => Err(WriteError::RowRejected {
                     row_number: first.line_number as u64,
                     reason: first.reason.clone(),
@@ -76,20 +80,27 @@ impl BatchWriter for IngestWriter {
         target: &TargetTable,
         batch: &RecordBatch,
         first_field: usize,
-    ) -> BoxFuture<'static, Result<Option<RejectedRows>, WriteError>> {
+    ) -> BoxFuture<'static, Result<UnstoredRows, WriteError>> {
         let options = BatchOptions {
             access: target.access.clone(),
             accept_partial: true,
             may_create_database: false,
+            statement: target.statement.clone(),
         };
         let write = self.start_write(target, batch, Some(first_field), options);
-        Box::pin(async move {
-            let summary = write.await?;
-            Ok(summary.rejected.first().map(|first| RejectedRows {
-                count: summary.rejected_count,
-                reason: first.reason.clone(),
-            }))
-        })
+        Box::pin(async move { Ok(unstored_rows(&write.await?)) })
+    }
+}
+
+fn unstored_rows(summary: &WriteSummary) -> UnstoredRows {
+    let first = summary.first_invalid.as_deref();
+    let rejected = first.or(summary.rejected.first());
+    UnstoredRows {
+        rejected: rejected.map(|first| RejectedRows {
+            count: summary.rejected_count,
+            reason: first.reason.clone(),
+        }),
+        skipped: summary.skipped_rows,
     }
 }
 

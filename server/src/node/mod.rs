@@ -435,6 +435,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         },
         undo_window: settings.undo_window.0,
         erasure_deadline: settings.erasure_deadline.0,
+        erasure_memory: settings.erasure_memory.0,
         max_columns_per_table: usize::from(settings.max_columns_per_table),
         max_cluster_version: settings.max_cluster_version,
         tier: settings

@@ -154,6 +154,7 @@ pub(crate) fn entries(first: usize, rounds: usize) -> Vec<Entry> {
                 sequence: SEQUENCE.fetch_add(1, Ordering::Relaxed),
                 arrived_at: Timestamp(START),
                 range_version: Epoch(1),
+                erasure_generation: 0,
                 retry_window: RetryWindow::Recent,
                 batches: vec![batch],
             }])

@@ -12,10 +12,11 @@
 //! new write, which is harmless unless the same rows were overwritten in between.
 //!
 //! The ids of erasures do not age, because an erasure is repeated for as long as any shard is
-//! unavailable, and after the restore of a backup.
+//! unavailable, and after the restore of a backup. The table also holds the erasure fence (decision
+//! 0073), which is state as of the flushed index too. Format 2 lacks it, and is written while it is 0.
 //!
 //! ```text
-//! table  = | format u8 = 2 | erasures u32 | erasure id u128 … |                  oldest first
+//! table  = | format u8 = 3 | fence u64 | erasures u32 | erasure id u128 … |      oldest first
 //!          | producers u32 | producer id u128 … | window × 2 |                   recent, then day
 //! window = | last arrival i64 (i64::MIN: none) | count u32 | record × count |    oldest first
 //! record = | producer index | sequence delta | window time delta | rows |
@@ -49,7 +50,8 @@ const DAY_MAX_COUNT: usize = 1 << 20;
 const MIN_STEPS_PER_WINDOW: i64 = 12;
 /// Records per block. The first write after a seal copies one block.
 const RECORDS_PER_BLOCK: usize = 1024;
-const FORMAT: u8 = 2;
+const FORMAT_WITHOUT_FENCE: u8 = 2;
+const FORMAT: u8 = 3;
 
 /// Number of erasures that a shard remembers. No more than these may be pending at once.
 pub const REMEMBERED_ERASURES: usize = 1_000;
@@ -61,6 +63,8 @@ pub struct IdempotencyTable {
     day: DedupWindow,
     /// The ids of the latest erasures, oldest first.
     erasures: Arc<VecDeque<u128>>,
+    /// The lowest [`ShardWrite::erasure_generation`] that is accepted.
+    erasure_fence: u64,
 }
 
 /// An immutable snapshot of the idempotency table as of one log entry.
@@ -69,6 +73,7 @@ pub struct IdempotencySnapshot {
     /// The last arrival time and the records of each window.
     windows: [(i64, RecordQueue); 2],
     erasures: Arc<VecDeque<u128>>,
+    erasure_fence: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -117,6 +122,7 @@ impl Default for IdempotencyTable {
                 DedupIndex::Hashed(HashMap::new()),
             ),
             erasures: Arc::default(),
+            erasure_fence: 0,
         }
     }
 }
@@ -163,7 +169,16 @@ impl IdempotencyTable {
         true
     }
 
-    /// Returns a table that has the erasures of this one, and no writes.
+    /// Returns the lowest [`ShardWrite::erasure_generation`] that is accepted.
+    pub(crate) fn erasure_fence(&self) -> u64 {
+        self.erasure_fence
+    }
+
+    pub(crate) fn raise_erasure_fence(&mut self, generation: u64) {
+        self.erasure_fence = self.erasure_fence.max(generation);
+    }
+
+    /// Returns a table that has the erasures of this one, but no writes and no fence.
     pub(crate) fn only_erasures(&self) -> IdempotencyTable {
         IdempotencyTable {
             erasures: self.erasures.clone(),
@@ -200,6 +215,7 @@ impl IdempotencyTable {
             windows: [&self.recent, &self.day]
                 .map(|window| (window.last_arrival, window.records.clone())),
             erasures: self.erasures.clone(),
+            erasure_fence: self.erasure_fence,
         }
     }
 
@@ -216,7 +232,9 @@ impl IdempotencyTable {
 
         let mut reader = ByteReader::new(bytes);
         let [format] = reader.take("idempotency table format")?;
-        if format != FORMAT {
+        if format == FORMAT {
+            table.erasure_fence = u64::from_le_bytes(reader.take("erasure fence")?);
+        } else if format != FORMAT_WITHOUT_FENCE {
             return Err(DecodeError {
                 element: "idempotency table format (written by another version of alluvium)",
                 offset: 0,
@@ -263,7 +281,12 @@ impl IdempotencySnapshot {
 
         let count: usize = self.windows.iter().map(|(_, records)| records.count).sum();
         let mut out = Vec::with_capacity(32 + list.len() * 16 + count * 8);
-        out.push(FORMAT);
+        if self.erasure_fence == 0 {
+            out.push(FORMAT_WITHOUT_FENCE);
+        } else {
+            out.push(FORMAT);
+            out.extend_from_slice(&self.erasure_fence.to_le_bytes());
+        }
         out.extend_from_slice(&(self.erasures.len() as u32).to_le_bytes());
         out.extend(self.erasures.iter().flat_map(|id| id.to_le_bytes()));
         out.extend_from_slice(&(list.len() as u32).to_le_bytes());
@@ -427,6 +450,7 @@ mod tests {
             sequence,
             arrived_at,
             range_version: Epoch(1),
+            erasure_generation: 0,
             retry_window,
             batches: Vec::new(),
         }

@@ -409,6 +409,7 @@ mod tests {
             sequence: 1,
             arrived_at: Timestamp(1),
             range_version: Epoch(1),
+            erasure_generation: 0,
             retry_window: RetryWindow::Recent,
             batches: vec![batch],
         };

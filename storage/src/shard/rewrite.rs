@@ -47,6 +47,12 @@ impl Shard {
         self.state.lock().tombstones().to_vec()
     }
 
+    /// Returns whether `write` would be refused, because it was not checked against an erasure that
+    /// this replica has applied.
+    pub fn has_missed_erasure(&self, write: &crate::ShardWrite) -> bool {
+        self.state.lock().has_missed_erasure(write)
+    }
+
     /// Returns whether the delete `id` is among the [pending ones](Shard::pending_tombstones). That
     /// is also false before this replica has applied it.
     pub fn has_tombstone(&self, id: u128) -> bool {

@@ -97,10 +97,18 @@ pub struct Delete {
     pub arrived_at: Timestamp,
     /// The version of the shard's hash range that was used to route the request.
     pub range_version: Epoch,
+    /// For an erasure, the lowest [`ShardWrite::erasure_generation`](crate::ShardWrite) that the
+    /// shard accepts afterwards (decision 0073).
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub erasure_generation: u64,
     /// The rows that it can reach. The leader narrows the predicates to them.
     pub scope: DeleteScope,
     /// A row is deleted if it matches any of these.
     pub predicates: Vec<DeletePredicate>,
+}
+
+fn is_zero(value: &u64) -> bool {
+    *value == 0
 }
 
 impl Delete {

@@ -63,6 +63,7 @@ impl Harness {
             id: self.sequence.into(),
             arrived_at: Timestamp(self.sequence as i64),
             range_version: self.range.version,
+            erasure_generation: 0,
             scope: storage::DeleteScope::AllRows,
             predicates,
         };
@@ -240,6 +241,7 @@ impl Harness {
             sequence: self.sequence,
             arrived_at: Timestamp(self.sequence as i64),
             range_version: self.range.version,
+            erasure_generation: 0,
             retry_window: RetryWindow::Recent,
             batches: vec![stale_batch],
         };

@@ -313,6 +313,7 @@ impl Harness {
                 sequence: self.sequence,
                 arrived_at: Timestamp(self.sequence as i64),
                 range_version: self.range.version,
+                erasure_generation: 0,
                 retry_window,
                 batches: generated.iter().map(|(batch, _)| batch.clone()).collect(),
             });
@@ -357,6 +358,7 @@ impl Harness {
             sequence: self.sequence,
             arrived_at: Timestamp(self.sequence as i64),
             range_version: Epoch(self.range.version.0 + 1),
+            erasure_generation: 0,
             retry_window: RetryWindow::Day,
             batches: vec![batch],
         };
@@ -653,6 +655,7 @@ impl Harness {
             sequence: self.sequence,
             arrived_at: Timestamp(self.sequence as i64),
             range_version: self.range.version,
+            erasure_generation: 0,
             retry_window: RetryWindow::Recent,
             batches: vec![stale_batch],
         };

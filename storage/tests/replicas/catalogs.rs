@@ -193,6 +193,7 @@ fn write_all(sequence: u64, batches: &[PointBatch]) -> Entry {
         sequence,
         arrived_at: Timestamp(0),
         range_version: Epoch(1),
+        erasure_generation: 0,
         retry_window: RetryWindow::Recent,
         batches: batches.to_vec(),
     }])

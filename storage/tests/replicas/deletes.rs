@@ -27,6 +27,7 @@ fn delete_from(id: u64, hour: i64) -> Entry {
         id: id.into(),
         arrived_at: Timestamp(0),
         range_version: Epoch(1),
+        erasure_generation: 0,
         scope: storage::DeleteScope::AllRows,
         predicates: vec![DeletePredicate {
             database: DATABASE,
@@ -195,6 +196,38 @@ fn tombstones_that_arrive_during_a_rewrite_wait_for_the_next_one() {
         apply(&shard, id, &erasure_of(id, "a"));
         let expected = (id + 1 >= count).then_some(model::LogIndex(count - 1));
         assert_eq!(shard.advance_rewrite(None), expected);
+    }
+}
+
+#[test]
+fn write_that_missed_an_erasure_is_refused_also_after_a_restart() {
+    let mut erasure = erasure_of(1, "a");
+    if let Entry::Delete(delete) = &mut erasure {
+        delete.erasure_generation = 2;
+    }
+    let checked_against = |generation, sequence, device| {
+        let mut entry = write(sequence, 1, &rows(device, 0..5, 1));
+        if let Entry::Write(writes) = &mut entry {
+            writes[0].erasure_generation = generation;
+        }
+        entry
+    };
+    let stored = [storage::ApplyOutcome::Stored { rows: 5 }];
+    let refused = [storage::ApplyOutcome::TableDropped];
+
+    let disk = FaultInjectionFileSystem::new(1);
+    let shard = open_on(&disk, 1).unwrap();
+    assert_eq!(apply(&shard, 0, &checked_against(1, 1, "a")), stored);
+    apply(&shard, 1, &erasure);
+    replicate(&[&shard], 2, shard.flush(&catalog()).unwrap().unwrap());
+    shard.checkpoint().unwrap();
+
+    for shard in [shard, open_on(&disk.kill(), 1).unwrap()] {
+        // A repeat keeps its first outcome, and stores nothing.
+        assert_eq!(apply(&shard, 3, &checked_against(1, 1, "a")), stored);
+        assert_eq!(apply(&shard, 4, &checked_against(1, 2, "a")), refused);
+        assert_eq!(apply(&shard, 5, &checked_against(2, 3, "b")), stored);
+        assert_eq!(read(&shard.view(), 1), rows("b", 0..5, 1));
     }
 }
 

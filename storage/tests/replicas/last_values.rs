@@ -83,6 +83,7 @@ impl Group {
             id: self.next_index.into(),
             arrived_at: Timestamp(0),
             range_version: Epoch(1),
+            erasure_generation: 0,
             scope: storage::DeleteScope::AllRows,
             predicates: vec![DeletePredicate {
                 database: DATABASE,

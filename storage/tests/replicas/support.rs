@@ -140,6 +140,7 @@ pub(crate) fn write(sequence: u64, table: u32, rows: &Rows) -> Entry {
         sequence,
         arrived_at: Timestamp(sequence as i64),
         range_version: Epoch(1),
+        erasure_generation: 0,
         retry_window: RetryWindow::Recent,
         batches: vec![batch],
     }])

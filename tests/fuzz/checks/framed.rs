@@ -51,6 +51,7 @@ fn decode(decoder: &FramedDecoder, body: &[u8]) -> Result<ParsedBody, Error> {
         map: None,
         permit: None,
         appender: None,
+        erasures: None,
     };
     Parser::new().dry_run(decoder, body, &mut schema, &options)
 }

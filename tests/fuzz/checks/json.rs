@@ -77,6 +77,7 @@ fn decode(body: &[u8]) -> (ParsedBody, Arc<DatabaseSchema>) {
         map: None,
         permit: None,
         appender: None,
+        erasures: None,
     };
     let parsed = Parser::new()
         .dry_run(&JsonDecoder::new("m"), body, &mut schema, &options)

@@ -69,6 +69,7 @@ impl TestDatabase {
             map: None,
             permit: None,
             appender: None,
+            erasures: None,
         }
     }
 

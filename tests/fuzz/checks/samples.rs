@@ -78,6 +78,7 @@ fn decode(decoder: &dyn Decoder, body: &[u8]) -> Option<ParsedBody> {
         map: None,
         permit: None,
         appender: None,
+        erasures: None,
     };
     let parsed = match Parser::new().dry_run(decoder, body, &mut schema, &options) {
         Err(Error::InvalidBody { .. } | Error::TooSparse) => return None,

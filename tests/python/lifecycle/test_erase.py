@@ -130,7 +130,7 @@ def test_erased_devices_leave_every_file_and_system_table(start_server):
     with psycopg.connect(address, autocommit=True) as connection:
         assert connection.execute("ERASE DEVICE %s", [KEPT[0]]).fetchone()[:2] == (2, "m")
     assert KEPT[0] not in rows_per_device(server.sql, "m")
-    write(server, f"m,device_id={KEPT[0]} v=1 {START_NS}")
+    write(server, f"m,device_id={KEPT[0]} v=1")
     server.kill()
     server.start()
     pending = "SELECT id FROM system.erasures WHERE state = 'pending'"
@@ -277,6 +277,7 @@ def test_restore_completes_a_pending_erasure_and_keeps_later_rows(
     (server.data_dir / "spill").mkdir(exist_ok=True)
     (server.data_dir / "spill" / "in-use").touch()
     server.sql(f"{ERASE}, '{later}'")
+    server.sql(f"ALTER DATABASE default ALLOW DEVICE '{later}'")
     write(server, "\n".join(f"m,device_id={later} v=1 {START_NS + n}" for n in (1, 2, 3)))
     during = back_up()
     assert server.sql("SELECT state FROM system.erasures") == [{"state": "pending"}]
@@ -326,6 +327,7 @@ def test_erasure_resumes_after_kills_at_random_times(start_server):
             assert rows_per_device(server.sql, "m") == dict.fromkeys(KEPT, hours)
         wait_until("the erasure is complete", lambda: not server.sql(pending))
         assert find_traces(server.data_dir) == []
+        server.sql(ERASE.replace("ERASE", "ALTER DATABASE default ALLOW"))
 
 
 @pytest.mark.slow

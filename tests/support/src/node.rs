@@ -273,6 +273,7 @@ impl TestNode {
                 sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
                 arrived_at: Timestamp(self.now.load(Ordering::Relaxed)),
                 range_version,
+                erasure_generation: self.cluster.erasure_service().generation(),
                 retry_window: RetryWindow::Recent,
                 batches,
             };

@@ -115,7 +115,7 @@ impl<'a> OffsetTable<'a> {
         if positions.values().any(|position| position.needs_replay) {
             self.destination.reporter.report(&format!(
                 "warning: offsets of '{}' come from a backup, so their partitions are read again; \
-                 repeat any DELETE or ERASE of rows that Kafka still has",
+                 repeat any DELETE of rows that Kafka still has, and any ERASE that the restore lacks",
                 self.key.topic
             ));
         }

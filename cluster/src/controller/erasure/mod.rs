@@ -53,8 +53,6 @@ pub(crate) struct ErasureController {
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) sweeper: Arc<ObjectSweeper>,
     pub(crate) listeners: Mutex<Vec<Weak<dyn ErasureListener>>>,
-    /// Shared by tasks while they write rows that name devices. A delete waits for them.
-    pub(crate) delete_lock: Arc<tokio::sync::RwLock<()>>,
     /// The last erasure that was passed to the listeners after its delete.
     pub(crate) cleared_through: AtomicU64,
     /// The last erasure that was passed to them again after its rewrite.
@@ -114,8 +112,6 @@ impl ErasureController {
             let Some(job) = erasures.pending().find(|job| !job.is_deleted).cloned() else {
                 return Ok(());
             };
-            // Writers that start later see the request, so only the current ones are awaited.
-            drop(self.delete_lock.write().await);
 
             let request = &job.request;
             let predicates_for = |range: &ShardRange| request.predicates(range.shard);

@@ -86,6 +86,9 @@ impl Parser {
         if cutoff.is_some_and(|cutoff| time < cutoff) || options.exceeds_future_limit(time) {
             return None;
         }
+        if !self.is_unblocked(series, time, options) {
+            return None;
+        }
 
         if !self.consume_cells(cells, options) {
             return None;

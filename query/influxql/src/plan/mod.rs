@@ -22,8 +22,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arrow::array::timezone::Tz;
-use model::Catalog;
 use model::schema::TIME_COLUMN;
+use model::{Catalog, DatabaseId};
 
 use self::bind::Binder;
 pub(crate) use self::bind::invalid_condition;
@@ -60,6 +60,16 @@ pub(crate) struct Plan {
     pub fill: Fill,
     pub rows: Page,
     pub series: Page,
+}
+
+impl Plan {
+    /// Returns the databases that the plan and its subqueries read.
+    pub(crate) fn databases(&self) -> BTreeSet<DatabaseId> {
+        match &self.source {
+            Source::Tables(tables, _) => tables.iter().map(|t| t.schema.database).collect(),
+            Source::Subqueries(plans, _) => plans.iter().flat_map(|p| p.databases()).collect(),
+        }
+    }
 }
 
 /// The source of a plan's rows, with the conditions other than those on time.

@@ -353,6 +353,23 @@ impl CommandContext<'_> {
         )))
     }
 
+    /// Runs `ALTER DATABASE … ALLOW DEVICE`, and returns its message.
+    pub(super) async fn allow_devices(
+        &self,
+        database: String,
+        devices: Vec<DeviceId>,
+    ) -> Result<String> {
+        let ids = devices.iter().map(|device| self.resolve_device(device));
+        let ids = ids.collect::<Result<Vec<String>>>()?;
+        self.cluster
+            .erasure_service()
+            .allow(&database, &ids)
+            .await?;
+        Ok(format!(
+            "database {database} accepts earlier rows of these devices"
+        ))
+    }
+
     pub(super) fn resolve_devices(&self, erase: &Erase) -> Result<Vec<String>> {
         let devices = erase.devices.iter();
         devices.map(|device| self.resolve_device(device)).collect()

@@ -86,6 +86,9 @@ impl<'a> CommandContext<'a> {
             Command::Delete(ref delete) => self.run_delete(delete).boxed(),
             Command::Update(ref update) => self.run_update(update).boxed(),
             Command::Erase(ref erase) => self.run_erase(erase).boxed(),
+            Command::AllowDevices { database, devices } => {
+                self.apply(self.allow_devices(database, devices))
+            }
             Command::CreateView(ref create) => self.respond(self.create_view(create)),
             Command::CreatePlainView(ref create) => self.respond(self.create_plain_view(create)),
             Command::DropPlainView {

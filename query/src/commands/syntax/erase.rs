@@ -1,4 +1,4 @@
-//! The syntax of `ERASE DEVICE 'id' [, …] [WAIT]`, which `commands::run::erase` runs.
+//! The syntax of `ERASE DEVICE` and of `ALLOW DEVICE`, which `commands::run::erase` runs.
 //!
 //! No error quotes the statement, because errors are logged and listed in `system.queries`.
 
@@ -8,6 +8,9 @@ use super::cursor::TokenCursor;
 use crate::Result;
 use crate::error::Error;
 
+const ERASE_USAGE: &str = "ERASE DEVICE 'id' [, …] [WAIT]";
+const ALLOW_USAGE: &str = "ALTER DATABASE d ALLOW DEVICE 'id' [, …]";
+
 /// A parsed `ERASE DEVICE`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Erase {
@@ -16,7 +19,7 @@ pub(crate) struct Erase {
     pub should_wait: bool,
 }
 
-/// A device in `ERASE DEVICE`.
+/// A device in one of these statements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DeviceId {
     Literal(String),
@@ -26,20 +29,38 @@ pub(crate) enum DeviceId {
 
 /// Parses the rest of the statement after `ERASE`.
 pub(super) fn parse_erase(cursor: &mut TokenCursor<'_>) -> Result<Erase> {
-    if !cursor.consume_keyword("DEVICE") {
-        return Err(syntax_error(cursor, "DEVICE"));
-    }
-    let devices = cursor.parse_list(|cursor| {
-        parse_device(cursor).ok_or_else(|| syntax_error(cursor, "a device id in single quotes"))
-    })?;
+    let devices = parse_devices(cursor, ERASE_USAGE)?;
     let should_wait = cursor.consume_keyword("WAIT");
-    if cursor.expect_end().is_err() {
-        return Err(syntax_error(cursor, "the end of the statement"));
-    }
+    expect_end(cursor, ERASE_USAGE)?;
     Ok(Erase {
         devices,
         should_wait,
     })
+}
+
+/// Parses the rest of the statement after `ALTER DATABASE d ALLOW`.
+pub(super) fn parse_allow(cursor: &mut TokenCursor<'_>) -> Result<Vec<DeviceId>> {
+    let devices = parse_devices(cursor, ALLOW_USAGE)?;
+    expect_end(cursor, ALLOW_USAGE)?;
+    Ok(devices)
+}
+
+/// Parses `DEVICE` and a list of ids.
+fn parse_devices(cursor: &mut TokenCursor<'_>, usage: &str) -> Result<Vec<DeviceId>> {
+    if !cursor.consume_keyword("DEVICE") {
+        return Err(syntax_error(cursor, "DEVICE", usage));
+    }
+    cursor.parse_list(|cursor| {
+        parse_device(cursor)
+            .ok_or_else(|| syntax_error(cursor, "a device id in single quotes", usage))
+    })
+}
+
+fn expect_end(cursor: &mut TokenCursor<'_>, usage: &str) -> Result<()> {
+    if cursor.expect_end().is_err() {
+        return Err(syntax_error(cursor, "the end of the statement", usage));
+    }
+    Ok(())
 }
 
 /// Parses a string or a parameter. A parameter with a declared type is described as
@@ -59,8 +80,8 @@ fn parse_device(cursor: &mut TokenCursor<'_>) -> Option<DeviceId> {
     is_complete.then_some(device)
 }
 
-fn syntax_error(cursor: &TokenCursor<'_>, expected: &str) -> Error {
-    let message = format!("expected {expected}: use ERASE DEVICE 'id' [, …] [WAIT]");
+fn syntax_error(cursor: &TokenCursor<'_>, expected: &str, usage: &str) -> Error {
+    let message = format!("expected {expected}: use {usage}");
     match cursor.tokens.get(cursor.position).or(cursor.tokens.last()) {
         Some(token) => Error::sql_at(message, token.span.start),
         None => Error::sql(message),

@@ -15,6 +15,7 @@
 //! DELETE FROM [d.]t [WHERE condition]
 //! UPDATE [d.]t SET field = constant, … [WHERE condition]
 //! ERASE DEVICE 'id' [, …] [WAIT]
+//! ALTER DATABASE d ALLOW DEVICE 'id' [, …]
 //! CREATE [OR REPLACE] VIEW [IF NOT EXISTS] [d.]v [(column, …)] AS query
 //! DROP VIEW [IF EXISTS] [d.]v [CASCADE | RESTRICT]
 //! CREATE MATERIALIZED VIEW [IF NOT EXISTS] [d.]v [WITH (retention = '5y')] AS query
@@ -44,7 +45,7 @@ use super::copy::{self, CopySubject, CopyTable};
 use super::cursor::{TableName, TokenCursor};
 use super::database::{DatabaseSettings, parse_settings};
 use super::delete::{self, Delete};
-use super::erase::{Erase, parse_erase};
+use super::erase::{DeviceId, Erase, parse_allow, parse_erase};
 use super::table::{self, Destination, Insert};
 use super::undo::{
     Undrop, UndropTarget, parse_purge, parse_removal, parse_table_removal, parse_undrop,
@@ -110,6 +111,10 @@ pub(crate) enum Command {
     Delete(Delete),
     Update(Update),
     Erase(Erase),
+    AllowDevices {
+        database: String,
+        devices: Vec<DeviceId>,
+    },
     CreateView(CreateView),
     DropView {
         name: TableName,
@@ -205,7 +210,9 @@ impl Command {
             Command::Copy(copy) => (Permission::Write, Some(database_of(&copy.name))),
             Command::DropDatabase { name, .. } => (Permission::Admin, Some(name)),
             Command::DropTable { name, .. } => (Permission::Admin, Some(database_of(name))),
-            Command::AlterDatabase { database, .. } => (Permission::Admin, Some(database)),
+            Command::AlterDatabase { database, .. } | Command::AllowDevices { database, .. } => {
+                (Permission::Admin, Some(database))
+            }
             Command::AlterTable(alter) => (Permission::Admin, Some(database_of(&alter.name))),
             Command::Delete(Delete { table, .. }) | Command::Update(Update { table, .. }) => {
                 (Permission::Admin, Some(database_of(table)))
@@ -245,6 +252,7 @@ impl Command {
             | Command::Show { .. } => return None,
             Command::CreateDatabase { name, .. }
             | Command::DropDatabase { name, .. }
+            | Command::AllowDevices { database: name, .. }
             | Command::AlterDatabase { database: name, .. } => return Some(name.clone()),
             Command::Erase(_) => return Some(database.to_owned()),
             Command::CreateAlert(CreateAlert { name, .. }) | Command::DropAlert { name, .. } => {
@@ -293,6 +301,7 @@ impl Command {
             Command::Delete(_) => "DELETE",
             Command::Update(_) => "UPDATE",
             Command::Erase(_) => "ERASE DEVICE",
+            Command::AllowDevices { .. } => "ALLOW DEVICE",
             Command::CreateView(_) => "CREATE MATERIALIZED VIEW",
             Command::DropView { .. } => "DROP MATERIALIZED VIEW",
             Command::CreateAlert(_) => "CREATE ALERT",
@@ -418,6 +427,10 @@ pub(crate) fn parse(
         }
         "ALTER" if cursor.consume_keyword("DATABASE") => {
             let database = cursor.parse_identifier("a database name")?;
+            if cursor.consume_keyword("ALLOW") {
+                let devices = parse_allow(&mut cursor)?;
+                return Ok(Some(Command::AllowDevices { database, devices }));
+            }
             if !cursor.consume_keyword("WITH") {
                 cursor.expect_keyword("SET")?;
             }

@@ -260,7 +260,7 @@ fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
             format!("{prefix}unable to parse '{line}': {reason} dropped={dropped}")
         }
         // influxdb-java treats this phrase as a permanent failure and does not retry.
-        RejectionKind::Retention => {
+        RejectionKind::Retention | RejectionKind::Erased => {
             format!("{prefix}points beyond retention policy: {reason} dropped={dropped}")
         }
     }

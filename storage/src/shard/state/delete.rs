@@ -37,12 +37,25 @@ impl ShardState {
             return ApplyOutcome::Applied;
         }
 
+        // The seal saves the fence, so a replayed write meets the one of its own index.
+        self.idempotency
+            .raise_erasure_fence(delete.erasure_generation);
         self.seal_memtable(term, index, self.range.version, None);
         let sealed = self.sealed.back_mut().expect("a memtable was just sealed");
         Arc::make_mut(sealed).tombstone = Some(tombstone.clone());
         self.refresh_tombstones();
         self.invalidate_last_cache(&tombstone);
         ApplyOutcome::Applied
+    }
+
+    /// Returns whether `write` is new, and was not checked against the latest applied erasure.
+    pub(in crate::shard) fn has_missed_erasure(&self, write: &ShardWrite) -> bool {
+        #[cfg(feature = "planted-bugs")]
+        if crate::planted_bugs::Bug::ErasureFenceIgnored.is_planted() {
+            return false;
+        }
+        write.erasure_generation < self.idempotency.erasure_fence()
+            && self.idempotency.lookup(write).is_none()
     }
 
     /// Records `delete` like a request with an `Idempotency-Key`. Returns `false` for a duplicate.
@@ -52,6 +65,7 @@ impl ShardState {
             sequence: DELETE_SEQUENCE,
             arrived_at: delete.arrived_at,
             range_version: delete.range_version,
+            erasure_generation: 0,
             retry_window: RetryWindow::Day,
             batches: Vec::new(),
         };

@@ -296,8 +296,8 @@ impl ShardState {
         (outcomes, batches)
     }
 
-    /// Returns the outcome of a write that must not be stored: a duplicate, a misrouted write, or a
-    /// write to a table that was dropped or altered.
+    /// Returns the outcome of a write that must not be stored: a duplicate, a misrouted write, a
+    /// write to a table that was dropped or altered, or one that may have rows of an erased device.
     fn check_write(&mut self, index: LogIndex, write: &ShardWrite) -> Option<ApplyOutcome> {
         let wrong_range = ApplyOutcome::WrongRange {
             current: self.range.version,
@@ -333,7 +333,8 @@ impl ShardState {
             .batches
             .iter()
             .any(|batch| fences.rejects(batch, index));
-        (has_dropped || is_fenced).then_some(ApplyOutcome::TableDropped)
+        (has_dropped || is_fenced || self.has_missed_erasure(write))
+            .then_some(ApplyOutcome::TableDropped)
     }
 
     /// Records a stored write in the idempotency table.

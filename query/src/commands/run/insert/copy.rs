@@ -46,7 +46,8 @@ impl CommandContext<'_> {
 
         let session = self.new_session();
         let pool = &session.runtime_env().memory_pool;
-        let sink = Sink::new(self.execution, database, &copy.name.table, &columns, pool)?;
+        let start = self.cluster.erasure_service().start_statement([].into());
+        let sink = Sink::new(self, start, database, &table.name, &columns, pool)?;
 
         // The input cannot be read twice, so this ends the retries.
         self.side_effects.set(Progress::Started);
@@ -61,7 +62,7 @@ impl CommandContext<'_> {
             let read = async { Ok(read_rows(&mut stream, &sink).await) };
             ((), next) = futures::future::try_join(write, read).await?;
         }
-        Ok(CommandOutcome::Rows(sink.rows()).into())
+        Ok(CommandOutcome::Rows(sink.finish()?).into())
     }
 }
 

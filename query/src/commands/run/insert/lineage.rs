@@ -1,12 +1,13 @@
 //! Traces the result of a query back to the tables that it reads.
 
 use std::any::Any;
+use std::collections::BTreeSet;
 
 use datafusion::common::Column;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::datasource::source_as_provider;
 use datafusion::logical_expr::{Distinct, Expr, LogicalPlan};
-use model::{TableId, TableSchema};
+use model::{DatabaseId, TableId, TableSchema};
 use sql::walk::WalkPlan;
 
 use crate::scan::table_provider::ShardedTable;
@@ -57,6 +58,16 @@ pub(crate) fn reads_table(plan: &LogicalPlan, id: TableId) -> bool {
         })
     });
     !matches!(search, Ok(TreeNodeRecursion::Continue))
+}
+
+/// Returns the databases whose tables `plan` and its subqueries scan.
+pub(super) fn read_databases(plan: &LogicalPlan) -> crate::Result<BTreeSet<DatabaseId>> {
+    let mut databases = BTreeSet::new();
+    plan.apply_with_subqueries_dyn(|node| {
+        databases.extend(with_table(node, |table| table.database));
+        Ok(TreeNodeRecursion::Continue)
+    })?;
+    Ok(databases)
 }
 
 /// Returns for each column of `plan` whether it is a tag or is computed from tags alone. The result

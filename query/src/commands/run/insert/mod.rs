@@ -25,7 +25,7 @@ mod upsert;
 
 use std::sync::Arc;
 
-use cluster::Permission;
+use cluster::{Permission, StatementStart};
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
@@ -189,6 +189,7 @@ impl CommandContext<'_> {
             }
         }
 
+        let start = self.start_among_erasures(insert, &query).await?;
         let reads_target = existing.is_some_and(|table| lineage::reads_table(&query, table.id));
         let query = match &self.query_ctx.time_zone {
             Some(zone) if !zone.is_utc() => target::with_instants(query, &columns)?,
@@ -206,14 +207,8 @@ impl CommandContext<'_> {
             columns = columns::declare(derived, &tags)?;
         }
         let runtime = session.runtime_env().clone();
-        let sink = Sink::new(
-            self.execution,
-            database,
-            table,
-            &columns,
-            &runtime.memory_pool,
-        )?
-        .with_required(required);
+        let sink = Sink::new(self, start, database, table, &columns, &runtime.memory_pool)?
+            .with_required(required);
         let row_origin = if insert.is_values {
             RowOrigin::Listed
         } else {
@@ -269,6 +264,21 @@ impl CommandContext<'_> {
         if let Some(plan) = output.distributed_plan {
             collect_remote_stats(plan, self.query_ctx).await;
         }
-        Ok(sink.rows())
+        sink.finish()
+    }
+
+    /// Returns the start of `insert`, before its `query` reads a row. A list of constants is
+    /// checked like any other write, and so needs no current metadata.
+    async fn start_among_erasures(
+        &self,
+        insert: &Insert,
+        query: &LogicalPlan,
+    ) -> Result<StatementStart> {
+        let sources = lineage::read_databases(query)?;
+        if insert.is_values && sources.is_empty() {
+            return Ok(StatementStart::default());
+        }
+        self.ensure_fresh_catalog().await?;
+        Ok(self.cluster.erasure_service().start_statement(sources))
     }
 }

@@ -7,20 +7,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cluster::StatementStart;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::execution::memory_pool::MemoryPool;
 use model::ErrorKind;
+use parking_lot::Mutex;
 
 use super::convert::{convert_batch, remove_empty_rows};
 use super::overwrites::{Overwrite, OverwriteCheck};
 use super::upsert::null_reason;
 use crate::Result;
 use crate::commands::columns::{ColumnDef, Role};
+use crate::commands::run::CommandContext;
 use crate::error::Error;
-use crate::execution::QueryExecution;
 use crate::execution::side_effects::{Progress, SideEffects};
-use crate::options::batch_writer::{BatchWriter, TargetTable, WriteError};
+use crate::options::batch_writer::{
+    BatchWriter, RejectedRows, TargetTable, UnstoredRows, WriteError,
+};
 use crate::planning::batch_limits;
+use crate::runtime::registry::QueryStats;
 
 /// Time for which a batch is retried while the write path is overloaded.
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,22 +50,27 @@ pub(super) enum RowOrigin {
 pub(super) struct Sink<'a> {
     writer: &'a dyn BatchWriter,
     side_effects: &'a SideEffects,
+    stats: &'a QueryStats,
     target: TargetTable,
     columns: &'a [ColumnDef],
     /// The positions of the columns that must not be NULL.
     required: Vec<usize>,
     overwrites: OverwriteCheck,
+    /// Number of rows in the acknowledged batches, and those of them that belong to erased devices.
     rows: AtomicU64,
+    unstored: Mutex<UnstoredRows>,
 }
 
 impl<'a> Sink<'a> {
     pub(super) fn new(
-        execution: &'a QueryExecution,
+        context: &CommandContext<'a>,
+        statement: StatementStart,
         database: &str,
         table: &str,
         columns: &'a [ColumnDef],
         pool: &Arc<dyn MemoryPool>,
     ) -> Result<Sink<'a>> {
+        let execution = context.execution;
         let Some(writer) = &execution.executor.options.writer else {
             return Err(Error::NotAllowed {
                 statement: "INSERT".to_owned(),
@@ -71,17 +81,20 @@ impl<'a> Sink<'a> {
         Ok(Sink {
             writer: writer.as_ref(),
             side_effects: &execution.side_effects,
+            stats: &context.query_ctx.stats,
             target: TargetTable {
                 access: execution.options.access.clone(),
                 database: database.to_owned(),
                 table: table.to_owned(),
                 tags: tags.map(|column| column.name.clone()).collect(),
                 is_attribute_table: columns.iter().all(|column| column.role != Role::Time),
+                statement,
             },
             columns,
             required: Vec::new(),
             overwrites: OverwriteCheck::new(execution.options.insert_window.clone(), pool),
             rows: AtomicU64::new(0),
+            unstored: Mutex::default(),
         })
     }
 
@@ -90,9 +103,25 @@ impl<'a> Sink<'a> {
         Sink { required, ..self }
     }
 
-    /// Returns the number of rows that were written.
-    pub(super) fn rows(&self) -> u64 {
+    fn rows(&self) -> u64 {
         self.rows.load(Ordering::Relaxed)
+    }
+
+    fn stored_rows(&self) -> u64 {
+        self.rows() - self.unstored.lock().count()
+    }
+
+    /// Returns the number of stored rows, after the last write. Fails if rows of erased devices
+    /// were rejected.
+    pub(super) fn finish(&self) -> Result<u64> {
+        let rejected = self.unstored.lock().rejected.clone();
+        match rejected {
+            Some(RejectedRows { count, reason }) => Err(self.invalid_input(format!(
+                "{count} of {} rows rejected: {reason}",
+                self.rows()
+            ))),
+            None => Ok(self.stored_rows()),
+        }
     }
 
     /// Converts rows into the batches to write, and checks them against earlier rows.
@@ -145,9 +174,13 @@ impl<'a> Sink<'a> {
             let rows = batch.num_rows();
             let half = batch.num_rows() / 2;
             match self.write_with_backoff(&batch).await {
-                Ok(()) => {
+                Ok(unstored) => {
                     self.rows.fetch_add(rows as u64, Ordering::Relaxed);
-                    self.side_effects.set(Progress::Rows(self.rows()));
+                    if unstored.count() > 0 {
+                        self.stats.has_erased_rows.store(true, Ordering::Relaxed);
+                    }
+                    self.unstored.lock().extend(unstored);
+                    self.side_effects.set(Progress::Rows(self.stored_rows()));
                 }
                 Err(WriteError::TooLarge(_)) if half > 0 => {
                     batches.extend([batch.slice(half, rows - half), batch.slice(0, half)]);
@@ -166,12 +199,12 @@ impl<'a> Sink<'a> {
         Ok(())
     }
 
-    async fn write_with_backoff(&self, batch: &RecordBatch) -> Result<(), WriteError> {
+    async fn write_with_backoff(&self, batch: &RecordBatch) -> Result<UnstoredRows, WriteError> {
         let started = Instant::now();
         let mut delay = MIN_RETRY_DELAY;
         loop {
             let before = self.side_effects.get();
-            self.side_effects.set(Progress::Rows(self.rows()));
+            self.side_effects.set(Progress::Rows(self.stored_rows()));
             let outcome = self.writer.write(&self.target, batch).await;
             match &outcome {
                 Err(WriteError::Overloaded(_)) if started.elapsed() < OVERLOAD_TIMEOUT => {}

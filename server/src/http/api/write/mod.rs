@@ -376,6 +376,7 @@ where
         idempotency_key: write_headers.key.as_deref(),
         base_timestamp: None,
         may_create_database: true,
+        statement: None,
     };
     if params.is_dry_run {
         sender.access.check_trusted()?;

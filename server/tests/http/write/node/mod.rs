@@ -35,6 +35,7 @@ pub(crate) fn write_request(database: &str, precision: Precision) -> WriteReques
         idempotency_key: None,
         base_timestamp: None,
         may_create_database: true,
+        statement: None,
     }
 }
 
