@@ -1,7 +1,8 @@
-//! The process on a simulated host: a node, a client that writes, a client that reads, and a monitor.
+//! The process on a simulated host: a node, clients that write, a client that reads, and a monitor.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::iter::{empty, once};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use arrow::array::AsArray;
 use arrow::datatypes::{Float64Type, TimestampNanosecondType};
 use cluster::rpc::{Connection, Network, PeerServer, listener};
-use cluster::{ApplyOutcome, Cluster, ClusterOptions, RetryWindow, ShardWrite};
+use cluster::{ApplyOutcome, Cluster, ClusterOptions, RetryWindow, RowVerdict, ShardWrite};
 use futures::future::BoxFuture;
 use model::point::routing_hash_of_tag;
 use model::schema::NewColumn;
@@ -26,7 +27,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::ledger::{Deletion, Rows};
 use crate::world::{Report, Shared};
-use crate::{archive, lifecycle};
+use crate::{archive, backlog, lifecycle};
 
 /// The peer port of every host.
 pub(crate) const PORT: u16 = 2559;
@@ -93,6 +94,7 @@ pub(crate) async fn run_process(
     spawn_local(async move {
         open_table(&client, DATABASE).await;
         let writes = send_requests(&shared, &client, seed);
+        let backlogs = backlog::run(&shared, &client, seed);
         let reads = read_points(&shared, &client);
         // No fault stops the ingest node, so its client can finish every request.
         let archives = async {
@@ -101,7 +103,7 @@ pub(crate) async fn run_process(
             }
             archive::run(&shared, &client, seed).await
         };
-        if let Err(error) = tokio::try_join!(writes, reads, archives) {
+        if let Err(error) = tokio::try_join!(writes, backlogs, reads, archives) {
             shared
                 .borrow_mut()
                 .fail(error.context(format!("on {}", client.this_node().name)));
@@ -236,7 +238,7 @@ async fn send_requests(shared: &Shared, node: &Cluster, seed: u64) -> Result<()>
             Some(0) => {
                 generations[number] += 1;
                 history.retain(|request| request.device() != device);
-                lifecycle::erase(shared, node, device).await;
+                lifecycle::erase(shared, node, device, &mut rng).await;
                 continue;
             }
             Some(1..3) => {
@@ -307,7 +309,8 @@ fn batch_of(table: &TableSchema, device: &str, rows: &Rows) -> PointBatch {
     batch
 }
 
-/// Sends the `rows` of one device with the same idempotency key until they are stored.
+/// Sends the `rows` of one device with the same idempotency key until they are stored, or
+/// until the node knows that the device is erased.
 pub(crate) async fn write_until_acknowledged(
     node: &Cluster,
     database: &str,
@@ -315,9 +318,18 @@ pub(crate) async fn write_until_acknowledged(
     sequence: usize,
     rows: &Rows,
 ) -> Result<()> {
-    let (device, _) = rows.keys().next().expect("a write has rows");
+    let (device, time) = rows.keys().next().expect("a write has rows");
     loop {
         let table = open_table(node, database).await;
+        let catalog = node.catalog();
+        let schema = catalog.database(database).expect("the table exists");
+        let erasures = node.erasure_service().block(schema);
+        let tags = once((&*schema.routing_tag, device.as_str()));
+        let time = Some(Timestamp(*time));
+        if erasures.verdict(&table.name, time, tags, empty()) != RowVerdict::Store {
+            return Ok(());
+        }
+
         let range = node
             .shard_map()
             .range_of(routing_hash(node, database, device))
@@ -327,6 +339,7 @@ pub(crate) async fn write_until_acknowledged(
             sequence: sequence as u64,
             arrived_at: now(),
             range_version: range.version,
+            erasure_generation: erasures.generation(),
             retry_window: RetryWindow::Day,
             batches: vec![batch_of(&table, device, rows)],
         };
@@ -338,7 +351,7 @@ pub(crate) async fn write_until_acknowledged(
             .map(|result| result.outcome())
         {
             Ok(ApplyOutcome::Stored { .. }) => return Ok(()),
-            // `TableDropped` also means that the table was altered.
+            // `TableDropped` also means that the table was altered, or a device erased.
             Ok(ApplyOutcome::WrongRange { .. } | ApplyOutcome::TableDropped) | Err(_) => {
                 sleep(RETRY_DELAY).await
             }

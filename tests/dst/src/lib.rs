@@ -9,12 +9,14 @@
 //! | [`runner`] | injects them, and checks health and progress |
 //! | [`world`] | the hosts, their disks and the network |
 //! | `host` | the process on a host: a node and its clients |
+//! | `backlog` | a client whose writes race with erasures |
 //! | `lifecycle` | the clients' deletes, erasures and schema changes |
 //! | `ledger` | the record of acknowledged requests, against which every read is checked |
 //! | `entropy` | replaces the operating system's randomness |
 //! | `system_clock` | replaces the operating system's clocks |
 
 mod archive;
+mod backlog;
 mod entropy;
 mod host;
 mod ledger;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cluster::Cluster;
+use cluster::{Cluster, RewriteStart};
 use model::schema::NewColumn;
 use model::{ColumnType, TableChange};
 use rand::Rng;
@@ -37,9 +37,14 @@ pub(crate) async fn delete_until_acknowledged(node: &Cluster, id: u128, deletion
     }
 }
 
-/// Erases a device. After an error the erasure may still take effect at any time, so the caller
-/// must not write to the device again.
-pub(crate) async fn erase(shared: &Shared, node: &Cluster, device: String) {
+/// Erases a device, with an immediate or a deferred rewrite. After an error the erasure may still
+/// take effect at any time, so no row of the device is expected from now on.
+pub(crate) async fn erase(shared: &Shared, node: &Cluster, device: String, rng: &mut SmallRng) {
+    let start = if rng.random_bool(0.3) {
+        RewriteStart::Immediate
+    } else {
+        RewriteStart::Deferred
+    };
     let deletion = Deletion {
         device: device.clone(),
         times: i64::MIN..=i64::MAX,
@@ -53,7 +58,7 @@ pub(crate) async fn erase(shared: &Shared, node: &Cluster, device: String) {
     let devices = [device];
     if node
         .erasure_service()
-        .erase(DATABASE, &devices, cluster::RewriteStart::Immediate)
+        .erase(DATABASE, &devices, start)
         .await
         .is_ok()
     {

@@ -29,6 +29,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 
 use crate::archive::{ARCHIVE, ArchiveModel};
+use crate::backlog::Backlog;
 use crate::host::{self, DATABASE, PORT, SimulatedNetwork};
 use crate::ledger::{Ledger, Rows};
 
@@ -108,6 +109,7 @@ pub(crate) struct State {
     pub(crate) hosts: Vec<Process>,
     pub(crate) ledger: Ledger,
     pub(crate) archive: ArchiveModel,
+    pub(crate) backlog: Backlog,
     /// Whether the clients send new writes.
     pub(crate) is_writing: bool,
     /// Whether the clients also delete points, erase devices, alter and drop tables, and change a
@@ -427,6 +429,7 @@ impl World {
             fs: Arc::new(host.disk.clone()),
             shards: self.topology.shards,
             flush_bytes: 4 << 10,
+            erasure_deadline: Duration::from_secs(20),
             // Some nodes cache no last values, and all write last-value files for a few rows.
             last_cache_bytes: [0, 16 << 10][index % 2],
             max_cluster_version: host.max_cluster_version,
