@@ -19,7 +19,7 @@ use std::sync::Arc;
 use model::{LogIndex, Term};
 
 use crate::codec::frame;
-use crate::file_meta::FileMeta;
+use crate::file_meta::{FileMeta, PARQUET_DIR, TIER_DIR};
 use crate::idempotency::IdempotencyTable;
 use crate::manifest::Manifest;
 use crate::tombstone::{DeletePredicate, Tombstone};
@@ -87,24 +87,17 @@ impl Snapshot {
         &self.files
     }
 
-    /// Returns a manifest from which a new Raft group can start, as after restoring a backup. All
-    /// its files are local, and it has no membership or pending split. Its idempotency table has
-    /// only the erasures.
+    /// Returns a manifest from which a new Raft group can start, as after restoring a backup. It
+    /// has no membership or pending split. Its idempotency table has only the erasures.
     ///
     /// The new log continues in term 0 after the last entry whose effect the manifest includes.
     /// New entries at earlier indexes would be ignored as already applied.
     pub fn to_portable(&self) -> Manifest {
         let flushed = self.manifest.flushed.map(|(_, index)| index);
         let last = flushed.max(self.manifest.as_of).unwrap_or_default();
-        let files = self.files.iter().map(|file| {
-            let mut local = file.clone();
-            local.path = file.local_path();
-            (local.path.clone(), local)
-        });
         Manifest {
             flushed: Some((Term(0), last)),
             as_of: Some(last),
-            files: files.collect(),
             membership: Vec::new(),
             idempotency_table: self.idempotency.only_erasures().snapshot().encode().into(),
             split: None,
@@ -119,6 +112,31 @@ impl Snapshot {
 }
 
 impl Manifest {
+    /// Changes the paths of a [portable](Snapshot::to_portable) manifest, so that the data files
+    /// selected by `is_tiered` are in the object store, and all other files are local.
+    pub fn relocate_files(&mut self, is_tiered: impl Fn(&FileMeta) -> bool) {
+        let files = std::mem::take(&mut self.files).into_values();
+        let relocated = files.map(|mut file| {
+            let local = file.local_path();
+            file.path = if is_tiered(&file) && !file.is_last_values() {
+                local.replacen(PARQUET_DIR, TIER_DIR, 1)
+            } else {
+                local
+            };
+            (file.path.clone(), file)
+        });
+        self.files = relocated.collect();
+    }
+
+    /// Returns whether the shard had applied the erasure `id`, if that is among its latest ones.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Corrupt`] if the idempotency table is malformed.
+    pub fn has_erasure(&self, id: u128) -> Result<bool> {
+        Ok(!decode_idempotency_table(self)?.insert_erasure(id))
+    }
+
     /// Appends the erasure `id` to a [portable](Snapshot::to_portable) manifest, as if it had been
     /// the next log entry. Has no effect if the shard had applied it before the snapshot.
     ///
@@ -131,6 +149,9 @@ impl Manifest {
             return Ok(());
         }
         self.idempotency_table = idempotency.snapshot().encode().into();
+        if predicates.is_empty() {
+            return Ok(());
+        }
 
         let (term, last) = self.flushed.unwrap_or_default();
         let index = last.next();

@@ -1,17 +1,20 @@
 //! Creation of a backup: snapshot the cluster, copy the missing files, then write the index.
 //!
-//! If a node fails or a shard is split, the backup continues from a new snapshot. The files that
-//! were already copied count towards it.
+//! A shard that fails or is split gets a new snapshot in the next round. The other shards keep
+//! theirs, and all files that were copied count. The rounds end only after a time without progress.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Body, Client};
-use cluster::backup::{BACKUP_LEASE, BackupFile, BackupIndex, BackupProgress, BackupState};
-use futures::{StreamExt, TryStreamExt, stream};
-use http::Method;
+use client::{Body, Client, Retrier};
+use cluster::backup::{
+    BACKUP_LEASE, BackupDraft, BackupFile, BackupIndex, BackupProgress, BackupState,
+};
+use futures::{StreamExt, stream};
+use http::{Method, StatusCode};
 use model::Timestamp;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
@@ -24,12 +27,10 @@ use crate::progress::Event;
 use crate::repository::{Repository, file_key, new_id};
 use crate::{CONCURRENT_FILES, create_private_dir};
 
-/// Maximum number of snapshots per backup.
-const MAX_ATTEMPTS: u32 = 10;
-/// Time for which attempts are repeated while none of them copies a file.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay after the first failed attempt. It grows linearly.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Time for which failures are retried while the backup makes no progress.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay after a failed round.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of progress reports per lease, so that a few may fail.
 const REPORTS_PER_LEASE: u32 = 6;
 /// Maximum time for a progress report, which may have to wait for an election.
@@ -47,6 +48,10 @@ pub struct Backup<'a> {
     client: &'a Client,
     lock: Lock<'a>,
     progress: RefCell<BackupProgress>,
+    /// Repeats the first and the last report.
+    retrier: Retrier,
+    /// The time of the first failed round since the backup last made progress.
+    stalled_since: Cell<Option<Instant>>,
 }
 
 impl<'a> Backup<'a> {
@@ -73,9 +78,12 @@ impl<'a> Backup<'a> {
                 bytes: 0,
                 copied_bytes: 0,
             }),
+            // Only writes use the id of the run.
+            retrier: Retrier::new(0, REPORT_TIMEOUT, Some(RETRY_TIMEOUT)),
+            stalled_since: Cell::new(None),
             id,
         };
-        backup.report().await?;
+        backup.report_with_retries().await?;
         Ok(backup)
     }
 
@@ -105,9 +113,10 @@ impl<'a> Backup<'a> {
     pub async fn finish(self) -> Result<()> {
         self.lock.release().await;
 
-        if self.progress.borrow().state == BackupState::Running {
-            self.progress.borrow_mut().state = BackupState::Failed;
+        if self.progress.borrow().state == BackupState::Complete {
+            return self.report_with_retries().await;
         }
+        self.progress.borrow_mut().state = BackupState::Failed;
         self.report().await
     }
 
@@ -132,64 +141,104 @@ impl<'a> Backup<'a> {
     }
 
     async fn copy_with_retries(&self, on_event: &dyn Fn(Event)) -> Result<BackupIndex> {
-        let copied_bytes = || self.progress.borrow().copied_bytes;
-        let mut attempt = 0;
-        let mut deadline = None;
+        let mut draft = BackupDraft::default();
         loop {
-            attempt += 1;
-            let copied_before = copied_bytes();
-            let error = match self.copy_snapshot(on_event).await {
+            let error = match self.run_round(&mut draft, on_event).await {
                 Ok(index) => return Ok(index),
-                Err(error) => error,
+                Err(error) if error.is_retryable() => error,
+                Err(error) => return Err(error),
             };
 
-            if deadline.is_none() || copied_bytes() > copied_before {
-                deadline = Some(Instant::now() + RETRY_TIMEOUT);
+            let stalled_since = self.stalled_since.get().unwrap_or_else(Instant::now);
+            if stalled_since.elapsed() >= RETRY_TIMEOUT {
+                return Err(Error::NoProgress {
+                    seconds: RETRY_TIMEOUT.as_secs(),
+                    source: Box::new(error),
+                });
             }
-            if !error.is_retryable() || attempt == MAX_ATTEMPTS || deadline < Some(Instant::now()) {
-                return Err(error);
-            }
+            self.stalled_since.set(Some(stalled_since));
+
             on_event(Event::Retrying(error));
-            sleep(RETRY_DELAY * attempt).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Takes a snapshot and copies those of its files that the repository lacks.
-    async fn copy_snapshot(&self, on_event: &dyn Fn(Event)) -> Result<BackupIndex> {
-        let index = self.take_snapshot(on_event).await?;
-        let files = index.files();
-        self.progress.borrow_mut().files = files.len() as u64;
-        self.progress.borrow_mut().bytes = files.values().map(|file| file.bytes).sum();
-
-        let missing = self.repository.missing_files(&files).await?;
-        let missing_bytes = missing.iter().map(|file| file.bytes).sum();
-        on_event(Event::TransferStarted(missing_bytes));
-        stream::iter(missing)
-            .map(|file| self.copy_file(file, on_event))
-            .buffer_unordered(CONCURRENT_FILES)
-            .try_collect::<()>()
-            .await?;
+    /// Takes the snapshots that `draft` lacks, and copies the files that the repository lacks.
+    async fn run_round(
+        &self,
+        draft: &mut BackupDraft,
+        on_event: &dyn Fn(Event),
+    ) -> Result<BackupIndex> {
+        on_event(Event::SnapshotStarted);
+        let part = self.take_snapshots(draft).await?;
+        if draft.merge(&part)? {
+            self.stalled_since.set(None);
+        }
         on_event(Event::StageFinished);
-        Ok(index)
+
+        self.copy_files(draft, on_event).await?;
+        Ok(draft.finish()?)
     }
 
-    async fn take_snapshot(&self, on_event: &dyn Fn(Event)) -> Result<BackupIndex> {
-        on_event(Event::SnapshotStarted);
-        let request = json!({ "id": self.id });
-        let mut body = self.post("snapshot", request, SNAPSHOT_TIMEOUT).await?;
+    /// Returns an encoded index of the shards that have no snapshot in `draft`.
+    async fn take_snapshots(&self, draft: &BackupDraft) -> Result<Vec<u8>> {
+        let request = json!({ "id": self.id, "kept": draft.kept_shards() });
+        let mut body = match self.post("snapshot", request, SNAPSHOT_TIMEOUT).await {
+            // A node of release 0.1 takes only snapshots of all shards.
+            Err(Error::Client(client::Error::Rejected(response)))
+                if response.status == StatusCode::BAD_REQUEST =>
+            {
+                let request = json!({ "id": self.id });
+                self.post("snapshot", request, SNAPSHOT_TIMEOUT).await?
+            }
+            response => response?,
+        };
+
         let mut json = Vec::new();
         while let Some(chunk) = next_chunk(&mut body).await? {
             json.extend_from_slice(&chunk);
         }
+        Ok(json)
+    }
+
+    /// Copies the missing files of `draft`. A shard that fails loses its snapshot, and the first
+    /// such error is returned once the other shards are copied.
+    async fn copy_files(&self, draft: &mut BackupDraft, on_event: &dyn Fn(Event)) -> Result<()> {
+        let files = draft.files();
+        self.progress.borrow_mut().files = files.len() as u64;
+        self.progress.borrow_mut().bytes = files.values().map(|file| file.bytes).sum();
+        let missing = self.repository.missing_files(&files).await?;
+        let missing_bytes = missing.iter().map(|file| file.bytes).sum();
+        on_event(Event::TransferStarted(missing_bytes));
+
+        let initial_files = draft.files_with_initial_rows();
+        let failed_shards = RefCell::new(BTreeSet::new());
+        let has_snapshot = |file: &BackupFile| !failed_shards.borrow().contains(&file.shard);
+        let mut copies = stream::iter(missing.into_iter().filter(has_snapshot))
+            .map(|file| async move { (file, self.copy_file(file, on_event).await) })
+            .buffer_unordered(CONCURRENT_FILES);
+        let mut first_error = None;
+        while let Some((file, result)) = copies.next().await {
+            match result {
+                Ok(()) if initial_files.contains(&file.name()) => self.stalled_since.set(None),
+                Ok(()) => {}
+                Err(error) if error.is_retryable() => {
+                    failed_shards.borrow_mut().insert(file.shard);
+                    first_error.get_or_insert(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
         on_event(Event::StageFinished);
 
-        Ok(BackupIndex::decode(&json)?)
+        draft.discard(&failed_shards.borrow());
+        first_error.map_or(Ok(()), Err)
     }
 
     /// Copies one file. Its object appears only if the checksum matches.
     async fn copy_file(&self, file: BackupFile, on_event: &dyn Fn(Event)) -> Result<()> {
         let key = file_key(&file.name());
-        let mut writer = self.repository.file_writer(&file);
+        let mut writer = self.repository.writer(&key, file.bytes);
         let transfer = async {
             let request = json!({ "id": self.id, "file": file });
             let mut body = self.post("file", request, IDLE_TIMEOUT).await?;
@@ -232,6 +281,14 @@ impl<'a> Backup<'a> {
         Ok(())
     }
 
+    /// Like [`report`](Self::report), and waits for a restart or an election.
+    async fn report_with_retries(&self) -> Result<()> {
+        let progress = json!(*self.progress.borrow());
+        let attempt = || self.send("progress", &progress);
+        self.retrier.run(self.client, attempt, |_| {}).await?;
+        Ok(())
+    }
+
     /// Renews the lease on the snapshot until the future is dropped.
     async fn keep_reporting(&self) -> Infallible {
         loop {
@@ -241,16 +298,20 @@ impl<'a> Backup<'a> {
         }
     }
 
-    /// Calls a backup endpoint and returns the response body once its headers have arrived.
+    /// Like [`send`](Self::send), within the time `limit`.
     async fn post(&self, endpoint: &str, request: Value, limit: Duration) -> Result<Body> {
+        let response = timeout(limit, self.send(endpoint, &request)).await;
+        Ok(response.map_err(|_| Error::Timeout)??)
+    }
+
+    /// Calls a backup endpoint and returns the response body once its headers have arrived.
+    async fn send(&self, endpoint: &str, request: &Value) -> Result<Body, client::Error> {
         let path = format!("/cluster/v1/backup/{endpoint}");
         let headers = [("content-type", "application/json")];
         let response = self
             .client
-            .send(Method::POST, &path, &[], &headers, request.to_string());
-        let response = timeout(limit, response)
-            .await
-            .map_err(|_| Error::Timeout)??;
+            .send(Method::POST, &path, &[], &headers, request.to_string())
+            .await?;
         Ok(response.into_body())
     }
 }

@@ -73,6 +73,42 @@ pub enum Error {
         /// The cause.
         source: Box<Error>,
     },
+    /// A backup has retried for a long time without progress.
+    #[error("the backup made no progress for {seconds} s")]
+    NoProgress {
+        /// The time without progress.
+        seconds: u64,
+        /// The latest failure.
+        source: Box<Error>,
+    },
+    /// A later backup, which may know erasures that a restore must apply, is unreadable.
+    #[error(
+        "could not read the erasures of the later backup {id} ({reason}): repair or remove its \
+         index, or pass --without-later-erasures to restore devices that were erased since"
+    )]
+    LaterBackup {
+        /// Id of that backup.
+        id: String,
+        /// The error, which names the object.
+        reason: String,
+    },
+    /// The local files of a backup do not fit on the disk.
+    #[error(
+        "not enough disk space: the restore needs {needed} more bytes in {}, and {free} are free; \
+         use a larger disk{}",
+        dir.display(),
+        suggest_object_store(*tiered)
+    )]
+    DiskTooSmall {
+        /// The new data directory.
+        dir: PathBuf,
+        /// Size in bytes of the files that remain to be downloaded.
+        needed: u64,
+        /// Free space in bytes.
+        free: u64,
+        /// Size in bytes of the files that an object store could hold instead.
+        tiered: u64,
+    },
     /// A data file could not be downloaded from the repository.
     #[error("could not restore backup {id} to {}", dir.display())]
     Download {
@@ -113,6 +149,15 @@ pub enum Error {
     Task(#[from] tokio::task::JoinError),
 }
 
+fn suggest_object_store(tiered_bytes: u64) -> String {
+    match tiered_bytes {
+        0 => String::new(),
+        bytes => {
+            format!(", or pass --object-store URL to keep {bytes} bytes of tiered files off it")
+        }
+    }
+}
+
 impl Error {
     /// Returns whether a backup may succeed with a new snapshot. The object store's client has
     /// already retried its own errors.
@@ -120,7 +165,10 @@ impl Error {
         match self {
             Error::CopyFile { source, .. } => source.is_retryable(),
             Error::Client(client::Error::Rejected(response)) => response.status.is_server_error(),
-            Error::Client(_) | Error::Timeout | Error::ChecksumMismatch => true,
+            Error::Client(_)
+            | Error::Timeout
+            | Error::ChecksumMismatch
+            | Error::Cluster(cluster::Error::Unavailable(_)) => true,
             _ => false,
         }
     }

@@ -10,6 +10,7 @@
 //! | `inspect` | [`list`] and [`verify`] |
 //! | `prune` | [`Prune`]: deletes old backups |
 //! | `restore` | [`restore()`]: downloads a backup into a new data directory |
+//! | `tier` | copies the tiered files of a restore into an object store |
 //! | `lock` | keeps pruning from deleting the files of a running backup |
 //! | `repository` | [`Repository`]: the objects at a backup URL |
 //! | `progress` | [`Event`] and [`FileTotals`] |
@@ -23,6 +24,7 @@ mod progress;
 mod prune;
 mod repository;
 mod restore;
+mod tier;
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;

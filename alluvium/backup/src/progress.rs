@@ -17,7 +17,7 @@ pub enum Event {
     Transferred(u64),
     /// The snapshot or the transfer has finished. A failed one ends without this event.
     StageFinished,
-    /// The snapshot or the transfer has failed, and the backup continues with a new snapshot.
+    /// A snapshot or a transfer has failed, and the backup repeats the shards that it affects.
     Retrying(Error),
     /// The index of a backup is missing or corrupt.
     UnreadableIndex(Error),

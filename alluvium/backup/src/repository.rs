@@ -139,6 +139,16 @@ impl Repository {
         Ok(objects)
     }
 
+    /// Returns the sizes in bytes of all objects, by key.
+    pub(crate) async fn object_sizes(&self) -> Result<BTreeMap<String, u64>> {
+        self.store
+            .list(None)
+            .map_ok(|object| (object.location.to_string(), object.size))
+            .try_collect()
+            .await
+            .map_err(|error| self.error("list", &Path::default(), error))
+    }
+
     /// Atomically creates or replaces an object.
     pub(crate) async fn put(&self, key: &Path, bytes: Vec<u8>) -> Result<()> {
         match self.store.put(key, bytes.into()).await {
@@ -218,10 +228,10 @@ impl Repository {
         Ok(missing.map(|(_, file)| *file).collect())
     }
 
-    /// Returns a writer for `file`. The object appears when the writer is shut down.
-    pub(crate) fn file_writer(&self, file: &BackupFile) -> BufWriter {
-        let part_bytes = PART_BYTES.max(file.bytes / MAX_PARTS) as usize;
-        BufWriter::with_capacity(self.store.clone(), file_key(&file.name()), part_bytes)
+    /// Returns a writer for an object of `bytes`. It appears when the writer is shut down.
+    pub(crate) fn writer(&self, key: &Path, bytes: u64) -> BufWriter {
+        let part_bytes = PART_BYTES.max(bytes / MAX_PARTS) as usize;
+        BufWriter::with_capacity(self.store.clone(), key.clone(), part_bytes)
             .with_max_concurrency(2)
     }
 
@@ -232,7 +242,18 @@ impl Repository {
         out: &mut (impl AsyncWrite + Unpin),
         on_event: &dyn Fn(Event),
     ) -> Result<()> {
-        let key = file_key(&file.name());
+        self.read_object(file_key(&file.name()), file, out, on_event)
+            .await
+    }
+
+    /// Like [`read_file`](Self::read_file), for the copy of `file` at `key`.
+    pub(crate) async fn read_object(
+        &self,
+        key: Path,
+        file: &BackupFile,
+        out: &mut (impl AsyncWrite + Unpin),
+        on_event: &dyn Fn(Event),
+    ) -> Result<()> {
         let head = self.store.head(&key).await;
         let size = head.map_err(|error| self.read_error(&key, error))?.size;
         if size != file.bytes {

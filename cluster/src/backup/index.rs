@@ -1,19 +1,20 @@
 //! The index of a backup: the cluster metadata and the manifest of every shard.
 //!
 //! ```text
-//! index = JSON {"started_at": ns, "metadata": {"version": cluster version, …},
+//! index = JSON {"started_at": ns, "erasure_memory_ns": ns,
+//!               "metadata": {"version": cluster version, …},
 //!               "shards": [{"shard": id, "node": id, "manifest": …}, …]}
 //! ```
 //!
 //! The cluster version is also the version of this format, because it determines the fields that
-//! the metadata and the manifests may have.
+//! the metadata and the manifests may have. Before version 13, all paths in the manifests are local.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use model::{NodeId, ShardId, Timestamp};
 use serde::{Deserialize, Serialize};
-use storage::file_meta::FileMeta;
+use storage::file_meta::{FileMeta, object_key};
 use storage::manifest::Manifest;
 
 use crate::state::ClusterState;
@@ -24,9 +25,15 @@ use crate::{ClusterVersion, Error, Result};
 pub struct BackupIndex {
     /// The backup contains every write that was acknowledged before this time.
     pub started_at: Timestamp,
+    /// The setting `erasure_memory` in nanoseconds. Release 0.1 did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) erasure_memory_ns: Option<i64>,
     pub(super) metadata: ClusterState,
-    /// One entry per range of the shard map, in the same order.
+    /// One entry per range of the shard map, in the same order. A partial index lacks some.
     pub(super) shards: Vec<ShardBackup>,
+    /// The error of a shard that a partial index lacks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) failure: Option<String>,
 }
 
 /// The state of one shard in a backup.
@@ -83,6 +90,13 @@ impl BackupIndex {
     ///
     /// Fails if the index is malformed, or if this binary does not support its cluster version.
     pub fn decode(bytes: &[u8]) -> Result<BackupIndex> {
+        let index = BackupIndex::decode_partial(bytes)?;
+        index.ensure_covers_shard_map()?;
+        Ok(index)
+    }
+
+    /// Like [`decode`](Self::decode), for an index that may lack shards.
+    pub(super) fn decode_partial(bytes: &[u8]) -> Result<BackupIndex> {
         #[derive(Deserialize)]
         struct Header {
             metadata: MetadataHeader,
@@ -114,7 +128,6 @@ impl BackupIndex {
         }
 
         let index: BackupIndex = serde_json::from_slice(bytes).map_err(invalid)?;
-        index.ensure_covers_shard_map()?;
         for shard in &index.shards {
             // Decoding rejects paths outside the shard directory.
             Manifest::decode(Path::new("the backup index"), &shard.manifest.encode())?;
@@ -147,14 +160,77 @@ impl BackupIndex {
 
     /// Returns the distinct data files by [name](BackupFile::name).
     pub fn files(&self) -> BTreeMap<String, BackupFile> {
-        let mut files = BTreeMap::new();
-        for shard in &self.shards {
-            for meta in shard.manifest.files.values() {
-                let file = shard.file(meta);
-                files.insert(file.name(), file);
+        let files = self.entries().map(|(_, file)| (file.name(), file));
+        files.collect()
+    }
+
+    /// Returns those of the [`files`](Self::files) that belong on the local disk.
+    pub fn local_files(&self) -> BTreeMap<String, BackupFile> {
+        let local = self.entries().filter(|(meta, _)| !meta.is_tiered());
+        local.map(|(_, file)| (file.name(), file)).collect()
+    }
+
+    /// Returns the files that belong in the object store, by the key of their object.
+    pub fn tiered_files(&self) -> BTreeMap<String, BackupFile> {
+        self.entries()
+            .filter_map(|(meta, file)| Some((object_key(&meta.path)?.to_owned(), file)))
+            .collect()
+    }
+
+    /// Assigns every file to the local disk.
+    pub fn make_files_local(&mut self) {
+        for shard in &mut self.shards {
+            shard.manifest.relocate_files(|_| false);
+        }
+    }
+
+    /// Finds the tiered files of a backup that does not record them: the compacted files whose days
+    /// were due under `tier_after`.
+    pub fn derive_tiered_files(&mut self) {
+        if self.metadata.version >= ClusterVersion::FLEETS {
+            return;
+        }
+
+        let mut first_local_days = BTreeMap::new();
+        for database in self.metadata.catalog.stored_databases() {
+            if let Some(age) = database.options.tier_after_ns {
+                let day = Timestamp(self.started_at.0.saturating_sub(age)).day();
+                first_local_days.insert(database.id, day);
             }
         }
-        files
+
+        for shard in &mut self.shards {
+            shard.manifest.relocate_files(|file| {
+                let first_local_day = first_local_days.get(&file.database);
+                let last_day = Timestamp(file.max_time).day();
+                file.level > 0 && first_local_day.is_some_and(|&day| last_day < day)
+            });
+        }
+    }
+
+    /// Returns the manifest entries of all shards, each with its file.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&FileMeta, BackupFile)> {
+        self.shards.iter().flat_map(|shard| {
+            let entries = shard.manifest.files.values();
+            entries.map(move |meta| (meta, shard.file(meta)))
+        })
+    }
+
+    /// Makes the metadata consistent with snapshots that were taken at any time since the state was
+    /// `earlier`. Removes the snapshots for which that is impossible, and sorts the others.
+    pub(super) fn reconcile(&mut self, earlier: &ClusterState) -> Result<()> {
+        let mut snapshots: BTreeMap<ShardId, ShardBackup> = std::mem::take(&mut self.shards)
+            .into_iter()
+            .map(|snapshot| (snapshot.shard, snapshot))
+            .collect();
+        for range in self.metadata.shards.iter().flat_map(|map| &map.ranges) {
+            let snapshot = snapshots.remove(&range.shard);
+            self.shards
+                .extend(snapshot.filter(|s| s.manifest.range.version == range.version));
+        }
+
+        self.metadata.rewind_tasks(&earlier.tasks);
+        self.reconcile_erasures(earlier)
     }
 }
 

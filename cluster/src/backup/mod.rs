@@ -1,4 +1,4 @@
-//! Online backup and offline restore (decision 0033).
+//! Online backup and offline restore (decisions 0033 and 0075).
 //!
 //! The cluster only provides consistent snapshots and their files. The client copies them with its
 //! own credentials, so no node writes to a location that a request names.
@@ -8,13 +8,19 @@
 //! | `service` | takes the snapshots, serves their files and records progress |
 //! | `lease` | keeps a snapshot's files on disk while its backup runs |
 //! | `index` | the description of one backup: metadata and shard manifests |
+//! | `draft` | assembles an index from snapshots that were taken at different times |
+//! | `erasures` | the erasures that a restore applies to the snapshots |
 //! | `restore` | creates a data directory from an index and its files |
 
+mod draft;
+mod erasures;
 mod index;
 mod lease;
 mod restore;
 pub(crate) mod service;
 
+pub use self::draft::{BackupDraft, ShardVersion};
+pub use self::erasures::LaterErasures;
 pub use self::index::{BackupFile, BackupIndex};
 pub use self::lease::BACKUP_LEASE;
 pub use self::restore::{RestoreSummary, RestoreTarget};

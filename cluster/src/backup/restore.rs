@@ -4,12 +4,16 @@
 //! directories, and every Raft group gets a snapshot with the new node as its only voter. The
 //! identity is written last. Without it no node starts on the directory, and another restore
 //! continues with the files that were downloaded.
+//!
+//! The caller copies tiered files straight into the object store, under the new cluster's id.
+//! `DIR/restoring/uploads` determines that id, so that another restore continues with the objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use model::{LogIndex, ReplicaId, Term};
+use serde::{Deserialize, Serialize};
 use storage::fs::{DirLock, FileSystem, LocalFileSystem};
 use storage::wal::{Syncer, Wal, WalOptions};
 
@@ -19,6 +23,7 @@ use crate::data_dir::identity::{
     IdGenerator, Identity, KnownReplicas, RESTORE_DIR, load_or_create_replica_id,
 };
 use crate::data_dir::state_file::{self, StateFileKind};
+use crate::data_dir::store_owner;
 use crate::metadata::{METADATA_SEGMENT_BYTES, MetadataStateMachine};
 use crate::raft::log_codec::{HardState, encode_membership};
 use crate::raft::types::{
@@ -27,21 +32,38 @@ use crate::raft::types::{
 use crate::state::ClusterState;
 use crate::state::erasures::Erasure;
 use crate::state::node_info::{NodeInfo, NodeState, Roles};
-use crate::{ClusterVersion, Error, Result};
+use crate::{ClusterVersion, Error, ObjectStoreUrl, Result};
 
 const FS: &dyn FileSystem = &LocalFileSystem;
 /// The entries that an interrupted restore may have left and that are created again.
 const REBUILT_DIRS: [&str; 2] = ["meta", "shards"];
+/// The file in [`RESTORE_DIR`] that holds the [`UploadRecord`].
+const UPLOADS_FILE: &str = "uploads";
+
+/// The destination of a restore's tiered files. It is saved before the first upload.
+#[derive(Serialize, Deserialize)]
+struct UploadRecord {
+    /// The seed of the new cluster id.
+    seed: u64,
+    /// The URL of the object store.
+    url: String,
+}
 
 /// A locked data directory into which a backup is being restored.
 pub struct RestoreTarget {
     dir: PathBuf,
+    /// The seed of the new cluster id and node id.
+    seed: u64,
+    /// The object store, once uploads to it may have begun.
+    store: Option<ObjectStoreUrl>,
     _lock: DirLock,
 }
 
 /// The properties of a restored node that its operator must know.
 #[derive(Debug)]
 pub struct RestoreSummary {
+    /// The object store with which the node must start.
+    pub object_store: Option<ObjectStoreUrl>,
     /// Names of the databases whose retention is paused.
     pub paused_databases: Vec<Arc<str>>,
     /// Number of restored access tokens.
@@ -67,29 +89,92 @@ impl RestoreTarget {
     }
 
     /// Locks `dir`, which must be [usable](Self::ensure_usable), and marks it as being restored.
-    pub fn open(dir: &Path) -> Result<RestoreTarget> {
+    ///
+    /// `seed` must be random. The new cluster id and node id are derived from it, unless an earlier
+    /// restore has [begun to upload](Self::begin_uploads).
+    ///
+    /// # Errors
+    ///
+    /// Fails if that restore used another object store than `store`, where its objects would stay.
+    pub fn open(dir: &Path, seed: u64, store: Option<&ObjectStoreUrl>) -> Result<RestoreTarget> {
         RestoreTarget::ensure_usable(dir)?;
         create_dir_durably(FS, &dir.join(RESTORE_DIR), dir)?;
         let lock = DirLock::acquire(dir)?;
         // Another restore may have finished before the lock was free.
         RestoreTarget::ensure_usable(dir)?;
-        Ok(RestoreTarget {
+        let mut target = RestoreTarget {
             dir: dir.to_owned(),
+            seed,
+            store: None,
             _lock: lock,
-        })
+        };
+
+        let path = target.work_dir().join(UPLOADS_FILE);
+        let Some(json) = state_file::load_and_sync(FS, &path, StateFileKind::Restore)? else {
+            return Ok(target);
+        };
+        let record: UploadRecord =
+            serde_json::from_slice(&json).map_err(|error| storage::Error::Corrupt {
+                path,
+                offset: 0,
+                reason: error.to_string(),
+            })?;
+        target.seed = record.seed;
+        target.store = store.filter(|url| url.to_string() == record.url).cloned();
+        if target.store.is_none() {
+            return Err(Error::InvalidRequest(format!(
+                "{} holds an unfinished restore that uses an object store: continue it with \
+                 --object-store {url}, or delete the directory and {url}/{:032x}",
+                dir.display(),
+                target.cluster_id(),
+                url = record.url,
+            )));
+        }
+        Ok(target)
+    }
+
+    fn cluster_id(&self) -> u128 {
+        IdGenerator::new(self.seed).next_id()
+    }
+
+    /// Returns the URL of the new cluster's objects in `store`.
+    pub fn object_url(&self, store: &ObjectStoreUrl) -> ObjectStoreUrl {
+        store.for_cluster(self.cluster_id())
+    }
+
+    /// Durably records the new cluster id and `store`. Must precede the first upload.
+    pub fn begin_uploads(&mut self, store: &ObjectStoreUrl) -> Result<()> {
+        let record = UploadRecord {
+            seed: self.seed,
+            url: store.to_string(),
+        };
+        let json = serde_json::to_vec(&record).expect("serializing to memory cannot fail");
+        let path = self.work_dir().join(UPLOADS_FILE);
+        state_file::save(FS, &path, StateFileKind::Restore, &json)?;
+        self.store = Some(store.clone());
+        Ok(())
+    }
+
+    /// Returns the directory for the caller's files, which is deleted when the restore finishes.
+    pub fn work_dir(&self) -> PathBuf {
+        self.dir.join(RESTORE_DIR)
     }
 
     /// Returns the path to which `file` must be downloaded.
     pub fn download_path(&self, file: &BackupFile) -> PathBuf {
-        self.dir.join(RESTORE_DIR).join(file.name())
+        self.work_dir().join(file.name())
     }
 
-    /// Completes the restore, once all files of `index` are downloaded, verified and synced.
+    /// Returns the free space on the directory's disk in bytes, if the file system reports it.
+    pub fn free_bytes(&self) -> Option<u64> {
+        FS.free_bytes(&self.dir).ok()
+    }
+
+    /// Completes the restore, once all files of `index` are copied, verified and synced.
     ///
-    /// The node is called `node_name` until it starts under another name. `seed` must be random,
-    /// because the new cluster id and node id are derived from it.
-    pub fn finish(self, index: BackupIndex, node_name: &str, seed: u64) -> Result<RestoreSummary> {
-        let mut ids = IdGenerator::new(seed);
+    /// The node is called `node_name` until it starts under another name.
+    pub fn finish(self, index: BackupIndex, node_name: &str) -> Result<RestoreSummary> {
+        let mut ids = IdGenerator::new(self.seed);
         let cluster = ids.next_id();
         let node = NodeInfo {
             id: ids.next_node_id(),
@@ -134,8 +219,15 @@ impl RestoreTarget {
             known_replicas.insert(id, replica)?;
         }
 
-        let state = index.metadata.into_restored(cluster, node.clone());
+        if let Some(store) = &self.store {
+            store_owner::record_required(FS, &self.dir, store)?;
+        }
+
+        let state = index
+            .metadata
+            .into_restored(cluster, node.clone(), self.store.is_some());
         let summary = RestoreSummary {
+            object_store: self.store.clone(),
             paused_databases: state.paused_databases(),
             tokens: state.tokens.len(),
             issuers: state.issuers.by_name.len(),
@@ -152,7 +244,8 @@ impl RestoreTarget {
         create_dir_durably(FS, &data_dir, &self.dir)?;
 
         let mut new_dirs = BTreeSet::new();
-        for meta in shard.manifest.files.values() {
+        let files = shard.manifest.files.values();
+        for meta in files.filter(|meta| !meta.is_tiered()) {
             let from = self.download_path(&shard.file(meta));
             let to = data_dir.join(&meta.path);
             let parent = to.parent().expect("a file path has a parent");
@@ -197,9 +290,12 @@ impl RestoreTarget {
     fn commit(&self, cluster: u128, node: NodeInfo) -> Result<()> {
         // The downloads go first. A second link that a crash left behind would keep the rows on
         // disk after they are erased.
-        let downloads = self.dir.join(RESTORE_DIR);
+        let downloads = self.work_dir();
         for path in FS.list(&downloads).map_err(io_error("list", &downloads))? {
-            FS.remove(&path).map_err(io_error("remove", &path))?;
+            // The cluster id must be on record until the identity has it.
+            if !path.ends_with(UPLOADS_FILE) {
+                FS.remove(&path).map_err(io_error("remove", &path))?;
+            }
         }
         FS.sync_dir(&downloads)
             .map_err(io_error("sync", &downloads))?;
@@ -217,7 +313,7 @@ impl RestoreTarget {
             is_rejoining: false,
         };
         identity.save(FS, &self.dir)?;
-        FS.remove_dir(&downloads)
+        FS.remove_dir_all(&downloads)
             .map_err(io_error("remove", &downloads))
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::try_join_all;
+use futures::future::join_all;
 use http_body_util::BodyExt;
 use model::{ShardId, Timestamp};
 use storage::Entry;
@@ -14,6 +14,7 @@ use storage::file_meta::object_key;
 use storage::manifest::Manifest;
 use tokio::time::Instant;
 
+use super::draft::ShardVersion;
 use super::index::{BackupFile, BackupIndex, ShardBackup};
 use super::lease::{BACKUP_LEASE, SnapshotLeases};
 use crate::context::NodeContext;
@@ -27,7 +28,7 @@ use crate::rpc::{PeerBody, PeerClient, streamed};
 use crate::state::ClusterState;
 use crate::state::backups::{BackupProgress, BackupRecord, BackupState};
 use crate::state::command::Command;
-use crate::{Error, Result};
+use crate::{ClusterVersion, Error, Result};
 
 peer_calls! {
     /// Takes a snapshot for the backup with this id, and returns the shard's portable manifest.
@@ -103,10 +104,13 @@ impl BackupService {
     /// Flushes every shard and returns an index that contains every change acknowledged before the
     /// call. Its files can be [read](Self::read_file) until the running backup `id` ends.
     ///
+    /// With `kept`, the index is a part for a [`BackupDraft`](super::BackupDraft). It omits those
+    /// shards, and the ones that fail.
+    ///
     /// # Errors
     ///
-    /// Returns the retryable [`Error::RangeChanged`] if a shard is split during the call.
-    pub async fn snapshot(&self, id: &str) -> Result<BackupIndex> {
+    /// Without `kept`, returns a retryable error if a shard fails or is split during the call.
+    pub async fn snapshot(&self, id: &str, kept: Option<&[ShardVersion]>) -> Result<BackupIndex> {
         self.metadata.refresh().await?;
         let record = self.metadata.state().backup(id).cloned();
         let Some(record) = record.filter(|record| record.progress.state == BackupState::Running)
@@ -116,32 +120,47 @@ impl BackupService {
             ));
         };
 
-        let earlier_tasks = self.metadata.state().tasks.clone();
-        let last_erased = self.metadata.state().erasures.last_completed();
+        let earlier = ClusterState::clone(&self.metadata.state());
+        let mut shard_ids = Vec::new();
         let mut snapshots = Vec::new();
-        for shard in self.metadata.shards() {
-            snapshots.push(self.snapshot_on_leader(id, shard));
+        for range in earlier.shards.iter().flat_map(|map| &map.ranges) {
+            if kept.is_none_or(|kept| !kept.contains(&(range.shard, range.version))) {
+                shard_ids.push(range.shard);
+                snapshots.push(self.snapshot_on_leader(id, range.shard));
+            }
         }
-        let shards = try_join_all(snapshots).await?;
+        let results = join_all(snapshots).await;
+
+        let mut shards = Vec::new();
+        let mut failure = None;
+        for (shard, result) in shard_ids.into_iter().zip(results) {
+            match result {
+                Ok(snapshot) => shards.push(snapshot),
+                Err(error) if kept.is_none() => return Err(error),
+                Err(error) => {
+                    failure = Some(format!(
+                        "could not take a snapshot of shard {shard}: {error}"
+                    ));
+                }
+            }
+        }
 
         // Read the metadata last, so that it has the schema of every row in the snapshots.
         self.metadata.refresh().await?;
         let mut metadata = ClusterState::clone(&self.metadata.state());
-        // A restore repeats only the pending erasures, and a snapshot may be older than this one.
-        if metadata.erasures.last_completed() != last_erased {
-            return Err(Error::Unavailable(
-                "an erasure completed during the snapshot; retry the backup".to_owned(),
-            ));
-        }
-
         metadata.backups = Arc::default();
-        metadata.rewind_tasks(&earlier_tasks);
-        let index = BackupIndex {
+        let memory = self.context.options.erasure_memory;
+        let mut index = BackupIndex {
             started_at: record.started_at,
+            erasure_memory_ns: Some(i64::try_from(memory.as_nanos()).unwrap_or(i64::MAX)),
             metadata,
             shards,
+            failure,
         };
-        index.ensure_covers_shard_map()?;
+        index.reconcile(&earlier)?;
+        if kept.is_none() {
+            index.ensure_covers_shard_map()?;
+        }
         Ok(index)
     }
 
@@ -196,7 +215,12 @@ impl BackupService {
             )));
         }
 
-        let manifest = snapshot.to_portable();
+        let mut manifest = snapshot.to_portable();
+        // Release 0.1 would restore a tiered path without its object.
+        if self.metadata.state().version < ClusterVersion::FLEETS {
+            manifest.relocate_files(|_| false);
+        }
+
         let key = (id.to_owned(), shard);
         self.leases
             .hold(&self.context, self.metadata.clone(), key, snapshot);

@@ -33,6 +33,8 @@ pub(crate) enum StateFileKind {
     History = 5,
     ObjectStore = 6,
     StoreOwner = 7,
+    Restore = 8,
+    StoreRequired = 9,
 }
 
 /// The only format version that this binary reads and writes. Startup reads the identity first, so

@@ -18,6 +18,21 @@ use crate::{ObjectStoreUrl, Result};
 const URL_FILE: &str = "object-store";
 /// The file that holds the path of the data directory that may delete the objects.
 const OWNER_FILE: &str = "object-store-owner";
+/// The file that marks a directory whose restore has copied files into the store.
+const REQUIRED_FILE: &str = "object-store-required";
+
+/// Records that a restore into `dir` has copied files into the store at `url`.
+pub(crate) fn record_required(fs: &dyn FileSystem, dir: &Path, url: &ObjectStoreUrl) -> Result<()> {
+    record_use(fs, dir, url)?;
+    let path = dir.join(REQUIRED_FILE);
+    state_file::save(fs, &path, StateFileKind::StoreRequired, b"")
+}
+
+/// Returns the store without which a restored directory lacks some of its files.
+pub(crate) fn required_url(fs: &dyn FileSystem, dir: &Path) -> Option<ObjectStoreUrl> {
+    state_file::load(fs, &dir.join(REQUIRED_FILE), StateFileKind::StoreRequired).ok()??;
+    recall_url(fs, dir)
+}
 
 /// Records that `dir` uses the store at `url`. It also becomes the owner, unless it is a copy.
 pub(crate) fn record_use(fs: &dyn FileSystem, dir: &Path, url: &ObjectStoreUrl) -> Result<()> {

@@ -5,9 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use model::point::routing_hash_of_tag;
-use model::{
-    Catalog, Column, ColumnId, ColumnKind, DatabaseSchema, Epoch, ShardId, TableSchema, Timestamp,
-};
+use model::{ColumnId, ColumnKind, DatabaseSchema, Epoch, ShardId, Timestamp};
 
 use crate::context::NodeContext;
 use crate::controller::erasure::ErasureController;
@@ -15,6 +13,7 @@ use crate::metadata::MetadataClient;
 use crate::state::command::{Command, CommandResult};
 use crate::state::erased_devices::{ErasedDevices, ErasureListener};
 use crate::state::erasure_memory::MAX_REMEMBERED_DEVICES;
+use crate::state::erasure_scope::ErasureScope;
 use crate::state::erasures::{
     Erasure, ErasureCommand, ErasureRequest, ErasureTarget, MAX_PENDING_ERASURES,
 };
@@ -266,49 +265,7 @@ impl ErasureService {
     }
 }
 
-/// The tables that an erasure in one database covers, and the tags by which it selects their rows.
-pub struct ErasureScope<'a> {
-    /// The visible and hidden databases of that name, and their retention policies.
-    pub policies: Vec<&'a Arc<DatabaseSchema>>,
-    /// The routing tags of the databases. A policy that routes by another tag has them as ordinary
-    /// ones.
-    inherited_tags: BTreeSet<&'a str>,
-}
-
-impl<'a> ErasureScope<'a> {
-    /// Finds what an erasure in the database or policy `name` covers.
-    pub fn new(catalog: &'a Catalog, name: &str) -> ErasureScope<'a> {
-        // A hidden policy is found by its name, and a visible one also by an alias.
-        let visible = catalog.database(name);
-        let is_covered = |policy: &&Arc<DatabaseSchema>| {
-            policy.is_within(name) || visible.is_some_and(|visible| visible.id == policy.id)
-        };
-        let policies: Vec<_> = catalog.stored_databases().filter(is_covered).collect();
-
-        let defaults = policies.iter().filter(|policy| policy.is_default_policy());
-        let inherited_tags = match visible {
-            Some(database) => BTreeSet::from([&*database.routing_tag]),
-            None => defaults.map(|&database| &*database.routing_tag).collect(),
-        };
-        ErasureScope {
-            policies,
-            inherited_tags,
-        }
-    }
-
-    /// Returns the tags of `table` in which an id makes the erasure remove a row.
-    pub fn tags<'t>(&self, policy: &DatabaseSchema, table: &'t TableSchema) -> Vec<&'t Column> {
-        let mut tags = Vec::from_iter(table.device_column());
-        if table.device_tag.is_routing() && !policy.is_default_policy() {
-            let inherited = self
-                .inherited_tags
-                .iter()
-                .filter_map(|tag| table.column(tag));
-            tags.extend(inherited.filter(|tag| tag.is_tag() && tag.id != ColumnId(0)));
-        }
-        tags
-    }
-
+impl ErasureScope<'_> {
     fn targets(&self, shard_map: &ShardMap, devices: &[String]) -> Vec<ErasureTarget> {
         let mut targets = Vec::new();
         for policy in &self.policies {

@@ -11,11 +11,12 @@ use model::device_tag::is_internal_table;
 use model::point::KeyTags;
 use model::{Catalog, DatabaseId, DatabaseSchema, PointBatch, TableSchema, Timestamp};
 
-use super::erasure::{ErasureScope, ErasureService};
+use super::erasure::ErasureService;
 use crate::state::ClusterState;
 use crate::state::command::Command;
 use crate::state::erased_devices::ErasedDevices;
 use crate::state::erasure_memory::{DatabaseMemory, ErasureMemory, RememberedDevice};
+use crate::state::erasure_scope::ErasureScope;
 use crate::state::erasures::ErasureCommand;
 use crate::{Error, Result};
 

@@ -126,6 +126,9 @@ impl Drop for RuntimeGuard {
 async fn open(options: ClusterOptions, runtimes: Runtimes) -> Result<(Arc<Services>, JoinSet<()>)> {
     let runtime = runtimes.raft.clone();
     let mut node = LocalNode::load(options)?;
+    if let Some(cluster_id) = node.identity.cluster {
+        crate::tier::ensure_restored_store(&node.options, cluster_id).await?;
+    }
     let (peer_handlers, discovery_outcome) = node.discover_cluster(runtimes).await?;
     let context = Arc::new(node.into_context(peer_handlers.as_deref(), runtime)?);
 

@@ -112,8 +112,13 @@ impl ClusterState {
     ///
     /// Database, table and shard ids stay the same, because files and routing hashes depend on
     /// them. Retention is paused, or it would expire the rows of an old backup at startup, and
-    /// purge its dropped objects.
-    pub(crate) fn into_restored(mut self, cluster: u128, node: NodeInfo) -> ClusterState {
+    /// purge its dropped objects. `has_objects` is whether the restore has written to the store.
+    pub(crate) fn into_restored(
+        mut self,
+        cluster: u128,
+        node: NodeInfo,
+        has_objects: bool,
+    ) -> ClusterState {
         // The groups exist already and must not be bootstrapped.
         let placement = Placement {
             initial_voters: vec![node.id],
@@ -131,6 +136,8 @@ impl ClusterState {
         self.operations = Arc::default();
         self.backups = Arc::default();
         self.claims = Arc::default();
+        // The restore counts as the first claim, so that sweeps and erasures cover its objects.
+        Arc::make_mut(&mut self.claims).accept_through(u64::from(has_objects));
         Arc::make_mut(&mut self.erasures).restart();
         // The age of the backup is not downtime that the retention clock must catch up on.
         self.persisted_time = None;

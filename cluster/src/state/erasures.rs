@@ -15,6 +15,7 @@ use storage::{Condition, DeletePredicate};
 use super::ClusterState;
 use super::command::CommandResult;
 use super::erased_devices::ErasedDevices;
+use super::erasure_memory::ErasedTags;
 
 /// Maximum number of pending erasures. Shards recognize the repeats of that many.
 pub(crate) const MAX_PENDING_ERASURES: usize = storage::idempotency::REMEMBERED_ERASURES;
@@ -153,6 +154,12 @@ impl ErasureRequest {
         devices.filter(|devices| devices.with_fingerprints().len() > 0)
     }
 
+    /// Returns the tags of the targets.
+    pub(crate) fn tags(&self) -> ErasedTags {
+        let targets = self.targets.iter();
+        targets.map(|t| (t.database, t.table, t.position)).collect()
+    }
+
     fn hash_count(&self) -> usize {
         self.devices
             .as_ref()
@@ -204,6 +211,17 @@ impl Erasures {
         self.pending().count() < MAX_PENDING_ERASURES && hashes < MAX_PENDING_HASHES
     }
 
+    /// Returns the id of the latest erasure, or 0 if there is none.
+    pub(crate) fn last_id(&self) -> u64 {
+        self.jobs.back().map_or(0, |job| job.id)
+    }
+
+    /// Replaces the erasures from the id `first` on with the pending `jobs`, which are in order.
+    pub(crate) fn replace_from(&mut self, first: u64, jobs: Vec<Erasure>) {
+        self.jobs.retain(|job| job.id < first);
+        self.jobs.extend(jobs);
+    }
+
     /// Returns the id of the last completed erasure.
     pub(crate) fn last_completed(&self) -> Option<u64> {
         let completed = self.all().take_while(|job| job.completed_at.is_some());
@@ -239,7 +257,7 @@ impl Erasures {
         if !self.has_room() {
             return CommandResult::PreconditionFailed;
         }
-        let id = self.jobs.back().map_or(1, |last| last.id + 1);
+        let id = self.last_id() + 1;
         let devices = request.devices.as_ref();
         self.jobs.push_back(Erasure {
             id,

@@ -10,6 +10,7 @@ pub(crate) mod command;
 mod devices;
 mod dropped;
 pub(crate) mod erasure_memory;
+pub(crate) mod erasure_scope;
 pub(crate) mod erasures;
 pub(crate) mod issuers;
 pub(crate) mod move_slots;

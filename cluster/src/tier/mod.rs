@@ -5,6 +5,7 @@
 //! URL/<cluster id>/.claims/*                                     see `claimed_store`
 //! DIR/object-store                                               the URL, for offline checks
 //! DIR/object-store-owner                                         see `data_dir::store_owner`
+//! DIR/object-store-required                                      see `ensure_restored_store`
 //! DIR/object-cache/                                              ranges of them; emptied at start
 //! ```
 //!
@@ -28,6 +29,7 @@ pub(crate) mod sweeper;
 
 use std::sync::Arc;
 
+use futures::StreamExt;
 use storage::tier::{Tier, TierConfig, TierMetrics};
 
 pub use self::audit::LostObject;
@@ -36,10 +38,46 @@ pub use self::offline::{StoreReport, check_object_store};
 pub(crate) use self::sweeper::ObjectSweeper;
 use crate::config::ClusterOptions;
 use crate::data_dir::store_owner;
+use crate::maintenance::claimed_store::RETRY_PERIOD;
 use crate::{Error, Result};
 
 /// The cache's directory in the data directory.
 const CACHE_DIR: &str = "object-cache";
+
+/// Fails if a restore has copied files of this node into an object store, and the node starts
+/// without that store. Another URL is accepted if the cluster's objects have been moved there.
+pub(crate) async fn ensure_restored_store(
+    options: &ClusterOptions,
+    cluster_id: u128,
+) -> Result<()> {
+    let Some(required) = store_owner::required_url(&*options.fs, &options.data_dir) else {
+        return Ok(());
+    };
+    let problem = match options.tier.as_ref().map(|tier| &tier.url) {
+        None => "this node has no object store".to_owned(),
+        Some(url) if *url == required => return Ok(()),
+        Some(url) => {
+            let first_object = match url.for_cluster(cluster_id).open(RETRY_PERIOD) {
+                Ok(store) => store.list(None).next().await,
+                Err(error) => Some(Err(error)),
+            };
+            match first_object {
+                Some(Ok(_)) => return Ok(()),
+                Some(Err(error)) => format!("{url} cannot be listed ({error})"),
+                None => format!("{url} does not have them"),
+            }
+        }
+    };
+
+    Err(Error::ClusterMismatch {
+        reason: format!(
+            "{} was restored with its tiered files in {}, and {problem}: start the node with \
+             --object-store {required}",
+            options.data_dir.display(),
+            required.for_cluster(cluster_id),
+        ),
+    })
+}
 
 /// Empties the cache, and returns the node's tier if it has an object store. No request is sent, so
 /// a node also starts during an outage.

@@ -27,7 +27,7 @@ pub(super) fn show_progress(label: &'static str) -> impl Fn(Event) {
             bar.borrow().finish_and_clear();
             let reason = format_error_chain(&error.into());
             let reason = reason.lines().next().unwrap_or_default();
-            notify(&format!("retrying with a new snapshot: {reason}"));
+            notify(&format!("retrying the unfinished shards: {reason}"));
         }
         Event::UnreadableIndex(error) => notify(&error.to_string()),
         Event::DamagedFile { error, backups } => {

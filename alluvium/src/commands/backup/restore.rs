@@ -2,22 +2,27 @@
 
 use std::path::{Path, PathBuf};
 
-use backup::RestoreOptions;
+use backup::{RestoreOptions, RestoreOutcome};
 use clap::Args;
 use cluster::ObjectStoreUrl;
-use cluster::backup::RestoreSummary;
+use cluster::backup::{LaterErasures, RestoreSummary};
+use model::time::format_duration;
+use server::config::OptionalValue;
 use server::os::host;
 
 use super::random_number;
 use super::report::{format_count, format_files, notify, show_progress};
-use crate::commands::interruptible;
+use crate::commands::{interruptible, now_ns};
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     alluvium restore --from s3://bucket/alluvium --data-dir ./restored\n  \
-    alluvium restore --from file:///backups --backup ID --data-dir ./restored\n\n\
+    alluvium restore --from file:///backups --backup ID --data-dir ./restored\n  \
+    alluvium restore --from s3://bucket/alluvium --data-dir ./restored \\\n    \
+    --object-store s3://bucket/history\n\n\
     The result is a standalone node with a new cluster id. Retention stays paused until 'alluvium \
-    cluster resume-retention'. To continue an interrupted restore, run it again.")]
+    cluster resume-retention'. To continue an interrupted restore, run it again. S3 is \
+    configured by the AWS_* variables.")]
 pub(crate) struct RestoreArgs {
     /// Location of the backups: file:///absolute/path or s3://bucket/prefix
     #[arg(long, value_name = "URL")]
@@ -30,6 +35,21 @@ pub(crate) struct RestoreArgs {
     /// Data directory to create; it must be missing or empty
     #[arg(long, env = "ALLUVIUM_DATA_DIR", value_name = "DIR")]
     data_dir: PathBuf,
+
+    /// Copy tiered files into this object store instead of onto the local disk; the node must
+    /// then start with the same URL
+    #[arg(
+        long,
+        env = "ALLUVIUM_OBJECT_STORE",
+        value_name = "URL",
+        default_value = "",
+        hide_default_value = true
+    )]
+    object_store: OptionalValue<ObjectStoreUrl>,
+
+    /// Do not apply the erasures that were requested after the backup
+    #[arg(long)]
+    without_later_erasures: bool,
 }
 
 pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
@@ -39,6 +59,8 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
         from: args.from,
         backup: args.backup,
         data_dir: args.data_dir.clone(),
+        object_store: args.object_store.0,
+        applies_later_erasures: !args.without_later_erasures,
         node_name: host::hostname(),
         seed: random_number()?,
     };
@@ -50,14 +72,69 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
         outcome.id,
         format_files(outcome.files)
     ));
+    if let Some(store) = &outcome.node.object_store {
+        notify(&format!(
+            "of these, the object store {store} has {}",
+            format_files(outcome.tiered_files)
+        ));
+    }
+    print_erasures(&outcome);
     print_next_steps(&args.data_dir, &outcome.node);
     Ok(())
 }
 
+/// Prints the period whose erasures were applied, and each reason why some may be missing.
+fn print_erasures(outcome: &RestoreOutcome) {
+    let Some(erasures) = &outcome.later_erasures else {
+        return notify("warning: devices that were erased after the backup are restored");
+    };
+    let LaterErasures { from, until, .. } = erasures;
+    if from == until {
+        notify(&format!(
+            "erasures are covered until {}, the time of the cluster's newest backup; repeat any \
+             later ones",
+            until.to_rfc3339()
+        ));
+    } else {
+        notify(&format!(
+            "applied {} ({}) requested from {} until {}, the time of the cluster's newest backup; \
+             repeat any later ones",
+            format_count(erasures.applied, "later erasure"),
+            format_count(erasures.devices, "device"),
+            from.to_rfc3339(),
+            until.to_rfc3339()
+        ));
+    }
+
+    if erasures.unknown > 0 {
+        notify(&format!(
+            "warning: could not apply {}, because the newest backup has no record of the devices: \
+             they were erased by release 0.1, or longer ago than erasure_memory; erase them again",
+            format_count(erasures.unknown, "later erasure")
+        ));
+    }
+    if now_ns().saturating_sub(from.0) > erasures.memory_ns {
+        notify(&format!(
+            "warning: the backup is older than erasure_memory ({}), so devices that were erased \
+             after it may be back; erase them again",
+            format_duration(erasures.memory_ns)
+        ));
+    }
+    if outcome.later_clusters > 0 {
+        notify(&format!(
+            "warning: there are newer backups of {}, whose erasures are not applied; repeat those \
+             of a cluster that was restored from this one",
+            format_count(outcome.later_clusters, "other cluster")
+        ));
+    }
+}
+
 fn print_next_steps(dir: &Path, summary: &RestoreSummary) {
+    let store = summary.object_store.as_ref();
     notify(&format!(
-        "start the node with: alluvium serve --data-dir {}",
-        dir.display()
+        "start the node with: alluvium serve --data-dir {}{}",
+        dir.display(),
+        store.map_or_else(String::new, |url| format!(" --object-store {url}"))
     ));
     if summary.tokens > 0 {
         notify(&format!(

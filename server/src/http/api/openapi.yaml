@@ -966,6 +966,12 @@ paths:
               additionalProperties: false
               properties:
                 id: {type: string}
+                kept:
+                  description: >-
+                    The shards that have a snapshot, each with the version of its range. If this is
+                    present, the index omits them and the shards that fail.
+                  type: array
+                  items: {type: array, minItems: 2, maxItems: 2, items: {type: integer, minimum: 0}}
       responses:
         "200":
           description: The index of the backup.

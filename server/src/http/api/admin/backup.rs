@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! POST backup/progress   {"id", "state", "files", "bytes", "copied_bytes"}   204
-//! POST backup/snapshot   {"id"}                                              the backup's index
+//! POST backup/snapshot   {"id", "kept": [[shard, version], …]?}              the backup's index
 //! POST backup/file       {"id", "file": {"shard", "node", "checksum", "bytes"}}   the file
 //! POST resume_retention                                                      {"databases": […]}
 //! ```
@@ -15,7 +15,7 @@ use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
-use cluster::backup::{BackupFile, BackupProgress};
+use cluster::backup::{BackupFile, BackupProgress, ShardVersion};
 use cluster::{Access, AuditEvent, Cluster};
 use http::{StatusCode, header};
 use serde::Deserialize;
@@ -37,6 +37,8 @@ pub(crate) fn router(cluster: Arc<Cluster>) -> Router {
 #[serde(deny_unknown_fields)]
 struct SnapshotRequest {
     id: String,
+    #[serde(default)]
+    kept: Option<Vec<ShardVersion>>,
 }
 
 #[derive(Deserialize)]
@@ -72,7 +74,8 @@ async fn snapshot(
     let operation = async {
         let params: SnapshotRequest = read_json(request).await?;
         let event = AuditEvent::start(&access, "BACKUP", &params.id);
-        let index = event.finish(cluster.backup_service().snapshot(&params.id).await)?;
+        let service = cluster.backup_service();
+        let index = event.finish(service.snapshot(&params.id, params.kept.as_deref()).await)?;
         // The index of a large cluster has many megabytes.
         let json = tokio::task::spawn_blocking(move || index.encode())
             .await
