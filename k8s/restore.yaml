@@ -43,6 +43,8 @@ spec:
         - restore
         - --from=s3://my-bucket/backups
         - --data-dir=/var/lib/alluvium/data
+        # With the release's object store, the volume needs no room for the tiered files.
+        # - --object-store=s3://my-bucket/history
       envFrom:
         - secretRef:
             name: alluvium-s3
