@@ -7,6 +7,7 @@ use std::sync::Arc;
 use chrono::DateTime;
 use futures::TryStreamExt;
 use model::Catalog;
+use model::device_tag::is_internal_table;
 use model::text::quote_identifier;
 use query::{Engine, Error, Result, RunOptions};
 use sql::runtime::cancel::check_current;
@@ -41,9 +42,13 @@ pub(crate) async fn delete(context: &Context, delete: &Delete) -> Result<()> {
     let (condition, range) = times.split(delete.condition.as_ref())?;
 
     let mut tables = find_tables(context, &delete.sources).await?;
-    for name in delete.sources.iter().flat_map(|source| &source.name.listed) {
+    let names = delete.sources.iter().flat_map(|source| &source.name.listed);
+    for name in names.clone() {
         check_measurement(&tables, name)?;
     }
+    tables.retain(|table| {
+        holds_readings(table) || names.clone().any(|name| **name == *table.schema.name)
+    });
     if range != TimeRange::ALL {
         tables.retain(|table| !table.schema.is_attribute_table);
     }
@@ -119,6 +124,12 @@ async fn delete_matches(context: &Context, predicate: &str, range: TimeRange) ->
     for term in terms.iter().filter(|term| term.key == MEASUREMENT_KEY) {
         check_measurement(&tables, &term.value)?;
     }
+    if !terms
+        .iter()
+        .any(|term| term.key == MEASUREMENT_KEY && term.operator == Operator::Equal)
+    {
+        tables.retain(holds_readings);
+    }
 
     let mut comparisons = Vec::new();
     for term in &terms {
@@ -147,6 +158,12 @@ async fn delete_matches(context: &Context, predicate: &str, range: TimeRange) ->
         .into_iter()
         .reduce(|left, right| Expr::binary(Operator::And, left, right));
     delete_rows(context, &tables, condition.as_ref(), range).await
+}
+
+/// Returns whether a delete reaches `table` without naming it. Attributes, Kafka's offsets and the
+/// state of alerts are not readings, and a condition such as `tag != 'x'` would match all their rows.
+fn holds_readings(table: &Table) -> bool {
+    !table.schema.is_attribute_table && !is_internal_table(&table.schema.name)
 }
 
 fn compare_tag(key: &str, operator: Operator, value: &str) -> Expr {
