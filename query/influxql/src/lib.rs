@@ -50,7 +50,7 @@ mod tag_sets;
 #[cfg(test)]
 mod tests;
 
-pub use self::continuous::ContinuousQuery;
+pub use self::continuous::{ContinuousQuery, loses_input};
 pub use self::delete::delete_by_predicate;
 pub use self::encoder::Encoding;
 pub use self::execute::latest_or_cached_catalog;

@@ -11,6 +11,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use cluster::{Access, Clock};
+use model::{DatabaseSchema, TableChange, TableSchema};
 use serde::{Deserialize, Serialize};
 use sql::session_zone::TimeZone;
 pub use sql::syntax::parameters::Parameter;
@@ -72,6 +73,9 @@ pub struct QueryOptions {
     pub writer: Option<Arc<dyn BatchWriter>>,
     /// The names of the targets that an alert may notify.
     pub alert_targets: Vec<String>,
+    /// Returns whether a change to a table takes an input away from the continuous query with the
+    /// given definition. This crate cannot parse InfluxQL.
+    pub loses_input: fn(&str, &DatabaseSchema, &TableSchema, &TableChange) -> bool,
 }
 
 impl QueryOptions {
@@ -97,6 +101,7 @@ impl QueryOptions {
             clock,
             writer: None,
             alert_targets: Vec::new(),
+            loses_input: |_, _, _, _| false,
         }
     }
 }

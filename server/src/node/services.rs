@@ -95,6 +95,7 @@ pub(super) fn start_services(
             .alert_targets()
             .map(|target| target.name.clone())
             .collect(),
+        loses_input: influxql::loses_input,
         writer: Some(Arc::new(IngestWriter {
             ingest: ingest.clone(),
             runtime: tokio::runtime::Handle::current(),

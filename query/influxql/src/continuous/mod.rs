@@ -3,6 +3,7 @@
 //! A continuous query is a task in the cluster metadata, and each run is a `SELECT … INTO` over the
 //! buckets of its `schedule` (docs/design/decisions/0052-scheduled-tasks.md).
 
+mod inputs;
 mod schedule;
 
 use std::collections::BTreeSet;
@@ -14,6 +15,7 @@ use futures::TryStreamExt;
 use model::{Catalog, ErrorKind, Timestamp};
 use query::{Engine, Error, Result, RunOptions};
 
+pub use self::inputs::loses_input;
 use self::schedule::{Schedule, uses_now};
 use crate::context::{Context, Output, parse_error};
 use crate::into::{Written, check_target, write_result};

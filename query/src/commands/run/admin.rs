@@ -16,6 +16,7 @@ use crate::commands::columns::{self, Role, TableDefinition};
 use crate::commands::syntax::alter_table::{Action, AlterTable, new_columns};
 use crate::commands::syntax::cursor::TableName;
 use crate::error::Error;
+use crate::options::QueryOptions;
 use crate::rpc::client;
 
 impl CommandContext<'_> {
@@ -337,6 +338,7 @@ pub(super) fn table_path(current: &str, policy: &DatabaseSchema, table: &str) ->
 
 pub(super) async fn alter_table(
     cluster: &Cluster,
+    options: &QueryOptions,
     database: &str,
     statement: AlterTable,
 ) -> Result<String> {
@@ -402,6 +404,21 @@ pub(super) async fn alter_table(
     let Some(change) = action.resolve(&table)? else {
         return Ok(format!("table {name} has no such column"));
     };
+    // An alert is SQL, so it fails visibly if a name is missing.
+    let reader = cluster.task_service().list().into_iter().find(|listed| {
+        listed.task.kind == TaskKind::ContinuousQuery
+            && *listed.database == *database.base_name()
+            && !is_view
+            && (options.loses_input)(&listed.task.definition, &database, &table, &change)
+    });
+    if let Some(reader) = reader {
+        return Err(Error::sql(format!(
+            "cannot alter table '{name}': the continuous query '{}' would no longer find what it \
+             reads; run DROP CONTINUOUS QUERY in InfluxQL first, and create it again afterwards",
+            reader.task.name
+        )));
+    }
+
     catalog.alter_table(&table, change).await?;
     Ok(message)
 }

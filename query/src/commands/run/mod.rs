@@ -98,7 +98,10 @@ impl<'a> CommandContext<'a> {
             } => self.apply(self.drop_plain_view(name, if_exists, checks_readers)),
             Command::ShowCreate { name } => self.show_create(name).boxed(),
             Command::CreateAlert(ref create) => self.respond(self.create_alert(create)),
-            Command::AlterTable(alter) => self.apply(alter_table(cluster, self.database, alter)),
+            Command::AlterTable(alter) => {
+                let options = &self.execution.executor.options;
+                self.apply(alter_table(cluster, options, self.database, alter))
+            }
             Command::Undrop(statement) => {
                 self.apply(undrop(cluster, self.database, only_database, statement))
             }
