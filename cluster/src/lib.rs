@@ -91,7 +91,7 @@ pub use service::delete::DeleteService;
 pub use service::dropped::Removal;
 pub use service::erasure::{ErasureService, ErasureStatus, RewriteStart};
 pub use service::erasure_block::{ErasureBlock, RowVerdict, StatementStart};
-pub use service::live::{LiveRows, LiveService, Subscription};
+pub use service::live::{LiveRows, LiveService, SubscribeError, Subscription};
 pub use service::maintenance::MaintenanceService;
 pub use service::placement::PlacementService;
 pub use service::replication::{Replication, VoterProblem, VoterStatus};

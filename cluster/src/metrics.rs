@@ -44,6 +44,7 @@ pub struct Metrics {
     pub(crate) postponed_splits: Gauge,
     pub(crate) move_received_bytes: Counter,
     pub(crate) live_subscriptions: Gauge,
+    pub(crate) live_rejected_subscriptions: Counter,
     pub(crate) live_queue_bytes: Gauge,
     pub(crate) live_rows: Counter,
     pub(crate) live_gaps: Counter,
@@ -89,6 +90,7 @@ impl Metrics {
             postponed_splits: Gauge::default(),
             move_received_bytes: Counter::default(),
             live_subscriptions: Gauge::default(),
+            live_rejected_subscriptions: Counter::default(),
             live_queue_bytes: Gauge::default(),
             live_rows: Counter::default(),
             live_gaps: Counter::default(),
@@ -271,6 +273,11 @@ impl Metrics {
             "alluvium_live_subscriptions",
             "Live subscriptions of this node's HTTP and MQTT clients",
             self.live_subscriptions.clone(),
+        );
+        r.register(
+            "alluvium_live_rejected_subscriptions",
+            "Live subscriptions that were refused at the limit of their token or of the node",
+            self.live_rejected_subscriptions.clone(),
         );
         r.register_with_unit(
             "alluvium_live_queue",

@@ -102,6 +102,8 @@ pub struct MemoryOptions {
     pub live_queue_bytes: usize,
     /// The number of live subscriptions whose buffers fit into memory.
     pub max_live_subscriptions: usize,
+    /// The number of those that one token may hold.
+    pub max_live_subscriptions_per_token: usize,
 }
 
 impl Default for MemoryOptions {
@@ -112,7 +114,8 @@ impl Default for MemoryOptions {
             log_cache_bytes: usize::MAX,
             maintenance_bytes: usize::MAX,
             live_queue_bytes: usize::MAX,
-            max_live_subscriptions: tokio::sync::Semaphore::MAX_PERMITS,
+            max_live_subscriptions: usize::MAX,
+            max_live_subscriptions_per_token: usize::MAX,
         }
     }
 }

@@ -179,6 +179,8 @@ pub struct MemoryBudgets {
     pub live_queues: u64,
     /// Number of live subscriptions.
     pub max_live_subscriptions: usize,
+    /// Number of those that one token may hold; half of them by default.
+    pub max_live_subscriptions_per_token: u32,
 }
 
 impl MemoryBudgets {
@@ -225,6 +227,10 @@ impl MemoryBudgets {
             live_queues: settings.memory_bytes.0 / LIVE_QUEUE_DIVISOR,
             max_live_subscriptions: (settings.memory_bytes.0 / BYTES_PER_LIVE_SUBSCRIPTION)
                 as usize,
+            max_live_subscriptions_per_token: connections(
+                &settings.live_max_subscriptions_per_token,
+                2 * BYTES_PER_LIVE_SUBSCRIPTION,
+            ),
             max_query_threads: query_threads.max(2),
             query_batch_rows,
             max_http_connections: connections(&settings.max_connections, BYTES_PER_HTTP_CONNECTION),

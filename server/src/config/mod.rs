@@ -249,6 +249,9 @@ fn merge_sources(
         setting.value = match setting.key.as_str() {
             "shards" => settings.initial_shards().to_string(),
             "max_connections" => budgets.max_http_connections.to_string(),
+            "live_max_subscriptions_per_token" => {
+                budgets.max_live_subscriptions_per_token.to_string()
+            }
             "mqtt_max_connections" => budgets.max_mqtt_connections.to_string(),
             key => budgets
                 .setting(key)

@@ -736,6 +736,19 @@ pub struct Settings {
     )]
     pub mqtt_max_connections: OptionalValue<NonZeroU32>,
 
+    /// Maximum number of live subscriptions per token; further ones return 429 [default: from
+    /// memory_bytes]
+    #[arg(
+        long,
+        env = "ALLUVIUM_LIVE_MAX_SUBSCRIPTIONS_PER_TOKEN",
+        value_name = "N",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = values::parse_optional_count,
+        help_heading = "Connections"
+    )]
+    pub live_max_subscriptions_per_token: OptionalValue<NonZeroU32>,
+
     /// Maximum size of an MQTT packet, up to --max-body-bytes; a larger one closes its connection
     #[arg(
         long,

@@ -5,7 +5,7 @@
 
 use std::num::NonZeroU32;
 
-use cluster::{Access, Cluster, Gap, Permission, RowFilter};
+use cluster::{Access, Cluster, Gap, Permission, RowFilter, SubscribeError};
 use futures::FutureExt;
 use futures::future::select_all;
 use model::ErrorKind;
@@ -70,13 +70,16 @@ impl Subscriptions {
         let database = escape_level(&filter.database);
         let subscription = cluster
             .live_service()
-            .subscribe(filter)
+            .subscribe(access, filter)
             .await
             .map_err(|error| {
-                let reason = match error {
-                    cluster::Error::Busy { .. } => Reason::QuotaExceeded,
-                    _ if error.kind() == ErrorKind::InvalidRequest => Reason::Unspecified,
-                    _ => Reason::ServerBusy,
+                let reason = match &error {
+                    SubscribeError::TooManyForToken { .. }
+                    | SubscribeError::Cluster(cluster::Error::Busy { .. }) => Reason::QuotaExceeded,
+                    SubscribeError::Cluster(error) if error.kind() == ErrorKind::InvalidRequest => {
+                        Reason::Unspecified
+                    }
+                    SubscribeError::Cluster(_) => Reason::ServerBusy,
                 };
                 MqttError::new(reason, error.to_string())
             })?;

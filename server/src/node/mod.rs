@@ -432,6 +432,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
             maintenance_bytes: budgets.maintenance as usize,
             live_queue_bytes: budgets.live_queues as usize,
             max_live_subscriptions: budgets.max_live_subscriptions,
+            max_live_subscriptions_per_token: budgets.max_live_subscriptions_per_token as usize,
         },
         undo_window: settings.undo_window.0,
         erasure_deadline: settings.erasure_deadline.0,

@@ -311,10 +311,27 @@ def test_deliveries_do_not_extend_the_keep_alive(node, db):
 
 
 def test_node_has_a_limit_of_subscriptions(tmp_path):
-    with start_node(tmp_path, "--memory-bytes", "128MiB") as node, Subscriber(node) as client:
+    flags = ["--memory-bytes", "128MiB", "--live-max-subscriptions-per-token", 100]
+    with start_node(tmp_path, *flags) as node, Subscriber(node) as client:
         assert client.subscribe(*(f"alluvium/home/m/{n}" for n in range(65))) == [0] * 64 + [0x97]
         status, _, body = node.request("/api/v1/tail", db="home", table="m")
         assert status == 503 and b"memory_bytes" in body
+
+
+def test_one_token_leaves_subscriptions_for_others(tmp_path):
+    with start_node(tmp_path, "--memory-bytes", "128MiB") as node, Subscriber(node) as client:
+        codes = client.subscribe(*(f"alluvium/home/m/{n}" for n in range(64)))
+        assert codes == [0] * 32 + [0x97] * 32
+        status, _, body = node.request("/api/v1/tail", db="home", table="m")
+        assert status == 429 and b"live_max_subscriptions_per_token" in body
+        assert node.metric("alluvium_live_rejected_subscriptions_total") == 33
+
+        with Subscriber(node, token=node.create_token("other", "read", "home")) as other:
+            assert other.subscribe("alluvium/home/m/a") == [0]
+
+        client.client.unsubscribe("alluvium/home/m/0")
+        client.replies.get(timeout=TIMEOUT_S)
+        assert client.subscribe("alluvium/home/m/a", "alluvium/home/m/b") == [0, 0x97]
 
 
 def test_shutdown_does_not_wait_for_subscribers(tmp_path):

@@ -2,17 +2,21 @@
 //!
 //! A subscription has one tap (`feed`) in each shard that can hold its rows. `source` opens the taps
 //! and detects their end, `remote` carries their rows between nodes, and `subscription` replaces
-//! them and reports the gaps.
+//! them and reports the gaps. `slots` limits their number.
 
 pub(crate) mod remote;
+mod slots;
 mod source;
 mod subscription;
 
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tokio::sync::{Semaphore, SetOnce};
+use parking_lot::Mutex;
+use tokio::sync::SetOnce;
 
+pub use self::slots::SubscribeError;
+use self::slots::{Slot, SlotTable};
 pub use self::subscription::{LiveRows, Subscription};
 use crate::context::NodeContext;
 use crate::feed::filter::RowFilter;
@@ -20,7 +24,7 @@ use crate::feed::queue::QueueBudget;
 use crate::metadata::MetadataClient;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
-use crate::{ClusterVersion, Error, Result};
+use crate::{Access, ClusterVersion, Error, Result};
 
 /// Serves the live subscriptions of this node's clients, and the taps of other nodes.
 pub struct LiveService {
@@ -29,7 +33,7 @@ pub struct LiveService {
     replicas: Arc<ReplicaManager>,
     router: Arc<ShardRouter>,
     budget: Arc<QueueBudget>,
-    slots: Arc<Semaphore>,
+    slots: Arc<Mutex<SlotTable>>,
     shutdown: SetOnce<()>,
 }
 
@@ -46,7 +50,7 @@ impl LiveService {
                 limit_bytes: memory.live_queue_bytes,
                 used_bytes: context.metrics.live_queue_bytes.clone(),
             }),
-            slots: Arc::new(Semaphore::new(memory.max_live_subscriptions)),
+            slots: Arc::default(),
             shutdown: SetOnce::new(),
             context,
             metadata,
@@ -60,20 +64,24 @@ impl LiveService {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Busy`] at the limit of subscriptions, [`Error::UpgradeIncomplete`] during an
-    /// upgrade from version 11, and a transient error if a shard is unavailable.
-    pub fn subscribe(self: &Arc<Self>, filter: RowFilter) -> BoxFuture<'_, Result<Subscription>> {
-        Box::pin(async move {
-            let slot = self
-                .slots
-                .clone()
-                .try_acquire_owned()
-                .map_err(|_| Error::Busy {
-                    resource: "this node's list of live subscriptions (setting memory_bytes)"
-                        .to_owned(),
-                    limit: self.context.options.memory.max_live_subscriptions,
-                })?;
+    /// Fails at the limit of subscriptions of the token or of the node, during an upgrade from
+    /// version 11, and if a shard is unavailable.
+    pub async fn subscribe(
+        self: &Arc<Self>,
+        access: &Access,
+        filter: RowFilter,
+    ) -> std::result::Result<Subscription, SubscribeError> {
+        let slot = Slot::acquire(&self.slots, &self.context.options.memory, access.name())
+            .inspect_err(|_| _ = self.context.metrics.live_rejected_subscriptions.inc())?;
+        Ok(self.start(filter, slot).await?)
+    }
 
+    fn start(
+        self: &Arc<Self>,
+        filter: RowFilter,
+        slot: Slot,
+    ) -> BoxFuture<'_, Result<Subscription>> {
+        Box::pin(async move {
             self.metadata.refresh().await?;
             self.metadata
                 .version()

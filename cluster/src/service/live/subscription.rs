@@ -9,11 +9,11 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use model::point::routing_hash_of_tag;
 use model::{Catalog, DatabaseId, ErrorKind, PointBatch, TableSchema};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::LiveService;
+use super::slots::Slot;
 use super::source::Source;
 use crate::feed::filter::{RowFilter, TableMatch};
 use crate::feed::queue::{Gap, RowQueue};
@@ -40,7 +40,7 @@ pub struct Subscription {
     sources: SourceManager,
     pending: Option<PendingBatch>,
     task: JoinHandle<()>,
-    _slot: OwnedSemaphorePermit,
+    _slot: Slot,
 }
 
 /// A batch that has left the queue and may have to wait for its schema.
@@ -54,7 +54,7 @@ impl Subscription {
     pub(super) async fn start(
         service: Arc<LiveService>,
         mut filter: RowFilter,
-        slot: OwnedSemaphorePermit,
+        slot: Slot,
     ) -> Result<Subscription> {
         let catalog = service.metadata.catalog();
         filter.spans_shards = !filter.has_routed_devices(&catalog);

@@ -11,7 +11,7 @@ use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use cluster::{Access, Cluster, Permission, RowFilter};
+use cluster::{Access, Cluster, Permission, RowFilter, SubscribeError};
 use futures::{FutureExt, StreamExt, stream};
 use http::StatusCode;
 use model::schema::DEFAULT_DATABASE;
@@ -90,9 +90,16 @@ async fn subscribe(
     resolve_filter(&mut filter, &cluster.catalog())?;
 
     let names_tables = filter.table.is_none();
-    let subscription = cluster.live_service().subscribe(filter).await;
+    let subscription = cluster.live_service().subscribe(access, filter).await;
+    let subscription = subscription.map_err(|error| match error {
+        SubscribeError::TooManyForToken { .. } => HandlerError::from(RequestError(
+            StatusCode::TOO_MANY_REQUESTS,
+            error.to_string(),
+        )),
+        SubscribeError::Cluster(error) => query::Error::from(error).into(),
+    })?;
     Ok(EventStream {
-        reader: RowReader::new(subscription.map_err(query::Error::from)?),
+        reader: RowReader::new(subscription),
         names_tables,
     })
 }
