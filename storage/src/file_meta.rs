@@ -21,6 +21,9 @@ pub(crate) const TIER_DIR: &str = "tier";
 /// The extension of a last-value file. It is Parquet too, but must not match `*.parquet`.
 pub(crate) const LAST_VALUES_EXTENSION: &str = ".last";
 
+/// Minimum number of rows in compacted `late/` files for a day to get its own file.
+pub(crate) const MIN_OWN_FILE_ROWS: u64 = 16 << 10;
+
 /// Minimum number of small days that are merged into one file.
 pub(crate) const MIN_MERGED_DAYS: usize = 8;
 

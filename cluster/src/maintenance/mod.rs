@@ -314,6 +314,10 @@ impl MaintenanceContext {
         pending_edit: &mut PendingEdit,
         build: impl Fn(&Shard, &Catalog) -> storage::Result<PendingEdit> + Copy + Send + 'static,
     ) -> Result<PendingEdit> {
+        if self.metadata.version() >= crate::ClusterVersion::FLEETS {
+            self.replica.store().enable_shared_view_files();
+        }
+
         let pending = pending_edit.take();
         let built = self.run_job(job, move |store, catalog| {
             // The files may have been deleted because of later changes to their rows.

@@ -1,6 +1,6 @@
 //! The stored state of materialized views (decision 0035).
 //!
-//! A view's state table ([`model::view`]) has one ordinary file per day, so replication, scrubbing,
+//! A view's state table ([`model::view`]) has each day in one ordinary file, so replication, scrubbing,
 //! splits, tombstones, tiering and backups treat it like any other table. The manifest records the
 //! *dirty* buckets, whose source rows have changed since their state was written. A scan returns the
 //! stored state of the other buckets and aggregates the source rows of the dirty ones, so it is
@@ -10,18 +10,21 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `progress` | The dirty and the frozen buckets of a view, and the edits that change them |
+//! | `refresh_plan` | Chooses the days of a refresh, and those that share a file |
 //! | `aggregate` | Computes state from source rows |
 //!
 //! The scan is in `scan::buckets`, and the refresh is in `shard::views`.
 
 mod aggregate;
 mod progress;
+mod refresh_plan;
 
 use arrow_util::calendar::Calendar;
 use model::TableSchema;
 
 pub(crate) use self::aggregate::{aggregate_buckets, source_request};
 pub use self::progress::{ViewProgress, ViewRefresh, ViewSpec, Views};
+pub(crate) use self::refresh_plan::plan_refresh;
 
 /// Rounds `time` down to a bucket of the view whose state is `table`, so that retention never leaves
 /// a part of one. Returns the minimum, which expires nothing, if the buckets are unknown.

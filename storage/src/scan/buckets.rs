@@ -180,8 +180,11 @@ impl ReadView {
         let (source, view) = definition_of(request)?;
         let source = source_request(request, source, view);
         let times = progress.frozen_before.max(*outdated.start())..=*outdated.end();
-        let rows = self.scan(&with_times(&source, times))?;
-        let mut parts = vec![aggregate_buckets(rows, &source.projection, request, view)];
+        let mut parts = Vec::new();
+        if !times.is_empty() {
+            let rows = self.scan(&with_times(&source, times))?;
+            parts.push(aggregate_buckets(rows, &source.projection, request, view));
+        }
         let all = TimeSet::from_iter([request.times.clone()]);
         for times in all.without(&TimeSet::from_iter([outdated])).ranges() {
             parts.push(self.scan(&with_times(request, times.clone()))?);

@@ -154,6 +154,8 @@ pub struct Shard {
     row_counts: Mutex<RowCountCache>,
     /// Whether compaction writes last-value files.
     writes_last_values: AtomicBool,
+    /// Whether small days of a materialized view share files.
+    shares_view_files: AtomicBool,
     /// Locked only while `compaction_lock` is held.
     last_value_history: Mutex<RefreshHistory>,
     state: Arc<Mutex<ShardState>>,
@@ -229,6 +231,7 @@ impl Shard {
             row_counts: Mutex::default(),
             rewrite_through: Mutex::default(),
             writes_last_values: AtomicBool::new(false),
+            shares_view_files: AtomicBool::new(false),
             last_value_history: Mutex::default(),
             state: Arc::new(Mutex::new(state)),
             options,
@@ -540,6 +543,7 @@ impl Shard {
             rewrite: self.files_to_rewrite(&view, mode),
             deleted: view.deleted_files(),
             view_tables: view.view_tables(),
+            shares_view_files: self.shares_view_files.load(Ordering::Relaxed),
             max_input_files: self.options.memory.max_input_files(),
             ..CompactionConstraints::default()
         };

@@ -5,33 +5,32 @@
 //! state that its source files cannot explain. It recomputes whole buckets and never adds
 //! increments, because rows can be overwritten.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use model::view::bucket_start;
-use model::{Catalog, Expiry, LogIndex, TableId, TableSchema, Timestamp};
+use model::{Catalog, Expiry, LogIndex, TableId, TableSchema};
 
 use super::{Shard, full_scan_request};
 use crate::file_meta::{FileMeta, times_of_day};
 use crate::flush::DayPartitionedWriter;
 use crate::manifest::ManifestEdit;
-use crate::materialized::{ViewProgress, ViewRefresh, Views, view_bucket_start};
+use crate::materialized::{ViewProgress, ViewRefresh, Views, plan_refresh, view_bucket_start};
 use crate::scan::{ReadView, ScanRequest};
 use crate::sst::{EncodingProfile, FileSpec};
 use crate::tombstone::TimeSet;
 use crate::{Error, Result};
 
-/// Maximum number of days that one edit refreshes.
-const MAX_DAYS_PER_EDIT: usize = 32;
-/// Number of rows in files after which an edit takes no further day. A delete discards the edit
-/// that is being built, and compactions wait for it.
-const MAX_ROWS_PER_EDIT: u64 = 32 << 20;
-
 impl Shard {
     /// Returns the materialized views that the shard tracks, as of the last applied entry.
     pub fn views(&self) -> Views {
         self.view().views.clone()
+    }
+
+    /// Lets small days of a view share a state file. A refresh by release 0.1 would not replace it.
+    pub fn enable_shared_view_files(&self) {
+        self.shares_view_files.store(true, Ordering::Relaxed);
     }
 
     /// Refreshes the oldest dirty days of the view `id` from the time `from` on, which must be a
@@ -83,7 +82,18 @@ impl Shard {
         drop(current);
         flushed.tombstones = flushed.tombstone_list_up_to(flushed.flushed);
 
-        let (days, last) = choose_days(&flushed, &progress, from);
+        let files_of = |table: TableId| -> Vec<&FileMeta> {
+            let files = flushed.files.get(&table).into_iter().flatten();
+            files.map(|file| &**file).collect()
+        };
+        let plan = plan_refresh(
+            &files_of(spec.source),
+            &files_of(id),
+            &progress.dirty().within(from..=i64::MAX),
+            self.shares_view_files.load(Ordering::Relaxed),
+        );
+
+        let last = plan.last;
         let refreshed = TimeSet::from_iter([from..=last]);
         let still_dirty = [progress.dirty().without(&refreshed), unflushed];
         let first_dirty = *TimeSet::union(still_dirty.into_iter()).hull().start();
@@ -105,32 +115,34 @@ impl Shard {
             return Ok(None);
         }
 
+        let dirty = progress.dirty().within(from..=last);
+        let database = database.storage_name();
         let outputs =
-            self.write_state(&flushed, database.storage_name(), table, &progress, &days)?;
+            self.write_state(&flushed, database, table, &progress, &dirty, &plan.outputs)?;
         self.state.lock().stage_written(&outputs);
 
-        let files = flushed.files.get(&id).into_iter().flatten();
-        let inputs = files.filter(|file| file.day.is_some_and(|day| days.contains_key(&day)));
         Ok(Some(ManifestEdit::Refresh(ViewRefresh {
             view: id,
             version: progress.version,
             times: from..=last,
             frozen_before,
             expired_before,
-            inputs: inputs.map(|file| file.path.clone()).collect(),
+            inputs: plan.inputs,
             outputs,
             replica: self.options.replica,
         })))
     }
 
-    /// Writes a durable state file for each of `days` that has rows. Leaves no file on failure.
+    /// Writes a durable state file for each range of `days` that has rows, with the `dirty` buckets
+    /// computed again. Leaves no file on failure.
     fn write_state(
         &self,
         view: &ReadView,
         database: Arc<str>,
         table: &Arc<TableSchema>,
         progress: &ViewProgress,
-        days: &DirtyDays,
+        dirty: &TimeSet,
+        days: &[RangeInclusive<i32>],
     ) -> Result<Vec<FileMeta>> {
         let spec = FileSpec {
             database,
@@ -145,14 +157,19 @@ impl Shard {
         };
 
         let mut written = Vec::new();
-        let result = days.iter().try_for_each(|(&day, outdated)| {
+        let result = days.iter().try_for_each(|days| {
+            let (first, last) = days.clone().into_inner();
+            let times = *times_of_day(first).start()..=*times_of_day(last).end();
+            let outdated = dirty.within(times.clone()).hull();
             let request = ScanRequest {
-                times: times_of_day(day),
+                times,
                 cancelled: self.closing().clone(),
                 ..full_scan_request(table)
             };
-            let mut writer = DayPartitionedWriter::with_days(&self.parquet, spec.clone(), &[day]);
-            for batch in view.scan_refreshed(&request, progress, outdated.clone())? {
+            let own_day = (first == last).then_some(first);
+            let mut writer =
+                DayPartitionedWriter::with_days(&self.parquet, spec.clone(), own_day.as_slice());
+            for batch in view.scan_refreshed(&request, progress, outdated)? {
                 writer.write(&batch?)?;
             }
             writer.finish(&mut written)
@@ -165,35 +182,4 @@ impl Shard {
         }
         Ok(written)
     }
-}
-
-/// The range from the first to the last dirty bucket of some days.
-type DirtyDays = BTreeMap<i32, RangeInclusive<i64>>;
-
-/// Returns the days to refresh next, and the last time up to which no other day needs a refresh. A
-/// day without source rows and without state needs none.
-fn choose_days(view: &ReadView, progress: &ViewProgress, from: i64) -> (DirtyDays, i64) {
-    let dirty = progress.dirty().within(from..=i64::MAX);
-    let mut rows_per_day: BTreeMap<i32, u64> = BTreeMap::new();
-    for table in [progress.spec.source, progress.spec.id] {
-        for file in view.files.get(&table).into_iter().flatten() {
-            for times in file.time_ranges() {
-                if dirty.overlaps(&times) {
-                    let day = Timestamp(*times.start()).day();
-                    *rows_per_day.entry(day).or_default() += file.rows;
-                }
-            }
-        }
-    }
-
-    let mut days = DirtyDays::new();
-    let mut rows = 0;
-    for (day, day_rows) in rows_per_day {
-        if days.len() == MAX_DAYS_PER_EDIT || rows >= MAX_ROWS_PER_EDIT {
-            return (days, *times_of_day(day).start() - 1);
-        }
-        days.insert(day, dirty.within(times_of_day(day)).hull());
-        rows += day_rows;
-    }
-    (days, i64::MAX)
 }

@@ -447,3 +447,37 @@ def test_delete_leaves_the_rows_that_a_shortened_retention_hides(node):
     node.sql("COMPACT")
     node.sql("ALTER TABLE well SET retention = none")
     assert values(node, "SELECT v FROM well") == [(1,)]
+
+
+def test_small_days_of_a_view_share_files(tmp_path):
+    def write(days, value):
+        node.write("\n".join(f"t,device_id=a v={value}i {START - day * DAY}" for day in days))
+        node.sql("FLUSH")
+        node.sql("COMPACT")
+
+    def assert_is_exact_in_few_files():
+        expected = node.sql("SELECT time, v FROM t ORDER BY 1")
+        assert node.sql("SELECT time, v FROM daily ORDER BY 1") == expected
+        deadline = time.monotonic() + TIMEOUT_S
+        while len(list(tmp_path.rglob("*.parquet"))) > 40:
+            assert time.monotonic() < deadline
+
+    node = Node(tmp_path)
+    try:
+        write([0], 1)
+        node.sql(
+            "CREATE MATERIALIZED VIEW daily AS SELECT time_bucket('1d', time) AS time, device_id, "
+            "sum(v) AS v FROM t GROUP BY 1, 2"
+        )
+        write(range(0, 10_000, 2), 1)
+        assert_is_exact_in_few_files()
+
+        # An overwritten day, a new one in a gap, and deleted ones.
+        write([100, 3_001], 2)
+        assert_is_exact_in_few_files()
+        node.sql("DELETE FROM t WHERE time >= '2020-01-01' AND time < '2021-01-01'")
+        write([9_000], 3)
+        node.disturb(None)
+        assert_is_exact_in_few_files()
+    finally:
+        node.server.kill()

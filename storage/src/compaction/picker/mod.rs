@@ -26,7 +26,7 @@ use std::ops::Range;
 use model::time::DAY;
 use model::{Cutoffs, DatabaseId, LogIndex, TableId};
 
-use crate::file_meta::FileMeta;
+use crate::file_meta::{FileMeta, MIN_OWN_FILE_ROWS};
 use crate::hash_range::HashRange;
 
 /// Number of similarly sized files that triggers a compaction.
@@ -41,8 +41,6 @@ const MAX_ROWS: u64 = 256 << 20;
 const MAX_BYTES: u64 = 32 << 30;
 /// Bytes that count as one row when weighing a file (see [`weight`]). Typical rows are smaller.
 const LARGE_ROW_BYTES: u64 = 1 << 10;
-/// Minimum number of rows in compacted `late/` files for a day to get its own file.
-const MIN_OWN_FILE_ROWS: u64 = 16 << 10;
 /// In a full compaction, a `late/` file with at most this many days is split into one file per day,
 /// regardless of row counts.
 const MAX_DAYS_TO_SPLIT: usize = 32;
@@ -164,9 +162,11 @@ pub struct CompactionConstraints {
     pub deleted: BTreeSet<String>,
     /// For each tiered database, the day before which files are prepared for the object store.
     pub first_local_days: BTreeMap<DatabaseId, i32>,
-    /// The state tables of materialized views. A refresh replaces whole files, so their days are
-    /// never merged.
+    /// The state tables of materialized views. A refresh rewrites whole files, so their `late/` files
+    /// must not grow beyond a run of small days.
     pub view_tables: BTreeSet<TableId>,
+    /// Whether the small days of those tables are merged.
+    pub shares_view_files: bool,
 }
 
 impl Default for CompactionConstraints {
@@ -180,6 +180,7 @@ impl Default for CompactionConstraints {
             deleted: BTreeSet::new(),
             first_local_days: BTreeMap::new(),
             view_tables: BTreeSet::new(),
+            shares_view_files: false,
         }
     }
 }
@@ -222,11 +223,12 @@ pub fn pick_compaction<'a>(
             .first_local_days
             .get(&files.first()?.database)
             .copied();
+        let is_view = constraints.view_tables.contains(&table);
 
         let candidate = pick_expired(&files, cutoffs, &constraints.deleted)
             .or_else(|| pick_unknown_days(&files, is_eligible))
             .or_else(|| {
-                if constraints.view_tables.contains(&table) {
+                if is_view && !constraints.shares_view_files {
                     return None;
                 }
                 pick_loaded(&files, mode, first_local_day, limits, is_eligible).or_else(|| {
@@ -239,7 +241,7 @@ pub fn pick_compaction<'a>(
                     )
                 })
             })
-            .or_else(|| pick_late(&files, mode, limits, is_eligible))
+            .or_else(|| pick_late(&files, mode, limits, |file| !is_view && is_eligible(file)))
             .or_else(|| pick_day_files(&files, mode, limits, is_eligible))
             .or_else(|| pick_partly_expired(&files, cutoffs, is_eligible))
             .or_else(|| pick_rewrite(&files, range, &constraints.rewrite, is_eligible))
