@@ -104,7 +104,9 @@ pub use state::node_info::{self, NodeInfo, NodeState, Roles};
 pub use state::operations::{OperationKind, OperationState, ShardOperation};
 pub use state::policies::PolicyRole;
 pub use state::shard_map::{self, ShardMap};
-pub use state::tasks::{DeliveryProgress, Task, TaskId, TaskKind, TaskProgress, TaskRun};
+pub use state::tasks::{
+    DeliveryProgress, PartialDelivery, Task, TaskId, TaskKind, TaskProgress, TaskRun,
+};
 pub use storage::log_entry::{ApplyOutcome, RetryWindow, ShardWrite};
 pub use tier::{LostObject, StoreReport, check_object_store};
 pub use version::ClusterVersion;

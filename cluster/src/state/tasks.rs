@@ -75,6 +75,12 @@ pub struct TaskProgress {
     pub next_run: Timestamp,
     /// The scheduled time at which the task last resumed after skipping overdue runs.
     pub skipped_until: Option<Timestamp>,
+    /// The time since which a due run has been waiting for a slot, once that makes it late.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_since: Option<Timestamp>,
+    /// The time in microseconds for which the latest run waited for a slot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waited_us: Option<u64>,
     /// The latest attempt, whether or not it succeeded.
     pub last_run: Option<TaskRun>,
     /// The start of the first run since which all runs have had an error.
@@ -83,17 +89,42 @@ pub struct TaskProgress {
     pub delivery: Option<DeliveryProgress>,
 }
 
+impl TaskProgress {
+    /// Removes the values that a node of release 0.1 would drop.
+    pub fn limit_to_first_release(&mut self) {
+        self.waiting_since = None;
+        self.waited_us = None;
+        if let Some(delivery) = &mut self.delivery {
+            delivery.partial_run = None;
+        }
+    }
+}
+
 /// The notifications that the target of an alert has received. It names no device.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryProgress {
     /// All changes in the alert's history up to this time have been delivered.
     pub delivered_until: Timestamp,
+    /// The run after that time, if some of its changes have been delivered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partial_run: Option<PartialDelivery>,
     /// The start of the failure of the alert's query that the target was last told about.
     pub failure_since: Option<Timestamp>,
-    /// The time since which the target has been told that the notifications are capped.
+    /// The time at which release 0.1 announced that it had capped the notifications, until the end of
+    /// that is announced.
     pub overflow_since: Option<Timestamp>,
     /// The reason why the latest delivery failed.
     pub error: Option<Arc<str>>,
+}
+
+/// A position among the changes of one run, which are delivered in the order of their labels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartialDelivery {
+    /// The time of the run's changes.
+    pub time: Timestamp,
+    /// Number of changes that have yet to be delivered. Labels would name a device, and a count from
+    /// the start would skip changes after a delete.
+    pub remaining: u64,
 }
 
 /// One attempt to run a task.

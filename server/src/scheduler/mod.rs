@@ -7,7 +7,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `job` | the kinds of task |
-//! | `policy` | the order of tasks, and the scheduled times that a run covers |
+//! | `policy` | the order of tasks, their slots, and the scheduled times that a run covers |
 
 mod job;
 mod policy;
@@ -16,11 +16,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{ListedTask, TaskId, TaskProgress, TaskRun};
+use cluster::{ClusterVersion, ListedTask, TaskId, TaskProgress, TaskRun};
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable, BoxFuture};
 use futures::stream::FuturesUnordered;
 use model::Timestamp;
+use model::time::{MICROSECOND, SECOND};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use query::Engine;
@@ -29,7 +30,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use self::job::{Job, Outcome};
-use self::policy::{RunPlan, START_DELAY, Schedule, plan_run, prerequisites};
+use self::policy::{RunPlan, START_DELAY, Schedule, has_free_slot, plan_run, prerequisites};
 use crate::alerts::Targets;
 
 /// Interval at which the active scheduler looks for due tasks.
@@ -38,8 +39,8 @@ const TICK: Duration = Duration::from_millis(250);
 const STANDBY_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between two records of progress in the metadata.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of tasks that run at the same time.
-const MAX_RUNNING: usize = 4;
+/// Time after which a run that waits for a slot is reported as late.
+const LATE_AFTER_NS: i64 = 2 * SECOND;
 /// Minimum time between the starts of two runs of a task, unless it is catching up.
 const MIN_RUN_INTERVAL: Duration = Duration::from_millis(500);
 /// Initial and maximum delay before a failed run is repeated.
@@ -54,6 +55,7 @@ pub(crate) struct TaskMetrics {
     runs: Counter,
     failures: Counter,
     skips: Counter,
+    late_runs: Counter,
 }
 
 impl TaskMetrics {
@@ -72,6 +74,11 @@ impl TaskMetrics {
             "alluvium_task_skips",
             "Times that a scheduled task skipped runs that were too old to catch up",
             self.skips.clone(),
+        );
+        registry.register(
+            "alluvium_task_late_runs",
+            "Runs of scheduled tasks that waited for a slot for more than 2 s",
+            self.late_runs.clone(),
         );
     }
 }
@@ -118,6 +125,10 @@ struct Entry {
     not_before: Instant,
     /// The delay after the latest run, if that has to be repeated.
     retry_delay: Option<Duration>,
+    /// The time at which its due run first found no slot.
+    waiting_since: Option<Timestamp>,
+    /// Whether that run has been counted as late.
+    is_late: bool,
     /// The handle that cancels the current run.
     running: Option<AbortHandle>,
 }
@@ -195,6 +206,8 @@ impl Scheduler {
                     inputs: Vec::new(),
                     not_before: Instant::now(),
                     retry_delay: None,
+                    waiting_since: None,
+                    is_late: false,
                     running: None,
                 },
             };
@@ -235,6 +248,18 @@ impl Scheduler {
             .map(|(id, entry)| (*id, entry.progress.next_run))
             .collect();
 
+        let max_queries = self.engine.options().max_concurrent;
+        let mut runs_by_database: BTreeMap<Arc<str>, usize> = BTreeMap::new();
+        for entry in self
+            .entries
+            .values()
+            .filter(|entry| entry.running.is_some())
+        {
+            *runs_by_database
+                .entry(entry.listed.database.clone())
+                .or_default() += 1;
+        }
+
         let mut waiting: Vec<&mut Entry> = self
             .entries
             .values_mut()
@@ -243,13 +268,20 @@ impl Scheduler {
         waiting.sort_by_key(|entry| entry.not_before);
 
         for entry in waiting {
-            if self.running.len() >= MAX_RUNNING {
-                break;
-            }
             let inputs_next_run = entry.inputs.iter().map(|id| next_runs[id]).min();
             let Some(plan) = entry.plan_run(started, inputs_next_run) else {
                 continue;
             };
+
+            let own = runs_by_database
+                .entry(entry.listed.database.clone())
+                .or_default();
+            if !has_free_slot(*own, self.running.len(), max_queries) {
+                entry.wait_for_slot(started, &self.metrics);
+                continue;
+            }
+            *own += 1;
+            entry.begin_run(started, &plan);
 
             let engine = self.engine.clone();
             let listed = entry.listed.clone();
@@ -286,11 +318,12 @@ impl Scheduler {
             self.metrics.skips.inc();
             tracing::warn!(%database, %task, "task is too far behind; skipping its oldest runs");
         }
-        if let Some(error) = &run.outcome.error {
+        if run.outcome.error.is_some() {
             self.metrics.failures.inc();
             let last_run = entry.progress.last_run.as_ref();
             if last_run.is_none_or(|last| last.error.is_none()) {
-                tracing::warn!(%database, %task, %error, "task failed; see system.tasks");
+                // The error can quote a row, and a log outlives `ERASE`.
+                tracing::warn!(%database, %task, "task failed; see system.tasks");
             }
         }
 
@@ -305,6 +338,12 @@ impl Scheduler {
             .is_some_and(|task| !task.is_finished());
         if is_busy || Instant::now() < self.next_record {
             return;
+        }
+
+        if self.engine.cluster().metadata().version() < ClusterVersion::FLEETS {
+            for entry in self.entries.values_mut() {
+                entry.progress.limit_to_first_release();
+            }
         }
         let changed: Vec<(TaskId, TaskProgress)> = self
             .entries
@@ -351,6 +390,30 @@ impl Entry {
         plan_run(job, next_run, inputs_next_run, now, may_merge)
     }
 
+    /// Notes that the due run has no slot at `now`.
+    fn wait_for_slot(&mut self, now: Timestamp, metrics: &TaskMetrics) {
+        let since = *self.waiting_since.get_or_insert(now);
+        if now.0 - since.0 >= LATE_AFTER_NS {
+            self.progress.waiting_since = Some(since);
+            if !std::mem::replace(&mut self.is_late, true) {
+                metrics.late_runs.inc();
+            }
+        }
+    }
+
+    /// Notes how long the run of `plan` has waited, and whether it leaves out earlier times.
+    fn begin_run(&mut self, now: Timestamp, plan: &RunPlan) {
+        let waited_ns = self.waiting_since.take().map_or(0, |since| now.0 - since.0);
+        self.progress.waited_us = u64::try_from(waited_ns / MICROSECOND).ok();
+        self.progress.waiting_since = None;
+        self.is_late = false;
+
+        let first = *plan.scheduled.start();
+        if first > self.progress.next_run {
+            self.progress.skipped_until = Some(first);
+        }
+    }
+
     /// Updates the progress after a run on `node`, and sets the earliest start of the next one.
     fn advance(&mut self, run: FinishedRun, node: &str) {
         let FinishedRun { plan, outcome, .. } = run;
@@ -366,9 +429,6 @@ impl Entry {
             rows: outcome.rows,
             error: outcome.error.map(truncate),
         });
-        if plan.skips_runs {
-            self.progress.skipped_until = Some(first);
-        }
 
         if let Ok(job) = &self.job
             && outcome.is_complete

@@ -1,4 +1,4 @@
-//! Chooses the order of tasks, and the scheduled times that the next run of one covers. Pure.
+//! Chooses the order of tasks, their slots, and the scheduled times that a run covers. Pure.
 
 use std::ops::RangeInclusive;
 
@@ -15,6 +15,25 @@ const MAX_MERGED_SPAN: i64 = 600 * SECOND;
 const MAX_CLOCK_SKEW: i64 = 60 * SECOND;
 /// Earliest plausible time (2020). A clock that reads earlier is not synchronized yet.
 const MIN_VALID_TIME: Timestamp = Timestamp(1_577_836_800 * SECOND);
+
+/// Maximum number of concurrent runs of one database.
+const MAX_RUNS_PER_DATABASE: usize = 4;
+/// Number of concurrent runs beyond which each database has only one.
+const MAX_SHARED_RUNS: usize = 8;
+
+/// Returns whether a database that has `own` of the `total` current runs may start another, on a node
+/// that admits `max_queries` at a time.
+///
+/// Tasks take at most half of those. Half of their slots or more are kept for databases that run
+/// nothing, so the slow tasks of one database delay no other.
+pub(super) fn has_free_slot(own: usize, total: usize, max_queries: usize) -> bool {
+    let slots = (max_queries / 2).max(2);
+    if own == 0 {
+        total < slots
+    } else {
+        own < MAX_RUNS_PER_DATABASE && total < MAX_SHARED_RUNS.min(slots / 2)
+    }
+}
 
 /// The times at which a task is due.
 pub(super) trait Schedule {
@@ -130,6 +149,20 @@ mod tests {
 
     fn plan(period: i64, next_run: i64, now: i64) -> Option<RunPlan> {
         plan_run(&Every(period), at(next_run), None, at(now), true)
+    }
+
+    #[test]
+    fn busy_databases_leave_a_slot_for_another() {
+        for (max_queries, busy_databases, expected_runs) in [(256, 100, 106), (8, 2, 3), (2, 1, 1)]
+        {
+            let mut total = 0;
+            for _ in 0..busy_databases {
+                let is_full = |&own: &usize| !has_free_slot(own, total + own, max_queries);
+                total += (0..=max_queries).find(is_full).unwrap();
+            }
+            assert_eq!(total, expected_runs);
+            assert!(has_free_slot(0, total, max_queries));
+        }
     }
 
     #[test]

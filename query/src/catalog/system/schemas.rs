@@ -386,11 +386,7 @@ pub(crate) fn tasks(listed: &[ListedTask]) -> Columns {
         ),
         (
             "error",
-            nullable_strings(
-                tasks().map(|t| {
-                    run_error(t).or_else(|| t.progress.delivery.as_ref()?.error.as_deref())
-                }),
-            ),
+            nullable_strings(listed.iter().map(|l| task_error(&l.task))),
         ),
         ("rows", nullable_counts(runs().map(|r| Some(r?.rows)))),
         (
@@ -406,8 +402,28 @@ pub(crate) fn tasks(listed: &[ListedTask]) -> Columns {
             "skipped_until",
             nullable_timestamps(tasks().map(|t| Some(t.progress.skipped_until?.0))),
         ),
+        (
+            "waited_us",
+            nullable_counts(tasks().map(|t| t.progress.waited_us)),
+        ),
         ("definition", strings(tasks().map(definition))),
     ]
+}
+
+/// Returns the reason why the task is late, and the error of its last run or notification.
+fn task_error(task: &Task) -> Option<String> {
+    let progress = &task.progress;
+    let delay = progress.waiting_since.map(|since| {
+        format!(
+            "run is late: it has been waiting for a task slot since {}; make the slow tasks faster, \
+             or move them to a database of their own",
+            since.to_rfc3339()
+        )
+    });
+    let failure = run_error(task).or_else(|| progress.delivery.as_ref()?.error.as_deref());
+
+    let reasons: Vec<&str> = failure.into_iter().chain(delay.as_deref()).collect();
+    (!reasons.is_empty()).then(|| reasons.join("; "))
 }
 
 fn run_error(task: &Task) -> Option<&str> {
