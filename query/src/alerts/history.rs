@@ -1,10 +1,11 @@
 //! Reads and writes the rows of one alert in `alert_history`.
 
 use std::iter::once;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{ListedTask, StatementStart};
+use cluster::{ListedTask, PartialDelivery, StatementStart};
 use datafusion::arrow::array::{
     Array, ArrayRef, AsArray, BooleanArray, Int64Array, RecordBatch, StringArray,
     TimestampNanosecondArray,
@@ -16,15 +17,15 @@ use model::text::quote_identifier;
 use model::time::SECOND;
 use model::{DatabaseSchema, Timestamp};
 
-use super::transitions::{Instance, MAX_NOTIFIED};
+use super::transitions::Instance;
 use crate::catalog::alert::{AlertState, HISTORY_COLUMNS, alert_access, history_column};
 use crate::options::batch_writer::{TargetTable, WriteError};
-use crate::{Engine, Error, Result, RunOptions};
+use crate::{Engine, Error, Parameter, Result, ResultStream, RunOptions};
 
 /// A recorded time that is further ahead than this many nanoseconds comes from a wrong clock.
 pub const MAX_CLOCK_SKEW_NS: i64 = 60 * SECOND;
-/// Number of notifications that are read at a time. One run causes at most two for each slot.
-const PAGE_ROWS: usize = 4 * MAX_NOTIFIED;
+/// Number of notifications that are read at a time.
+pub const PAGE_ROWS: usize = 4_000;
 /// Number of rows that are written at a time, unless that is too large a body.
 const WRITE_ROWS: usize = 4_096;
 /// The delay and the number of the retries of a run's writes while the node is overloaded.
@@ -74,7 +75,7 @@ impl<'a> History<'a> {
             horizon.to_rfc3339()
         );
         let rows = self
-            .select(&format!("latest({ALERT_HISTORY_TABLE})"), &condition)
+            .select(&format!("latest({ALERT_HISTORY_TABLE})"), &condition, None)
             .await?;
 
         if rows.iter().any(|row| row.time > horizon) {
@@ -89,23 +90,61 @@ impl<'a> History<'a> {
     /// See [`Alert::notifications`](super::Alert::notifications).
     pub(super) async fn notifications(
         &self,
-        after: Timestamp,
-        until: Timestamp,
+        times: RangeInclusive<Timestamp>,
+        after_labels: Option<&str>,
     ) -> Result<Vec<Instance>> {
         let clauses = format!(
-            "{} AND {} AND time > '{}' AND time <= '{}' ORDER BY time LIMIT {PAGE_ROWS}",
+            "{} ORDER BY time, {} LIMIT {PAGE_ROWS}",
+            self.is_notification(times),
+            self.quoted("labels")
+        );
+        self.select(ALERT_HISTORY_TABLE, &clauses, after_labels)
+            .await
+    }
+
+    /// See [`Alert::count_notifications`](super::Alert::count_notifications).
+    pub(super) async fn count_notifications(
+        &self,
+        time: Timestamp,
+        after_labels: &str,
+    ) -> Result<u64> {
+        let condition = self.is_notification(time..=time);
+        let results = self.query(
+            "count(*)",
+            ALERT_HISTORY_TABLE,
+            &condition,
+            Some(after_labels),
+        );
+        let batches = results.await?.collect().await?;
+        let counts = batches
+            .iter()
+            .flat_map(|batch| batch.column(0).as_primitive::<Int64Type>().values());
+        Ok(counts.sum::<i64>() as u64)
+    }
+
+    /// See [`Alert::labels_before`](super::Alert::labels_before).
+    pub(super) async fn labels_before(&self, position: PartialDelivery) -> Result<Option<String>> {
+        let clauses = format!(
+            "{} ORDER BY {} DESC LIMIT 1 OFFSET {}",
+            self.is_notification(position.time..=position.time),
+            self.quoted("labels"),
+            position.remaining
+        );
+        let mut rows = self.select(ALERT_HISTORY_TABLE, &clauses, None).await?;
+        Ok(rows.pop().map(|row| row.labels))
+    }
+
+    /// Returns the condition for the notifications in `times`. Those of the first time must have
+    /// labels after `$labels`.
+    fn is_notification(&self, times: RangeInclusive<Timestamp>) -> String {
+        let first = times.start().to_rfc3339();
+        format!(
+            "{} AND {} AND time >= '{first}' AND time <= '{}' AND (time > '{first}' OR {} > $labels)",
             self.is_own(),
             self.quoted("notify"),
-            after.to_rfc3339(),
-            until.to_rfc3339()
-        );
-        let mut rows = self.select(ALERT_HISTORY_TABLE, &clauses).await?;
-        if let Some(last) = rows.get(PAGE_ROWS - 1).map(|row| row.time)
-            && rows[0].time < last
-        {
-            rows.retain(|row| row.time < last);
-        }
-        Ok(rows)
+            times.end().to_rfc3339(),
+            self.quoted("labels")
+        )
     }
 
     /// Returns the condition that excludes the rows of earlier alerts with the same name.
@@ -117,9 +156,37 @@ impl<'a> History<'a> {
         quote_identifier(&history_column(&self.database, column))
     }
 
-    /// Returns the rows with this alert's name in `source`. `clauses` starts with a further condition.
-    async fn select(&self, source: &str, clauses: &str) -> Result<Vec<Instance>> {
+    /// Starts a query for the rows with this alert's name in `source`. `clauses` starts with a further
+    /// condition. `labels` is a parameter, because `system.queries` shows the text.
+    async fn query(
+        &self,
+        columns: &str,
+        source: &str,
+        clauses: &str,
+        labels: Option<&str>,
+    ) -> Result<ResultStream> {
         let ListedTask { database, task } = self.alert;
+        let sql = format!(
+            "SELECT {columns} FROM {source} WHERE {} = '{}' AND {clauses}",
+            self.quoted("name"),
+            task.name.replace('\'', "''"),
+        );
+        let labels = Parameter::Text(labels.unwrap_or_default().to_owned());
+        let options = RunOptions {
+            access: alert_access(&task.name, database),
+            parameters: [("labels".to_owned(), labels)].into(),
+            ..RunOptions::default()
+        };
+        self.engine.run(database, &sql, options).await
+    }
+
+    /// Returns the rows of a [`query`](Self::query), and charges them to the history's memory.
+    async fn select(
+        &self,
+        source: &str,
+        clauses: &str,
+        labels: Option<&str>,
+    ) -> Result<Vec<Instance>> {
         let columns = [
             "device",
             "labels",
@@ -129,30 +196,16 @@ impl<'a> History<'a> {
             "notify",
         ]
         .map(|name| self.quoted(name));
-        let sql = format!(
-            "SELECT time, {} FROM {source} WHERE {} = '{}' AND {clauses}",
-            columns.join(", "),
-            self.quoted("name"),
-            task.name.replace('\'', "''"),
-        );
-        let options = RunOptions {
-            access: alert_access(&task.name, database),
-            ..RunOptions::default()
-        };
+        let columns = format!("time, {}", columns.join(", "));
 
-        let mut results = self.engine.run(database, &sql, options).await?;
+        let mut results = self.query(&columns, source, clauses, labels).await?;
         let mut rows = Vec::new();
         while let Some(batch) = results.next().await.transpose()? {
             let decoded = decode(&batch).ok_or_else(|| {
                 Error::sql(format!("table {ALERT_HISTORY_TABLE} was altered: rename it, so that it is created again"))
             })?;
-            let size = |row: &Instance| {
-                size_of::<Instance>()
-                    + row.labels.len()
-                    + row.annotations.len()
-                    + row.device.as_ref().map_or(0, String::len)
-            };
-            self.memory.try_grow(decoded.iter().map(size).sum())?;
+            self.memory
+                .try_grow(decoded.iter().map(Instance::bytes).sum())?;
             rows.extend(decoded);
         }
         Ok(rows)

@@ -1,6 +1,7 @@
 //! Turns the rows of an alert's query into labels and annotations.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use datafusion::arrow::array::{Array, RecordBatch};
 use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
@@ -17,7 +18,8 @@ use crate::{Error, Result, ResultStream};
 /// notification too large for its target.
 const MAX_VALUE_BYTES: usize = 1_024;
 
-/// Reads all `rows`, and charges them and the changes that they can cause to `memory`.
+/// Reads all `rows`, and charges them and the changes that they can cause to `memory`. Of the rows with
+/// equal labels, it keeps the least, so that the choice does not depend on their order.
 pub(super) async fn read_matches(
     mut rows: ResultStream,
     definition: &AlertDefinition,
@@ -34,17 +36,16 @@ pub(super) async fn read_matches(
     while let Some(batch) = rows.next().await.transpose()? {
         let mut bytes = 0;
         for (labels, row) in convert(&batch, definition)? {
-            bytes += size_of::<Instance>()
-                + labels.len()
-                + row.annotations.len()
-                + row.device.as_ref().map_or(0, String::len);
-            if matches.insert(labels, row).is_some() {
-                // The values could name a device, and an error is stored in the metadata.
-                return Err(Error::sql(format!(
-                    "two rows have the same labels ({}): name the columns that tell them apart in \
-                     BY (…) before AS, or aggregate them",
-                    definition.labels.join(", ")
-                )));
+            match matches.entry(labels) {
+                Entry::Vacant(entry) => {
+                    bytes += size_of::<Instance>() + entry.key().len() + row.text_bytes();
+                    entry.insert(row);
+                }
+                Entry::Occupied(mut entry) if row < *entry.get() => {
+                    bytes += row.text_bytes().saturating_sub(entry.get().text_bytes());
+                    entry.insert(row);
+                }
+                Entry::Occupied(_) => {}
             }
         }
         memory.try_grow(2 * bytes)?;

@@ -14,10 +14,12 @@ mod history;
 mod matches;
 mod transitions;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{ListedTask, StatementStart};
+use cluster::{ListedTask, PartialDelivery, StatementStart};
+use datafusion::execution::memory_pool::MemoryReservation;
 use futures::future::BoxFuture;
 use model::Timestamp;
 use model::time::{MICROSECOND, SECOND};
@@ -25,9 +27,9 @@ use sql::runtime::cancel::AbortOnDrop;
 use tokio::task::JoinError;
 
 use self::history::History;
-pub use self::history::MAX_CLOCK_SKEW_NS;
+pub use self::history::{MAX_CLOCK_SKEW_NS, PAGE_ROWS};
 use self::matches::read_matches;
-pub use self::transitions::{FiringInstances, Instance, MAX_NOTIFIED};
+pub use self::transitions::Instance;
 use crate::catalog::alert::ensure_history;
 pub use crate::catalog::alert::{AlertDefinition, AlertState};
 use crate::{Engine, Error, Result};
@@ -60,6 +62,28 @@ pub struct Evaluation {
     pub error: Option<Error>,
 }
 
+/// The firing instances of an alert, which count against the memory of queries.
+#[derive(Debug)]
+pub struct FiringInstances {
+    /// The instances in the order of their labels.
+    pub instances: Vec<Instance>,
+    _memory: MemoryReservation,
+}
+
+impl FiringInstances {
+    /// Keeps those of `instances` that fire, and takes over their part of `memory`.
+    fn of(mut instances: Vec<Instance>, memory: &MemoryReservation) -> FiringInstances {
+        instances.retain(|instance| instance.state == AlertState::Firing);
+        instances.shrink_to_fit();
+        instances.sort_by(|a, b| a.labels.cmp(&b.labels));
+        let bytes: usize = instances.iter().map(Instance::bytes).sum();
+        FiringInstances {
+            instances,
+            _memory: memory.split(bytes.min(memory.size())),
+        }
+    }
+}
+
 impl Alert {
     /// Runs the alert once on the query runtime. Its changes get a time later than `after`.
     pub fn evaluate(&self, after: Timestamp) -> BoxFuture<'static, Evaluation> {
@@ -79,21 +103,47 @@ impl Alert {
         })
     }
 
-    /// Returns the oldest changes after `after` and up to `until` that the target must receive, in
-    /// order. It returns either all changes of one time or none of them.
-    pub fn notifications(
+    /// Returns the first [`PAGE_ROWS`] changes in `times` that the target must receive, in the order
+    /// of time and labels. Those at the start of `times` must follow `after_labels`.
+    pub fn notifications<'a>(
+        &'a self,
+        times: RangeInclusive<Timestamp>,
+        after_labels: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<Vec<Instance>>> {
+        Box::pin(async move {
+            self.history()
+                .await?
+                .notifications(times, after_labels)
+                .await
+        })
+    }
+
+    /// Returns the number of [notifications](Self::notifications) at `time` that follow `after_labels`.
+    pub fn count_notifications<'a>(
+        &'a self,
+        time: Timestamp,
+        after_labels: &'a str,
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            self.history()
+                .await?
+                .count_notifications(time, after_labels)
+                .await
+        })
+    }
+
+    /// Returns the labels of the notification before `position`, unless that is the start of its run.
+    pub fn labels_before(
         &self,
-        after: Timestamp,
-        until: Timestamp,
-    ) -> BoxFuture<'_, Result<Vec<Instance>>> {
-        Box::pin(async move { self.history().await?.notifications(after, until).await })
+        position: PartialDelivery,
+    ) -> BoxFuture<'_, Result<Option<String>>> {
+        Box::pin(async move { self.history().await?.labels_before(position).await })
     }
 
     async fn run(&self, after: Timestamp, evaluation: &mut Evaluation) -> Result<()> {
         let database = &self.listed.database;
         let history = self.history().await?;
         let active = history.active_instances().await?;
-        evaluation.firing = Some(FiringInstances::of(&active));
 
         self.wait_for_pending(&active).await;
         // The clock of the node that ran the alert before may have been ahead.
@@ -106,16 +156,25 @@ impl Alert {
         let options = self
             .definition
             .run_options(&self.listed.task.name, database);
-        let rows = self
-            .engine
-            .run(database, &self.definition.query, options)
-            .await?;
-        let matches = read_matches(rows, &self.definition, &history.memory).await?;
+        let reading = async {
+            let rows = self
+                .engine
+                .run(database, &self.definition.query, options)
+                .await?;
+            read_matches(rows, &self.definition, &history.memory).await
+        };
+        let matches = match reading.await {
+            Ok(matches) => matches,
+            Err(error) => {
+                evaluation.firing = Some(FiringInstances::of(active, &history.memory));
+                return Err(error);
+            }
+        };
 
         let step = transitions::advance(active, matches, now, self.definition.for_ns);
         evaluation.time = Some(now);
         evaluation.changes = step.changes.len();
-        evaluation.firing = Some(step.firing);
+        evaluation.firing = Some(FiringInstances::of(step.current, &history.memory));
         history.append(&step.changes).await?;
         history.append(&step.superseded).await
     }

@@ -6,9 +6,6 @@ use model::Timestamp;
 
 use crate::catalog::alert::AlertState::{self, Inactive, Pending, Resolved};
 
-/// Maximum number of firing instances of one alert that its target is told about.
-pub const MAX_NOTIFIED: usize = 1_000;
-
 /// A row of the history: one instance of an alert in one state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
@@ -24,39 +21,37 @@ pub struct Instance {
     pub state: AlertState,
     /// The time at which it became pending or firing, whichever was later.
     pub since: Timestamp,
-    /// Whether it is among the [`MAX_NOTIFIED`]. It then stays so until it resolves.
+    /// Whether the target receives the row, which holds from the time at which the instance fires.
+    /// Release 0.1 did not set it for more than 1,000 instances.
     pub(super) notify: bool,
 }
 
+impl Instance {
+    /// Returns its size in memory.
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<Instance>()
+            + self.labels.len()
+            + self.annotations.len()
+            + self.device.as_ref().map_or(0, String::len)
+    }
+}
+
 /// A row of the query, apart from its labels.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Match {
     pub device: Option<String>,
     pub annotations: String,
 }
 
-/// The rows of the query by their labels.
-pub(super) type Matches = BTreeMap<String, Match>;
-
-/// The firing instances of an alert.
-#[derive(Clone, Debug, Default)]
-pub struct FiringInstances {
-    /// Those that the target is told about.
-    pub notified: Vec<Instance>,
-    /// The number of all.
-    pub total: usize,
-}
-
-impl FiringInstances {
-    pub(super) fn of(instances: &[Instance]) -> FiringInstances {
-        let firing = instances
-            .iter()
-            .filter(|instance| instance.state == AlertState::Firing);
-        FiringInstances {
-            total: firing.clone().count(),
-            notified: firing.filter(|instance| instance.notify).cloned().collect(),
-        }
+impl Match {
+    /// Returns the total length of its strings.
+    pub(super) fn text_bytes(&self) -> usize {
+        self.annotations.len() + self.device.as_ref().map_or(0, String::len)
     }
 }
+
+/// The rows of the query by their labels.
+pub(super) type Matches = BTreeMap<String, Match>;
 
 /// The effect of one run.
 pub(super) struct Step {
@@ -65,7 +60,8 @@ pub(super) struct Step {
     /// The rows that end an instance under its former device. They are appended after `changes`,
     /// because the devices may be in different shards.
     pub superseded: Vec<Instance>,
-    pub firing: FiringInstances,
+    /// The pending and the firing instances, with the annotations of this run.
+    pub current: Vec<Instance>,
 }
 
 /// Applies the `matches` of a run at `now` to the pending and firing instances, whose rows are all
@@ -137,26 +133,23 @@ pub(super) fn advance(
         notify: false,
     }));
 
-    let mut notified = current.iter().filter(|instance| instance.notify).count();
     for instance in &mut current {
-        let before = instance.state;
-        if before != AlertState::Firing && now.0.saturating_sub(instance.since.0) >= for_ns {
+        if instance.state != AlertState::Firing && now.0.saturating_sub(instance.since.0) >= for_ns
+        {
             instance.state = AlertState::Firing;
             instance.since = now;
         }
 
-        let gets_slot =
-            instance.state == AlertState::Firing && !instance.notify && notified < MAX_NOTIFIED;
-        instance.notify |= gets_slot;
-        notified += usize::from(gets_slot);
-        if instance.time == now || instance.state != before || gets_slot {
+        let is_announced_now = instance.state == AlertState::Firing && !instance.notify;
+        instance.notify |= is_announced_now;
+        if instance.time == now || is_announced_now {
             changes.push(record(instance, instance.state));
         }
     }
     Step {
         changes,
         superseded,
-        firing: FiringInstances::of(&current),
+        current,
     }
 }
 
@@ -219,24 +212,16 @@ mod tests {
     }
 
     #[test]
-    fn cap_displaces_no_instance_and_passes_free_slots_on() {
-        let notified = |changes: Vec<Instance>, state| {
-            changes
-                .iter()
-                .filter(|row| row.notify && row.state == state)
-                .count()
-        };
+    fn every_instance_is_announced_once_even_if_it_was_capped() {
         let mut table = Table::default();
-        table.run(0, 500..1_500);
-        assert_eq!(
-            notified(table.run(10, 0..1_500), AlertState::Firing),
-            MAX_NOTIFIED
-        );
-        assert!(table.run(20, 0..1_500).iter().all(|row| !row.notify));
+        table.run(0, 0..1_500);
+        let changes = table.run(10, 0..1_500);
+        assert_eq!(changes.iter().filter(|row| row.notify).count(), 1_500);
 
-        let changes = table.run(30, 0..1_400);
-        assert_eq!(notified(changes.clone(), Resolved), 100);
-        assert_eq!(notified(changes, AlertState::Firing), 100);
-        assert_eq!(table.0["000000"].since, Timestamp::from_seconds(20));
+        table.0.get_mut("000007").unwrap().notify = false;
+        let changes = table.run(20, 0..1_500);
+        assert!(matches!(&changes[..], [row] if row.notify && row.labels == "000007"));
+        assert_eq!(changes[0].since, Timestamp::from_seconds(10));
+        assert_eq!(table.run(30, 0..1_500), []);
     }
 }

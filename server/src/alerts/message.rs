@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cluster::ListedTask;
 use model::Timestamp;
 use model::time::SECOND;
-use query::alerts::{AlertState, Instance, MAX_NOTIFIED};
+use query::alerts::{AlertState, Instance};
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -36,23 +36,19 @@ impl Notification {
         }
     }
 
-    /// Returns the alert that stands for the instances beyond the cap.
-    pub(super) fn of_overflow(
+    /// Returns the end of the alert with which release 0.1 announced its cap on notifications.
+    pub(super) fn of_ended_overflow(
         alert: &ListedTask,
-        total: usize,
         starts_at: Timestamp,
-        ends_at: Option<Timestamp>,
+        ends_at: Timestamp,
     ) -> Notification {
         let mut labels = group_labels(alert);
         labels.insert("alert_overflow".to_owned(), "true".to_owned());
-        let summary = format!(
-            "{total} instances are firing, and up to {MAX_NOTIFIED} are sent; see system.alerts"
-        );
         Notification {
             labels,
-            annotations: pairs([("total", &total.to_string()), ("summary", &summary)]),
+            annotations: Pairs::new(),
             starts_at,
-            ends_at,
+            ends_at: Some(ends_at),
         }
     }
 

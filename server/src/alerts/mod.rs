@@ -28,6 +28,8 @@ pub(crate) use self::targets::Targets;
 /// An alert while this node runs it. Dropping it stops its notifier.
 pub(crate) struct RunningAlert {
     pub(crate) alert: Alert,
+    /// Whether its target receives the firing instances again, so that they must stay in memory.
+    needs_resends: bool,
     status: watch::Sender<Status>,
     delivery: Arc<Mutex<DeliveryProgress>>,
     _notifier: JoinSet<()>,
@@ -68,7 +70,10 @@ impl RunningAlert {
             );
             notifier.spawn(task.run(status.subscribe()));
         }
+
+        let target = alert.definition.target.as_ref();
         Ok(RunningAlert {
+            needs_resends: target.is_some_and(|name| targets.needs_resends(name)),
             alert,
             status,
             delivery,
@@ -90,7 +95,7 @@ impl RunningAlert {
         let mut evaluation = self.alert.evaluate(written_until).await;
         self.status.send_modify(|status| {
             // The first run also covers what an earlier scheduler wrote and did not deliver.
-            let is_first = status.firing.is_none() && evaluation.firing.is_some();
+            let is_first = !status.has_read_history && evaluation.firing.is_some();
             status.written_until = if is_first || evaluation.changes > 0 {
                 evaluation.time.unwrap_or(now.max(written_until))
             } else {
@@ -98,7 +103,8 @@ impl RunningAlert {
             };
 
             if let Some(firing) = evaluation.firing.take() {
-                status.firing = Some(Arc::new(firing));
+                status.has_read_history = true;
+                status.firing = self.needs_resends.then(|| Arc::new(firing));
                 status.start = start;
             }
             let since = status.failure.as_ref().map_or(now, |failure| failure.since);

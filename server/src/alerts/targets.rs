@@ -16,7 +16,7 @@ use crate::config::{AlertTarget, TargetKind};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of alerts in a request.
-const MAX_REQUEST_ALERTS: usize = 200;
+pub(super) const MAX_REQUEST_ALERTS: usize = 200;
 /// Size beyond which a request is split. Many web frameworks accept no more by default.
 const MAX_REQUEST_BYTES: usize = 100_000;
 /// Maximum number of concurrent requests to one target.
@@ -27,6 +27,13 @@ pub(crate) struct Targets {
     by_name: BTreeMap<String, Target>,
     delivered: Counter,
     failures: Counter,
+}
+
+/// A delivery that has stopped.
+pub(super) struct SendError {
+    /// Number of notifications that the target had accepted.
+    pub sent: usize,
+    pub reason: String,
 }
 
 struct Target {
@@ -93,7 +100,8 @@ impl Targets {
         alert: &ListedTask,
         notifications: &[Notification],
         now: Timestamp,
-    ) -> Result<(), String> {
+    ) -> Result<(), SendError> {
+        let mut rest = notifications;
         let sending = async {
             let target = self
                 .by_name
@@ -101,7 +109,6 @@ impl Targets {
                 .ok_or("the node that runs the alert lacks this --alert-target")?;
             let client = target.client.as_ref()?;
 
-            let mut rest = notifications;
             let mut count = MAX_REQUEST_ALERTS;
             while !rest.is_empty() {
                 count = count.min(rest.len());
@@ -126,7 +133,13 @@ impl Targets {
             }
             Ok(())
         };
-        sending.await.inspect_err(|_| _ = self.failures.inc())
+
+        let result: Result<(), String> = sending.await;
+        result.map_err(|reason| {
+            self.failures.inc();
+            let sent = notifications.len() - rest.len();
+            SendError { sent, reason }
+        })
     }
 }
 

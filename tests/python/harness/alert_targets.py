@@ -3,6 +3,7 @@
 import contextlib
 import http.server
 import json
+import math
 import shutil
 import subprocess
 import threading
@@ -22,6 +23,8 @@ class Webhook(http.server.ThreadingHTTPServer):
         self.url = f"http://{host}:{self.server_port}/hook?key=secret"
         self.status, self.attempts, self.bodies = 200, 0, []
         self.max_alerts = 150
+        # The number of bodies after which it responds with 429.
+        self.max_bodies = math.inf
         self.is_awake = threading.Event()
         self.is_awake.set()
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -33,7 +36,10 @@ class Webhook(http.server.ThreadingHTTPServer):
 
     def alerts(self, status=None):
         alerts = [alert for body in list(self.bodies) for alert in body["alerts"]]
-        return [alert for alert in alerts if status in (None, alert["status"])]
+        return [alert for alert in alerts if status in (None, alert.get("status"))]
+
+    def count(self):
+        return sum(len(body["alerts"]) for body in list(self.bodies))
 
     def events(self, label="device_id"):
         return [(alert["labels"].get(label), alert["status"]) for alert in self.alerts()]
@@ -45,9 +51,13 @@ class Webhook(http.server.ThreadingHTTPServer):
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        # Alertmanager's API takes a bare list.
+        body = {"alerts": body} if isinstance(body, list) else body
         self.server.attempts += 1
         self.server.is_awake.wait()
         status = self.server.status if len(body["alerts"]) <= self.server.max_alerts else 413
+        if len(self.server.bodies) >= self.server.max_bodies:
+            status = 429
         if status == 200:
             self.server.bodies.append(body)
         with contextlib.suppress(OSError):

@@ -1,5 +1,6 @@
 """Tests CREATE ALERT, its states and history, and its notifications on good and bad days."""
 
+import collections
 import datetime
 import json
 import time
@@ -8,7 +9,7 @@ import pytest
 
 from harness import wait_until
 from harness.alert_targets import Webhook, active_alerts, alertmanager
-from harness.protocol_node import Node, failure
+from harness.protocol_node import ENDLESS_SQL, Node, failure
 
 WARM = "SELECT device_id, last(c, time) AS c FROM freezer GROUP BY 1 HAVING last(c, time) > -10"
 SILENT = "SELECT device_id FROM freezer GROUP BY 1 HAVING max(time) < now() - INTERVAL '1 hour'"
@@ -120,11 +121,12 @@ def test_query_that_keeps_failing_is_itself_an_alert(shop, webhook):
     ]
 
 
-def test_rows_with_equal_labels_are_an_error(shop):
+def test_rows_with_equal_labels_are_one_instance(shop, webhook):
     shop.report(cold=-21)
-    shop.create("SELECT device_id, c FROM freezer")
-    shop.wait_for_states((None, "error"))
-    assert "BY" in shop.task_error() and "cold" not in shop.task_error()
+    shop.create("SELECT device_id, c FROM freezer ORDER BY c", "BY (device_id)")
+    webhook.wait_for("cold", "firing")
+    shop.wait_for_states(("cold", "firing"))
+    assert [alert["annotations"] for alert in webhook.alerts()] == [{"c": "-20.0"}]
 
     shop.sql("DROP ALERT warm")
     shop.create("SELECT device_id, c FROM freezer", "BY (c)")
@@ -221,32 +223,99 @@ def test_target_that_is_down_gets_every_change_later_and_delays_nothing(shop, we
     assert webhook.events() == [("f1", "firing"), ("f1", "resolved")]
 
 
-@pytest.mark.parametrize("devices", [1_500, pytest.param(100_000, marks=pytest.mark.slow)])
-def test_notifications_are_capped_and_state_the_total(shop, webhook, devices):
-    def totals():
-        return [
-            (a["annotations"]["total"], a["status"])
-            for a in webhook.alerts()
-            if "alert_overflow" in a["labels"]
-        ]
+def silent_devices(shop, count):
+    """Writes an old row for `count` devices, and returns their ids."""
+    devices = [f"f{n}" for n in range(count)]
+    shop.write("default", "\n".join(f"freezer,device_id={device} c=-20 1" for device in devices))
+    return devices
 
-    shop.write("default", "\n".join(f"freezer,device_id=f{n} c=-20 1" for n in range(devices)))
+
+@pytest.mark.parametrize("count", [1_500, pytest.param(50_000, marks=pytest.mark.slow)])
+def test_one_more_device_is_named_while_thousands_fire(shop, webhook, count):
+    def wait_for_alerts(total):
+        for goal in [*range(0, total, 4_000), total]:
+            wait_until(f"{goal} are sent", lambda goal=goal: webhook.count() >= goal)
+
+    webhook.max_alerts = count
+    devices = silent_devices(shop, count)
     shop.create(SILENT)
-    wait_until("the total is sent", totals)
-    assert shop.tuples("SELECT count(*) FROM system.alerts") == [(devices,)]
+    wait_for_alerts(count)
+    assert shop.tuples("SELECT count(*), count(DISTINCT time) FROM alert_history") == [(count, 1)]
 
-    # A device that sorts first displaces none.
     shop.write("default", "freezer,device_id=a c=-20 1")
-    wait_until("the new total is sent", lambda: len(totals()) == 2)
-    assert totals() == [(str(devices), "firing"), (str(devices + 1), "firing")]
-    assert len(webhook.alerts()) == len(webhook.alerts("firing")) == 1_002
-
+    webhook.wait_for("a", "firing")
     shop.sql("DELETE FROM freezer")
-    wait_until("the total is resolved", lambda: totals()[-1][1] == "resolved")
-    firing, resolved = (
-        {a["fingerprint"] for a in webhook.alerts(s)} for s in ("firing", "resolved")
-    )
-    assert firing == resolved
+    wait_for_alerts(2 * (count + 1))
+
+    expected = [(device, state) for device in [*devices, "a"] for state in ("firing", "resolved")]
+    assert sorted(webhook.events()) == sorted(expected)
+    assert max(len(body["alerts"]) for body in webhook.bodies) <= 1_000
+
+
+@pytest.mark.slow
+def test_delivery_continues_within_a_run_after_failures_deletes_and_a_restart(shop, webhook):
+    def accept_bodies(count):
+        webhook.max_bodies = count
+        wait_until("the target has had enough", lambda: len(webhook.bodies) == count)
+
+    webhook.max_alerts, webhook.max_bodies = 1_000, 0
+    devices = silent_devices(shop, 9_000)
+    shop.create(SILENT)
+    accept_bodies(3)
+    accept_bodies(25)
+    shop.wait_for_runs()
+    shop.kill()
+
+    # Rows before the position disappear, which must not shift it.
+    shop.start()
+    shop.sql("DELETE FROM freezer WHERE device_id LIKE 'f10%'")
+    shop.sql("DELETE FROM alert_history WHERE device_id LIKE 'f10%'")
+    shop.kill()
+    webhook.max_bodies = 1_000
+    shop.start()
+    webhook.wait_for(max(devices), "firing")
+    announced = [device for device, state in webhook.events() if state == "firing"]
+    assert announced[: len(devices)] == sorted(devices)
+
+
+def test_instance_that_the_first_release_capped_is_announced(shop, webhook):
+    shop.report(f1=0)
+    shop.create()
+    webhook.wait_for("f1", "firing")
+    shop.sql("UPDATE alert_history SET notify = false WHERE device_id = 'f1'")
+
+    wait_until("it is announced", lambda: len(webhook.alerts()) == 2)
+    shop.wait_for_runs()
+    first, second = webhook.alerts()
+    assert first == second
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("max_queries", [256, 4])
+def test_slow_alerts_delay_only_their_own_database(tmp_path, max_queries):
+    def tasks(condition):
+        return node.sql(f"SELECT * FROM system.tasks WHERE {condition}")
+
+    node = Node(tmp_path / "data", "--query-max-concurrent", max_queries)
+    try:
+        node.sql("CREATE ALERT starved EVERY '1s' AS SELECT 1 AS one", "other")
+        for n in range(40):
+            node.sql(f"CREATE ALERT slow{n} EVERY '1s' AS {ENDLESS_SQL}", "other")
+        node.sql("CREATE ALERT warm EVERY '1s' AS SELECT h FROM m WHERE v > 200", "home")
+        wait_until("the delay shows", lambda: tasks("name = 'starved' AND error LIKE '%late%'"))
+
+        started = time.monotonic()
+        node.write("home", "m,h=hot v=220")
+        wait_until("it fires", lambda: node.sql("SELECT * FROM system.alerts WHERE name = 'warm'"))
+        assert time.monotonic() - started < 20
+        assert tasks("name = 'warm' AND error IS NULL AND waited_us = 0")
+
+        for n in range(40):
+            node.sql(f"DROP ALERT slow{n}", "other")
+        caught_up = "error IS NULL AND skipped_until IS NOT NULL"
+        wait_until("the omitted runs show", lambda: tasks(f"name = 'starved' AND {caught_up}"))
+    finally:
+        node.kill()
 
 
 def test_erase_reaches_state_and_history_under_an_alias(shop):
@@ -347,3 +416,17 @@ def test_alertmanager_receives_keeps_and_resolves_alerts(tmp_path, webhook):
         shop.sql("ALTER TABLE moved RENAME TO freezer")
         webhook.wait_for("f1", "resolved")
         assert active_alerts(url) == []
+
+
+@pytest.mark.slow
+def test_alertmanager_receives_thousands_of_alerts_again(tmp_path, webhook):
+    with Shop(tmp_path, f"alertmanager:{webhook.url}") as shop:
+        webhook.max_alerts = 1_000
+        devices = silent_devices(shop, 9_000)
+        shop.create(SILENT)
+
+        def is_each_sent_three_times():
+            counts = collections.Counter(a["labels"]["device_id"] for a in webhook.alerts())
+            return all(counts[device] >= 3 for device in devices)
+
+        wait_until("all are sent again", is_each_sent_three_times)
