@@ -124,8 +124,8 @@ pub(crate) async fn distribute_plan(
         }
     }
 
-    if let Err(e) = validation {
-        tracing::debug!(error = %e, "plan cannot be distributed; reading shards remotely");
+    if validation.is_err() {
+        tracing::debug!("plan cannot be distributed; reading shards remotely");
     }
     Ok((plan, session))
 }

@@ -120,7 +120,7 @@ impl QueryExecution {
             if self.may_have_lost_memory_to_others(&e, permit) {
                 let wait = self.wait_for_memory(&query_ctx, &mut memory_retry);
                 if runner.run(permit, Box::pin(wait)).await? {
-                    tracing::debug!(error = %e, "retrying query after waiting for memory");
+                    tracing::debug!(error = %e.log_text(), "retrying query after waiting for memory");
                     self.executor.metrics.retries.inc();
                     MemoryAccount::current().clear_failure();
                     continue;
@@ -165,7 +165,7 @@ impl QueryExecution {
                 ));
             }
 
-            tracing::info!(error = %e, "retrying query");
+            tracing::info!(error = %e.log_text(), "retrying query");
             self.executor.metrics.retries.inc();
         }
         unreachable!("the retry loop only exits by returning")

@@ -300,6 +300,29 @@ impl Error {
         }
     }
 
+    /// Returns the text for a log. A log outlives `ERASE`, so an error that can quote the statement
+    /// or a row is replaced by a reference to the table that has it.
+    pub(crate) fn log_text(&self) -> String {
+        match self.root_cause() {
+            Error::DeadlineExceeded { .. }
+            | Error::Killed { .. }
+            | Error::ShardMoved { .. }
+            | Error::ReplicaTooStale { .. }
+            | Error::NodeLost { .. }
+            | Error::StaleSchema { .. }
+            | Error::Corruption { .. }
+            | Error::Unavailable { .. }
+            | Error::ShuttingDown
+            | Error::Storage(_) => self.to_string(),
+            Error::Cluster(_) | Error::WriteFailed { .. }
+                if self.kind() != ErrorKind::InvalidRequest =>
+            {
+                self.to_string()
+            }
+            _ => "see system.queries".to_owned(),
+        }
+    }
+
     /// Returns the failure that ended a [partly applied](Error::PartlyApplied) statement, or else
     /// the error itself.
     pub fn root_cause(&self) -> &Error {

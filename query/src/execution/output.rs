@@ -266,9 +266,9 @@ impl CancellableRunner {
 pub(crate) fn log_failure(e: &Error) {
     match e.kind() {
         _ if matches!(e, Error::Abandoned) => tracing::debug!("query abandoned"),
-        ErrorKind::InvalidRequest => tracing::debug!(error = %e, "query failed"),
-        ErrorKind::Unavailable => tracing::info!(error = %e, "query failed"),
-        ErrorKind::Internal => tracing::error!(error = %e, "query failed"),
+        ErrorKind::InvalidRequest => tracing::debug!(error = %e.log_text(), "query failed"),
+        ErrorKind::Unavailable => tracing::info!(error = %e.log_text(), "query failed"),
+        ErrorKind::Internal => tracing::error!(error = %e.log_text(), "query failed"),
     }
 }
 

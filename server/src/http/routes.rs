@@ -3,6 +3,8 @@
 //! The listener rejects every other path. A router entry that is not listed here is unreachable, so
 //! no route can be added without deciding who may use it.
 
+use model::text::truncate;
+
 /// Authentication that a route requires once access tokens exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuthRequirement {
@@ -88,6 +90,9 @@ pub static ROUTES: [(&str, AuthRequirement); 44] = [
     (FLIGHT_PATH_PREFIX, AuthRequirement::Token),
 ];
 
+/// Maximum length of the path of a Flight call in the log.
+const MAX_FLIGHT_PATH_BYTES: usize = 64;
+
 /// Returns the index in [`ROUTES`] of the route that serves `path`.
 pub fn find(path: &str) -> Option<usize> {
     ROUTES.iter().position(|(listed, _)| {
@@ -97,6 +102,16 @@ pub fn find(path: &str) -> Option<usize> {
                 FLIGHT_PATH_PREFIX | BUCKET_PATH_PREFIX | DEVICE_PATH_PREFIX
             ) && path.starts_with(*listed)
     })
+}
+
+/// Returns `path` as logs and traces show it. Only the listed part is kept, because the rest can name
+/// a device. Flight's paths end with the name of a method.
+pub(super) fn logged_path(path: &str) -> &str {
+    match find(path).map(|route| ROUTES[route].0) {
+        Some(FLIGHT_PATH_PREFIX) => truncate(path, MAX_FLIGHT_PATH_BYTES),
+        Some(listed) => listed,
+        None => "(unknown)",
+    }
 }
 
 /// Returns whether `route`, an index in [`ROUTES`], requires a token once tokens exist. The other

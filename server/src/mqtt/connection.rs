@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use cluster::Access;
 use futures::FutureExt;
-use model::text::truncate;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
@@ -123,7 +122,7 @@ async fn log_in<'a>(
         }),
         Err(error) => {
             options.metrics.rejected_connections.inc();
-            log::rejected_login(peer, &error);
+            log::rejected_login(peer, error.reason);
             transport.close(Some(error)).await;
             None
         }
@@ -355,9 +354,8 @@ impl Connection<'_> {
 
         let mut levels = Vec::with_capacity(filters.len());
         for filter in filters {
-            let topic = truncate(&filter.filter, log::MAX_QUOTED_BYTES).to_owned();
             let level = self.subscriptions.add(cluster, &access, filter).await;
-            match level.inspect_err(|error| log::rejected_message(&self.client.id, &topic, error)) {
+            match level.inspect_err(|error| log::rejected_message(error.reason)) {
                 Err(error) if error.reason == Reason::ServerBusy => return Err(error),
                 level => levels.push(level),
             }
@@ -400,7 +398,7 @@ impl Connection<'_> {
             } else {
                 Outcome::Stored
             };
-            writer.record_outcome(&message.topic, &outcome);
+            writer.record_outcome(&outcome);
             if matches!(outcome, Outcome::Stored) {
                 receipts.insert(client_id, id, message);
             }
@@ -477,7 +475,7 @@ impl Client<'_> {
             let bytes = message.topic.len() + message.payload.len();
             if let Err(error) = wait_for_quota(&quota, bytes, deadline).await {
                 let error = MqttError::from(error);
-                log::rejected_message(&self.id, &message.topic, &error);
+                log::rejected_message(error.reason);
                 devices
                     .quota_rejections
                     .inc_by((batch.len() - index) as u64);
@@ -496,7 +494,7 @@ impl Client<'_> {
             MalformedPacket | PacketTooLarge | ProtocolError
         ) {
             self.services.options.metrics.rejected_messages.inc();
-            log::rejected_message(&self.id, "", error);
+            log::rejected_message(error.reason);
             if let Ok(writer) = self.message_writer() {
                 writer.record_unroutable("", &[], &error.message);
             }

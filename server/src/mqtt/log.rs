@@ -1,16 +1,16 @@
 //! Log lines about rejected messages and logins. Most devices cannot show why they were rejected.
+//!
+//! A log outlives `ERASE`. A line therefore has no client id, no topic and no error text, any of
+//! which can name a device.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
 use model::log_limiter::LogLimiter;
-use model::text::truncate;
 
-use super::codec::MqttError;
+use super::codec::Reason;
 
-/// Maximum number of bytes of a topic or client id that are quoted.
-pub(super) const MAX_QUOTED_BYTES: usize = 200;
 const LOG_WINDOW: Duration = Duration::from_secs(10);
 
 static MESSAGE_LIMITER: LogLimiter = LogLimiter::new(LOG_WINDOW);
@@ -18,39 +18,57 @@ static MESSAGE_LIMITER: LogLimiter = LogLimiter::new(LOG_WINDOW);
 static LOGIN_LIMITER: LogLimiter = LogLimiter::new(LOG_WINDOW);
 
 /// Logs that a message or packet was not stored completely.
-pub(super) fn rejected_message(client_id: &str, topic: &str, error: &MqttError) {
+pub(super) fn rejected_message(reason: Reason) {
     if let Some(suppressed) = MESSAGE_LIMITER.try_acquire(Instant::now()) {
         tracing::warn!(
-            client = truncate(client_id, MAX_QUOTED_BYTES),
-            topic = truncate(topic, MAX_QUOTED_BYTES),
-            reason = error.reason_string(),
+            reason = describe(reason),
             suppressed = NonZeroU64::new(suppressed),
             "MQTT message rejected"
         );
     }
 }
 
-/// Logs that a message was stored, but probably needs another mapping.
-pub(super) fn stored_with_warning(client_id: &str, topic: &str, reason: &str) {
+/// Logs that a message was stored, but probably needs another mapping. The `reason` must quote no
+/// value.
+pub(super) fn stored_with_warning(database: &str, reason: Option<&str>) {
     if let Some(suppressed) = MESSAGE_LIMITER.try_acquire(Instant::now()) {
         tracing::warn!(
-            client = truncate(client_id, MAX_QUOTED_BYTES),
-            topic = truncate(topic, MAX_QUOTED_BYTES),
+            database,
             reason,
             suppressed = NonZeroU64::new(suppressed),
-            "MQTT message stored with a warning"
+            "MQTT message stored with a warning; see system.rejected_lines"
         );
     }
 }
 
 /// Logs that a client could not log in.
-pub(super) fn rejected_login(peer: SocketAddr, error: &MqttError) {
+pub(super) fn rejected_login(peer: SocketAddr, reason: Reason) {
     if let Some(suppressed) = LOGIN_LIMITER.try_acquire(Instant::now()) {
         tracing::warn!(
             %peer,
-            reason = error.reason_string(),
+            reason = describe(reason),
             suppressed = NonZeroU64::new(suppressed),
             "MQTT connection rejected"
         );
+    }
+}
+
+fn describe(reason: Reason) -> &'static str {
+    match reason {
+        Reason::Unspecified => "invalid request",
+        Reason::MalformedPacket => "malformed packet",
+        Reason::ProtocolError => "protocol error",
+        Reason::UnsupportedVersion => "unsupported version of MQTT",
+        Reason::InvalidClientId => "invalid client id",
+        Reason::BadCredentials => "authentication failed: the password is no valid token",
+        Reason::NotAuthorized => "not authorized: the token does not permit it",
+        Reason::ServerBusy => "the node is busy, or a shard is unavailable",
+        Reason::ShuttingDown => "the node is shutting down",
+        Reason::Timeout => "timeout",
+        Reason::InvalidTopicFilter => "invalid topic filter",
+        Reason::InvalidTopic => "unknown topic; see system.rejected_lines",
+        Reason::PacketTooLarge => "packet too large (setting mqtt_max_packet_bytes)",
+        Reason::QuotaExceeded => "quota exceeded",
+        Reason::InvalidPayload => "invalid payload; see system.rejected_lines",
     }
 }

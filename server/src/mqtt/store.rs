@@ -18,8 +18,11 @@ use model::{ErrorKind, Timestamp};
 
 use super::MqttOptions;
 use super::codec::{MqttError, Publish, Reason};
-use super::log::{self, MAX_QUOTED_BYTES};
+use super::log;
 use super::overload::{Backoff, retryable_error};
+
+/// Maximum number of bytes of a topic or client id that are quoted.
+const MAX_QUOTED_BYTES: usize = 200;
 
 /// The result of writing one message.
 #[derive(Clone)]
@@ -289,15 +292,17 @@ impl MessageWriter<'_> {
 
     /// Lists and logs the warnings about messages that were stored with all their values.
     fn record_warnings(&self, database: &str, topic: &str, summary: &WriteSummary) {
-        if let Some(warning) = summary.warning.as_deref().or(summary.rejected.first()) {
+        if summary.warning.is_some() || !summary.rejected.is_empty() {
             let ingest = &self.options.ingest;
             ingest.record_rejected_lines(database, summary, &self.origin(topic));
-            log::stored_with_warning(self.client_id, topic, &warning.reason);
+            // Unlike those about rows, the warning about a table names only its keys.
+            let reason = summary.warning.as_ref().map(|warning| &*warning.reason);
+            log::stored_with_warning(database, reason);
         }
     }
 
     /// Counts and logs a message that was not stored.
-    pub(super) fn record_outcome(&self, topic: &str, outcome: &Outcome) {
+    pub(super) fn record_outcome(&self, outcome: &Outcome) {
         let metrics = &self.options.metrics;
         let (counter, error) = match outcome {
             Outcome::Stored => return,
@@ -305,7 +310,7 @@ impl MessageWriter<'_> {
             Outcome::Failed(error) => (&metrics.failed_messages, error),
         };
         counter.inc();
-        log::rejected_message(self.client_id, topic, error);
+        log::rejected_message(error.reason);
     }
 
     /// Records input that names no database in `system.rejected_lines`, if the client may write.

@@ -160,7 +160,7 @@ impl Transport {
         let should_linger = error.is_some();
         self.input = BytesMut::new();
         if let Some(error) = error {
-            tracing::debug!(reason = %error.message, "closing MQTT connection");
+            tracing::debug!(reason = ?error.reason, "closing MQTT connection");
             // The connection is closed with or without this packet.
             let _ = self.send(Response::Close(error));
         }

@@ -80,7 +80,7 @@ impl PendingWill<'_> {
             let can_retry =
                 Instant::now() < deadline && options.ingest.ensure_not_draining().is_ok();
             if !(can_retry && matches!(outcome, Outcome::Failed(_))) {
-                return writer.record_outcome(topic, outcome);
+                return writer.record_outcome(outcome);
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

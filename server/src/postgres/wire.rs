@@ -373,7 +373,7 @@ impl Writer {
 
     /// Sends the error that ends the connection, if the client still listens.
     pub(super) async fn close_with(&mut self, error: PgError) {
-        tracing::debug!(error = %error.message, "closing PostgreSQL connection");
+        tracing::debug!("closing PostgreSQL connection after an error");
         if self.send(error.fatal().into_response()).is_ok() {
             let _ = self.flush().await;
         }

@@ -228,7 +228,7 @@ def test_rejections_are_logged_at_a_limited_rate(tmp_path):
             exchange(server.mqtt_port, connect_packet(level=9))
         assert server.stop() == 0
     messages = [line for line in server.output if "MQTT message rejected" in line]
-    assert 10 <= len(messages) <= 30 and "unknown topic 'un/mapped'" in messages[0]
+    assert 10 <= len(messages) <= 30 and "unknown topic" in messages[0]
     assert 10 <= "".join(server.output).count("MQTT connection rejected") <= 30
 
 

@@ -266,7 +266,7 @@ pub(super) fn request_span<B>(
     id: RequestId,
 ) -> (Span, Option<HeaderValue>) {
     let method = truncate(request.method().as_str(), MAX_LOGGED_BYTES);
-    let path = truncate(request.uri().path(), MAX_LOGGED_BYTES);
+    let path = routes::logged_path(request.uri().path());
     let client_traceparent = request
         .headers()
         .get(trace::TRACEPARENT)

@@ -167,6 +167,10 @@ pub(crate) fn api_error_response(
                 "{operation} failed with a retryable error"
             )
         }
+        // The text can quote the request, and so name a device.
+        _ if status.is_client_error() => {
+            tracing::debug!(request_id = %id, code, "{operation} rejected")
+        }
         _ => tracing::debug!(request_id = %id, %error, "{operation} rejected"),
     }
 
