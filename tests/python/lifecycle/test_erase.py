@@ -377,8 +377,9 @@ def test_erasure_reaches_the_object_store_and_its_cache(start_server, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.serial
-def test_erasure_waits_for_a_node_that_is_down_and_then_purges_it(tmp_path, monkeypatch):
-    monkeypatch.setenv("ALLUVIUM_ERASURE_DEADLINE", "2s")
+def test_erasure_waits_for_a_node_that_is_down_and_then_purges_it(tmp_path):
+    (tmp_path / "c").mkdir()
+    (tmp_path / "c" / "alluvium.toml").write_text('erasure_deadline = "2s"')
     cluster = DevCluster(
         tmp_path / "c", "--storage", 3, "--ingest", 1, "--query", 2, "--shards", 2, "--replicas", 3
     )
