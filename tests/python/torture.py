@@ -35,6 +35,11 @@ def parse_args():
     add("--minutes", "duration of the writes and faults", type=float, default=10)
     add("--rate", "points per second", type=int, default=6_500)
     add("--every", "seconds between rounds of faults", type=float, default=16)
+    add(
+        "--erase-every",
+        "seconds between erasures, for the whole run; no backup may then fail",
+        type=int,
+    )
     add("--seed", "seed of all random choices", type=int, default=random.randrange(1 << 32))
     add("--dir", "new directory to use and keep, instead of a temporary one", type=pathlib.Path)
     add(

@@ -31,6 +31,11 @@ def test_all_features_stay_correct_under_faults(tmp_path):
     assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
 
 
+def test_frequent_erasures_fail_no_backup_and_leave_no_id(tmp_path):
+    result = run_soak(tmp_path, "--erase-every", "10")
+    assert result.returncode == 0, result.stdout
+
+
 def test_one_removed_row_fails_the_run(tmp_path):
     result = run_soak(tmp_path, "--plant-fault")
     assert result.returncode == 1, result.stdout

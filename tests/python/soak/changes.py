@@ -11,10 +11,13 @@ import pyarrow.fs
 import pyarrow.parquet
 
 from soak.fleets import TIME_SCALE
-from soak.workload import DAY_S, TIERED, Workload, difference, poll
+from soak.workload import DAY_S, TIERED, Workload, difference, run_command
 
 WRITABLE_DEVICES = 20
 HOUR_S = 3_600
+ID_PATTERN = re.compile(rb"meter-\d{6}")
+# Manifests have series keys in hex.
+HEX_ID_PATTERN = re.compile(b"meter-".hex().encode() + rb"(?:3\d){6}")
 
 
 @dataclasses.dataclass
@@ -42,8 +45,10 @@ class Changes(Workload):
         self.model = collections.defaultdict(dict)
         self.schedule = []
         # An erasure also purges logs and deletes orphaned files, which would hide their growth.
-        # The second half of the run therefore has none.
+        # By default, the second half of the run therefore has none.
         offsets = range(10, args.seconds // 2, max(60, args.seconds // 12))
+        if args.erase_every:
+            offsets = range(args.erase_every, args.seconds, args.erase_every)
         self.erasure_times = [time.monotonic() + offset for offset in offsets]
 
         # One day is tiered from the start, one is tiered during the run, and one stays local.
@@ -158,28 +163,41 @@ class Changes(Workload):
 
     def finish(self):
         assert self.erased, "no device was erased; increase --minutes"
-        pending = "SELECT id, pending_nodes FROM system.erasures WHERE state <> 'complete'"
-        poll("all erasures are complete", lambda: self.execute(pending))
+        # This completes all earlier erasures. It can take longer than a request of the client.
+        run_command(self.cluster, "sql", "--db", TIERED, "ERASE DEVICE 'nobody' WAIT")
+        pending = self.execute("SELECT id FROM system.erasures WHERE state <> 'complete'")
+        assert not pending, f"erasures are still pending: {pending}"
 
         local = pyarrow.fs.LocalFileSystem()
         for node in self.cluster.nodes:
-            self.assert_no_erased_id(local, str(self.cluster.directory / node))
-        self.assert_no_erased_id(self.s3.filesystem, f"{self.s3.bucket}/tier")
+            self.search_directory(local, str(self.cluster.directory / node))
+            self.assert_no_erased_id(f"the log of {node}", self.cluster.log(node).read_bytes())
+        self.search_directory(self.s3.filesystem, f"{self.s3.bucket}/tier")
         assert self.counts["files with other ids"], "the search finds no id at all"
 
-    def assert_no_erased_id(self, filesystem, directory):
-        """Searches all files but the Parquet files of other tables."""
+    def search_directory(self, filesystem, directory):
+        """Searches all files, and the decoded strings of those that are Parquet."""
         for file in filesystem.get_file_info(pyarrow.fs.FileSelector(directory, recursive=True)):
-            is_parquet = file.extension == "parquet"
-            if not file.is_file or (is_parquet and "/meter" not in file.path):
+            if not file.is_file:
                 continue
 
             # Compaction may be deleting or still writing the file.
             with contextlib.suppress(FileNotFoundError), filesystem.open_input_file(file.path) as f:
                 content = f.read()
-                if is_parquet and len(content) > 4 and content.endswith(b"PAR1"):
-                    table = pyarrow.parquet.read_table(pyarrow.BufferReader(content))
-                    content += repr(table.to_pydict()).encode()
-                found = {id.decode() for id in re.findall(rb"meter-\d{6}", content)}
-                assert found.isdisjoint(self.erased), f"{file.path} has {found & set(self.erased)}"
-                self.counts["files with other ids"] += bool(found)
+                if len(content) > 4 and content.startswith(b"PAR1") and content.endswith(b"PAR1"):
+                    content += decode_strings(content)
+                self.assert_no_erased_id(file.path, content)
+
+    def assert_no_erased_id(self, subject, content):
+        found = {id.decode() for id in ID_PATTERN.findall(content)}
+        found |= {bytes.fromhex(id.decode()).decode() for id in HEX_ID_PATTERN.findall(content)}
+        assert found.isdisjoint(self.erased), f"{subject} has {found & set(self.erased)}"
+        self.counts["files with other ids"] += bool(found)
+
+
+def decode_strings(parquet):
+    """Returns the distinct values of the string columns of a Parquet file."""
+    file = pyarrow.parquet.ParquetFile(pyarrow.BufferReader(parquet))
+    names = [column.name for column in file.schema if column.physical_type == "BYTE_ARRAY"]
+    columns = file.read(names).columns
+    return repr([c.cast(pyarrow.string()).unique().to_pylist() for c in columns]).encode()

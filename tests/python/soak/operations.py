@@ -23,13 +23,13 @@ class Backups(Workload):
 
     def __init__(self, cluster, args, s3, fleets):
         super().__init__(cluster, args)
-        self.pause_s = min(180, args.seconds / 4)
+        self.pause_s = min(60 if args.erase_every else 180, args.seconds / 4)
         self.url = s3.url("backups")
         self.fleets = fleets
         self.latest = None
 
     def step(self):
-        # A backup fails if faults abort several of its snapshots in a row.
+        # A backup fails if faults keep it from making progress for a minute.
         while self.try_backup() and not self.stopped.wait(1):
             pass
 
@@ -47,6 +47,7 @@ class Backups(Workload):
         with open(self.cluster.log("backups"), "a") as log:
             log.write(result.stderr)
         if result.returncode != 0:
+            assert not self.args.erase_every, f"a backup failed: {result.stderr}"
             self.counts["failed"] += 1
             return result.stderr
 

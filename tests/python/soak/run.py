@@ -39,6 +39,7 @@ def settings(args, s3, webhook):
         "mqtt_max_connections": 300,
         "object_cache_bytes": "32MiB",
         "flush_bytes": "4MiB",
+        "erasure_deadline": f"{args.seconds // 6}s",
         # The initial shards are split for their rate, and their halves later for their size.
         "split_rows_per_second": int(0.9 * args.rate / INITIAL_SHARDS),
         "split_bytes": int(local_bytes / 5),
