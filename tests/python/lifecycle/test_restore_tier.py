@@ -196,7 +196,7 @@ def test_tier_of_five_times_the_disk_is_restored_to_s3(s3, tmp_path, monkeypatch
     store, target = s3.url("history"), s3.url("backups")
     for name, value in s3.env.items():
         monkeypatch.setenv(name, value)
-    digest = "SELECT count(*) AS n, max(md5(s)) AS top, sum(v * ascii(md5(s))) AS total FROM m"
+    digest = "SELECT count(*) AS n, max(s) AS top, sum(v * ascii(s)) AS total FROM m"
     digest += " GROUP BY device_id ORDER BY device_id"
     tiered = "SELECT DISTINCT checksum, bytes FROM system.files WHERE tier = 'object_store'"
 
