@@ -1,4 +1,5 @@
-//! Status lines for the operator.
+//! Status lines for the operator. They end up in a log, which outlives `ERASE`, so they quote no
+//! message and no MQTT topic.
 
 use std::time::{Duration, Instant};
 

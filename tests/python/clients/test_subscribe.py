@@ -97,10 +97,19 @@ def test_messages_are_stored_and_invalid_ones_reported(node, broker, subscribe):
         publisher.publish([("tele/a=b&c/SENSOR", payload) for payload in payloads])
     sql = "SELECT value FROM plugs WHERE device_id = 'a=b&c' ORDER BY time"
     wait_until("they are stored", lambda: select(node, sql) == [1.5, 2.5, 3.5])
-    subscriber.wait_for("rejected a message on 'tele/a=b&c/SENSOR'")
+    subscriber.wait_for("rejected a message on 'tele/+/SENSOR'")
+    assert "a=b&c" not in subscriber.log.read_text()
     assert select(node, "SELECT count(*) FROM system.rejected_lines") == [1]
     subscriber.process.terminate()
     assert subscriber.process.wait(TIMEOUT_S) == 0
+
+
+def test_output_quotes_no_value_of_a_rejected_message(broker, subscribe):
+    subscriber = subscribe("quiet")
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish([("tele/a/SENSOR", json.dumps({"time": "it's marked", "v": 1}))])
+    subscriber.wait_for("invalid time")
+    assert "marked" not in subscriber.log.read_text()
 
 
 def test_template_that_misses_the_device_tag_is_reported(node, broker, subscribe):
@@ -143,7 +152,7 @@ def test_retained_message_is_not_stored_again_after_a_restart(node, broker, subs
         for _ in range(2):
             stop()
             subscriber.start()
-            subscriber.wait_for("skipped the retained message on 'tele/gauge/SENSOR'")
+            subscriber.wait_for("skipped a retained message")
         stop()
         assert select(node, "SELECT sum(mm) FROM rain") == [2]
 

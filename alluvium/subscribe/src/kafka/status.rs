@@ -88,11 +88,11 @@ impl<'a> Status<'a> {
 
     pub(super) fn report_rejections(&self, rejected: &RejectedLines) {
         self.rejected_lines.update(|count| count + rejected.count());
-        for line in &rejected.listed {
-            let line = format!(
-                "rejected a record on '{}': {}",
-                self.topic, line.error_message
-            );
+        let line = format!(
+            "rejected a record on '{}': see system.rejected_lines",
+            self.topic
+        );
+        for _ in &rejected.listed {
             self.reporter.report_limited(&self.rejections, &line);
         }
     }

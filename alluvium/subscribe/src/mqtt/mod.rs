@@ -218,10 +218,8 @@ async fn store_messages(
         for (message, _) in &batch {
             // The broker sets the flag only on an old message that it sends for a new subscription.
             if message.retain && !source.stores_retained {
-                let topic = &message.topic;
-                let line =
-                    format!("skipped the retained message on '{topic}': --retained stores it");
-                reporter.report_limited(&RETAINED_LIMITER, &line);
+                let line = "skipped a retained message: --retained stores it";
+                reporter.report_limited(&RETAINED_LIMITER, line);
             } else {
                 messages.push(message);
             }

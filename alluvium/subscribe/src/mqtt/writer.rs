@@ -50,7 +50,7 @@ impl<'a> Writer<'a> {
         else {
             // The session may still hold the subscriptions of an earlier run.
             let count = payloads.len();
-            let line = format!("skipped {count} messages on '{topic}': no --topic matches");
+            let line = format!("skipped {count} messages whose topic matches no --topic");
             self.destination
                 .reporter
                 .report_limited(&REJECTION_LIMITER, &line);
@@ -78,7 +78,7 @@ impl<'a> Writer<'a> {
                 None => {}
                 Some(Rejection::Body(_)) if messages.len() > 1 => bodies.split(messages),
                 Some(Rejection::Body(reason) | Rejection::Records(reason)) => {
-                    let line = format!("rejected a message on '{topic}': {reason}");
+                    let line = format!("rejected a message on '{}': {reason}", template.filter());
                     self.destination
                         .reporter
                         .report_limited(&REJECTION_LIMITER, &line);
@@ -108,7 +108,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// A definitive rejection, with its reason.
+/// A definitive rejection, with a reason that quotes no input.
 enum Rejection {
     /// Nothing was stored.
     Body(String),
@@ -120,8 +120,19 @@ impl From<ErrorResponse> for Rejection {
     fn from(response: ErrorResponse) -> Rejection {
         let rejected = RejectedLines::parse(&response.body);
         match rejected.and_then(|rejected| rejected.listed.into_iter().next()) {
-            Some(record) => Rejection::Records(record.error_message),
-            None => Rejection::Body(response.message),
+            Some(record) => Rejection::Records(without_quotations(&record.error_message)),
+            None => Rejection::Body(format!("the response was {}", response.status)),
         }
     }
+}
+
+/// Returns the server's `reason` for rejecting a JSON record without the record's text, which it puts
+/// in quotes. That text can contain quotes itself, so everything from the first to the last is removed.
+fn without_quotations(reason: &str) -> String {
+    const QUOTES: [char; 2] = ['\'', '"'];
+    let Some((before, quoted)) = reason.split_once(QUOTES) else {
+        return reason.to_owned();
+    };
+    let after = quoted.rsplit_once(QUOTES).map_or("", |(_, after)| after);
+    format!("{before}'…'{after} (see system.rejected_lines)")
 }
