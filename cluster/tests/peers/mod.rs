@@ -207,6 +207,7 @@ impl TestCluster {
             max_columns_per_table: model::schema::MAX_COLUMNS_PER_TABLE,
             undo_window: std::time::Duration::from_hours(24),
             erasure_deadline: std::time::Duration::from_hours(7 * 24),
+            erasure_memory: std::time::Duration::from_hours(90 * 24),
             max_cluster_version: cluster::ClusterVersion::LATEST,
             tier: None,
             splits: Default::default(),
