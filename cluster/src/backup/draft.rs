@@ -69,12 +69,12 @@ impl BackupDraft {
         files.unwrap_or_default()
     }
 
-    /// Returns the names of the files with rows from the first snapshot of their shard. Only copying
-    /// these is progress, because under load every further snapshot has new files.
+    /// Returns the names of the files that have no rows from after the first snapshot of their shard.
+    /// Only copying these is progress, because under load every further snapshot has new files.
     pub fn files_with_initial_rows(&self) -> BTreeSet<String> {
         let entries = self.index.iter().flat_map(BackupIndex::entries);
         entries
-            .filter(|(meta, file)| Some(&meta.from) <= self.first_snapshots.get(&file.shard))
+            .filter(|(meta, file)| Some(&meta.to) <= self.first_snapshots.get(&file.shard))
             .map(|(_, file)| file.name())
             .collect()
     }
