@@ -114,6 +114,8 @@ impl CommandContext<'_> {
         filter: Expr,
         call: Expr,
     ) -> Result<ScalarValue> {
+        // Without an alias, each optimizer rule formats the call, which may list thousands of ids.
+        let call = call.alias("value");
         let name = TableReference::bare(table.table().name.clone());
         let plan = LogicalPlanBuilder::scan(name, provider_as_source(Arc::new(table)), None)?
             .filter(filter)?
