@@ -7,11 +7,13 @@ mod influxql_hints;
 mod suggestions;
 pub(crate) mod wire;
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use datafusion::common::DataFusionError;
 use datafusion::sql::sqlparser::tokenizer::{Location, TokenWithSpan};
 use model::{Catalog, ErrorKind, NodeId, ShardId};
+use regex::{Captures, Regex};
 use serde::{Deserialize, Serialize};
 pub use sql::SqlPosition;
 use sql::syntax::names::quoting_hint;
@@ -321,6 +323,30 @@ impl Error {
             }
             _ => "see system.queries".to_owned(),
         }
+    }
+
+    /// Returns the text for the metadata, whose log `ERASE` does not rewrite. A quoted text that is
+    /// not part of `statement` may come from a row, and is redacted.
+    pub fn text_without_values(&self, statement: &str) -> String {
+        // A quote between two word characters is part of the value.
+        static QUOTED: LazyLock<Regex> = LazyLock::new(|| {
+            Regex::new(r#"(?s)\B'(.*?)'\B|\B"(.*?)"\B"#).expect("the pattern is valid")
+        });
+
+        let text = self.to_string();
+        let comes_from_evaluation = match self.root_cause() {
+            Error::Sql { cause, .. } => *cause == SqlErrorCause::Other,
+            other => matches!(other, Error::Internal { .. }),
+        };
+        if !comes_from_evaluation {
+            return text;
+        }
+
+        let redact = |found: &Captures<'_>| match found.extract() {
+            (whole, [value]) if statement.contains(value) => whole.to_owned(),
+            _ => cluster::REDACTED.to_owned(),
+        };
+        QUOTED.replace_all(&text, redact).into_owned()
     }
 
     /// Returns the failure that ended a [partly applied](Error::PartlyApplied) statement, or else

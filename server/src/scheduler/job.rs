@@ -30,22 +30,20 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
-    pub(super) fn failed(error: &Error) -> Outcome {
+    pub(super) fn failed(error: &Error, listed: &ListedTask) -> Outcome {
         Outcome {
             rows: match error {
                 Error::PartlyApplied { rows, .. } => *rows,
                 _ => 0,
             },
-            error: Some(error.to_string()),
+            error: Some(error.text_without_values(&listed.task.definition)),
             is_complete: false,
         }
     }
-}
 
-impl From<Evaluation> for Outcome {
-    fn from(evaluation: Evaluation) -> Outcome {
+    fn of_alert(evaluation: &Evaluation, listed: &ListedTask) -> Outcome {
         match &evaluation.error {
-            Some(error) => Outcome::failed(error),
+            Some(error) => Outcome::failed(error, listed),
             None => Outcome {
                 rows: evaluation.changes as u64,
                 error: None,
@@ -111,7 +109,7 @@ impl Job {
     ) -> Outcome {
         let query = match self {
             Job::ContinuousQuery(query) => query,
-            Job::Alert(alert) => return alert.run().await.into(),
+            Job::Alert(alert) => return Outcome::of_alert(&alert.run().await, listed),
         };
 
         let options = RunOptions {
@@ -128,7 +126,7 @@ impl Job {
                 error: written.rejection(),
                 is_complete: true,
             },
-            Err(error) => Outcome::failed(&error),
+            Err(error) => Outcome::failed(&error, listed),
         }
     }
 }

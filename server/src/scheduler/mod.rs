@@ -285,7 +285,8 @@ impl Scheduler {
 
             let engine = self.engine.clone();
             let listed = entry.listed.clone();
-            let job = entry.job.as_ref().cloned().map_err(Outcome::failed);
+            let job = entry.job.as_ref().cloned();
+            let job = job.map_err(|error| Outcome::failed(error, &listed));
             let run = async move {
                 let outcome = match job {
                     Ok(job) => job.run(&engine, &listed, plan.scheduled.clone()).await,
