@@ -98,7 +98,7 @@ fn print_erasures(outcome: &RestoreOutcome) {
     } else {
         notify(&format!(
             "applied {} ({}) requested from {} until {}, the time of the cluster's newest backup; \
-             repeat any later ones",
+             repeat any later ones, and each DELETE since the backup that removed personal data",
             format_count(erasures.applied, "later erasure"),
             format_count(erasures.devices, "device"),
             from.to_rfc3339(),
