@@ -228,7 +228,13 @@ impl ErasureBlock {
             return false;
         };
         let is_blocked = |id: Cow<'_, str>| find(&rules.memories, &id).any(|d| !d.is_allowed);
-        rules.devices_of(table, key).any(is_blocked)
+        let in_former_tags = rules
+            .former_tags()
+            .filter_map(|tag| tag_value(table, tag, key));
+        rules
+            .devices_of(table, key)
+            .chain(in_former_tags)
+            .any(is_blocked)
     }
 
     /// Returns whether the device `id` was erased from the target after the statement began.
@@ -266,6 +272,10 @@ impl ErasureBlock {
             ],
         };
 
+        let lacks_device = ids == [None, None] && rules.may_have_devices(table);
+        let former_tags = rules.former_tags().filter(|_| lacks_device);
+        let in_former_tags = former_tags.filter_map(value_of);
+
         if let Some(after) = rules.after_erasure.filter(|_| rules.is_overtaken) {
             let in_source = |id: &str| is_erased_after(&rules.source_memories, id, after);
             let in_any = |id: &str| is_erased_after(&rules.memories, id, after) || in_source(id);
@@ -274,8 +284,7 @@ impl ErasureBlock {
             }
 
             // The statement may have moved the id to a column in which no erasure would find it.
-            let lacks_device = ids == [None, None] && rules.may_have_devices(table);
-            let mut values = tags.map(|(_, value)| value).chain(texts);
+            let mut values = tags.clone().map(|(_, value)| value).chain(texts);
             if values.any(|value| in_source(value) || (lacks_device && in_any(value))) {
                 return RowVerdict::Reject;
             }
@@ -284,7 +293,7 @@ impl ErasureBlock {
         let is_older = |device: &RememberedDevice| {
             !device.is_allowed && time.is_some_and(|time| time < device.erased_at)
         };
-        let mut ids = ids.into_iter().flatten();
+        let mut ids = ids.into_iter().flatten().chain(in_former_tags);
         if ids.any(|id| find(&rules.memories, id).any(is_older)) {
             RowVerdict::Reject
         } else {
@@ -379,19 +388,30 @@ impl BlockRules {
         table: &TableSchema,
         key: &'k [u8],
     ) -> impl Iterator<Item = Cow<'k, str>> + use<'k> {
-        let inherited = self.inherited_tag_in(table).and_then(|tag| {
-            let model::ColumnKind::Tag { position } = table.column(tag)?.kind else {
-                return None;
-            };
-            KeyTags::new(key).nth(usize::from(position))?.ok()?
-        });
+        let inherited = self.inherited_tag_in(table);
+        let inherited = inherited.and_then(|tag| tag_value(table, tag, key));
         table.device_of(key).into_iter().chain(inherited)
+    }
+
+    /// Returns the tags that erasures have used, except the routing tag. They name the device of a
+    /// row that has no other, for example after the restore of a backup from before their choice.
+    fn former_tags(&self) -> impl Iterator<Item = &Arc<str>> {
+        let names = self.memories.iter().flat_map(|memory| &memory.tag_names);
+        names.filter(|name| **name != self.policy.routing_tag)
     }
 
     /// Returns whether a row of `table` without a device tag may belong to a device nevertheless.
     fn may_have_devices(&self, table: &str) -> bool {
         self.policy.device_tag_of(table).is_some() && !is_internal_table(table)
     }
+}
+
+/// Returns the value of `tag` in the series `key` of `table`.
+fn tag_value<'k>(table: &TableSchema, tag: &str, key: &'k [u8]) -> Option<Cow<'k, str>> {
+    let model::ColumnKind::Tag { position } = table.column(tag)?.kind else {
+        return None;
+    };
+    KeyTags::new(key).nth(usize::from(position))?.ok()?
 }
 
 /// Returns the erasures of the device `id` in `memories`.

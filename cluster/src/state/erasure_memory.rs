@@ -14,6 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use storage::tombstone::device_hash;
 
 use super::erased_devices::{ErasedDevices, fingerprint};
+use super::erasure_scope::ErasureScope;
 use super::erasures::ErasureRequest;
 
 /// Maximum number of devices that a cluster remembers. Each takes about 55 bytes in a snapshot.
@@ -53,6 +54,9 @@ pub(crate) struct DatabaseMemory {
     /// The tags of the erasures from each id on. A restore needs them, because they can change.
     #[serde(default)]
     tags: BTreeMap<u64, Arc<ErasedTags>>,
+    /// The names that those tags had. A restored or re-created table may not have them as device tags.
+    #[serde(default)]
+    pub(crate) tag_names: BTreeSet<Arc<str>>,
 }
 
 impl DatabaseMemory {
@@ -205,6 +209,7 @@ impl ErasureMemory {
                 latest: erased_at,
                 devices: DeviceTable::default(),
                 tags: BTreeMap::new(),
+                tag_names: BTreeSet::new(),
             })
         });
         let memory = Arc::make_mut(memory);
@@ -212,6 +217,14 @@ impl ErasureMemory {
         if memory.tags_of(id).is_none_or(|(_, last)| *last != tags) {
             memory.tags.insert(id, Arc::new(tags));
         }
+        let scope = ErasureScope::new(catalog, &request.database_name);
+        for policy in &scope.policies {
+            let tags = policy
+                .stored_tables()
+                .flat_map(|table| scope.tags(policy, table));
+            memory.tag_names.extend(tags.map(|tag| tag.name.clone()));
+        }
+
         memory.last_erasure = id;
         memory.earliest = memory.earliest.min(erased_at);
         memory.latest = memory.latest.max(erased_at);

@@ -216,6 +216,30 @@ def test_block_follows_a_database_and_its_name(node, db):
         assert devices(node, name) == ["kept"]
 
 
+def test_block_covers_a_new_table_that_lacks_the_device_tag_of_the_erasure(node):
+    backlog = f"car,vin={GONE} v=1 {OLD_NS}\ncar,vin=kept v=1 {OLD_NS}"
+    node.sql("CREATE DATABASE cars WITH (device_tag = 'vin')")
+    assert write(node, "cars", backlog) == 204
+    node.sql(ERASE, "cars")
+    node.sql("DROP DATABASE cars PURGE")
+
+    # The second request finds the table and its series.
+    assert [write(node, "cars", backlog) for _ in range(2)] == [400, 400]
+    assert devices(node, "cars", "car", "vin") == ["kept"]
+    assert write(node, "cars", f"trip,device_id=x,vin={GONE} v=1 {OLD_NS}") == 204
+
+
+def test_error_of_a_task_records_no_value(node, db):
+    assert write(node, db, "m,device_id=Ann's-7f3a v=1") == 204
+    node.sql("CREATE ALERT bad EVERY '1s' AS SELECT device_id FROM m WHERE device_id::INT > 1", db)
+    errors = f"SELECT error FROM system.tasks WHERE database = '{db}' AND error IS NOT NULL"
+    wait_until("the alert fails", lambda: node.sql(errors))
+
+    error = node.sql(errors)[0]["error"]
+    assert "<redacted>" in error and "7f3a" not in error
+    node.sql("DROP ALERT bad", db)
+
+
 def test_allow_device_lifts_the_block_until_the_next_erasure(node, db):
     node.sql(f"ALTER DATABASE {db} ALLOW DEVICE 'unknown-id', '{GONE}'")
     status, _, body = node.request("/sql", f"alter database {db} allow device 'unknown-id' 'x'")
