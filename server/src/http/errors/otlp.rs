@@ -40,10 +40,14 @@ struct Status {
 pub(crate) fn export_response(encoding: OtlpEncoding, summary: &WriteSummary) -> Response {
     let partial_success = summary.rejected.first().map(|first| PartialSuccess {
         rejected_data_points: summary.rejected_count.cast_signed(),
-        error_message: format!(
-            "data point {}, {}: {} (see system.rejected_lines)",
-            first.line_number, first.original_line, first.reason
-        ),
+        // The line of an erased device is neither shown nor recorded.
+        error_message: match &*first.original_line {
+            "" => format!("data point {}: {}", first.line_number, first.reason),
+            line => format!(
+                "data point {}, {line}: {} (see system.rejected_lines)",
+                first.line_number, first.reason
+            ),
+        },
     });
     encode_response(
         encoding,
