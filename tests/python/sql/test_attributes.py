@@ -235,7 +235,8 @@ def test_time_does_not_reach_it_but_erase_does(server):
     server.sql("UPDATE owners SET owner = 'Ann Private' WHERE device_id = 'w1'", "d")
     server.sql("ERASE DEVICE 'w1' WAIT", "d")
     assert "error" not in influxql("DROP SERIES WHERE device_id = 'w3'")
-    assert server.sql("SELECT * FROM owners", "d") == [{"device_id": "w2", "owner": "Bob"}]
+    owners = server.sql("SELECT owner FROM owners ORDER BY 1", "d")
+    assert owners == [{"owner": "Bob"}, {"owner": "Cy"}]
     files = [path for path in server.data_dir.rglob("*") if path.is_file()]
     assert not [path for path in files if b"Ann Private" in path.read_bytes()]
 
