@@ -77,7 +77,7 @@ impl BackupIndex {
 
         // Each keeps its request id, by which the shards that have applied it recognize it.
         let state = &self.metadata;
-        let jobs = pending_again(state, first, &state.catalog, Grouping::PerErasure);
+        let jobs = pending_again(state, first, &state.catalog, TombstoneScope::PerErasure);
         Arc::make_mut(&mut self.metadata.erasures).replace_from(first, jobs);
         Ok(())
     }
@@ -107,7 +107,7 @@ impl BackupIndex {
         summary.applied = (newest.erasures.last_id() - known_through) as usize - summary.unknown;
 
         let state = &mut self.metadata;
-        let mut jobs = pending_again(&newest, first, &state.catalog, Grouping::PerDatabase);
+        let mut jobs = pending_again(&newest, first, &state.catalog, TombstoneScope::PerDatabase);
         // Shards recognize only so many pending erasures. The last one determines the next id.
         if state.erasures.pending().count() + jobs.len() > MAX_PENDING_ERASURES {
             jobs.retain(|job| job.request.devices.is_some() || job.id == newest.erasures.last_id());
@@ -131,7 +131,7 @@ const DEFAULT_MEMORY_NS: i64 = 90 * DAY;
 
 /// The number of tombstones that completed erasures get.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Grouping {
+enum TombstoneScope {
     /// One each.
     PerErasure,
     /// One for all that have the same database and tags. It belongs to the latest of them.
@@ -144,7 +144,7 @@ fn pending_again(
     source: &ClusterState,
     first: u64,
     catalog: &Catalog,
-    grouping: Grouping,
+    tombstones: TombstoneScope,
 ) -> Vec<Erasure> {
     let targets =
         |name: &str, tags: &ErasedTags| find_targets(catalog, &source.catalog, name, tags);
@@ -153,7 +153,7 @@ fn pending_again(
     for job in source.erasures.all().filter(|job| job.id >= first) {
         let mut job = job.clone();
         // With the same catalog, the targets of a pending erasure are still exact.
-        if job.completed_at.take().is_none() && grouping == Grouping::PerDatabase {
+        if job.completed_at.take().is_none() && tombstones == TombstoneScope::PerDatabase {
             job.request.targets = targets(&job.request.database_name, &job.request.tags());
         }
         jobs.insert(job.id, job);
@@ -164,7 +164,7 @@ fn pending_again(
         let mut groups: BTreeMap<(u64, Option<u64>), ErasureGroup> = BTreeMap::new();
         for device in memory.devices().filter(|d| completed.contains(&d.erasure)) {
             let tags_since = memory.tags_of(device.erasure).map_or(0, |(since, _)| since);
-            let erasure = (grouping == Grouping::PerErasure).then_some(device.erasure);
+            let erasure = (tombstones == TombstoneScope::PerErasure).then_some(device.erasure);
             let group = groups.entry((tags_since, erasure));
             let group = group.or_insert_with(|| ErasureGroup {
                 last: (device.erasure, device.erased_at),
