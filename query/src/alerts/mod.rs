@@ -86,11 +86,19 @@ impl FiringInstances {
 
 impl Alert {
     /// Runs the alert once on the query runtime. Its changes get a time later than `after`.
-    pub fn evaluate(&self, after: Timestamp) -> BoxFuture<'static, Evaluation> {
+    ///
+    /// With the instances that `fired` in the previous run, a group keeps firing although the device
+    /// that it showed has been erased.
+    pub fn evaluate(
+        &self,
+        after: Timestamp,
+        fired: Option<Arc<FiringInstances>>,
+    ) -> BoxFuture<'static, Evaluation> {
         let alert = self.clone();
         let mut task = AbortOnDrop(self.engine.handle().spawn(async move {
             let mut evaluation = Evaluation::default();
-            evaluation.error = alert.run(after, &mut evaluation).await.err();
+            let fired = fired.as_ref().map_or(&[][..], |fired| &fired.instances);
+            evaluation.error = alert.run(after, fired, &mut evaluation).await.err();
             evaluation
         }));
 
@@ -140,7 +148,12 @@ impl Alert {
         Box::pin(async move { self.history().await?.labels_before(position).await })
     }
 
-    async fn run(&self, after: Timestamp, evaluation: &mut Evaluation) -> Result<()> {
+    async fn run(
+        &self,
+        after: Timestamp,
+        fired: &[Instance],
+        evaluation: &mut Evaluation,
+    ) -> Result<()> {
         let database = &self.listed.database;
         let history = self.history().await?;
         let active = history.active_instances().await?;
@@ -171,7 +184,7 @@ impl Alert {
             }
         };
 
-        let step = transitions::advance(active, matches, now, self.definition.for_ns);
+        let step = transitions::advance(active, fired, matches, now, self.definition.for_ns);
         evaluation.time = Some(now);
         evaluation.changes = step.changes.len();
         evaluation.firing = Some(FiringInstances::of(step.current, &history.memory));

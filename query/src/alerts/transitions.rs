@@ -65,9 +65,10 @@ pub(super) struct Step {
 }
 
 /// Applies the `matches` of a run at `now` to the pending and firing instances, whose rows are all
-/// older.
+/// older. `fired` are the firing instances of the previous run, in the order of their labels.
 pub(super) fn advance(
     mut active: Vec<Instance>,
+    fired: &[Instance],
     mut matches: Matches,
     now: Timestamp,
     for_ns: i64,
@@ -123,14 +124,20 @@ pub(super) fn advance(
         current.push(instance);
     }
 
-    current.extend(matches.into_iter().map(|(labels, row)| Instance {
-        time: now,
-        device: row.device,
-        labels,
-        annotations: row.annotations,
-        state: Pending,
-        since: now,
-        notify: false,
+    current.extend(matches.into_iter().map(|(labels, row)| {
+        // `ERASE` has removed the history of a group with the device that it showed.
+        let position = fired.binary_search_by(|instance| instance.labels.cmp(&labels));
+        let continued = position.ok().map(|position| &fired[position]);
+        let continued = continued.filter(|instance| instance.device != row.device);
+        Instance {
+            time: now,
+            device: row.device,
+            labels,
+            annotations: row.annotations,
+            state: continued.map_or(Pending, |instance| instance.state),
+            since: continued.map_or(now, |instance| instance.since),
+            notify: false,
+        }
     }));
 
     for instance in &mut current {
@@ -177,6 +184,7 @@ mod tests {
             let active = self.0.values().cloned().collect();
             let Step { changes, .. } = advance(
                 active,
+                &[],
                 matches,
                 Timestamp::from_seconds(second),
                 10 * SECOND,

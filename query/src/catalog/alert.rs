@@ -49,6 +49,12 @@ impl AlertDefinition {
         })
     }
 
+    /// Returns whether an instance stands for a group of devices, and shows one of them.
+    pub fn shows_device_of_group(&self) -> bool {
+        let column = self.device_column.as_ref();
+        column.is_some_and(|column| !self.labels.contains(column))
+    }
+
     /// Returns the options of the alert's query, which reads only `database`.
     pub(crate) fn run_options(&self, name: &str, database: &str) -> RunOptions {
         RunOptions {

@@ -28,8 +28,8 @@ pub(crate) use self::targets::Targets;
 /// An alert while this node runs it. Dropping it stops its notifier.
 pub(crate) struct RunningAlert {
     pub(crate) alert: Alert,
-    /// Whether its target receives the firing instances again, so that they must stay in memory.
-    needs_resends: bool,
+    /// Whether the firing instances stay in memory, for resends or for the next run.
+    keeps_firing_instances: bool,
     status: watch::Sender<Status>,
     delivery: Arc<Mutex<DeliveryProgress>>,
     _notifier: JoinSet<()>,
@@ -73,7 +73,8 @@ impl RunningAlert {
 
         let target = alert.definition.target.as_ref();
         Ok(RunningAlert {
-            needs_resends: target.is_some_and(|name| targets.needs_resends(name)),
+            keeps_firing_instances: target.is_some_and(|name| targets.needs_resends(name))
+                || alert.definition.shows_device_of_group(),
             alert,
             status,
             delivery,
@@ -92,7 +93,8 @@ impl RunningAlert {
         }
 
         let start = self.alert.start();
-        let mut evaluation = self.alert.evaluate(written_until).await;
+        let fired = self.status.borrow().firing.clone();
+        let mut evaluation = self.alert.evaluate(written_until, fired).await;
         self.status.send_modify(|status| {
             // The first run also covers what an earlier scheduler wrote and did not deliver.
             let is_first = !status.has_read_history && evaluation.firing.is_some();
@@ -104,7 +106,7 @@ impl RunningAlert {
 
             if let Some(firing) = evaluation.firing.take() {
                 status.has_read_history = true;
-                status.firing = self.needs_resends.then(|| Arc::new(firing));
+                status.firing = self.keeps_firing_instances.then(|| Arc::new(firing));
                 status.start = start;
             }
             let since = status.failure.as_ref().map_or(now, |failure| failure.since);

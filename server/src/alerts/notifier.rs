@@ -34,7 +34,7 @@ pub(super) struct Status {
     pub written_until: Timestamp,
     /// Whether a run has read the history.
     pub has_read_history: bool,
-    /// The instances that fired when the history was last readable, if the target needs resends.
+    /// The instances that fired when the history was last readable, if they are needed again.
     pub firing: Option<Arc<FiringInstances>>,
     /// The start of the run that has returned `firing`.
     pub start: StatementStart,

@@ -333,6 +333,21 @@ def test_erase_reaches_state_and_history_under_an_alias(shop):
     shop.wait_for_states(("kept", "firing"))
 
 
+def test_group_keeps_firing_and_resolves_after_its_device_is_erased(shop, webhook):
+    shop.write("default", "oven,device_id=a,site=s c=5\noven,device_id=b,site=s c=5")
+    shop.create("SELECT site, device_id FROM latest(oven) WHERE c > 0", "FOR '3s' BY (site)")
+    wait_until("the site fires", lambda: webhook.events("site") == [("s", "firing")])
+
+    shop.sql("ERASE DEVICE 'a'")
+    shop.wait_for_states(("b", "firing"))
+    shop.write("default", "oven,device_id=b,site=s c=-5")
+    wait_until("the site resolves", lambda: ("s", "resolved") in webhook.events("site"))
+
+    history = shop.tuples("SELECT device_id, state FROM alert_history ORDER BY time")
+    assert history == [("b", "firing"), ("b", "resolved")]
+    assert len({alert["startsAt"] for alert in webhook.alerts()}) == 1
+
+
 def test_erase_during_a_run_leaves_no_row(shop):
     shop.report(forgotten=0, kept=0)
     slow = "(SELECT max(value % 7) FROM generate_series(1, 20000000))"
