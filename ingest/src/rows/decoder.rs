@@ -193,6 +193,19 @@ impl<'a> RecordSink<'a> {
         database.is_none_or(|database| !database.tables.contains_key(table))
     }
 
+    /// Returns whether `table` has no tags, and was created by a write instead of `CREATE TABLE`.
+    pub(crate) fn has_inferred_single_series(&self, table: &str) -> bool {
+        let table = self
+            .options
+            .schema
+            .and_then(|schema| schema.tables.get(table));
+        table.is_some_and(|table| {
+            let mut columns = table.columns().iter();
+            table.declared_time_position.is_none()
+                && !columns.any(|column| matches!(column.kind, ColumnKind::Tag { .. }))
+        })
+    }
+
     /// Returns the column `name` of `table`, also if an earlier record of the body adds it.
     fn column(&self, table: &str, name: &str) -> Option<&Column> {
         let committed = || Some(&**self.options.schema?.tables.get(table)?);
@@ -211,7 +224,7 @@ impl<'a> RecordSink<'a> {
             .is_some_and(|column| column.kind == ColumnKind::Field(ColumnType::Str))
     }
 
-    /// Reports record `number` as an [`UntaggedTable`], unless some record gives its new table a tag.
+    /// Reports record `number` as an [`UntaggedTable`], unless some record gives its table a tag.
     pub(crate) fn expect_tags(
         &mut self,
         original: &[u8],

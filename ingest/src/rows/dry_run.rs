@@ -31,7 +31,8 @@ impl Parser {
                 schema: Some(&*schema),
                 ..*options
             };
-            let parsed = self.decode(decoder, body, &options)?;
+            let mut parsed = self.decode(decoder, body, &options)?;
+            untagged_table = untagged_table.or(parsed.untagged_table.take());
             if !parsed.needs_schema_change() {
                 return Ok(ParsedBody {
                     untagged_table,
@@ -39,7 +40,6 @@ impl Parser {
                 });
             }
             apply_changes(&parsed, Arc::make_mut(schema));
-            untagged_table = untagged_table.or(parsed.untagged_table);
         }
 
         Err(Error::SchemaChanging {

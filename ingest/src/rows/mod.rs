@@ -239,16 +239,16 @@ pub struct ParsedBody {
     pub schema_changes: Vec<(Arc<str>, Vec<NewColumn>)>,
     /// Changes to columns that valid lines need, to be committed after `schema_changes`.
     pub column_changes: Vec<ColumnChange>,
-    /// Set if `schema_changes` creates a table without tags, and the sender has not asked for that.
+    /// Set if the table of the rows has no tags, and the sender has not asked for that.
     pub untagged_table: Option<UntaggedTable>,
 }
 
-/// A new table without tags for rows with their own times, which merge if two devices send the same.
+/// A table without tags for rows with their own times, which merge if two devices send the same.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UntaggedTable {
     /// The first such row, with the remedy.
     pub warning: RejectedLine,
-    /// Whether the table is created nevertheless, because the sender cannot react to an error.
+    /// Whether the rows are stored, because the table exists or the sender cannot react to an error.
     pub is_allowed: bool,
 }
 
@@ -426,7 +426,7 @@ impl Parser {
             .schema_changes
             .iter()
             .flat_map(|(_, columns)| columns);
-        if !parsed.needs_schema_change() || new_columns.any(|column| column.field.is_none()) {
+        if new_columns.any(|column| column.field.is_none()) {
             parsed.untagged_table = None;
         }
         if parsed.needs_schema_change() {

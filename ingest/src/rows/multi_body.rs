@@ -160,7 +160,8 @@ impl Parser {
                         && !sink.has_skipped()
                 }
             };
-            is_accepted.then_some(()).ok_or(())
+            let has_warning = parser.parsed.untagged_table.take().is_some();
+            (is_accepted && !has_warning).then_some(()).ok_or(())
         })
         .ok()?;
         (shard_indexes.len() > first_row).then_some(AcceptedBody {

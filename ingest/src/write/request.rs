@@ -81,7 +81,7 @@ pub struct WriteSummary {
     pub rejected: Vec<RejectedLine>,
     /// The first rejected line that is not of an erased device.
     pub first_invalid: Option<Box<RejectedLine>>,
-    /// The first row of an [`UntaggedTable`](crate::rows::UntaggedTable) that the body has created.
+    /// The first row of an [`UntaggedTable`](crate::rows::UntaggedTable) that the body has written to.
     /// It does not count as rejected.
     pub warning: Option<Box<RejectedLine>>,
     /// Whether the valid lines are durable and visible. If `false`, nothing was stored.

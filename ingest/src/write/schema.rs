@@ -31,7 +31,7 @@ impl Ingest {
         let name = write.request.database;
         let was_full = self.cluster.metadata().has_full_schema();
         let mut parsed = self.parse(write, target.database(), map).await?;
-        if parsed.has_schema_rejections || parsed.untagged_table.is_some() {
+        if parsed.has_schema_rejections || refuse_untagged_table(&parsed).is_err() {
             // Clients drop rejected lines, so first check whether the conflicting table or database
             // has been dropped on another node.
             Box::pin(self.cluster.metadata().refresh()).await?;
@@ -54,17 +54,17 @@ impl Ingest {
             }
         }
 
-        // Only the parse before a table is created finds that it has no tags.
+        // A sender that cannot react is warned only by the parse before the table is created.
         let mut untagged_table = None;
         for _ in 0..MAX_SCHEMA_UPDATE_ATTEMPTS {
             refuse_untagged_table(&parsed)?;
+            untagged_table = untagged_table.or(parsed.untagged_table.take());
             if !parsed.needs_schema_change() || write.request.refuses(&parsed) {
                 return Ok(ParsedBody {
                     untagged_table,
                     ..parsed
                 });
             }
-            untagged_table = untagged_table.or(parsed.untagged_table.take());
 
             let database = target.database();
             if database.options.policy.is_placeholder && !self.can_auto_create(write.request) {

@@ -350,7 +350,11 @@ def test_request_that_would_create_a_table_without_tags_is_refused(node, key, op
 
 def test_table_needs_no_tag_from_a_record_without_a_time_or_once_it_exists(node):
     assert post(node, {"v": 1}, table="arrivals")[0] == 204
-    assert post(node, {"time": T, "v": 1}, table="arrivals")[0] == 204
+    for options, is_warned in [({}, True), ({"tags": ""}, False)]:
+        body = json.dumps({"time": T, "v": 1})
+        status, headers, _ = node.request("/api/v1/write/json", body, table="arrivals", **options)
+        assert status == 204
+        assert ("device_key" in headers.get("x-alluvium-warning", "")) == is_warned
     assert post(node, [{"time": T, "v": 1}, reading(v=2)], table="mixed")[0] == 204
 
 

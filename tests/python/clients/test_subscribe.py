@@ -246,5 +246,5 @@ def test_table_without_tags_is_created_with_a_warning(node, broker, subscribe):
     with Publisher(broker.port, V3) as publisher:
         publisher.publish([("vans", json.dumps({"time": START, "vin": "A"}))])
 
-    subscriber.wait_for("warning: missing tags: the new table 'vans'")
+    subscriber.wait_for("warning: missing tags: the table 'vans'")
     assert select(node, "SELECT vin FROM vans") == ["A"]

@@ -107,6 +107,7 @@ impl Decoder for JsonDecoder {
             .constant(DEFAULT_ROUTING_TAG)
             .and_then(|_| sink.device_tag(&self.table))
             .filter(|tag| self.constant(tag).is_none());
+        let is_unattended = self.is_unattended || sink.is_framed();
         let mut rows = self.rows(body, sink);
 
         let mut builder = RecordBuilder {
@@ -114,8 +115,10 @@ impl Decoder for JsonDecoder {
             times: TimeParser::new(&self.mapping, options.precision, sink.message_arrival()),
             time_parts: self.mapping.time_keys().count().max(1),
             is_strict: sink.is_strict(),
-            is_unattended: self.is_unattended || sink.is_framed(),
-            needs_tags: !self.mapping.allows_no_tags && sink.is_new_table(&self.table),
+            is_unattended,
+            needs_tags: !self.mapping.allows_no_tags
+                && (sink.is_new_table(&self.table)
+                    || (!is_unattended && sink.has_inferred_single_series(&self.table))),
             constant_device: device_tag.and_then(|tag| Some((tag, self.constant(tag)?))),
             unset_device_tag,
             repeated_hour: RepeatedHour::default(),
@@ -162,7 +165,7 @@ struct RecordBuilder<'a> {
     time_parts: usize,
     is_strict: bool,
     is_unattended: bool,
-    /// Whether the table is new, and must not be created without tags by rows with their own times.
+    /// Whether the first row with its own time is reported, unless some row gives the table a tag.
     needs_tags: bool,
     /// The device tag and its constant value, if `device_key` names the device too.
     constant_device: Option<(&'a str, &'a str)>,
@@ -384,7 +387,8 @@ impl RecordBuilder<'_> {
         if self.needs_tags && time.is_some() {
             self.needs_tags = false;
             let reason = self.describe_missing_tags(row);
-            sink.expect_tags(self.raw, self.number, reason, self.is_unattended);
+            let is_allowed = self.is_unattended || !sink.is_new_table(&self.decoder.table);
+            sink.expect_tags(self.raw, self.number, reason, is_allowed);
         }
         // The device tag of a new table is known when the body is decoded again.
         if let Some(tag) = missing_tag
@@ -438,7 +442,7 @@ impl RecordBuilder<'_> {
             keys => format!("the text keys of the record are {}", keys.join(", ")),
         };
         format!(
-            "missing tags: the new table '{}' has none, so rows of different devices with the same \
+            "missing tags: the table '{}' has none, so rows of different devices with the same \
              time overwrite each other; name the key of the device with device_key, or the keys of a \
              series with tags ({keys}), or add an empty tags= if there is only one series",
             self.decoder.table
