@@ -84,6 +84,7 @@ pub(crate) async fn execute(context: &Context, select: &Select) -> Result<Listin
 
 /// Runs `select` with this value of `now()`, and writes its result to its target.
 pub(crate) async fn write_result(context: &Context, select: &Select, now: i64) -> Result<Written> {
+    context.options.consistency.ensure_rows_may_be_copied()?;
     context.refresh_catalog().await?;
     let catalog = context.cluster().catalog();
     check_target(&context.scope, &catalog, select)?;

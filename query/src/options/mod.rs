@@ -231,3 +231,20 @@ pub enum Consistency {
     /// staleness.
     Stale,
 }
+
+impl Consistency {
+    /// Checks that a statement may store the rows that it reads with this consistency.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Sql`](crate::Error::Sql) for stale reads, which may return erased rows.
+    pub fn ensure_rows_may_be_copied(self) -> crate::Result<()> {
+        match self {
+            Consistency::Linearizable => Ok(()),
+            Consistency::Stale => Err(crate::Error::sql(
+                "a stale read may return deleted rows, which this statement would store again: \
+                 remove consistency=stale",
+            )),
+        }
+    }
+}

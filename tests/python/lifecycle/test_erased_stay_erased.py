@@ -180,6 +180,16 @@ def test_later_readings_are_accepted(node, db):
     assert devices(node, db, "owners") == [GONE]
 
 
+def test_stale_read_is_not_copied(node, db):
+    stale = {"db": db, "consistency": "stale"}
+    for sql in ["INSERT INTO m SELECT * FROM m", "CREATE TABLE copy AS SELECT * FROM m"]:
+        status, _, body = node.request("/sql", sql, **stale)
+        assert status == 400 and b"remove consistency=stale" in body
+    _, _, body = node.request("/query", "", q="SELECT * INTO copy FROM m GROUP BY *", **stale)
+    assert b"remove consistency=stale" in body
+    assert "copy" not in json.dumps(node.sql("SHOW TABLES", db))
+
+
 def test_cached_series_is_blocked_by_its_erasure(node, db):
     line = f"m,device_id=next v=1 {OLD_NS}"
     assert [write(node, db, line) for _ in range(3)] == [204] * 3

@@ -278,6 +278,9 @@ impl CommandContext<'_> {
         if insert.is_values && sources.is_empty() {
             return Ok(StatementStart::default());
         }
+        if !sources.is_empty() {
+            self.query_ctx.consistency.ensure_rows_may_be_copied()?;
+        }
         self.ensure_fresh_catalog().await?;
         Ok(self.cluster.erasure_service().start_statement(sources))
     }
