@@ -365,8 +365,8 @@ def test_failure_is_reported_and_caught_up_once_it_is_repaired(ours, db):
     failures = metric(ours, "alluvium_task_failures_total")
 
     db.run("DROP RETENTION POLICY p ON {db}")
-    error = wait_for(lambda: db.tasks()[0].get("error"))
-    assert error == "retention policy not found: p"
+    # A run that was writing at that moment fails with another message.
+    wait_for(lambda: db.tasks()[0].get("error") == "retention policy not found: p")
     assert metric(ours, "alluvium_task_failures_total") > failures
 
     (dropped,) = ours.sql("SELECT undo FROM system.dropped ORDER BY id DESC LIMIT 1")
