@@ -105,7 +105,8 @@ struct Case {
 
 /// Reads all modules, in the order of their paths.
 fn modules() -> Vec<Module> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/workarounds");
+    // The binary may have been built in another checkout. Cargo runs it in the directory of the crate.
+    let root = Path::new("src/workarounds").to_owned();
     let mut files = source_files(&root);
     files.sort();
 
