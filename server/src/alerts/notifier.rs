@@ -265,6 +265,7 @@ impl Notifier {
         let firing = status
             .firing
             .as_ref()
+            .filter(|_| self.targets.needs_resends(&self.target))
             .map_or(&[][..], |firing| &firing.instances);
         let done = firing.partition_point(|row| Some(&row.labels) <= self.last_resent.as_ref());
         let page = &firing[done..firing.len().min(done + PAGE_ROWS)];
