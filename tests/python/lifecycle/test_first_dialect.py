@@ -107,7 +107,7 @@ def test_existing_alert_keeps_its_meaning_or_fails_until_it_is_replaced(upgraded
     errors = upgraded.sql("SELECT name, error FROM system.tasks WHERE error IS NOT NULL")
     assert {row["name"] for row in errors} == set(CHANGED)
     assert all("CREATE OR REPLACE ALERT" in row["error"] for row in errors)
-    assert alerts(upgraded, "firing") == {*CHANGED, *UNCHANGED}
+    wait_until("all alerts have run", lambda: alerts(upgraded, "firing") == {*CHANGED, *UNCHANGED})
 
     create_alert(upgraded, "power", CHANGED["power"])
     wait_until(
