@@ -158,6 +158,11 @@ async fn deep_and_huge_statements_are_rejected_without_a_crash() {
             "List(".repeat(100_000),
             ")".repeat(100_000)
         ),
+        format!(
+            "SELECT arrow_cast(NULL, '{}Int64{}') IS NULL",
+            "Struct(\")\": ".repeat(100_000),
+            ")".repeat(100_000)
+        ),
         "SELECT arrow_cast(NULL, 'FixedSizeList(2147483647 x Int64)') IS NULL".to_owned(),
         "SELECT arrow_try_cast(NULL, 'FixedSizeBinary(2147483647)') IS NULL".to_owned(),
         "SELECT arrow_cast([NULL], 'ListView(FixedSizeList(2000000000, FixedSizeList(100000, \

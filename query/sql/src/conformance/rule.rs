@@ -25,6 +25,7 @@ use regex_syntax::ast::{self, Ast, RepetitionKind, RepetitionRange};
 use super::decimals::Decimals;
 use super::functions::{Conversion, has_own_text};
 use crate::expr_util::rewrite_all_exprs_with_schema;
+use crate::functions::casts::parse_type;
 use crate::walk::{WalkPlan, WalkTree};
 use crate::workarounds::temporal::interval_comparison::{INTERVAL, length_of};
 use crate::workarounds::temporal::years::date_part;
@@ -239,8 +240,8 @@ fn rewrite_coerced(mut expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr
         }
         // `named_casts` turns casts into this function.
         Expr::ScalarFunction(call) if call.name() == "arrow_cast" => match &mut call.args[..] {
-            [value, name] => match as_text(name).map(str::parse::<DataType>) {
-                Some(Ok(target)) => prepare_cast(value, &target, schema)?,
+            [value, name] => match as_text(name).map(parse_type).transpose()? {
+                Some(Some(target)) => prepare_cast(value, &target, schema)?,
                 _ => false,
             },
             _ => false,

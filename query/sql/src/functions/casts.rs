@@ -18,6 +18,8 @@ use datafusion::logical_expr::{
 
 /// Maximum nesting depth of a type.
 pub const MAX_TYPE_DEPTH: usize = 50;
+/// Maximum number of opening parentheses in a type. A quoted field name can hide their depth.
+const MAX_PARENTHESES: usize = 500;
 /// Maximum size of a fixed-size value, which is allocated for every row of a batch.
 const MAX_FIXED_BYTES: usize = 16 << 10;
 
@@ -77,23 +79,28 @@ fn validate_type(text: Option<&ScalarValue>) -> Result<()> {
     let Some(text) = text.and_then(ScalarValue::try_as_str).flatten() else {
         return Ok(());
     };
-    if nesting_depth(text) > MAX_TYPE_DEPTH {
-        return plan_err!("cast target type is nested too deeply, the limit is {MAX_TYPE_DEPTH}");
-    }
-    match text.parse::<DataType>() {
-        Ok(ref data_type) if let Some(unsupported) = find_unsupported_type(data_type) => {
+    match parse_type(text)? {
+        Some(ref data_type) if let Some(unsupported) = find_unsupported_type(data_type) => {
             plan_err!(
                 "cast to {unsupported} is not supported; use a scalar type, a list, a struct or \
                  a dictionary of Utf8"
             )
         }
-        Ok(data_type) if fixed_bytes(&data_type) > MAX_FIXED_BYTES => {
+        Some(data_type) if fixed_bytes(&data_type) > MAX_FIXED_BYTES => {
             plan_err!(
                 "type {data_type} is too large: each value takes more than {MAX_FIXED_BYTES} bytes"
             )
         }
         _ => Ok(()),
     }
+}
+
+/// Parses the name of an Arrow type. Returns `None` if it is invalid, and fails if it is too deep.
+pub(crate) fn parse_type(text: &str) -> Result<Option<DataType>> {
+    if nesting_depth(text) > MAX_TYPE_DEPTH || text.matches('(').count() > MAX_PARENTHESES {
+        return plan_err!("cast target type is nested too deeply, the limit is {MAX_TYPE_DEPTH}");
+    }
+    Ok(text.parse().ok())
 }
 
 /// Returns a component of the type that Arrow can parse but not always construct, or that an output

@@ -21,6 +21,7 @@ use super::functions::{Conversion, INTERVAL};
 use super::text::{self, parse_timestamp};
 use super::{INSTANT, TimeZone, is_date, is_instant, is_wall_clock, operands, wall_clock_type};
 use crate::expr_util::rewrite_all_exprs_with_schema;
+use crate::functions::casts::parse_type;
 use crate::functions::time_bucket::TimeBucket;
 use crate::walk::WalkTree;
 
@@ -204,7 +205,7 @@ impl ApplyTimeZone {
     fn prepare_arguments(&self, call: &mut ScalarFunction, schema: &DFSchema) -> bool {
         match (call.func.name(), &mut call.args[..]) {
             ("arrow_cast", [value, target]) => as_text(target)
-                .and_then(|name| name.parse().ok())
+                .and_then(|name| parse_type(name).ok()?)
                 .is_some_and(|target| self.prepare_cast(value, &target, schema)),
             ("to_char", [time, _]) => self.attach_zone(time, schema),
             _ if self.0.is_utc() => false,
