@@ -60,6 +60,7 @@ pub(super) fn analyzer(time_zone: Option<&TimeZone>) -> Vec<Arc<dyn AnalyzerRule
     rules.add(Arc::new(functional_deps::RemoveInvalidKeys));
     rules.add(Arc::new(aggregate::null_sum::CastNullSums));
     rules.add(Arc::new(temporal::zones::AssumeUtcAfterCoercion));
+    rules.add(Arc::new(temporal::epoch_buckets::ExactEpochBuckets));
     rules.add(Arc::new(temporal::float_times::RoundFloatTimestamps));
     rules.add(Arc::new(
         temporal::literal_without_seconds::CompleteTimestampLiterals,

@@ -11,3 +11,4 @@ pub(crate) mod resources;
 pub(crate) mod series_filter;
 pub(crate) mod table_provider;
 pub(crate) mod time_filter;
+pub(crate) mod time_function;

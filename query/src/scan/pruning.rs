@@ -17,6 +17,8 @@ use model::schema::TIME_COLUMN;
 use model::{ColumnId, ColumnKind, DatabaseSchema, ShardId, TableSchema, point};
 use storage::TagFilter;
 
+use super::time_function::TimeFunction;
+
 const DAY_NS: i128 = 86_400_000_000_000;
 
 /// Bounds that contain every row that can pass a set of filters.
@@ -207,7 +209,17 @@ pub(crate) fn exact_time_range(filter: &Expr, table: &TableSchema) -> Option<Ran
 
 /// Returns whether `expr` is the time column, or a cast of it that loses nothing.
 pub(crate) fn is_time(expr: &Expr) -> bool {
-    time_precision(expr) == Some(0)
+    match expr {
+        Expr::Column(column) => column.name == TIME_COLUMN,
+        Expr::Cast(cast) => match cast.field.data_type() {
+            DataType::Timestamp(TimeUnit::Nanosecond, zone) => {
+                zone.as_deref().is_none_or(is_utc) && is_time(&cast.expr)
+            }
+            _ => false,
+        },
+        Expr::Alias(alias) => is_time(&alias.expr),
+        _ => false,
+    }
 }
 
 fn filter_bounds(filter: &Expr, table: &TableSchema) -> ScanBounds {
@@ -284,16 +296,12 @@ fn comparison_bounds(
         };
     }
 
-    let precision = time_precision(column)?;
-    let timestamp = timestamp_ns(value)?;
-    // At a coarser precision, a value stands for timestamps up to one unit away, in either
-    // direction because of rounding before 1970.
-    let first = timestamp - precision;
-    let last = timestamp + precision;
+    let (first, last) = TimeFunction::of(column)?.times_of(value)?;
+    let is_exact = is_time(column);
     Some(match op {
         Operator::Eq => ScanBounds::from_time_range(first, last),
-        Operator::Gt if precision == 0 => ScanBounds::from_time_range(last + 1, i64::MAX.into()),
-        Operator::Lt if precision == 0 => ScanBounds::from_time_range(i64::MIN.into(), first - 1),
+        Operator::Gt if is_exact => ScanBounds::from_time_range(last + 1, i64::MAX.into()),
+        Operator::Lt if is_exact => ScanBounds::from_time_range(i64::MIN.into(), first - 1),
         Operator::Gt | Operator::GtEq => ScanBounds::from_time_range(first, i64::MAX.into()),
         Operator::Lt | Operator::LtEq => ScanBounds::from_time_range(i64::MIN.into(), last),
         _ => return None,
@@ -311,31 +319,6 @@ pub(crate) fn as_tag_column(expr: &Expr, table: &TableSchema) -> Option<ColumnId
             as_tag_column(&cast.expr, table)
         }
         Expr::Alias(alias) => as_tag_column(&alias.expr, table),
-        _ => None,
-    }
-}
-
-/// Returns the precision in nanoseconds (0 for exact) of `expr`, if it is the time column or a cast
-/// of it.
-pub(crate) fn time_precision(expr: &Expr) -> Option<i128> {
-    match expr {
-        Expr::Column(column) => (column.name == TIME_COLUMN).then_some(0),
-        Expr::Cast(cast) => {
-            let inner = time_precision(&cast.expr)?;
-            let outer = match cast.field.data_type() {
-                DataType::Timestamp(unit, zone) if zone.as_deref().is_none_or(is_utc) => match unit
-                {
-                    TimeUnit::Nanosecond => 0,
-                    TimeUnit::Microsecond => 1_000,
-                    TimeUnit::Millisecond => 1_000_000,
-                    TimeUnit::Second => 1_000_000_000,
-                },
-                DataType::Date32 | DataType::Date64 => DAY_NS,
-                _ => return None,
-            };
-            Some(inner.max(outer))
-        }
-        Expr::Alias(alias) => time_precision(&alias.expr),
         _ => None,
     }
 }

@@ -8,19 +8,19 @@ use datafusion::common::ScalarValue;
 use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan};
 use model::schema::TIME_COLUMN;
 use model::text::quote_identifier;
-use model::time::DAY;
+use model::time::{DAY, SECOND};
 use model::view::{AggregateKind, ViewDefinition, ViewOutput};
 use model::{ColumnId, ColumnKind, TableSchema};
 use sql::functions::buckets::{Alignment, Buckets, default_origin};
 use sql::functions::time_bucket::positive_interval;
 
 use super::patterns::{
-    SECOND, as_aggregate, as_column, bucket_step, has_column_per_expression, scanned_table,
-    unaliased,
+    as_aggregate, as_column, has_column_per_expression, scanned_table, unaliased,
 };
 use crate::Result;
 use crate::error::Error;
 use crate::scan::pruning::is_time;
+use crate::scan::time_function::bucket_step;
 
 /// The `time_bucket` key of a view.
 struct BucketKey {

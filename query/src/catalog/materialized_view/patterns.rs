@@ -1,26 +1,17 @@
-//! Recognizes the tables, buckets and aggregates of views in logical plans, both before and after
+//! Recognizes the tables and aggregates of views in logical plans, both before and after
 //! type coercion.
 
 use std::any::Any;
 use std::sync::Arc;
 
-use chrono::{NaiveDate, Offset, TimeZone};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::datasource::source_as_provider;
 use datafusion::logical_expr::{Aggregate, Expr, TableScan};
-use model::time::DAY;
 use model::view::{AggregateKind, FieldAggregate};
 use model::{Column, ColumnKind, ColumnType, DatabaseSchema, TableSchema};
-use sql::functions::buckets::Alignment;
-use sql::functions::time_bucket::positive_interval;
 
-use crate::scan::pruning::{is_time, is_utc};
+use crate::scan::pruning::is_time;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
-
-/// One second in nanoseconds.
-pub(super) const SECOND: i64 = 1_000_000_000;
-/// A divisor of the offsets that time zones have had since 1980.
-const ZONE_STEP: i64 = 15 * 60 * SECOND;
 
 /// Returns the database and the table, if `scan` reads all rows of a user table.
 pub(crate) fn scanned_table(scan: &TableScan) -> Option<(Arc<DatabaseSchema>, Arc<TableSchema>)> {
@@ -47,59 +38,6 @@ pub(crate) fn unaliased(mut expr: &Expr) -> &Expr {
 /// Returns the tag or field that `expr` is.
 pub(crate) fn as_column<'a>(expr: &Expr, table: &'a TableSchema) -> Option<&'a Column> {
     table.column(&expr.try_as_col()?.name)
-}
-
-/// If `expr` maps the time column to buckets, returns the largest divisor of a day, in nanoseconds,
-/// that also divides the start of every bucket.
-pub(crate) fn bucket_step(expr: &Expr) -> Option<i64> {
-    let Expr::ScalarFunction(call) = expr else {
-        return None;
-    };
-    let [width, time, rest @ ..] = &call.args[..] else {
-        return None;
-    };
-    let width = width.as_literal().filter(|_| is_time(time))?;
-
-    let within_day = match call.name() {
-        "time_bucket" | "date_bin" => positive_interval(width, call.name()).ok()?.nanoseconds,
-        "date_trunc" => match width.try_as_str()??.to_ascii_lowercase().as_str() {
-            "second" => SECOND,
-            "minute" => 60 * SECOND,
-            "hour" => 3_600 * SECOND,
-            "day" | "week" | "month" | "quarter" | "year" => 0,
-            _ => return None,
-        },
-        _ => return None,
-    };
-
-    let offset = match rest.first() {
-        None => 0,
-        Some(alignment) => {
-            let alignment = alignment.as_literal()?;
-            match Alignment::parse(alignment).ok()? {
-                Alignment::Origin(origin) => origin,
-                Alignment::Zone(_) if alignment.try_as_str()?.is_some_and(is_utc) => 0,
-                Alignment::Zone(zone) => {
-                    // A fixed offset can have any number of minutes.
-                    let offset = zone.offset_from_utc_date(&NaiveDate::from_yo_opt(2020, 1)?);
-                    gcd(
-                        ZONE_STEP,
-                        i64::from(offset.fix().local_minus_utc()) * SECOND,
-                    )
-                }
-            }
-        }
-    };
-
-    Some(gcd(gcd(DAY, within_day), offset))
-}
-
-/// Returns the greatest common divisor of a positive `a` and any `b`.
-fn gcd(a: i64, b: i64) -> i64 {
-    match b.rem_euclid(a) {
-        0 => a,
-        remainder => gcd(remainder, a),
-    }
 }
 
 /// Returns the aggregate that `expr` is, if a view could store it.

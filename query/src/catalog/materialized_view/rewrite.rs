@@ -25,11 +25,10 @@ use model::{ColumnKind, DatabaseSchema, TableSchema};
 use sql::walk::WalkTree;
 
 use super::merge::{StateMerge, can_answer};
-use super::patterns::{
-    as_aggregate, as_column, bucket_step, has_column_per_expression, scanned_table,
-};
+use super::patterns::{as_aggregate, as_column, has_column_per_expression, scanned_table};
 use crate::scan::pruning::exact_time_range;
 use crate::scan::table_provider::ShardedTable;
+use crate::scan::time_function::bucket_step;
 
 /// The rule. It runs after expressions are simplified, and in each pass before filters and
 /// projections are pushed down.

@@ -30,9 +30,10 @@ use sql::walk::WalkTree;
 
 use crate::catalog::materialized_view::merge::aggregate_call;
 use crate::catalog::materialized_view::patterns::{
-    as_aggregate, as_column, bucket_step, has_column_per_expression, scanned_table, unaliased,
+    as_aggregate, as_column, has_column_per_expression, scanned_table, unaliased,
 };
 use crate::planning::plan_paths::sharded_table;
+use crate::scan::time_function::bucket_step;
 
 /// Minimum width of a time bucket in nanoseconds. A narrower one has few rows of each device, so
 /// that the groups would cost more than they save.

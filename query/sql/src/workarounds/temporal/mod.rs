@@ -7,11 +7,13 @@
 //! | `literal_without_seconds` | Timestamp literals without seconds are rejected |
 //! | `out_of_range`, `years` | Comparisons with values outside the timestamp range |
 //! | `dates` | Hours added to a date are dropped |
+//! | `epoch_buckets` | The floor of an epoch can fall into the next bucket |
 //! | `float_times` | `to_timestamp` of a float is imprecise |
 //! | `interval_comparison` | Intervals are not compared by length |
 //! | `interval_arithmetic` | Intervals cannot be multiplied or divided |
 
 pub mod dates;
+pub mod epoch_buckets;
 pub mod float_times;
 pub mod interval_arithmetic;
 pub mod interval_comparison;

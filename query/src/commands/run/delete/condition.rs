@@ -14,7 +14,7 @@ use model::{ColumnKind, TableSchema};
 use storage::Condition;
 use storage::tombstone::TagPattern;
 
-use crate::scan::pruning::{as_literal, as_string, as_tag_column, time_precision, timestamp_ns};
+use crate::scan::pruning::{as_literal, as_string, as_tag_column, is_time, timestamp_ns};
 
 /// Returns the condition for the rows of `plan`, an optimized plan that filters `table`. Returns
 /// `None` if it cannot be expressed.
@@ -162,7 +162,7 @@ fn times(first: i128, last: i128) -> Condition {
 /// Translates `column IN (values)`, if none of the values is NULL.
 fn equals_any(column: &Expr, values: &[Expr], table: &TableSchema) -> Option<Test> {
     let literals = values.iter().map(as_literal);
-    if time_precision(column) == Some(0) {
+    if is_time(column) {
         let instants: Vec<Condition> = literals
             .map(|value| timestamp_ns(value?).map(|time| times(time, time)))
             .collect::<Option<_>>()?;
@@ -186,7 +186,7 @@ fn comparison(column: &Expr, op: Operator, value: &Expr, table: &TableSchema) ->
     }
 
     let value = as_literal(value)?;
-    if time_precision(column) == Some(0) {
+    if is_time(column) {
         let time = timestamp_ns(value)?;
         let passes = match op {
             Operator::Lt => times(i128::MIN, time - 1),
