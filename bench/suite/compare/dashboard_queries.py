@@ -1,5 +1,7 @@
 """Ten queries that a dashboard sends for a fleet of phones and watches."""
 
+import dataclasses
+
 from suite.compare.queries import DAY, HOUR, MINUTE, Inexpressible, Query
 
 # The fields that every row of a phone has.
@@ -162,3 +164,15 @@ QUERIES = [
         metricsql=Inexpressible("A quantile spans one series, or one point of each series."),
     ),
 ]
+
+# The last query with approximate functions. DuckDB stays exact, because it checks the results.
+APPROXIMATE_PERCENTILE = dataclasses.replace(
+    QUERIES[-1],
+    name="approximate p95 by region",
+    approximate_in=("sql", "clickhouse", "questdb", "influxql"),
+    tolerance=0.1,
+    sql="""SELECT region, approx_percentile_cont(heart_rate, $quantile) AS value
+           FROM watch GROUP BY 1""",
+    duckdb=QUERIES[-1].sql,
+    clickhouse="SELECT region, quantile($quantile)(heart_rate) AS value FROM watch GROUP BY 1",
+)

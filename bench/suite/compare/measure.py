@@ -20,7 +20,9 @@ from suite.progress import log, step
 
 # The time that a server has to apply the writes that it has acknowledged.
 VISIBLE_TIMEOUT_S = 900
-JIT_WARM_UP_S = 1
+# The warm-up of one query on one engine ends at the first of these limits.
+WARM_UP_RUNS = 100
+WARM_UP_S = 1
 
 
 def run_suite(suite, context, peers):
@@ -167,8 +169,8 @@ def wait_for_result(server, oracle, query, window):
 def time_query(query, dataset, time_range, oracle, rivals, arguments):
     """Returns the result of each engine: `median_ms`, `inexpressible` or `error`.
 
-    Round 0 warms the caches and checks the results, and is not timed. Later rounds are checked too.
-    All engines get the same parameters in a round.
+    Round 0 is reported separately, as `first_ms`, and each engine is warmed up after it. All
+    engines get the same parameters in a round, and all results are checked.
     """
     results, active = {}, []
     for engine in [*rivals, oracle]:
@@ -189,9 +191,9 @@ def time_query(query, dataset, time_range, oracle, rivals, arguments):
             results[engine.name]["text"] = statement.text
             with record(results[engine.name]):
                 engine.reconnect()
-                if number == 0 and isinstance(engine, engines.QuestDb):
-                    warm_up(engine, query, dataset, time_range)
                 outputs[engine] = engine.query(statement)
+                if number == 0:
+                    warm_up(engine, query, dataset, time_range)
         if oracle not in outputs:
             break
         for engine, (seconds, rows) in outputs.items():
@@ -199,7 +201,9 @@ def time_query(query, dataset, time_range, oracle, rivals, arguments):
             with record(result):
                 if difference := find_difference(query, engine.dialect, outputs[oracle][1], rows):
                     raise BenchmarkError(f"wrong result of {engine.name}: {difference}")
-                if number > 0:
+                if number == 0:
+                    result["first_ms"] = seconds * 1000
+                else:
                     result["ms"].append(seconds * 1000)
                     result["rows"].append(len(rows))
         active = [e for e in active if should_continue(e, results[e.name], arguments.query_seconds)]
@@ -215,9 +219,10 @@ def add_medians(results):
 
 
 def warm_up(server, query, dataset, time_range):
-    """Repeats a query with other parameters, so that Java compiles the code that runs it."""
-    rng, deadline = random.Random(0), time.monotonic() + JIT_WARM_UP_S
-    for number in range(100):
+    """Repeats a query with other parameters, which fills caches and lets Java compile its code."""
+    rng = random.Random(0)
+    deadline = time.monotonic() + WARM_UP_S
+    for number in range(WARM_UP_RUNS):
         window = query.choose_window(time_range, rng)
         server.query(query.bind(server.dialect, window, dataset.choose_parameters(number, rng)))
         if time.monotonic() > deadline:

@@ -124,7 +124,7 @@ def find_difference(query, dialect, expected, actual):
     if len(expected) != len(actual):
         return f"{len(actual)} rows instead of {len(expected)}"
     columns = list(expected[0]) if expected else []
-    tolerance = 0.02 if dialect in query.approximate_in else 1e-9
+    tolerance = query.tolerance if dialect in query.approximate_in else 1e-9
     for want, got in zip(
         *(normalize(rows, columns, query.has_ties) for rows in (expected, actual)), strict=True
     ):

@@ -50,8 +50,9 @@ class Query:
     step_s: int = 0
     # Whether the result is a ranking of (key, value) that may be cut off within a tie.
     has_ties: bool = False
-    # The dialects whose result may be off by 2 %.
+    # The dialects whose result may be off, and by which fraction.
     approximate_in: tuple = ()
+    tolerance: float = 0.02
 
     def text(self, dialect):
         return getattr(self, dialect) or self.sql

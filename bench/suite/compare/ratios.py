@@ -44,7 +44,11 @@ def query_ratios(suite, engine, rivals):
     to = describe_rivals(rivals)
     mean = statistics.geometric_mean(ratios) if is_complete else None
     yield ratio_row(f"{engine} to {to}, geometric mean", mean)
-    yield ratio_row(f"{engine} to {to}, worst", max(ratios) if is_complete else None)
+    if is_complete:
+        worst, query = max(zip(ratios, suite["queries"], strict=True))
+        yield ratio_row(f"{engine} to {to}, worst ({query})", worst)
+    else:
+        yield ratio_row(f"{engine} to {to}, worst", None)
 
 
 def baseline_ratio(suite, suffixes, read):

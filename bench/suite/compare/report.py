@@ -70,15 +70,21 @@ def live_table(suite):
     return [["Engine", *columns.values()], *rows]
 
 
-def query_table(suite):
+def query_table(suite, figure="median_ms", title="Median, ms"):
     def cell(result):
         if "inexpressible" in result:
             return "cannot express"
-        return "failed" if "error" in result else format_number(result.get("median_ms"))
+        return "failed" if "error" in result else format_number(result.get(figure))
 
     engines = query_engines(suite)
     rows = [[query, *(cell(r[e]) for e in engines)] for query, r in suite["queries"].items()]
-    return [["Median, ms", *engines], *rows]
+    return [[title, *engines], *rows]
+
+
+def first_run_table(suite):
+    results = (result for query in suite["queries"].values() for result in query.values())
+    is_measured = any("first_ms" in result for result in results)
+    return query_table(suite, "first_ms", "First run, ms") if is_measured else []
 
 
 def engine_table(report):
@@ -105,7 +111,12 @@ def to_text(report):
     parts = [describe_run(report), "\n\n", text_table(engine_table(report), str.ljust)]
     for suite in report["suites"].values():
         parts.append(f"== {describe_suite(suite)}\n\n")
-        tables = [ingest_table(suite), live_table(suite), query_table(suite)]
+        tables = [
+            ingest_table(suite),
+            live_table(suite),
+            first_run_table(suite),
+            query_table(suite),
+        ]
         parts += map(text_table, [*tables, ratio_table(suite["ratios"])])
     return "".join(parts)
 
@@ -122,6 +133,7 @@ def suite_to_html(suite):
         parts += [
             query_chart(suite, query_engines(suite)),
             html_table(query_table(suite)),
+            html_table(first_run_table(suite)),
             "<details><summary>Query texts of the last round</summary>",
             html_table([["Query", "Engine", "Text"], *texts], "texts"),
             "</details>",

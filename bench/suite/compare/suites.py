@@ -83,6 +83,14 @@ def generate_month(path, binary, rows, devices):
     return simulate("Dashboard queries over 30 days", path, binary, rows, devices, interval_s)
 
 
+def generate_percentile(path, binary, rows, devices):
+    return dataclasses.replace(
+        generate_day(path, binary, rows, devices),
+        title="An approximate percentile",
+        queries=[dashboard_queries.APPROXIMATE_PERCENTILE],
+    )
+
+
 def generate_iot(path, binary, rows, devices):
     count, written = max(8, devices // 100), 0
     with path.open("w") as file:
@@ -115,6 +123,7 @@ def generate_one_line(path, binary, rows, devices):
 SUITES = {
     "day": generate_day,
     "month": generate_month,
+    "percentile": generate_percentile,
     "iot": generate_iot,
     "one-line": generate_one_line,
 }

@@ -44,9 +44,9 @@ def mean_ratio(suite, engine, *rivals):
 
 @needs_peers
 def test_all_peers_agree_with_duckdb(tmp_path):
-    suites = compare(tmp_path, "--suites", "month,iot,one-line")
+    suites = compare(tmp_path, "--suites", "month,percentile,iot,one-line")
 
-    assert [len(suite["queries"]) for suite in suites.values()] == [10, 13, 0]
+    assert [len(suite["queries"]) for suite in suites.values()] == [10, 1, 13, 0]
     for suite in suites.values():
         for name in SERVERS | {"newer VictoriaMetrics"}:
             assert suite["engines"][name]["ingest"]["rows_per_s"] > 0
@@ -98,4 +98,7 @@ def test_second_binary_is_reported_as_the_baseline(tmp_path):
     assert ratios["ingest rate to baseline"] > 0
     expected = mean_ratio(day, "alluvium", "baseline")
     assert ratios["alluvium to baseline, geometric mean"] == pytest.approx(expected)
+    assert any(label.startswith("alluvium to baseline, worst (") for label in ratios)
+    for results in day["queries"].values():
+        assert all(result["first_ms"] > 0 and len(result["ms"]) == 1 for result in results.values())
     assert all(results["DuckDB"]["rows"] != [0] for results in list(day["queries"].values())[:6])
