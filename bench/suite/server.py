@@ -6,6 +6,7 @@ import os
 import pathlib
 import select
 import shutil
+import statistics
 import subprocess
 import tempfile
 import time
@@ -111,6 +112,8 @@ class Server(Client):
         self.load_timeout_s = timeout_s
         self.directory = pathlib.Path(tempfile.mkdtemp(prefix="server-", dir=parent))
         self.data = self.directory / "data"
+        # Variables in addition to those of this process.
+        self.environment = {}
         self.process = None
 
     def __enter__(self):
@@ -124,7 +127,11 @@ class Server(Client):
         self.data.mkdir(exist_ok=True)
         with (self.directory / "log").open("ab") as output:
             self.process = subprocess.Popen(
-                self.configure(), stdin=subprocess.DEVNULL, stdout=output, stderr=output
+                self.configure(),
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env=os.environ | self.environment,
             )
 
     def start(self):
@@ -163,6 +170,16 @@ class Server(Client):
     def cpu_seconds(self):
         self.ensure_running()
         return cpu_seconds(self.process.pid)
+
+    def time_requests(self, send, requests):
+        """Returns the server's mean `cpu_ms` and the median `latency_ms`, and all results.
+
+        `send(request)` returns the seconds and the result of one request.
+        """
+        cpu_before = self.cpu_seconds()
+        seconds, results = zip(*map(send, requests), strict=True)
+        cpu_ms = 1000 * (self.cpu_seconds() - cpu_before) / len(results)
+        return {"cpu_ms": cpu_ms, "latency_ms": 1000 * statistics.median(seconds)}, results
 
     def process_status(self, field):
         """Returns a number from /proc/PID/status."""

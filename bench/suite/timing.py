@@ -27,7 +27,8 @@ def take_turns(contestants, measure, rounds, warm_up=0):
     """Returns the seconds that each contestant took in each round after the `warm_up` rounds.
 
     `measure(contestant, number)` returns the seconds and the result of one turn. Rounds are
-    numbered from 0, including the warm-up. All results of a round must be equal.
+    numbered from 0, including the warm-up. All results of a round must be equal. A turn may
+    return a dictionary of figures instead of its seconds.
     """
     seconds = {contestant: [] for contestant in contestants}
     for number in range(warm_up + rounds):
@@ -57,6 +58,11 @@ def is_close(a, b):
 def medians(samples):
     """Returns the median of each list in a dictionary."""
     return {name: statistics.median(values) for name, values in samples.items()}
+
+
+def median_figures(turns):
+    """Returns the median of each figure, given one dictionary of figures for each turn."""
+    return medians({name: [turn[name] for turn in turns] for name in turns[0]})
 
 
 def paired_ratios(dividends, divisors):

@@ -24,6 +24,7 @@ from suite.scale import (
     present_case,
     shard_cases,
     write_cases,
+    year_case,
 )
 from suite.scale.curve import CaseRun
 from suite.scale.plot import curve_chart, curve_table, list_failures
@@ -34,6 +35,7 @@ CASES = {
     "devices": write_cases.DEVICES,
     "latest": history_cases.LATEST,
     "history": present_case.HISTORY,
+    "year": year_case.YEAR,
     "shards": shard_cases.SHARDS,
     "idle": shard_cases.IDLE,
     "restart": history_cases.RESTART,

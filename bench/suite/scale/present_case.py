@@ -53,9 +53,9 @@ class Sensors:
     therefore give a wrong result.
     """
 
-    def __init__(self, run):
-        self.devices = run.scaled(DEVICES, minimum=SILENT_EVERY)
-        self.ticks_per_day = math.ceil(run.scaled(ROWS_PER_DAY, minimum=1) / self.devices)
+    def __init__(self, devices, rows_per_day):
+        self.devices = devices
+        self.ticks_per_day = math.ceil(rows_per_day / devices)
         self.interval_ns = DAY_NS // self.ticks_per_day // SECOND_NS * SECOND_NS
         self.silent = [f"silent{number}" for number in range(self.devices // SILENT_EVERY)]
 
@@ -89,6 +89,14 @@ class Sensors:
                 end = b" %d\n" % self.time_ns(day, tick)
                 lines = map(operator.add, self.prefixes, fields[first:] + fields[:first])
                 file.write(end.join(lines) + end)
+
+    def load_days(self, node, days):
+        """Loads the days with the given numbers, without the silent devices, and compacts them."""
+        path = node.directory / "day.lp"
+        for day in days:
+            self.write_day(path, day)
+            node.load(path)
+        node.compact()
 
     def silent_rows(self, days):
         return [Row(name, END_NS - days * DAY_NS, 0.5, None) for name in self.silent]
@@ -380,7 +388,9 @@ def time_rounds(run, name, contestants):
 
 def measure(run):
     with run.step("generating lines"):
-        sensors = Sensors(run)
+        sensors = Sensors(
+            run.scaled(DEVICES, minimum=SILENT_EVERY), run.scaled(ROWS_PER_DAY, minimum=1)
+        )
         presents = {days: Present(sensors, days) for days in DAYS}
 
     with contextlib.ExitStack() as cleanup:

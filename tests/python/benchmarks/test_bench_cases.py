@@ -28,6 +28,9 @@ NODE_CASES = {
     "tier": (f"{SMALL} --rounds 1", "one_device_share_of_day"),
     "asof": (f"{SMALL} --rounds 1", "ratio_to_duckdb"),
     "protocols": (f"{SMALL} --rounds 1", "flight_to_http_arrow"),
+    "spellings": ("--devices 5 --rounds 1 --requests 2", "slowest_to_fastest_filter"),
+    "scan": ("--rows 60000 --devices 20 --rounds 1", "ratio_to_duckdb"),
+    "switches": (f"{SMALL} --rounds 1 --requests 1", "page_cache"),
     "memory": (SMALL, "peak_anonymous_mib"),
 }
 CLUSTER_CASES = {

@@ -62,6 +62,18 @@ def test_history_relates_each_query_and_the_settled_size(tmp_path):
         assert label in labels(tmp_path / "history.svg")
 
 
+def test_year_is_related_to_a_week_for_each_query(tmp_path):
+    code, reports = scale(tmp_path, "--cases", "year", "--rounds", "1")
+
+    assert code == 0
+    week, year = (point["medians"] for point in reports["year"]["curves"]["alluvium"])
+    ratios = {row["ratio"]: row["value"] for row in reports["year"]["ratios"]}
+    assert len(ratios) == 5
+    for label, value in ratios.items():
+        query = label.removesuffix(" in CPU-ms, 365 days to 7")
+        assert value == pytest.approx(year[query] / week[query])
+
+
 def test_second_binary_takes_part_in_every_round_of_the_cpu_case(tmp_path):
     code, reports = scale(tmp_path, "--cases", "cpu", "--rounds", "2", "--against", BINARY)
 
