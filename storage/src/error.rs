@@ -200,6 +200,10 @@ pub enum Error {
         /// The WAL or scan.
         resource: String,
     },
+    /// A read within [`without_blocking`](crate::without_blocking) needs I/O or a long computation.
+    /// That function discards the result, so no client receives this error.
+    #[error("the read would block: repeat it on a blocking thread")]
+    WouldBlock,
     /// The shard or WAL has stopped because of an earlier error.
     #[error("{resource} has stopped: {reason}")]
     Stopped {

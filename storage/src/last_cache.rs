@@ -122,6 +122,11 @@ impl TableLastCache {
         self.keys.len()
     }
 
+    /// Returns the number of series that pass the filter on the routing tag.
+    pub(crate) fn count_device_series(&self, filter: &KeyFilter<'_>) -> usize {
+        filter.count_device_keys(self.len(), |i| self.keys.key(i))
+    }
+
     /// Returns whether any cached row meets `condition`.
     pub(crate) fn has_match(&self, condition: &Condition) -> bool {
         let times = self

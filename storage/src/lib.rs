@@ -24,6 +24,7 @@
 //! | [`materialized`] | The stored state of materialized views |
 //! | [`snapshot`] | The state at the flushed index, for replica catch-up |
 //! | [`scan`], [`merge`] | Consistent, sorted and merged reads of memtables and files |
+//! | `nonblocking` | Reads on a thread that must not block |
 //! | `scan_request` | Scan parameters and output schemas |
 //! | [`hash_range`] | A shard's range of routing hashes, and splits |
 //! | `codec` | Checksummed frames and binary decoding |
@@ -50,6 +51,7 @@ pub mod materialized;
 pub mod memory;
 mod memtable;
 pub mod merge;
+mod nonblocking;
 pub mod overlap;
 pub mod page_cache;
 #[cfg(feature = "planted-bugs")]
@@ -74,6 +76,7 @@ pub use hash_range::{HashRange, Split};
 pub use log_entry::{ApplyOutcome, Entry, ShardWrite};
 pub use manifest::SplitChild;
 pub use memory::ShardMemory;
+pub use nonblocking::without_blocking;
 pub use scan::{FieldFilter, ReadView, ScanColumn, ScanRequest, Statistic, TagFilter};
 pub use shard::{
     CatchUpResult, FileReceiver, FileSender, LocalSize, LostFile, Scrubber, Shard, ShardOptions,

@@ -221,9 +221,10 @@ async fn running_query_completes_after_its_shard_moves_away() {
     node.maintenance_service().flush(None).await.unwrap();
 
     let view = node.router().read(shard).await.unwrap();
-    let time_ranges = view
+    let time_ranges: Vec<_> = view
         .time_ranges(&full_scan(&table), ScanDirection::Newest)
-        .unwrap();
+        .unwrap()
+        .collect();
     let rows_in = |view: &ReadView, index: usize| -> storage::Result<usize> {
         let request = ScanRequest {
             times: time_ranges[index].clone(),

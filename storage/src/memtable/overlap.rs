@@ -15,6 +15,7 @@ use super::{TableRows, series_index};
 use crate::overlap::Overlap;
 use crate::row_set::push_range;
 use crate::shared_rows::{Comparisons, FieldSet, SharedRow, SharedRows, SourceId};
+use crate::{Result, nonblocking};
 
 /// Number of out-of-order rows whose earlier versions are searched in one pass.
 const ROWS_PER_SEARCH: usize = 128 << 10;
@@ -106,6 +107,25 @@ impl TableRows {
     pub(crate) fn fields_at(&self, position: u32) -> FieldSet {
         let row = RowAddress(position);
         FieldSet::present(self.chunks[row.chunk()].fields_of(row.row()))
+    }
+
+    /// [Charges](nonblocking::charge_rows) the rows that [`duplicates`](TableRows::duplicates) has
+    /// yet to examine.
+    pub(crate) fn charge_duplicate_check(&self) -> Result<()> {
+        let check = nonblocking::lock(&self.checks.duplicates)?;
+        match check.duplicates.known() {
+            Some(_) => self.charge_rows_from(check.end),
+            None => Ok(()),
+        }
+    }
+
+    /// Charges the rows that [`find_late_rows`](TableRows::find_late_rows) has yet to examine.
+    pub(crate) fn charge_late_row_check(&self) -> Result<()> {
+        self.charge_rows_from(nonblocking::lock(&self.checks.late_rows)?.end)
+    }
+
+    fn charge_rows_from(&self, position: usize) -> Result<()> {
+        nonblocking::charge_rows(|| self.rows_from(position).map(|(.., rows)| rows.len()).sum())
     }
 
     /// Pairs each row that has the series and time of an earlier one with the previous such row.

@@ -11,11 +11,11 @@ use model::ColumnKind;
 use model::point::KeyTags;
 
 use super::{ReadView, ScanRequest, TagFilter, layout};
-use crate::Result;
 use crate::file_meta::FileMeta;
 use crate::memtable::TableRows;
 use crate::row_set::SeriesRows;
 use crate::shared_rows::{Comparison, FieldSet, SharedRow, SharedRows, SourceId};
+use crate::{Error, Result, nonblocking};
 
 /// Maximum numbers of rows, and of values of the first tag, that one pass over a source looks up.
 const MAX_PASS_ROWS: usize = 128 << 10;
@@ -65,23 +65,26 @@ impl ReadView {
     /// Returns the rows that `newer` shares with `older`. `late_times` is the overlap of `newer`. Of
     /// `request`, only the table, the cancellation flag and the page cache are used.
     ///
-    /// If the lookup fails, any row may be shared. The merge that follows reports the cause.
+    /// If the lookup fails, any row may be shared. The merge that follows reports the cause. The
+    /// only error is [`Error::WouldBlock`].
     pub(super) fn shared_rows(
         &self,
         older: &SourceRef,
         newer: &SourceRef,
         late_times: &RangeInclusive<i64>,
         request: &ScanRequest,
-    ) -> SharedRows {
+    ) -> Result<SharedRows> {
         let (first, last) = older.time_range();
         let times = first.max(*late_times.start())..=last.min(*late_times.end());
-        self.compare(older, newer, times, request)
-            .unwrap_or_else(|error| {
+        match self.compare(older, newer, times, request) {
+            Err(error) if !matches!(error, Error::WouldBlock) => {
                 tracing::debug!(table = %request.table.id, %error, "overlap lookup failed; sources will be merged");
                 let mut unknown = SharedRows::default();
                 unknown.abandon();
-                unknown
-            })
+                Ok(unknown)
+            }
+            result => result,
+        }
     }
 
     fn compare(
@@ -108,11 +111,12 @@ impl ReadView {
             SourceRef::File(meta) => {
                 let file = self.parquet.open(meta)?;
                 let entry = file.comparisons.with(older.id(), live);
-                let mut comparison = entry.lock();
+                let mut comparison = nonblocking::lock(&entry)?;
                 if comparison.end > 0 {
                     return Ok(comparison.shared.clone());
                 }
 
+                nonblocking::ensure_may_block()?;
                 let keys = keys();
                 let fields = FieldSet::present(file.columns_without_nulls());
                 let late_rows = self.read_keys(newer, &keys)?;
@@ -127,9 +131,10 @@ impl ReadView {
             }
             SourceRef::Memtable(_, rows) => {
                 let entry = rows.comparisons().with(older.id(), live);
-                let mut comparison = entry.lock();
+                let mut comparison = nonblocking::lock(&entry)?;
                 let late_rows = rows.late_rows_from(comparison.end);
                 if !late_rows.is_empty() && comparison.shared.known().is_some() {
+                    nonblocking::ensure_may_block()?;
                     let keys = keys();
                     let sorted = rows.sorted_at(&keys, late_rows);
                     let late_rows = Box::new(sorted.into_series_rows().map(|run| Ok(vec![run])));

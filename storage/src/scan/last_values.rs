@@ -25,7 +25,7 @@ use crate::file_meta::FileMeta;
 use crate::merge::SeriesRuns;
 use crate::scan_request::KeyFilter;
 use crate::series_keys::KeyColumns;
-use crate::{Error, Result};
+use crate::{Error, Result, nonblocking};
 
 /// Maximum number of files that one lookup of the latest rows merges.
 const MAX_MERGED_FILES: usize = 128;
@@ -67,6 +67,8 @@ impl ReadView {
         let table = request.table.id;
         if self.has_cached_latest(table) {
             let cached = self.last_cache.get(table);
+            let series = cached.map_or(0, |rows| rows.len());
+            nonblocking::charge_rows(|| request.estimate_matching_series(series))?;
             return Ok(Some(Vec::from_iter(cached.map(|rows| rows.read(request)))));
         }
         let covered = self.last_value_file(table).map(|file| file.to);
@@ -74,6 +76,7 @@ impl ReadView {
         if later.len() >= MAX_MERGED_FILES {
             return Ok(None);
         }
+        nonblocking::charge_rows(|| self.expected_latest_rows(request) as usize)?;
         let Some(mut files) = self.files_in_place_of_covered(request)? else {
             return Ok(None);
         };

@@ -20,9 +20,9 @@ use serde::{Deserialize, Serialize};
 use super::last_values::{restrict_to_devices, times_of};
 use super::sources::{SourceData, merge_request};
 use super::{BatchIter, FieldFilter, ReadView, ScanColumn, ScanRequest, layout};
-use crate::Result;
 use crate::merge::{SeriesRuns, projection_indices};
 use crate::series_keys::KeyColumns;
+use crate::{Result, nonblocking};
 
 /// Length of the first window in nanoseconds, and the factor by which each further one grows.
 const FIRST_WINDOW: i64 = 60_000_000_000;
@@ -327,7 +327,11 @@ impl BackwardSearch {
         }
 
         let rows = match self.window_request(start..=end)? {
-            Some(request) => self.view.scan_by_time(&request)?,
+            Some(request) => {
+                // Few of these rows may be returned, so the caller cannot limit the work.
+                nonblocking::charge_rows(|| self.view.expected_rows(&request) as usize)?;
+                self.view.scan_by_time(&request)?
+            }
             None => Box::new(std::iter::empty()),
         };
         Ok(Some(Window { start, rows }))
@@ -401,7 +405,7 @@ impl BackwardSearch {
         let view = &self.view;
         let fields: Vec<ColumnId> = probes.keys().copied().collect();
         let request = request_for(&fields);
-        for source in view.collect_sources(&request) {
+        for source in view.collect_sources(&request)? {
             if matches!(source.data, SourceData::Memory(_)) {
                 examine(source.read(&view.parquet, &request)?, &fields)?;
             }

@@ -14,6 +14,7 @@
 
 mod buckets;
 mod comparison;
+mod expected_rows;
 mod hash_range_filter;
 mod last_values;
 mod latest;

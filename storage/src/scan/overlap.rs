@@ -5,7 +5,6 @@
 //! source, and the last-value cache knows those times. The few other rows are looked up there. A
 //! file records the times at which its memtable had such rows, so that most files need no lookup.
 
-use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -54,13 +53,34 @@ impl ReadView {
 
     /// Returns the rows of a [prepared](ReadView::prepare_request) request in groups that can be
     /// read separately, with its projection. Blocks while it examines new rows.
-    pub(crate) fn independent_groups(&self, request: &ScanRequest) -> Vec<SourceGroup> {
+    pub(crate) fn independent_groups(&self, request: &ScanRequest) -> Result<Vec<SourceGroup>> {
+        self.independent_groups_except(request, |_| false)
+    }
+
+    /// Like [`independent_groups`](ReadView::independent_groups), but passes each file whose times
+    /// no other source has to `consume`, and leaves it out if that returns `true`. Such a file costs
+    /// no allocation.
+    pub(super) fn independent_groups_except(
+        &self,
+        request: &ScanRequest,
+        mut consume: impl FnMut(&FileMeta) -> bool,
+    ) -> Result<Vec<SourceGroup>> {
         if request.times.is_empty() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
 
-        let sources = self.matching_sources(request, self.memtables.len());
-        let mut links = self.find_links(&sources, request);
+        let files = Vec::from_iter(self.matching_files(request));
+        let memtables = Vec::from_iter(self.matching_memtables(request, self.memtables.len()));
+        let spans = files.iter().map(|file| (file.min_time, file.max_time));
+        let spans = Vec::from_iter(spans.chain(memtables.iter().map(SourceRef::time_range)));
+        let files = files.into_iter().zip(find_isolated(&spans));
+        let sources: Vec<SourceRef> = files
+            .filter(|(file, is_isolated)| !(*is_isolated && consume(file)))
+            .map(|(file, _)| SourceRef::File(file.clone()))
+            .chain(memtables)
+            .collect();
+
+        let mut links = self.find_links(&sources, request)?;
         let labels = label_groups(sources.len(), links.keys().copied());
 
         // Where the shared rows are not known, all connected sources are merged entirely.
@@ -107,30 +127,29 @@ impl ReadView {
             sources,
             is_unique: false,
         });
-        merges.chain(unique).collect()
+        Ok(merges.chain(unique).collect())
     }
 
-    /// Returns the files, and those of the first `memtables` memtables, that may have rows of
-    /// `request`, in write order.
-    fn matching_sources(&self, request: &ScanRequest, memtables: usize) -> Vec<SourceRef> {
-        let files = self.matching_files(request).cloned().map(SourceRef::File);
-        let memtables =
-            self.memtables[..memtables]
-                .iter()
-                .enumerate()
-                .filter_map(|(index, memtable)| {
-                    let rows = memtable.tables.get(&request.table.id)?;
-                    rows.may_match(request)
-                        .then(|| SourceRef::Memtable(index, rows.clone()))
-                });
-        files.chain(memtables).collect()
+    /// Returns those of the first `count` memtables that may have rows of `request`, in write order.
+    fn matching_memtables(
+        &self,
+        request: &ScanRequest,
+        count: usize,
+    ) -> impl Iterator<Item = SourceRef> {
+        let memtables = self.memtables[..count].iter().enumerate();
+        memtables.filter_map(move |(index, memtable)| {
+            let rows = memtable.tables.get(&request.table.id)?;
+            rows.may_match(request)
+                .then(|| SourceRef::Memtable(index, rows.clone()))
+        })
     }
 
     /// Compares the sources that may share a row in the time range of `request`.
-    fn find_links(&self, sources: &[SourceRef], request: &ScanRequest) -> Links {
+    fn find_links(&self, sources: &[SourceRef], request: &ScanRequest) -> Result<Links> {
         let mut links = Links::new();
         for (index, source) in sources.iter().enumerate() {
             if let SourceRef::Memtable(_, rows) = source {
+                rows.charge_duplicate_check()?;
                 links.insert((index, index), rows.duplicates());
             }
         }
@@ -139,23 +158,29 @@ impl ReadView {
         let end = *request.times.end();
         let spans = sources.iter().map(SourceRef::time_range);
         let spans = Vec::from_iter(spans.map(|(first, last)| (first.max(start), last.min(end))));
-        let overlaps = vec![OnceCell::new(); sources.len()];
+        let mut overlaps: Vec<Option<Overlap>> = vec![None; sources.len()];
         for (older, newer) in intersecting_pairs(&spans) {
-            let overlap = overlaps[newer].get_or_init(|| match &sources[newer] {
-                SourceRef::File(file) => file.overlap,
-                SourceRef::Memtable(index, rows) => self.late_times(*index, rows, &request.table),
-            });
+            let overlap = match (overlaps[newer], &sources[newer]) {
+                (Some(overlap), _) => overlap,
+                (None, SourceRef::File(file)) => file.overlap,
+                (None, SourceRef::Memtable(index, rows)) => {
+                    rows.charge_late_row_check()?;
+                    self.late_times(*index, rows, &request.table)
+                }
+            };
+            overlaps[newer] = Some(overlap);
+
             let (first, last) = spans[older];
             if let Some(late) = overlap.times()
                 && first.max(*late.start()) <= last.min(*late.end())
             {
-                let shared = self.shared_rows(&sources[older], &sources[newer], &late, request);
+                let shared = self.shared_rows(&sources[older], &sources[newer], &late, request)?;
                 links.insert((newer, older), shared);
             }
         }
 
         links.retain(|_, shared| !shared.is_empty());
-        links
+        Ok(links)
     }
 
     /// Reads one of the [independent groups](ReadView::independent_groups) of `request`.
@@ -236,9 +261,10 @@ impl ReadView {
 
         let newer = SourceRef::Memtable(index, rows.clone());
         let mut overlap = Overlap::Disjoint;
-        for older in self.matching_sources(&request, index) {
+        let files = self.matching_files(&request).cloned().map(SourceRef::File);
+        for older in files.chain(self.matching_memtables(&request, index)) {
             let shared = self.shared_rows(&older, &newer, &late, &request);
-            let Some(shared) = shared.known() else {
+            let Some(shared) = shared.as_ref().ok().and_then(SharedRows::known) else {
                 return assumed;
             };
             let times = shared.iter().filter_map(|row| rows.time_at(row.newer));
@@ -294,6 +320,23 @@ fn projected_fields(request: &ScanRequest) -> impl Iterator<Item = ColumnId> {
     fields.filter(|id| request.projection.contains(&ScanColumn::Column(*id)))
 }
 
+/// Returns whether each of `spans` intersects no other.
+fn find_isolated(spans: &[(i64, i64)]) -> Vec<bool> {
+    let mut by_start: Vec<usize> = (0..spans.len()).collect();
+    // Write order is nearly time order, and the stable sort takes linear time for that.
+    by_start.sort_by_key(|&source| spans[source].0);
+
+    let mut is_isolated = vec![false; spans.len()];
+    let mut end = None;
+    for (position, &source) in by_start.iter().enumerate() {
+        let (first, last) = spans[source];
+        let next = by_start.get(position + 1);
+        is_isolated[source] = end < Some(first) && next.is_none_or(|&next| last < spans[next].0);
+        end = end.max(Some(last));
+    }
+    is_isolated
+}
+
 /// Returns the pairs of `spans` that intersect, as the lower and the higher index.
 fn intersecting_pairs(spans: &[(i64, i64)]) -> Vec<(usize, usize)> {
     let mut by_start: Vec<usize> = (0..spans.len()).collect();
@@ -325,6 +368,15 @@ fn label_groups(sources: usize, links: impl Iterator<Item = (usize, usize)>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn span_is_isolated_only_if_no_other_touches_it() {
+        let spans = [(0, 30), (51, 60), (5, 6), (10, 11), (30, 50), (-9, -1)];
+        assert_eq!(
+            find_isolated(&spans),
+            [false, true, false, false, false, true]
+        );
+    }
 
     #[test]
     fn sources_are_connected_through_those_that_they_intersect() {

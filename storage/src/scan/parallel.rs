@@ -61,7 +61,7 @@ impl ReadView {
 
         let request = Arc::new(request);
         let mut tasks = VecDeque::new();
-        for group in self.independent_groups(&request) {
+        for group in self.independent_groups(&request)? {
             tasks.extend(divide_group(&view, group, &request, options)?);
         }
 

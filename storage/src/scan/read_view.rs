@@ -31,7 +31,7 @@ use crate::schema_fence::SchemaFences;
 use crate::shared_rows::SourceId;
 use crate::sst::{FilePart, ParquetFiles};
 use crate::tombstone::{TombstoneFilter, TombstoneList, updates_of};
-use crate::{Error, Result};
+use crate::{Error, Result, nonblocking};
 
 /// Maximum number of day files that a scan by time merges at once, unless a single day has more.
 /// The next constant limits their total columns, each of which needs a decoder.
@@ -137,7 +137,7 @@ impl ReadView {
     /// request.
     pub fn scan(&self, request: &ScanRequest) -> Result<BatchIter> {
         let request = self.prepare_request(request)?;
-        let groups = group_overlapping(self.collect_sources(&request), ScanSource::key_range);
+        let groups = group_overlapping(self.collect_sources(&request)?, ScanSource::key_range);
         Ok(read_groups(
             groups,
             self.parquet.clone(),
@@ -155,16 +155,16 @@ impl ReadView {
         let batch_rows = request.batch_rows;
         if ranges.len() == 1 {
             return Ok(coalesce_batches(
-                self.scan_range_by_time(request),
+                self.scan_range_by_time(request)?,
                 batch_rows,
             ));
         }
         let view = self.clone();
         let rows = ranges.into_iter().map(move |times| {
-            Ok(view.scan_range_by_time(ScanRequest {
+            view.scan_range_by_time(ScanRequest {
                 times,
                 ..request.clone()
-            }))
+            })
         });
         Ok(coalesce_batches(chain_streams(rows), batch_rows))
     }
@@ -203,8 +203,8 @@ impl ReadView {
         ranges
     }
 
-    fn scan_range_by_time(&self, request: ScanRequest) -> BatchIter {
-        let mut sources = self.collect_sources(&request);
+    fn scan_range_by_time(&self, request: ScanRequest) -> Result<BatchIter> {
+        let mut sources = self.collect_sources(&request)?;
         let first_tag = request.table.tags().first().map(|tag| tag.id);
         if sources.len() > 1 && request.tags.iter().any(|tag| Some(tag.column) == first_tag) {
             sources.retain(|source| self.may_have_rows(source, &request));
@@ -215,7 +215,12 @@ impl ReadView {
             .into_iter()
             .flat_map(|group| group_overlapping(group, ScanSource::key_range))
             .collect();
-        read_groups(groups, self.parquet.clone(), request, FilePart::STORED)
+        Ok(read_groups(
+            groups,
+            self.parquet.clone(),
+            request,
+            FilePart::STORED,
+        ))
     }
 
     /// Returns whether a source may have rows for the requested devices. A `late/` file is probed,
@@ -274,8 +279,10 @@ impl ReadView {
                 let tombstones = self.memtable_tombstones(memtable.sealed_at, &request);
                 // If the last row of a series is deleted, any earlier one may take its place.
                 let candidates = if tombstones.is_empty() {
+                    nonblocking::charge_rows(|| rows.search_cost(&request))?;
                     rows.last_rows(&input_request)
                 } else {
+                    nonblocking::charge_rows(|| rows.sort_cost(&request))?;
                     rows.sorted(&input_request)
                 };
                 let source = ScanSource {
@@ -366,15 +373,33 @@ impl ReadView {
     /// returns: the sort order of the memtables, and one batch per source of the largest merge.
     /// Based on statistics only. Returns 0 for a request that a scan would reject.
     pub fn estimate_scan_bytes(&self, request: &ScanRequest) -> usize {
+        self.estimate_merge_bytes(request, |file| (&file.min_key, &file.max_key))
+    }
+
+    /// Like [`estimate_scan_bytes`](ReadView::estimate_scan_bytes), for a scan of one of the
+    /// [`time_ranges`](ReadView::time_ranges) at a time. It merges only files that share a day.
+    pub fn estimate_time_range_bytes(&self, request: &ScanRequest) -> usize {
+        self.estimate_merge_bytes(request, |file| (file.first_day(), file.last_day()))
+    }
+
+    /// Estimates the memory of a scan that merges the files whose ranges overlap.
+    fn estimate_merge_bytes<'a, T: Ord + Copy>(
+        &'a self,
+        request: &ScanRequest,
+        range_of: impl Fn(&'a FileMeta) -> (T, T),
+    ) -> usize {
         let Ok(request) = self.prepare_request(request) else {
             return 0;
         };
 
         let width = row_bytes(&merge_request(&request));
-        let mut files: Vec<&Arc<FileMeta>> = self.matching_files(&request).collect();
-        files.sort_by(|a, b| a.min_key.cmp(&b.min_key));
+        let mut files: Vec<((T, T), u64)> = self
+            .matching_files(&request)
+            .map(|file| (range_of(file), file.rows))
+            .collect();
+        files.sort_by_key(|((start, _), _)| *start);
         let mut group: Vec<usize> = Vec::new();
-        let mut group_end: &[u8] = &[];
+        let mut group_end: Option<T> = None;
 
         let merge_bytes = |group: &[usize]| {
             // `scan_by_time` may merge fewer sources at once, in larger batches.
@@ -389,13 +414,13 @@ impl ReadView {
         };
 
         let mut largest = 0;
-        for file in files {
-            if *file.min_key > *group_end {
+        for ((start, end), rows) in files {
+            if Some(start) > group_end {
                 largest = largest.max(merge_bytes(&group));
                 group.clear();
             }
-            group.push(file.rows as usize);
-            group_end = group_end.max(&file.max_key);
+            group.push(rows as usize);
+            group_end = group_end.max(Some(end));
         }
 
         let in_memory = self
@@ -476,7 +501,7 @@ impl ReadView {
 
     pub(super) fn matching_files<'a>(
         &'a self,
-        request: &'a ScanRequest,
+        request: &ScanRequest,
     ) -> impl Iterator<Item = &'a Arc<FileMeta>> {
         let filter = KeyFilter::new(request);
         let may_match = move |file: &&Arc<FileMeta>| {
@@ -505,9 +530,9 @@ impl ReadView {
     }
 
     /// Returns all sources that may have matching rows, in write order.
-    pub(super) fn collect_sources(&self, request: &ScanRequest) -> Vec<ScanSource> {
+    pub(super) fn collect_sources(&self, request: &ScanRequest) -> Result<Vec<ScanSource>> {
         if request.times.is_empty() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
 
         let files = self.matching_files(request);
@@ -518,6 +543,7 @@ impl ReadView {
                 .get(&request.table.id)
                 .filter(|rows| rows.may_match(request))
             {
+                nonblocking::charge_rows(|| rows.sort_cost(request))?;
                 let sorted = rows.sorted_except(request, &self.skipped_in(rows.id()));
                 if sorted.len() > 0 {
                     sources.push(ScanSource {
@@ -529,7 +555,7 @@ impl ReadView {
             }
         }
 
-        sources
+        Ok(sources)
     }
 }
 

@@ -4,6 +4,9 @@
 //! filter, tombstone or split. If some of its rows have later versions, that holds only for the
 //! statistics of the time. The rows of a file with tombstones are counted by its deletion vector, and
 //! its metadata is used only if that is empty. All other rows are scanned.
+//!
+//! The row count and the time bounds of a file are in the manifest. If nothing else is requested,
+//! the sources that answer from metadata are added up to one row, and no file is opened for them.
 
 use std::sync::Arc;
 
@@ -14,14 +17,41 @@ use super::comparison::SourceRef;
 use super::overlap::SourceGroup;
 use super::sources::coalesce_batches;
 use super::{BatchIter, ReadView, ScanColumn, ScanRequest, Statistic, summary_schema};
-use crate::Result;
-use crate::row_set::RowSet;
+use crate::file_meta::FileMeta;
 use crate::scan_request::{chain_streams, count_array};
+use crate::{Result, nonblocking};
 
 /// Maximum number of rows per output batch. Each may take a scan of a full batch.
 const PARTS_PER_BATCH: usize = 64;
 /// The statistic that needs no column.
 const ROWS: Statistic = Statistic::Count(ScanColumn::Time);
+
+/// The row count and the time bounds of some sources.
+#[derive(Default)]
+struct TimeSummary {
+    rows: u64,
+    /// The first and the last time, unless there is no source.
+    bounds: Option<(i64, i64)>,
+}
+
+impl TimeSummary {
+    fn add(&mut self, rows: u64, (first, last): (i64, i64)) {
+        let (min, max) = self.bounds.unwrap_or((first, last));
+        self.bounds = Some((min.min(first), max.max(last)));
+        self.rows += rows;
+    }
+
+    /// Returns the values of `statistics`, which must be about the time, unless there is no source.
+    fn values(&self, statistics: &[Statistic]) -> Option<Vec<ArrayRef>> {
+        let (first, last) = self.bounds?;
+        let times: ArrayRef = Arc::new(TimestampNanosecondArray::from(vec![first, last]));
+        let value = |statistic: &Statistic| match *statistic {
+            ROWS => count_array(self.rows),
+            _ => statistic.of(&times),
+        };
+        Some(statistics.iter().map(value).collect())
+    }
+}
 
 impl ReadView {
     /// Returns `statistics` for disjoint parts of the rows that [`scan`](ReadView::scan) would
@@ -46,13 +76,72 @@ impl ReadView {
                 request.projection.push(statistic.column());
             }
         }
+
+        let is_about_time = |statistic: &Statistic| statistic.column() == ScanColumn::Time;
+        let (total, groups) = if request.tags.is_empty() && statistics.iter().all(is_about_time) {
+            self.summarize_whole_sources(&request)?
+        } else {
+            (TimeSummary::default(), self.independent_groups(&request)?)
+        };
+        let total = total.values(statistics).map(|values| {
+            let batch = RecordBatch::try_new(summary_schema(&request.table, statistics), values);
+            Ok(batch.expect("the values match the schema"))
+        });
+
         let view = self.clone();
         let statistics = statistics.clone();
-        let parts = self
-            .independent_groups(&request)
+        let parts = groups
             .into_iter()
             .map(move |group| view.summarize_group(&group, &request, &statistics));
-        Ok(coalesce_batches(chain_streams(parts), PARTS_PER_BATCH))
+        let parts = total.into_iter().chain(chain_streams(parts));
+        Ok(coalesce_batches(Box::new(parts), PARTS_PER_BATCH))
+    }
+
+    /// Adds up the sources of which `request`, which has no tag filter, reads all rows unchanged.
+    /// Returns the other groups too.
+    fn summarize_whole_sources(
+        &self,
+        request: &ScanRequest,
+    ) -> Result<(TimeSummary, Vec<SourceGroup>)> {
+        let is_whole_file = |file: &FileMeta| {
+            request.covers_time(file.min_time, file.max_time)
+                && !self.range.is_narrower_than(file.range_version)
+                && (self.tombstones.is_empty() || self.file_tombstones(file, request).is_empty())
+        };
+
+        let mut total = TimeSummary::default();
+        let mut groups = self.independent_groups_except(request, |file| {
+            let is_whole = is_whole_file(file);
+            if is_whole {
+                total.add(file.rows, (file.min_time, file.max_time));
+            }
+            is_whole
+        })?;
+
+        groups.retain(|group| {
+            let (source, skipped) = &group.sources[0];
+            let (first, last) = source.time_range();
+            let (rows, is_whole) = match source {
+                SourceRef::File(file) => (file.rows, is_whole_file(file)),
+                SourceRef::Memtable(index, rows) => {
+                    let memtable = &self.memtables[*index];
+                    let is_whole = request.covers_time(first, last)
+                        && !self.range.is_narrower_than(memtable.range_version)
+                        && self
+                            .memtable_tombstones(memtable.sealed_at, request)
+                            .is_empty();
+                    (rows.rows() as u64, is_whole)
+                }
+            };
+
+            let is_added = group.is_unique && is_whole;
+            if is_added {
+                // The time of a skipped row is that of its later version, so only the count changes.
+                total.add(rows - skipped.len() as u64, (first, last));
+            }
+            !is_added
+        });
+        Ok((total, groups))
     }
 
     fn summarize_group(
@@ -62,7 +151,7 @@ impl ReadView {
         statistics: &Arc<[Statistic]>,
     ) -> Result<BatchIter> {
         let schema = summary_schema(&request.table, statistics);
-        let values = self.summarize_from_metadata(group, request, statistics, &schema)?;
+        let values = self.summarize_from_footer(group, request, statistics, &schema)?;
         let to_batch = move |values: Vec<ArrayRef>| {
             RecordBatch::try_new(schema.clone(), values).expect("the values match the schema")
         };
@@ -84,74 +173,49 @@ impl ReadView {
         };
 
         let rows = self.read_group_unordered(group, request)?;
-        Ok(Box::new(rows.map(move |batch| batch.map(&summarize))))
+        Ok(Box::new(rows.map(move |batch| {
+            let batch = batch?;
+            nonblocking::charge_rows(|| batch.num_rows())?;
+            Ok(summarize(batch))
+        })))
     }
 
     /// Returns the value of each statistic, or `None` if the group must be scanned.
-    fn summarize_from_metadata(
+    fn summarize_from_footer(
         &self,
         group: &SourceGroup,
         request: &ScanRequest,
         statistics: &[Statistic],
         schema: &Schema,
     ) -> Result<Option<Vec<ArrayRef>>> {
+        let [(SourceRef::File(file), skipped)] = &group.sources[..] else {
+            return Ok(None);
+        };
         if !group.is_unique || !request.tags.is_empty() {
             return Ok(None);
         }
 
-        let is_covered =
-            |first: i64, last: i64| request.times.contains(&first) && request.times.contains(&last);
-        let (source, skipped) = &group.sources[0];
-        let mut deleted = RowSet::default();
-        let values = match source {
-            SourceRef::File(file) => {
-                let tombstones = self.file_tombstones(file, request);
-                if !is_covered(file.min_time, file.max_time)
-                    || self.range.is_narrower_than(file.range_version)
-                    || tombstones.has_updates()
-                    || tombstones.hides_all(file, &request.times)
-                {
-                    return Ok(None);
-                }
+        let tombstones = self.file_tombstones(file, request);
+        if !request.covers_time(file.min_time, file.max_time)
+            || self.range.is_narrower_than(file.range_version)
+            || tombstones.has_updates()
+            || tombstones.hides_all(file, &request.times)
+        {
+            return Ok(None);
+        }
 
-                deleted = self.parquet.deleted_rows(file, &tombstones, request)?;
-                let is_exact = |statistic: &Statistic| {
-                    let is_about_time = statistic.column() == ScanColumn::Time;
-                    *statistic == ROWS
-                        || (deleted.is_empty() && (skipped.is_empty() || is_about_time))
-                };
-                if statistics.iter().all(is_exact) {
-                    self.parquet.summarize(file, statistics, schema)?
-                } else {
-                    None
-                }
-            }
-            SourceRef::Memtable(index, rows) => {
-                let memtable = &self.memtables[*index];
-                let (first, last) = rows.time_range();
-                let is_whole = is_covered(first, last)
-                    && !self.range.is_narrower_than(memtable.range_version)
-                    && self
-                        .memtable_tombstones(memtable.sealed_at, request)
-                        .is_empty();
-
-                // A memtable has no statistics of its fields.
-                let times: ArrayRef = Arc::new(TimestampNanosecondArray::from(vec![first, last]));
-                let value = |statistic: &Statistic| match *statistic {
-                    _ if !is_whole || statistic.column() != ScanColumn::Time => None,
-                    _ => Some(statistic.of(&times)),
-                };
-                statistics.iter().map(value).collect()
-            }
+        let deleted = self.parquet.deleted_rows(file, &tombstones, request)?;
+        let is_exact = |statistic: &Statistic| {
+            let is_about_time = statistic.column() == ScanColumn::Time;
+            *statistic == ROWS || (deleted.is_empty() && (skipped.is_empty() || is_about_time))
         };
+        if !statistics.iter().all(is_exact) {
+            return Ok(None);
+        }
 
-        // The time of a skipped row is that of its later version, so only the count changes.
-        let rows = match source {
-            SourceRef::File(file) => file.rows,
-            SourceRef::Memtable(_, rows) => rows.rows() as u64,
-        };
+        let values = self.parquet.summarize(file, statistics, schema)?;
         let without_skipped = |(statistic, value): (&Statistic, ArrayRef)| match *statistic {
-            ROWS => count_array(rows - skipped.union_len(&deleted) as u64),
+            ROWS => count_array(file.rows - skipped.union_len(&deleted) as u64),
             _ => value,
         };
         Ok(values.map(|values| statistics.iter().zip(values).map(without_skipped).collect()))

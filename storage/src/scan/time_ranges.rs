@@ -46,16 +46,13 @@ pub enum ScanDirection {
 
 impl ReadView {
     /// Returns the time ranges to scan, in order, to read the request's rows in the given
-    /// direction.
+    /// direction. Each is computed on demand, because most scans stop within the first few.
     pub fn time_ranges(
         &self,
         request: &ScanRequest,
         direction: ScanDirection,
-    ) -> Result<Vec<RangeInclusive<i64>>> {
+    ) -> Result<impl Iterator<Item = RangeInclusive<i64>> + Send + use<>> {
         let request = self.prepare_request(request)?;
-        if request.times.is_empty() {
-            return Ok(Vec::new());
-        }
         let files = self.matching_files(&request).flat_map(|f| {
             // Ranges end at single-day sources, so these keep files of merged days apart.
             let ends = [(f.min_time, f.min_time), (f.max_time, f.max_time)];
@@ -67,13 +64,13 @@ impl ReadView {
             .filter(|rows| rows.may_match(&request))
             .map(|rows| rows.time_range());
         let sources: Vec<(i64, i64)> = files.chain(memtables).collect();
-        let days = split_time_range(&request.times, &sources, direction);
+        let days = split_time_range(&request.times, sources, direction);
 
         let devices = request.estimate_matching_series(usize::MAX).max(1);
         let min_interval = DEVICE_INTERVAL_NS / devices as i128;
         let start = direction.positions(&request.times).0;
-        let cuts = cuts_by_density(&self.extents(&request, direction), start, min_interval);
-        Ok(cut_ranges(days, &cuts, direction))
+        let cuts = cuts_by_density(self.extents(&request, direction), start, min_interval);
+        Ok(cut_ranges(days, cuts, direction))
     }
 
     /// Returns the extents of the files and memtable chunks that may have rows for `request`.
@@ -92,7 +89,7 @@ impl ReadView {
         };
 
         let mut extents: Vec<Extent> = files.chain(chunks).map(extent).collect();
-        extents.sort_unstable_by_key(|extent| extent.near);
+        extents.sort_by_key(|extent| extent.near);
         extents
     }
 }
@@ -129,137 +126,113 @@ struct Extent {
 /// Returns the increasing positions after `start` at which a new range begins, such that no source
 /// is expected to have more rows in a range than it is sized for. `extents` are sorted by `near`.
 /// Rows are assumed to be at least `min_interval` apart.
-fn cuts_by_density(extents: &[Extent], start: i128, min_interval: i128) -> Vec<i128> {
-    // One late row stretches a source, so its rows are assumed to end where the next source of a
-    // similar size begins.
-    let span = |extent: &Extent| {
-        let next = extents
-            .get(extents.partition_point(|other| other.near <= extent.near))
-            .filter(|next| 2 * next.rows >= extent.rows);
-        let far = next.map_or(extent.far, |next| next.near.min(extent.far));
-        (far - extent.near).max(MIN_SPAN_NS)
-    };
-    let spans: Vec<i128> = extents.iter().map(span).collect();
-
-    let mut cuts = Vec::new();
+fn cuts_by_density(
+    extents: Vec<Extent>,
+    start: i128,
+    min_interval: i128,
+) -> impl Iterator<Item = i128> {
     let mut position = start;
     let mut rows = FIRST_RANGE_ROWS;
-    while cuts.len() < MAX_CUTS {
-        let cut = |(extent, span): (&Extent, &i128)| {
+    let next_cut = move || {
+        let mut nearest: Option<(i128, u64)> = None;
+        for extent in extents.iter().filter(|extent| extent.far >= position) {
+            // The cut of a source lies after its start.
+            if nearest.is_some_and(|(cut, _)| cut <= extent.near) {
+                break;
+            }
+            let span = dense_span(extent, &extents);
             let length = span * i128::from(rows) / i128::from(extent.rows.max(1));
             let length = length.max(min_interval * i128::from(rows)).max(1);
-            (position.max(extent.near) + length, extent.rows)
-        };
-        let remaining = extents
-            .iter()
-            .zip(&spans)
-            .filter(|(extent, _)| extent.far >= position);
-        let Some((next, source_rows)) = remaining.map(cut).min() else {
-            break;
-        };
+            let cut = (position.max(extent.near) + length, extent.rows);
+            nearest = Some(nearest.map_or(cut, |nearest| nearest.min(cut)));
+        }
 
-        cuts.push(next);
-        position = next;
+        let (cut, source_rows) = nearest?;
+        position = cut;
         // A few stray rows do not show that the consumer needs more.
         if source_rows >= FIRST_RANGE_ROWS {
             rows *= RANGE_GROWTH;
         }
-    }
+        Some(cut)
+    };
 
     // The last cut is beyond all rows, unless the limit was reached.
-    cuts.pop();
-    cuts
+    let mut cuts = std::iter::from_fn(next_cut).take(MAX_CUTS).peekable();
+    std::iter::from_fn(move || cuts.next().filter(|_| cuts.peek().is_some()))
 }
 
-/// Divides `ranges` at the positions `cuts`.
+/// Returns the time in nanoseconds that the rows of one of `extents` are assumed to span. One late
+/// row stretches a source, so its rows end where the next source of a similar size begins.
+fn dense_span(extent: &Extent, extents: &[Extent]) -> i128 {
+    let next = extents
+        .get(extents.partition_point(|other| other.near <= extent.near))
+        .filter(|next| 2 * next.rows >= extent.rows);
+    let far = next.map_or(extent.far, |next| next.near.min(extent.far));
+    (far - extent.near).max(MIN_SPAN_NS)
+}
+
+/// Divides `ranges` at the increasing positions `cuts`.
 fn cut_ranges(
-    ranges: Vec<RangeInclusive<i64>>,
-    cuts: &[i128],
+    ranges: impl Iterator<Item = RangeInclusive<i64>>,
+    cuts: impl Iterator<Item = i128>,
     direction: ScanDirection,
-) -> Vec<RangeInclusive<i64>> {
-    let mut parts = Vec::with_capacity(ranges.len() + cuts.len());
-    for range in ranges {
-        let (mut near, far) = direction.positions(&range);
-        for &cut in cuts {
-            if near < cut && cut <= far {
-                parts.push(direction.times(near, cut - 1));
-                near = cut;
+) -> impl Iterator<Item = RangeInclusive<i64>> {
+    let mut ranges = ranges.map(move |range| direction.positions(&range));
+    let mut cuts = cuts.peekable();
+    let mut rest = None;
+    std::iter::from_fn(move || {
+        let (near, far) = rest.take().or_else(|| ranges.next())?;
+        while let Some(cut) = cuts.next_if(|&cut| cut <= far) {
+            if near < cut {
+                rest = Some((cut, far));
+                return Some(direction.times(near, cut - 1));
             }
         }
-        parts.push(direction.times(near, far));
-    }
-    parts
+        Some(direction.times(near, far))
+    })
 }
 
 /// Splits `times` so that every timestamp covered by a source is in exactly one range.
 fn split_time_range(
     times: &RangeInclusive<i64>,
-    sources: &[(i64, i64)],
+    sources: Vec<(i64, i64)>,
     direction: ScanDirection,
-) -> Vec<RangeInclusive<i64>> {
-    let mut ranges = Vec::new();
-    let mut first = *times.start();
-    let mut last = *times.end();
-    while first <= last {
+) -> impl Iterator<Item = RangeInclusive<i64>> + use<> {
+    let mut remaining = Some(times.clone());
+    (0..MAX_RANGES).map_while(move |index| {
+        let (first, last) = remaining
+            .take()
+            .filter(|times| !times.is_empty())?
+            .into_inner();
         let overlapping = sources
             .iter()
             .filter(|(min, max)| *min <= last && *max >= first);
+        let midnight = |time: i64| time.div_euclid(DAY).saturating_mul(DAY);
         let range = match direction {
             ScanDirection::Newest => {
-                let Some(end) = overlapping
-                    .map(|(_, max)| *max)
-                    .max()
-                    .map(|max| max.min(last))
-                else {
-                    break;
-                };
-
-                let day = end.div_euclid(DAY).saturating_mul(DAY);
-                first.max(day)..=end
+                let end = overlapping.map(|(_, max)| *max).max()?.min(last);
+                first.max(midnight(end))..=end
             }
             ScanDirection::Oldest => {
-                let Some(start) = overlapping
-                    .map(|(min, _)| *min)
-                    .min()
-                    .map(|min| min.max(first))
-                else {
-                    break;
-                };
-
-                let day = start
-                    .div_euclid(DAY)
-                    .saturating_mul(DAY)
-                    .saturating_add(DAY - 1);
-                start..=last.min(day)
+                let start = overlapping.map(|(min, _)| *min).min()?.max(first);
+                start..=last.min(midnight(start).saturating_add(DAY - 1))
             }
         };
 
-        let range = if ranges.len() < SHORT_RANGES {
+        let range = if index < SHORT_RANGES {
             range
+        } else if index + 1 < MAX_RANGES {
+            extend_to_next_day_file(range, first..=last, &sources, direction)
         } else {
-            extend_to_next_day_file(range, first..=last, sources, direction)
+            first..=last
         };
 
-        if ranges.len() + 1 == MAX_RANGES {
-            ranges.push(first..=last);
-            break;
-        }
-
-        let is_exhausted = match direction {
-            ScanDirection::Newest => range.start().checked_sub(1).map(|end| last = end).is_none(),
-            ScanDirection::Oldest => range
-                .end()
-                .checked_add(1)
-                .map(|start| first = start)
-                .is_none(),
+        remaining = match direction {
+            ScanDirection::Newest => range.start().checked_sub(1).map(|end| first..=end),
+            ScanDirection::Oldest => range.end().checked_add(1).map(|start| start..=last),
         };
-        ranges.push(range);
-        if is_exhausted {
-            break;
-        }
-    }
-
-    ranges
+        Some(range)
+    })
 }
 
 /// Extends a range that contains no single-day source up to the day of the next such source,
@@ -296,13 +269,29 @@ mod tests {
 
     const H: i64 = 3_600_000_000_000;
 
+    fn split(
+        times: &RangeInclusive<i64>,
+        sources: &[(i64, i64)],
+        direction: ScanDirection,
+    ) -> Vec<RangeInclusive<i64>> {
+        split_time_range(times, sources.to_vec(), direction).collect()
+    }
+
+    fn cut(
+        ranges: Vec<RangeInclusive<i64>>,
+        cuts: &[i128],
+        direction: ScanDirection,
+    ) -> Vec<RangeInclusive<i64>> {
+        cut_ranges(ranges.into_iter(), cuts.iter().copied(), direction).collect()
+    }
+
     #[test]
     fn ranges_cover_sources_day_by_day() {
         let sources = [(H, 5 * H), (3 * H, 30 * H), (100 * H, 100 * H)];
-        let newest = split_time_range(&(i64::MIN..=i64::MAX), &sources, ScanDirection::Newest);
+        let newest = split(&(i64::MIN..=i64::MAX), &sources, ScanDirection::Newest);
         let expected = [96 * H..=100 * H, 24 * H..=30 * H, 0..=24 * H - 1];
         assert_eq!(newest, expected);
-        let oldest = split_time_range(&(i64::MIN..=i64::MAX), &sources, ScanDirection::Oldest);
+        let oldest = split(&(i64::MIN..=i64::MAX), &sources, ScanDirection::Oldest);
         assert_eq!(
             oldest,
             [H..=24 * H - 1, 24 * H..=48 * H - 1, 100 * H..=120 * H - 1]
@@ -325,19 +314,19 @@ mod tests {
         });
         let extents: Vec<Extent> = std::iter::once(stray).chain(chunks).collect();
 
-        let cuts = cuts_by_density(&extents, i64::MIN.into(), 0);
+        let cuts = Vec::from_iter(cuts_by_density(extents, i64::MIN.into(), 0));
         assert_eq!(cuts[1..4], [SECOND, 5 * SECOND, 21 * SECOND]);
     }
 
     #[test]
     fn cuts_divide_ranges_in_scan_order() {
-        let newest = cut_ranges(
+        let newest = cut(
             vec![10..=20, 0..=5],
             &[-20, -15, -7, 0],
             ScanDirection::Newest,
         );
         assert_eq!(newest, [16..=20, 10..=15, 1..=5, 0..=0]);
-        let oldest = cut_ranges(vec![i64::MIN..=i64::MAX], &[3], ScanDirection::Oldest);
+        let oldest = cut(vec![i64::MIN..=i64::MAX], &[3], ScanDirection::Oldest);
         assert_eq!(oldest, [i64::MIN..=2, 3..=i64::MAX]);
     }
 
@@ -346,7 +335,7 @@ mod tests {
         let days = (20_000..20_010).map(|day| (day * DAY, day * DAY + H));
         let sources: Vec<_> = days.clone().chain([(5, 30_000 * DAY + H)]).collect();
         for direction in [ScanDirection::Newest, ScanDirection::Oldest] {
-            let ranges = split_time_range(&(i64::MIN..=i64::MAX), &sources, direction);
+            let ranges = split(&(i64::MIN..=i64::MAX), &sources, direction);
             assert_eq!(ranges.len(), SHORT_RANGES + 1 + 10 + 1, "{ranges:?}");
             assert!(
                 ranges.iter().all(|range| days
@@ -375,7 +364,7 @@ mod tests {
         for (i, &min) in boundaries.iter().enumerate() {
             for &max in &boundaries[i..] {
                 for direction in [ScanDirection::Newest, ScanDirection::Oldest] {
-                    let ranges = split_time_range(&(i64::MIN..=i64::MAX), &[(min, max)], direction);
+                    let ranges = split(&(i64::MIN..=i64::MAX), &[(min, max)], direction);
                     for at in boundaries.into_iter().filter(|t| (min..=max).contains(t)) {
                         assert_eq!(
                             ranges.iter().filter(|s| s.contains(&at)).count(),
@@ -387,6 +376,6 @@ mod tests {
                 }
             }
         }
-        assert!(split_time_range(&(0..=10), &[(20, 30)], ScanDirection::Newest).is_empty());
+        assert!(split(&(0..=10), &[(20, 30)], ScanDirection::Newest).is_empty());
     }
 }

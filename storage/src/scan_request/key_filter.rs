@@ -55,11 +55,46 @@ impl<'a> KeyFilter<'a> {
         self.prefixes.is_none() && self.other_tags.is_empty()
     }
 
+    /// Returns whether the series with this key passes the filter on the routing tag.
+    pub(crate) fn matches_device(&self, key: &[u8]) -> bool {
+        let prefixes = self.prefixes.as_ref();
+        prefixes.is_none_or(|prefixes| prefixes.matches(key))
+    }
+
+    /// Returns how many of `len` sorted keys pass the filter on the routing tag.
+    pub(crate) fn count_device_keys<'k>(
+        &self,
+        len: usize,
+        key_at: impl Fn(usize) -> &'k [u8],
+    ) -> usize {
+        let Some(prefixes) = &self.prefixes else {
+            return len;
+        };
+        let count_leading = |is_leading: &dyn Fn(&[u8]) -> bool| {
+            let mut range = 0..len;
+            while !range.is_empty() {
+                let middle = range.start + range.len() / 2;
+                if is_leading(key_at(middle)) {
+                    range.start = middle + 1;
+                } else {
+                    range.end = middle;
+                }
+            }
+            range.start
+        };
+
+        let absent = count_leading(&|key| prefixes.matches_absent && key.first() != Some(&1));
+        let present = prefixes.components.iter().map(|prefix| {
+            let prefix = prefix.as_slice();
+            count_leading(&|key| key < prefix || key.starts_with(prefix))
+                - count_leading(&|key| key < prefix)
+        });
+        len.min(absent + present.sum::<usize>())
+    }
+
     /// Returns whether the series with this key matches.
     pub(crate) fn matches(&self, key: &[u8]) -> bool {
-        if let Some(prefixes) = &self.prefixes
-            && !prefixes.matches(key)
-        {
+        if !self.matches_device(key) {
             return false;
         }
         self.other_tags.iter().all(|(position, values)| {

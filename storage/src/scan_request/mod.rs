@@ -112,6 +112,11 @@ impl ScanRequest {
         oldest <= *self.times.end() && *self.times.start() <= newest
     }
 
+    /// Returns whether the request's time range contains all of `oldest..=newest`.
+    pub(crate) fn covers_time(&self, oldest: i64, newest: i64) -> bool {
+        self.times.contains(&oldest) && self.times.contains(&newest)
+    }
+
     /// Returns whether the request has a filter on the routing tag.
     pub fn selects_devices(&self) -> bool {
         self.estimate_matching_series(usize::MAX) < usize::MAX

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use model::LogIndex;
 
 use super::{FILE_CACHE, FilePart, ParquetFile, ParquetFiles};
-use crate::Result;
 use crate::file_meta::FileMeta;
 use crate::row_set::{RowSet, push_range};
 use crate::scan_request::{ScanRequest, layout};
 use crate::series_keys::KeyColumns;
 use crate::tombstone::TombstoneFilter;
+use crate::{Result, nonblocking};
 
 /// Rows per batch while a vector is computed.
 const BATCH_ROWS: usize = 8 * 1024;
@@ -59,7 +59,7 @@ impl ParquetFiles {
 
         let tombstones = filter.indexes();
         // Concurrent scans need the same vector, so let them wait.
-        let mut cached = file.deletion_vector.lock();
+        let mut cached = nonblocking::lock(&file.deletion_vector)?;
         if cached.tombstones == tombstones {
             return Ok(cached.rows.clone());
         }

@@ -52,7 +52,7 @@ use crate::row_set::{RowSet, SeriesRows};
 use crate::scan_request::{BatchIter, ScanRequest};
 use crate::tier::Tier;
 use crate::tombstone::TombstoneFilter;
-use crate::{Error, Result};
+use crate::{Error, Result, nonblocking};
 
 /// The file cache may use `1 / FD_LIMIT_DIVISOR` of the process's file descriptors. Connections and
 /// WALs need the rest, and a WAL that cannot open a file cannot continue.
@@ -169,6 +169,8 @@ impl ParquetFiles {
         if let Some(file) = FILE_CACHE.lock().get(&key) {
             return Ok(file);
         }
+        nonblocking::ensure_may_block()?;
+
         // Open without holding the lock, so that a slow disk does not block scans of cached files.
         let mut file = self.open_uncached(meta)?;
         file.fs = (!meta.is_tiered()).then(|| self.fs.clone());

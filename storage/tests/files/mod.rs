@@ -4,7 +4,7 @@
 mod compaction;
 mod corruption;
 mod faults;
-mod page_cache;
+pub(crate) mod page_cache;
 mod reading;
 mod support;
 mod tiling;

@@ -15,6 +15,7 @@ mod random;
 mod receive;
 mod scans;
 mod schema_fences;
+mod short_reads;
 mod snapshots;
 mod split;
 mod support;

@@ -109,6 +109,49 @@ impl TableRows {
         request.overlaps_time(min_time, max_time)
     }
 
+    /// Returns the number of rows in the chunks that overlap the request's time range.
+    pub(crate) fn rows_near(&self, request: &ScanRequest) -> usize {
+        self.chunks
+            .iter()
+            .filter(|chunk| request.overlaps_time(chunk.min_time(), chunk.max_time()))
+            .map(|chunk| chunk.rows())
+            .sum()
+    }
+
+    /// Estimates from a sample how many series pass the filter on the routing tag.
+    pub(crate) fn estimate_device_series(&self, filter: &KeyFilter<'_>) -> usize {
+        const SAMPLE_SERIES: usize = 256;
+        let step = self.series.div_ceil(SAMPLE_SERIES).max(1);
+        let matches = |id: &usize| filter.matches_device(series_index::key(&self.keys, *id as u32));
+        let sample = (0..self.series).step_by(step);
+        self.series.min(sample.filter(matches).count() * step)
+    }
+
+    /// Estimates the work of [`sorted`](TableRows::sorted), as a number of sorted rows.
+    pub(crate) fn sort_cost(&self, request: &ScanRequest) -> usize {
+        let selected = self
+            .estimate_device_series(&KeyFilter::new(request))
+            .max(request.estimate_matching_series(self.series));
+        self.search_cost(request) + self.rows_near(request) * selected / self.series.max(1)
+    }
+
+    /// Estimates the work of finding the series and rows of `request`, as a number of sorted rows.
+    pub(crate) fn search_cost(&self, request: &ScanRequest) -> usize {
+        /// Numbers of keys that are matched, of rows that are counted, and of rows that are compared
+        /// with a few series ids, in the time that it takes to sort and return one row.
+        const MATCHED_KEYS: usize = 4;
+        const COUNTED_ROWS: usize = 32;
+        const COMPARED_ROWS: usize = 256;
+
+        let selected = request.estimate_matching_series(self.series);
+        let rows_per_unit = if request.selects_devices() && selected <= FEW_SERIES {
+            COMPARED_ROWS
+        } else {
+            COUNTED_ROWS
+        };
+        selected + self.series / MATCHED_KEYS + self.rows_near(request) / rows_per_unit
+    }
+
     /// Estimates the size in bytes of the sort index for `request` without reading rows. Assumes
     /// that all series have equally many rows and that each device is one series.
     pub(crate) fn sort_index_bytes(&self, request: &ScanRequest) -> usize {

@@ -17,10 +17,10 @@ use arrow_util::batch_size::compact_strings;
 
 use super::ScanContext;
 use super::decoder::{PageDecoder, page_locations};
-use crate::Result;
 use crate::merge::SeriesRuns;
 use crate::page_cache::{DecodedPage, PageSlot};
 use crate::sst::reader::corrupt;
+use crate::{Result, nonblocking};
 
 /// A filter is evaluated over gaps of up to this many rows, instead of starting again after them.
 const MAX_EVALUATED_GAP_ROWS: usize = 256;
@@ -171,6 +171,7 @@ impl ColumnReader {
             }
         };
 
+        nonblocking::ensure_may_block()?;
         let values = decoder.decode_next()?;
         if decoder.next_page().is_some() {
             self.decoder = Some(decoder);

@@ -1,0 +1,88 @@
+//! Estimates of the rows that a read touches, by which a planner recognizes small queries.
+//!
+//! They take no I/O and are no bounds. All series are assumed to have equally many rows, spread
+//! evenly over the days of a file. Only a filter on the routing tag counts, because the rows that
+//! other filters select are scattered over all pages.
+
+use super::{ReadView, ScanRequest};
+use crate::scan_request::KeyFilter;
+use crate::time_set::TimeSet;
+
+impl ReadView {
+    /// Estimates the number of rows that a [`scan`](ReadView::scan) reads. Returns `u64::MAX` for a
+    /// request that a scan would reject.
+    pub fn expected_rows(&self, request: &ScanRequest) -> u64 {
+        let Ok(request) = self.prepare_request(request) else {
+            return u64::MAX;
+        };
+        if request.times.is_empty() {
+            return 0;
+        }
+
+        let times = TimeSet::from_iter([request.times.clone()]);
+        let in_files = self.matching_files(&request).map(|file| {
+            if request.covers_time(file.min_time, file.max_time) {
+                file.rows
+            } else {
+                file.estimate_rows_in(&times)
+            }
+        });
+        let in_memory = self
+            .memtable_rows(request.table.id)
+            .map(|rows| rows.rows_near(&request) as u64);
+        self.scale_to_devices(in_files.chain(in_memory).sum(), &request)
+    }
+
+    /// Estimates the number of rows that [`latest_rows`](ReadView::latest_rows) reads, or the scan
+    /// that replaces it. With the table in the last-value cache, that is the number of matching
+    /// series. Returns `u64::MAX` for a request that would be rejected.
+    pub fn expected_latest_rows(&self, request: &ScanRequest) -> u64 {
+        if self.prepare_request(request).is_err() {
+            return u64::MAX;
+        }
+
+        let table = request.table.id;
+        let in_memory = self.memtable_rows(table).map(|rows| rows.series() as u64);
+        let in_memory = in_memory.max().unwrap_or(0);
+        let rows = if self.has_cached_latest(table) {
+            let cached = self.last_cache.get(table).map_or(0, |cached| cached.len());
+            in_memory.max(cached as u64)
+        } else if let Some(stored) = self.last_value_file(table) {
+            let later = self.files_after(table, Some(stored.to)).iter();
+            stored.rows + later.map(|file| file.rows).sum::<u64>() + in_memory
+        } else {
+            return self.expected_rows(&ScanRequest {
+                times: i64::MIN..=i64::MAX,
+                ..request.clone()
+            });
+        };
+        self.scale_to_devices(rows, request)
+    }
+
+    /// Scales `rows` by the share of the series that belong to the devices of `request`. Returns
+    /// all of them if that share is unknown.
+    fn scale_to_devices(&self, rows: u64, request: &ScanRequest) -> u64 {
+        if !request.selects_devices() {
+            return rows;
+        }
+
+        let table = request.table.id;
+        let filter = KeyFilter::new(request);
+        let cached = self.last_cache.get(table);
+        let cached = cached.map(|cached| (cached.len(), cached.count_device_series(&filter)));
+        let stored = self.last_value_file(table).filter(|_| cached.is_none());
+        let stored = stored.map(|file| (file.rows as usize, 0));
+        let in_memory = self
+            .memtable_rows(table)
+            .map(|rows| (rows.series(), rows.estimate_device_series(&filter)));
+
+        let mut series = 1;
+        let mut matching = 0;
+        for (source_series, source_matching) in in_memory.chain(cached).chain(stored) {
+            series = series.max(source_series);
+            matching = matching.max(source_matching);
+        }
+        let matching = matching.max(request.estimate_matching_series(series));
+        (u128::from(rows) * matching as u128).div_ceil(series as u128) as u64
+    }
+}
