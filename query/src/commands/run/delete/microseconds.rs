@@ -14,7 +14,7 @@ use model::time::MICROSECOND;
 use sql::walk::{WalkPlan, WalkTree};
 
 use super::{Selection, terms};
-use crate::scan::pruning::{as_literal, is_time, timestamp_ns};
+use crate::scan::pruning::{self, as_literal, timestamp_ns};
 
 /// Returns the plan of the rows that `selection` would treat differently if their times were as a
 /// client shows them. Returns `None` if its condition can have no such rows.
@@ -61,7 +61,7 @@ fn is_time(column: &Column) -> bool {
 fn divided_microseconds(plan: &LogicalPlan) -> Result<BTreeSet<i64>> {
     let mut starts = BTreeSet::new();
     let mut compare = |column: &Expr, op: Option<Operator>, value: &Expr| {
-        if is_time(column)
+        if pruning::is_time(column)
             && !matches!(op, Some(Operator::GtEq | Operator::Lt))
             && let Some(time) = as_literal(value).and_then(timestamp_ns)
             && let Ok(time) = i64::try_from(time)
