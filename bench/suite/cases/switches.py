@@ -73,6 +73,10 @@ PROBES = {
     ),
     "parallel_scan": Probe(f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"),
     "series_filters": Probe("SELECT avg(cpu_temp) FROM phone WHERE device_id LIKE '%002'"),
+    "small_queries": Probe(
+        f"""SELECT {MINUTE}, avg(cpu_temp) FROM phone WHERE device_id = 'phone-000002'
+            GROUP BY 1 ORDER BY 1"""
+    ),
     "summaries": Probe("SELECT count(*), min(steps), max(steps) FROM phone"),
     "tiling": Probe(f"SELECT avg(cpu_temp) FROM phone WHERE {TEN_MINUTES}", changes_files=True),
     "unordered_groups": Probe(

@@ -5,6 +5,7 @@
 //! its catalog, its rights and its time zone, therefore applies inside the view.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use cluster::Permission;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
@@ -136,6 +137,7 @@ impl ViewPlanner {
         database: &Arc<DatabaseSchema>,
         view: &Arc<PlainView>,
     ) -> Result<Arc<dyn TableProvider>> {
+        self.query_ctx.has_plain_view.store(true, Relaxed);
         let query = self.plan_query(database, view, &view.query).await;
         match query.and_then(|query| select_columns(query, view)) {
             Ok(plan) => Ok(Arc::new(ViewTable::new(plan, Some(view.query.to_string())))),

@@ -131,7 +131,7 @@ impl Bound {
             Value::Plain(parameter) => {
                 return self.push_parameter(parameter.clone(), name, placeholder);
             }
-            // The plan cache recognizes a time bound only as a plain string.
+            // The comparison converts the text itself.
             Value::Timestamp(text) | Value::LocalTimestamp(text) | Value::Date(text)
                 if placeholder.is_time_bound =>
             {

@@ -13,7 +13,7 @@ use model::ShardId;
 use model::point::routing_hash_of_tag;
 use parking_lot::Mutex;
 
-use crate::planning::plan_cache::{Fingerprint, LiteralValue, LiteralValues};
+use crate::planning::plan_cache::{CacheKey, Fingerprint, Literal};
 use crate::runtime::context::QueryContext;
 
 /// Maximum number of cached fingerprints. A full cache is cleared, which costs one planning pass
@@ -38,30 +38,24 @@ impl RouteCache {
         self.routes.lock().contains_key(fingerprint)
     }
 
-    /// Predicts the shard that a statement reads, if its fingerprint has exactly one candidate
-    /// literal.
+    /// Predicts the shard that a statement reads, if all its candidate literals agree.
     pub(crate) fn predict_shard(
         &self,
         query_ctx: &QueryContext,
-        fingerprint: &Fingerprint,
-        values: &LiteralValues,
+        key: &CacheKey,
     ) -> Option<ShardId> {
-        let position = match self.routes.lock().get(fingerprint)?.as_slice() {
-            [position] => *position,
-            _ => return None,
-        };
-        shard_of(query_ctx, values.get(position)?)
+        let routes = self.routes.lock();
+        let positions = routes.get(&key.fingerprint)?.iter();
+        let mut shards = positions.map(|position| shard_of(query_ctx, &key.literals[*position]));
+        let first = shards.next()?;
+        first.filter(|_| shards.all(|shard| shard == first))
     }
 
     /// Records the outcome of planning: the single shard for which the statement is forwarded, or
     /// `None` if it is not forwarded.
-    pub(crate) fn record(
-        &self,
-        query_ctx: &QueryContext,
-        fingerprint: Fingerprint,
-        values: &LiteralValues,
-        shard: Option<ShardId>,
-    ) {
+    pub(crate) fn record(&self, query_ctx: &QueryContext, key: CacheKey, shard: Option<ShardId>) {
+        let fingerprint = key.fingerprint;
+        let values = key.literals;
         let mut routes = self.routes.lock();
         let Some(shard) = shard else {
             routes.remove(&fingerprint);
@@ -70,7 +64,7 @@ impl RouteCache {
         if routes.len() >= CAPACITY {
             routes.clear();
         }
-        let maps_to_shard = |value: &LiteralValue| shard_of(query_ctx, value) == Some(shard);
+        let maps_to_shard = |value: &Literal| shard_of(query_ctx, value) == Some(shard);
         let all_positions = || (0..values.len()).collect();
         routes
             .entry(fingerprint)
@@ -79,8 +73,8 @@ impl RouteCache {
     }
 }
 
-fn shard_of(query_ctx: &QueryContext, device: &LiteralValue) -> Option<ShardId> {
-    let LiteralValue::Tag(device) = device else {
+fn shard_of(query_ctx: &QueryContext, device: &Literal) -> Option<ShardId> {
+    let Literal::Text(device) = device else {
         return None;
     };
     let database = query_ctx.catalog.database(&query_ctx.database)?;

@@ -13,13 +13,14 @@ use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use model::{NodeId, ShardId};
 
 use super::output::PlanOutput;
-use super::planner::{CacheKey, PlannedQuery};
+use super::planner::PlannedQuery;
 use super::{ExecutionScope, QueryExecution};
 use crate::Result;
 use crate::catalog::postgres::rewrite::reads_catalog;
 use crate::catalog::{is_catalog_query, is_readable};
 use crate::error::Error;
 use crate::options::{Consistency, DEFAULT_MAX_LAG, Dialect, PartialResults};
+use crate::planning::plan_cache::CacheKey;
 use crate::runtime::context::placement::{Exclusions, ExecutionMode, Placement};
 use crate::runtime::context::{ContextParams, QueryContext};
 use crate::runtime::registry::QueryPermit;
@@ -166,15 +167,13 @@ impl QueryExecution {
     ) {
         if self.execution_scope == ExecutionScope::Cluster
             && query_ctx.partial == PartialResults::Reject
-            && let Some((fingerprint, values)) = cache_key
+            && let Some(key) = cache_key
         {
             let shard = shards
                 .first()
                 .copied()
                 .filter(|_| is_forwarded && shards.len() == 1);
-            self.executor
-                .route_cache
-                .record(query_ctx, fingerprint, &values, shard);
+            self.executor.route_cache.record(query_ctx, key, shard);
         }
     }
 }

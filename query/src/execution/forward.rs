@@ -18,7 +18,7 @@ use super::{ExecutionScope, FailedAttempt, QueryExecution};
 use crate::Result;
 use crate::error::Error;
 use crate::options::{BATCH_ROWS, Dialect, Optimizations, PartialResults};
-use crate::planning::plan_cache::{Fingerprint, LiteralValues, MAX_CACHED_SQL_BYTES};
+use crate::planning::plan_cache::{CacheKey, MAX_CACHED_SQL_BYTES};
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::{Exclusions, ExecutionMode};
@@ -54,15 +54,14 @@ impl QueryExecution {
         }
 
         let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes).ok()?;
-        let (fingerprint, values) = Fingerprint::from_statement(
+        let key = CacheKey::new(
             &self.database,
             access.only_database(),
             options.time_zone.as_ref(),
             &tokens,
-            &self.sql,
-            self.now,
+            &options.parameters,
         )?;
-        if !self.executor.route_cache.contains(&fingerprint) {
+        if !self.executor.route_cache.contains(&key.fingerprint) {
             return None;
         }
 
@@ -71,7 +70,7 @@ impl QueryExecution {
         let guard = ContextGuard(query_ctx.clone());
         let runner = CancellableRunner(permit.cancellation.clone());
         let forwarded = async {
-            let Some(node) = self.predict_node(&guard, &fingerprint, &values).await? else {
+            let Some(node) = self.predict_node(&guard, &key).await? else {
                 return Ok(None);
             };
             let rows = self
@@ -92,14 +91,9 @@ impl QueryExecution {
     async fn predict_node(
         &self,
         query_ctx: &QueryContext,
-        fingerprint: &Fingerprint,
-        values: &LiteralValues,
+        key: &CacheKey,
     ) -> Result<Option<NodeId>> {
-        let Some(shard) = self
-            .executor
-            .route_cache
-            .predict_shard(query_ctx, fingerprint, values)
-        else {
+        let Some(shard) = self.executor.route_cache.predict_shard(query_ctx, key) else {
             return Ok(None);
         };
         match self

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::compute::concat_batches;
 use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::physical_plan::ExecutionPlan;
@@ -31,9 +32,9 @@ use crate::runtime::result_stream::{ResultMessage, wait_for_cancellation};
 
 /// Maximum memory retained by the batches buffered before streaming starts, beyond the first two.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
-/// A result within these row and byte limits is encoded on the caller's thread, which is faster
-/// than a hand-off.
-const SMALL_RESULT_ROWS: usize = 100;
+/// A result within these limits on values and bytes is encoded on the caller's thread, which is
+/// faster than a hand-off.
+const SMALL_RESULT_VALUES: usize = 1_024;
 const SMALL_RESULT_BYTES: usize = 64 << 10;
 
 /// The channels to the client: one for the result header and one for the rows.
@@ -129,6 +130,12 @@ impl StartedQuery {
         {
             let Some(batch) = output.stream.try_next().await? else {
                 output.stream = Box::pin(EmptyRecordBatchStream::new(schema.clone()));
+                if buffered.len() > 1
+                    && fits_small_result(&schema, buffered_rows, buffered_bytes)
+                    && let Ok(whole) = concat_batches(&schema, &buffered)
+                {
+                    buffered = VecDeque::from([whole]);
+                }
                 break;
             };
             buffered_rows += batch.num_rows().max(1);
@@ -155,7 +162,7 @@ impl StartedQuery {
     pub(crate) fn is_small(&self) -> bool {
         self.is_complete
             && self.first.as_ref().is_none_or(|b| {
-                b.num_rows() <= SMALL_RESULT_ROWS && b.get_array_memory_size() <= SMALL_RESULT_BYTES
+                fits_small_result(b.schema_ref(), b.num_rows(), b.get_array_memory_size())
             })
     }
 
@@ -243,6 +250,10 @@ impl StartedQuery {
             _ = wait_for_cancellation(&runner.0, &mut killed) => {}
         }
     }
+}
+
+fn fits_small_result(schema: &SchemaRef, rows: usize, bytes: usize) -> bool {
+    rows * schema.fields().len() <= SMALL_RESULT_VALUES && bytes <= SMALL_RESULT_BYTES
 }
 
 /// Runs futures until the query is killed or its deadline passes.

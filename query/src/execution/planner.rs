@@ -13,13 +13,14 @@ use datafusion::common::config::SqlParserOptions;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::datasource::source_as_provider;
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
+use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, Statement as PlanStatement};
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::sql::parser::{DFParserBuilder, ParserInput, Statement};
 use datafusion::sql::sqlparser::ast;
 use datafusion::sql::sqlparser::tokenizer::{TokenWithSpan, Tokenizer};
 use futures::TryStreamExt;
 use futures::future::try_join_all;
+use model::ErrorKind;
 use sql::conformance::upgrade;
 use sql::syntax::dialect::AlluviumDialect;
 use sql::syntax::names::quote_keyword_names;
@@ -40,7 +41,9 @@ use crate::distributed::{collect_remote_stats, explain_distributed};
 use crate::error::Error;
 use crate::options::{Dialect, Optimizations};
 use crate::planning::optimizer::last_value::use_latest_rows;
-use crate::planning::plan_cache::{Fingerprint, LiteralValues};
+use crate::planning::plan_cache::{
+    CacheKey, InputRewrite, MAX_CACHED_SQL_BYTES, SlotFormulas, may_be_cached,
+};
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
@@ -48,9 +51,6 @@ use crate::scan::plan_util::{reads_only_shards, scanned_shards};
 
 /// Maximum number of join inputs that are evaluated for one statement before it runs.
 const MAX_KEY_SOURCES: usize = 4;
-
-/// The key of a statement in the plan cache and the route cache.
-pub(super) type CacheKey = (Fingerprint, LiteralValues);
 
 /// A change to the syntax tree of a query, applied after its parameters are bound.
 pub(crate) trait StatementRewrite: Sync {
@@ -68,6 +68,17 @@ pub(super) struct PlannedQuery {
     pub has_inlined_subqueries: bool,
 }
 
+impl PlannedQuery {
+    fn from_cache(physical: Arc<dyn ExecutionPlan>) -> PlannedQuery {
+        PlannedQuery {
+            physical,
+            logical: None,
+            session: None,
+            has_inlined_subqueries: false,
+        }
+    }
+}
+
 impl QueryExecution {
     /// Returns the statement's cache key, or `None` if it cannot be cached.
     pub(super) fn cache_key(
@@ -79,20 +90,18 @@ impl QueryExecution {
         let has_default_options = query_ctx.optimizations == Optimizations::On
             && query_ctx.batch_rows == self.executor.options.batch_rows
             && query_ctx.dialect == Dialect::Native
-            && !self.options.is_from_first_release
-            && self.options.parameters.is_empty();
-        if !has_default_options {
+            && !self.options.is_from_first_release;
+        if !has_default_options || sql.len() > MAX_CACHED_SQL_BYTES {
             return None;
         }
         let only_database = query_ctx.only_database.as_ref();
         let zone = query_ctx.time_zone.as_ref();
-        Fingerprint::from_statement(
+        CacheKey::new(
             &query_ctx.database,
             only_database,
             zone,
             tokens,
-            sql,
-            self.now,
+            &self.options.parameters,
         )
     }
 
@@ -104,24 +113,29 @@ impl QueryExecution {
         cache_key: Option<&CacheKey>,
     ) -> Result<PlannedQuery> {
         let cache = &self.executor.plan_cache;
-        if let Some(physical) =
-            cache_key.and_then(|(fingerprint, values)| cache.get(query_ctx, fingerprint, values))
-        {
-            self.executor.metrics.plan_cache_hits.inc();
-            return Ok(PlannedQuery {
-                physical,
-                logical: None,
-                session: None,
-                has_inlined_subqueries: false,
-            });
+        if let Some(key) = cache_key {
+            if let Some(physical) = Box::pin(cache.get(query_ctx, key)).await? {
+                self.executor.metrics.plan_cache_hits.inc();
+                return Ok(PlannedQuery::from_cache(physical));
+            }
+            if cache.should_try_slots(key) {
+                match Box::pin(self.plan_with_slots(query_ctx, sql, key)).await {
+                    Ok(Some(physical)) => return Ok(PlannedQuery::from_cache(physical)),
+                    Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
+                    // Planning with the literals succeeds, or reports the error in their terms.
+                    Ok(None) | Err(_) => {}
+                }
+            }
         }
 
         let session = self.new_session(query_ctx);
         let (logical, mut physical, has_inlined_subqueries) =
             Box::pin(self.plan(query_ctx, &session, sql)).await?;
-        if let Some((fingerprint, values)) = cache_key.filter(|_| !has_inlined_subqueries).cloned()
+        if let Some(key) = cache_key.filter(|_| !has_inlined_subqueries && may_be_cached(&logical))
         {
-            cache.insert(query_ctx, fingerprint, values, &logical, &physical);
+            let slots = SlotFormulas::default();
+            let copy = Box::pin(cache.insert(query_ctx, key, slots, &logical, &physical)).await?;
+            physical = copy.unwrap_or(physical);
         }
 
         if let LogicalPlan::Explain(explain) = &logical
@@ -140,6 +154,49 @@ impl QueryExecution {
             session: Some(session),
             has_inlined_subqueries,
         })
+    }
+
+    /// Plans the query with slots, caches the plan, and returns its copy for this execution. Returns
+    /// `None` or an error if the query must be planned with its literals.
+    async fn plan_with_slots(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        sql: &str,
+        key: &CacheKey,
+    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
+        let mut session = self.new_session(query_ctx);
+        let rewrite = InputRewrite::new(key);
+        let plan = self
+            .rewritten_logical_plan(&session, sql, Some(&rewrite))
+            .await?;
+        let LogicalPlan::Statement(PlanStatement::Prepare(prepared)) = plan else {
+            return Ok(None);
+        };
+        let inputs = rewrite.into_inputs();
+        let logical = &*prepared.input;
+        limits::check_plan(logical)?;
+        read_only::ensure_read_only(logical)?;
+        if inputs.is_empty() || !may_be_cached(logical) {
+            return Ok(None);
+        }
+
+        let analyzer = session.analyzer();
+        let analyzed =
+            analyzer.execute_and_check(logical.clone(), session.config_options(), |_, _| {})?;
+        let (plan, slots) = SlotFormulas::extract(analyzed, inputs, &prepared.fields, &session)?;
+        let Some(values) = slots.evaluate(&key.literals, self.now) else {
+            return Ok(None);
+        };
+        session.config_mut().set_extension(Arc::new(values));
+
+        record_needed_order(query_ctx, logical)?;
+        let optimized = session.optimizer().optimize(plan, &session, |_, _| {})?;
+        let planner = session.query_planner();
+        let physical = planner.create_physical_plan(&optimized, &session).await?;
+        let cache = &self.executor.plan_cache;
+        Ok(cache
+            .insert(query_ctx, key, slots, logical, &physical)
+            .await?)
     }
 
     /// Creates the DataFusion session for one attempt.
@@ -203,10 +260,7 @@ impl QueryExecution {
         // DataFusion treats a CTE as non-recursive if it references itself only in subqueries.
         ensure_no_stray_work_table(&plan)?;
         let plan = correlated_limit::rewrite_correlated_limits(plan, session)?;
-        query_ctx
-            .declares_order
-            .store(benefits_from_scan_order(&plan)?, Ordering::Relaxed);
-        *query_ctx.sort_keys.lock() = sort_keys(&plan)?;
+        record_needed_order(query_ctx, &plan)?;
         let plan = not_in::rewrite_subquery_predicates(plan)?;
         let (plan, has_inlined) = self
             .inline_scalar_subqueries(query_ctx, session, plan)
@@ -488,6 +542,16 @@ async fn finish_subquery(output: PlanOutput, query_ctx: &Arc<QueryContext>) {
     if let Some(plan) = output.distributed_plan {
         collect_remote_stats(plan, query_ctx).await;
     }
+}
+
+/// Records for the scans of an unoptimized `plan` which order is useful.
+fn record_needed_order(query_ctx: &QueryContext, plan: &LogicalPlan) -> Result<()> {
+    let declares_order = benefits_from_scan_order(plan)?;
+    query_ctx
+        .declares_order
+        .store(declares_order, Ordering::Relaxed);
+    *query_ctx.sort_keys.lock() = sort_keys(plan)?;
+    Ok(())
 }
 
 /// Returns whether the plan or one of its subqueries sorts or groups, and none has a window

@@ -43,6 +43,8 @@ pub struct QueryOptions {
     pub scan_bytes: usize,
     /// Rows per batch, unless they are very wide. The memory of most operators is proportional to it.
     pub batch_rows: usize,
+    /// A query of one local table that is expected to read fewer rows runs as one task.
+    pub small_query_rows: u64,
     /// Directory for spill files. It is emptied when the engine starts.
     pub spill_dir: PathBuf,
     /// Maximum total size of the spill files, in bytes.
@@ -87,6 +89,7 @@ impl QueryOptions {
             plan_cache_bytes: 40 << 20,
             scan_bytes: usize::MAX,
             batch_rows: BATCH_ROWS,
+            small_query_rows: 4 * BATCH_ROWS as u64,
             spill_dir,
             spill_bytes: 10 << 30,
             spill_files: 256,

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `session` | DataFusion's options, functions and planners |
 //! | `rules` | all analyzer and optimizer rules, in the order in which they run |
-//! | `plan_cache` | cached plans for single-device queries |
+//! | `plan_cache` | cached plans for queries of one table |
 //! | `plan_paths` | paths to the scans of a logical plan |
 //! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
 //! | `optimizer` | time-ordered limits, last values, series filters, summaries, and aggregates and sorts by device |

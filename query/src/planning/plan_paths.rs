@@ -68,9 +68,13 @@ fn edit_at(
 
 /// Returns the provider of `scan`, if it reads a user table and has no limit.
 pub(crate) fn sharded_table(scan: &TableScan) -> Option<ShardedTable> {
+    provider_of(scan).filter(|_| scan.fetch.is_none())
+}
+
+fn provider_of(scan: &TableScan) -> Option<ShardedTable> {
     let provider = source_as_provider(&scan.source).ok()?;
-    let table = (provider.as_ref() as &dyn Any).downcast_ref::<ShardedTable>()?;
-    scan.fetch.is_none().then(|| table.clone())
+    let table = (provider.as_ref() as &dyn Any).downcast_ref::<ShardedTable>();
+    table.cloned()
 }
 
 /// Returns whether a column of `scan` is the time or a field of a table with a history.
@@ -94,5 +98,16 @@ pub(crate) fn drops_unmatched_rows(join: &Join, side: usize) -> bool {
         JoinType::Left => side == 1,
         JoinType::Right => side == 0,
         _ => false,
+    }
+}
+
+/// Returns the scan at the bottom of `plan` and its user table, if each node above it has one input.
+pub(crate) fn only_scan(mut plan: &LogicalPlan) -> Option<(&TableScan, ShardedTable)> {
+    while let [input] = plan.inputs()[..] {
+        plan = input;
+    }
+    match plan {
+        LogicalPlan::TableScan(scan) => Some((scan, provider_of(scan)?)),
+        _ => None,
     }
 }

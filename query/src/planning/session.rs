@@ -35,6 +35,7 @@ use sql::workarounds::temporal::interval_arithmetic::IntervalArithmeticPlanner;
 use sql::{asof_join, functions, gap_fill, workarounds};
 
 use super::optimizer::last_value::use_latest_rows;
+use super::plan_paths::only_scan;
 use super::rules;
 use crate::catalog::device_state::DeviceStateFunction;
 use crate::catalog::plain_view::ViewPlanner;
@@ -46,11 +47,13 @@ use crate::runtime::context::QueryContext;
 use crate::runtime::memory::spill;
 use crate::scan::latest::LatestFunction;
 use crate::scan::resources::ScanResources;
+use crate::scan::slots::{SlotValues, with_slot_calls};
+use crate::scan::template::ScanTemplate;
 
 /// Maximum number of cached sessions. A node with more databases rebuilds them.
 const MAX_CACHED_SESSIONS: usize = 64;
 
-/// Minimum target partition count, even on one core.
+/// Minimum target partition count, even on one core, unless a query is small and local.
 ///
 /// With a single partition, DataFusion omits the operators that combine partitions above a scan of
 /// one shard, so each node of a cluster would compute a separate result. It also fails to plan
@@ -305,7 +308,15 @@ impl AlluviumQueryPlanner {
             let logical = limit_regex_operators(logical)?;
             let logical = insert_budget_checks(logical)?;
             let logical = cast_view_arguments(logical)?;
-            let logical = with_cancellable_window_aggregates(logical, cancellation)?;
+            let mut logical = with_cancellable_window_aggregates(logical, cancellation)?;
+
+            let one_task = session_for_one_task(&logical, &query_ctx, session).await?;
+            let session = one_task
+                .as_deref()
+                .map_or(session, |state| state as &dyn Session);
+            if session.config().get_extension::<SlotValues>().is_some() {
+                logical = with_slot_calls(logical)?;
+            }
 
             let max_buckets = self.max_gap_fill_buckets;
             let operators = Arc::new(OperatorPlanner { max_buckets });
@@ -314,6 +325,36 @@ impl AlluviumQueryPlanner {
             make_cancellable(plan, cancellation)
         })
     }
+}
+
+/// Returns `session` with a single partition, if `plan` reads few rows of one table on this node.
+async fn session_for_one_task(
+    plan: &LogicalPlan,
+    query_ctx: &QueryContext,
+    session: &dyn Session,
+) -> Result<Option<Box<SessionState>>> {
+    let config = session.config();
+    let max_rows = config
+        .get_extension::<ScanResources>()
+        .unwrap_or_default()
+        .small_query_rows;
+    let is_enabled = query_ctx.optimizations == Optimizations::On && max_rows > 0;
+    let Some((scan, table)) = only_scan(plan).filter(|_| is_enabled) else {
+        return Ok(None);
+    };
+
+    let values = config.get_extension::<SlotValues>().unwrap_or_default();
+    let template = ScanTemplate::new(&table, scan.projection.as_deref(), &scan.filters);
+    let target = template.resolve(query_ctx, &values)?;
+    let rows = template.expected_rows(query_ctx, &target).await?;
+
+    let state = session.as_any().downcast_ref::<SessionState>();
+    let state = state.filter(|_| rows.is_some_and(|rows| rows < max_rows));
+    Ok(state.map(|state| {
+        let mut state = Box::new(state.clone());
+        state.config_mut().options_mut().execution.target_partitions = 1;
+        state
+    }))
 }
 
 impl QueryPlanner for AlluviumQueryPlanner {

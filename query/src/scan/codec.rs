@@ -313,6 +313,8 @@ impl ScanSpec {
             partitions: self.partitions,
             nodes: self.nodes,
             row_estimates: Vec::new(),
+            template: None,
+            is_small: false,
             local_decoders: None,
             can_merge: false,
             limit: self.limit,

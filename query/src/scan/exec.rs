@@ -19,6 +19,7 @@ use datafusion::common::config::ConfigOptions;
 use datafusion::common::stats::Precision;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{Result, ScalarValue, Statistics};
+use datafusion::execution::config::SessionConfig;
 use datafusion::execution::memory_pool::MemoryConsumer;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::expressions::{Column, DynamicFilterTracking};
@@ -45,6 +46,8 @@ use storage::{ScanColumn, ScanRequest, Statistic};
 use super::local::{LocalScan, ReadOrder};
 use super::resources::ScanResources;
 use super::series_filter::SeriesFilter;
+use super::slots::SlotValues;
+use super::template::{ScanTarget, ScanTemplate};
 use crate::error::Error;
 use crate::options::{Optimizations, PartialResults};
 use crate::rpc::client;
@@ -89,6 +92,10 @@ pub(crate) struct ScanConfig {
     pub nodes: BTreeMap<ShardId, NodeId>,
     /// Upper bound on the row count of each shard, if known.
     pub row_estimates: Vec<Option<u64>>,
+    /// The source of `request` and `shards`. Only the node that planned the scan has it.
+    pub template: Option<Arc<ScanTemplate>>,
+    /// Whether the query runs as one task, because it reads few rows and only from this node.
+    pub is_small: bool,
     /// Number of column decoders that reading in series order needs. It is known only on the node
     /// that planned the scan, and only if all shards were on that node.
     pub local_decoders: Option<usize>,
@@ -129,13 +136,15 @@ impl ShardScanExec {
     /// Creates the scan for a query that is being planned on this node.
     pub(crate) async fn plan(
         query_ctx: &QueryContext,
-        resources: &ScanResources,
-        name: String,
-        kind: ScanKind,
-        request: ScanRequest,
+        session: &SessionConfig,
+        template: ScanTemplate,
+        ScanTarget { request, shards }: ScanTarget,
         schema: SchemaRef,
-        shards: Vec<ShardId>,
     ) -> Result<ShardScanExec> {
+        let resources = session.get_extension::<ScanResources>().unwrap_or_default();
+        let (database, table, kind) = template.source().parts();
+        let name = format!("{}.{}", database.name, table.name);
+
         let versions = query_ctx.range_versions(&shards);
         let mut row_estimates = Vec::with_capacity(shards.len());
         let mut decoders = 0;
@@ -158,13 +167,20 @@ impl ShardScanExec {
             });
         }
 
-        let partitions = shards.len().min(resources.max_partitions);
+        let is_small = session.target_partitions() == 1;
+        let partitions = if is_small {
+            1
+        } else {
+            shards.len().min(resources.max_partitions)
+        };
         let has_partition_per_shard = partitions == shards.len();
         let can_merge = has_partition_per_shard && decoders <= resources.max_decoders;
         let config = ScanConfig {
             name,
             kind,
-            latest_rows: Arc::default(),
+            latest_rows: template.source().latest_rows.clone(),
+            template: Some(Arc::new(template)),
+            is_small,
             request,
             series_filter: None,
             summary: None,
@@ -261,10 +277,44 @@ impl ShardScanExec {
         self
     }
 
-    /// Sets the rows that a scan of kind [`ScanKind::LatestIfCached`] looks for.
-    pub(crate) fn with_latest_rows(mut self, wanted: Arc<LatestRows>) -> ShardScanExec {
-        self.config.latest_rows = wanted;
-        self
+    /// Returns the scan for another execution of its plan, with `values` in the slots. Returns `None`
+    /// if the plan above it does not suit the rows that it would read.
+    pub(crate) async fn bind(
+        &self,
+        query_ctx: &QueryContext,
+        values: &SlotValues,
+        small_query_rows: u64,
+    ) -> Result<Option<ShardScanExec>> {
+        let config = &self.config;
+        let Some(template) = &config.template else {
+            return Ok(None);
+        };
+        let target = template.resolve(query_ctx, values)?;
+        // The declared order and the constants depend on the tags that have one value.
+        let shape = |tag: &storage::TagFilter| (tag.column, tag.values.len() == 1);
+        let tags = target.request.tags.iter().map(shape);
+        if target.shards.len() != config.shards.len()
+            || !tags.eq(config.request.tags.iter().map(shape))
+        {
+            return Ok(None);
+        }
+
+        let rows = template.expected_rows(query_ctx, &target).await?;
+        if rows.is_some() != config.local_decoders.is_some()
+            || rows.is_some_and(|rows| rows < small_query_rows) != config.is_small
+        {
+            return Ok(None);
+        }
+
+        let mut scan = self.clone();
+        if let Some(filter) = &config.series_filter {
+            scan.config.series_filter = Some(filter.bind(values, &target.request.table)?);
+        }
+        scan.config.versions = query_ctx.range_versions(&target.shards);
+        scan.config.shards = target.shards;
+        scan.config.request = target.request;
+        scan.config.row_estimates = Vec::new();
+        Ok(Some(scan))
     }
 
     /// Returns the scan that omits the series which fail `filter`, if it would read their history.
@@ -348,6 +398,11 @@ impl ShardScanExec {
                 summary: Some(statistics.into()),
                 ordered: false,
                 row_estimates: Vec::new(),
+                // The shards return one row each, which is not worth a task.
+                partitions: self
+                    .config
+                    .local_decoders
+                    .map_or(self.config.partitions, |_| 1),
                 ..self.config.clone()
             };
             ShardScanExec::new(config, self.cluster.clone())
@@ -396,7 +451,9 @@ impl ShardScanExec {
         {
             return ReadOrder::ByDay;
         }
-        let is_parallel = self.config.limit.is_none() && optimizations.enables("parallel_scan");
+        let is_parallel = self.config.limit.is_none()
+            && !self.config.is_small
+            && optimizations.enables("parallel_scan");
         ReadOrder::Any(ParallelScan {
             max_streams: if is_parallel {
                 threads.div_ceil(self.config.shards.len())
@@ -453,6 +510,8 @@ impl ShardScanExec {
                         ..self.config.request.clone()
                     },
                     summary: self.config.summary.clone(),
+                    starts_inline: self.config.is_small
+                        || (self.config.summary.is_some() && self.config.local_decoders.is_some()),
                     time_order: self.time_ordered_params(),
                     limiter,
                     lag,
@@ -531,6 +590,11 @@ pub(crate) fn is_dynamic_filter(filter: &Arc<dyn PhysicalExpr>) -> bool {
 /// Returns the projected tags that the scan restricts to one value.
 fn constant_tags(config: &ScanConfig) -> Vec<ConstExpr> {
     let request = &config.request;
+    // The value of a slot must not become a property of the plan.
+    let has_slots = config
+        .template
+        .as_ref()
+        .is_some_and(|template| template.has_slots());
     let constant = |filter: &storage::TagFilter| {
         let [value] = &filter.values[..] else {
             return None;
@@ -539,9 +603,10 @@ fn constant_tags(config: &ScanConfig) -> Vec<ConstExpr> {
             .projection
             .iter()
             .position(|column| *column == ScanColumn::Column(filter.column))?;
+        let value = ScalarValue::Utf8View(Some(value.clone()?));
         Some(ConstExpr::new(
             Arc::new(Column::new(config.schema.field(index).name(), index)),
-            AcrossPartitions::Uniform(Some(ScalarValue::Utf8View(Some(value.clone()?)))),
+            AcrossPartitions::Uniform((!has_slots).then_some(value)),
         ))
     };
     match config.summary {
@@ -703,7 +768,14 @@ impl ExecutionPlan for ShardScanExec {
             .shards_of(partition)
             .map(|i| self.scan_shard(self.config.shards[i], partition, &context))
             .collect::<Result<Vec<_>>>()?;
-        let rows = stream::iter(shards).flatten();
+        let shards = stream::iter(shards);
+        let rows = if self.config.summary.is_some() {
+            let resources = context.session_config().get_extension::<ScanResources>();
+            let limit = resources.unwrap_or_default().max_partitions / self.config.partitions;
+            shards.flatten_unordered(limit.max(1)).boxed()
+        } else {
+            shards.flatten().boxed()
+        };
         Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), rows)))
     }
 }

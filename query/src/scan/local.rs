@@ -9,6 +9,9 @@
 //! and dropping the stream stops the work after the current page. A time-ordered scan does not read
 //! ahead, because its consumer may already have all the rows that it needs.
 //!
+//! A small scan and a summary first try the query thread, on which the storage refuses to block.
+//! They start again on a blocking thread if they need a page that is not cached.
+//!
 //! A scan that promises no order is read as several streams at once, each with its own pull, so
 //! that it keeps all cores busy even if there are few shards.
 
@@ -22,12 +25,13 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::memory_pool::{MemoryPool, MemoryReservation};
 use datafusion::physical_plan::metrics::Gauge;
+use futures::future::{Either, Ready, ready};
 use futures::stream::{self, FuturesUnordered, StreamExt};
 use model::{Epoch, ShardId};
 use sql::runtime::accounting::MemoryAccount;
 use storage::scan::{BatchIter, LatestRows, ParallelScan, ScanDirection};
 use storage::{ReadView, ScanRequest, Statistic};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 
 use super::exec::OutputLimiter;
 use crate::error::Error;
@@ -72,6 +76,8 @@ pub(crate) struct LocalScan {
     pub(crate) request: ScanRequest,
     /// The statistics to return in place of rows.
     pub(crate) summary: Option<Arc<[Statistic]>>,
+    /// Whether the first pull is tried on the query thread.
+    pub(crate) starts_inline: bool,
     /// Direction, time column index and dynamic filter of a time-ordered scan.
     pub(crate) time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
     pub(super) limiter: OutputLimiter,
@@ -115,22 +121,32 @@ impl LocalScan {
             let short_batch_rows = self.short_batch_threshold();
             let summary = self.summary.clone();
 
-            on_blocking_thread(move || {
+            let pull = move |batches: usize| {
                 let opened = match &summary {
                     Some(statistics) => view.summarize(&request, statistics).map(|rows| vec![rows]),
-                    None => open_scan(view, method, request),
+                    None => open_scan(view.clone(), method.clone(), request.clone()),
                 };
                 match opened {
                     Ok(mut streams) => {
                         let first = streams.pop().expect("a scan has a stream");
                         PullResult {
                             other_streams: streams,
-                            ..pull_batches(first, 1, short_batch_rows, &stopped)
+                            ..pull_batches(first, batches, short_batch_rows, &stopped)
                         }
                     }
                     Err(e) => PullResult::new(VecDeque::new(), PullStatus::Failed(e)),
                 }
-            })
+            };
+
+            let needs_all = self.time_order.is_none() && self.limiter.remaining == usize::MAX;
+            let batches = if needs_all { BATCHES_PER_PULL } else { 1 };
+            let inline = self
+                .starts_inline
+                .then(|| storage::without_blocking(|| pull(batches)));
+            match inline.flatten() {
+                Some(pulled) => Either::Left(ready(Ok(pulled))),
+                None => on_blocking_thread(move || pull(1)),
+            }
         });
 
         let state = LocalScanState {
@@ -176,18 +192,7 @@ impl LocalScan {
     fn estimate_memory(&self, view: &ReadView) -> usize {
         let scan_bytes = || match &self.time_order {
             None => view.estimate_scan_bytes(&self.request),
-            Some((direction, ..)) => {
-                let ranges = view
-                    .time_ranges(&self.request, *direction)
-                    .unwrap_or_default();
-                let range_bytes = |times: RangeInclusive<i64>| {
-                    view.estimate_scan_bytes(&ScanRequest {
-                        times,
-                        ..self.request.clone()
-                    })
-                };
-                ranges.into_iter().map(range_bytes).max().unwrap_or(0)
-            }
+            Some(_) => view.estimate_time_range_bytes(&self.request),
         };
 
         match self.kind {
@@ -201,6 +206,7 @@ impl LocalScan {
 }
 
 /// The parameters that determine how the rows of a request are read.
+#[derive(Clone)]
 struct ScanMethod {
     kind: ScanKind,
     latest_rows: Arc<LatestRows>,
@@ -264,17 +270,18 @@ fn scan_time_ranges(
             })
         }
     };
-    Ok(Box::new(ranges.into_iter().flat_map(move |range| {
+    Ok(Box::new(ranges.flat_map(move |range| {
         scan(range).unwrap_or_else(|e| Box::new(std::iter::once(Err(e))))
     })))
 }
 
+/// A pull that has finished on the query thread, or runs on a blocking one.
+type PendingPull = Either<Ready<Result<PullResult, JoinError>>, JoinHandle<PullResult>>;
+
 /// Runs a pull on a blocking thread and charges its memory to the query.
-fn on_blocking_thread(
-    work: impl FnOnce() -> PullResult + Send + 'static,
-) -> JoinHandle<PullResult> {
+fn on_blocking_thread(work: impl FnOnce() -> PullResult + Send + 'static) -> PendingPull {
     let account = MemoryAccount::current();
-    tokio::task::spawn_blocking(move || account.charge(work))
+    Either::Right(tokio::task::spawn_blocking(move || account.charge(work)))
 }
 
 /// The result of one pull.
@@ -341,7 +348,7 @@ struct LocalScanState {
     iterator_bytes: usize,
     ready: VecDeque<RecordBatch>,
     /// One pull for each stream that has not ended.
-    pending_pulls: FuturesUnordered<JoinHandle<PullResult>>,
+    pending_pulls: FuturesUnordered<PendingPull>,
     /// The iterator of a time-ordered scan, paused until the consumer requests more rows.
     paused: Option<BatchIter>,
     stopped: Arc<AtomicBool>,

@@ -165,25 +165,6 @@ impl ScanBounds {
     }
 }
 
-/// Returns those `shards` that can hold rows with these tag values.
-pub(crate) fn shards_for_tags(
-    database: &DatabaseSchema,
-    table: &TableSchema,
-    tags: &[TagFilter],
-    map: &ShardMap,
-    shards: Vec<ShardId>,
-) -> Vec<ShardId> {
-    let tags = tags
-        .iter()
-        .map(|tag| (tag.column, tag.values.iter().cloned().collect()))
-        .collect();
-    ScanBounds {
-        tags,
-        ..ScanBounds::unbounded()
-    }
-    .prune_shards(database, table, map, shards)
-}
-
 /// Returns whether `filter` narrows the bounds, and is therefore worth pushing down to the scan.
 pub(crate) fn can_prune(filter: &Expr, table: &TableSchema) -> bool {
     !filter_bounds(filter, table).is_unbounded()

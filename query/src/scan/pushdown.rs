@@ -4,14 +4,17 @@
 //! operator above the scan. It applies field filters only to sources that need no merge
 //! (docs/design/guarantees.md#1), so those are evaluated again.
 
-use datafusion::arrow::datatypes::DataType;
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::ScalarValue;
 use datafusion::logical_expr::expr::InList;
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
 use model::{Column, ColumnId, ColumnKind, ColumnType, TableSchema};
 use storage::FieldFilter;
 
-use crate::scan::pruning::{as_literal, as_string, as_tag_column};
+use crate::scan::pruning::{
+    as_literal, as_string, as_tag_column, exact_time_range, is_time, is_utc,
+};
+use crate::scan::slots::as_slot;
 
 /// Returns the tag that `filter` restricts to a list of values, if it does nothing else.
 ///
@@ -19,7 +22,10 @@ use crate::scan::pruning::{as_literal, as_string, as_tag_column};
 /// forms must yield the same pruning bounds.
 pub(super) fn exactly_filtered_tag(filter: &Expr, table: &TableSchema) -> Option<ColumnId> {
     let tag = |expr: &Expr| expr.try_as_col().and_then(|_| as_tag_column(expr, table));
-    let is_string = |expr: &Expr| as_literal(expr).and_then(as_string).is_some();
+    let is_string = |expr: &Expr| {
+        as_literal(expr).and_then(as_string).is_some()
+            || as_slot(expr).is_some_and(|(_, data_type)| data_type.is_string())
+    };
     match filter {
         Expr::BinaryExpr(BinaryExpr { left, op, right }) => match op {
             Operator::Eq if is_string(right) => tag(left),
@@ -36,6 +42,23 @@ pub(super) fn exactly_filtered_tag(filter: &Expr, table: &TableSchema) -> Option
         Expr::IsNull(expr) => tag(expr),
         _ => None,
     }
+}
+
+/// Returns whether `filter` only compares the time with a constant or a slot, so that its bounds are
+/// exact.
+pub(crate) fn is_exact_time_bound(filter: &Expr, table: &TableSchema) -> bool {
+    use Operator::{Eq, Gt, GtEq, Lt, LtEq};
+
+    if let Expr::BinaryExpr(BinaryExpr {
+        left,
+        op: Eq | Lt | LtEq | Gt | GtEq,
+        right,
+    }) = filter
+        && let Some((_, DataType::Timestamp(TimeUnit::Nanosecond, zone))) = as_slot(right)
+    {
+        return is_time(left) && zone.as_deref().is_none_or(is_utc);
+    }
+    exact_time_range(filter, table).is_some()
 }
 
 /// Returns a range of one field that contains its value in every row that passes `filter`.

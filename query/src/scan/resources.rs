@@ -5,7 +5,7 @@ use std::sync::Arc;
 use sql::runtime::accounting::MemoryAccount;
 use storage::page_cache::{PageCache, PageCacheMetrics};
 
-use crate::options::{PARTITION_BYTES, QueryOptions};
+use crate::options::{Optimizations, PARTITION_BYTES, QueryOptions};
 
 /// Memory for the decoder of one column of a file.
 const DECODER_BYTES: usize = 256 << 10;
@@ -21,6 +21,8 @@ pub(crate) struct ScanResources {
     pub(crate) max_partitions: usize,
     /// Maximum number of column decoders that one scan opens in order to merge its files.
     pub(crate) max_decoders: usize,
+    /// See [`QueryOptions::small_query_rows`].
+    pub(crate) small_query_rows: u64,
 }
 
 impl Default for ScanResources {
@@ -30,6 +32,7 @@ impl Default for ScanResources {
             threads: 0,
             max_partitions: usize::MAX,
             max_decoders: usize::MAX,
+            small_query_rows: 0,
         }
     }
 }
@@ -45,6 +48,11 @@ impl ScanResources {
             // With a single partition, DataFusion omits the operators that combine partitions.
             max_partitions: (options.scan_bytes / PARTITION_BYTES).max(options.threads.max(2)),
             max_decoders: options.scan_bytes / DECODER_BYTES,
+            small_query_rows: if Optimizations::On.enables("small_queries") {
+                options.small_query_rows
+            } else {
+                0
+            },
         }
     }
 }

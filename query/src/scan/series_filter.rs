@@ -10,6 +10,7 @@ use std::sync::Arc;
 use datafusion::arrow::array::{AsArray, RecordBatch};
 use datafusion::arrow::compute::filter_record_batch;
 use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::common::Result;
 use datafusion::execution::TaskContext;
 use datafusion::physical_expr::utils::{collect_columns, reassign_expr_columns};
 use datafusion::physical_expr::{PhysicalExpr, conjunction};
@@ -22,6 +23,7 @@ use model::{ColumnKind, TableSchema};
 use prost::Message;
 use storage::{ReadView, ScanColumn, ScanRequest, TagFilter};
 
+use super::slots::SlotValues;
 use super::table_provider::projected_schema;
 
 /// Maximum total size in bytes of the lists for one shard. With more, all series are read.
@@ -53,6 +55,13 @@ impl SeriesFilter {
         }
         let predicate = reassign_expr_columns(conjunction(terms), &tags);
         predicate.ok().map(SeriesFilter)
+    }
+
+    /// Returns the filter for `table` with `values` in its slots.
+    pub(super) fn bind(&self, values: &SlotValues, table: &TableSchema) -> Result<SeriesFilter> {
+        values
+            .bind_physical(&self.0, &tag_schema(table))
+            .map(SeriesFilter)
     }
 
     pub(crate) fn predicate(&self) -> &Arc<dyn PhysicalExpr> {

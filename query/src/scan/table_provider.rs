@@ -3,12 +3,11 @@
 //! The scan applies time ranges and lists of tag values itself (see `scan::pushdown`). All other
 //! filters are only hints and stay above it, so an unrecognized filter only costs time.
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, Schema, SchemaRef};
 use datafusion::catalog::{Session, TableProvider};
-use datafusion::common::Result;
+use datafusion::common::{Result, not_impl_err};
 use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
 use datafusion::physical_plan::empty::EmptyExec;
 use datafusion::physical_plan::projection::ProjectionExec;
@@ -16,15 +15,16 @@ use datafusion::physical_plan::{ExecutionPlan, expressions};
 use futures::future::BoxFuture;
 use model::{Column, DatabaseSchema, DeclaredType, TableSchema};
 use sql::session_zone::INSTANT;
+use storage::ScanColumn;
 use storage::scan::{BucketScope, LatestRows, arrow_schema, full_layout};
-use storage::{ScanColumn, ScanRequest};
 
 use crate::options::Optimizations;
 use crate::runtime::context::QueryContext;
 use crate::scan::exec::ShardScanExec;
-use crate::scan::pruning::{self, ScanBounds};
-use crate::scan::pushdown::{exactly_filtered_tag, field_filter};
-use crate::scan::resources::ScanResources;
+use crate::scan::pruning;
+use crate::scan::pushdown::{exactly_filtered_tag, field_filter, is_exact_time_bound};
+use crate::scan::slots::{SlotValues, has_slot};
+use crate::scan::template::ScanTemplate;
 
 /// The rows that a scan returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,14 +49,14 @@ pub(crate) struct ShardedTable {
     table: Arc<TableSchema>,
     kind: ScanKind,
     /// The rows that [`ScanKind::LatestIfCached`] looks for.
-    latest_rows: Arc<LatestRows>,
+    pub(super) latest_rows: Arc<LatestRows>,
     schema: SchemaRef,
     /// Like `schema`, with the types that shards return.
     stored_schema: SchemaRef,
-    /// The exact times of the source rows that a scan with [`BucketScope::Rows`] summarizes.
-    source_times: RangeInclusive<i64>,
+    /// The exact bounds on the time of the rows that a scan with [`BucketScope::Rows`] summarizes.
+    pub(super) source_times: Vec<Expr>,
     /// Whether time and tag filters may be removed from the plan above the scan.
-    has_exact_filters: bool,
+    pub(super) has_exact_filters: bool,
 }
 
 impl ShardedTable {
@@ -74,7 +74,7 @@ impl ShardedTable {
             latest_rows: Arc::default(),
             schema,
             stored_schema,
-            source_times: i64::MIN..=i64::MAX,
+            source_times: Vec::new(),
             has_exact_filters: false,
         }
     }
@@ -101,12 +101,12 @@ impl ShardedTable {
         self.kind == ScanKind::All || *self.latest_rows != LatestRows::default()
     }
 
-    /// Creates the provider for the state of a view that summarizes exactly the source rows in
-    /// `times`.
+    /// Creates the provider for the state of a view that summarizes exactly the source rows that
+    /// pass the exact bounds `times`.
     pub(crate) fn summarizing(
         database: Arc<DatabaseSchema>,
         state_table: Arc<TableSchema>,
-        times: RangeInclusive<i64>,
+        times: Vec<Expr>,
     ) -> ShardedTable {
         ShardedTable {
             source_times: times,
@@ -123,11 +123,16 @@ impl ShardedTable {
         &self.table
     }
 
-    /// Returns the pruning bounds for `filters`.
-    fn bounds(&self, query_ctx: &QueryContext, filters: &[Expr]) -> ScanBounds {
-        match query_ctx.optimizations {
-            Optimizations::Off if !self.has_exact_filters => ScanBounds::unbounded(),
-            _ => ScanBounds::from_filters(filters, &self.table),
+    /// Returns a copy that does not retain the other tables and the views of its database.
+    pub(crate) fn without_other_tables(&self) -> ShardedTable {
+        let database = &self.database;
+        let database = DatabaseSchema {
+            options: database.options.clone(),
+            ..DatabaseSchema::empty(database.id, &database.name, &database.routing_tag)
+        };
+        ShardedTable {
+            database: Arc::new(database),
+            ..self.clone()
         }
     }
 
@@ -135,10 +140,11 @@ impl ShardedTable {
         // The other kinds choose or combine rows before a filter on the time or a field applies.
         let reads_all_rows = self.kind == ScanKind::All;
         let is_exact = exactly_filtered_tag(filter, &self.table).is_some()
-            || (reads_all_rows && pruning::exact_time_range(filter, &self.table).is_some());
+            || (reads_all_rows && is_exact_time_bound(filter, &self.table));
         if self.has_exact_filters && is_exact {
             TableProviderFilterPushDown::Exact
-        } else if pruning::can_prune(filter, &self.table)
+        } else if has_slot(filter)
+            || pruning::can_prune(filter, &self.table)
             || (reads_all_rows && field_filter(filter, &self.table).is_some())
         {
             TableProviderFilterPushDown::Inexact
@@ -156,81 +162,33 @@ impl ShardedTable {
     ) -> BoxFuture<'a, Result<Arc<dyn ExecutionPlan>>> {
         Box::pin(async move {
             let query_ctx = QueryContext::from_config(state.config())?;
-            let bounds = self.bounds(&query_ctx, filters);
+            let values = state.config().get_extension::<SlotValues>();
+            let template = ScanTemplate::new(self, projection.map(Vec::as_slice), filters);
+            let target = template.resolve(&query_ctx, &values.unwrap_or_default())?;
 
-            let all_shards = query_ctx
-                .shard_map
-                .ranges
-                .iter()
-                .map(|range| range.shard)
-                .collect();
-            let shards = bounds.prune_shards(
-                &self.database,
-                &self.table,
-                &query_ctx.shard_map,
-                all_shards,
-            );
-
-            let columns = sql_columns(&self.table);
-            let projection: Vec<usize> = projection
-                .cloned()
-                .unwrap_or_else(|| (0..columns.len()).collect());
-            let declared = Arc::new(self.schema.project(&projection)?);
-            if shards.is_empty() {
+            let project = |schema: &SchemaRef| match projection {
+                Some(indices) => schema.project(indices).map(Arc::new),
+                None => Ok(schema.clone()),
+            };
+            let declared = project(&self.schema)?;
+            if target.shards.is_empty() {
+                if template.has_slots() {
+                    return not_impl_err!("a plan with slots that reads no shard");
+                }
                 return Ok(Arc::new(EmptyExec::new(declared)) as Arc<dyn ExecutionPlan>);
             }
 
-            let schema = Arc::new(self.stored_schema.project(&projection)?);
-            let projection: Vec<ScanColumn> = projection.iter().map(|&i| columns[i]).collect();
-            let filters_fields = matches!(self.kind, ScanKind::All | ScanKind::LatestIfCached)
-                && query_ctx.optimizations.enables("field_filters");
-            let fields = filters
-                .iter()
-                .filter_map(|filter| field_filter(filter, &self.table))
-                .filter(|field| {
-                    filters_fields && projection.contains(&ScanColumn::Column(field.column))
-                })
-                .collect();
-
-            let request = ScanRequest {
-                table: self.table.clone(),
-                projection,
-                times: match self.kind {
-                    ScanKind::Buckets(BucketScope::Rows) => self.source_times.clone(),
-                    ScanKind::All
-                    | ScanKind::WithExpired
-                    | ScanKind::LatestIfCached
-                    | ScanKind::Buckets(BucketScope::History | BucketScope::Frozen) => {
-                        bounds.times()
-                    }
-                    // The latest row is chosen over all time. A time filter applies to it afterwards.
-                    ScanKind::Latest => i64::MIN..=i64::MAX,
-                },
-                tags: bounds.tags(),
-                fields,
-                batch_rows: state.config().batch_size(),
-                cancelled: Arc::default(),
-                page_cache: None,
-            };
-
-            let name = format!("{}.{}", self.database.name, self.table.name);
-            let resources = state
-                .config()
-                .get_extension::<ScanResources>()
-                .unwrap_or_default();
-            let scan = ShardScanExec::plan(
-                &query_ctx, &resources, name, self.kind, request, schema, shards,
-            )
-            .await?;
+            let schema = project(&self.stored_schema)?;
+            let scan =
+                ShardScanExec::plan(&query_ctx, state.config(), template, target, schema).await?;
             let limit = limit.filter(|_| filters.is_empty());
-            let scan = scan.with_latest_rows(self.latest_rows.clone());
             cast_to_declared(Arc::new(scan.with_limit(limit)), &declared)
         })
     }
 }
 
 /// Returns the columns of a table that SQL shows. The time of an attribute table is hidden.
-fn sql_columns(table: &TableSchema) -> Vec<ScanColumn> {
+pub(super) fn sql_columns(table: &TableSchema) -> Vec<ScanColumn> {
     let mut columns = full_layout(table);
     columns.retain(|column| *column != ScanColumn::Time || !table.is_attribute_table);
     columns

@@ -381,9 +381,12 @@ async fn cached_plan_reflects_new_rows_new_columns_and_the_clock() {
     assert_ne!(
         node.query(clock).await,
         "n\n0\n",
-        "a plan that depends on the clock should not be cached"
+        "a cached plan should read the clock again"
     );
-    assert_eq!(plan_cache_hits(&node), 2);
+    assert_eq!(plan_cache_hits(&node), 3);
+    node.write("watch,device_id=w1 v=1 1000").await;
+    node.query(sql).await;
+    assert_eq!(plan_cache_hits(&node), 4, "another table has changed");
     node.query("DROP TABLE phone").await;
     assert!(
         node.try_query(sql, RunOptions::unrestricted())
@@ -713,24 +716,15 @@ async fn cached_plan_generalizes_over_devices_and_time_ranges() {
     )
     .await;
 
-    let value_dependent = [
-        "SELECT v FROM phone WHERE device_id = '{device}' AND time >= '{first}' AND time >= \
-         '1970-01-01T12:00:00Z'",
-        "SELECT v FROM phone WHERE device_id = '{device}' AND time >= '{first}' AND time::date = \
-         '1970-01-01'",
-    ];
-    let templates = SINGLE_DEVICE_TEMPLATES
-        .map(|template| (template, 4))
-        .into_iter()
-        .chain(value_dependent.map(|template| (template, 0)));
-
-    for (template, expected_hits) in templates {
+    let repeated_bound = "SELECT v FROM phone WHERE device_id = '{device}' AND time >= '{first}' \
+                          AND time >= '1970-01-01T12:00:00Z'";
+    for template in SINGLE_DEVICE_TEMPLATES.into_iter().chain([repeated_bound]) {
         let before = plan_cache_hits(&node);
         for i in 0..6 {
             assert_matches_unoptimized(&node, &render_query(template, i % 5, 3 * i, 20 + 3 * i))
                 .await;
         }
-        assert_eq!(plan_cache_hits(&node) - before, expected_hits, "{template}");
+        assert_eq!(plan_cache_hits(&node) - before, 5, "{template}");
     }
 
     // The first two time ranges are empty.
@@ -754,7 +748,7 @@ async fn cached_plan_generalizes_over_devices_and_time_ranges() {
         )
         .await;
     }
-    assert_eq!(plan_cache_hits(&node) - before, 4);
+    assert_eq!(plan_cache_hits(&node) - before, 5);
 
     // Same query shape, but with an interval of half a second.
     assert_matches_unoptimized(
@@ -858,7 +852,7 @@ async fn plan_with_large_constants_is_not_cached() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cached_plan_is_reused_only_if_independent_of_the_device() {
+async fn cached_plan_is_reused_unless_a_literal_is_part_of_it() {
     let node = populated_node().await;
     node.write(
         "phone,device_id=o'brien,os=a v=7 1\nphone,device_id=p%,os=b v=8 1\nphone,os=p1 v=9 1",
@@ -881,7 +875,7 @@ async fn cached_plan_is_reused_only_if_independent_of_the_device() {
         ("SELECT v FROM phone WHERE device_id LIKE '{}'", false),
         (
             "SELECT v FROM phone WHERE device_id = '{}' OR os = 'b'",
-            false,
+            true,
         ),
         (
             "SELECT '{}' AS d, v FROM phone WHERE device_id = '{}'",
@@ -889,29 +883,29 @@ async fn cached_plan_is_reused_only_if_independent_of_the_device() {
         ),
         (
             "SELECT count(*) AS n FROM phone WHERE NOT device_id = '{}'",
-            false,
+            true,
         ),
         (
             "SELECT v FROM phone WHERE os = '{}' AND device_id = 'p1'",
             true,
         ),
-        // These plans depend on the parameter value, which the first two devices do not reveal.
+        // With literals, these would be simplified for some devices.
         (
             "SELECT v FROM phone WHERE device_id = '{}' AND device_id != 'p3'",
-            false,
+            true,
         ),
         (
             "SELECT v FROM phone WHERE device_id = '{}' AND device_id != 'p' || '3'",
-            false,
+            true,
         ),
         (
-            "SELECT v FROM phone WHERE device_id IN ('p1', 'p2') AND device_id = '{}'",
-            false,
+            "SELECT v FROM phone WHERE device_id IN ('p1', 'p2', '{}') AND device_id = '{}'",
+            true,
         ),
         (
             "SELECT v FROM (SELECT v, device_id, device_id AS d FROM phone) WHERE d != $$p3$$ \
              AND device_id = '{}'",
-            false,
+            true,
         ),
     ] {
         let before = plan_cache_hits(&node);

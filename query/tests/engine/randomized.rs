@@ -171,7 +171,10 @@ async fn optimized_and_unoptimized_plans_agree_after_every_step() {
     for seed in seeds {
         println!("seed {seed}");
         let mut fleet = Fleet::default();
-        let node = TestNode::start().await;
+        // With a small limit, a table outgrows the plans that were cached for it.
+        let small_query_rows = [0, 300, u64::MAX][((seed + seed / 3) % 3) as usize];
+        let node =
+            TestNode::start_with(|options| options.small_query_rows = small_query_rows).await;
         let mut rng = TestRng(seed);
         let mut param_rng = TestRng(seed + 2);
         node.write("phone,device_id=p0,os=a v=0,n=0i,s=\"x\" 0")

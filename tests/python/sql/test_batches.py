@@ -11,7 +11,7 @@ def test_long_strings_are_not_coalesced_into_huge_batches_when_repartitioned(ser
     assert (
         server.request(
             "/write",
-            "\n".join(f'log,device_id=a note="" {i}' for i in range(400, 10_000)),
+            "\n".join(f'log,device_id=a note="" {i}' for i in range(400, 40_000)),
             db="default",
         )[0]
         == 204

@@ -78,7 +78,7 @@ def test_bucket_is_answered_from_a_view(rows, function):
 
 def test_last_nanosecond_stays_in_its_epoch_bucket(rows):
     found = rows(f"SELECT copy, {GRAFANA.format(t='time')} FROM plain ORDER BY 1")
-    assert found == [(time, time // (3_600 * 10**9) * 3_600) for time in TIMES]
+    assert found == [(time, time // (3_600 * 10**9) * 3_600) for time in sorted(TIMES)]
 
 
 @pytest.mark.parametrize("function", NUMBERS)

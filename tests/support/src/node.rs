@@ -102,6 +102,8 @@ impl TestNode {
         .unwrap();
 
         let mut options = QueryOptions::new(dir.path().join("spill"), clock);
+        // Tests have few rows, and would otherwise not reach the operators for large queries.
+        options.small_query_rows = 0;
         configure(&mut options);
         let started = cluster.this_node().started;
 

@@ -199,7 +199,7 @@ impl BucketSteps {
         });
 
         let filled = self.grouping.filled.as_ref();
-        let grid = filled.map(|filled| filled.evaluate(max_buckets, &plan_expr));
+        let grid = filled.map(|filled| filled.plan(max_buckets, &plan_expr)?.evaluate());
         let series = self.grouping.series.iter().map(index_of);
         let division = Division {
             series: series.collect::<Result<_>>()?,

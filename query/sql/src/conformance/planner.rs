@@ -197,16 +197,22 @@ pub(super) fn is_list_count(expr: &Expr) -> bool {
 
 /// Casts `operand` to an interval, if it is a string literal that is compared with a duration.
 fn type_duration_literal(operand: &mut Expr, other: &Expr, schema: &DFSchema) -> Result<()> {
-    let Some(text) = operand.as_literal().and_then(|text| text.try_as_str()?) else {
-        return Ok(());
-    };
-    if !matches!(other.get_type(schema), Ok(DataType::Duration(_))) {
+    let text = operand.as_literal().and_then(|text| text.try_as_str()?);
+    // The plan cache replaces literals with parameters.
+    let is_parameter = matches!(operand, Expr::Placeholder(_))
+        && operand
+            .get_type(schema)
+            .is_ok_and(|found| found.is_string());
+    if (text.is_none() && !is_parameter)
+        || !matches!(other.get_type(schema), Ok(DataType::Duration(_)))
+    {
         return Ok(());
     }
 
     // `DELETE` and `UPDATE` refuse these, but cannot recognize an interval without its keyword.
-    let unit = text.trim_matches(|c: char| !c.is_alphabetic() && c != ':');
-    if unit.is_empty() || unit.eq_ignore_ascii_case("m") {
+    if let Some(text) = text
+        && let "" | "m" | "M" = text.trim_matches(|c: char| !c.is_alphabetic() && c != ':')
+    {
         return plan_err!(
             "ambiguous interval '{text:.40}': write out the unit, such as minutes, days or months"
         );

@@ -33,18 +33,19 @@ use datafusion::physical_plan::{
 use futures::{TryStreamExt, stream};
 
 use super::Fill;
+use super::node::BucketRange;
 use crate::runtime::cancel::check_current;
 
 /// The configuration of a [`GapFillExec`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct GapFillConfig {
     pub(super) schema: SchemaRef,
     /// The input index and the role of each output column. Exactly one is the bucket.
     pub(super) columns: Vec<(usize, Fill)>,
     /// The input column that is false for rows before the range, if the input has such rows.
     pub(super) in_range: Option<usize>,
-    /// The start of each bucket of the range, in nanoseconds since the Unix epoch.
-    pub(super) bucket_starts: Vec<i64>,
+    /// The buckets, which are enumerated when the operator starts.
+    pub(super) range: BucketRange,
 }
 
 impl GapFillConfig {
@@ -80,12 +81,30 @@ impl GapFillExec {
             properties: Arc::new(properties),
         }
     }
+
+    /// Returns the operator with other expressions for the bounds and the width of its buckets.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `replace`.
+    pub fn map_constants(
+        &self,
+        replace: impl Fn(&Arc<dyn PhysicalExpr>) -> Result<Arc<dyn PhysicalExpr>>,
+    ) -> Result<GapFillExec> {
+        let mut config = GapFillConfig::clone(&self.config);
+        for constant in &mut config.range.constants {
+            *constant = replace(constant)?;
+        }
+        Ok(GapFillExec::new(self.input.clone(), Arc::new(config)))
+    }
 }
 
 impl DisplayAs for GapFillExec {
     fn fmt_as(&self, _format: DisplayFormatType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let buckets = self.config.bucket_starts.len();
-        write!(f, "GapFillExec: buckets={buckets}")
+        match self.config.range.evaluate() {
+            Ok(grid) => write!(f, "GapFillExec: buckets={}", grid.starts.len()),
+            Err(_) => write!(f, "GapFillExec"),
+        }
     }
 }
 
@@ -128,10 +147,11 @@ impl ExecutionPlan for GapFillExec {
     ) -> Result<SendableRecordBatchStream> {
         let memory = MemoryConsumer::new("GapFill").register(context.memory_pool());
         let batch_rows = context.session_config().batch_size();
+        let starts = self.config.range.evaluate()?.starts;
         let input = self.input.execute(0, context)?;
         let config = self.config.clone();
         let batches = stream::once(async move {
-            let groups = SortedGroups::collect(input, config, memory).await?;
+            let groups = SortedGroups::collect(input, config, starts, memory).await?;
             let rows = groups.output_rows();
             let batches = (0..rows)
                 .step_by(batch_rows)
@@ -161,6 +181,8 @@ struct Slot<'a> {
 /// The whole input, sorted by group and bucket.
 struct SortedGroups {
     config: Arc<GapFillConfig>,
+    /// The start of each bucket of the range, in nanoseconds since the Unix epoch.
+    bucket_starts: Vec<i64>,
     rows: RecordBatch,
     /// The bucket of each row.
     buckets: TimestampNanosecondArray,
@@ -174,6 +196,7 @@ impl SortedGroups {
     async fn collect(
         mut input: SendableRecordBatchStream,
         config: Arc<GapFillConfig>,
+        bucket_starts: Vec<i64>,
         memory: MemoryReservation,
     ) -> Result<SortedGroups> {
         let mut batches = Vec::new();
@@ -207,12 +230,13 @@ impl SortedGroups {
             non_null_rows,
             rows,
             config,
+            bucket_starts,
             _memory: memory,
         })
     }
 
     fn output_rows(&self) -> usize {
-        self.groups.len() * self.config.bucket_starts.len()
+        self.groups.len() * self.bucket_starts.len()
     }
 
     /// Returns the output rows at these positions.
@@ -226,7 +250,7 @@ impl SortedGroups {
     }
 
     fn slot(&self, position: usize) -> Slot<'_> {
-        let starts = &self.config.bucket_starts;
+        let starts = &self.bucket_starts;
         let group = &self.groups[position / starts.len()];
         let bucket = starts[position % starts.len()];
         let buckets = &self.buckets.values()[group.in_range.clone()];

@@ -122,17 +122,38 @@ pub(crate) struct BucketGrid {
 }
 
 impl FilledBuckets {
-    /// Enumerates the buckets. `plan_expr` creates a physical expression.
-    pub(crate) fn evaluate(
+    /// Returns the physical form of the range. `plan_expr` creates a physical expression.
+    pub(crate) fn plan(
         &self,
         max_buckets: usize,
         plan_expr: impl Fn(&Expr, &DFSchema) -> Result<Arc<dyn PhysicalExpr>>,
-    ) -> Result<BucketGrid> {
+    ) -> Result<BucketRange> {
+        let constants = self.constants.iter();
+        let constants = constants.map(|expr| plan_expr(expr, &DFSchema::empty()));
+        Ok(BucketRange {
+            bound_operators: self.bound_operators.clone(),
+            constants: constants.collect::<Result<_>>()?,
+            max_buckets,
+        })
+    }
+}
+
+/// The physical form of [`FilledBuckets`].
+#[derive(Clone, Debug)]
+pub(crate) struct BucketRange {
+    bound_operators: Vec<Operator>,
+    pub(super) constants: Vec<Arc<dyn PhysicalExpr>>,
+    max_buckets: usize,
+}
+
+impl BucketRange {
+    /// Enumerates the buckets.
+    pub(crate) fn evaluate(&self) -> Result<BucketGrid> {
+        let max_buckets = self.max_buckets;
         let no_rows = RecordBatch::new_empty(Arc::new(Schema::empty()));
         let mut constants = Vec::new();
         for expr in &self.constants {
-            let value = plan_expr(expr, &DFSchema::empty())?;
-            let ColumnarValue::Scalar(value) = value.evaluate(&no_rows)? else {
+            let ColumnarValue::Scalar(value) = expr.evaluate(&no_rows)? else {
                 return plan_err!("time_bucket_gapfill requires a constant instead of {expr}");
             };
             constants.push(value);
@@ -218,7 +239,7 @@ impl GapFill {
             schema: Arc::new(Schema::new(fields)),
             columns,
             in_range: spec.in_range.as_ref().map(index_of).transpose()?,
-            bucket_starts: self.buckets().evaluate(max_buckets, plan_expr)?.starts,
+            range: self.buckets().plan(max_buckets, plan_expr)?,
         };
         let exec = GapFillExec::new(input.clone(), Arc::new(config));
         Ok(Arc::new(exec))

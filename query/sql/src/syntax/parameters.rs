@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    DataType, Expr, GroupByExpr, Ident, OrderByKind, Query, Select, SelectItem, Statement,
+    DataType, Expr, GroupByExpr, Ident, OrderByKind, Query, Select, SelectItem, Spanned, Statement,
     UnaryOperator, Value, VisitorMut,
 };
+use datafusion::sql::sqlparser::tokenizer::Span;
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
@@ -149,7 +150,7 @@ impl VisitorMut for ParameterBinder<'_> {
             });
         }
 
-        *expr = to_literal(value);
+        *expr = to_literal(value, expr.span());
         ControlFlow::Continue(())
     }
 }
@@ -185,17 +186,19 @@ fn prevent_ordinal(key: &mut Expr) {
     }
 }
 
-fn to_literal(value: &Parameter) -> Expr {
+/// Returns `value` as a literal at the position of its parameter, by which the plan cache finds it.
+fn to_literal(value: &Parameter, span: Span) -> Expr {
+    let literal = |value: Value| Expr::Value(value.with_span(span));
     let number = match value {
-        Parameter::Null => return Expr::value(Value::Null),
-        Parameter::Bool(flag) => return Expr::value(Value::Boolean(*flag)),
-        Parameter::Text(text) => return Expr::value(Value::SingleQuotedString(text.clone())),
+        Parameter::Null => return literal(Value::Null),
+        Parameter::Bool(flag) => return literal(Value::Boolean(*flag)),
+        Parameter::Text(text) => return literal(Value::SingleQuotedString(text.clone())),
         Parameter::Int(number) => number.to_string(),
         Parameter::UInt(number) => number.to_string(),
         // With a point or an exponent, so that it stays a float.
         Parameter::Float(number) => format!("{number:?}"),
     };
-    let digits = Expr::value(Value::Number(
+    let digits = literal(Value::Number(
         number.trim_start_matches('-').to_owned(),
         false,
     ));

@@ -11,7 +11,6 @@
 //! the time are the exception: the scan applies them exactly, by computing the buckets at the ends
 //! from source rows. A time zone only allows views whose buckets divide 15 minutes.
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
@@ -26,7 +25,7 @@ use sql::walk::WalkTree;
 
 use super::merge::{StateMerge, can_answer};
 use super::patterns::{as_aggregate, as_column, has_column_per_expression, scanned_table};
-use crate::scan::pruning::exact_time_range;
+use crate::scan::pushdown::is_exact_time_bound;
 use crate::scan::table_provider::ShardedTable;
 use crate::scan::time_function::bucket_step;
 
@@ -65,8 +64,8 @@ struct AggregateQuery<'a> {
     database: Arc<DatabaseSchema>,
     table: Arc<TableSchema>,
     calls: Vec<FieldAggregate>,
-    /// The conjunction of the filters that are plain bounds on the time.
-    times: RangeInclusive<i64>,
+    /// The filters that are plain bounds on the time.
+    times: Vec<Expr>,
     /// The other filters.
     filters: Vec<&'a Expr>,
 }
@@ -100,22 +99,15 @@ impl<'a> AggregateQuery<'a> {
             .map(|call| as_aggregate(call, &table))
             .collect();
 
-        let mut first = i64::MIN;
-        let mut last = i64::MAX;
-        filters.retain(|filter| match exact_time_range(filter, &table) {
-            Some(times) => {
-                (first, last) = (first.max(*times.start()), last.min(*times.end()));
-                false
-            }
-            None => true,
-        });
+        let times = filters.extract_if(.., |filter| is_exact_time_bound(filter, &table));
+        let times = times.cloned().collect();
 
         Some(AggregateQuery {
             aggregate,
             database,
             calls: calls?,
             table,
-            times: first..=last,
+            times,
             filters,
         })
     }
@@ -228,7 +220,7 @@ impl<'a> AggregateQuery<'a> {
         let terms = filters
             .iter()
             .flat_map(split_conjunction)
-            .filter(|term| exact_time_range(term, &self.table).is_none());
+            .filter(|term| !is_exact_time_bound(term, &self.table));
         match conjunction(terms.cloned()) {
             Some(predicate) => states.filter(predicate),
             None => Ok(states),

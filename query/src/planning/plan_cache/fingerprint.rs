@@ -1,24 +1,18 @@
-//! Statement fingerprints: a statement's tokens without the literals that can be substituted in a
-//! cached plan.
+//! Splits a statement into its fingerprint, which is everything but its literals, and those literals.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use chrono::Utc;
-use datafusion::arrow::compute::kernels::cast_utils::{
-    parse_interval_month_day_nano, string_to_datetime,
-};
 use datafusion::sql::sqlparser::keywords::Keyword;
-use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
-use model::Timestamp;
-use model::schema::TIME_COLUMN;
-use model::time::DAY;
-use sql::session_zone::{TimeZone, parse_timestamp};
+use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan};
+use sql::session_zone::TimeZone;
 
-/// Maximum length in bytes of a statement that is worth caching.
+use crate::options::Parameter;
+
+/// Maximum length in bytes of a statement that is worth caching, and of its literals.
 pub(crate) const MAX_CACHED_SQL_BYTES: usize = 4_096;
 
-/// A statement with the literals of `tag = 'value'` and `time >= 'value'` comparisons replaced by
-/// placeholders.
+/// A statement without the values of its strings, numbers and parameters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Fingerprint {
     database: Arc<str>,
@@ -30,143 +24,98 @@ pub(crate) struct Fingerprint {
     tokens: Vec<Token>,
 }
 
-/// The literals extracted from a statement, in order of appearance.
-pub(crate) type LiteralValues = Vec<LiteralValue>;
-
-/// A literal that a column is compared with.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum LiteralValue {
-    Tag(String),
-    /// A lower or upper time bound, given as a timestamp or relative to `now()`. The text is kept
-    /// too, because a column named `time` need not be the time column.
-    Time {
-        timestamp: i64,
-        is_lower_bound: bool,
-        text: String,
-        from_now: bool,
-    },
+impl Fingerprint {
+    /// Returns whether the statement has a `WHERE` clause.
+    pub(super) fn has_condition(&self) -> bool {
+        let mut tokens = self.tokens.iter();
+        tokens.any(|token| matches!(token, Token::Word(word) if word.keyword == Keyword::WHERE))
+    }
 }
 
-/// Placeholder for an extracted literal. It cannot occur in a statement.
-const PLACEHOLDER: &str = "\0";
+/// A string or a number without its sign, as the statement writes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Literal {
+    Text(String),
+    Number(String),
+}
 
-impl Fingerprint {
-    /// Returns the fingerprint and the literals of a statement, or `None` if it is too long to
-    /// cache. `only_database` is the token's database restriction.
-    pub(crate) fn from_statement(
+/// The key of a statement in the plan cache and the route cache.
+pub(crate) struct CacheKey {
+    pub fingerprint: Fingerprint,
+    /// The literals and the values of the parameters, in order of appearance.
+    pub literals: Vec<Literal>,
+    /// The position of each literal in the text.
+    locations: Vec<Location>,
+}
+
+impl CacheKey {
+    /// Returns the key of a statement, or `None` if its literals are too long or a parameter has no
+    /// value. `only_database` is the token's database restriction.
+    pub(crate) fn new(
         database: &Arc<str>,
         only_database: Option<&Arc<str>>,
         time_zone: Option<&TimeZone>,
         tokens: &[TokenWithSpan],
-        sql: &str,
-        now: Timestamp,
-    ) -> Option<(Fingerprint, LiteralValues)> {
-        if sql.len() > MAX_CACHED_SQL_BYTES {
-            return None;
-        }
-
-        let mut fingerprint = Fingerprint {
-            database: database.clone(),
-            only_database: only_database.cloned(),
-            time_zone: time_zone.cloned(),
-            tokens: Vec::with_capacity(tokens.len()),
+        parameters: &BTreeMap<String, Parameter>,
+    ) -> Option<CacheKey> {
+        let mut key = CacheKey {
+            fingerprint: Fingerprint {
+                database: database.clone(),
+                only_database: only_database.cloned(),
+                time_zone: time_zone.cloned(),
+                tokens: Vec::with_capacity(tokens.len()),
+            },
+            literals: Vec::new(),
+            locations: Vec::new(),
         };
-        let mut values = LiteralValues::new();
-        for token in tokens {
-            let value = match &token.token {
-                Token::SingleQuotedString(text) => {
-                    LiteralValue::from_literal(&fingerprint.tokens, text, now, time_zone)
-                }
-                _ => None,
+
+        let mut bytes = 0;
+        for TokenWithSpan { token, span } in tokens {
+            let Token::Placeholder(name) = token else {
+                key.push(token.clone(), span.start);
+                continue;
             };
-
-            // Extract only one bound of each kind: which of two applies depends on both values.
-            let value =
-                value.filter(|value| !values.iter().any(|other| value.is_same_bound_kind(other)));
-            fingerprint.tokens.push(if value.is_some() {
-                Token::Placeholder(PLACEHOLDER.to_owned())
-            } else {
-                token.token.clone()
-            });
-            values.extend(value);
-        }
-
-        Some((fingerprint, values))
-    }
-}
-
-impl LiteralValue {
-    /// Classifies the string literal `text` that follows the tokens `before`. Returns `None` if it
-    /// cannot be substituted.
-    fn from_literal(
-        before: &[Token],
-        text: &str,
-        now: Timestamp,
-        zone: Option<&TimeZone>,
-    ) -> Option<LiteralValue> {
-        let (column, op, timestamp, from_now) = match before {
-            [.., Token::Word(_), Token::Eq] => return Some(LiteralValue::Tag(text.to_owned())),
-            [.., Token::Word(column), op] => (column, op, parse_time(text, zone)?, false),
-            [
-                ..,
-                Token::Word(column),
-                op,
-                Token::Word(clock),
-                Token::LParen,
-                Token::RParen,
-                Token::Minus,
-                Token::Word(unit),
-            ] if clock.value.eq_ignore_ascii_case("now") && unit.keyword == Keyword::INTERVAL => {
-                (column, op, subtract_interval(now, text, zone)?, true)
+            key.push(token.clone(), span.start);
+            let number = match parameters.get(name.get(1..)?)? {
+                Parameter::Text(text) => {
+                    bytes += text.len();
+                    if bytes > MAX_CACHED_SQL_BYTES {
+                        return None;
+                    }
+                    key.push(Token::SingleQuotedString(text.clone()), span.start);
+                    continue;
+                }
+                Parameter::Null => continue,
+                Parameter::Bool(flag) => {
+                    key.push(Token::Placeholder(format!("\0{flag}")), span.start);
+                    continue;
+                }
+                Parameter::Int(number) => number.to_string(),
+                Parameter::UInt(number) => number.to_string(),
+                Parameter::Float(number) => format!("{number:?}"),
+            };
+            let digits = number.trim_start_matches('-');
+            if digits != number {
+                key.push(Token::Minus, span.start);
             }
-            _ => return None,
+            key.push(Token::Number(digits.to_owned(), false), span.start);
+        }
+        Some(key)
+    }
+
+    fn push(&mut self, mut token: Token, location: Location) {
+        let literal = match &mut token {
+            Token::SingleQuotedString(text) => Some(Literal::Text(std::mem::take(text))),
+            Token::Number(digits, _) => Some(Literal::Number(std::mem::take(digits))),
+            _ => None,
         };
-        let is_lower_bound = match op {
-            Token::Gt | Token::GtEq => true,
-            Token::Lt | Token::LtEq => false,
-            _ => return None,
-        };
-        (column.value == TIME_COLUMN).then(|| LiteralValue::Time {
-            timestamp,
-            is_lower_bound,
-            text: text.to_owned(),
-            from_now,
-        })
+        self.locations.extend(literal.as_ref().map(|_| location));
+        self.literals.extend(literal);
+        self.fingerprint.tokens.push(token);
     }
 
-    pub(super) fn is_time(&self) -> bool {
-        matches!(self, LiteralValue::Time { .. })
+    /// Returns the number of the literal that starts at `location`.
+    pub(super) fn literal_at(&self, location: Location) -> Option<usize> {
+        self.locations.binary_search(&location).ok()
     }
-
-    /// Returns whether both are lower time bounds or both are upper time bounds.
-    fn is_same_bound_kind(&self, other: &LiteralValue) -> bool {
-        matches!((self, other), (LiteralValue::Time { is_lower_bound: a, .. }, LiteralValue::Time { is_lower_bound: b, .. }) if a == b)
-    }
-}
-
-/// Returns the time that a literal means, in nanoseconds.
-fn parse_time(text: &str, zone: Option<&TimeZone>) -> Option<i64> {
-    let time = match zone {
-        Some(zone) => zone.instant_of(parse_timestamp(text)?)?.and_utc(),
-        None => string_to_datetime(&Utc, text).ok()?,
-    };
-    time.timestamp_nanos_opt()
-}
-
-/// Returns `now` minus `interval`, in nanoseconds.
-///
-/// Returns `None` for months, whose length depends on the calendar, and for a number without a
-/// unit, which the planner interprets as seconds or as the unit that follows the string.
-fn subtract_interval(now: Timestamp, interval: &str, zone: Option<&TimeZone>) -> Option<i64> {
-    if !interval.ends_with(char::is_alphabetic) {
-        return None;
-    }
-    let interval = parse_interval_month_day_nano(interval)
-        .ok()
-        .filter(|interval| interval.months == 0)?;
-    if let Some(zone) = zone {
-        return zone.add_interval(now.0, interval.checked_neg()?);
-    }
-    let days = i64::from(interval.days).checked_mul(DAY)?;
-    now.0.checked_sub(days.checked_add(interval.nanoseconds)?)
 }

@@ -1,183 +1,219 @@
-//! Cache of physical plans for single-device queries, for which planning costs more than execution.
+//! Cache of physical plans for queries of one table, for which planning costs more than execution
+//! (decision 0077).
 //!
-//! The key is the statement's fingerprint: its tokens without the literals that tags and the time
-//! are compared with (`device_id = '…'`, `time >= '…'`). A cached plan is reused for another device
-//! or day after the new literals are bound into its filter and its scan's pruning bounds.
+//! A statement is planned with [slots](crate::scan::slots) in place of the constants that its `WHERE`
+//! clause compares columns with. No optimizer rule can read a slot, so the plan holds for all values,
+//! provided that its scan reads as many shards and about as many rows. The other literals must be
+//! equal. A statement that cannot have slots is cached with all its literals.
 //!
-//! Binding is only used once it has been verified. When a fingerprint first arrives with different
-//! literals, it is planned again, and the result must equal the rebound plan. Two samples prove
-//! nothing if planning depends on the value, as for `device_id = '…' AND device_id != 'p3'`.
-//! Therefore the statement may not use the compared tag anywhere else, the filter may not use the
-//! time anywhere else, and the time range must span several timestamps.
-//!
-//! Only deterministic plans are cached. They may not call a function that reads the clock (except
-//! in `time >= now() - INTERVAL '…'`, which is treated as a literal), use parameters or system
-//! tables, or contain operators whose state cannot be reset. A cached plan holds no read view;
-//! these are acquired when it runs. It is valid for one catalog version and one shard map, which is
-//! all that its pruned time range and shards depend on.
+//! Only deterministic plans are cached. They may not read the clock outside `WHERE`, use system
+//! tables, or contain operators whose state cannot be reset. A cached plan holds no read view. It is
+//! valid until the shard map or the schema of its table changes.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `fingerprint` | the fingerprint and the literals of a statement |
-//! | `cacheability` | checks whether a plan can be reused, and with which literals |
-//! | `bind` | substitutes new literals into a plan |
+//! | `fingerprint` | the key of a statement |
+//! | `inputs` | replaces literals in the syntax tree by parameters |
+//! | `slot_formulas` | turns the expressions over those into slots, and computes their values |
+//! | `cacheability` | checks whether a plan can be reused |
+//! | `bind` | copies a plan for one execution |
 
 mod bind;
 mod cacheability;
 mod fingerprint;
+mod inputs;
+mod slot_formulas;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
 use datafusion::logical_expr::LogicalPlan;
-use datafusion::physical_optimizer::PhysicalOptimizerRule;
-use datafusion::physical_optimizer::filter_pushdown::FilterPushdown;
+use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::execution_plan::reset_plan_states;
-use datafusion::physical_plan::{ExecutionPlan, displayable};
 use model::Epoch;
 use parking_lot::Mutex;
 
-use self::bind::{are_distinguishable, bind_literals};
-use self::cacheability::{are_compared_once, has_small_constants, is_deterministic, is_resettable};
-pub(crate) use self::fingerprint::{
-    Fingerprint, LiteralValue, LiteralValues, MAX_CACHED_SQL_BYTES,
-};
+use self::bind::bind_plan;
+pub(crate) use self::cacheability::may_be_cached;
+use self::cacheability::{TableVersion, has_small_constants, is_resettable, read_table};
+pub(crate) use self::fingerprint::{CacheKey, Fingerprint, Literal, MAX_CACHED_SQL_BYTES};
+pub(crate) use self::inputs::InputRewrite;
+pub(crate) use self::slot_formulas::SlotFormulas;
 use crate::runtime::context::QueryContext;
 
-/// Maximum number of cached plans. A full cache is cleared, which costs one planning pass per
-/// fingerprint.
-const MAX_PLANS: usize = 1_024;
-/// Approximate memory per column of an operator in a cached plan.
+/// Maximum number of fingerprints. A full cache is cleared, which costs one planning pass per plan.
+const MAX_FINGERPRINTS: usize = 1_024;
+/// Maximum number of plans for one fingerprint. The oldest one is replaced.
+const MAX_PLANS_PER_FINGERPRINT: usize = 64;
+/// Approximate memory per column of an operator, and per slot, in a cached plan.
 const COLUMN_BYTES: usize = 320;
+const SLOT_BYTES: usize = 1_024;
+/// A statement whose slots have failed twice in a row gets them only once in this many plannings.
+const SLOT_RETRY_INTERVAL: usize = 32;
 
 /// Cached plans by fingerprint.
 pub(crate) struct PlanCache {
-    plans: Mutex<HashMap<Fingerprint, CachedPlan>>,
+    state: Mutex<CacheState>,
     options: ConfigOptions,
-    /// Maximum number of columns over all operators of all cached plans.
-    max_columns: usize,
+    max_bytes: usize,
+    small_query_rows: u64,
+}
+
+#[derive(Default)]
+struct CacheState {
+    entries: HashMap<Fingerprint, CacheEntry>,
+    /// Approximate size of all plans.
+    bytes: usize,
+}
+
+/// The plans of one fingerprint.
+#[derive(Default)]
+struct CacheEntry {
+    /// The newest plan is first.
+    plans: VecDeque<Arc<CachedPlan>>,
+    /// Number of plannings since the last one that resulted in a plan with slots.
+    plannings_without_slots: usize,
 }
 
 impl PlanCache {
-    /// Creates a cache of about `bytes`.
-    pub(crate) fn new(bytes: usize) -> PlanCache {
+    /// Creates a cache of about `max_bytes`. Queries of fewer than `small_query_rows` rows have
+    /// their own plans.
+    pub(crate) fn new(max_bytes: usize, small_query_rows: u64) -> PlanCache {
         PlanCache {
-            plans: Mutex::default(),
+            state: Mutex::default(),
             options: ConfigOptions::default(),
-            max_columns: bytes / COLUMN_BYTES,
+            max_bytes,
+            small_query_rows,
         }
     }
 
-    /// Returns a plan for one execution with `values` bound, if a valid one is cached.
-    pub(crate) fn get(
+    /// Returns a plan for one execution of the statement, if a valid one is cached.
+    pub(crate) async fn get(
         &self,
         query_ctx: &QueryContext,
-        fingerprint: &Fingerprint,
-        values: &LiteralValues,
-    ) -> Option<Arc<dyn ExecutionPlan>> {
-        let (plan, cached_values) = {
-            let plans = self.plans.lock();
-            let cached = plans
-                .get(fingerprint)
-                .filter(|cached| cached.is_valid_for(query_ctx))?;
-            if cached
-                .values
-                .iter()
-                .zip(values)
-                .zip(&cached.verified)
-                .any(|((from, to), verified)| from != to && !verified)
-            {
-                return None;
-            }
-            (cached.plan.clone(), cached.values.clone())
+        key: &CacheKey,
+    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
+        let candidates: Vec<Arc<CachedPlan>> = {
+            let state = self.state.lock();
+            let entry = state.entries.get(&key.fingerprint);
+            let plans = entry.into_iter().flat_map(|entry| &entry.plans);
+            let matching = plans.filter(|cached| cached.matches(query_ctx, &key.literals));
+            matching.cloned().collect()
         };
 
-        let plan = if cached_values == *values {
-            plan
-        } else {
-            bind_literals(query_ctx, plan, &cached_values, values)?
+        for cached in candidates {
+            if let Some(plan) = self.instantiate(query_ctx, key, &cached).await? {
+                return Ok(Some(plan));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Notes that the statement is being planned, and returns whether to try slots.
+    pub(crate) fn should_try_slots(&self, key: &CacheKey) -> bool {
+        if !key.fingerprint.has_condition() {
+            return false;
+        }
+        let mut state = self.state.lock();
+        let entry = self.entry(&mut state, key);
+        let earlier = entry.plannings_without_slots;
+        entry.plannings_without_slots += 1;
+        earlier < 2 || earlier.is_multiple_of(SLOT_RETRY_INTERVAL)
+    }
+
+    /// Caches a plan that has not run, if it is reusable, and then returns its copy for this
+    /// execution. `logical` is its source, which [may be cached](may_be_cached).
+    pub(crate) async fn insert(
+        &self,
+        query_ctx: &QueryContext,
+        key: &CacheKey,
+        slots: SlotFormulas,
+        logical: &LogicalPlan,
+        plan: &Arc<dyn ExecutionPlan>,
+    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
+        if !is_resettable(plan) || !has_small_constants(plan) {
+            return Ok(None);
+        }
+        let literals = key.literals.iter().enumerate();
+        let literals = literals.filter(|(index, _)| !slots.replaces(*index));
+        let cached = Arc::new(CachedPlan {
+            plan: reset_plan_states(plan.clone())?,
+            bytes: count_columns(plan) * COLUMN_BYTES + slots.count() * SLOT_BYTES,
+            literals: literals
+                .map(|(index, text)| (index, text.clone()))
+                .collect(),
+            slots,
+            catalog_version: query_ctx.catalog.version,
+            table: read_table(logical)
+                .filter(|_| !query_ctx.has_plain_view.load(Ordering::Relaxed)),
+            shard_map_epoch: query_ctx.shard_map.epoch,
+            expires_at: query_ctx.plan_expires_at.load(Ordering::Relaxed),
+        });
+        let Some(plan) = self.instantiate(query_ctx, key, &cached).await? else {
+            return Ok(None);
         };
-        self.reset_for_execution(plan).ok()
+
+        let mut state = self.state.lock();
+        let added = cached.bytes;
+        let entry = self.entry(&mut state, key);
+        let before = entry.bytes();
+        if cached.slots.count() > 0 {
+            entry.plannings_without_slots = 0;
+        }
+        entry.plans.retain(|other| other.is_valid_for(query_ctx));
+        entry.plans.truncate(MAX_PLANS_PER_FINGERPRINT - 1);
+        let removed = before - entry.bytes();
+        entry.plans.push_front(cached);
+        state.bytes = state.bytes - removed + added;
+        Ok(Some(plan))
     }
 
     /// Removes all plans, and with them their literals.
     pub(crate) fn clear(&self) {
-        self.plans.lock().clear();
+        *self.state.lock() = CacheState::default();
     }
 
-    /// Resets a plan for one execution.
-    ///
-    /// A sort with a limit passes a dynamic filter to the scans below it. A filter left over from
-    /// one execution would drop rows in the next, so each execution gets its own sorts, with the
-    /// scans linked to them.
-    fn reset_for_execution(&self, plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-        FilterPushdown::new_post_optimization().optimize(reset_plan_states(plan)?, &self.options)
+    /// Returns the entry of `key`, after making room for a further plan.
+    fn entry<'s>(&self, state: &'s mut CacheState, key: &CacheKey) -> &'s mut CacheEntry {
+        if state.entries.len() >= MAX_FINGERPRINTS || state.bytes >= self.max_bytes {
+            *state = CacheState::default();
+        }
+        state.entries.entry(key.fingerprint.clone()).or_default()
     }
 
-    /// Caches a plan that has not run yet, if it is reusable.
-    pub(crate) fn insert(
+    async fn instantiate(
         &self,
         query_ctx: &QueryContext,
-        fingerprint: Fingerprint,
-        values: LiteralValues,
-        logical: &LogicalPlan,
-        plan: &Arc<dyn ExecutionPlan>,
-    ) {
-        if !is_deterministic(logical, &values) || !is_resettable(plan) || !has_small_constants(plan)
-        {
-            return;
+        key: &CacheKey,
+        cached: &CachedPlan,
+    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
+        match cached.slots.evaluate(&key.literals, query_ctx.now) {
+            Some(values) => bind_plan(&cached.plan, query_ctx, &values, self).await,
+            None => Ok(None),
         }
-        let Ok(plan) = reset_plan_states(plan.clone()) else {
-            return;
-        };
-
-        let columns = count_columns(&plan);
-        let mut plans = self.plans.lock();
-        if plans.len() >= MAX_PLANS
-            || plans.values().map(|cached| cached.columns).sum::<usize>() >= self.max_columns
-        {
-            plans.clear();
-        }
-
-        let verified = match plans
-            .get(&fingerprint)
-            .filter(|cached| cached.is_valid_for(query_ctx))
-        {
-            // Either it was planned concurrently, or its literals are unsuitable for binding.
-            Some(cached) if cached.values == values || !are_distinguishable(&values) => return,
-            Some(cached) => cached.verify_binding(query_ctx, &values, logical, &plan),
-            None => vec![false; values.len()],
-        };
-
-        plans.insert(
-            fingerprint,
-            CachedPlan {
-                plan,
-                columns,
-                values,
-                verified,
-                catalog_version: query_ctx.catalog.version,
-                shard_map_epoch: query_ctx.shard_map.epoch,
-                expires_at: query_ctx.plan_expires_at.load(Ordering::Relaxed),
-            },
-        );
     }
 }
 
-/// A cached plan, with the literals and the metadata versions that it was planned with.
+impl CacheEntry {
+    fn bytes(&self) -> usize {
+        self.plans.iter().map(|cached| cached.bytes).sum()
+    }
+}
+
+/// A cached plan, with the literals and the metadata that it was planned with.
 struct CachedPlan {
-    /// The plan in its state before execution.
+    /// The plan with its slots, which never runs itself.
     plan: Arc<dyn ExecutionPlan>,
-    /// Total number of columns over all operators.
-    columns: usize,
-    values: LiteralValues,
-    /// For each literal, whether binding another value was verified to give the same plan as
-    /// planning.
-    verified: Vec<bool>,
+    bytes: usize,
+    slots: SlotFormulas,
+    /// The literals that are part of the plan, with their numbers.
+    literals: Vec<(usize, Literal)>,
     catalog_version: u64,
+    /// The table, if the plan depends on nothing else in the catalog.
+    table: Option<TableVersion>,
     shard_map_epoch: Epoch,
     /// See [`QueryContext::plan_expires_at`].
     expires_at: i64,
@@ -185,50 +221,16 @@ struct CachedPlan {
 
 impl CachedPlan {
     fn is_valid_for(&self, query_ctx: &QueryContext) -> bool {
-        self.catalog_version == query_ctx.catalog.version
+        let catalog = &query_ctx.catalog;
+        let is_current = |table: &TableVersion| table.is_current(catalog);
+        (self.catalog_version == catalog.version || self.table.as_ref().is_some_and(is_current))
             && self.shard_map_epoch == query_ctx.shard_map.epoch
             && query_ctx.now.0 < self.expires_at
     }
 
-    /// Compares this entry with `plan`, which was freshly planned with `values`, and returns for
-    /// each literal whether it may now be rebound.
-    fn verify_binding(
-        &self,
-        query_ctx: &QueryContext,
-        values: &LiteralValues,
-        logical: &LogicalPlan,
-        plan: &Arc<dyn ExecutionPlan>,
-    ) -> Vec<bool> {
-        let changed: Vec<bool> = self
-            .values
-            .iter()
-            .zip(values)
-            .map(|(from, to)| from != to)
-            .collect();
-        let has_changed_times = values
-            .iter()
-            .zip(&changed)
-            .any(|(value, is_changed)| *is_changed && value.is_time());
-
-        let compared = values
-            .iter()
-            .zip(&changed)
-            .filter(|(value, is_changed)| **is_changed || (has_changed_times && value.is_time()));
-        let is_same = are_compared_once(
-            logical,
-            &compared.map(|(value, _)| value).collect::<Vec<_>>(),
-        ) && bind_literals(query_ctx, self.plan.clone(), &self.values, values)
-            .is_some_and(|rebound| display_plan(&rebound) == display_plan(plan));
-
-        if is_same {
-            changed
-                .iter()
-                .zip(&self.verified)
-                .map(|(is_changed, verified)| *is_changed || *verified)
-                .collect()
-        } else {
-            vec![false; values.len()]
-        }
+    fn matches(&self, query_ctx: &QueryContext, literals: &[Literal]) -> bool {
+        let mut own = self.literals.iter();
+        own.all(|(index, literal)| literals[*index] == *literal) && self.is_valid_for(query_ctx)
     }
 }
 
@@ -239,16 +241,4 @@ fn count_columns(plan: &Arc<dyn ExecutionPlan>) -> usize {
             .into_iter()
             .map(count_columns)
             .sum::<usize>()
-}
-
-/// Displays a plan for comparison. DataFusion numbers common subexpressions with a counter that
-/// continues across statements, so those numbers are left out.
-fn display_plan(plan: &Arc<dyn ExecutionPlan>) -> String {
-    const PREFIX: &str = "__common_expr_";
-    let text = displayable(plan.as_ref()).indent(true).to_string();
-    let parts: Vec<&str> = text
-        .split(PREFIX)
-        .map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()))
-        .collect();
-    parts.join(PREFIX)
 }

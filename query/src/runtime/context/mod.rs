@@ -98,6 +98,8 @@ pub(crate) struct QueryContext {
     pub sort_keys: Mutex<BTreeSet<String>>,
     /// The time from which a plan of this statement must not be reused, in nanoseconds.
     pub plan_expires_at: AtomicI64,
+    /// Whether the statement reads a plain view, so that its plan depends on more than its table.
+    pub has_plain_view: AtomicBool,
     /// Whether all nodes share final aggregates and joins. Otherwise the coordinator gathers their input.
     pub shuffles: AtomicBool,
     /// Set when the coordinator has gathered so much that a shuffle would be better.
@@ -178,6 +180,7 @@ impl QueryContext {
             is_remote: false,
             users: AtomicUsize::new(1),
             plan_expires_at: AtomicI64::new(i64::MAX),
+            has_plain_view: AtomicBool::new(false),
             shuffles: AtomicBool::new(false),
             gather_overflow: SetOnce::new(),
             plan_rejection: SetOnce::new(),

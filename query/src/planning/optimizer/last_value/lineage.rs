@@ -26,6 +26,7 @@ use storage::scan::RequiredFields;
 use super::{unaliased, windows};
 use crate::planning::plan_paths::{PlanPath, sharded_table};
 use crate::scan::pruning::{self, ScanBounds};
+use crate::scan::slots::has_slot;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// Maximum number of scans that are followed through one join, which limits the planning time.
@@ -78,8 +79,10 @@ impl ExprKind {
 pub(super) struct Lineage {
     pub path: PlanPath,
     pub provider: ShardedTable,
-    /// The time range of the scan.
+    /// The time range of the scan, which slots may narrow.
     pub times: RangeInclusive<i64>,
+    /// Whether the range has no end, whatever the values of the slots.
+    pub is_open_ended: bool,
     /// The node's output columns, and their kinds.
     pub schema: DFSchemaRef,
     pub columns: Vec<ExprKind>,
@@ -195,10 +198,13 @@ impl Lineage {
             .filter(is_on_tags)
             .filter_map(|filter| rename_columns(filter, &|column| Some(column.name.clone())));
 
+        let times = ScanBounds::from_filters(&scan.filters, table).times();
+        let may_bound_time = |filter: &Expr| has_slot(filter) && !is_on_tags(&filter);
         let fields = scan.projected_schema.fields().iter();
         Some(Lineage {
             path: PlanPath::default(),
-            times: ScanBounds::from_filters(&scan.filters, table).times(),
+            is_open_ended: *times.end() == i64::MAX && !scan.filters.iter().any(may_bound_time),
+            times,
             schema: scan.projected_schema.clone(),
             columns: fields.map(|field| kind_of(field.name())).collect(),
             tag_filters: tag_filters.collect(),

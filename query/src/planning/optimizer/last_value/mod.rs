@@ -141,7 +141,7 @@ fn aggregate_demands(aggregate: &Aggregate) -> Vec<Demand> {
             && !needs_more_than_latest
             && lineage.required.is_empty()
             && lineage.inner_conditions.is_empty()
-            && *lineage.times.end() == i64::MAX;
+            && lineage.is_open_ended;
         if until.is_some() && !suffices {
             return None;
         }
