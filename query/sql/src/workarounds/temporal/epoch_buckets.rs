@@ -5,8 +5,8 @@
 //!
 //! ```sql
 //! SELECT floor(extract(epoch FROM TIMESTAMP '2024-01-01 00:00:59.999999999') / 60) - 28401120
-//! -- correct: 0
-//! -- stock: 1
+//! -- correct: 0.0
+//! -- stock: 1.0
 //! ```
 //!
 //! Here the epoch is taken from the start of the bucket, which `date_bin` computes with integers.
