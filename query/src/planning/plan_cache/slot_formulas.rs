@@ -47,17 +47,25 @@ impl SlotFormulas {
         fields: &[FieldRef],
         session: &SessionState,
     ) -> Result<(LogicalPlan, SlotFormulas)> {
+        let has_window = plan.exists_dyn(|node| Ok(matches!(node, LogicalPlan::Window(_))))?;
         let constants = RefCell::new(Vec::new());
         let replace = |expr: Expr| {
+            if compares_integer_cast(&expr)? {
+                return not_impl_err!("a slot that is compared with a cast to an integer");
+            }
             if matches!(expr, Expr::Alias(_)) || expr.any_column_refs() {
                 return Ok(Transformed::no(expr));
             }
-            if !expr.exists_dyn(|part| Ok(matches!(part, Expr::Placeholder(_))))? {
+            if !has_parameter(&expr)? {
                 return Ok(Transformed::new(expr, false, TreeNodeRecursion::Jump));
             }
 
             let data_type = expr.get_type(&DFSchema::empty())?;
             ensure_supported(&data_type)?;
+            // A limit on a row number determines how many rows of each series are read.
+            if has_window && data_type.is_integer() {
+                return not_impl_err!("an integer slot in a plan with a window function");
+            }
             let mut constants = constants.borrow_mut();
             let index = constants.iter().position(|other| *other == expr);
             let index = index.unwrap_or_else(|| {
@@ -128,6 +136,26 @@ impl SlotFormulas {
         let values = self.formulas.iter().map(evaluate);
         values.collect::<Option<_>>().map(SlotValues)
     }
+}
+
+fn has_parameter(expr: &Expr) -> Result<bool> {
+    expr.exists_dyn(|part| Ok(matches!(part, Expr::Placeholder(_))))
+}
+
+/// Returns whether `expr` compares a parameter with a cast to an integer. Only for a literal does the
+/// optimizer remove a widening cast, which lets the comparison guard a term that can fail.
+fn compares_integer_cast(expr: &Expr) -> Result<bool> {
+    let is_cast = |operand: &Expr| {
+        matches!(operand, Expr::Cast(cast) if cast.field.data_type().is_integer())
+            && operand.any_column_refs()
+    };
+    let has_cast = match expr {
+        Expr::BinaryExpr(binary) => is_cast(&binary.left) || is_cast(&binary.right),
+        Expr::Between(range) => is_cast(&range.expr),
+        Expr::InList(test) => is_cast(&test.expr),
+        _ => false,
+    };
+    Ok(has_cast && has_parameter(expr)?)
 }
 
 /// Replaces the parameters in `constant` with the `columns` of their names. Marks the `inputs` that
