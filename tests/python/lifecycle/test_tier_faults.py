@@ -513,7 +513,9 @@ def test_outage_is_not_a_loss(original, store):
         assert doctor.returncode == 0 and "was not checked" in doctor.stdout
         original.start()
         assert original.request("/sql", SUMS, db="d")[0] == 503
-        assert original.request("/sql", f"DELETE FROM m WHERE {day_range(10)}", db="d")[0] == 503
+        # Without the field, the manifest would suffice to count and delete the rows.
+        delete = f"DELETE FROM m WHERE {day_range(10)} AND v >= 0"
+        assert original.request("/sql", delete, db="d")[0] == 503
         assert is_healthy(original)
 
 
