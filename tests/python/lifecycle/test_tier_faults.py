@@ -519,6 +519,21 @@ def test_outage_is_not_a_loss(original, store):
         assert is_healthy(original)
 
 
+def test_day_that_is_deleted_during_an_outage_stays_deleted(original, store):
+    move(original, readings(10))
+    expected = original.sql(f"{SUMS} WHERE NOT ({day_range(10)})", "d")
+    assert original.sql(SUMS, "d") != expected
+    original.kill()
+    with unmounted(store.root):
+        original.start()
+        original.sql(f"DELETE FROM m WHERE {day_range(10)}", "d")
+
+    assert original.sql(SUMS, "d") == expected
+    original.kill()
+    original.start()
+    assert original.sql(SUMS, "d") == expected
+
+
 class TieredCluster(DevCluster):
     def __init__(self, directory, store):
         directory.mkdir(exist_ok=True)
