@@ -32,6 +32,7 @@ use serde::{Deserialize, Serialize};
 use storage::fs::FileSystem;
 
 use crate::data_dir::identity::Identity;
+use crate::maintenance::RetryDelays;
 use crate::metadata::MetadataSnapshot;
 use crate::rpc::PeerClient;
 use crate::rpc::call::{Json, PeerCall, peer_calls};
@@ -51,9 +52,12 @@ peer_calls! {
     Join: "join" on Requests, Json<NodeInfo> => Json<JoinResponse>;
 }
 
-/// Delay between discovery rounds.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Number of unsuccessful rounds before the first warning. The count doubles after each warning.
+/// Minimum and maximum delay between discovery rounds. Each round queries DNS.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Time without a cluster before the first warning. It doubles after each warning.
+const FIRST_WARN_DELAY: Duration = Duration::from_secs(5);
+/// Number of rounds of promise requests between warnings.
 const WARN_AFTER_ROUNDS: u32 = 50;
 /// Time that the coordinator waits for all promises before it aborts the bootstrap.
 const PROMISES_TIMEOUT: Duration = Duration::from_secs(60);
@@ -403,8 +407,10 @@ impl Discovery {
         bootstrap_expect: Option<u32>,
         new_cluster: u128,
     ) -> Result<DiscoveryOutcome> {
-        let mut rounds = 0_u32;
-        let mut warn_after = WARN_AFTER_ROUNDS;
+        let started = tokio::time::Instant::now();
+        let mut warn_after = FIRST_WARN_DELAY;
+        let mut delays = retry_delays();
+        let mut most_responses = 0;
 
         loop {
             let bootstrap_committed = self.bootstrap_committed.notified();
@@ -476,8 +482,7 @@ impl Discovery {
                 continue;
             }
 
-            rounds += 1;
-            if rounds >= warn_after {
+            if started.elapsed() >= warn_after {
                 warn_after *= 2;
                 let reason = describe_wait_reason(
                     promised_to,
@@ -494,9 +499,14 @@ impl Discovery {
                 );
             }
 
+            // The bootstrap usually follows soon after another node has appeared.
+            if responses.len() > most_responses {
+                most_responses = responses.len();
+                delays = retry_delays();
+            }
             tokio::select! {
                 () = bootstrap_committed => {}
-                () = tokio::time::sleep(RETRY_DELAY) => {}
+                () = tokio::time::sleep(delays.next_delay()) => {}
             }
         }
     }
@@ -672,7 +682,7 @@ impl Discovery {
             waiting = remaining;
             if !waiting.is_empty() {
                 rounds += 1;
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(MIN_RETRY_DELAY).await;
             }
         }
 
@@ -721,6 +731,11 @@ impl Discovery {
             .await
             .map_err(|_| Error::peer_failed(&node.name, "request timed out"))?
     }
+}
+
+/// Returns the delays between rounds of hellos.
+pub(crate) fn retry_delays() -> RetryDelays {
+    RetryDelays::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
 }
 
 /// Describes what a node without a cluster is waiting for. `join_error` is the reason why an

@@ -489,6 +489,7 @@ impl MetadataStartup {
     /// metadata group has a leader.
     async fn register(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
         let mut next_warning = tokio::time::Instant::now();
+        let mut delays = discovery::retry_delays();
         loop {
             match self.try_register(metadata).await {
                 Err(Error::NoMetadataLeader { reason }) if self.peer_handlers.is_some() => {
@@ -496,10 +497,20 @@ impl MetadataStartup {
                         self.warn_metadata_unavailable(&reason).await;
                         next_warning = tokio::time::Instant::now() + WARN_INTERVAL;
                     }
-                    tokio::time::sleep(RETRY_DELAY).await;
+                    tokio::time::sleep(delays.next_delay()).await;
+                    self.rediscover_peers().await;
                 }
                 result => return result,
             }
+        }
+    }
+
+    /// Resolves the `join` names again. If all nodes have new addresses, DNS may have returned only
+    /// the old ones so far.
+    async fn rediscover_peers(&self) {
+        if let (Some(handlers), Some(options)) = (&self.peer_handlers, &self.context.options.peers)
+        {
+            handlers.discovery.exchange_hellos(&options.join).await;
         }
     }
 
