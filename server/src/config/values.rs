@@ -170,7 +170,8 @@ impl FromStr for OriginList {
     }
 }
 
-/// Size in bytes, written as `1048576`, `64MiB`, `1 GiB` or `500kB`.
+/// Size in bytes, written as `1048576`, `64MiB`, `1 GiB` or `500kB`, or as in Kubernetes: `64Mi`
+/// or `500k`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ByteCount(pub u64);
 
@@ -186,6 +187,12 @@ const BYTE_UNITS: [(&str, u64); 9] = [
     ("B", 1),
 ];
 
+/// Returns whether `text` is the unit `name`, with or without its `B`. Without it, the case must
+/// match, because `m` is a thousandth in Kubernetes.
+fn is_unit(name: &str, text: &str) -> bool {
+    name.eq_ignore_ascii_case(text) || name.strip_suffix('B') == Some(text)
+}
+
 impl FromStr for ByteCount {
     type Err = String;
 
@@ -194,14 +201,10 @@ impl FromStr for ByteCount {
         let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
         let number = &text[..digits];
         let unit = text[digits..].trim();
-        let factor = if unit.is_empty() {
-            Some(1)
-        } else {
-            BYTE_UNITS
-                .iter()
-                .find(|(name, _)| name.eq_ignore_ascii_case(unit))
-                .map(|(_, factor)| *factor)
-        };
+        let factor = BYTE_UNITS
+            .iter()
+            .find(|(name, _)| is_unit(name, unit))
+            .map(|(_, factor)| *factor);
         let count = factor
             .zip(number.parse::<u64>().ok())
             .and_then(|(factor, number)| number.checked_mul(factor));
@@ -260,10 +263,24 @@ mod tests {
             ("64MiB", 64 << 20),
             ("1 GiB", 1 << 30),
             ("500kb", 500_000),
+            ("512Ki", 512 << 10),
+            ("64Mi", 64 << 20),
+            ("2Ti", 2 << 40),
+            ("500k", 500_000),
+            ("3G", 3_000_000_000),
         ] {
             assert_eq!(text.parse::<ByteCount>().unwrap().0, bytes, "{text}");
         }
-        for bad in ["", "MiB", "-1", "1.5GiB", "64 MiBs", "99999999999TiB"] {
+        for bad in [
+            "",
+            "MiB",
+            "-1",
+            "1.5GiB",
+            "64 MiBs",
+            "64m",
+            "64i",
+            "99999999999TiB",
+        ] {
             assert!(bad.parse::<ByteCount>().is_err(), "{bad}");
         }
         assert_eq!(ByteCount(64 << 20).to_string(), "64MiB");
