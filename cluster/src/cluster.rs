@@ -218,7 +218,7 @@ impl Cluster {
     }
 
     /// Shuts down gracefully: rejects new writes, completes pending ones and stops all groups. Does
-    /// not flush memtables.
+    /// not flush memtables. A node without the storage role also leaves the cluster.
     pub async fn shutdown(&self) {
         self.transfer_leadership().await;
 
@@ -256,6 +256,8 @@ impl Cluster {
         // longer hold the replicas when the caller reopens the data directory.
         let mut controllers = std::mem::take(&mut *self.controllers.lock());
         controllers.shutdown().await;
+        // A controller would register this node again.
+        self.services.metadata.leave(self.this_node()).await;
         if let Some(runtime) = self.runtime.lock().take() {
             runtime.shutdown_background();
         }

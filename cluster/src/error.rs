@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::auth::{IssuerError, MAX_TOKEN_NAME_BYTES, MAX_TOKENS};
+use crate::state::node_info::NodeInfo;
 
 /// An error from the cluster layer. [`kind`](Error::kind) classifies it for the caller.
 #[derive(Debug, Error)]
@@ -77,7 +78,7 @@ pub enum Error {
         shard: ShardId,
     },
     /// This node has no replica of the shard, or is not its leader.
-    #[error("this node is not the leader of shard {shard}{}", leader.map_or(String::new(), |node| format!("; the leader is node {node}")))]
+    #[error("the request reached a node that is not the leader of shard {shard}")]
     NotLeader {
         /// The shard.
         shard: ShardId,
@@ -111,7 +112,7 @@ pub enum Error {
         reason: String,
     },
     /// A node that does not lead the metadata group names the one that does.
-    #[error("the request was redirected to node {leader}")]
+    #[error("the request was redirected to another node")]
     NotMetadataLeader {
         /// The presumed leader.
         leader: NodeId,
@@ -338,6 +339,20 @@ impl Error {
         }
     }
 
+    /// Adds the name of `peer` to the error of a request that was sent to it. The transport knows
+    /// only its address or its id.
+    pub(crate) fn with_peer_name(mut self, peer: Option<&NodeInfo>) -> Error {
+        if let Error::Unreachable { node, .. } | Error::PeerFailed { node, .. } = &mut self
+            && let Some(peer) = peer
+        {
+            if *node == peer.id.to_string() {
+                node.clone_from(&peer.rpc);
+            }
+            *node = format!("node {} at {node}", peer.name);
+        }
+        self
+    }
+
     /// Returns whether data on the local disk is corrupt or missing.
     pub(crate) fn is_corruption(&self) -> bool {
         matches!(self, Error::Storage(storage::Error::Corrupt { .. }))
@@ -454,6 +469,27 @@ impl Error {
             | Error::InvalidSplitPoint { .. } => ErrorKind::InvalidRequest,
             Error::Stopped { .. } | Error::ClusterMismatch { .. } => ErrorKind::Internal,
             Error::Storage(e) => e.kind(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_request_names_the_peer_instead_of_its_id() {
+        let peer = NodeInfo {
+            name: "storage-1".to_owned(),
+            rpc: "10.0.0.7:2559".to_owned(),
+            ..NodeInfo::for_test(191_472_551_654_453)
+        };
+        for target in [peer.id.to_string(), peer.rpc.clone()] {
+            let error = Error::unreachable(target, "timed out").with_peer_name(Some(&peer));
+            assert_eq!(
+                error.to_string(),
+                "could not reach node storage-1 at 10.0.0.7:2559: timed out"
+            );
         }
     }
 }

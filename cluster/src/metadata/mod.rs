@@ -80,6 +80,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for the liveness check of a node whose name another node claims.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time by which leaving the cluster delays a shutdown.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to wait for the local state to reflect a committed entry.
 const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum time to wait for all other nodes to reflect a committed entry.
@@ -663,11 +665,52 @@ impl MetadataClient {
                 return Err(match error {
                     Error::NoMetadataLeader { reason } => Error::NoMetadataLeader { reason },
                     other => Error::NoMetadataLeader {
-                        reason: other.to_string(),
+                        reason: self.describe(&self.name_peer(target, other)),
                     },
                 });
             }
             tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Adds the name of `peer` to the `error` of a request that was sent to it.
+    pub(crate) fn name_peer(&self, peer: Option<NodeId>, error: Error) -> Error {
+        let state = self.state();
+        error.with_peer_name(peer.and_then(|peer| state.nodes.get(&peer)))
+    }
+
+    /// Returns the message of `error`, with the name of the leader if it is a redirect.
+    pub(crate) fn describe(&self, error: &Error) -> String {
+        let leader = match error {
+            Error::NotLeader { leader, .. } => *leader,
+            Error::NotMetadataLeader { leader } => Some(*leader),
+            _ => None,
+        };
+        let state = self.state();
+        match leader.and_then(|leader| state.nodes.get(&leader)) {
+            Some(leader) => format!("{error}; the leader is node {}", leader.name),
+            None => error.to_string(),
+        }
+    }
+
+    /// Deletes the record of `node`, which must be this one, unless it holds data or a vote. Other
+    /// nodes then stop sending it requests. It registers again at its next start.
+    pub(crate) async fn leave(self: &Arc<MetadataClient>, node: &NodeInfo) {
+        let has_shards = self.state().shards_held_by(node.id).next().is_some();
+        if node.roles.storage || self.member.is_some() || has_shards {
+            return;
+        }
+
+        let proposal = self.propose(Command::SetNodeState {
+            node: node.id,
+            state: NodeState::Gone,
+            expected_draining: None,
+        });
+        if !matches!(
+            tokio::time::timeout(LEAVE_TIMEOUT, proposal).await,
+            Ok(Ok(_))
+        ) {
+            tracing::info!("cluster unavailable; this node stays a member until dead_node_timeout");
         }
     }
 

@@ -273,7 +273,7 @@ impl ShardRouter {
             Err(error @ (Error::NotLeader { .. } | Error::PeerFailed { .. })) => {
                 Err(Error::OutcomeUnknown {
                     shard,
-                    reason: error.to_string(),
+                    reason: self.metadata.describe(&error),
                 })
             }
             Err(error) => Err(error),
@@ -332,7 +332,7 @@ impl ShardRouter {
                     match request(location).await {
                         Err(error) if self.is_retryable(shard, remote, has_others, &error) => {
                             self.update_leader_cache(shard, remote, &error);
-                            error
+                            self.metadata.name_peer(remote, error)
                         }
                         result => break result,
                     }

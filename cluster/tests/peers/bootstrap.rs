@@ -68,6 +68,25 @@ async fn nodes_without_storage_receive_metadata_and_forward_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
+async fn node_without_storage_leaves_at_shutdown_and_returns_at_its_next_start() {
+    let mut cluster = TestCluster::new(&["storage", "ingest,query"], 1);
+    cluster.start(&[0], Some(1)).await;
+    cluster.start(&[1], None).await;
+    let id = cluster.node(1).node_id();
+
+    cluster.node(1).shutdown().await;
+    cluster.kill(1);
+    cluster.node(0).metadata().refresh().await.unwrap();
+    assert_eq!(cluster.node(0).metadata().nodes().len(), 1);
+
+    cluster.start(&[1], None).await;
+    assert_eq!(cluster.node(1).node_id(), id);
+    cluster.node(0).metadata().refresh().await.unwrap();
+    assert_eq!(cluster.node(0).metadata().nodes().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn token_changes_take_effect_on_all_nodes_before_returning() {
     let mut cluster = TestCluster::new(&["storage", "storage", "storage", "ingest"], 1);
     cluster.start(&[0, 1, 2, 3], Some(3)).await;
