@@ -5,6 +5,9 @@
 //! serve a single request or do background work therefore run at a higher nice value. They still
 //! get a share of the CPU and do not starve.
 
+/// Whether each thread has its own nice value. POSIX has one for the whole process.
+const HAS_THREAD_NICE: bool = cfg!(all(target_os = "linux", not(feature = "portable")));
+
 /// The priority of a thread relative to the WAL sync and Raft threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThreadPriority {
@@ -19,6 +22,10 @@ impl ThreadPriority {
     /// Sets the priority of the calling thread. If the OS does not allow it, all threads keep equal
     /// priority, which affects only performance.
     pub fn apply(self) {
+        if !HAS_THREAD_NICE {
+            return;
+        }
+
         let nice = match self {
             ThreadPriority::Normal => 5,
             ThreadPriority::Background => 10,
@@ -41,6 +48,11 @@ mod tests {
             ThreadPriority::Normal.apply();
             nice()
         });
-        assert_eq!((worker.join().unwrap(), nice()), (before.max(5), before));
+        let lowered = if HAS_THREAD_NICE {
+            before.max(5)
+        } else {
+            before
+        };
+        assert_eq!((worker.join().unwrap(), nice()), (lowered, before));
     }
 }

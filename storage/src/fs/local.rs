@@ -8,10 +8,9 @@ use std::sync::Arc;
 
 use rand::TryRngCore;
 use rand::rngs::OsRng;
-use rustix::fs::Advice;
 
 use super::segment_file::MappedSegment;
-use super::{Directory, FileSystem, ReadAt, Segment, WriteFile};
+use super::{Directory, FileSystem, ReadAt, Segment, WriteFile, os};
 use crate::{Error, Result};
 
 /// The local file system.
@@ -45,12 +44,7 @@ impl FileSystem for LocalFileSystem {
     }
 
     fn drop_page_cache(&self, path: &Path) -> io::Result<()> {
-        Ok(rustix::fs::fadvise(
-            File::open(path)?,
-            0,
-            None,
-            Advice::DontNeed,
-        )?)
+        os::drop_page_cache(&File::open(path)?)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn WriteFile>> {
@@ -126,9 +120,8 @@ fn prepare_existing_segment(file: File, len: u64) -> io::Result<File> {
             format!("file has {actual_len} bytes, expected {len}"),
         ));
     }
-    // A killed process leaves its unsynced stores as dirty pages, which cannot be dropped.
-    file.sync_data()?;
-    rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
+    // A killed process leaves its unsynced stores as dirty pages.
+    os::sync_and_drop_page_cache(&file)?;
     Ok(file)
 }
 

@@ -6,6 +6,7 @@
 mod fault_injection;
 mod local;
 mod monitored;
+mod os;
 mod segment_file;
 
 use std::fmt::Debug;
@@ -17,7 +18,7 @@ pub use fault_injection::FaultInjectionFileSystem;
 pub use local::{DirLock, LocalFileSystem};
 pub use monitored::MonitoredFileSystem;
 
-/// Block size of a [`Segment`] in bytes.
+/// Block size of a [`Segment`] in bytes. It is the same for every size of memory pages.
 pub const BLOCK_BYTES: usize = 4096;
 
 /// The file system operations used by the storage engine.
