@@ -2,10 +2,13 @@
 
 use std::ffi::OsString;
 use std::io::{self, Write};
+use std::os::unix::process::parent_id;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use cluster::Roles;
+use rustix::process::{Signal, getpid, kill_process};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
@@ -31,9 +34,10 @@ pub(crate) struct ServeArgs {
 
 /// Environment variable through which `cluster dev` passes its PID to its nodes.
 pub(crate) const PARENT_PID_ENV: &str = "ALLUVIUM_DEV_PARENT";
+/// Interval at which such a node checks that `cluster dev` is still running.
+const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
-    exit_with_parent()?;
     server::os::sys::disable_huge_pages();
 
     let loaded = config::load(
@@ -44,6 +48,7 @@ pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     )?;
     ensure_cluster_is_discoverable(&loaded.settings)?;
     server::os::sys::configure_allocator(loaded.settings.memory_bytes.0);
+    exit_with_parent()?;
 
     let runtime = server::net::runtime::build_runtime()?;
     let traces = {
@@ -71,22 +76,29 @@ pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     result
 }
 
-/// If this node was started by `cluster dev`, requests SIGTERM for when that process exits for any
-/// reason.
+/// If this node was started by `cluster dev`, sends it SIGTERM once that process has exited for any
+/// reason. An orphan gets a new parent on every Unix, whereas a death signal exists only on Linux.
 fn exit_with_parent() -> anyhow::Result<()> {
-    use rustix::process::{Signal, getppid, set_parent_process_death_signal};
     let Some(parent) = std::env::var(PARENT_PID_ENV)
         .ok()
-        .and_then(|pid| pid.parse::<i32>().ok())
+        .and_then(|pid| pid.parse::<u32>().ok())
     else {
         return Ok(());
     };
-    set_parent_process_death_signal(Some(Signal::TERM))?;
-    // The parent may have exited before the death signal was set.
     anyhow::ensure!(
-        getppid().is_some_and(|pid| pid.as_raw_nonzero().get() == parent),
+        parent_id() == parent,
         "the 'cluster dev' process that started this node has exited"
     );
+
+    let watch_parent = move || {
+        while parent_id() == parent {
+            std::thread::sleep(PARENT_POLL_INTERVAL);
+        }
+        kill_process(getpid(), Signal::TERM)
+    };
+    std::thread::Builder::new()
+        .name("parent-watch".to_owned())
+        .spawn(watch_parent)?;
     Ok(())
 }
 

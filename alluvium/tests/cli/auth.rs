@@ -1029,6 +1029,7 @@ fn demo_without_token_fails_before_sending_data() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 fn unprintable_secret_is_reported_as_lost() {
     let dir = TempDir::new().expect("a temporary directory");
     let node = start(&dir);

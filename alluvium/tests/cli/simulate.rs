@@ -146,6 +146,7 @@ fn simulation_warns_about_preexisting_rows() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 fn failed_simulation_still_prints_its_summary() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let node = RunningNode::start(&dir.path().join("data"), &[]);

@@ -335,6 +335,7 @@ fn config_check_validates_like_serve_and_ignores_environment() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn errors_print_their_cause_once_in_readable_form() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let data_dir = dir.path().join("data");

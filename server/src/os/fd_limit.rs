@@ -8,6 +8,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Open file limit from which half of that last eighth goes to connections too.
 const HIGH_LIMIT: u64 = 16_384;
+/// Soft limit to request if there is no hard limit. This is `OPEN_MAX` of macOS, which does not
+/// grant an unlimited number of files. Linux always has a hard limit.
+const LIMIT_IF_UNLIMITED: u64 = 10_240;
 /// Maximum number of spare sockets per client port.
 const MAX_SPARE_CONNECTIONS: u64 = 256;
 
@@ -28,14 +31,15 @@ pub(crate) struct ConnectionBudget {
 /// leave descriptors for files.
 pub(crate) fn allocate_connection_budget(requested: ConnectionBudget) -> ConnectionBudget {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raised = maximum.or(current.map(|files| files.max(LIMIT_IF_UNLIMITED)));
     let limit = match setrlimit(
         Resource::Nofile,
         Rlimit {
-            current: maximum,
+            current: raised,
             maximum,
         },
     ) {
-        Ok(()) => maximum,
+        Ok(()) => raised,
         Err(error) => {
             tracing::debug!(%error, "failed to raise the open file limit");
             current

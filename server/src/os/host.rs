@@ -2,12 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use super::{read_kernel_file, sys};
+
 /// Memory size assumed if it cannot be determined.
 const ASSUMED_MEMORY_BYTES: u64 = 8 << 30;
 
 /// Returns the hostname, or `node-1` if it is unavailable.
 pub fn hostname() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let name = sys::hostname().unwrap_or_default();
     match name.trim() {
         "" => "node-1".to_owned(),
         name => name.to_owned(),
@@ -22,28 +24,31 @@ pub(crate) fn cores() -> u32 {
 /// Returns the memory available to this process in bytes: the lower of physical memory and any
 /// cgroup limit.
 pub fn memory_bytes() -> u64 {
-    memory_bytes_with(|path| std::fs::read_to_string(path).unwrap_or_default())
+    memory_bytes_with(read_kernel_file)
 }
 
 /// Implements [`memory_bytes`] on top of `read`, which returns an empty string for a missing file.
 fn memory_bytes_with(read: impl Fn(&Path) -> String) -> u64 {
     let meminfo = read(Path::new("/proc/meminfo"));
     let groups = read(Path::new("/proc/self/cgroup"));
-    let total = meminfo.lines().find_map(|line| {
+    // A container may show its limit in `meminfo`, so that file takes precedence.
+    let total_kib = meminfo.lines().find_map(|line| {
         line.strip_prefix("MemTotal:")?
             .strip_suffix("kB")?
             .trim()
             .parse::<u64>()
             .ok()
     });
+    let total = total_kib
+        .map(|kib| kib << 10)
+        .or_else(sys::physical_memory_bytes)
+        .unwrap_or(ASSUMED_MEMORY_BYTES);
+
     let limits = groups
         .lines()
         .flat_map(cgroup_limit_files)
         .filter_map(|file| read(&file).trim().parse().ok());
-    limits.fold(
-        total.map_or(ASSUMED_MEMORY_BYTES, |kib| kib << 10),
-        u64::min,
-    )
+    limits.fold(total, u64::min)
 }
 
 /// Returns the memory limit files of the cgroup in a `/proc/self/cgroup` line and of its ancestors.
@@ -124,7 +129,12 @@ mod tests {
             ]),
             1_024_000
         );
+    }
 
-        assert_eq!(memory_bytes_with(|_| String::new()), ASSUMED_MEMORY_BYTES);
+    #[test]
+    fn memory_without_procfs_is_the_physical_memory() {
+        let physical = sys::physical_memory_bytes().unwrap();
+        assert_eq!(memory_bytes_with(|_| String::new()), physical);
+        assert!((64 << 20..=physical).contains(&memory_bytes()));
     }
 }

@@ -3,3 +3,14 @@
 pub(crate) mod fd_limit;
 pub mod host;
 pub mod sys;
+
+/// Whether the files of Linux in `/proc` and `/sys` are used (decision 0081).
+pub(crate) const USES_PROCFS: bool = cfg!(all(target_os = "linux", not(feature = "portable")));
+
+/// Returns the text of a file in `/proc` or `/sys`, or an empty string if it is unavailable.
+pub(crate) fn read_kernel_file(path: &std::path::Path) -> String {
+    if !USES_PROCFS {
+        return String::new();
+    }
+    std::fs::read_to_string(path).unwrap_or_default()
+}

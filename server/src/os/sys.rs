@@ -1,12 +1,14 @@
 //! All `unsafe` code in this crate, behind safe wrappers: the mimalloc allocator with per-query
-//! memory accounting, and the system call that disables huge pages.
+//! memory accounting, and calls of the C library.
 
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::ffi::CStr;
 use std::ops::RangeInclusive;
 use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use mimalloc::MiMalloc;
 use query::accounting::{self, AccountId};
@@ -167,6 +169,7 @@ pub fn configure_allocator(memory_bytes: u64) {
 /// Batches are allocated and freed by the megabyte, and a huge page is zeroed entirely on first
 /// touch. With huge pages, zeroing took a fifth of the CPU time of cluster nodes and a tenth of
 /// that of a standalone node, and memory usage was a fifth higher.
+#[cfg(all(target_os = "linux", not(feature = "portable")))]
 pub fn disable_huge_pages() {
     let unused: libc::c_ulong = 0;
     // Call libc directly: the safe wrapper crates would change the enabled features of half of the
@@ -182,6 +185,44 @@ pub fn disable_huge_pages() {
             unused,
         )
     };
+}
+
+/// Does nothing, because only Linux has this option.
+#[cfg(any(not(target_os = "linux"), feature = "portable"))]
+pub fn disable_huge_pages() {}
+
+/// Returns the hostname, or `None` if it is unavailable or not UTF-8.
+pub(super) fn hostname() -> Option<String> {
+    let mut buffer = [0u8; 256];
+    // SAFETY: the call writes at most `buffer.len()` bytes.
+    if unsafe { libc::gethostname(buffer.as_mut_ptr().cast(), buffer.len()) } != 0 {
+        return None;
+    }
+    let name = CStr::from_bytes_until_nul(&buffer).ok()?;
+    name.to_str().ok().map(str::to_owned)
+}
+
+/// Returns the size of the physical memory in bytes, or `None` if it is unavailable.
+pub(super) fn physical_memory_bytes() -> Option<u64> {
+    // SAFETY: the call takes no pointers.
+    let sysconf = |name| u64::try_from(unsafe { libc::sysconf(name) }).ok();
+    sysconf(libc::_SC_PHYS_PAGES)?.checked_mul(sysconf(libc::_SC_PAGESIZE)?)
+}
+
+/// Returns the user and system CPU time of all threads, including those that have exited.
+pub(crate) fn process_cpu_time() -> Option<Duration> {
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: the call writes only to `time`.
+    if unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) } != 0 {
+        return None;
+    }
+    Some(Duration::new(
+        time.tv_sec.try_into().ok()?,
+        time.tv_nsec.try_into().ok()?,
+    ))
 }
 
 #[cfg(test)]
@@ -234,6 +275,22 @@ mod tests {
     }
 
     #[test]
+    fn hostname_is_the_one_that_uname_prints() {
+        let uname = std::process::Command::new("uname")
+            .arg("-n")
+            .output()
+            .unwrap();
+        assert_eq!(hostname().unwrap().as_bytes(), uname.stdout.trim_ascii());
+    }
+
+    #[test]
+    fn cpu_time_advances_while_the_process_computes() {
+        let before = process_cpu_time().unwrap();
+        assert!((0..10_000_000).any(|_| process_cpu_time().unwrap() > before));
+    }
+
+    #[test]
+    #[cfg(all(target_os = "linux", not(feature = "portable")))]
     fn kernel_reports_huge_pages_disabled() {
         disable_huge_pages();
         let status = std::fs::read_to_string("/proc/self/status").unwrap();

@@ -1,8 +1,7 @@
 //! Logging to stderr and the `/metrics` endpoint.
 //!
 //! Logs are human-readable text or one JSON object per line. All crates register their metrics in
-//! one [`Registry`], which `GET /metrics` serves. Process metrics are read from `/proc` on each
-//! scrape.
+//! one [`Registry`], which `GET /metrics` serves. Process metrics are read on each scrape.
 
 pub(crate) mod ingest_history;
 pub mod otlp;
@@ -29,6 +28,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use self::otlp::TraceExporter;
+use crate::os;
 
 /// Log output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -196,8 +196,8 @@ fn to_prometheus_text(open_metrics: &str) -> String {
     text
 }
 
-/// Collector for process metrics, read from `/proc` on each scrape. Reports nothing if `/proc` is
-/// unavailable.
+/// Collector for process metrics, which are read on each scrape. The resident memory is reported
+/// only if `/proc` is available.
 #[derive(Debug)]
 struct ProcessCollector;
 
@@ -212,8 +212,8 @@ impl Collector for ProcessCollector {
             )?;
         }
 
-        if let Some(seconds) = cpu_seconds() {
-            let counter = ConstCounter::new(seconds);
+        if let Some(time) = os::sys::process_cpu_time() {
+            let counter = ConstCounter::new(time.as_secs_f64());
             let metric = encoder.encode_descriptor(
                 "alluvium_process_cpu_seconds",
                 "Total user and system CPU time in seconds",
@@ -223,7 +223,12 @@ impl Collector for ProcessCollector {
             counter.encode(metric)?;
         }
 
-        if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
+        let fd_dir = if os::USES_PROCFS {
+            "/proc/self/fd"
+        } else {
+            "/dev/fd"
+        };
+        if let Ok(entries) = std::fs::read_dir(fd_dir) {
             // Exclude the descriptor used for the listing itself.
             encode_gauge(
                 &mut encoder,
@@ -247,26 +252,11 @@ fn encode_gauge(
 }
 
 fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let status = os::read_kernel_file("/proc/self/status".as_ref());
     let line = status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
-}
-
-/// Linux reports CPU time to user space in units of 1/100 s (`USER_HZ`), regardless of the kernel's
-/// tick rate.
-const TICKS_PER_SECOND: f64 = 100.0;
-
-/// Returns the user and system CPU time of all threads, including those that have exited.
-fn cpu_seconds() -> Option<f64> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The second field is the executable name in parentheses and may contain spaces.
-    let after_name = stat.rsplit_once(')')?.1;
-    let mut fields = after_name.split_whitespace().skip(11);
-    let user: u64 = fields.next()?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some((user + system) as f64 / TICKS_PER_SECOND)
 }
 
 #[cfg(test)]
@@ -315,7 +305,6 @@ mod tests {
             "# HELP alluvium_build_info Build information.",
             "# TYPE alluvium_build_info gauge",
             "# TYPE alluvium_process_cpu_seconds_total counter",
-            "# TYPE alluvium_process_resident_memory_bytes gauge",
             "# TYPE alluvium_process_open_fds gauge",
         ] {
             assert!(
@@ -323,6 +312,10 @@ mod tests {
                 "missing {line:?} in\n{text}"
             );
         }
+        assert_eq!(
+            text.contains("# TYPE alluvium_process_resident_memory_bytes gauge"),
+            os::USES_PROCFS
+        );
         assert!(!text.contains("# EOF"));
     }
 }

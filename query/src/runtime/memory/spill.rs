@@ -172,6 +172,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
     fn spilling_leaves_disk_space_for_writes() {
         let dir = tempfile::tempdir().unwrap();
         let nearly_full = FaultInjectionFileSystem::new(1);
