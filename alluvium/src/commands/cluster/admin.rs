@@ -124,6 +124,10 @@ pub(super) struct TransferLeadershipArgs {
     #[arg(long, value_name = "DURATION", default_value = "30s")]
     timeout: HumanDuration,
 
+    /// Minimum time until this command ends, in which load balancers can stop using the node
+    #[arg(long, value_name = "DURATION", default_value = "0s")]
+    min_duration: HumanDuration,
+
     #[command(flatten)]
     server: ConnectionArgs,
 }
@@ -719,7 +723,9 @@ pub(super) async fn transfer_leadership(args: TransferLeadershipArgs) -> anyhow:
     let body = json!({"timeout_ms": timeout_ms});
     let request = client.post_json("/cluster/v1/transfer_leadership", &body);
     // A node that is starting accepts connections before it can respond.
-    match tokio::time::timeout(args.timeout.0 + TRANSFER_TIMEOUT_GRACE, request).await {
+    let transfer = tokio::time::timeout(args.timeout.0 + TRANSFER_TIMEOUT_GRACE, request);
+    let (outcome, ()) = tokio::join!(transfer, tokio::time::sleep(args.min_duration.0));
+    match outcome {
         Ok(result) => result?,
         Err(_) => anyhow::bail!(
             "timed out waiting for {}; the node may be starting or stopping",
