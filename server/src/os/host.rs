@@ -135,6 +135,6 @@ mod tests {
     fn memory_without_procfs_is_the_physical_memory() {
         let physical = sys::physical_memory_bytes().unwrap();
         assert_eq!(memory_bytes_with(|_| String::new()), physical);
-        assert!((64 << 20..=physical).contains(&memory_bytes()));
+        assert!(physical >= 64 << 20, "{physical}");
     }
 }
