@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Builds an archive, a Debian package and their checksums for this machine's architecture.
+"""Builds an archive, a Debian package and their checksums.
 
-It needs Cargo and Debian's package dpkg-dev. The packages require the C library of this machine or
-a newer one.
+It needs Cargo and Debian's package dpkg-dev. Another architecture also needs Rust's standard
+library for it, and Debian's cross compiler and qemu-user. The packages require the C library of
+this machine or a newer one.
 """
 
 import argparse
@@ -24,6 +25,7 @@ SOURCES = Path(__file__).resolve().parent
 ROOT = SOURCES.parents[1]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 UNIT = "lib/systemd/system/alluvium.service"
+DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 # Replacements for lines of `alluvium config default`, which prints the build machine's values.
 CONFIGURATION_LINES = {
     "data_dir": 'data_dir = "/var/lib/alluvium"',
@@ -33,23 +35,50 @@ CONFIGURATION_LINES = {
 }
 
 
+class Toolchain:
+    """The programs that build, strip and run a binary for the architecture `arch`."""
+
+    def __init__(self, arch):
+        self.arch = arch
+        self.is_cross = arch != platform.machine()
+        self.gnu_triple = f"{arch}-linux-gnu"
+        self.strip = f"{self.gnu_triple}-strip" if self.is_cross else "strip"
+        self.emulator = [f"qemu-{arch}", "-L", f"/usr/{self.gnu_triple}"] if self.is_cross else []
+
+    def configure_cargo(self):
+        """Selects the target for the build and for the list of licenses."""
+        if self.is_cross:
+            triple = f"{self.arch}-unknown-linux-gnu"
+            os.environ["CARGO_BUILD_TARGET"] = triple
+            linker = f"CARGO_TARGET_{triple.upper().replace('-', '_')}_LINKER"
+            os.environ.setdefault(linker, f"{self.gnu_triple}-gcc")
+
+
 def main():
     options = parse_arguments()
-    for program in ("cargo", "strip", "dpkg-deb", "dpkg-shlibdeps"):
+    toolchain = Toolchain(options.arch)
+    for program in (
+        "cargo",
+        "dpkg-deb",
+        "dpkg-shlibdeps",
+        toolchain.strip,
+        *toolchain.emulator[:1],
+    ):
         if not shutil.which(program):
-            sys.exit(f"missing program '{program}': install Rust and Debian's package dpkg-dev")
+            sys.exit(f"missing program '{program}': install the tools of docs/guides/install.md")
+    toolchain.configure_cargo()
     os.umask(0o022)
 
     binary = options.binary.resolve() if options.binary else build_binary()
-    version = run(binary, "--version").split()[1]
+    version = run(*toolchain.emulator, binary, "--version").split()[1]
 
     out = options.out.resolve()
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=out) as staging:
         prefix = Path(staging, "prefix")
-        stage_files(binary, prefix)
-        archive = build_archive(prefix, version, out, options.fast)
-        package = build_deb(prefix, version, out, options.fast)
+        stage_files(binary, toolchain, prefix)
+        archive = build_archive(prefix, version, options.arch, out, options.fast)
+        package = build_deb(prefix, version, options.arch, out, options.fast)
 
     write(out / "SHA256SUMS", format_checksums("sha256", [archive, package], out))
     print(archive, package, out / "SHA256SUMS", sep="\n")
@@ -57,6 +86,12 @@ def main():
 
 def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--arch",
+        choices=DEBIAN_ARCHITECTURES,
+        default=platform.machine(),
+        help="default: %(default)s",
+    )
     parser.add_argument("--binary", type=Path, help="a binary of this checkout, to skip the build")
     parser.add_argument("--out", type=Path, default=TARGET / "dist", help="default: %(default)s")
     parser.add_argument("--fast", action="store_true", help="do not compress, for tests")
@@ -65,58 +100,59 @@ def parse_arguments():
 
 def build_binary():
     run("cargo", "build", "--release", "--locked", "--package=alluvium", "--target-dir", TARGET)
-    return TARGET / "release/alluvium"
+    return TARGET / os.environ.get("CARGO_BUILD_TARGET", "") / "release/alluvium"
 
 
-def stage_files(binary, prefix):
+def stage_files(binary, toolchain, prefix):
     """Writes all files to `prefix`, in the layout of /usr/local."""
     (prefix / "bin").mkdir(parents=True)
-    run("strip", "-o", prefix / "bin/alluvium", binary)
+    run(toolchain.strip, "-o", prefix / "bin/alluvium", binary)
     unit = (SOURCES / "alluvium.service").read_text()
     write(prefix / UNIT, unit.replace("/usr/bin/", "/usr/local/bin/"))
 
+    alluvium = [*toolchain.emulator, binary]
     for shell, path in [
         ("bash", "share/bash-completion/completions/alluvium"),
         ("fish", "share/fish/vendor_completions.d/alluvium.fish"),
         ("zsh", "share/zsh/site-functions/_alluvium"),
     ]:
-        write(prefix / path, run(binary, "completions", shell))
+        write(prefix / path, run(*alluvium, "completions", shell))
 
     pages = prefix / "share/man/man1"
-    run(binary, "man", pages)
+    run(*alluvium, "man", pages)
     run("gzip", "--best", "--no-name", "--recursive", pages)
 
     documents = prefix / "share/doc/alluvium"
-    write(documents / "alluvium.toml", render_configuration(binary))
+    write(documents / "alluvium.toml", render_configuration(alluvium))
     write(documents / "copyright", (ROOT / "LICENSE").read_text())
     write(documents / "THIRD-PARTY-LICENSES.txt", licenses.render(ROOT))
     changelog = gzip.compress((ROOT / "CHANGELOG.md").read_bytes(), mtime=0)
     (documents / "changelog.gz").write_bytes(changelog)
 
 
-def render_configuration(binary):
+def render_configuration(alluvium):
     """Returns the configuration file of the service, which is the same on every build machine."""
-    text = run(binary, "config", "default")
+    text = run(*alluvium, "config", "default")
     for name, lines in CONFIGURATION_LINES.items():
         text, count = re.subn(rf"(?m)^# {name} = .*", lines, text)
         assert count == 1, "the output of `alluvium config default` has changed"
     return text
 
 
-def build_archive(prefix, version, out, is_fast):
+def build_archive(prefix, version, arch, out, is_fast):
     def assign_to_root(member):
         member.uid = member.gid = 0
         member.uname = member.gname = "root"
         return member
 
-    name = f"alluvium-{version}-linux-{platform.machine()}"
+    name = f"alluvium-{version}-linux-{arch}"
     path = out / f"{name}.tar.gz"
     with tarfile.open(path, "w:gz", compresslevel=0 if is_fast else 9) as archive:
         archive.add(prefix, name, filter=assign_to_root)
     return path
 
 
-def build_deb(prefix, version, out, is_fast):
+def build_deb(prefix, version, arch, out, is_fast):
     """Moves the files of `prefix` to Debian's locations, and packages them."""
     staging = prefix.parent
     root = staging / "debian/alluvium"
@@ -134,17 +170,22 @@ def build_deb(prefix, version, out, is_fast):
 
     # dpkg-shlibdeps runs only in a source package.
     write(staging / "debian/control", "")
-    libraries = run("dpkg-shlibdeps", "-O", root / "usr/bin/alluvium", cwd=staging)
+    architecture = DEBIAN_ARCHITECTURES[arch]
+    shlibdeps = ["env", f"DEB_HOST_ARCH={architecture}", "dpkg-shlibdeps", "-O"]
+    cross_libraries = f"-l/usr/{arch}-linux-gnu/lib"
+    libraries = run(*shlibdeps, cross_libraries, root / "usr/bin/alluvium", cwd=staging)
+    # The libraries of a cross compiler are in packages with a suffix that the target lacks.
+    libraries = libraries.replace(f"-{architecture}-cross", "").replace(f":{architecture}", "")
     fields = {
         # The tilde sorts a pre-release before its release.
         "version": version.replace("-", "~"),
-        "architecture": run("dpkg", "--print-architecture").strip(),
+        "architecture": architecture,
         "libraries": libraries.strip().removeprefix("shlibs:Depends="),
         "size_kib": sum(path.stat().st_size for path in files) // 1024,
     }
     write(root / "DEBIAN/control", (SOURCES / "debian/control").read_text().format(**fields))
 
-    path = out / f"alluvium_{version}_{fields['architecture']}.deb"
+    path = out / f"alluvium_{version}_{architecture}.deb"
     run("dpkg-deb", "--root-owner-group", "-Znone" if is_fast else "-Zxz", "--build", root, path)
     return path
 
