@@ -28,6 +28,12 @@ def test_no_crate_builds_a_dependency_with_features_of_its_own():
     assert not dependencies(edges="normal") - shared, "cargo run rebuilds dependencies"
 
 
+def test_portable_fallbacks_rebuild_no_dependency():
+    shared = dependencies("--workspace")
+    for name in ("storage", "server"):
+        assert dependencies("--package", name, "--features=portable") <= shared
+
+
 def test_cargo_test_covers_every_product_crate():
     metadata = json.loads(cargo("metadata", "--no-deps", "--format-version=1"))
     covered = metadata["workspace_default_members"]
