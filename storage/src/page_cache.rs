@@ -6,8 +6,9 @@
 //!
 //! While there is room, every page is admitted. After that, a page may only displace pages that
 //! have not been used since its own previous use, which is the rule of LIRS (Jiang and Zhang,
-//! 2002). A scan that runs once therefore evicts nothing, a repeated scan that does not fit keeps a
-//! stable part, and a new working set that fits is admitted on its second pass.
+//! 2002). A scan that runs once therefore evicts nothing, and a new working set is admitted on its
+//! second pass. A scan that is [larger than the cache](PageCache::for_scan_of) does not count as a
+//! use, so it evicts nothing however often it runs, and its pages give way to all others.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,6 +23,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
+/// The tick of a page without a use, and of the scans that do not count as one.
+const UNUSED: u64 = 0;
 /// Bytes charged per page for its headers and its queue entry.
 const PAGE_OVERHEAD_BYTES: usize = 512;
 /// Number of recently used pages that an admission passes over before it is refused.
@@ -161,10 +164,13 @@ pub struct PageCache {
     capacity: usize,
     metrics: PageCacheMetrics,
     run_uncharged: fn(&mut dyn FnMut()),
-    tick: AtomicU64,
-    /// The filled slots, in the order in which they are considered for eviction.
-    queue: Mutex<VecDeque<(Weak<[PageSlot]>, usize)>>,
+    /// The next tick, or `None` in the handle of a large scan.
+    clock: Option<AtomicU64>,
+    queue: Arc<Mutex<EvictionQueue>>,
 }
+
+/// The filled slots, in the order in which they are considered for eviction.
+type EvictionQueue = VecDeque<(Weak<[PageSlot]>, usize)>;
 
 impl fmt::Debug for PageCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -188,9 +194,23 @@ impl PageCache {
             capacity,
             metrics,
             run_uncharged,
-            tick: AtomicU64::new(1),
-            queue: Mutex::default(),
+            clock: Some(AtomicU64::new(UNUSED + 1)),
+            queue: Arc::default(),
         }
+    }
+
+    /// Returns the handle for a scan that is expected to read `bytes` of decoded values. If those
+    /// do not fit, the scan uses cached pages and free room, but evicts nothing.
+    pub fn for_scan_of(self: Arc<Self>, bytes: u64) -> Arc<PageCache> {
+        if bytes <= self.capacity as u64 {
+            return self;
+        }
+        Arc::new(PageCache {
+            clock: None,
+            metrics: self.metrics.clone(),
+            queue: self.queue.clone(),
+            ..*self
+        })
     }
 
     /// Removes all pages.
@@ -204,7 +224,8 @@ impl PageCache {
 
     /// Returns the logical time for all page accesses of a new file scan.
     pub(crate) fn next_tick(&self) -> u64 {
-        self.tick.fetch_add(1, Relaxed)
+        let clock = self.clock.as_ref();
+        clock.map_or(UNUSED, |clock| clock.fetch_add(1, Relaxed))
     }
 
     /// Returns the page in `slot`, if it is cached.
@@ -227,7 +248,7 @@ impl PageCache {
         let slot = &slots[index];
         // A second use within one scan says nothing about later scans.
         let previous_use = match slot.last_used.fetch_max(tick, Relaxed) {
-            previous if previous == tick => 0,
+            previous if previous == tick || tick == UNUSED => UNUSED,
             previous => previous,
         };
 
@@ -262,7 +283,7 @@ impl PageCache {
         let mut queue = self.queue.lock();
         let mut skipped = 0;
         while self.metrics.used_bytes() + bytes > self.capacity {
-            if previous_use == 0 || bytes > self.capacity || skipped == MAX_SKIPPED_PAGES {
+            if previous_use == UNUSED || bytes > self.capacity || skipped == MAX_SKIPPED_PAGES {
                 return false;
             }
             let Some((weak, index)) = queue.pop_front() else {
@@ -331,6 +352,26 @@ mod tests {
             assert_eq!(scan(&cache, &history), hits);
             assert_eq!(scan(&cache, &dashboard), 80);
         }
+    }
+
+    #[test]
+    fn large_scan_neither_evicts_an_idle_dashboard_nor_keeps_a_new_one_out() {
+        let cache = Arc::new(cache_of(100));
+        let large = cache.clone().for_scan_of(1_000 * PAGE_BYTES as u64);
+        let dashboard = file_of(40);
+        let history = file_of(1_000);
+        scan(&cache, &dashboard);
+        assert_eq!([(); 3].map(|()| scan(&large, &history)), [0, 60, 60]);
+        assert_eq!(scan(&cache, &dashboard), 40);
+
+        let new_dashboard = file_of(30);
+        let refresh = |()| {
+            scan(&large, &history);
+            scan(&cache, &dashboard);
+            scan(&cache, &new_dashboard)
+        };
+        assert_eq!([(); 4].map(refresh)[3], 30);
+        assert_eq!(scan(&cache, &dashboard), 40);
     }
 
     #[test]

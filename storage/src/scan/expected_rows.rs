@@ -4,7 +4,7 @@
 //! evenly over the days of a file. Only a filter on the routing tag counts, because the rows that
 //! other filters select are scattered over all pages.
 
-use super::{ReadView, ScanRequest};
+use super::{ReadView, ScanColumn, ScanRequest};
 use crate::scan_request::KeyFilter;
 use crate::time_set::TimeSet;
 
@@ -31,6 +31,22 @@ impl ReadView {
             .memtable_rows(request.table.id)
             .map(|rows| rows.rows_near(&request) as u64);
         self.scale_to_devices(in_files.chain(in_memory).sum(), &request)
+    }
+
+    /// Estimates the bytes of the decoded pages that a [`scan`](ReadView::scan) reads. Tags do not
+    /// count, because their runs take little room.
+    pub fn expected_page_bytes(&self, request: &ScanRequest) -> u64 {
+        let is_read = |column: ScanColumn| request.projection.contains(&column);
+        let fields = request
+            .table
+            .fields()
+            .map(|field| ScanColumn::Column(field.id));
+        let columns = fields
+            .chain([ScanColumn::Time])
+            .filter(|column| is_read(*column));
+
+        let row_bytes = columns.count() * size_of::<i64>();
+        self.expected_rows(request).saturating_mul(row_bytes as u64)
     }
 
     /// Estimates the number of rows that [`latest_rows`](ReadView::latest_rows) reads, or the scan
