@@ -3,13 +3,13 @@
 //! Flushes limit sustained write throughput and their files live for minutes, so they use the
 //! fastest encodings. Compacted files are long-lived and read often, so the first rows of each
 //! column are encoded and compressed with every suitable encoding, and the smallest result wins.
-//! The same sample decides whether the file is tiled (see `tiling`).
+//! The same sample decides whether the file is tiled (see `tiling`), or else how small its pages are.
 //! See `docs/design/file-formats.md` for measurements.
 
 use std::io;
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, RecordBatch};
+use arrow::array::RecordBatch;
 use arrow::compute::concat_batches;
 use arrow::datatypes::{DataType, Field, Schema};
 use model::{ColumnKind, ColumnType, TableSchema};
@@ -28,8 +28,8 @@ use crate::series_keys::KeyColumns;
 
 /// Maximum rows per row group, the unit buffered while a file is written.
 pub(crate) const ROW_GROUP_ROWS: usize = 128 * 1024;
-/// Maximum rows per page, the unit that a query reads, verifies and decodes. In a tiled file, only
-/// the pages of tags are this large.
+/// Maximum rows per page, the unit that a query reads, verifies and decodes. In most compacted
+/// files, only the pages of tags are this large.
 pub(super) const PAGE_ROWS: usize = 16 * 1024;
 /// Rows sampled to choose encodings. One page is enough to distinguish drifting floats from
 /// repeating ones.
@@ -42,6 +42,10 @@ const SORTED_LEVELS: &[i32] = &[1];
 const TILED_LEVELS: &[i32] = &[1, 3];
 /// Maximum size of a tiled file, relative to the sorted one.
 const MAX_TILED_GROWTH: f64 = 1.1;
+/// The rows per page that are tried for a sorted file, best first.
+const SMALL_PAGE_ROWS: [usize; 2] = [PAGE_ROWS / 4, PAGE_ROWS / 2];
+/// Maximum size of a sorted file with small pages, relative to one with full pages.
+const MAX_SMALL_PAGE_GROWTH: f64 = 1.03;
 /// Bytes that the checksum table and the offset index take per page.
 const PAGE_INDEX_BYTES: usize = 32;
 
@@ -74,6 +78,8 @@ struct ColumnFormat {
 #[derive(Clone, Debug)]
 pub(super) struct FileFormat {
     columns: Vec<ColumnFormat>,
+    /// Rows per page of the time and the fields, if the file is sorted.
+    page_rows: usize,
     /// `None` if the file is sorted.
     pub(super) tiles: Option<TileShape>,
 }
@@ -146,33 +152,53 @@ pub(super) fn fastest_format(table: &TableSchema) -> FileFormat {
     };
     FileFormat {
         columns: column_kinds(table).into_iter().map(format).collect(),
+        page_rows: PAGE_ROWS,
         tiles: None,
     }
 }
 
 /// Returns the smallest format for a file that starts with the rows of `sample`. If they include a
 /// whole band and `may_tile` is set, it is the finest tiling that stays within
-/// [`MAX_TILED_GROWTH`].
+/// [`MAX_TILED_GROWTH`]. A sorted file has the smallest pages within [`MAX_SMALL_PAGE_GROWTH`].
 pub(super) fn choose_by_sampling(
     table: &TableSchema,
     schema: &Schema,
     sample: &[RecordBatch],
     may_tile: bool,
 ) -> Result<FileFormat, ParquetError> {
-    let (sorted, sorted_bytes) = smallest_format(table, schema, &head(sample, SAMPLE_ROWS), None)?;
+    let first_page = head(sample, SAMPLE_ROWS);
+    let (mut sorted, sorted_bytes) = smallest_format(table, schema, &first_page, None)?;
+
     let rows: usize = sample.iter().map(RecordBatch::num_rows).sum();
-    if !may_tile || rows < tiling::BAND_ROWS {
-        return Ok(sorted);
+    if may_tile && rows >= tiling::BAND_ROWS {
+        let band = concat_batches(&sample[0].schema(), &head(sample, tiling::BAND_ROWS))?;
+        for shape in tiling::candidate_shapes(&band, KeyColumns::for_table(table)) {
+            let slices = tiling::slice_band(&band, shape.page_rows);
+            let (tiled, tiled_bytes) = smallest_format(table, schema, &slices, Some(shape))?;
+            if tiled_bytes <= MAX_TILED_GROWTH * sorted_bytes {
+                return Ok(tiled);
+            }
+        }
     }
-    let band = concat_batches(&sample[0].schema(), &head(sample, tiling::BAND_ROWS))?;
-    for shape in tiling::candidate_shapes(&band, KeyColumns::for_table(table)) {
-        let slices = tiling::slice_band(&band, shape.page_rows);
-        let (tiled, tiled_bytes) = smallest_format(table, schema, &slices, Some(shape))?;
-        if tiled_bytes <= MAX_TILED_GROWTH * sorted_bytes {
-            return Ok(tiled);
+
+    for page_rows in SMALL_PAGE_ROWS.into_iter().filter(|&page| page < rows) {
+        let mut bytes = 0;
+        for (leaf, _) in measured_columns(table) {
+            bytes += encoded_size(schema, &first_page, leaf, sorted.columns[leaf], page_rows)?;
+        }
+        if bytes as f64 / rows.min(SAMPLE_ROWS) as f64 <= MAX_SMALL_PAGE_GROWTH * sorted_bytes {
+            sorted.page_rows = page_rows;
+            break;
         }
     }
     Ok(sorted)
+}
+
+/// Returns the leaves and kinds of the columns whose size is sampled. Tags have only one format and
+/// take little space.
+fn measured_columns(table: &TableSchema) -> impl Iterator<Item = (usize, EncodingKind)> {
+    let kinds = column_kinds(table).into_iter().enumerate();
+    kinds.filter(|(_, kind)| !matches!(kind, Some(ColumnKind::Tag { .. })))
 }
 
 /// Returns the first `rows` rows of `batches`.
@@ -186,8 +212,7 @@ fn head(batches: &[RecordBatch], mut rows: usize) -> Vec<RecordBatch> {
     head
 }
 
-/// Returns the smallest format for `batches`, and its bytes per row. Tags have only one format and
-/// take little space, so they are not measured.
+/// Returns the smallest format for `batches`, and its bytes per row.
 fn smallest_format(
     table: &TableSchema,
     schema: &Schema,
@@ -200,42 +225,49 @@ fn smallest_format(
     };
     let rows: usize = batches.iter().map(RecordBatch::num_rows).sum();
 
-    let mut columns = Vec::new();
+    let first_candidate = |kind| ColumnFormat {
+        encoding: candidates(kind)[0],
+        compression: compression(EncodingProfile::Compact, kind),
+    };
+    let kinds = column_kinds(table).into_iter();
+    let mut columns: Vec<ColumnFormat> = kinds.map(first_candidate).collect();
+
     let mut bytes = 0;
-    for (leaf, kind) in column_kinds(table).into_iter().enumerate() {
-        let mut best = ColumnFormat {
-            encoding: candidates(kind)[0],
-            compression: compression(EncodingProfile::Compact, kind),
-        };
-        if !matches!(kind, Some(ColumnKind::Tag { .. })) {
-            let arrays: Vec<ArrayRef> = batches.iter().map(|b| b.column(leaf).clone()).collect();
-            let mut best_bytes = u64::MAX;
-            for &level in levels {
-                for &encoding in candidates(kind) {
-                    let format = ColumnFormat {
-                        encoding,
-                        compression: zstd_at(level),
-                    };
-                    let size = encoded_size(&schema.fields()[leaf], &arrays, format, page_rows)?;
-                    if size < best_bytes {
-                        (best, best_bytes) = (format, size);
-                    }
+    for (leaf, kind) in measured_columns(table) {
+        let mut best_bytes = u64::MAX;
+        for &level in levels {
+            for &encoding in candidates(kind) {
+                let format = ColumnFormat {
+                    encoding,
+                    compression: zstd_at(level),
+                };
+                let size = encoded_size(schema, batches, leaf, format, page_rows)?;
+                if size < best_bytes {
+                    columns[leaf] = format;
+                    best_bytes = size;
                 }
             }
-            bytes += best_bytes + (rows.div_ceil(page_rows) * PAGE_INDEX_BYTES) as u64;
         }
-        columns.push(best);
+        bytes += best_bytes;
     }
 
-    Ok((FileFormat { columns, tiles }, bytes as f64 / rows as f64))
+    let format = FileFormat {
+        columns,
+        page_rows,
+        tiles,
+    };
+    Ok((format, bytes as f64 / rows as f64))
 }
 
+/// Returns the bytes that one column of `batches` takes, including the indexes of its pages.
 fn encoded_size(
-    field: &Arc<Field>,
-    arrays: &[ArrayRef],
+    schema: &Schema,
+    batches: &[RecordBatch],
+    leaf: usize,
     format: ColumnFormat,
     page_rows: usize,
 ) -> Result<u64, ParquetError> {
+    let field = &schema.fields()[leaf];
     let schema = Arc::new(Schema::new(vec![field.clone()]));
     let builder = WriterProperties::builder()
         .set_data_page_row_count_limit(page_rows)
@@ -249,12 +281,15 @@ fn encoded_size(
         .create_column_writers(0)?
         .pop()
         .ok_or(ParquetError::General("no column".to_owned()))?;
-    for array in arrays {
-        for leaf in compute_leaves(field, array)? {
-            column.write(&leaf)?;
+    let mut rows = 0;
+    for batch in batches {
+        rows += batch.num_rows();
+        for values in compute_leaves(field, batch.column(leaf))? {
+            column.write(&values)?;
         }
     }
-    Ok(column.close()?.close().bytes_written)
+    let index_bytes = rows.div_ceil(page_rows) * PAGE_INDEX_BYTES;
+    Ok(column.close()?.close().bytes_written + index_bytes as u64)
 }
 
 fn with_format(
@@ -287,12 +322,18 @@ pub(super) fn writer_properties(
         nulls_first: true,
     });
 
-    let page_rows = format.tiles.map_or(PAGE_ROWS, |shape| shape.page_rows);
+    let page_rows = format
+        .tiles
+        .map_or(format.page_rows, |shape| shape.page_rows);
     let mut builder = WriterProperties::builder()
         .set_created_by(concat!("alluvium ", env!("CARGO_PKG_VERSION")).to_owned())
         .set_max_row_group_row_count(Some(ROW_GROUP_ROWS))
         .set_data_page_row_count_limit(page_rows)
-        .set_write_batch_size(page_rows.min(PAGE_ROWS / 4))
+        .set_write_batch_size(match format.tiles {
+            Some(_) => page_rows.min(PAGE_ROWS / 4),
+            // The library ends a page only between two writes, which need not be aligned with it.
+            None => page_rows / 4,
+        })
         .set_statistics_enabled(EnabledStatistics::Page)
         .set_write_page_header_statistics(false)
         .set_sorting_columns(format.tiles.is_none().then(|| sorting.collect()));
