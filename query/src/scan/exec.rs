@@ -41,7 +41,7 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream, TryStreamExt};
 use model::{Epoch, NodeId, ShardId, TableSchema, Timestamp};
 use storage::scan::{LatestRows, ParallelScan, ScanDirection, summary_schema};
-use storage::{ScanColumn, ScanRequest, Statistic};
+use storage::{RunColumns, ScanColumn, ScanRequest, Statistic};
 
 use super::local::{LocalScan, ReadOrder};
 use super::resources::ScanResources;
@@ -443,7 +443,12 @@ impl ShardScanExec {
 
     /// Returns the cheapest order of reading a shard that keeps the declared ordering. The shards
     /// share `threads`.
-    fn read_order(&self, optimizations: Optimizations, threads: usize) -> ReadOrder {
+    fn read_order(
+        &self,
+        optimizations: Optimizations,
+        threads: usize,
+        runs: RunColumns,
+    ) -> ReadOrder {
         if optimizations == Optimizations::Off || !self.can_read_by_day() {
             return ReadOrder::BySeries;
         }
@@ -461,6 +466,30 @@ impl ShardScanExec {
                 1
             },
             skips_sorting: optimizations.enables("unsorted_memtables"),
+            runs,
+        })
+    }
+
+    /// Returns the rows of a partition. Unlike `execute`, it may return some columns as `runs`.
+    pub(crate) fn scan_partition(
+        &self,
+        partition: usize,
+        context: &TaskContext,
+        runs: RunColumns,
+    ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
+        let shards = self
+            .config
+            .shards_of(partition)
+            .map(|i| self.scan_shard(self.config.shards[i], partition, context, runs))
+            .collect::<Result<Vec<_>>>()?;
+
+        let shards = stream::iter(shards);
+        Ok(if self.config.summary.is_some() {
+            let resources = context.session_config().get_extension::<ScanResources>();
+            let limit = resources.unwrap_or_default().max_partitions / self.config.partitions;
+            shards.flatten_unordered(limit.max(1)).boxed()
+        } else {
+            shards.flatten().boxed()
         })
     }
 
@@ -470,6 +499,7 @@ impl ShardScanExec {
         shard: ShardId,
         partition: usize,
         context: &TaskContext,
+        runs: RunColumns,
     ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
         let query_ctx = QueryContext::from_config(context.session_config())?;
         let baseline = BaselineMetrics::new(&self.metrics, partition);
@@ -481,13 +511,7 @@ impl ShardScanExec {
             scanned,
         };
 
-        let node = self
-            .config
-            .nodes
-            .get(&shard)
-            .copied()
-            .or_else(|| query_ctx.placement().node_of(shard));
-        let rows: BoxStream<'static, Result<RecordBatch>> = match node {
+        let rows: BoxStream<'static, Result<RecordBatch>> = match self.node_of(shard, &query_ctx) {
             Some(node) if node == query_ctx.placement().local_node() => {
                 let lag = MetricBuilder::new(&self.metrics).gauge(LAG_MS, partition);
                 let version = self.config.versions.get(&shard).copied();
@@ -498,13 +522,14 @@ impl ShardScanExec {
                 let optimizations = query_ctx.optimizations;
                 let page_cache = resources.page_cache.clone();
                 let read = LocalScan {
-                    query_ctx,
+                    query_ctx: query_ctx.clone(),
                     shard,
                     version,
                     kind: self.local_kind(),
                     latest_rows: self.config.latest_rows.clone(),
                     series_filter: self.config.series_filter.clone(),
-                    order: self.read_order(optimizations, resources.threads),
+                    order: self.read_order(optimizations, resources.threads, runs),
+                    local_shards: self.count_shards_on(node, &query_ctx),
                     request: ScanRequest {
                         page_cache: page_cache.filter(|_| optimizations.enables("page_cache")),
                         ..self.config.request.clone()
@@ -537,6 +562,16 @@ impl ShardScanExec {
         };
 
         Ok(rows)
+    }
+
+    fn node_of(&self, shard: ShardId, query_ctx: &QueryContext) -> Option<NodeId> {
+        let assigned = self.config.nodes.get(&shard).copied();
+        assigned.or_else(|| query_ctx.placement().node_of(shard))
+    }
+
+    fn count_shards_on(&self, node: NodeId, query_ctx: &QueryContext) -> usize {
+        let is_on_node = |shard: &&ShardId| self.node_of(**shard, query_ctx) == Some(node);
+        self.config.shards.iter().filter(is_on_node).count()
     }
 
     /// Describes the location of the shards, for `EXPLAIN`.
@@ -763,19 +798,7 @@ impl ExecutionPlan for ShardScanExec {
         partition: usize,
         context: Arc<TaskContext>,
     ) -> Result<SendableRecordBatchStream> {
-        let shards = self
-            .config
-            .shards_of(partition)
-            .map(|i| self.scan_shard(self.config.shards[i], partition, &context))
-            .collect::<Result<Vec<_>>>()?;
-        let shards = stream::iter(shards);
-        let rows = if self.config.summary.is_some() {
-            let resources = context.session_config().get_extension::<ScanResources>();
-            let limit = resources.unwrap_or_default().max_partitions / self.config.partitions;
-            shards.flatten_unordered(limit.max(1)).boxed()
-        } else {
-            shards.flatten().boxed()
-        };
+        let rows = self.scan_partition(partition, &context, RunColumns::None)?;
         Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), rows)))
     }
 }

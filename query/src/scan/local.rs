@@ -73,6 +73,8 @@ pub(crate) struct LocalScan {
     pub(crate) latest_rows: Arc<LatestRows>,
     pub(crate) series_filter: Option<SeriesFilter>,
     pub(crate) order: ReadOrder,
+    /// Number of shards that the scan reads on this node, and so through one page cache.
+    pub(crate) local_shards: usize,
     pub(crate) request: ScanRequest,
     /// The statistics to return in place of rows.
     pub(crate) summary: Option<Arc<[Statistic]>>,
@@ -110,6 +112,7 @@ impl LocalScan {
                 latest_rows: self.latest_rows.clone(),
                 series_filter: self.series_filter.clone(),
                 order: self.order,
+                local_shards: self.local_shards,
                 time_order: self.time_order.clone(),
                 optimizations: self.query_ctx.optimizations,
             };
@@ -212,6 +215,7 @@ struct ScanMethod {
     latest_rows: Arc<LatestRows>,
     series_filter: Option<SeriesFilter>,
     order: ReadOrder,
+    local_shards: usize,
     time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
     optimizations: Optimizations,
 }
@@ -231,6 +235,15 @@ fn open_scan(
     {
         return Ok(vec![rows]);
     }
+
+    // The other scans usually end early.
+    if method.kind != ScanKind::Latest && method.time_order.is_none() {
+        let bytes = view
+            .expected_page_bytes(&request)
+            .saturating_mul(method.local_shards as u64);
+        request.page_cache = request.page_cache.map(|cache| cache.for_scan_of(bytes));
+    }
+
     let rows = match (method.kind, method.time_order, method.order) {
         (ScanKind::Buckets(scope), ..) => view.scan_buckets(&request, scope),
         (ScanKind::WithExpired, ..) => view.with_expired_rows().scan(&request),

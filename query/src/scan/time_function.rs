@@ -1,5 +1,5 @@
 //! Recognizes the expressions that follow the time column: buckets, dates, and numbers that count
-//! from the Unix epoch. Scan pruning and materialized views both use the result.
+//! from the Unix epoch. Scan pruning, materialized views and the aggregation by runs use the result.
 
 use chrono::{NaiveDate, Offset, TimeZone};
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
@@ -229,7 +229,7 @@ pub(crate) fn bucket_step(expr: &Expr) -> Option<i64> {
 }
 
 /// Returns the months, days and nanoseconds of a unit of `date_trunc`.
-fn truncation_width(unit: &str) -> Option<(i32, i32, i64)> {
+pub(crate) fn truncation_width(unit: &str) -> Option<(i32, i32, i64)> {
     Some(match unit.to_ascii_lowercase().as_str() {
         "microsecond" => (0, 0, 1_000),
         "millisecond" => (0, 0, 1_000_000),

@@ -33,6 +33,6 @@ pub use self::parallel::ParallelScan;
 pub use self::read_view::ReadView;
 pub use self::time_ranges::ScanDirection;
 pub use crate::scan_request::{
-    BatchIter, FieldFilter, ScanColumn, ScanRequest, Statistic, TagFilter, arrow_schema,
-    full_layout, layout, summary_schema,
+    BatchIter, FieldFilter, RunColumns, ScanColumn, ScanRequest, Statistic, TagFilter,
+    arrow_schema, full_layout, layout, summary_schema,
 };

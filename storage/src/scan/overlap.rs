@@ -12,7 +12,7 @@ use model::{Catalog, ColumnId, LogIndex, TableSchema};
 
 use super::comparison::SourceRef;
 use super::live_files::LiveFiles;
-use super::{BatchIter, ParallelScan, ReadView, ScanColumn, ScanRequest};
+use super::{BatchIter, ParallelScan, ReadView, RunColumns, ScanColumn, ScanRequest};
 use crate::Result;
 use crate::file_meta::FileMeta;
 use crate::memtable::TableRows;
@@ -47,6 +47,7 @@ impl ReadView {
         let options = ParallelScan {
             max_streams: 1,
             skips_sorting: true,
+            runs: RunColumns::None,
         };
         Ok(self.scan_parallel(request, options)?.swap_remove(0))
     }

@@ -16,7 +16,7 @@ use super::{BatchIter, ReadView, ScanRequest};
 use crate::Result;
 use crate::memtable::{TableRows, UnsortedScan};
 use crate::row_set::RowSet;
-use crate::scan_request::chain_streams;
+use crate::scan_request::{RunColumns, chain_streams};
 use crate::sst::FilePart;
 
 /// Minimum number of batches that is worth a task or a stream of its own.
@@ -34,6 +34,8 @@ pub struct ParallelScan {
     pub max_streams: usize,
     /// Whether a memtable is read in arrival order instead of being sorted.
     pub skips_sorting: bool,
+    /// The columns that a batch may have as runs.
+    pub runs: RunColumns,
 }
 
 impl ReadView {
@@ -140,6 +142,7 @@ fn divide_group(
                 index,
                 count,
                 is_sorted: false,
+                runs: options.runs,
             };
             tasks.push(Box::new(move || {
                 let source = ScanSource {

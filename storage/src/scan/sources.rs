@@ -14,7 +14,7 @@ use crate::hash_range::HashRange;
 use crate::memtable::SortedRows;
 use crate::merge::merge;
 use crate::row_set::RowSet;
-use crate::scan_request::{chain_streams, layout};
+use crate::scan_request::{RunColumns, chain_streams, layout};
 use crate::sst::{FilePart, ParquetFiles};
 use crate::tombstone::TombstoneFilter;
 
@@ -186,7 +186,7 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
     let mut rows = rows.peekable();
     Box::new(std::iter::from_fn(move || {
         let first = match rows.next()? {
-            Ok(first) if first.num_rows() < batch_rows / 2 => first,
+            Ok(first) if first.num_rows() < batch_rows / 2 && !has_runs(&first) => first,
             other => return Some(other),
         };
 
@@ -197,6 +197,7 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
             && let Some(Ok(next)) = rows.next_if(|next| {
                 next.as_ref().is_ok_and(|next| {
                     count + next.num_rows() <= batch_rows
+                        && !has_runs(next)
                         && bytes + estimate_batch_bytes(next) <= BATCH_BYTES
                 })
             })
@@ -215,6 +216,11 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
     }))
 }
 
+fn has_runs(batch: &RecordBatch) -> bool {
+    let mut columns = batch.columns().iter();
+    columns.any(|column| column.data_type().is_run_ends_type())
+}
+
 /// Reads `part` of each file of a group, and the whole of each memtable. A merge is always sorted.
 pub(super) fn read_group(
     mut group: Vec<ScanSource>,
@@ -228,6 +234,7 @@ pub(super) fn read_group(
 
     let part = FilePart {
         is_sorted: part.is_sorted || group.len() > 1,
+        runs: RunColumns::None,
         ..part
     };
     let input_request = ScanRequest {

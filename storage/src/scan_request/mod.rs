@@ -44,6 +44,20 @@ pub struct TagFilter {
     pub values: Vec<Option<String>>,
 }
 
+/// The columns that the consumer of a scan accepts as Arrow `RunEndEncoded` arrays with `Int32`
+/// ends. Only the batches that come directly from a file have those, so the schema can differ
+/// between batches. In one batch, either all tags are runs or none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RunColumns {
+    /// All batches have the schema of the projection.
+    None,
+    /// The tags.
+    Tags,
+    /// The tags, and the time, of which the consumer needs only the UTC day. A file of one day then
+    /// returns one of its times for all rows, and does not decode the others.
+    TagsAndDay,
+}
+
 /// The parameters of a scan.
 #[derive(Clone, Debug)]
 pub struct ScanRequest {

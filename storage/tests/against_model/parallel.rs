@@ -2,6 +2,9 @@
 
 use std::sync::LazyLock;
 
+use arrow::array::{ArrayRef, RecordBatchOptions};
+use arrow::datatypes::DataType;
+use storage::RunColumns;
 use storage::page_cache::{PageCache, PageCacheMetrics};
 use storage::scan::ParallelScan;
 use storage::sst::{TileShape, TilingPolicy};
@@ -42,13 +45,14 @@ pub(super) fn check_parallel_scans(view: &ReadView, model: &Model, request: &Sca
     let options = ParallelScan {
         max_streams: 3,
         skips_sorting: true,
+        runs: [RunColumns::None, RunColumns::Tags][request.batch_rows % 2],
     };
     let mut streams = view.scan_parallel(&request, options).unwrap();
     let mut batches: Vec<storage::Result<RecordBatch>> = Vec::new();
     while !streams.is_empty() {
         streams.retain_mut(|rows| {
             let count = batches.len();
-            batches.extend(rows.next());
+            batches.extend(rows.next().map(|batch| batch.map(expand_runs)));
             batches.len() > count
         });
     }
@@ -57,4 +61,21 @@ pub(super) fn check_parallel_scans(view: &ReadView, model: &Model, request: &Sca
         rows
     });
     assert_eq!(actual, expected, "parallel {request:?}");
+}
+
+fn expand_runs(batch: RecordBatch) -> RecordBatch {
+    let expand = |column: &ArrayRef| match column.data_type() {
+        DataType::RunEndEncoded(..) => arrow::compute::cast(column, &DataType::Utf8View).unwrap(),
+        _ => column.clone(),
+    };
+    let columns: Vec<ArrayRef> = batch.columns().iter().map(expand).collect();
+
+    let fields = batch.schema_ref().fields().iter().zip(&columns);
+    let fields = fields.map(|(field, column)| {
+        let field = field.as_ref().clone();
+        field.with_data_type(column.data_type().clone())
+    });
+    let schema = arrow::datatypes::Schema::new(fields.collect::<Vec<_>>());
+    let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
+    RecordBatch::try_new_with_options(Arc::new(schema), columns, &options).unwrap()
 }

@@ -8,8 +8,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayData, ArrayRef, AsArray, MutableArrayData, StringViewBuilder, UInt32Array,
-    make_array,
+    Array, ArrayData, ArrayRef, AsArray, Int32Array, MutableArrayData, RunArray, StringViewArray,
+    StringViewBuilder, UInt32Array, make_array,
 };
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::take;
@@ -278,6 +278,26 @@ impl ColumnReader {
         }))
     }
 
+    /// Like [`gather`](ColumnReader::gather) for a tag, but returns its runs without expanding them.
+    pub(super) fn gather_runs(&mut self, ranges: &[Range<usize>]) -> Result<ArrayRef> {
+        self.load_before(ranges.iter().map(|range| range.end).max().unwrap_or(0))?;
+
+        let mut ends: Vec<i32> = Vec::new();
+        let mut values: Vec<Option<&str>> = Vec::new();
+        let mut rows = 0;
+        for (run, value) in ranges.iter().flat_map(|range| self.runs(range.clone())) {
+            rows += run.len() as i32;
+            // Filters and deletes cut a run into several ranges.
+            if values.last() == Some(&value) {
+                ends.pop();
+            } else {
+                values.push(value);
+            }
+            ends.push(rows);
+        }
+        Ok(run_array(ends, &StringViewArray::from(values)))
+    }
+
     /// The rows of a run get identical views, which lets consumers find the runs cheaply.
     fn gather_tag(&self, ranges: &[Range<usize>], rows: usize) -> ArrayRef {
         let mut strings = StringViewBuilder::with_capacity(rows);
@@ -314,6 +334,12 @@ impl ColumnReader {
         }
         make_array(values.freeze())
     }
+}
+
+/// Returns the array in which each of `values` repeats up to the row at the same index of `ends`.
+pub(super) fn run_array(ends: Vec<i32>, values: &dyn Array) -> ArrayRef {
+    let runs = RunArray::try_new(&Int32Array::from(ends), values);
+    Arc::new(runs.expect("the runs have rows, and one value each"))
 }
 
 /// Returns the values of a page of the time or a field.

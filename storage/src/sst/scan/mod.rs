@@ -19,12 +19,15 @@ mod row_group;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use arrow::datatypes::{DataType, SchemaRef};
+use arrow::datatypes::{DataType, Field, Schema, SchemaRef};
+use model::Timestamp;
 
 use self::row_group::RowGroupScan;
 use super::{ParquetFile, pruning};
 use crate::row_set::RowSet;
-use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, chain_streams, projected_schema};
+use crate::scan_request::{
+    BatchIter, RunColumns, ScanColumn, ScanRequest, chain_streams, projected_schema,
+};
 use crate::{Error, Result};
 
 /// The share of a file that a scan reads, and the order of its rows.
@@ -36,6 +39,8 @@ pub(crate) struct FilePart {
     /// Whether rows must be sorted by (series key, time). Otherwise they come in stored order, in
     /// which only the rows of each series are in time order.
     pub(crate) is_sorted: bool,
+    /// The columns that are returned as runs.
+    pub(crate) runs: RunColumns,
 }
 
 impl FilePart {
@@ -44,6 +49,7 @@ impl FilePart {
         index: 0,
         count: 1,
         is_sorted: true,
+        runs: RunColumns::None,
     };
     /// The whole file in stored order.
     pub(crate) const STORED: FilePart = FilePart {
@@ -57,8 +63,9 @@ struct ScanContext {
     file: Arc<ParquetFile>,
     /// The request, with the values of each tag filter sorted.
     request: ScanRequest,
+    /// The schema of the batches, in which some columns may be runs.
     schema: SchemaRef,
-    /// The leaf of each output column, or `None` if the file does not have it.
+    /// The leaf of each output column, or `None` if the file does not have it or it is not read.
     leaves: Vec<Option<usize>>,
     /// The leaves of the file's tags, in key order.
     tag_leaves: Vec<usize>,
@@ -138,11 +145,16 @@ impl ParquetFile {
             .into_iter()
             .filter_map(|tag| leaf_of(tag.id))
             .collect();
-        let leaves = request.projection.iter();
+        let schema = self.output_schema(&request, part.runs);
+        let output_leaf = |(column, field): (&ScanColumn, &Arc<Field>)| match column {
+            ScanColumn::Time if field.data_type().is_run_ends_type() => None,
+            column => self.leaf_index(*column),
+        };
+        let columns = request.projection.iter().zip(schema.fields());
         let context = Arc::new(ScanContext {
             file: self.clone(),
-            schema: projected_schema(&request.table, &request.projection),
-            leaves: leaves.map(|column| self.leaf_index(*column)).collect(),
+            leaves: columns.map(output_leaf).collect(),
+            schema,
             tag_leaves,
             tick: request
                 .page_cache
@@ -154,5 +166,31 @@ impl ParquetFile {
         Ok(Box::new(groups.into_iter().map(move |group| {
             RowGroupScan::new(context.clone(), group, &skipped, part.is_sorted)
         })))
+    }
+
+    /// Returns the schema of the projection, with the columns of `runs` encoded as such.
+    fn output_schema(&self, request: &ScanRequest, runs: RunColumns) -> SchemaRef {
+        let schema = projected_schema(&request.table, &request.projection);
+        if runs == RunColumns::None {
+            return schema;
+        }
+
+        let is_one_day = Timestamp(self.min_time).day() == Timestamp(self.max_time).day();
+        let tags = request.table.tags();
+        let encode = |(column, field): (&ScanColumn, &Arc<Field>)| {
+            let is_encoded = match column {
+                ScanColumn::Time => runs == RunColumns::TagsAndDay && is_one_day,
+                ScanColumn::Column(id) => tags.iter().any(|tag| tag.id == *id),
+            };
+            if !is_encoded {
+                return field.clone();
+            }
+            let ends = Field::new("run_ends", DataType::Int32, false);
+            let values = Field::new("values", field.data_type().clone(), true);
+            let encoded = DataType::RunEndEncoded(ends.into(), values.into());
+            Arc::new(Field::new(field.name(), encoded, true))
+        };
+        let fields = request.projection.iter().zip(schema.fields()).map(encode);
+        Arc::new(Schema::new(fields.collect::<Vec<_>>()))
     }
 }

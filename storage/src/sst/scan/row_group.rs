@@ -6,12 +6,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
-    BooleanBufferBuilder, RecordBatch, RecordBatchOptions, make_array, new_null_array,
+    BooleanBufferBuilder, RecordBatch, RecordBatchOptions, TimestampNanosecondArray, make_array,
+    new_null_array,
 };
+use arrow::datatypes::DataType;
 use arrow_util::batch_size::VALUE_BYTES;
 
 use super::ScanContext;
-use super::column::{ColumnReader, runs_of, values_of};
+use super::column::{ColumnReader, run_array, runs_of, values_of};
 use crate::Result;
 use crate::page_cache::DecodedPage;
 use crate::row_set::RowSet;
@@ -227,11 +229,23 @@ impl RowGroupScan {
         let context = &self.context;
         let mut arrays = Vec::with_capacity(context.leaves.len());
         for (leaf, field) in context.leaves.iter().zip(context.schema.fields()) {
-            arrays.push(match leaf.and_then(|leaf| self.columns.get_mut(&leaf)) {
-                Some(column) => widen_to(column.gather(ranges, rows)?, field.data_type()),
-                None => new_null_array(field.data_type(), rows),
+            let column = leaf.and_then(|leaf| self.columns.get_mut(&leaf));
+            arrays.push(match (column, field.data_type()) {
+                (Some(column), DataType::RunEndEncoded(..)) => column.gather_runs(ranges)?,
+                (Some(column), data_type) => widen_to(column.gather(ranges, rows)?, data_type),
+                (None, DataType::RunEndEncoded(_, values)) => {
+                    let value = match values.data_type() {
+                        DataType::Timestamp(..) => {
+                            Arc::new(TimestampNanosecondArray::from(vec![context.file.min_time]))
+                        }
+                        tag_type => new_null_array(tag_type, 1),
+                    };
+                    run_array(vec![rows as i32], &value)
+                }
+                (None, data_type) => new_null_array(data_type, rows),
             });
         }
+
         let next_row = self.ranges.front().map_or(usize::MAX, |range| range.start);
         for column in self.columns.values_mut() {
             column.release_before(next_row - next_row % self.band_rows);

@@ -47,18 +47,17 @@ impl GroupCache {
         })
     }
 
-    /// Returns the group of each of `rows`, and the number of them that were looked up in `values`.
+    /// Returns the group of each row of `keys`, and the number of rows that were looked up in `values`.
     pub(super) fn find_groups(
         &mut self,
         keys: &[ArrayRef],
-        rows: &[u32],
         values: &mut dyn GroupValues,
     ) -> Result<(Vec<usize>, usize)> {
         self.prepare_for(keys);
         let width = keys.len();
-        let mut found: Vec<usize> = Vec::with_capacity(rows.len());
+        let mut found: Vec<usize> = Vec::with_capacity(keys[0].len());
         let mut missing_rows = Vec::new();
-        for (codes, &row) in encode(keys, rows).chunks_exact(width).zip(rows) {
+        for (codes, row) in encode(keys).chunks_exact(width).zip(0..) {
             let is_match = |entry: &u32| {
                 let stored = entry_codes(&self.codes, *entry, width);
                 stored.iter().zip(codes).all(|(a, b)| a == b)
@@ -132,14 +131,14 @@ fn string_buffers(key: &ArrayRef) -> &[Buffer] {
     }
 }
 
-/// Returns the codes of all keys of the first of `rows`, then those of the second, and so on.
-fn encode(keys: &[ArrayRef], rows: &[u32]) -> Vec<u128> {
-    let mut codes = vec![NULL_CODE; rows.len() * keys.len()];
+/// Returns the codes of all keys of the first row, then those of the second, and so on.
+fn encode(keys: &[ArrayRef]) -> Vec<u128> {
+    let mut codes = vec![NULL_CODE; keys[0].len() * keys.len()];
     for (index, key) in keys.iter().enumerate() {
         let nulls = key.nulls();
         let targets = codes
             .chunks_exact_mut(keys.len())
-            .zip(rows.iter().map(|row| *row as usize))
+            .zip(0..)
             .filter(|(_, row)| nulls.is_none_or(|nulls| nulls.is_valid(*row)));
         match key.as_string_view_opt() {
             Some(strings) => {

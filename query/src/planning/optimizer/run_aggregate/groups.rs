@@ -2,27 +2,32 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{ArrayRef, RecordBatch, UInt32Array};
-use datafusion::arrow::compute::take_arrays;
+use datafusion::arrow::array::RecordBatch;
 use datafusion::common::Result;
+use datafusion::execution::TaskContext;
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryReservation};
-use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::logical_expr::{EmitTo, GroupsAccumulator};
+use datafusion::physical_expr::GroupsAccumulatorAdapter;
+use datafusion::physical_expr::aggregate::AggregateFunctionExpr;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::aggregates::group_values::{GroupValues, new_group_values};
 use datafusion::physical_plan::aggregates::order::GroupOrdering;
+use datafusion::physical_plan::coop::{CooperativeExec, cooperative};
 use datafusion::physical_plan::metrics::{BaselineMetrics, ExecutionPlanMetricsSet};
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::StreamExt;
-use futures::stream::Fuse;
+use futures::stream::{self, BoxStream, Fuse};
 use sql::workarounds::aggregate::exact_percentiles::counting_accumulator;
 
 use super::accumulate::Runs;
+use super::encoded_runs::{accepted_runs, expand_runs};
 use super::group_cache::GroupCache;
-use super::keys::{evaluate_date_bin, run_bounds};
+use super::keys::RunKeys;
 use crate::options::Optimizations;
 use crate::planning::optimizer::substitute::{Plan, resume_with};
 use crate::runtime::context::QueryContext;
+use crate::scan::exec::ShardScanExec;
 
 /// Average run length from which one lookup by value per run costs too little to be cached.
 const LONG_RUN_ROWS: usize = 32;
@@ -32,14 +37,12 @@ pub(super) struct RunAggregateStream {
     aggregate: Arc<AggregateExec>,
     context: Arc<TaskContext>,
     /// The input. After the fallback, the output of the regular operator instead.
-    input: Fuse<SendableRecordBatchStream>,
+    input: Fuse<BoxStream<'static, Result<RecordBatch>>>,
     has_fallen_back: bool,
     /// Number of input rows so far, and of the lookups in `keys` for them.
     rows: usize,
     lookups: usize,
     keys: Box<dyn GroupValues>,
-    /// Whether time buckets and the groups of short runs are found with integers only.
-    uses_key_codes: bool,
     /// `None` if a key has no code, or if `order` must see every key.
     cache: Option<GroupCache>,
     /// Tracks which groups are complete, based on the input ordering.
@@ -65,35 +68,27 @@ impl RunAggregateStream {
         let key_schema = aggregate
             .group_expr()
             .group_schema(&aggregate.input().schema())?;
-        let uses_key_codes = Optimizations::On.enables("key_codes");
-        let has_cache = uses_key_codes
+        let has_cache = Optimizations::On.enables("key_codes")
             && matches!(order, GroupOrdering::None)
             && GroupCache::supports(&key_schema);
         let keys = new_group_values(key_schema, &order)?;
 
-        let counts_values = can_count_values(&context);
+        let counts_values = is_enabled(&context, "counted_percentiles");
         let accumulators = aggregate
             .aggr_expr()
             .iter()
-            .map(|call| match call.fun().name() {
-                "percentile_cont" if counts_values => Ok(counting_accumulator()),
-                _ => call.create_groups_accumulator(),
-            })
+            .map(|call| create_accumulator(call, counts_values))
             .collect::<Result<Vec<_>>>()?;
 
         let memory = MemoryConsumer::new(format!("RunAggregate[{partition}]"))
             .with_can_spill(true)
             .register(context.memory_pool());
         Ok(RunAggregateStream {
-            input: aggregate
-                .input()
-                .execute(partition, context.clone())?
-                .fuse(),
+            input: open_input(&aggregate, partition, &context)?.fuse(),
             has_fallen_back: false,
             rows: 0,
             lookups: 0,
             keys,
-            uses_key_codes,
             cache: has_cache.then(GroupCache::default),
             order,
             emit_threshold: 1,
@@ -131,9 +126,11 @@ impl RunAggregateStream {
                         self.emit_remaining()?;
                     }
                     let regular: Plan = self.aggregate.clone();
-                    self.input =
-                        resume_with(&regular, vec![batch], self.input, self.context.clone())?
-                            .fuse();
+                    let schema = self.aggregate.input().schema();
+                    let rest = stream::iter([Ok(batch)]).chain(self.input);
+                    let rest = rest.map(move |batch| expand_runs(batch?, &schema));
+                    let groups = resume_with(&regular, Vec::new(), rest, self.context.clone())?;
+                    self.input = groups.boxed().fuse();
                     self.has_fallen_back = true;
                 }
                 None if self.keys.is_empty() => {
@@ -160,32 +157,23 @@ impl RunAggregateStream {
 
     /// Splits a batch into runs and finds or creates their groups.
     fn find_runs(&mut self, batch: &RecordBatch) -> Result<Runs> {
-        let mut keys: Vec<ArrayRef> = Vec::new();
-        for (key, _) in self.aggregate.group_expr().expr() {
-            let buckets = self.uses_key_codes.then(|| evaluate_date_bin(key, batch));
-            keys.push(match buckets.flatten() {
-                Some(buckets) => buckets,
-                None => key.evaluate(batch)?.into_array(batch.num_rows())?,
-            });
-        }
+        let schema = self.aggregate.input().schema();
+        let expressions = self.aggregate.group_expr().expr();
+        let RunKeys { bounds, keys } = RunKeys::new(expressions, batch, &schema)?;
 
-        let bounds = run_bounds(&keys)?;
-        let starts = &bounds[..bounds.len() - 1];
+        let runs = bounds.len() - 1;
         let (groups, lookups) = match &mut self.cache {
-            Some(cache) if batch.num_rows() < LONG_RUN_ROWS * starts.len() => {
-                cache.find_groups(&keys, starts, self.keys.as_mut())?
+            Some(cache) if batch.num_rows() < LONG_RUN_ROWS * runs => {
+                cache.find_groups(&keys, self.keys.as_mut())?
             }
             _ => {
-                if starts.len() < batch.num_rows() {
-                    keys = take_arrays(&keys, &UInt32Array::from(starts.to_vec()), None)?;
-                }
                 let previous_total = self.keys.len();
                 let mut groups = Vec::new();
                 self.keys.intern(&keys, &mut groups)?;
                 if self.keys.len() > previous_total {
                     self.order.new_groups(&keys, &groups, self.keys.len())?;
                 }
-                (groups, starts.len())
+                (groups, runs)
             }
         };
 
@@ -260,8 +248,47 @@ impl RunAggregateStream {
     }
 }
 
-/// Returns whether the state of a percentile may have counts.
-fn can_count_values(context: &TaskContext) -> bool {
+/// Returns the input of `aggregate`. If that is a scan, some of its columns may be runs.
+fn open_input(
+    aggregate: &AggregateExec,
+    partition: usize,
+    context: &Arc<TaskContext>,
+) -> Result<BoxStream<'static, Result<RecordBatch>>> {
+    let mut input = aggregate.input();
+    if input.is::<CooperativeExec>() {
+        input = input.children()[0];
+    }
+
+    match input.downcast_ref::<ShardScanExec>() {
+        Some(scan) if scan.config().summary.is_none() && is_enabled(context, "encoded_runs") => {
+            let runs = accepted_runs(aggregate, &scan.config().request);
+            let rows = scan.scan_partition(partition, context, runs)?;
+            Ok(cooperative(RecordBatchStreamAdapter::new(scan.schema(), rows)).boxed())
+        }
+        _ => Ok(aggregate
+            .input()
+            .execute(partition, context.clone())?
+            .boxed()),
+    }
+}
+
+/// Returns the accumulator of `call`. With `counts_values`, the state of a percentile has counts.
+fn create_accumulator(
+    call: &Arc<AggregateFunctionExpr>,
+    counts_values: bool,
+) -> Result<Box<dyn GroupsAccumulator>> {
+    if call.fun().name() == "percentile_cont" && counts_values {
+        return Ok(counting_accumulator());
+    }
+    if call.groups_accumulator_supported() {
+        return call.create_groups_accumulator();
+    }
+    let call = call.clone();
+    let per_group = GroupsAccumulatorAdapter::new(move || call.create_accumulator());
+    Ok(Box::new(per_group))
+}
+
+fn is_enabled(context: &TaskContext, optimization: &str) -> bool {
     QueryContext::from_config(context.session_config())
-        .is_ok_and(|query_ctx| query_ctx.optimizations.enables("counted_percentiles"))
+        .is_ok_and(|query_ctx| query_ctx.optimizations.enables(optimization))
 }

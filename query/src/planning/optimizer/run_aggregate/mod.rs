@@ -20,10 +20,12 @@
 //! |---|---|
 //! | `groups` | aggregation of one partition |
 //! | `keys` | evaluation of the group keys, and their runs |
+//! | `encoded_runs` | columns that the scan returns as runs |
 //! | `group_cache` | lookup of groups by the codes of their keys |
 //! | `accumulate` | vectorized accumulation of the values of a run |
 
 mod accumulate;
+mod encoded_runs;
 mod group_cache;
 mod groups;
 mod keys;
@@ -53,7 +55,8 @@ use crate::scan::exec::ShardScanExec;
 use crate::scan::table_provider::ScanKind;
 
 /// The aggregate functions that are tested with this algorithm.
-const SUPPORTED_FUNCTIONS: [&str; 12] = [
+const SUPPORTED_FUNCTIONS: [&str; 13] = [
+    "approx_percentile_cont",
     "avg",
     "count",
     "first",
@@ -108,9 +111,10 @@ fn is_eligible(aggregate: &AggregateExec) -> bool {
     let input = aggregate.input();
     let schema = input.schema();
     let is_supported = |call: &Arc<AggregateFunctionExpr>| {
-        SUPPORTED_FUNCTIONS.contains(&call.fun().name())
+        let name = call.fun().name();
+        SUPPORTED_FUNCTIONS.contains(&name)
             && !call.is_distinct()
-            && call.groups_accumulator_supported()
+            && (call.groups_accumulator_supported() || name == "approx_percentile_cont")
     };
     *aggregate.mode() == AggregateMode::Partial
         && groups.is_single()
