@@ -1,4 +1,9 @@
 # All values and their defaults. RELEASE stands for the name of the Helm release.
+#
+# Each component (node, storage, ingest, query, backup and kafka) has the same values for its pods.
+# `cpu` is a request, and `memory` is both the request and the limit. `resources` is merged over
+# these two, for example to add limits.cpu. nodeSelector, tolerations, affinity, initContainers,
+# extraVolumes and extraVolumeMounts have Kubernetes' format and reach the pod unchanged.
 
 # `single` or `cluster`. The mode of a release cannot change.
 mode: single
@@ -43,11 +48,11 @@ tls:
   # then needs no ca.crt. In a node's pod, this name resolves to the pod itself.
   publicName: ""
 
-# Port 1883, or 8883 with TLS, on the single node or the ingest nodes.
+# Port 1883, or 8883 with TLS, on the Service for writes.
 mqtt:
   enabled: false
 
-# Port 2560 on the single node or the query nodes.
+# Port 2560 on the Service for queries.
 postgres:
   enabled: false
 
@@ -68,8 +73,8 @@ backup:
   secretName: ""
   # For files, an existing volume claim. It is mounted at /backups.
   claimName: ""
-  # The URL at which the job reaches the single node or the query nodes. The default is their
-  # Service. It is required with tls.publicName.
+  # The URL at which the job reaches the database. The default is the Service for queries. It is
+  # required with tls.publicName.
   serverUrl: ""
   schedule: "0 3 * * *"
   timeZone: Etc/UTC
@@ -79,6 +84,11 @@ backup:
   memory: 1Gi
   nodeSelector: {}
   tolerations: []
+  resources: {}
+  affinity: {}
+  initContainers: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 kafka:
   # kafka://[USER@]HOST[:PORT], or kafkas:// for TLS, enables the subscriber.
@@ -91,12 +101,20 @@ kafka:
   secretName: ""
   # An existing Secret with the brokers' CA, in the key `ca.crt`. The default is the public CAs.
   caSecretName: ""
-  # As backup.serverUrl, for the single node or the ingest nodes.
+  # An existing Secret with the subscriber's access token, in the key `token`. The token needs the
+  # permissions read and write. The default is RELEASE-kafka.
+  tokenSecretName: ""
+  # As backup.serverUrl, for the Service for writes.
   serverUrl: ""
   cpu: 250m
   memory: 1Gi
   nodeSelector: {}
   tolerations: []
+  resources: {}
+  affinity: {}
+  initContainers: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 # The Services for clients.
 service:
@@ -104,6 +122,30 @@ service:
   # For the type LoadBalancer, the CIDR ranges that may connect. The default is all.
   loadBalancerSourceRanges: []
   annotations: {}
+
+# An Ingress for HTTP. With tls.enabled, most controllers need an annotation to connect by HTTPS.
+ingress:
+  enabled: false
+  className: ""
+  annotations: {}
+  # Each has a `host` and optional `paths`. A path has a `path` (/), a `pathType` (Prefix) and a
+  # `service`, which is query (the default) or ingest.
+  hosts: []
+  # As in an Ingress.
+  tls: []
+
+# A PodMonitor of the Prometheus Operator for all nodes.
+podMonitor:
+  enabled: false
+  labels: {}
+  # More fields of its endpoint, such as interval or relabelings.
+  endpoint: {}
+
+networkPolicy:
+  enabled: true
+  # The peers that may reach the ports for clients, as in the `from` of a NetworkPolicy. Include
+  # Prometheus and the ingress controller. The default is all.
+  clients: []
 
 serviceAccount:
   annotations: {}
@@ -122,8 +164,8 @@ podSecurityContext:
   seccompProfile:
     type: RuntimeDefault
 
-# In each component below, `cpu` is a request, and `memory` is both the request and the limit. A
-# node uses 80 % of the limit as its memory_bytes.
+# A node uses 80 % of its memory limit as its memory_bytes. `serviceAnnotations` apply only to the
+# Service of that component, and override service.annotations.
 
 # The only component of the mode `single`.
 node:
@@ -135,8 +177,15 @@ node:
     query_spill_bytes: 4GiB
   nodeSelector: {}
   tolerations: []
+  resources: {}
+  affinity: {}
+  initContainers: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  serviceAnnotations: {}
 
-# The three components of the mode `cluster`.
+# The pods of the mode `cluster`. They also serve writes and queries, unless these have their own.
+# A podAntiAffinity in `affinity` replaces the rule that no two of them share a machine.
 storage:
   # The number of pods, at least 3.
   replicas: 3
@@ -148,8 +197,16 @@ storage:
     shards: 12
   nodeSelector: {}
   tolerations: []
+  resources: {}
+  affinity: {}
+  initContainers: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  serviceAnnotations: {}
 
+# Optional autoscaled pods for writes. Without them, RELEASE-ingest selects the storage pods.
 ingest:
+  enabled: false
   minReplicas: 3
   maxReplicas: 12
   cpu: 1
@@ -160,8 +217,16 @@ ingest:
     query_spill_bytes: 512MiB
   nodeSelector: {}
   tolerations: []
+  resources: {}
+  affinity: {}
+  initContainers: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  serviceAnnotations: {}
 
+# The same for queries and RELEASE-query.
 query:
+  enabled: false
   minReplicas: 3
   maxReplicas: 12
   cpu: 1
@@ -171,6 +236,12 @@ query:
     query_spill_bytes: 10GiB
   nodeSelector: {}
   tolerations: []
+  resources: {}
+  affinity: {}
+  initContainers: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  serviceAnnotations: {}
 
 # Permits an upgrade that the chart has refused as dangerous. The error gives the number, which is
 # valid for that one upgrade.

@@ -25,6 +25,11 @@ under `helm template`, so only the values are checked there.
 {{- end }}
 {{- range $component := list "ingest" "query" }}
   {{- $values := get $.Values $component }}
+  {{- range $name, $_ := omit ($values.settings | default dict) "query_spill_bytes" }}
+    {{- if and (eq $.Values.mode "cluster") (not $values.enabled) }}
+      {{- fail (printf "unused %s.settings.%s: set %s.enabled, or move it to storage.settings" $component $name $component) }}
+    {{- end }}
+  {{- end }}
   {{- if gt (int $values.minReplicas) (int $values.maxReplicas) }}
     {{- fail (printf "invalid %s.minReplicas: use at most maxReplicas" $component) }}
   {{- end }}
@@ -78,6 +83,12 @@ backup.url: {{ .Values.backup.url | default "" | quote }}
 {{- $replicas := dig "spec" "replicas" 0 $live | int }}
 {{- if gt $replicas (int .Values.storage.replicas) }}
   {{- $changes = append $changes (printf "storage.replicas from %d to %v" $replicas .Values.storage.replicas) }}
+{{- end }}
+{{- range $component := list "ingest" "query" }}
+  {{- $deployment := lookup "apps/v1" "Deployment" $.Release.Namespace (printf "%s-%s" $.Release.Name $component) }}
+  {{- if and $deployment (not (get $.Values $component).enabled) }}
+    {{- $changes = append $changes (printf "%s.enabled from 'true' to 'false'" $component) }}
+  {{- end }}
 {{- end }}
 {{- if and $changes (ne (int .Values.confirmRevision) .Release.Revision) }}
   {{- fail (printf "dangerous change of %s: read \"Refused upgrades\" in k8s/README.md, then repeat with --set confirmRevision=%d" (join ", " $changes) .Release.Revision) }}

@@ -45,13 +45,45 @@ labels:
   {{- include "alluvium.labels" . | nindent 2 }}
 {{- end }}
 
+{{/* The components of a cluster that have pods, separated by commas. */}}
+{{- define "alluvium.clusterComponents" -}}
+storage{{ if .Values.ingest.enabled }},ingest{{ end }}{{ if .Values.query.enabled }},query{{ end }}
+{{- end }}
+
+{{/* The roles of a component. Storage pods take those that have no pods of their own. */}}
+{{- define "alluvium.roles" -}}
+{{- if eq .component "node" -}}
+ingest,storage,query
+{{- else if eq .component "storage" -}}
+{{ if not .Values.ingest.enabled }}ingest,{{ end }}storage{{ if not .Values.query.enabled }},query{{ end }}
+{{- else -}}
+{{ .component }}
+{{- end }}
+{{- end }}
+
+{{/* The name of the Service for `role`, which is ingest or query. */}}
+{{- define "alluvium.serviceName" -}}
+{{ .Release.Name }}{{ if eq .Values.mode "cluster" }}-{{ .role }}{{ end }}
+{{- end }}
+
+{{/* Selects the pods of all nodes, but not those of the backup job and the subscriber. */}}
+{{- define "alluvium.allNodesSelector" -}}
+matchLabels:
+  {{- include "alluvium.labels" . | nindent 2 }}
+matchExpressions:
+  - key: app.kubernetes.io/component
+    operator: In
+    values: [node, storage, ingest, query]
+{{- end }}
+
 {{/* Maps the names of a component's ports for clients to their numbers. */}}
 {{- define "alluvium.clientPorts" -}}
+{{- $roles := include "alluvium.roles" . | splitList "," -}}
 http: 2558
-{{- if and .Values.mqtt.enabled (has .component (list "node" "ingest")) }}
+{{- if and .Values.mqtt.enabled (has "ingest" $roles) }}
 mqtt: {{ ternary 8883 1883 .Values.tls.enabled }}
 {{- end }}
-{{- if and .Values.postgres.enabled (has .component (list "node" "query")) }}
+{{- if and .Values.postgres.enabled (has "query" $roles) }}
 postgres: 2560
 {{- end }}
 {{- end }}

@@ -11,7 +11,7 @@ rpc-tls: {{ .Values.tls.rpcSecretName | default (print .Release.Name "-rpc-tls")
 {{- end }}
 {{- end }}
 
-{{- define "alluvium.secretVolumes" -}}
+{{- define "alluvium.nodeVolumes" -}}
 {{- range $name, $secret := include "alluvium.mountedSecrets" . | fromYaml }}
 - name: {{ $name }}
   secret:
@@ -25,6 +25,7 @@ rpc-tls: {{ .Values.tls.rpcSecretName | default (print .Release.Name "-rpc-tls")
       {{- end }}
     {{- end }}
 {{- end }}
+{{ include "alluvium.extraVolumes" . }}
 {{- end }}
 
 {{- define "alluvium.nodeContainerFields" -}}
@@ -70,4 +71,5 @@ volumeMounts:
     mountPath: /etc/alluvium/{{ $name }}
     readOnly: true
   {{- end }}
+  {{- include "alluvium.extraVolumeMounts" . | nindent 2 }}
 {{- end }}

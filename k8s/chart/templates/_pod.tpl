@@ -36,6 +36,43 @@ nodeSelector:
 tolerations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
+{{- /* Each kind of affinity in the values replaces the chart's affinity of that kind. */}}
+{{- $affinity := include "alluvium.defaultAffinity" . | fromYaml }}
+{{- range $kind, $terms := $values.affinity }}
+  {{- $_ := set $affinity $kind $terms }}
+{{- end }}
+{{- with $affinity }}
+affinity:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with $values.initContainers }}
+initContainers:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/*
+Never run two storage pods on one machine, whose failure would take down both. An even spread is not
+enough: with two machines, it puts two pods on one.
+*/}}
+{{- define "alluvium.defaultAffinity" -}}
+{{- if eq .component "storage" -}}
+podAntiAffinity:
+  requiredDuringSchedulingIgnoredDuringExecution:
+    - topologyKey: kubernetes.io/hostname
+      labelSelector:
+        matchLabels:
+          {{- include "alluvium.labels" . | nindent 10 }}
+{{- end }}
+{{- end }}
+
+{{/* These two continue a list of the chart. */}}
+{{- define "alluvium.extraVolumes" -}}
+{{ with (get .Values .component).extraVolumes }}{{ toYaml . }}{{ end }}
+{{- end }}
+
+{{- define "alluvium.extraVolumeMounts" -}}
+{{ with (get .Values .component).extraVolumeMounts }}{{ toYaml . }}{{ end }}
 {{- end }}
 
 {{- define "alluvium.containerFields" -}}
@@ -43,12 +80,10 @@ tolerations:
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 # The memory request equals the limit because memory, unlike CPU, cannot be safely overcommitted.
+{{- $requests := dict "cpu" (toString $values.cpu) "memory" $values.memory }}
+{{- $resources := dict "requests" $requests "limits" (dict "memory" $values.memory) }}
 resources:
-  requests:
-    cpu: {{ $values.cpu | quote }}
-    memory: {{ $values.memory }}
-  limits:
-    memory: {{ $values.memory }}
+  {{- mergeOverwrite $resources ($values.resources | default dict) | toYaml | nindent 2 }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
@@ -56,15 +91,23 @@ securityContext:
     drop: [ALL]
 {{- end }}
 
-{{/* The variables with which a command reaches the node at `url`, or else at `host`. */}}
+{{/*
+The variables with which a command reaches the node at `url`, or else at `host`. The subscriber has a
+token of its own.
+*/}}
 {{- define "alluvium.clientEnv" -}}
 - name: ALLUVIUM_URL
   value: {{ .url | default (printf "%s://%s:2558" (include "alluvium.scheme" .) .host) | quote }}
 - name: ALLUVIUM_TOKEN
   valueFrom:
     secretKeyRef:
+      {{- if eq .component "kafka" }}
+      name: {{ .Values.kafka.tokenSecretName | default (print .Release.Name "-kafka") | quote }}
+      key: token
+      {{- else }}
       name: {{ include "alluvium.secretName" . | quote }}
       key: admin-token
+      {{- end }}
 {{- if include "alluvium.hasPrivateCa" . }}
 - name: ALLUVIUM_CA_FILE
   value: /etc/alluvium/tls/ca.crt

@@ -24,10 +24,12 @@ object_store: {{ .Values.objectStore.url | quote }}
 {{- end }}
 
 {{- if ne .component "node" }}
-roles: {{ .component }}
+roles: {{ include "alluvium.roles" . }}
 join: {{ .Release.Name }}-storage:2559
 replicas: 3
 rpc_listen: 0.0.0.0:2559
+# A restarted node sends its new address to the others. DNS caches would keep the old one for a name.
+rpc_advertise: $(POD_IP):2559
 cluster_secret_file: /etc/alluvium/secrets/cluster-secret
 {{- if .Values.tls.enabled }}
 rpc_tls_cert: /etc/alluvium/rpc-tls/tls.crt
@@ -39,12 +41,10 @@ rpc_ca: /etc/alluvium/rpc-tls/ca.crt
 {{- if eq .component "storage" }}
 # The DNS name is stable when the pod's IP address changes.
 advertise: $(ALLUVIUM_NODE_ID).{{ .Release.Name }}-storage.{{ .Release.Namespace }}.svc:2558
-rpc_advertise: $(ALLUVIUM_NODE_ID).{{ .Release.Name }}-storage.{{ .Release.Namespace }}.svc:2559
 # With less than a majority, an initial partition could bootstrap two clusters.
 bootstrap_expect: {{ div .Values.storage.replicas 2 | add1 | max 3 }}
 {{- else if ne .component "node" }}
 advertise: $(POD_IP):2558
-rpc_advertise: $(POD_IP):2559
 # This equals the default query timeout. Storage nodes keep the shorter default, because a running
 # compaction would use all of it.
 drain_timeout: 60s
@@ -63,7 +63,8 @@ drain_timeout: 60s
   valueFrom:
     fieldRef:
       fieldPath: metadata.labels['topology.kubernetes.io/zone']
-{{- else if ne .component "node" }}
+{{- end }}
+{{- if ne .component "node" }}
 - name: POD_IP
   valueFrom:
     fieldRef:

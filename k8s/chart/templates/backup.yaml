@@ -1,6 +1,6 @@
 {{- if .Values.backup.url }}
 {{- $backup := .Values.backup }}
-{{- $host := print .Release.Name (eq .Values.mode "cluster" | ternary "-query" "") }}
+{{- $host := include "alluvium.serviceName" (merge (dict "role" "query") .) }}
 {{- $hasPrivateCa := include "alluvium.hasPrivateCa" . }}
 {{- with merge (dict "component" "backup" "host" $host "url" $backup.serverUrl) . -}}
 # Scheduled backups. The job reads through a Service, and only it needs access to the target.
@@ -42,7 +42,7 @@ spec:
                 - secretRef:
                     name: {{ . | quote }}
               {{- end }}
-          {{- if or $hasPrivateCa $backup.claimName }}
+          {{- if or $hasPrivateCa $backup.claimName $backup.extraVolumes }}
               volumeMounts:
                 {{- if $hasPrivateCa }}
                 - name: tls
@@ -53,6 +53,7 @@ spec:
                 - name: backups
                   mountPath: /backups
                 {{- end }}
+                {{- include "alluvium.extraVolumeMounts" . | nindent 16 }}
           volumes:
             {{- if $hasPrivateCa }}
             - name: tls
@@ -69,6 +70,7 @@ spec:
               persistentVolumeClaim:
                 claimName: {{ . | quote }}
             {{- end }}
+            {{- include "alluvium.extraVolumes" . | nindent 12 }}
           {{- end }}
 {{- end }}
 {{- end }}

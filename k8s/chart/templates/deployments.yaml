@@ -1,6 +1,6 @@
-{{- /* The ingest and query nodes of a cluster, and their autoscalers. */}}
+{{- /* The optional ingest and query nodes of a cluster, and their autoscalers. */}}
 {{- if eq .Values.mode "cluster" }}
-{{- range $component := list "ingest" "query" }}
+{{- range $component := include "alluvium.clusterComponents" . | splitList "," | rest }}
 {{- $values := get $.Values $component }}
 {{- with merge (dict "component" $component) $ }}
 {{- $labels := include "alluvium.labels" . }}
@@ -45,7 +45,7 @@ spec:
               sleep:
                 seconds: 5
       volumes:
-        {{- include "alluvium.secretVolumes" . | trim | nindent 8 }}
+        {{- include "alluvium.nodeVolumes" . | trim | nindent 8 }}
         # This volume holds only the node's name and the spill files of large queries.
         - name: data
           emptyDir:

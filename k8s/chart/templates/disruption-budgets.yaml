@@ -1,6 +1,6 @@
 {{- /* In a cluster, one pod of each component may be evicted at a time. */}}
 {{- if eq .Values.mode "cluster" }}
-{{- range list "storage" "ingest" "query" }}
+{{- range include "alluvium.clusterComponents" . | splitList "," }}
 {{- with merge (dict "component" .) $ }}
 ---
 apiVersion: policy/v1

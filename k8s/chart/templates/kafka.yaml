@@ -1,6 +1,6 @@
 {{- if .Values.kafka.url }}
 {{- $kafka := .Values.kafka }}
-{{- $host := print .Release.Name (eq .Values.mode "cluster" | ternary "-ingest" "") }}
+{{- $host := include "alluvium.serviceName" (merge (dict "role" "ingest") .) }}
 {{- $hasPrivateCa := include "alluvium.hasPrivateCa" . }}
 {{- if not $kafka.topics }}
   {{- fail "missing kafka.topics: list at least one, such as cars=fleet.car" }}
@@ -59,15 +59,16 @@ spec:
       {{- with $kafka.caSecretName }}
         {{- $_ := set $authorities "kafka" . }}
       {{- end }}
-      {{- with $authorities }}
+      {{- if or $authorities $kafka.extraVolumes }}
           volumeMounts:
-            {{- range $name, $_ := . }}
+            {{- range $name, $_ := $authorities }}
             - name: {{ $name }}
               mountPath: /etc/alluvium/{{ $name }}
               readOnly: true
             {{- end }}
+            {{- include "alluvium.extraVolumeMounts" . | nindent 12 }}
       volumes:
-        {{- range $name, $secret := . }}
+        {{- range $name, $secret := $authorities }}
         - name: {{ $name }}
           secret:
             secretName: {{ $secret | quote }}
@@ -75,6 +76,7 @@ spec:
               - key: ca.crt
                 path: ca.crt
         {{- end }}
+        {{- include "alluvium.extraVolumes" . | nindent 8 }}
       {{- end }}
 {{- end }}
 {{- end }}

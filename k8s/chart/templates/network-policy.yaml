@@ -1,4 +1,6 @@
-# The ports for clients are open, because tokens protect them. Only this release's nodes reach RPC.
+{{- if .Values.networkPolicy.enabled -}}
+# Tokens protect the ports for clients, so they are open by default. Only this release's nodes reach
+# RPC.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -14,14 +16,18 @@ spec:
         - port: {{ $name }}
           protocol: TCP
         {{- end }}
-    - from:
+      {{- with .Values.networkPolicy.clients }}
+      from:
+        {{- toYaml . | nindent 8 }}
+        # The backup job and the subscriber.
         - podSelector:
             matchLabels:
-              {{- include "alluvium.labels" . | nindent 14 }}
-            matchExpressions:
-              - key: app.kubernetes.io/component
-                operator: In
-                values: [storage, ingest, query]
+              {{- include "alluvium.labels" $ | nindent 14 }}
+      {{- end }}
+    - from:
+        - podSelector:
+            {{- include "alluvium.allNodesSelector" . | nindent 12 }}
       ports:
         - port: 2559
           protocol: TCP
+{{- end }}

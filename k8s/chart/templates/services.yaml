@@ -1,15 +1,18 @@
-{{- /* One Service for each component. */}}
+{{- /* One Service for each component. That of a component without pods selects the storage pods. */}}
 {{- range eq .Values.mode "cluster" | ternary (list "storage" "ingest" "query") (list "node") }}
 {{- with merge (dict "component" .) $ }}
 {{- $isHeadless := eq .component "storage" }}
+{{- $values := get .Values .component }}
+{{- $pods := dig "enabled" true $values | ternary .component "storage" }}
+{{- $shared := $isHeadless | ternary dict (.Values.service.annotations | default dict) }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   {{- include "alluvium.metadata" . | nindent 2 }}
-  {{- if and .Values.service.annotations (not $isHeadless) }}
+  {{- with mergeOverwrite (dict) $shared ($values.serviceAnnotations | default dict) }}
   annotations:
-    {{- toYaml .Values.service.annotations | nindent 4 }}
+    {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
   {{- if $isHeadless }}
@@ -23,7 +26,7 @@ spec:
   {{- end }}
   {{- end }}
   selector:
-    {{- include "alluvium.labels" . | nindent 4 }}
+    {{- include "alluvium.labels" (merge (dict "component" $pods) $) | nindent 4 }}
   ports:
     {{- range $name, $port := include "alluvium.clientPorts" . | fromYaml }}
     - name: {{ $name }}

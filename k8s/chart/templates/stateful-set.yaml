@@ -37,15 +37,6 @@ spec:
       terminationGracePeriodSeconds: {{ ternary 120 60 $isCluster }}
       {{- if $isCluster }}
       priorityClassName: {{ include "alluvium.priorityClassName" . | quote }}
-      # Never run two storage pods on one machine, whose failure would take down both. An even
-      # spread is not enough: with two machines, it puts two pods on one.
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  {{- include "alluvium.labels" . | nindent 18 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
@@ -64,13 +55,14 @@ spec:
           {{- end }}
           {{- if $isCluster }}
           # The node stops even if this command fails. New leaders are then elected within seconds.
+          # It keeps serving until every load balancer has seen that this pod is terminating.
           lifecycle:
             preStop:
               exec:
-                command: [alluvium, cluster, transfer-leadership, --timeout, 60s]
+                command: [alluvium, cluster, transfer-leadership, --timeout, 60s, --min-duration, 5s]
           {{- end }}
       volumes:
-        {{- include "alluvium.secretVolumes" . | trim | nindent 8 }}
+        {{- include "alluvium.nodeVolumes" . | trim | nindent 8 }}
   volumeClaimTemplates:
     - metadata:
         name: data

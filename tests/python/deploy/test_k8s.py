@@ -16,6 +16,7 @@ import yaml
 from harness import BINARY
 from harness.helm import (
     K8S,
+    SEPARATE_PODS,
     WORKLOADS,
     container,
     environment,
@@ -47,6 +48,8 @@ OTHER_OPTIONS = {
 VARIANTS = {
     "single": {},
     "cluster": {"mode": "cluster"},
+    "cluster-ports": {"mode": "cluster", "mqtt": {"enabled": True}, "postgres": {"enabled": True}},
+    "cluster-ingest": readme_values() | {"query": {"enabled": False}},
     "single-readme": readme_values() | {"mode": "single"},
     "cluster-readme": readme_values(),
     "cluster-other": OTHER_OPTIONS,
@@ -123,6 +126,17 @@ def test_selectors_match_their_pods(objects):
         assert len(select_workloads(policy["spec"]["podSelector"]["matchLabels"], objects)) == len(
             of_kind(objects, *WORKLOADS)
         )
+
+
+@pytest.mark.parametrize("separate", [[], ["ingest"], ["query"], ["ingest", "query"]])
+def test_services_select_the_storage_pods_unless_their_role_has_its_own(separate):
+    objects = render({"mode": "cluster"} | {role: {"enabled": True} for role in separate})
+    assert len(of_kind(objects, *WORKLOADS)) == 1 + len(separate)
+    services = {service["metadata"]["name"]: service for service in of_kind(objects, "Service")}
+    for role in ["ingest", "query"]:
+        [workload] = select_workloads(services[f"alluvium-{role}"]["spec"]["selector"], objects)
+        assert workload["kind"] == ("Deployment" if role in separate else "StatefulSet")
+        assert role in effective_settings(workload)["roles"]
 
 
 def test_references_between_objects_resolve(objects):
@@ -217,6 +231,9 @@ def test_settings_are_accepted_and_fit_the_pods(objects):
             assert effective["rpc_listen"].endswith(f":{ports['rpc']}") and effective[
                 "rpc_advertise"
             ].endswith(f":{ports['rpc']}")
+            assert effective["rpc_advertise"].startswith("10.0.0.1:"), (
+                "DNS caches keep old addresses"
+            )
             host, port = effective["join"].split(":")
             [service] = [s for s in of_kind(objects, "Service") if s["metadata"]["name"] == host]
             assert (
@@ -344,7 +361,7 @@ def test_readme_states_the_resource_requirements(mode):
 def test_readme_refers_to_existing_objects_and_commands():
     """Also runs the README's in-pod commands, as far as they get without a node."""
     readme = (K8S / "README.md").read_text()
-    objects = [obj for mode in MODES for obj in render({"mode": mode})]
+    objects = [obj for mode in MODES for obj in render(readme_values() | {"mode": mode})]
     workloads = {
         f"{w['kind'].lower()}/{w['metadata']['name']}" for w in of_kind(objects, *WORKLOADS)
     }
@@ -356,8 +373,7 @@ def test_readme_refers_to_existing_objects_and_commands():
         == EXTERNAL_SECRETS["alluvium"]
     ), "the README must show how to change each secret"
     commands = re.findall(r"exec (\S+) -- alluvium ([^\n`]+)", readme)
-    # Recovering from a single node's disk would lose metadata that other nodes still have.
-    assert commands[0] == ("deployment/alluvium-query", "cluster recover --accept-loss metadata")
+    assert commands[0][1] == "cluster recover --accept-loss metadata"
     for pod, command in commands:
         assert {pod, f"statefulset/{pod.rpartition('-')[0]}"} & workloads, pod
         result = subprocess.run(
@@ -393,7 +409,7 @@ def test_metadata_recovery_pod_uses_the_disk_of_a_storage_node(version):
 
 def test_image_runs_as_the_same_user_as_the_pods():
     dockerfile = (K8S / "Dockerfile").read_text()
-    pods = render({"mode": "cluster"})
+    pods = render(SEPARATE_PODS)
     users = {template(w)["spec"]["securityContext"]["runAsUser"] for w in of_kind(pods, *WORKLOADS)}
     [user] = users
     assert f"USER {user}:{user}\n" in dockerfile
@@ -413,6 +429,9 @@ def test_kafka_subscriber_gets_its_topics_and_secrets(is_secure):
     variables = {variable["name"]: variable.get("value") for variable in main["env"]}
     assert variables["ALLUVIUM_URL"].endswith("://alluvium-ingest:2558")
     assert ("ALLUVIUM_BROKER_PASSWORD" in variables) == is_secure
+    [token] = [variable for variable in main["env"] if variable["name"] == "ALLUVIUM_TOKEN"]
+    assert token["valueFrom"]["secretKeyRef"] == {"name": "alluvium-kafka", "key": "token"}
+    assert "admin-token" not in str(subscriber)
     if is_secure:
         files = {f"{mount['mountPath']}/ca.crt" for mount in main["volumeMounts"]}
         assert files == {variables["ALLUVIUM_CA_FILE"], main["args"][-1].partition("=")[2]}

@@ -5,12 +5,14 @@ import re
 import subprocess
 import tomllib
 
+import kubernetes_validate
 import pytest
 import yaml
 
 from harness import ROOT
 from harness.helm import (
     CHART,
+    SEPARATE_PODS,
     WORKLOADS,
     RenderError,
     container,
@@ -62,6 +64,9 @@ def test_chart_has_the_version_of_the_workspace():
         ({"tls": PUBLIC_TLS, "backup": BACKUP}, "missing backup.serverUrl"),
         ({"tls": {"publicName": "db.example.com"}}, "set tls.enabled"),
         ({"storage": {"replicas": 5}}, "set mode to 'cluster'"),
+        ({"mode": "cluster", "ingest": {"settings": {"log": "debug"}}}, "set ingest.enabled"),
+        ({"ingress": {"enabled": True}}, "missing ingress.hosts"),
+        ({"ingress": {"hosts": [{"host": "a", "paths": [{"service": "storage"}]}]}}, "service"),
         ({"query": {"scratchSize": "10.5G"}}, "invalid query.scratchSize"),
         ({"ingest": {"settings": {"query_spill_bytes": 2**30}}}, "invalid ingest.scratchSize"),
     ],
@@ -87,7 +92,9 @@ def test_schema_accepts_exactly_the_settings_that_are_neither_derived_nor_secret
 def test_settings_of_a_component_override_the_shared_ones():
     shared = {"split_bytes": 10**12, "auto_create_databases": True, "cors_origins": ["a", "b"]}
     own = {"split_bytes": 0, "auto_create_databases": False, "cors_origins": ["c"]}
-    objects = render({"mode": "cluster", "settings": shared, "ingest": {"settings": own}})
+    objects = render(
+        SEPARATE_PODS | {"settings": shared, "ingest": {"enabled": True, "settings": own}}
+    )
     for workload in of_kind(objects, *WORKLOADS):
         actual = [variables(workload)[f"ALLUVIUM_{name.upper()}"] for name in shared]
         is_ingest = workload["metadata"]["name"] == "alluvium-ingest"
@@ -96,7 +103,7 @@ def test_settings_of_a_component_override_the_shared_ones():
 
 def test_adding_a_fourth_storage_node_restarts_no_pod():
     def templates(values):
-        return [template(w) for w in of_kind(render({"mode": "cluster"} | values), *WORKLOADS)]
+        return [template(w) for w in of_kind(render(SEPARATE_PODS | values), *WORKLOADS)]
 
     assert templates({"storage": {"replicas": 4}}) == templates({})
 
@@ -167,6 +174,101 @@ def test_source_ranges_apply_to_the_services_for_clients():
     assert names == {"alluvium-ingest", "alluvium-query"}
 
 
+def component_workload(component, values):
+    """Renders a release in which `component` exists and has `values`, and returns its workload."""
+    kafka = {"url": "kafka://broker", "topics": ["cars=fleet"]}
+    base = SEPARATE_PODS | {"backup": BACKUP, "kafka": kafka}
+    if component == "node":
+        base |= {"mode": "single"}
+    objects = render(base | {component: base.get(component, {}) | values})
+    [workload] = [
+        workload
+        for workload in of_kind(objects, "CronJob", *WORKLOADS)
+        if workload["metadata"]["labels"]["app.kubernetes.io/component"] == component
+    ]
+    return workload
+
+
+@pytest.mark.parametrize("component", ["node", "storage", "ingest", "query", "backup", "kafka"])
+def test_values_in_the_format_of_kubernetes_reach_the_pod_unchanged(component):
+    term = {"matchExpressions": [{"key": "pool", "operator": "Exists"}]}
+    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}
+    values = {
+        "cpu": 1,
+        "memory": "3Gi",
+        "resources": {"requests": {"cpu": "100m"}, "limits": {"cpu": "2"}},
+        "affinity": {"nodeAffinity": required},
+        "initContainers": [{"name": "prepare", "image": "tools"}],
+        "extraVolumes": [{"name": "extra", "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
+    }
+    workload = component_workload(component, values)
+    kubernetes_validate.validate(workload, "1.34", strict=True)
+
+    spec = template(workload)["spec"]
+    assert spec["affinity"]["nodeAffinity"] == required
+    assert ("podAntiAffinity" in spec["affinity"]) == (component == "storage")
+    assert spec["initContainers"] == values["initContainers"]
+    assert values["extraVolumes"][0] in spec["volumes"]
+    assert values["extraVolumeMounts"][0] in container(workload)["volumeMounts"]
+    assert container(workload)["resources"] == {
+        "requests": {"cpu": "100m", "memory": "3Gi"},
+        "limits": {"cpu": "2", "memory": "3Gi"},
+    }
+
+
+def test_anti_affinity_of_storage_pods_can_be_replaced():
+    workload = component_workload("storage", {"affinity": {"podAntiAffinity": {}}})
+    assert template(workload)["spec"]["affinity"] == {"podAntiAffinity": {}}
+
+
+def test_annotations_of_a_service_override_the_shared_ones():
+    values = {
+        "mode": "cluster",
+        "service": {"annotations": {"a": "shared", "b": "shared"}},
+        "ingest": {"serviceAnnotations": {"a": "ingest"}},
+        "storage": {"serviceAnnotations": {"c": "storage"}},
+    }
+    services = [service["metadata"] for service in of_kind(render(values), "Service")]
+    assert {service["name"]: service["annotations"] for service in services} == {
+        "alluvium-ingest": {"a": "ingest", "b": "shared"},
+        "alluvium-query": {"a": "shared", "b": "shared"},
+        "alluvium-storage": {"c": "storage"},
+    }
+
+
+@pytest.mark.parametrize(
+    "mode, names",
+    [("single", ["alluvium"] * 2), ("cluster", ["alluvium-query", "alluvium-ingest"])],
+)
+def test_ingress_leads_to_the_services(mode, names):
+    [ingress] = of_kind(render(readme_values() | {"mode": mode}), "Ingress")
+    paths = [path for rule in ingress["spec"]["rules"] for path in rule["http"]["paths"]]
+    assert [path["backend"]["service"]["name"] for path in paths] == names
+
+
+def test_pod_monitor_scrapes_with_tls_in_the_job_of_the_alerts():
+    values = {"enabled": True, "labels": {"a": "1"}, "endpoint": {"interval": "5s"}}
+    objects = render({"tls": {"enabled": True}, "podMonitor": values})
+    [monitor] = of_kind(objects, "PodMonitor")
+    [node] = of_kind(objects, "StatefulSet")
+    assert monitor["metadata"]["labels"]["a"] == "1"
+    assert template(node)["metadata"]["labels"][monitor["spec"]["jobLabel"]] == "alluvium"
+
+    [endpoint] = monitor["spec"]["podMetricsEndpoints"]
+    assert endpoint.items() >= {"port": "http", "scheme": "https", "interval": "5s"}.items()
+    assert endpoint["tlsConfig"]["ca"]["secret"] == {"name": "alluvium-tls", "key": "ca.crt"}
+
+
+def test_network_policy_can_be_restricted_or_removed():
+    assert not of_kind(render({"networkPolicy": {"enabled": False}}), "NetworkPolicy")
+
+    client = {"ipBlock": {"cidr": "10.0.0.0/8"}}
+    [policy] = of_kind(render({"networkPolicy": {"clients": [client]}}), "NetworkPolicy")
+    clients, _ = policy["spec"]["ingress"]
+    assert clients["from"] == [client, {"podSelector": policy["spec"]["podSelector"]}]
+
+
 def test_notes_state_the_mode():
     command = ["helm", "install", "a", CHART, "--dry-run=client", "--set=image.repository=a"]
     assert "single; one node without replication" in subprocess.check_output(command, text=True)
@@ -176,7 +278,7 @@ def test_null_url_means_none():
     assert render({"backup": {"url": None}, "objectStore": {"url": None}}) == render({})
 
 
-@pytest.mark.parametrize("spill", ["1535MiB", "1600 mb", 3 * 2**29 - 1])
+@pytest.mark.parametrize("spill", ["1535MiB", "1535Mi", "1600 mb", 3 * 2**29 - 1])
 def test_spill_limit_below_the_scratch_size_is_accepted(spill):
     query = {"scratchSize": "1.5Gi", "settings": {"query_spill_bytes": spill}}
     assert render({"mode": "cluster", "query": query})

@@ -14,6 +14,7 @@ from harness import ROOT
 K8S = ROOT / "k8s"
 CHART = K8S / "chart"
 IMAGE = {"image": {"repository": "registry.example/alluvium"}}
+SEPARATE_PODS = {"mode": "cluster", "ingest": {"enabled": True}, "query": {"enabled": True}}
 WORKLOADS = ("StatefulSet", "Deployment")
 
 needs_helm = pytest.mark.skipif(
