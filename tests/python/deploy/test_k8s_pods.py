@@ -1,76 +1,72 @@
-"""Runs the pods of the rendered chart as real processes, and writes and queries through them.
-
-`harness.kubelet` describes what replaces Kubernetes.
-"""
+"""Runs the chart with real pods, on the cluster of `harness.kubernetes_machine`."""
 
 import contextlib
 import json
-import secrets
+import re
 import select
-import shutil
 import socket
 import socketserver
-import ssl
-import subprocess
 import threading
-import urllib.request
+import time
 
-import paho.mqtt.publish
-import psycopg
 import pytest
 import yaml
 
-from harness import BINARY, TIMEOUT_S, wait_until
-from harness.helm import K8S, container, needs_helm, of_kind, readme_values, render
-from harness.kubelet import Kubelet
+from harness.control_plane import COMPONENT, PROGRAMS, needs_programs, object_list
+from harness.helm import K8S, container, readme_values
+from harness.kubernetes_machine import ADDRESS, MACHINE_PROGRAMS, POD_RANGE, Machine
 from harness.network import UnsupportedError
+from harness.release import Release, create_secret, is_ready, merged, prepare_namespace
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.serial,
-    needs_helm,
-    pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.serial, needs_programs(PROGRAMS + MACHINE_PROGRAMS)]
 
-TOKEN = secrets.token_hex(32)
-PORTS = {"mqtt": {"enabled": True}, "postgres": {"enabled": True}}
+REPOSITORY = "registry.example/alluvium"
+BASE = {
+    "image": {"repository": REPOSITORY},
+    "mqtt": {"enabled": True},
+    "postgres": {"enabled": True},
+}
+SINGLE = BASE | {"mode": "single"}
+THREE_PODS = BASE | {"mode": "cluster", "tls": {"enabled": True}}
+SEPARATE_PODS = THREE_PODS | {
+    "ingest": {"enabled": True, "minReplicas": 2},
+    "query": {"enabled": True, "minReplicas": 1},
+}
+STORAGE_PODS = [f"alluvium-storage-{index}" for index in range(3)]
 DEVICES = "SELECT device_id FROM m ORDER BY 1"
 
-
-def issue_certificate(directory, names):
-    """Returns a Secret with a certificate for `names` from a new CA."""
-    directory.mkdir()
-    request = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256"
-    for arguments in [
-        "-subj /CN=ca -keyout ca.key -out ca.crt -addext keyUsage=keyCertSign",
-        "-subj /CN=node -keyout tls.key -out tls.crt -CA ca.crt -CAkey ca.key "
-        "-addext basicConstraints=CA:FALSE -addext extendedKeyUsage=serverAuth,clientAuth "
-        f"-addext subjectAltName={','.join(f'DNS:{name}' for name in names)}",
-    ]:
-        command = f"{request} {arguments}".split()
-        subprocess.run(command, cwd=directory, check=True, capture_output=True)
-    return {name: (directory / name).read_text() for name in ["tls.crt", "tls.key", "ca.crt"]}
+both_clusters = pytest.mark.parametrize(
+    "values", [THREE_PODS, SEPARATE_PODS], ids=["three-pods", "separate-pods"]
+)
 
 
-@pytest.fixture
-def kubelet(tmp_path):
-    """A kubelet with the Secrets that the README requires."""
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory):
+    version = yaml.safe_load((K8S / "chart/Chart.yaml").read_text())["appVersion"]
+    images = [f"{REPOSITORY}:{tag}" for tag in [version, "next"]]
     try:
-        kubelet = Kubelet(tmp_path)
+        machine = Machine(tmp_path_factory.mktemp("kubernetes"), images)
     except UnsupportedError as reason:
         pytest.skip(str(reason))
-    with contextlib.closing(kubelet):
-        names = ["localhost", "alluvium", "alluvium-query"]
-        kubelet.secrets = {
-            "alluvium": {"admin-token": TOKEN, "cluster-secret": secrets.token_hex(32)},
-            "alluvium-tls": issue_certificate(tmp_path / "tls", names),
-            "alluvium-rpc-tls": issue_certificate(tmp_path / "rpc-tls", ["any"]),
-        }
-        yield kubelet
+    try:
+        machine.start()
+        prepare_namespace(machine)
+        yield machine
+    finally:
+        machine.stop()
 
 
 @pytest.fixture
-def bucket(kubelet, s3, tmp_path):
+def release(machine):
+    release = Release(machine)
+    yield release
+    # This appears in the report of a failure.
+    print(release.logs())
+    release.uninstall()
+
+
+@pytest.fixture
+def bucket(machine, s3, tmp_path):
     """The URL of an empty S3 prefix. A relay connects the pods' network to the S3 server."""
 
     class Relay(socketserver.BaseRequestHandler):
@@ -84,117 +80,199 @@ def bucket(kubelet, s3, tmp_path):
                         return
                     peers[sender].sendall(data)
 
-    with kubelet.client.entered():
-        relay = socketserver.ThreadingTCPServer((kubelet.client.address, 8333), Relay)
+    with machine.entered():
+        relay = socketserver.ThreadingTCPServer((ADDRESS, 0), Relay)
     relay.daemon_threads = True
-    endpoint = f"http://{kubelet.client.address}:8333"
-    kubelet.secrets["alluvium-s3"] = s3.env | {"AWS_ENDPOINT_URL": endpoint}
+    endpoint = f"http://{ADDRESS}:{relay.server_address[1]}"
+    create_secret(machine, "alluvium-s3", s3.env | {"AWS_ENDPOINT_URL": endpoint})
     with relay:
         threading.Thread(target=relay.serve_forever, daemon=True).start()
         yield s3.url(tmp_path.name)
         relay.shutdown()
 
 
-class Release:
-    """An installed release, with clients that use the Services and ports of the README."""
+def start(release, values):
+    release.install(values)
+    release.wait_until_ready()
 
-    def __init__(self, kubelet, values):
-        self.kubelet = kubelet
-        # Fewer shards start faster.
-        self.objects = render(values | {"storage": {"settings": {"shards": 3}}})
-        is_cluster = values["mode"] == "cluster"
-        self.ingest = "alluvium-ingest" if is_cluster else "alluvium"
-        self.query = "alluvium-query" if is_cluster else "alluvium"
-        self.tls = None
-        if "tls" in values:
-            self.tls = ssl.create_default_context(cadata=kubelet.secrets["alluvium-tls"]["ca.crt"])
-            # The clients connect by address. The hook and the backup verify the names.
-            self.tls.check_hostname = False
-        kubelet.install(self.objects)
 
-    def write_http(self, line):
-        host, port = self.kubelet.endpoint(self.ingest, 2558)
-        url = f"{'https' if self.tls else 'http'}://{host}:{port}/write"
-        request = urllib.request.Request(url, line.encode(), {"Authorization": f"Bearer {TOKEN}"})
-        with self.kubelet.client.entered():
-            urllib.request.urlopen(request, timeout=TIMEOUT_S, context=self.tls).close()
+def addresses(pods):
+    return {pod["status"].get("podIP") for pod in pods} - {None}
 
-    def write_mqtt(self, line):
-        host, port = self.kubelet.endpoint(self.ingest, 8883 if self.tls else 1883)
-        auth = {"username": "any", "password": TOKEN}
-        with self.kubelet.client.entered():
-            paho.mqtt.publish.single(
-                "alluvium/default", line, qos=1, hostname=host, port=port, auth=auth, tls=self.tls
-            )
 
-    def sql(self, statement):
-        """Runs a statement through the PostgreSQL port and returns the first column."""
-        host, port = self.kubelet.endpoint(self.query, 2560)
-        mode = "require" if self.tls else "disable"
-        url = f"postgresql://any:{TOKEN}@{host}:{port}/default?sslmode={mode}"
-        with self.kubelet.client.entered(), psycopg.connect(url, autocommit=True) as connection:
-            cursor = connection.execute(statement)
-            return [row[0] for row in cursor] if cursor.description else []
+def test_waiting_pods_find_each_other_with_few_dns_queries(machine, release):
+    # The third pod has no volume, so the others cannot form a cluster.
+    release.install(THREE_PODS, volumes=2)
+    machine.wait_until("two pods are in DNS", lambda: len(machine.resolve("alluvium-storage")) == 2)
+    assert not any(map(is_ready, machine.pods("storage")))
 
-    def back_up(self):
-        [job] = of_kind(self.objects, "CronJob")
-        self.kubelet.run_to_completion(job)
+    before = machine.count_dns_queries()
+    time.sleep(15)
+    assert 0 < machine.count_dns_queries() - before < 150
+
+    machine.add_volumes(1)
+    release.wait_until_ready()
+    assert release.sql("SELECT roles FROM system.nodes") == ["ingest,storage,query"] * 3
+
+
+@both_clusters
+def test_rolling_update_replaces_one_storage_pod_at_a_time(machine, release, values):
+    def is_updated():
+        pods = machine.pods("storage")
+        assert sum(map(is_ready, pods)) >= 2
+        return [container(pod)["image"] for pod in pods] == [f"{REPOSITORY}:next"] * 3
+
+    start(release, values)
+    with release.under_load():
+        release.upgrade({"image": {"tag": "next"}, "settings": {"flush_bytes": "32Mi"}})
+        machine.wait_until("all storage pods are replaced", is_updated)
+        release.wait_until_ready()
+
+    assert "FailedPreStopHook" not in machine.kubectl("get", "events")
+    # The stopped ingest and query pods have left the cluster.
+    pods = sorted(pod["metadata"]["name"] for pod in release.node_pods())
+    assert release.sql("SELECT node_id FROM system.nodes ORDER BY 1") == pods
+
+
+@both_clusters
+def test_restart_behind_stale_dns_caches_stops_no_request(machine, release, values):
+    start(release, values)
+    # It is worst if the storage pods see the new address, and all others the old one.
+    sources = addresses(machine.pods("ingest") + machine.pods("query")) or [POD_RANGE]
+    names = [f"{pod}.alluvium-storage" for pod in STORAGE_PODS]
+    leaders = "SELECT leader FROM system.shards"
+
+    with machine.stale_dns(sources, ["alluvium-storage", *names]), release.under_load():
+        machine.kubectl("delete", "pod", STORAGE_PODS[1])
+        release.wait_until_ready()
+        machine.wait_until("it leads again", lambda: STORAGE_PODS[1] in release.sql(leaders))
+        time.sleep(5)
+        assert machine.resolve(names[1]).isdisjoint(addresses(release.node_pods()))
+
+
+def test_data_spreads_to_five_storage_pods_and_is_drained_back_to_three(machine, release):
+    def holders():
+        return set(
+            re.findall(r"storage-\d", str(release.sql("SELECT replicas FROM system.shards")))
+        )
+
+    start(release, THREE_PODS)
+    with release.under_load():
+        release.upgrade({"storage": {"replicas": 5}})
+        release.wait_until_ready()
+        machine.wait_until("all pods hold shards", lambda: len(holders()) == 5)
+        release.wait_until_healthy()
+
+        for pod in ["alluvium-storage-4", "alluvium-storage-3"]:
+            result = release.exec(STORAGE_PODS[0], "cluster", "drain", pod, "--wait")
+            assert result.returncode == 0, result.stderr
+        release.upgrade({"storage": {"replicas": 3}}, "--set=confirmRevision=3")
+        release.wait_until_ready()
+    assert len(holders()) == 3
+    release.wait_until_healthy()
+
+
+def test_new_ingest_pod_gets_a_share_of_existing_clients(machine, release):
+    lifetime_s = 5
+
+    def received_lines(pods):
+        texts = {host: release.request(host, "/metrics")[1] for host in addresses(pods)}
+        pattern = re.compile(r"^alluvium_ingest_lines_total (\d+)", re.MULTILINE)
+        return {host: int(pattern.search(text)[1]) for host, text in texts.items()}
+
+    start(release, SEPARATE_PODS | {"settings": {"max_connection_age": f"{lifetime_s}s"}})
+    old_addresses = addresses(machine.pods("ingest"))
+    simulation = release.start_simulation("shares", duration_s=60, connections=48)
+    release.upgrade({"ingest": {"minReplicas": 3}})
+    machine.wait_until("it is ready", lambda: sum(map(is_ready, machine.pods("ingest"))) == 3)
+
+    pods = machine.pods("ingest")
+    time.sleep(lifetime_s)
+    before = received_lines(pods)
+    time.sleep(lifetime_s)
+    lines = {host: count - before[host] for host, count in received_lines(pods).items()}
+    assert not simulation.done(), "the pod started too late to meet the existing connections"
+
+    [new_address] = lines.keys() - old_addresses
+    print("lines in the second lifetime:", lines, "new:", new_address)
+    assert lines[new_address] >= sum(lines.values()) / 3 / 2 > 0
+    simulation.result()
+
+
+def test_lost_volume_is_rebuilt_and_blocks_evictions_meanwhile(machine, release):
+    def evict(pod):
+        path = f"/api/v1/namespaces/alluvium/pods/{pod}/eviction?dryRun=All"
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+        return machine.run("create", "--raw", path, "--filename=-", body=eviction)
+
+    release.install(THREE_PODS, volumes=3)
+    release.wait_until_ready()
+    with release.under_load():
+        machine.kubectl("delete", f"pvc/data-{STORAGE_PODS[2]}", f"pod/{STORAGE_PODS[2]}")
+        assert "disruption budget" in evict(STORAGE_PODS[0]).stderr
+        machine.add_volumes(1)
+        release.wait_until_ready()
+        machine.wait_until("a pod may be evicted", lambda: evict(STORAGE_PODS[0]).returncode == 0)
+    release.wait_until_healthy()
 
 
 @pytest.mark.parametrize(
     "values",
-    [{"mode": "single"}, {"mode": "cluster"}, {"mode": "cluster", "tls": {"enabled": True}}],
-    ids=["single", "cluster", "cluster-tls"],
+    [SINGLE, BASE | {"mode": "cluster"}, SEPARATE_PODS],
+    ids=["single", "three-pods-without-tls", "separate-pods"],
 )
-def test_writes_survive_a_rolling_restart_and_are_backed_up(kubelet, values):
+def test_writes_survive_a_restart_of_all_pods_and_are_backed_up(machine, release, values):
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}}
+    machine.kubectl("create", "--filename=-", body=claim | {"spec": spec})
     backup = {"url": "file:///backups/daily", "claimName": "backups", "keep": 1}
-    release = Release(kubelet, values | PORTS | {"backup": backup})
+    start(release, values | {"backup": backup})
+
     release.write_http("m,device_id=http v=1")
     release.write_mqtt("m,device_id=mqtt v=1")
     assert release.sql(DEVICES) == ["http", "mqtt"]
-    for pod in kubelet.pods:
-        assert pod.exec("alluvium", "sql", DEVICES) == 0
+    for pod in release.node_pods():
+        assert "mqtt" in release.exec(pod["metadata"]["name"], "sql", DEVICES).stdout
 
-    for pod in reversed(kubelet.pods):
-        if pod.workload["kind"] == "StatefulSet":
-            pod.terminate()
-            pod.start()
-            pod.wait_until_ready()
+    # Every pod gets a new address.
+    machine.kubectl("delete", "pods", f"--selector={COMPONENT}")
+    release.wait_until_ready()
     release.write_http("m,device_id=restarted v=1")
     assert release.sql(DEVICES) == ["http", "mqtt", "restarted"]
 
     release.back_up()
     release.back_up()
-    target = (kubelet.claims / "backups" / "daily").as_uri()
-    command = [BINARY, "backup", "--to", target, "--list", "--format=jsonl"]
-    [kept] = subprocess.check_output(command).splitlines()
+    volume = machine.get("pvc/backups")["spec"]["volumeName"]
+    listing = f"backup --to=file:///var/lib/{volume}/daily --list --format=jsonl"
+    [kept] = machine.alluvium(listing).splitlines()
     assert json.loads(kept)["files"] > 0
 
 
 @pytest.mark.parametrize("mode", ["single", "cluster"])
-def test_tiered_data_is_backed_up_to_s3_and_restored_into_a_cluster(kubelet, bucket, mode):
-    values = readme_values()
-    values["objectStore"]["url"] = f"{bucket}/history"
-    values["backup"]["url"] = f"{bucket}/backups"
-    release = Release(kubelet, values | {"mode": mode})
+def test_tiered_data_is_backed_up_to_s3_and_restored_into_a_cluster(machine, release, bucket, mode):
+    urls = {"objectStore": {"url": f"{bucket}/history"}, "backup": {"url": f"{bucket}/backups"}}
+    examples = readme_values()
+    values = merged(THREE_PODS | {key: examples[key] for key in urls}, urls)
+    start(release, values | {"mode": mode})
     release.write_http("m,device_id=new v=1\nm,device_id=old v=1 1600000000000000000")
     release.sql("ALTER DATABASE \"default\" SET tier_after = '7d'")
     release.sql("COMPACT")
     tiers = "SELECT tier FROM system.files"
-    wait_until("the old day is tiered", lambda: "object_store" in release.sql(tiers))
+    machine.wait_until("the old day is tiered", lambda: "object_store" in release.sql(tiers))
     release.back_up()
+    release.uninstall()
 
-    kubelet.kill_pods()
-    shutil.rmtree(kubelet.claims)
-    [restore] = of_kind(yaml.safe_load_all((K8S / "restore.yaml").read_text()), "Pod")
+    claim, restore = yaml.safe_load_all((K8S / "restore.yaml").read_text())
     container(restore)["args"][1] = f"--from={bucket}/backups"
-    kubelet.run_to_completion(restore)
+    machine.add_volumes(1)
+    machine.kubectl("create", "--filename=-", body=object_list([claim, restore]))
+    release.wait_for_success("--field-selector=metadata.name=restore")
+    machine.kubectl("delete", "pod/restore")
 
-    release = Release(kubelet, values)
+    start(release, values)
     assert release.sql(DEVICES) == ["new", "old"]
 
     # The other nodes must get their own replicas, even if the backup is that of a single node.
-    [restored] = [pod for pod in kubelet.pods if pod.name == "alluvium-storage-0"]
-    wait_until("all is replicated", lambda: restored.exec("alluvium", "cluster", "status") == 0)
-    restored.terminate()
+    release.wait_until_healthy()
+    machine.kubectl("delete", f"pvc/data-{STORAGE_PODS[0]}", f"pod/{STORAGE_PODS[0]}")
     assert release.sql(DEVICES) == ["new", "old"]

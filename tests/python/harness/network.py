@@ -59,6 +59,11 @@ def _in_namespace(enter):
             check_errno(LIBC.setns(original.fileno(), CLONE_NEWNET))
 
 
+def in_network_namespace(namespace):
+    """Returns a context manager that moves the current thread to the open file `namespace`."""
+    return _in_namespace(lambda: LIBC.setns(namespace.fileno(), CLONE_NEWNET))
+
+
 def _run_ip(*commands):
     subprocess.run(["ip", "-batch", "-"], input="\n".join(commands) + "\n", text=True, check=True)
 
@@ -110,7 +115,7 @@ class Host:
 
         Threads and processes started inside the context also run on this host.
         """
-        return _in_namespace(lambda: LIBC.setns(self.namespace.fileno(), CLONE_NEWNET))
+        return in_network_namespace(self.namespace)
 
     def close(self):
         self.device.close()
