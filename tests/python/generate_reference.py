@@ -32,8 +32,9 @@ echo 'query_timeout = "5m"' >> alluvium.toml && alluvium serve
 ```
 
 Every setting has these three forms, listed in order of precedence; see
-[Run a node](../guides/run-a-node.md#configure-it). Write sizes as `64MiB`, `64MB` or `67108864`,
-and durations as `500ms`, `15s` or `1m 30s`. Lists are comma-separated, or arrays in the file.
+[Run a node](../guides/run-a-node.md#configure-it). Write sizes as `64MiB`, `64Mi`, `64MB` or
+`67108864`, and durations as `500ms`, `15s` or `1m 30s`.
+Lists are comma-separated, or arrays in the file.
 
 The units of a duration are `ns`, `us`, `ms`, `s`, `m` or `min`, `h`, `d`, `w`, `mo` (31 days) and
 `y` (365 days). You may spell them out, as in `6 months`. Tokens, alerts and the options of a
