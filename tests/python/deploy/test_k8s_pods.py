@@ -161,7 +161,8 @@ def test_data_spreads_to_five_storage_pods_and_is_drained_back_to_three(machine,
         release.upgrade({"storage": {"replicas": 5}})
         release.wait_until_ready()
         machine.wait_until("all pods hold shards", lambda: len(holders()) == 5)
-        release.wait_until_healthy()
+        moves = "SELECT kind FROM system.moves WHERE state = 'running'"
+        machine.wait_until("all moves have ended", lambda: not release.sql(moves))
 
         for pod in ["alluvium-storage-4", "alluvium-storage-3"]:
             result = release.exec(STORAGE_PODS[0], "cluster", "drain", pod, "--wait")
@@ -173,7 +174,7 @@ def test_data_spreads_to_five_storage_pods_and_is_drained_back_to_three(machine,
 
 
 def test_new_ingest_pod_gets_a_share_of_existing_clients(machine, release):
-    lifetime_s = 5
+    lifetime_s = 10
 
     def received_lines(pods):
         texts = {host: release.request(host, "/metrics")[1] for host in addresses(pods)}
@@ -182,21 +183,18 @@ def test_new_ingest_pod_gets_a_share_of_existing_clients(machine, release):
 
     start(release, SEPARATE_PODS | {"settings": {"max_connection_age": f"{lifetime_s}s"}})
     old_addresses = addresses(machine.pods("ingest"))
-    simulation = release.start_simulation("shares", duration_s=60, connections=48)
-    release.upgrade({"ingest": {"minReplicas": 3}})
-    machine.wait_until("it is ready", lambda: sum(map(is_ready, machine.pods("ingest"))) == 3)
-
-    pods = machine.pods("ingest")
-    time.sleep(lifetime_s)
-    before = received_lines(pods)
-    time.sleep(lifetime_s)
-    lines = {host: count - before[host] for host, count in received_lines(pods).items()}
-    assert not simulation.done(), "the pod started too late to meet the existing connections"
+    with release.persistent_writers(48):
+        release.upgrade({"ingest": {"minReplicas": 3}})
+        machine.wait_until("it is ready", lambda: sum(map(is_ready, machine.pods("ingest"))) == 3)
+        pods = machine.pods("ingest")
+        time.sleep(lifetime_s)
+        before = received_lines(pods)
+        time.sleep(lifetime_s)
+        lines = {host: count - before[host] for host, count in received_lines(pods).items()}
 
     [new_address] = lines.keys() - old_addresses
     print("lines in the second lifetime:", lines, "new:", new_address)
     assert lines[new_address] >= sum(lines.values()) / 3 / 2 > 0
-    simulation.result()
 
 
 def test_lost_volume_is_rebuilt_and_blocks_evictions_meanwhile(machine, release):

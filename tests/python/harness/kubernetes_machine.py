@@ -359,3 +359,10 @@ class Machine(ControlPlane):
                 {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
             )
         self.kubectl("create", "--filename=-", body=object_list(volumes))
+
+        # The scheduler retries a waiting pod before the volume is available, and then not for
+        # minutes. Its StatefulSet creates it again.
+        self.wait_until(
+            "the volumes are available", lambda: "Pending" not in self.kubectl("get", "pv")
+        )
+        self.kubectl("delete", "pods", "--field-selector=spec.nodeName=")

@@ -22,7 +22,10 @@ TOKEN = secrets.token_hex(32)
 # Requests and limits with which all pods fit on one small machine.
 SMALL_POD = {"cpu": "10m", "memory": "1Gi"}
 SMALL_PODS = dict.fromkeys(["node", "storage", "ingest", "query", "backup"], SMALL_POD)
-MAX_OUTAGE_S = 3
+MAX_WRITE_WAIT_S = 3
+# A starting node may lead a shard while it catches up on others, for up to five seconds, before it
+# serves queries.
+MAX_QUERY_WAIT_S = MAX_WRITE_WAIT_S + 5
 SIMULATION_S = 20
 # One line for each of so many devices that the request reaches every shard.
 PROBE_LINES = "\n".join(f"probe,device_id=d{index} v=1 1" for index in range(100))
@@ -81,7 +84,7 @@ class Release:
         self.values = {}
         self.tls = None
         self.addresses = {}
-        self.threads = concurrent.futures.ThreadPoolExecutor(16)
+        self.threads = concurrent.futures.ThreadPoolExecutor(64)
 
     def install(self, values, volumes=5):
         """Installs the chart, and adds that many empty volumes for its claims."""
@@ -108,11 +111,13 @@ class Release:
         self.machine.run("delete", "statefulsets,deployments,replicasets,jobs", "--all")
         self.machine.run("delete", "pods", "--all", "--grace-period=1")
         self.machine.run("delete", "pvc,pv", "--all").check_returncode()
+        self.machine.kubectl("delete", "--raw=/api/v1/namespaces/alluvium/events")
 
     def logs(self):
-        """Returns the state of all pods and the ends of their logs."""
+        """Returns the state of all pods and claims, the warnings, and the ends of the logs."""
         commands = [
-            ["get", "pods", "--output=wide"],
+            ["get", "pods,pvc", "--output=wide"],
+            ["events", "--types=Warning"],
             ["logs", "--selector=app.kubernetes.io/name", "--prefix", "--tail=40"],
         ]
         return "".join(self.machine.run(*command).stdout for command in commands)
@@ -141,17 +146,25 @@ class Release:
         with contextlib.suppress(OSError):
             return all(self.request(host, "/ready")[0] == 200 for host in self.addresses.values())
 
-    def request(self, host, path, body=None, timeout=TIMEOUT_S):
-        """Sends a request on a new connection, and returns the status and the body."""
+    def _connect(self, host, timeout=TIMEOUT_S):
+        """Returns a context manager for a connection that reopens after `Connection: close`."""
         if self.tls:
             connection = http.client.HTTPSConnection(host, 2558, timeout=timeout, context=self.tls)
         else:
             connection = http.client.HTTPConnection(host, 2558, timeout=timeout)
-        with self.machine.entered(), contextlib.closing(connection):
-            method = "GET" if body is None else "POST"
+        return contextlib.closing(connection)
+
+    def _send(self, connection, path, body):
+        method = "GET" if body is None else "POST"
+        with self.machine.entered():
             connection.request(method, path, body, {"Authorization": f"Bearer {TOKEN}"})
-            response = connection.getresponse()
-            return response.status, response.read().decode()
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+    def request(self, host, path, body=None, timeout=TIMEOUT_S):
+        """Sends a request on a new connection, and returns the status and the body."""
+        with self._connect(host, timeout) as connection:
+            return self._send(connection, path, body)
 
     def write_http(self, lines):
         assert self.request(self.addresses["ingest"], "/write", lines) == (204, "")
@@ -203,6 +216,24 @@ class Release:
         self.wait_for_success(f"--selector=job-name={job}")
 
     @contextlib.contextmanager
+    def persistent_writers(self, count):
+        """Writes during the block from `count` clients that keep their connections."""
+        stop = threading.Event()
+
+        def write():
+            with self._connect(self.addresses["ingest"]) as connection:
+                while not stop.wait(0.5):
+                    assert self._send(connection, "/write", "m,device_id=a v=1") == (204, "")
+
+        writers = [self.threads.submit(write) for _ in range(count)]
+        try:
+            yield
+        finally:
+            stop.set()
+        for writer in writers:
+            writer.result()
+
+    @contextlib.contextmanager
     def under_load(self):
         """Writes and queries during the block, over TLS, and then checks that nothing was lost.
 
@@ -230,29 +261,26 @@ class Release:
             assert self.sql("SELECT count(*) FROM phone", database) == [report["acknowledged"]]
             outages[database] = max(report["max_us"], report["longest_gap_us"]) / 1e6
         print("longest waits in seconds:", {name: round(s, 2) for name, s in outages.items()})
-        assert max(outages.values()) <= MAX_OUTAGE_S, outages
+        assert outages.pop("query") <= MAX_QUERY_WAIT_S
+        assert max(outages.values()) <= MAX_WRITE_WAIT_S, outages
 
     def _start_simulations(self, stop):
         """Starts runs until `stop` is set. Returns the future of each report by its database."""
         runs = {}
         for index in itertools.count():
             database = f"run{index}"
-            runs[database] = self.start_simulation(database, SIMULATION_S, connections=4)
+            runs[database] = self.threads.submit(self._simulate, database)
             if stop.wait(SIMULATION_S - 1):
                 return runs
 
-    def start_simulation(self, database, duration_s, connections):
-        """Starts a run of the simulator, which must verify. Returns the future of its report."""
-
-        def simulate():
-            self.machine.alluvium(
-                f"simulate --url=https://alluvium-ingest:2558 --token={TOKEN} --ca-file=tls/ca.crt "
-                f"--db={database} --kinds=phone --devices=200 --rate=200 --batch=10 --verify "
-                f"--connections={connections} --duration={duration_s}s --report={database}.json"
-            )
-            return json.loads((self.machine.directory / f"{database}.json").read_text())
-
-        return self.threads.submit(simulate)
+    def _simulate(self, database):
+        """Runs the simulator, which must verify, and returns its report."""
+        self.machine.alluvium(
+            f"simulate --url=https://alluvium-ingest:2558 --token={TOKEN} --ca-file=tls/ca.crt "
+            f"--db={database} --kinds=phone --devices=200 --rate=200 --batch=10 --connections=4 "
+            f"--duration={SIMULATION_S}s --verify --report={database}.json"
+        )
+        return json.loads((self.machine.directory / f"{database}.json").read_text())
 
     def _probe(self, role, path, body, stop):
         """Repeats a request until `stop` is set. Returns the longest time without a success."""
@@ -260,12 +288,15 @@ class Release:
         last_success = time.monotonic()
         while not stop.wait(0.2):
             try:
-                status, text = self.request(self.addresses[role], path, body, 2 * MAX_OUTAGE_S)
+                status, text = self.request(self.addresses[role], path, body, MAX_QUERY_WAIT_S)
             except (OSError, http.client.HTTPException) as error:
                 status, text = None, repr(error)
-            longest_s = max(longest_s, time.monotonic() - last_success)
-            if status in (200, 204):
+            waited_s = time.monotonic() - last_success
+            longest_s = max(longest_s, waited_s)
+
+            is_success = status in (200, 204)
+            if is_success:
                 last_success = time.monotonic()
-            else:
-                print(time.strftime("%T"), role, status, text)
+            if not is_success or waited_s > 1:
+                print(time.strftime("%T"), role, f"after {waited_s:.1f} s:", status, text)
         return longest_s
