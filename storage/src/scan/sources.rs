@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use arrow::compute::concat_batches;
+use arrow::datatypes::DataType;
 use arrow::record_batch::RecordBatch;
 use arrow_util::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes};
 
@@ -218,7 +219,7 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
 
 fn has_runs(batch: &RecordBatch) -> bool {
     let mut columns = batch.columns().iter();
-    columns.any(|column| column.data_type().is_run_ends_type())
+    columns.any(|column| matches!(column.data_type(), DataType::RunEndEncoded(..)))
 }
 
 /// Reads `part` of each file of a group, and the whole of each memtable. A merge is always sorted.

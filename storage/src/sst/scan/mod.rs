@@ -147,7 +147,7 @@ impl ParquetFile {
             .collect();
         let schema = self.output_schema(&request, part.runs);
         let output_leaf = |(column, field): (&ScanColumn, &Arc<Field>)| match column {
-            ScanColumn::Time if field.data_type().is_run_ends_type() => None,
+            ScanColumn::Time if matches!(field.data_type(), DataType::RunEndEncoded(..)) => None,
             column => self.leaf_index(*column),
         };
         let columns = request.projection.iter().zip(schema.fields());

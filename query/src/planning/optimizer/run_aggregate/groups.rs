@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use datafusion::arrow::array::RecordBatch;
-use datafusion::common::Result;
+use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::TaskContext;
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryReservation};
 use datafusion::logical_expr::{EmitTo, GroupsAccumulator};
@@ -16,8 +16,8 @@ use datafusion::physical_plan::aggregates::order::GroupOrdering;
 use datafusion::physical_plan::coop::{CooperativeExec, cooperative};
 use datafusion::physical_plan::metrics::{BaselineMetrics, ExecutionPlanMetricsSet};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
-use futures::StreamExt;
 use futures::stream::{self, BoxStream, Fuse};
+use futures::{StreamExt, TryStreamExt};
 use sql::workarounds::aggregate::exact_percentiles::counting_accumulator;
 
 use super::accumulate::Runs;
@@ -25,6 +25,7 @@ use super::encoded_runs::{accepted_runs, expand_runs};
 use super::group_cache::GroupCache;
 use super::keys::RunKeys;
 use crate::options::Optimizations;
+use crate::planning::batch_limits::split_batch;
 use crate::planning::optimizer::substitute::{Plan, resume_with};
 use crate::runtime::context::QueryContext;
 use crate::scan::exec::ShardScanExec;
@@ -262,7 +263,13 @@ fn open_input(
     match input.downcast_ref::<ShardScanExec>() {
         Some(scan) if scan.config().summary.is_none() && is_enabled(context, "encoded_runs") => {
             let runs = accepted_runs(aggregate, &scan.config().request);
-            let rows = scan.scan_partition(partition, context, runs)?;
+            // This bypasses the wrapper that limits the input of an aggregate.
+            let rows = scan
+                .scan_partition(partition, context, runs)?
+                .map_ok(|batch| {
+                    stream::iter(split_batch(batch).into_iter().map(Ok::<_, DataFusionError>))
+                })
+                .try_flatten();
             Ok(cooperative(RecordBatchStreamAdapter::new(scan.schema(), rows)).boxed())
         }
         _ => Ok(aggregate
