@@ -50,6 +50,9 @@ PROBES = {
     "disjoint_sources": Probe(
         f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1", has_unflushed_rows=True
     ),
+    "encoded_runs": Probe(
+        "SELECT device_id, max(cpu_temp) AS peak FROM phone GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT 10"
+    ),
     "exact_filters": Probe("SELECT avg(cpu_temp) FROM phone WHERE time >= '2026-01-01T00:10:00Z'"),
     "field_filters": Probe(
         "SELECT count(*), avg(cpu_load), avg(steps), max(device_id) FROM phone WHERE cpu_temp > 42"

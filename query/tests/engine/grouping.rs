@@ -38,7 +38,13 @@ fn lines(steps: std::ops::Range<i64>) -> String {
         .collect()
 }
 
-const QUERIES: [&str; 9] = [
+const QUERIES: [&str; 13] = [
+    "SELECT upper(os), time::DATE, sum(CASE WHEN v > 9 THEN w END) FROM phone WHERE time > \
+     '1970-01-01T00:10:00Z' GROUP BY 1, 2 ORDER BY 1, 2",
+    "SELECT date_trunc('minute', time), os, sum(v) FROM phone GROUP BY 1, 2 ORDER BY 1, 2",
+    "SELECT os || w, max(device_id) FROM phone GROUP BY 1 ORDER BY 1",
+    "SELECT os, approx_percentile_cont(v, 0.5) BETWEEN 18 AND 21, approx_percentile_cont(0.2) \
+     WITHIN GROUP (ORDER BY v DESC) BETWEEN 30 AND 33 FROM phone WHERE os < 'c' GROUP BY 1 ORDER BY 1",
     "SELECT device_id, count(*), count(w), avg(v), max(w), min(v) FROM phone GROUP BY 1 ORDER BY 1",
     "SELECT os, date_bin(INTERVAL '7 minutes', time, TIMESTAMP '1970-01-01T00:01:00Z') AS t, \
      sum(w), count(*) FILTER (WHERE v > 9) FROM phone GROUP BY 1, 2 ORDER BY 1, 2",
@@ -89,6 +95,18 @@ async fn results_by_device_match_the_unoptimized_plans() {
     )
     .await;
     assert_all_match_unoptimized(&node, "overwritten, deleted and unrouted rows").await;
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn runs_from_files_are_expanded_when_most_rows_are_groups() {
+    let node = start_node().await;
+    node.write(&lines(0..50_000)).await;
+    node.query("FLUSH").await;
+    let sql = "SELECT count(*) AS n, count(DISTINCT os) AS systems, sum(v) AS v FROM (SELECT os, \
+               time, max(v) AS v FROM phone GROUP BY 1, 2)";
+    assert_eq!(node.query(sql).await, "n,systems,v\n300000,2,5850000.0\n");
     node.cluster.shutdown().await;
 }
 

@@ -6,6 +6,7 @@ mod keywords;
 mod limits;
 mod nodes;
 mod overlap;
+mod panels;
 mod plans;
 mod present;
 mod randomized;

@@ -99,14 +99,8 @@ async fn unmerged_reads_agree_after_late_rows_overwrites_deletes_and_a_split() {
     }
 
     node.write(&points(&[7, 8])).await;
-    let placement = node.cluster.placement_service();
     let parent = node.cluster.metadata().shards()[0];
-    let child = placement.split_shard(parent, None).await.unwrap();
-    test_cluster
-        .wait_until("the shard is split", || async {
-            node.cluster.metadata().shards().contains(&child)
-        })
-        .await;
+    test_cluster.split_shard(parent).await;
     assert_plans_agree(node, "a split").await;
     test_cluster.shutdown().await;
 }

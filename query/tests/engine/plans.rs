@@ -331,7 +331,7 @@ async fn limit_is_pushed_into_the_scan() {
     node.cluster.shutdown().await;
 }
 
-fn plan_cache_hits(node: &TestNode) -> u64 {
+pub(crate) fn plan_cache_hits(node: &TestNode) -> u64 {
     let mut registry = Registry::default();
     node.engine.metrics().register(&mut registry);
     let mut text = String::new();

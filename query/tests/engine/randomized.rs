@@ -1,23 +1,24 @@
-//! Randomized writes, deletes, flushes and compactions. After every step, optimized and unoptimized
-//! plans must agree, and `latest(TABLE)` must match the equivalent SQL.
+//! Randomized writes, deletes, flushes, compactions, schema changes and splits. After every step,
+//! optimized and unoptimized plans must agree, and `latest(TABLE)` must match the equivalent SQL.
 //!
 //! `ALLUVIUM_SEED` sets the first seed. With `ALLUVIUM_SECONDS`, further seeds run for that long.
 
 use std::time::{Duration, Instant};
 
 use query::{Optimizations, RunOptions};
-use test_support::TestNode;
+use test_support::{TestCluster, TestNode};
 
-use crate::plans::{SINGLE_DEVICE_TEMPLATES, render_query};
+use crate::panels::Dashboard;
+use crate::plans::{SINGLE_DEVICE_TEMPLATES, plan_cache_hits, render_query};
 use crate::present::{self, PRESENT_QUERIES};
 
 const HOUR: i64 = 3_600_000_000_000;
 
 /// Deterministic linear congruential generator.
-struct TestRng(u64);
+pub(crate) struct TestRng(u64);
 
 impl TestRng {
-    fn below(&mut self, n: u64) -> u64 {
+    pub(crate) fn below(&mut self, n: u64) -> u64 {
         self.0 = self
             .0
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -25,14 +26,22 @@ impl TestRng {
         (self.0 >> 33) % n
     }
 
-    /// Returns a point at one of few times, which cause overwrites and span two days.
+    pub(crate) fn choose<T: Copy>(&mut self, values: &[T]) -> T {
+        values[self.below(values.len() as u64) as usize]
+    }
+
+    /// Returns one of few times, which cause overwrites and span three days.
+    pub(crate) fn time(&mut self) -> i64 {
+        (self.below(40) as i64 - 1) * HOUR
+    }
+
     fn point(&mut self) -> String {
-        let time = (self.below(40) as i64 - 1) * HOUR;
+        let time = self.time();
         let field_mask = 1 + self.below(7);
         format!("{} {} {time}", self.series(), self.fields(field_mask))
     }
 
-    fn series(&mut self) -> String {
+    pub(crate) fn series(&mut self) -> String {
         let mut series = "phone".to_owned();
         if self.below(10) > 0 {
             series += &format!(",device_id=p{}", self.below(6));
@@ -115,7 +124,11 @@ impl Fleet {
     }
 }
 
-const QUERIES: [&str; 23] = [
+const QUERIES: [&str; 25] = [
+    "SELECT date_trunc('month', time), os || device_id, sum(CASE WHEN v > 20 THEN n END) FROM phone \
+     GROUP BY 1, 2 ORDER BY 1, 2",
+    "SELECT date_trunc('hour', time), os, count(v) FROM phone WHERE time > '1969-12-31T22:30:00Z' \
+     GROUP BY 1, 2 ORDER BY 1, 2",
     "SELECT device_id, os, last_value(v ORDER BY time) AS v, max(time) AS t FROM phone WHERE time \
      <= '1970-01-01T20:00:00Z' GROUP BY device_id, os ORDER BY device_id, os",
     "SELECT device_id, last(v, time), last(s, time) FROM phone WHERE time > '1970-01-01T03:00:00Z' \
@@ -162,80 +175,103 @@ const LATEST_IN_SQL: &str = "SELECT time, device_id, os, v, n, s FROM (SELECT *,
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn optimized_and_unoptimized_plans_agree_after_every_step() {
+async fn optimized_and_unoptimized_plans_agree_on_one_node() {
+    check_seeds(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn optimized_and_unoptimized_plans_agree_on_three_nodes() {
+    check_seeds(3).await;
+}
+
+async fn check_seeds(nodes: usize) {
     let setting = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
     let first_seed = setting("ALLUVIUM_SEED").unwrap_or(1);
     let deadline = Instant::now() + Duration::from_secs(setting("ALLUVIUM_SECONDS").unwrap_or(0));
     let seeds =
         (first_seed..).take_while(|seed| *seed < first_seed + 3 || Instant::now() < deadline);
+
     for seed in seeds {
-        println!("seed {seed}");
-        let mut fleet = Fleet::default();
         // With a small limit, a table outgrows the plans that were cached for it.
         let small_query_rows = [0, 300, u64::MAX][((seed + seed / 3) % 3) as usize];
-        let node =
-            TestNode::start_with(|options| options.small_query_rows = small_query_rows).await;
-        let mut rng = TestRng(seed);
-        let mut param_rng = TestRng(seed + 2);
-        node.write("phone,device_id=p0,os=a v=0,n=0i,s=\"x\" 0")
-            .await;
+        let roles = vec!["ingest,storage,query"; nodes];
+        let test_cluster = TestCluster::start_with(&roles, 3, 1, |options| {
+            options.small_query_rows = small_query_rows;
+        })
+        .await;
 
-        for step in 0..6 {
-            let mut points: Vec<String> = (0..1 + rng.below(30)).map(|_| rng.point()).collect();
-            if seed % 3 > 0 {
-                // A memtable of more than one batch is read in arrival order.
-                let rows = if seed % 6 == 2 && step == seed % 5 {
-                    9_000
-                } else {
-                    200
-                };
-                points.truncate(1);
-                points.extend(fleet.report(&mut rng, rows));
-            }
-            node.write(&points.join("\n")).await;
-            match rng.below(10) {
-                0..=2 => drop(node.query("FLUSH").await),
-                3 => drop(node.query("COMPACT").await),
-                4 | 5 => drop(node.query(&rng.delete()).await),
-                _ => {}
-            }
+        check_seed(&test_cluster, seed).await;
+        let hits: u64 = test_cluster.running_nodes().map(plan_cache_hits).sum();
+        println!("nodes: {nodes}, seed {seed}: {hits} cached plans were reused");
+        assert!(hits > 0, "seed {seed}");
+        test_cluster.shutdown().await;
+    }
+}
 
-            let device_queries = SINGLE_DEVICE_TEMPLATES.map(|template| {
-                render_query(
-                    template,
-                    param_rng.below(6),
-                    param_rng.below(20),
-                    10 + param_rng.below(30),
-                )
-            });
-            // Each step runs a third of these, to keep the test short.
-            let present = PRESENT_QUERIES.map(str::to_owned).into_iter();
-            let present: Vec<String> = present
-                .chain(present::device_queries())
-                .skip(step as usize % 3)
-                .step_by(3)
-                .collect();
-            for sql in QUERIES
-                .into_iter()
-                .chain(present.iter().map(String::as_str))
-                .chain(device_queries.iter().map(String::as_str))
-            {
-                let unoptimized = RunOptions {
-                    optimizations: Optimizations::Off,
-                    ..RunOptions::unrestricted()
-                };
-                let optimized = node.query(sql).await;
-                let unoptimized = node.try_query(sql, unoptimized).await.unwrap();
-                assert_eq!(optimized, unoptimized, "seed {seed}, step {step}: {sql}");
-            }
+async fn check_seed(test_cluster: &TestCluster, seed: u64) {
+    let nodes: Vec<&TestNode> = test_cluster.running_nodes().collect();
+    let mut fleet = Fleet::default();
+    let mut rng = TestRng(seed);
+    let mut dashboard = Dashboard::new(TestRng(seed + 2));
+    let writer = nodes[0];
+    writer
+        .write("phone,device_id=p0,os=a v=0,n=0i,s=\"x\",w=0i 0")
+        .await;
 
-            assert_eq!(
-                node.query(LATEST).await,
-                node.query(LATEST_IN_SQL).await,
-                "seed {seed}, step {step}"
-            );
+    for step in 0..6 {
+        let mut points: Vec<String> = (0..1 + rng.below(30)).map(|_| rng.point()).collect();
+        if !seed.is_multiple_of(3) {
+            // A memtable of more than one batch is read in arrival order.
+            let is_large = seed % 6 == 2 && step == seed % 5;
+            points.truncate(1);
+            points.extend(fleet.report(&mut rng, if is_large { 9_000 } else { 200 }));
+        }
+        writer.write(&points.join("\n")).await;
+        dashboard.change_schema(writer, step).await;
+        dashboard.write(writer).await;
+
+        match rng.below(11) {
+            0..=2 => drop(writer.query("FLUSH").await),
+            3 => drop(writer.query("COMPACT").await),
+            4 | 5 => drop(writer.query(&rng.delete()).await),
+            6 | 7 => {
+                let shard = rng.choose(&writer.cluster.metadata().shards());
+                test_cluster.split_shard(shard).await;
+            }
+            _ => {}
         }
 
-        node.cluster.shutdown().await;
+        let place = format!("seed {seed}, step {step}");
+        dashboard.refresh(&nodes, &place).await;
+        let reader = rng.choose(&nodes);
+        for sql in queries_of_step(step, &mut rng) {
+            let unoptimized = RunOptions {
+                optimizations: Optimizations::Off,
+                ..RunOptions::unrestricted()
+            };
+            let optimized = reader.query(&sql).await;
+            let unoptimized = reader.try_query(&sql, unoptimized).await.unwrap();
+            assert_eq!(optimized, unoptimized, "{place}: {sql}");
+        }
+        assert_eq!(
+            reader.query(LATEST).await,
+            reader.query(LATEST_IN_SQL).await,
+            "{place}"
+        );
     }
+}
+
+fn queries_of_step(step: u64, rng: &mut TestRng) -> Vec<String> {
+    let device_queries = SINGLE_DEVICE_TEMPLATES
+        .map(|template| render_query(template, rng.below(6), rng.below(20), 10 + rng.below(30)));
+    // Each step runs a third of these, to keep the test short.
+    let present = PRESENT_QUERIES.map(str::to_owned).into_iter();
+    let present = present
+        .chain(present::device_queries())
+        .skip(step as usize % 3)
+        .step_by(3);
+
+    let fixed = QUERIES.map(str::to_owned).into_iter();
+    fixed.chain(present).chain(device_queries).collect()
 }

@@ -129,3 +129,25 @@ fn file_that_tiling_would_enlarge_stays_sorted() {
     let meta = write_with(&files_on(&disk), &fleet(33, || 7), TilingPolicy::Auto);
     assert!(!is_tiled(&disk, &meta));
 }
+
+#[test]
+fn sorted_file_has_small_pages_unless_they_enlarge_it() {
+    let disk = FaultInjectionFileSystem::new(1);
+    let decoded_share = |rows: Model| {
+        let meta = write_with(&files_on(&disk), &rows, TilingPolicy::Off);
+        let [device, all] = [vec![device_filter(1)], Vec::new()].map(|tags| {
+            let (request, metrics) = with_cache(ScanRequest {
+                tags,
+                ..full_scan()
+            });
+            let files = files_on(&disk);
+            assert!(scan(&files, &meta, &request).unwrap() == matching(&rows, &request));
+            metrics.used_bytes() as f64
+        });
+        device / all
+    };
+
+    let mut rng = SmallRng::seed_from_u64(1);
+    assert!(decoded_share(fleet(16, || rng.random())) < 0.4);
+    assert!(decoded_share(fleet(16, || 7)) > 0.9);
+}

@@ -32,6 +32,37 @@ def test_repeated_query_is_served_from_the_cache_until_an_erasure(server):
     assert server.sql("SELECT sum(v) AS v FROM m") == [{"v": 4500}]
 
 
+def test_daily_average_larger_than_the_cache_reads_no_times_and_evicts_nothing(tmp_path):
+    days, rows_per_day = 3, 50_000
+    server = Server(tmp_path, "--shards", 1, "--page-cache-bytes", 8 * rows_per_day)
+    try:
+        for day in range(days):
+            start = day * 86_400 * 10**9
+            lines = (f"m,device_id=d{i % 10} v={day} {start + i}" for i in range(rows_per_day))
+            assert server.request("/write", "\n".join(lines), db="default")[0] == 204
+        assert server.request("/write", "panel,device_id=d0 v=1 0", db="default")[0] == 204
+        server.sql("FLUSH")
+
+        def pages_of(sql):
+            before = metric(server, "hits_total") + metric(server, "misses_total")
+            rows = server.sql(sql)
+            return rows, metric(server, "hits_total") + metric(server, "misses_total") - before
+
+        server.sql("SELECT v FROM panel")
+        _, pages_of_values = pages_of("SELECT avg(v) FROM m")
+        for day in ["date_trunc('day', time)", "time::DATE", "time_bucket('1d', time)"]:
+            rows, pages = pages_of(f"SELECT {day} AS day, avg(v) AS v FROM m GROUP BY 1 ORDER BY 1")
+            assert [row["v"] for row in rows] == list(range(days))
+            assert pages == pages_of_values, day
+
+        misses = metric(server, "misses_total")
+        server.sql("SELECT v FROM panel")
+        assert metric(server, "misses_total") == misses
+        assert metric(server, "evictions_total") == 0
+    finally:
+        server.kill()
+
+
 @pytest.mark.slow
 def test_ten_minutes_decode_a_small_part_of_files_that_grew_by_a_tenth(tmp_path, monkeypatch):
     path = tmp_path / "fleet.lp"

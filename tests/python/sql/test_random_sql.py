@@ -137,7 +137,11 @@ def differences(url, write_url, seed, statements, points=POINTS):
             yield f"seed {seed}: {build_statement(steps)}\n    {pair.difference(steps) or first}"
 
 
-def test_node_results_match_duckdb(server):
+# With so few rows, the operators of large queries run only if small queries are switched off.
+@pytest.mark.parametrize("disabled", ["nothing", "small_queries"])
+def test_node_results_match_duckdb(request, monkeypatch, disabled):
+    monkeypatch.setenv("ALLUVIUM_DISABLED_OPTIMIZATIONS", disabled)
+    server = request.getfixturevalue("server")
     assert list(differences(server.url, server.url, seed=1, statements=300)) == []
 
 

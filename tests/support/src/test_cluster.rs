@@ -193,6 +193,17 @@ impl TestCluster {
         led
     }
 
+    /// Splits a shard, and waits until all nodes know the new one.
+    pub async fn split_shard(&self, shard: ShardId) {
+        let placement = self.node(0).cluster.placement_service();
+        let child = placement.split_shard(shard, None).await.unwrap();
+        let knows_child = |node: &TestNode| node.cluster.metadata().shards().contains(&child);
+        self.wait_until("the shard is split", || async {
+            self.running_nodes().all(knows_child)
+        })
+        .await;
+    }
+
     /// Kills a node. It becomes unreachable at once, and pending requests get no response.
     pub async fn kill(&mut self, i: usize) {
         self.shutdown_senders[i].send_replace(true);
