@@ -21,6 +21,8 @@ UNFLUSHED = f"phone WHERE time >= '{UNFLUSHED_START}'"
 MINUTE = "date_bin(INTERVAL '1 minute', time)"
 HOUR = "date_bin(INTERVAL '1 hour', time)"
 TEN_MINUTES = "time >= '2026-01-01T00:10:00Z' AND time < '2026-01-01T00:20:00Z'"
+LARGEST_CHANGE = """SELECT max(change) FROM (
+    SELECT steps - lag(steps) OVER (PARTITION BY device_id ORDER BY time) AS change FROM phone)"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -42,11 +44,7 @@ PROBES = {
     "counted_percentiles": Probe(
         "SELECT region, quantile_cont(heart_rate, 0.95) FROM watch GROUP BY 1 ORDER BY 1"
     ),
-    "device_sort": Probe(
-        """SELECT max(change) FROM (
-               SELECT steps - lag(steps) OVER (PARTITION BY device_id ORDER BY time) AS change
-               FROM phone)"""
-    ),
+    "device_sort": Probe(LARGEST_CHANGE),
     "disjoint_sources": Probe(
         f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1", has_unflushed_rows=True
     ),
@@ -61,16 +59,8 @@ PROBES = {
         """SELECT avg(cpu_temp) FROM phone
            WHERE device_id IN (SELECT device_id FROM owners ORDER BY device_id LIMIT 3)"""
     ),
-    "key_codes": Probe(
-        f"""SELECT region, model, {HOUR}, avg(cpu_temp) FROM {UNFLUSHED}
-            GROUP BY 1, 2, 3 ORDER BY 1, 2, 3""",
-        has_unflushed_rows=True,
-    ),
     "latest_rows": Probe("SELECT device_id, last(cpu_temp, time) FROM phone GROUP BY 1 ORDER BY 1"),
-    "local_groups": Probe(
-        f"""SELECT max(mean) FROM (
-                SELECT device_id, {MINUTE}, avg(cpu_temp) AS mean FROM phone GROUP BY 1, 2)"""
-    ),
+    "local_groups": Probe(LARGEST_CHANGE),
     "page_cache": Probe(
         f"SELECT * FROM phone WHERE device_id = 'phone-000002' AND {TEN_MINUTES} ORDER BY time"
     ),

@@ -22,16 +22,11 @@ use sql::workarounds::aggregate::exact_percentiles::counting_accumulator;
 
 use super::accumulate::Runs;
 use super::encoded_runs::{accepted_runs, expand_runs};
-use super::group_cache::GroupCache;
 use super::keys::RunKeys;
-use crate::options::Optimizations;
 use crate::planning::batch_limits::split_batch;
 use crate::planning::optimizer::substitute::{Plan, resume_with};
 use crate::runtime::context::QueryContext;
 use crate::scan::exec::ShardScanExec;
-
-/// Average run length from which one lookup by value per run costs too little to be cached.
-const LONG_RUN_ROWS: usize = 32;
 
 /// The aggregation state of one partition.
 pub(super) struct RunAggregateStream {
@@ -44,8 +39,6 @@ pub(super) struct RunAggregateStream {
     rows: usize,
     lookups: usize,
     keys: Box<dyn GroupValues>,
-    /// `None` if a key has no code, or if `order` must see every key.
-    cache: Option<GroupCache>,
     /// Tracks which groups are complete, based on the input ordering.
     order: GroupOrdering,
     /// Number of complete groups that triggers an emit. It starts at one, because a `LIMIT` may
@@ -69,9 +62,6 @@ impl RunAggregateStream {
         let key_schema = aggregate
             .group_expr()
             .group_schema(&aggregate.input().schema())?;
-        let has_cache = Optimizations::On.enables("key_codes")
-            && matches!(order, GroupOrdering::None)
-            && GroupCache::supports(&key_schema);
         let keys = new_group_values(key_schema, &order)?;
 
         let counts_values = is_enabled(&context, "counted_percentiles");
@@ -90,7 +80,6 @@ impl RunAggregateStream {
             rows: 0,
             lookups: 0,
             keys,
-            cache: has_cache.then(GroupCache::default),
             order,
             emit_threshold: 1,
             accumulators,
@@ -162,24 +151,15 @@ impl RunAggregateStream {
         let expressions = self.aggregate.group_expr().expr();
         let RunKeys { bounds, keys } = RunKeys::new(expressions, batch, &schema)?;
 
-        let runs = bounds.len() - 1;
-        let (groups, lookups) = match &mut self.cache {
-            Some(cache) if batch.num_rows() < LONG_RUN_ROWS * runs => {
-                cache.find_groups(&keys, self.keys.as_mut())?
-            }
-            _ => {
-                let previous_total = self.keys.len();
-                let mut groups = Vec::new();
-                self.keys.intern(&keys, &mut groups)?;
-                if self.keys.len() > previous_total {
-                    self.order.new_groups(&keys, &groups, self.keys.len())?;
-                }
-                (groups, runs)
-            }
-        };
+        let previous_total = self.keys.len();
+        let mut groups = Vec::new();
+        self.keys.intern(&keys, &mut groups)?;
+        if self.keys.len() > previous_total {
+            self.order.new_groups(&keys, &groups, self.keys.len())?;
+        }
 
         self.rows += batch.num_rows();
-        self.lookups += lookups;
+        self.lookups += groups.len();
         Ok(Runs::new(bounds, groups, self.keys.len()))
     }
 
@@ -221,7 +201,6 @@ impl RunAggregateStream {
 
     fn memory_size(&self) -> usize {
         self.keys.size()
-            + self.cache.as_ref().map_or(0, GroupCache::size)
             + self
                 .accumulators
                 .iter()
@@ -231,9 +210,6 @@ impl RunAggregateStream {
 
     /// Removes groups and returns them as partial states.
     fn emit(&mut self, emit_to: EmitTo) -> Result<RecordBatch> {
-        if let Some(cache) = &mut self.cache {
-            *cache = GroupCache::default();
-        }
         let mut columns = self.keys.emit(emit_to)?;
         for accumulator in &mut self.accumulators {
             columns.extend(accumulator.state(emit_to)?);

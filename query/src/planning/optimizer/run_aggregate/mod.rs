@@ -8,10 +8,9 @@
 //!
 //! - The accumulators are DataFusion's own. Floats are summed in a different order, which can
 //!   change the last digit, just as when they come from several shards.
-//! - Where runs are short, as in a memtable, groups are found by fixed-size codes of their keys.
 //! - Memory is reserved in the pool. If the reservation fails, groups are emitted early and the
 //!   final aggregate merges them.
-//! - If most rows need a lookup by value anyway, the regular operator takes over.
+//! - If most rows need a lookup anyway, the regular operator takes over.
 //!
 //! The operator is serialized as the regular aggregate, and the receiving node applies the rule
 //! again.
@@ -21,12 +20,10 @@
 //! | `groups` | aggregation of one partition |
 //! | `keys` | evaluation of the group keys, and their runs |
 //! | `encoded_runs` | columns that the scan returns as runs |
-//! | `group_cache` | lookup of groups by the codes of their keys |
 //! | `accumulate` | vectorized accumulation of the values of a run |
 
 mod accumulate;
 mod encoded_runs;
-mod group_cache;
 mod groups;
 mod keys;
 

@@ -101,7 +101,7 @@ const CASES: [Case; 9] = [
         emits_early: true,
         ..DEFAULT_CASE
     },
-    // Groups are found by the codes of their keys.
+    // Runs are short, as in a memtable.
     Case {
         max_run_rows: 1,
         ..DEFAULT_CASE
