@@ -57,6 +57,7 @@ impl QueryExecution {
         let key = CacheKey::new(
             &self.database,
             access.only_database(),
+            options.dialect,
             options.time_zone.as_ref(),
             &tokens,
             &options.parameters,

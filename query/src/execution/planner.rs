@@ -89,7 +89,7 @@ impl QueryExecution {
     ) -> Option<CacheKey> {
         let has_default_options = query_ctx.optimizations == Optimizations::On
             && query_ctx.batch_rows == self.executor.options.batch_rows
-            && query_ctx.dialect == Dialect::Native
+            && compat::is_cacheable(query_ctx.dialect, tokens)
             && !self.options.is_from_first_release;
         if !has_default_options || sql.len() > MAX_CACHED_SQL_BYTES {
             return None;
@@ -99,6 +99,7 @@ impl QueryExecution {
         CacheKey::new(
             &query_ctx.database,
             only_database,
+            query_ctx.dialect,
             zone,
             tokens,
             &self.options.parameters,

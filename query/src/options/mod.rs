@@ -151,7 +151,7 @@ pub enum AccessMode {
 }
 
 /// The system that a statement was written for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Dialect {
     /// alluvium.
     #[default]
@@ -181,7 +181,7 @@ pub struct RunOptions {
     pub consistency: Consistency,
     /// Maximum staleness of a stale read, instead of [`DEFAULT_MAX_LAG`].
     pub max_lag: Option<Duration>,
-    /// The dialect of the statement. Only native statements are cached or forwarded as text; this
+    /// The dialect of the statement. Only native statements are forwarded as text; this
     /// node plans all others, so no other node needs to know their dialect.
     pub dialect: Dialect,
     /// The session's settings by lower-case name, which statements in [`Dialect::Postgres`] can

@@ -21,6 +21,8 @@ FILTERS = [
     "h = '{device}'::TEXT AND time > TIMESTAMP '{first}' AND time <= '{last}'::TIMESTAMPTZ",
     "time > now() - INTERVAL '{hours} hours' AND time <= now() AND h = '{device}'",
     "time >= to_timestamp({epoch}) AND time < TIMESTAMPTZ '{last}' + INTERVAL '1 day'",
+    "time >= to_timestamp({epoch}000 / 1000) AND time < to_timestamp({epoch}999 / 999.0)",
+    "time >= TO_DATE('{day}', 'YYYY-MM-DD')",
     "h = '{device}' AND time::DATE = '{day}'",
     "date_trunc('day', time) = DATE '{day}'",
     "extract(epoch FROM time) > {epoch}",
@@ -33,6 +35,8 @@ QUERIES = [PANEL.replace("{filter}", text) for text in FILTERS] + [
        WHERE h = '{device}' AND time BETWEEN '{first}' AND '{last}' GROUP BY 1 ORDER BY 1""",
     "SELECT h, v FROM latest({table}) WHERE time < now() AND v < {number} ORDER BY 1",
     "SELECT h, v FROM device_state({table}) WHERE h = '{device}'",
+    """SELECT "public"."{table}"."h", sum(v) FROM "public"."{table}"
+       WHERE "public"."{table}"."time" >= '{first}' GROUP BY 1 ORDER BY 1""",
     "SELECT max(time) FROM {table} WHERE time < '{last}'",
     "SELECT count(*) FROM {table} WHERE time >= '{first}'",
     "SELECT v FROM {table} WHERE h = '{device}' AND time < '{last}' ORDER BY time DESC LIMIT 3",

@@ -36,6 +36,16 @@ pub(crate) fn needs_rewrite(dialect: Dialect, tokens: &[TokenWithSpan]) -> bool 
     }
 }
 
+/// Returns whether the plan of a statement in `dialect` depends on nothing that a native one does
+/// not. BI tools qualify each table with `public`, and use little else of PostgreSQL.
+pub(crate) fn is_cacheable(dialect: Dialect, tokens: &[TokenWithSpan]) -> bool {
+    match dialect {
+        Dialect::Native => true,
+        Dialect::Postgres => !postgres::uses_builtins(tokens),
+        Dialect::InfluxDb => false,
+    }
+}
+
 /// Rewrites the tokens of a statement before it is parsed.
 pub(crate) fn rewrite_tokens(dialect: Dialect, tokens: &[TokenWithSpan]) -> Vec<TokenWithSpan> {
     match dialect {

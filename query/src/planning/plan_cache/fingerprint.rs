@@ -7,7 +7,7 @@ use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan};
 use sql::session_zone::TimeZone;
 
-use crate::options::Parameter;
+use crate::options::{Dialect, Parameter};
 
 /// Maximum length in bytes of a statement that is worth caching, and of its literals.
 pub(crate) const MAX_CACHED_SQL_BYTES: usize = 4_096;
@@ -19,6 +19,7 @@ pub(crate) struct Fingerprint {
     /// The token's database restriction. A plan that reads other databases must not be served to a
     /// restricted client.
     only_database: Option<Arc<str>>,
+    dialect: Dialect,
     /// The time zone of a PostgreSQL session.
     time_zone: Option<TimeZone>,
     tokens: Vec<Token>,
@@ -54,6 +55,7 @@ impl CacheKey {
     pub(crate) fn new(
         database: &Arc<str>,
         only_database: Option<&Arc<str>>,
+        dialect: Dialect,
         time_zone: Option<&TimeZone>,
         tokens: &[TokenWithSpan],
         parameters: &BTreeMap<String, Parameter>,
@@ -62,6 +64,7 @@ impl CacheKey {
             fingerprint: Fingerprint {
                 database: database.clone(),
                 only_database: only_database.cloned(),
+                dialect,
                 time_zone: time_zone.cloned(),
                 tokens: Vec::with_capacity(tokens.len()),
             },

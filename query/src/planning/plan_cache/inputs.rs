@@ -240,8 +240,15 @@ impl ConditionVisitor<'_> {
                 ..
             } => self.replace_literal(expr, &[Input::Text]),
             Expr::Function(call) => {
-                if let Some(argument) = converted_time(call) {
-                    self.replace_operand(argument);
+                match converted_time(call) {
+                    // Grafana's variables hold milliseconds.
+                    Some(Expr::BinaryOp {
+                        left,
+                        op: BinaryOperator::Divide,
+                        ..
+                    }) => self.replace_literal(left, &[Input::Integer]),
+                    Some(argument) => self.replace_operand(argument),
+                    None => {}
                 }
             }
             Expr::BinaryOp {
@@ -347,8 +354,12 @@ fn converted_time(call: &mut Function) -> Option<&mut Expr> {
     let FunctionArguments::List(list) = &mut call.args else {
         return None;
     };
+    let has_format = list.args.len() > 1;
     let FunctionArg::Unnamed(FunctionArgExpr::Expr(argument)) = list.args.first_mut()? else {
         return None;
     };
-    (name.starts_with("to_timestamp") || name == "from_unixtime").then_some(argument)
+    let converts = name.starts_with("to_timestamp")
+        || (name == "to_date" && has_format)
+        || name == "from_unixtime";
+    converts.then_some(argument)
 }

@@ -52,10 +52,17 @@ pub(crate) fn words(tokens: &[TokenWithSpan]) -> impl Iterator<Item = (String, O
 }
 
 pub(crate) fn needs_rewrite(tokens: &[TokenWithSpan]) -> bool {
+    uses_builtins(tokens)
+        || words(tokens).any(|(word, next)| word == PUBLIC && next == Some(&Token::Period))
+}
+
+/// Returns whether the statement uses PostgreSQL's catalogs, functions, types or array literals. The
+/// rewrites of those depend on the session, the catalog or the values of literals.
+pub(crate) fn uses_builtins(tokens: &[TokenWithSpan]) -> bool {
     reads_catalog(tokens)
         || arrays::has_literal(tokens)
         || words(tokens).any(|(word, next)| match next {
-            Some(Token::Period) => word == PUBLIC || word == PG_CATALOG,
+            Some(Token::Period) => word == PG_CATALOG,
             Some(Token::LParen) => functions::is_function(&word),
             _ => functions::is_variable(&word) || identifiers::is_type(&word),
         })
