@@ -49,6 +49,8 @@ pub(crate) struct Dashboard {
     panels: Vec<String>,
     /// A value of the type that the field `w` has now, with `{}` for a number.
     value_of_w: &'static str,
+    /// Whether the device tag differs from the routing tag, until the end of the next refresh.
+    has_other_device_tag: bool,
 }
 
 impl Dashboard {
@@ -61,6 +63,7 @@ impl Dashboard {
             panels: (0..DASHBOARD_PANELS).map(panel).collect(),
             rng,
             value_of_w: "{}i",
+            has_other_device_tag: false,
         }
     }
 
@@ -88,10 +91,10 @@ impl Dashboard {
                 self.rng.choose(&["DROP COLUMN w", &rename]).to_owned()
             }
             3 => format!("ADD COLUMN tag{step} TAG"),
-            4 => format!(
-                "SET device_tag = '{}'",
-                self.rng.choose(&["os", "device_id"])
-            ),
+            4 => {
+                self.has_other_device_tag = true;
+                "SET device_tag = 'os'".to_owned()
+            }
             _ => return,
         };
         node.query(&format!("ALTER TABLE phone {action}")).await;
@@ -119,6 +122,11 @@ impl Dashboard {
                 assert_eq!(optimized, unoptimized, "{place}, zone {zone:?}: {sql}");
                 assert!(optimized.is_ok() || sql.contains(" w "), "{place}: {sql}");
             }
+        }
+
+        if std::mem::take(&mut self.has_other_device_tag) {
+            let reset = "ALTER TABLE phone SET device_tag = 'device_id'";
+            nodes[0].query(reset).await;
         }
     }
 }

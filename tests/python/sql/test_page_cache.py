@@ -33,8 +33,10 @@ def test_repeated_query_is_served_from_the_cache_until_an_erasure(server):
 
 
 def test_daily_average_larger_than_the_cache_reads_no_times_and_evicts_nothing(tmp_path):
-    days, rows_per_day = 3, 50_000
-    server = Server(tmp_path, "--shards", 1, "--page-cache-bytes", 8 * rows_per_day)
+    days, rows_per_day = 3, 80_000
+    # With more threads than shards, a repartition separates the aggregate from the scan.
+    flags = ["--shards", 2, "--query-threads", 2]
+    server = Server(tmp_path, *flags, "--page-cache-bytes", 8 * rows_per_day)
     try:
         for day in range(days):
             start = day * 86_400 * 10**9
@@ -42,6 +44,7 @@ def test_daily_average_larger_than_the_cache_reads_no_times_and_evicts_nothing(t
             assert server.request("/write", "\n".join(lines), db="default")[0] == 204
         assert server.request("/write", "panel,device_id=d0 v=1 0", db="default")[0] == 204
         server.sql("FLUSH")
+        server.sql("COMPACT")
 
         def pages_of(sql):
             before = metric(server, "hits_total") + metric(server, "misses_total")
