@@ -1,5 +1,6 @@
 """The page cache and tiled files, seen through the metrics. DuckDB is the oracle."""
 
+import os
 import subprocess
 
 import duckdb
@@ -35,7 +36,7 @@ def test_repeated_query_is_served_from_the_cache_until_an_erasure(server):
 def test_daily_average_larger_than_the_cache_reads_no_times_and_evicts_nothing(tmp_path):
     days, rows_per_day = 3, 80_000
     # With more threads than shards, a repartition separates the aggregate from the scan.
-    flags = ["--shards", 2, "--query-threads", 2]
+    flags = ["--shards", max(2, len(os.sched_getaffinity(0)))]
     server = Server(tmp_path, *flags, "--page-cache-bytes", 8 * rows_per_day)
     try:
         for day in range(days):
