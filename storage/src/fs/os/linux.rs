@@ -46,7 +46,7 @@ pub(crate) fn sync_and_drop_page_cache(file: &File) -> io::Result<()> {
 #[derive(Debug)]
 pub(crate) struct SegmentMap {
     /// Never held during `fdatasync`, so appends continue while a sync is in progress.
-    mapping: Mutex<Mapping>,
+    mapping: Mutex<SegmentMapping>,
 }
 
 impl SegmentMap {
@@ -61,7 +61,7 @@ impl SegmentMap {
         let map = unsafe { MmapOptions::new().len(len).map_mut(file)? };
         map.advise(Advice::Random)?;
 
-        let mapping = Mutex::new(Mapping {
+        let mapping = Mutex::new(SegmentMapping {
             map,
             writable: 0..0,
             resident: 0..0,
@@ -108,7 +108,7 @@ impl SegmentMap {
 
 /// The memory map and the state of its pages. All ranges are byte offsets in the file.
 #[derive(Debug)]
-struct Mapping {
+struct SegmentMapping {
     map: MmapMut,
     /// Pages that were populated since the last sync and accept stores without a page fault.
     writable: Range<usize>,
@@ -118,7 +118,7 @@ struct Mapping {
     prefetched: Range<usize>,
 }
 
-impl Mapping {
+impl SegmentMapping {
     /// Starts asynchronous reads of the pages in and after `range` that are not cached.
     ///
     /// A store needs its page in memory. Without this, appends to a reopened or evicted segment
