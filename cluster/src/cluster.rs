@@ -218,8 +218,19 @@ impl Cluster {
     }
 
     /// Shuts down gracefully: rejects new writes, completes pending ones and stops all groups. Does
-    /// not flush memtables. A node without the storage role also leaves the cluster.
+    /// not flush memtables.
     pub async fn shutdown(&self) {
+        self.shutdown_with(async {}).await;
+    }
+
+    /// Like [`Cluster::shutdown`], but a node without the storage role also leaves the cluster.
+    pub async fn shutdown_and_leave(&self) {
+        let leave = self.services.metadata.leave(self.this_node());
+        self.shutdown_with(leave).await;
+    }
+
+    /// Runs `last_step` after the controllers, which would register this node again, have stopped.
+    async fn shutdown_with(&self, last_step: impl Future<Output = ()>) {
         self.transfer_leadership().await;
 
         let drained = join_all(
@@ -256,8 +267,7 @@ impl Cluster {
         // longer hold the replicas when the caller reopens the data directory.
         let mut controllers = std::mem::take(&mut *self.controllers.lock());
         controllers.shutdown().await;
-        // A controller would register this node again.
-        self.services.metadata.leave(self.this_node()).await;
+        last_step.await;
         if let Some(runtime) = self.runtime.lock().take() {
             runtime.shutdown_background();
         }

@@ -74,7 +74,7 @@ async fn node_without_storage_leaves_at_shutdown_and_returns_at_its_next_start()
     cluster.start(&[1], None).await;
     let id = cluster.node(1).node_id();
 
-    cluster.node(1).shutdown().await;
+    cluster.node(1).shutdown_and_leave().await;
     cluster.kill(1);
     cluster.node(0).metadata().refresh().await.unwrap();
     assert_eq!(cluster.node(0).metadata().nodes().len(), 1);

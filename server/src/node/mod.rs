@@ -314,7 +314,7 @@ impl Node {
 
         // Close the WALs cleanly even if some requests are still running.
         let deadline = deadline.max(tokio::time::Instant::now() + MIN_CLOSE_TIME);
-        if tokio::time::timeout_at(deadline, self.cluster.shutdown())
+        if tokio::time::timeout_at(deadline, self.cluster.shutdown_and_leave())
             .await
             .is_err()
         {

@@ -205,9 +205,7 @@ async fn partial_result_from_one_peer_reports_missing_shards_at_any_size() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn query_on_an_unreachable_node_is_not_reported_as_finished() {
-    // A node without storage would leave the cluster when the test stops it.
-    let roles = ["storage", "query", "storage,query", "storage"];
-    let mut test_cluster = TestCluster::start(&roles, 1, 1).await;
+    let mut test_cluster = TestCluster::start(&["storage", "query", "query"], 1, 1).await;
 
     let mut kills = Vec::new();
     for node in test_cluster.running_nodes() {
