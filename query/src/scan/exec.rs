@@ -271,7 +271,7 @@ impl ShardScanExec {
         &self.config.shards
     }
 
-    /// Lets the scan stop after `limit` rows per shard.
+    /// Lets the scan stop after `limit` rows per partition.
     pub(crate) fn with_limit(mut self, limit: Option<usize>) -> ShardScanExec {
         self.config.limit = limit;
         self
@@ -488,6 +488,8 @@ impl ShardScanExec {
             let resources = context.session_config().get_extension::<ScanResources>();
             let limit = resources.unwrap_or_default().max_partitions / self.config.partitions;
             shards.flatten_unordered(limit.max(1)).boxed()
+        } else if let Some(limit) = self.config.limit {
+            take_rows(shards.flatten().boxed(), limit)
         } else {
             shards.flatten().boxed()
         })
@@ -801,6 +803,24 @@ impl ExecutionPlan for ShardScanExec {
         let rows = self.scan_partition(partition, &context, RunColumns::None)?;
         Ok(Box::pin(RecordBatchStreamAdapter::new(self.schema(), rows)))
     }
+}
+
+/// Returns the first `limit` rows of a partition. Each of its shards may return that many, and
+/// DataFusion removes its own limit above a scan that has one partition.
+fn take_rows(
+    rows: BoxStream<'static, Result<RecordBatch>>,
+    limit: usize,
+) -> BoxStream<'static, Result<RecordBatch>> {
+    let taken = stream::try_unfold((rows, limit), |(mut rows, remaining)| async move {
+        if remaining == 0 {
+            return Ok(None);
+        }
+        Ok(rows.try_next().await?.map(|batch| {
+            let count = batch.num_rows().min(remaining);
+            (batch.slice(0, count), (rows, remaining - count))
+        }))
+    });
+    taken.boxed()
 }
 
 /// Scans a shard on another node.

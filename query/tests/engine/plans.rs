@@ -8,7 +8,10 @@ use query::{Optimizations, RunOptions};
 use test_support::{NodeConfig, TestNode};
 
 async fn populated_node() -> TestNode {
-    let node = TestNode::start().await;
+    populate(TestNode::start().await).await
+}
+
+async fn populate(node: TestNode) -> TestNode {
     let lines: Vec<String> = (0..300)
         .map(|i| format!("phone,device_id=p{},os=a v={i} {}", i % 30, i * 1_000))
         .collect();
@@ -328,6 +331,19 @@ async fn limit_is_pushed_into_the_scan() {
             .await,
         "n\n5\n"
     );
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn limit_holds_for_all_shards_that_one_task_reads() {
+    let node = TestNode::start_with(|options| options.small_query_rows = u64::MAX).await;
+    let node = populate(node).await;
+    for (source, limit) in [("phone", 3), ("phone", 250), ("latest(phone)", 20)] {
+        let rows = node
+            .query(&format!("SELECT v FROM {source} LIMIT {limit}"))
+            .await;
+        assert_eq!(rows.lines().count(), 1 + limit, "{source}");
+    }
     node.cluster.shutdown().await;
 }
 

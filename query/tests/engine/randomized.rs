@@ -124,7 +124,7 @@ impl Fleet {
     }
 }
 
-const QUERIES: [&str; 25] = [
+const QUERIES: [&str; 27] = [
     "SELECT date_trunc('month', time), os || device_id, sum(CASE WHEN v > 20 THEN n END) FROM phone \
      GROUP BY 1, 2 ORDER BY 1, 2",
     "SELECT date_trunc('hour', time), os, count(v) FROM phone WHERE time > '1969-12-31T22:30:00Z' \
@@ -142,6 +142,8 @@ const QUERIES: [&str; 25] = [
      time",
     "SELECT time, device_id, os, v, n FROM phone WHERE device_id = 'p3' AND os = 'a' ORDER BY time",
     "SELECT * FROM phone WHERE device_id IS NULL OR os = 'a' ORDER BY device_id, os, time",
+    "SELECT count(*) FROM (SELECT * FROM phone LIMIT 4)",
+    "SELECT 1 AS one FROM latest(phone) LIMIT 2",
     "SELECT * FROM phone ORDER BY time DESC, device_id, os LIMIT 5",
     "SELECT time, v FROM phone WHERE v > 20 ORDER BY time DESC, device_id, os LIMIT 7",
     "SELECT * FROM phone WHERE device_id = 'p3' ORDER BY time DESC, os LIMIT 3",
