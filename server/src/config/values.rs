@@ -171,7 +171,7 @@ impl FromStr for OriginList {
 }
 
 /// Size in bytes, written as `1048576`, `64MiB`, `1 GiB` or `500kB`, or as in Kubernetes: `64Mi`
-/// or `500k`.
+/// or `500k`. A decimal fraction, as in `1.5Gi`, is rounded down to whole bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ByteCount(pub u64);
 
@@ -193,22 +193,39 @@ fn is_unit(name: &str, text: &str) -> bool {
     name.eq_ignore_ascii_case(text) || name.strip_suffix('B') == Some(text)
 }
 
+/// Multiplies a decimal `number`, such as `1.5`, by the `factor` of a unit and rounds down. Returns
+/// `None` if the number is invalid or the product overflows.
+fn scale_decimal(number: &str, factor: u64) -> Option<u64> {
+    let (whole, fraction) = match number.split_once('.') {
+        // A fraction of a byte means that the unit is missing.
+        Some(_) if factor == 1 => return None,
+        parts => parts.unwrap_or((number, "")),
+    };
+    let whole = match whole {
+        "" if !fraction.is_empty() => 0,
+        digits => digits.parse::<u64>().ok()?,
+    };
+
+    // Long multiplication from the last digit is exact, and its carry stays below `factor`.
+    let carry = fraction.chars().rev().try_fold(0, |carry: u64, digit| {
+        let digit = u64::from(digit.to_digit(10)?);
+        Some((digit * factor + carry) / 10)
+    })?;
+    whole.checked_mul(factor)?.checked_add(carry)
+}
+
 impl FromStr for ByteCount {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ByteCount, String> {
         let text = text.trim();
-        let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let number = &text[..digits];
-        let unit = text[digits..].trim();
-        let factor = BYTE_UNITS
+        let suffix = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+        let number = &text[..text.len() - suffix.len()];
+        let unit = suffix.trim();
+        BYTE_UNITS
             .iter()
             .find(|(name, _)| is_unit(name, unit))
-            .map(|(_, factor)| *factor);
-        let count = factor
-            .zip(number.parse::<u64>().ok())
-            .and_then(|(factor, number)| number.checked_mul(factor));
-        count
+            .and_then(|(_, factor)| scale_decimal(number, *factor))
             .map(ByteCount)
             .ok_or_else(|| "expected a size such as 67108864, 64MiB or 64MB".to_owned())
     }
@@ -268,6 +285,12 @@ mod tests {
             ("2Ti", 2 << 40),
             ("500k", 500_000),
             ("3G", 3_000_000_000),
+            ("1.5Gi", 3 << 29),
+            (".5 MiB", 1 << 19),
+            ("4.35G", 4_350_000_000),
+            ("0.1Ki", 102),
+            ("0.99999999999999999999999999Ti", (1 << 40) - 1),
+            ("18446744073709551.615k", u64::MAX),
         ] {
             assert_eq!(text.parse::<ByteCount>().unwrap().0, bytes, "{text}");
         }
@@ -275,7 +298,10 @@ mod tests {
             "",
             "MiB",
             "-1",
-            "1.5GiB",
+            "1.5",
+            ".Gi",
+            "1.2.3Gi",
+            "18446744073709551.616k",
             "64 MiBs",
             "64m",
             "64i",
