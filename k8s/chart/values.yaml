@@ -1,9 +1,10 @@
 # All values and their defaults. RELEASE stands for the name of the Helm release.
 #
 # Each component (node, storage, ingest, query, backup and kafka) has the same values for its pods.
-# `cpu` is a request, and `memory` is both the request and the limit. `resources` is merged over
-# these two, for example to add limits.cpu. nodeSelector, tolerations, affinity, initContainers,
-# extraVolumes and extraVolumeMounts have Kubernetes' format and reach the pod unchanged.
+# `cpu` is a request, and `memory` is both the request and the limit. `resources` overrides them:
+# limits.cpu also caps `cpu`, and a memory request or limit alone serves as both. nodeSelector,
+# tolerations, affinity, initContainers, extraVolumes and extraVolumeMounts have Kubernetes' format.
+# An init container's securityContext is merged over that of the chart's containers.
 
 # `single` or `cluster`. The mode of a release cannot change.
 mode: single
@@ -148,6 +149,10 @@ networkPolicy:
   clients: []
 
 serviceAccount:
+  # If false, `name` must be an existing account, and `annotations` are not applied.
+  create: true
+  # The default is RELEASE.
+  name: ""
   annotations: {}
 
 # These apply to all pods, including those of the backup job.
@@ -213,6 +218,8 @@ ingest:
   memory: 1Gi
   # The size limit of the pod's emptyDir. It must exceed query_spill_bytes.
   scratchSize: 1Gi
+  # Overrides service.type for RELEASE-ingest, also without `enabled`.
+  serviceType: ""
   settings:
     query_spill_bytes: 512MiB
   nodeSelector: {}
@@ -232,6 +239,7 @@ query:
   cpu: 1
   memory: 4Gi
   scratchSize: 20Gi
+  serviceType: ""
   settings:
     query_spill_bytes: 10GiB
   nodeSelector: {}

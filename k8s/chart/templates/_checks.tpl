@@ -23,8 +23,14 @@ under `helm template`, so only the values are checked there.
 {{- if and (eq .Values.mode "single") (gt (int .Values.storage.replicas) 3) }}
   {{- fail "unused storage.replicas: the mode 'single' runs one node; set mode to 'cluster'" }}
 {{- end }}
+{{- if not (or .Values.serviceAccount.create .Values.serviceAccount.name) }}
+  {{- fail "missing serviceAccount.name: name an existing account, or set serviceAccount.create" }}
+{{- end }}
 {{- range $component := list "ingest" "query" }}
   {{- $values := get $.Values $component }}
+  {{- if and $values.serviceType (eq $.Values.mode "single") }}
+    {{- fail (printf "unused %s.serviceType: the mode 'single' has one Service; set service.type" $component) }}
+  {{- end }}
   {{- range $name, $_ := omit ($values.settings | default dict) "query_spill_bytes" }}
     {{- if and (eq $.Values.mode "cluster") (not $values.enabled) }}
       {{- fail (printf "unused %s.settings.%s: set %s.enabled, or move it to storage.settings" $component $name $component) }}
@@ -35,7 +41,7 @@ under `helm template`, so only the values are checked there.
   {{- end }}
   {{- /* The fallback is the binary's default. */}}
   {{- $spill := dig "settings" "query_spill_bytes" "10GiB" $values }}
-  {{- if le (include "alluvium.bytes" $values.scratchSize | int64) (include "alluvium.bytes" $spill | int64) }}
+  {{- if not (include "alluvium.exceeds" (list $values.scratchSize $spill)) }}
     {{- fail (printf "invalid %s.scratchSize: a large query would get the pod evicted; use more than %s.settings.query_spill_bytes (%v)" $component $component $spill) }}
   {{- end }}
 {{- end }}

@@ -88,12 +88,25 @@ postgres: 2560
 {{- end }}
 {{- end }}
 
-{{/* Converts a quantity or a setting, such as 1.5Gi, 64MB or 1024, to a number of bytes. */}}
-{{- define "alluvium.bytes" -}}
-{{- $text := toJson . | lower }}
-{{- $bytes := regexFind "[0-9.]+" $text | float64 }}
-{{- range get (dict "k" 1 "m" 2 "g" 3 "t" 4) (regexFind "[kmgt]" $text) | int | until }}
-  {{- $bytes = mulf $bytes (contains "i" $text | ternary 1024 1000) }}
+{{/* Converts a quantity or a setting, such as 1.5Gi, 64MB, 500m or 1e9, to bytes or cores. */}}
+{{- define "alluvium.amount" -}}
+{{- $text := toString . | lower }}
+{{- $amount := regexFind "[0-9.]+(e[-+]?[0-9]+)?" $text | float64 }}
+{{- if toString . | hasSuffix "m" }}
+  {{- $amount = divf $amount 1000 }}
+{{- else }}
+  {{- range get (dict "k" 1 "m" 2 "g" 3 "t" 4 "p" 5) (regexFind "[kmgtp]" $text) | int | until }}
+    {{- $amount = mulf $amount (contains "i" $text | ternary 1024 1000) }}
+  {{- end }}
 {{- end }}
-{{- int64 $bytes }}
+{{- $amount }}
+{{- end }}
+
+{{/* Non-empty if the first amount of a list is greater than the second. */}}
+{{- define "alluvium.exceeds" -}}
+{{ if gt (include "alluvium.amount" (first .) | float64) (include "alluvium.amount" (last .) | float64) }}true{{ end }}
+{{- end }}
+
+{{- define "alluvium.serviceAccountName" -}}
+{{ .Values.serviceAccount.name | default .Release.Name }}
 {{- end }}

@@ -11,7 +11,7 @@ annotations:
 
 {{- define "alluvium.podFields" -}}
 {{- $values := get .Values .component -}}
-serviceAccountName: {{ .Release.Name }}
+serviceAccountName: {{ include "alluvium.serviceAccountName" . | quote }}
 automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
@@ -47,7 +47,10 @@ affinity:
 {{- end }}
 {{- with $values.initContainers }}
 initContainers:
-  {{- toYaml . | nindent 2 }}
+  {{- range . }}
+  {{- $defaults := include "alluvium.containerSecurity" $ | fromYaml }}
+  {{- mergeOverwrite $defaults . | list | toYaml | nindent 2 }}
+  {{- end }}
 {{- end }}
 {{- end }}
 
@@ -76,14 +79,42 @@ podAntiAffinity:
 {{- end }}
 
 {{- define "alluvium.containerFields" -}}
-{{- $values := get .Values .component -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
-# The memory request equals the limit because memory, unlike CPU, cannot be safely overcommitted.
-{{- $requests := dict "cpu" (toString $values.cpu) "memory" $values.memory }}
-{{- $resources := dict "requests" $requests "limits" (dict "memory" $values.memory) }}
 resources:
-  {{- mergeOverwrite $resources ($values.resources | default dict) | toYaml | nindent 2 }}
+  {{- include "alluvium.resources" . | nindent 2 }}
+{{ include "alluvium.containerSecurity" . }}
+{{- end }}
+
+{{/*
+Completes a component's `resources` with its `cpu` and `memory`. No request may exceed its limit,
+because Kubernetes would accept a StatefulSet and then refuse its pods.
+*/}}
+{{- define "alluvium.resources" -}}
+{{- $values := get .Values .component }}
+{{- $resources := $values.resources | default dict | deepCopy }}
+{{- $requests := $resources.requests | default dict }}
+{{- $limits := $resources.limits | default dict }}
+
+{{- /* One value serves as both, because memory, unlike CPU, cannot be safely overcommitted. */}}
+{{- $memory := coalesce $limits.memory $requests.memory $values.memory }}
+{{- $_ := set $limits "memory" $memory }}
+{{- $_ = set $requests "memory" ($requests.memory | default $memory) }}
+{{- if kindIs "invalid" $requests.cpu }}
+  {{- $isCapped := and $limits.cpu (include "alluvium.exceeds" (list $values.cpu $limits.cpu)) }}
+  {{- $_ = set $requests "cpu" (empty $isCapped | ternary $values.cpu $limits.cpu | toString) }}
+{{- end }}
+
+{{- range $name, $limit := $limits }}
+  {{- if and $limit (include "alluvium.exceeds" (list (get $requests $name | default 0) $limit)) }}
+    {{- fail (printf "invalid %s.resources.requests.%s: use at most the limit (%v), or raise that" $.component $name $limit) }}
+  {{- end }}
+{{- end }}
+{{- set (set $resources "requests" $requests) "limits" $limits | toYaml }}
+{{- end }}
+
+{{/* With podSecurityContext, this satisfies the Pod Security level "restricted". */}}
+{{- define "alluvium.containerSecurity" -}}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true

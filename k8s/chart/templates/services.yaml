@@ -20,8 +20,10 @@ spec:
   # Unready nodes need their DNS names to discover each other and to catch up.
   publishNotReadyAddresses: true
   {{- else }}
-  type: {{ .Values.service.type }}
-  {{- with .Values.service.loadBalancerSourceRanges }}
+  {{- $type := $values.serviceType | default .Values.service.type }}
+  type: {{ $type }}
+  {{- /* Kubernetes refuses ranges for other types. A NodePort keeps them, so it is never open by mistake. */}}
+  {{- with and (ne $type "ClusterIP") .Values.service.loadBalancerSourceRanges }}
   loadBalancerSourceRanges: {{ toJson . }}
   {{- end }}
   {{- end }}

@@ -65,6 +65,8 @@ def test_chart_has_the_version_of_the_workspace():
         ({"tls": {"publicName": "db.example.com"}}, "set tls.enabled"),
         ({"storage": {"replicas": 5}}, "set mode to 'cluster'"),
         ({"mode": "cluster", "ingest": {"settings": {"log": "debug"}}}, "set ingest.enabled"),
+        ({"ingest": {"serviceType": "NodePort"}}, "set service.type"),
+        ({"serviceAccount": {"create": False}}, "missing serviceAccount.name"),
         ({"ingress": {"enabled": True}}, "missing ingress.hosts"),
         ({"ingress": {"hosts": [{"host": "a", "paths": [{"service": "storage"}]}]}}, "service"),
         ({"query": {"scratchSize": "10.5G"}}, "invalid query.scratchSize"),
@@ -190,7 +192,7 @@ def component_workload(component, values):
 
 
 @pytest.mark.parametrize("component", ["node", "storage", "ingest", "query", "backup", "kafka"])
-def test_values_in_the_format_of_kubernetes_reach_the_pod_unchanged(component):
+def test_values_in_the_format_of_kubernetes_reach_the_pod(component):
     term = {"matchExpressions": [{"key": "pool", "operator": "Exists"}]}
     required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}
     values = {
@@ -208,13 +210,88 @@ def test_values_in_the_format_of_kubernetes_reach_the_pod_unchanged(component):
     spec = template(workload)["spec"]
     assert spec["affinity"]["nodeAffinity"] == required
     assert ("podAntiAffinity" in spec["affinity"]) == (component == "storage")
-    assert spec["initContainers"] == values["initContainers"]
+    security = {"securityContext": container(workload)["securityContext"]}
+    assert spec["initContainers"] == [values["initContainers"][0] | security]
     assert values["extraVolumes"][0] in spec["volumes"]
     assert values["extraVolumeMounts"][0] in container(workload)["volumeMounts"]
     assert container(workload)["resources"] == {
         "requests": {"cpu": "100m", "memory": "3Gi"},
         "limits": {"cpu": "2", "memory": "3Gi"},
     }
+
+
+@pytest.mark.parametrize(
+    "resources, requests, limits",
+    [
+        ({"limits": {"memory": "1.5Gi", "cpu": "500m"}}, ["500m", "1.5Gi"], ["500m", "1.5Gi"]),
+        ({"requests": {"memory": "16Gi"}}, ["1", "16Gi"], [None, "16Gi"]),
+        ({"limits": {"cpu": 0.25}}, ["0.25", "8Gi"], [0.25, "8Gi"]),
+        ({"limits": {"cpu": "1500m", "memory": 2**30}}, ["1", 2**30], ["1500m", 2**30]),
+        ({"requests": {"cpu": "100m"}, "limits": {"cpu": 0.1}}, ["100m", "8Gi"], [0.1, "8Gi"]),
+        ({"requests": {"memory": "1G"}, "limits": {"memory": "1Gi"}}, ["1", "1G"], [None, "1Gi"]),
+        ({"requests": {"cpu": 0}, "limits": None}, [0, "8Gi"], [None, "8Gi"]),
+    ],
+)
+def test_partial_resources_keep_requests_within_limits(resources, requests, limits):
+    workload = component_workload("storage", {"resources": resources})
+    actual = container(workload)["resources"]
+    assert [actual["requests"].get(name) for name in ["cpu", "memory"]] == requests
+    assert [actual["limits"].get(name) for name in ["cpu", "memory"]] == limits
+    # Without this variable, the node follows the limit.
+    assert "ALLUVIUM_MEMORY_BYTES" not in variables(workload)
+
+
+@pytest.mark.parametrize(
+    "name, amount, limit",
+    [
+        ("cpu", 1, "900m"),
+        ("memory", "1Gi", "1G"),
+        ("memory", "2e9", 2**30),
+        ("ephemeral-storage", "1Ti", "900Gi"),
+    ],
+)
+def test_request_above_its_limit_is_refused(name, amount, limit):
+    resources = {"requests": {name: amount}, "limits": {name: limit}}
+    with pytest.raises(RenderError, match=f"invalid node.resources.requests.{name}"):
+        render({"node": {"resources": resources}})
+
+
+def test_security_context_of_an_init_container_overrides_that_of_the_chart():
+    own = {"readOnlyRootFilesystem": False, "runAsUser": 1000}
+    containers = [{"name": "a", "securityContext": own}, {"name": "b"}]
+    workload = component_workload("node", {"initContainers": containers})
+    default = container(workload)["securityContext"]
+    contexts = [c["securityContext"] for c in template(workload)["spec"]["initContainers"]]
+    assert contexts == [default | own, default]
+
+
+def test_ingest_service_alone_can_be_exposed():
+    values = {
+        "mode": "cluster",
+        "service": {"loadBalancerSourceRanges": ["10.0.0.0/8"]},
+        "ingest": {"serviceType": "LoadBalancer"},
+    }
+    _, ingest, query = [service["spec"] for service in of_kind(render(values), "Service")]
+    assert ingest["type"] == "LoadBalancer" and ingest["loadBalancerSourceRanges"]
+    assert query["type"] == "ClusterIP" and "loadBalancerSourceRanges" not in query
+
+
+@pytest.mark.parametrize("create", [True, False])
+def test_pods_use_the_named_service_account(create):
+    objects = render(readme_values() | {"serviceAccount": {"name": "db", "create": create}})
+    accounts = [account["metadata"]["name"] for account in of_kind(objects, "ServiceAccount")]
+    assert accounts == (["db"] if create else [])
+    for workload in of_kind(objects, "CronJob", *WORKLOADS):
+        assert template(workload)["spec"]["serviceAccountName"] == "db"
+
+
+def test_ingress_of_the_readme_has_tls_and_hides_the_metrics():
+    [ingress] = of_kind(render(readme_values()), "Ingress")
+    [tls] = ingress["spec"]["tls"]
+    assert tls["secretName"] not in {"alluvium-tls", "alluvium-rpc-tls"}
+    for rule in ingress["spec"]["rules"]:
+        assert rule["host"] in tls["hosts"]
+        assert not any("/metrics".startswith(path["path"]) for path in rule["http"]["paths"])
 
 
 def test_anti_affinity_of_storage_pods_can_be_replaced():
