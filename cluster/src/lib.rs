@@ -61,7 +61,9 @@ mod tier;
 pub mod trace;
 mod version;
 
-pub use auth::{Access, AuditEvent, AuthorizationError, Identity, Permission, Token, TokenHash};
+pub use auth::{
+    Access, AuditEvent, AuthorizationError, Identity, Permission, Scope, Token, TokenHash,
+};
 pub use clock::Clock;
 pub use cluster::Cluster;
 pub use config::object_store_url::ObjectStoreUrl;

@@ -14,12 +14,13 @@ use datafusion::execution::memory_pool::MemoryPool;
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use futures::future::BoxFuture;
-use model::{Catalog, Timestamp};
+use model::Timestamp;
 use sql::runtime::cancel::AbortOnDrop;
 use tokio::runtime::{Handle, Runtime};
 
 use crate::Result;
 use crate::catalog::system::SystemTables;
+use crate::catalog::visibility::ScopedCatalogs;
 use crate::distributed::route_cache::RouteCache;
 use crate::distributed::{DistributedRuntime, PeerService, StatementRunner};
 use crate::error::Error;
@@ -131,6 +132,7 @@ impl Engine {
             distributed: Arc::new(distributed),
             plan_cache,
             route_cache: RouteCache::default(),
+            scoped_catalogs: ScopedCatalogs::default(),
         };
         let executor = Arc::new(executor);
 
@@ -173,11 +175,6 @@ impl Engine {
             .as_ref()
             .expect("the runtime lives as long as the engine")
             .handle()
-    }
-
-    /// Returns this node's current catalog.
-    pub(crate) fn catalog(&self) -> Arc<Catalog> {
-        self.executor.cluster.catalog()
     }
 
     /// Returns the maximum statement length in bytes, so that protocol handlers can limit what they

@@ -8,12 +8,15 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use client::Client;
-use cluster::Permission;
+use cluster::{Permission, Scope};
 use http::Method;
 use model::Timestamp;
+use model::text::quote_literal;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::connection::ConnectionArgs;
 use crate::exit::ExitError;
@@ -23,7 +26,7 @@ use crate::output::table::escape_control_chars;
 use server::auth::tokens;
 use server::config;
 
-const TOKEN_API_PATH: &str = "/api/v3/configure/token";
+pub(super) const TOKEN_API_PATH: &str = "/api/v3/configure/token";
 const DATABASE_API_PATH: &str = "/api/v3/configure/database";
 
 #[derive(Args, Debug)]
@@ -55,7 +58,8 @@ enum TokenCommand {
 #[command(after_help = "Examples:\n  \
          alluvium token create admin --permissions admin    the first token enables \
          authentication\n  \
-         alluvium token create gateway --permissions write --db home")]
+         alluvium token create gateway --permissions write --db home\n  \
+         alluvium token create acme --permissions read --db fleet --scope customer=acme")]
 struct CreateArgs {
     /// Token name
     name: String,
@@ -72,6 +76,11 @@ struct CreateArgs {
     /// Restrict the token to one database [default: all databases]
     #[arg(long = "db", env = "ALLUVIUM_DB", value_name = "NAME")]
     database: Option<String>,
+
+    /// Restrict the token to the rows with one of these values of a tag; it needs --db, and read or
+    /// append. Write a comma in a value as \,
+    #[arg(long, value_name = "TAG=VALUE,...", value_parser = parse_scope)]
+    scope: Vec<Scope>,
 
     /// Time after which the token is rejected and its connections are closed, such as 90d
     /// [default: never]
@@ -128,6 +137,7 @@ struct TokenResponse {
     database: Option<String>,
     created: String,
     expires: Option<String>,
+    scope: Option<Scope>,
     token: Option<String>,
 }
 
@@ -136,6 +146,93 @@ impl TokenResponse {
         let names: Vec<&str> = self.permissions.iter().map(|p| p.name()).collect();
         names.join(",")
     }
+
+    /// Returns the scope in the syntax of `--scope`.
+    fn format_scope(&self) -> Option<String> {
+        let scope = self.scope.as_ref()?;
+        let values = scope.values().iter();
+        let values: Vec<String> = values.map(|value| value.replace(',', "\\,")).collect();
+        Some(format!("{}={}", scope.tag(), values.join(",")))
+    }
+}
+
+/// Parses `TAG=VALUE,...`, in which `\,` is a comma within a value.
+fn parse_scope(text: &str) -> Result<Scope, String> {
+    let (tag, list) = text
+        .split_once('=')
+        .ok_or("expected a tag and its values, such as customer=acme")?;
+
+    let mut values: Vec<String> = Vec::new();
+    for part in list.split(',') {
+        match values.last_mut() {
+            Some(value) if value.ends_with('\\') => {
+                value.pop();
+                value.push(',');
+                value.push_str(part);
+            }
+            // Whoever writes `customer=a,site=b` expects fewer rows than all of that customer.
+            Some(_) if part.contains('=') => {
+                return Err(format!(
+                    "a scope has one tag; if '{part}' is a value, give it a --scope of its own"
+                ));
+            }
+            _ => values.push(part.to_owned()),
+        }
+    }
+
+    // `Acme, Inc.` would otherwise grant the rows of `Acme`.
+    if values.len() > 1 && values.iter().any(|value| value.trim() != value) {
+        return Err(
+            "a comma next to a space is ambiguous; write a,b for two values, or a\\, b for one"
+                .to_owned(),
+        );
+    }
+    Scope::new(tag, values).map_err(|error| error.to_string())
+}
+
+/// Returns the scope with the values of all `--scope` flags.
+fn merge_scopes(scopes: &[Scope]) -> Result<Option<Scope>, String> {
+    let Some(tag) = scopes.first().map(Scope::tag) else {
+        return Ok(None);
+    };
+    if let Some(other) = scopes.iter().find(|scope| scope.tag() != tag) {
+        return Err(format!(
+            "invalid scope: it has one tag; choose either '{tag}' or '{}'",
+            other.tag()
+        ));
+    }
+
+    let values = scopes.iter().flat_map(Scope::values).cloned();
+    let merged = Scope::new(tag, values).map_err(|error| error.to_string())?;
+    Ok(Some(merged))
+}
+
+/// Creates the token or the issuer `name` at `path`, and returns the response.
+///
+/// `limit` is a further member of `request`, which older servers do not know. The new object is
+/// revoked unless the response confirms it, because it would otherwise reach the rows of all customers.
+pub(super) async fn create_with_limit(
+    client: &Client,
+    path: &str,
+    name: &str,
+    mut request: Value,
+    limit: Option<(&str, Value)>,
+) -> anyhow::Result<Value> {
+    if let Some((key, value)) = &limit {
+        request[*key] = value.clone();
+    }
+    let response: Value = serde_json::from_slice(&client.post_json(path, &request).await?)?;
+
+    if let Some((key, value)) = limit
+        && response[key] != value
+    {
+        client
+            .send(Method::DELETE, path, &[("name", name)], &[], "")
+            .await
+            .with_context(|| format!("the server has ignored the {key} of '{name}'; revoke it"))?;
+        bail!("the server has ignored the {key} of '{name}', which is revoked; upgrade the server");
+    }
+    Ok(response)
 }
 
 pub(crate) fn run(args: TokenArgs) -> anyhow::Result<()> {
@@ -148,6 +245,7 @@ pub(crate) fn run(args: TokenArgs) -> anyhow::Result<()> {
 }
 
 async fn create(args: CreateArgs) -> anyhow::Result<()> {
+    let scope = merge_scopes(&args.scope).map_err(ExitError::Usage)?;
     let client = args.server.client()?;
     let request = serde_json::json!({
         "name": args.name,
@@ -155,15 +253,19 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         "database": args.database,
         "expires": args.expires,
     });
-    let response = client.post_json(TOKEN_API_PATH, &request).await?;
-    let created_token: TokenResponse = serde_json::from_slice(&response)?;
+    let scope = scope.map(|scope| ("scope", serde_json::json!(scope)));
+    let response = create_with_limit(&client, TOKEN_API_PATH, &args.name, request, scope).await?;
+    let created_token: TokenResponse = serde_json::from_value(response)?;
 
-    let scope = created_token
+    let mut reach = created_token
         .database
         .as_deref()
         .map_or("all databases".to_owned(), |name| {
             format!("database {name}")
         });
+    if let Some(scope) = created_token.format_scope() {
+        reach += &format!("; scope {scope}");
+    }
     let expiry = created_token
         .expires
         .as_ref()
@@ -174,7 +276,7 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         "created token {} ({}; {}{expiry}); its secret is shown only once:",
         escape_control_chars(&created_token.name),
         created_token.format_permissions(),
-        escape_control_chars(&scope)
+        escape_control_chars(&reach)
     )?;
 
     writeln!(
@@ -203,8 +305,29 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
              to allow all databases",
             escape_control_chars(name)
         )?;
+    } else if let Some((database, scope)) = created_token.database.zip(created_token.scope)
+        && matches!(has_tag(&client, &database, scope.tag()).await, Ok(false))
+    {
+        writeln!(
+            err,
+            "note: no table has the tag {} yet, so the token sees nothing; names are \
+             case-sensitive, and a field does not count",
+            escape_control_chars(scope.tag())
+        )?;
     }
     Ok(())
+}
+
+/// Returns whether a table in a retention policy of `database` has `tag`.
+async fn has_tag(client: &Client, database: &str, tag: &str) -> anyhow::Result<bool> {
+    let sql = format!(
+        "SELECT 1 AS found FROM system.columns WHERE kind = 'tag' AND \"column\" = {} AND \
+         split_part(database, '/', 1) = split_part({}, '/', 1) LIMIT 1",
+        quote_literal(tag),
+        quote_literal(database)
+    );
+    let body = client::read_body(client.sql(&sql, "json").await?).await?;
+    Ok(!serde_json::from_slice::<Vec<Value>>(&body)?.is_empty())
 }
 
 /// Returns the names of all databases.
@@ -239,6 +362,7 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
             "database": token.database,
             "created": token.created,
             "expires": token.expires,
+            "scope": token.format_scope(),
         })
     };
     let columns = OutputSchema {
@@ -248,6 +372,7 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
             Text("database"),
             Text("created"),
             Text("expires"),
+            Text("scope"),
         ],
         ..OutputSchema::EMPTY
     };

@@ -373,8 +373,10 @@ fn every_route_requires_a_sufficient_token() {
         "/api/v2/query",
     ];
     for (path, needs) in ROUTES.iter().filter(|(path, needs)| {
-        matches!(needs, AuthRequirement::Token | AuthRequirement::AnyToken)
-            && !elsewhere.contains(path)
+        !matches!(
+            needs,
+            AuthRequirement::Public | AuthRequirement::GlobalAdmin
+        ) && !elsewhere.contains(path)
     }) {
         assert!(
             REQUESTS
@@ -383,6 +385,58 @@ fn every_route_requires_a_sufficient_token() {
             "no entry in REQUESTS covers {path} ({needs:?})"
         );
     }
+}
+
+#[test]
+fn scoped_token_reaches_only_routes_that_apply_its_scope() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let node = start(&dir);
+    let post =
+        |path: &str, body: &str| send_request(&node, "POST", path, "db=home", body, Some(ROOT));
+    let lines = "fridge,device_id=f1,customer=acme v=1 1\n\
+                 fridge,device_id=f1,customer=MARKER v=2 2\n\
+                 MARKER,device_id=f1 v=3 3";
+    assert_eq!(post("/write", lines).status, 204);
+    let token = run(&[
+        "token",
+        "create",
+        "acme",
+        "--db",
+        "home",
+        "--permissions",
+        "read",
+        "--scope",
+        "customer=acme",
+        "--url",
+        &node.url,
+        "--token",
+        ROOT,
+    ]);
+    let token = token.expect_success().trim().to_owned();
+    let get = |path: &str, query: &str| send_request(&node, "GET", path, query, "", Some(&token));
+
+    for (path, needs) in ROUTES {
+        let HttpResponse { status, text } = get(path, "db=home");
+        let is_refused = matches!(needs, AuthRequirement::Token | AuthRequirement::GlobalAdmin);
+        assert_eq!(status == 403, is_refused, "{path}: {text}");
+        assert!(!is_refused || text.contains("without a scope"), "{text}");
+    }
+
+    for (path, query) in [
+        ("/api/v1/devices/f1/fridge", ""),
+        ("/query", "db=home&q=SELECT+*+FROM+/./"),
+        (
+            "/query",
+            "db=home&q=SHOW+MEASUREMENTS;SHOW+FIELD+KEYS;SHOW+SERIES",
+        ),
+        ("/query", "db=home&q=SHOW+TAG+VALUES+WITH+KEY+=+customer"),
+    ] {
+        let text = get(path, query).text;
+        assert!(text.contains("acme") && !text.contains("MARKER"), "{text}");
+    }
+    assert_eq!(get("/api/v1/tail", "table=MARKER").status, 404);
+    assert_eq!(get("/api/v1/devices/f1/MARKER", "").status, 404);
+    assert_eq!(get("/query", "q=SHOW+CONTINUOUS+QUERIES").status, 403);
 }
 
 #[test]
@@ -663,6 +717,106 @@ fn every_error_includes_the_request_id() {
     }
 }
 
+#[test]
+fn scoped_token_is_created_only_as_requested() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let node = start(&dir);
+    let create = |flags: &str| {
+        let mut arguments = vec!["create", "acme", "--token", ROOT, "--permissions"];
+        arguments.extend(flags.split(' '));
+        token(&node, &arguments)
+    };
+
+    for (flags, remedy) in [
+        ("read --scope c=a", "--db"),
+        ("read,write --db home --scope c=a", "only read or append"),
+        ("read --db home --scope c=", "1 to 255 bytes"),
+        ("read --db home --scope c=a,site=b", "one tag"),
+        ("read --db home --scope c=a,\u{a0}b", "ambiguous"),
+        ("read --db home --scope c=a --scope site=b", "one tag"),
+    ] {
+        let output = create(flags);
+        assert!(output.code != 0 && output.stdout.is_empty(), "{output:?}");
+        assert!(output.stderr.contains(remedy), "{output:?}");
+    }
+    for member in [
+        r#""scopes": {"tag": "c", "values": ["a"]}"#,
+        r#""scope": {"tag": "c", "values": []}"#,
+        r#""scope": {"tag": "c", "values": ["a"], "site": "b"}"#,
+    ] {
+        let body =
+            format!(r#"{{"name": "acme", "permissions": ["read"], "database": "home", {member}}}"#);
+        let path = "/api/v3/configure/token";
+        let response = send_request(&node, "POST", path, "", &body, Some(ROOT));
+        assert_eq!(response.status, 400, "{}", response.text);
+    }
+
+    create(r"read,append --db home --scope c=b,a\,1 --scope c=d").expect_success();
+    let list = token(&node, &["list", "--token", ROOT]).expect_success();
+    assert!(list.contains(r#","c=a\,1,b,d""#), "{list}");
+}
+
+#[test]
+fn device_token_has_a_scope_value_exactly_if_its_issuer_has_a_scope_tag() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let node = start(&dir);
+    let write = |line: &str, token: &str| {
+        send_request(&node, "POST", "/write", "db=home", line, Some(token)).status
+    };
+    assert_eq!(write("fridge,device_id=f,c=old v=1 1", ROOT), 204);
+
+    let key = PrivateKey::generate(Algorithm::Es256);
+    let configure = |method: &str, body: serde_json::Value| {
+        let body = body.to_string();
+        send_request(&node, method, ISSUER_PATH, "name=v", &body, Some(ROOT)).status
+    };
+    let create = |table: &str, scope_tag: Option<&str>| {
+        let issuer = serde_json::json!({
+            "name": "v",
+            "database": "home",
+            "tables": [table],
+            "public_key": key.public_key().to_pem(),
+            "max_lifetime": "200y",
+            "scope_tag": scope_tag,
+        });
+        configure("POST", issuer)
+    };
+    let sign = |scope_value: Option<&str>| {
+        let claims = Claims {
+            scope_value: scope_value.map(str::to_owned),
+            ..Claims::new("v", "f", UnixTime(0), 1 << 32)
+        };
+        device_token::sign(&claims, "home", &key)
+    };
+
+    for (table, tag) in [("m", "c"), ("fridge", "v"), ("fridge", "device_id")] {
+        assert_eq!(create(table, Some(tag)), 400, "{table} {tag}");
+    }
+    assert_eq!(create("fridge", None), 201);
+    let unscoped = sign(None);
+    let line = "fridge,device_id=f v=2 1";
+    assert_eq!(write(line, &unscoped), 204);
+    assert_eq!(write(line, &sign(Some("new"))), 401);
+
+    // The node has cached the token without a scope.
+    assert_eq!(configure("DELETE", serde_json::Value::Null), 204);
+    assert_eq!(create("fridge", Some("c")), 201);
+    for token in [unscoped, sign(None), sign(Some(""))] {
+        assert_eq!(write(line, &token), 401);
+    }
+    let alter = serde_json::json!({"alter": {"tables": ["fridge", "m"]}});
+    assert_eq!(configure("PATCH", alter), 400);
+
+    let resold = sign(Some("new"));
+    assert_eq!(write("fridge,device_id=f,c=old v=3 1", &resold), 400);
+    assert_eq!(write("fridge,device_id=f v=3 1", &resold), 204);
+    let sql = "SELECT c, v FROM fridge";
+    let rows = send_request(&node, "POST", "/sql", "db=home", sql, Some(ROOT)).text;
+    for expected in [r#"{"c":"new","v":3.0}"#, r#"{"c":"old","v":1.0}"#] {
+        assert!(rows.contains(expected), "{rows}");
+    }
+}
+
 /// Runs `alluvium token` against a node.
 fn token(node: &RunningNode, arguments: &[&str]) -> crate::common::CommandOutput {
     let all: Vec<&str> = ["token"]
@@ -749,7 +903,7 @@ fn cli_creates_lists_revokes_and_resets_tokens() {
     let list = token(&node, &["list", "--token", secret]).expect_success();
     assert!(list.contains("\nmeter,write,cellar,20"), "{list}");
     assert!(
-        list.starts_with("name,permissions,database,created,expires\ngate,write,home,20"),
+        list.starts_with("name,permissions,database,created,expires,scope\ngate,write,home,20"),
         "{list}"
     );
 

@@ -9,12 +9,15 @@
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
-use model::Timestamp;
 use model::policy::covers;
 use model::schema::ALERT_HISTORY_TABLE;
+use model::{Catalog, DatabaseSchema, TableSchema, Timestamp};
 
 use super::issuer::{DeviceToken, Issuer};
-use super::{Permission, Token, TokenHash};
+use super::{Permission, Scope, Token, TokenHash};
+
+/// The hash of internal tokens. No stored token has the empty secret.
+static INTERNAL_HASH: LazyLock<TokenHash> = LazyLock::new(|| TokenHash::from_secret(""));
 
 /// The sender of a request.
 #[derive(Clone, Debug, Default)]
@@ -58,12 +61,25 @@ impl Access {
     /// Returns the access for work that the server does in `database` on behalf of `name`. Its token
     /// is not stored, so no client can present it.
     pub fn internal(name: &str, database: &str, permissions: &[Permission]) -> Access {
+        Identity::Token(Arc::new(internal_token(name, database, permissions))).into()
+    }
+
+    /// Like [`internal`](Self::internal), for a query that the server writes for this sender. It
+    /// keeps the sender's scope and address.
+    pub fn internal_reader(&self, name: &str, database: &str) -> Access {
         let token = Token {
-            permissions: permissions.to_vec(),
-            database: Some(database.into()),
-            ..Token::admin(name, TokenHash::from_secret(""), Timestamp(0))
+            scope: self.scope().cloned(),
+            ..internal_token(name, database, &[Permission::Read])
         };
-        Identity::Token(Arc::new(token)).into()
+        Access {
+            identity: Identity::Token(Arc::new(token)),
+            address: self.address,
+        }
+    }
+
+    /// Returns whether this is the access for work of the server, and not that of a client.
+    pub fn is_internal(&self) -> bool {
+        matches!(&self.identity, Identity::Token(token) if token.hash == *INTERNAL_HASH)
     }
 
     /// Sets the address of the sender.
@@ -116,11 +132,19 @@ impl Access {
     /// Fails unless the sender may do more than append. Only then may its input reach a parser of
     /// statements, and may it see a schema.
     pub fn check_trusted(&self) -> Result<(), AuthorizationError> {
-        let scope = self.only_database().map(|name| &**name);
-        if self.allows(Permission::Read, scope) || self.allows(Permission::Write, scope) {
+        let database = self.only_database().map(|name| &**name);
+        if self.allows(Permission::Read, database) || self.allows(Permission::Write, database) {
             Ok(())
         } else {
             Err(self.refuse("do this: it only appends rows, through the write routes or MQTT"))
+        }
+    }
+
+    /// Fails if the sender has a scope, which `action` cannot apply.
+    pub fn check_unscoped(&self, action: &str) -> Result<(), AuthorizationError> {
+        match self.scope() {
+            None => Ok(()),
+            Some(_) => Err(self.refuse(&format!("{action}: use a token without a scope"))),
         }
     }
 
@@ -161,12 +185,69 @@ impl Access {
         }
     }
 
+    /// Returns the only rows that the sender reaches, if it is so limited.
+    #[inline]
+    pub fn scope(&self) -> Option<&Arc<Scope>> {
+        match &self.identity {
+            Identity::Unauthenticated | Identity::Unrestricted => None,
+            Identity::Token(token) => token.scope.as_ref(),
+            Identity::Device(_, token) => token.scope.as_ref(),
+        }
+    }
+
+    /// Returns a hash of `key` that no sender with another scope, database or device can produce,
+    /// or `None` if the sender has no scope. It keeps apart the state that customers leave behind.
+    pub fn scoped_key(&self, key: &str) -> Option<TokenHash> {
+        let scope = self.scope()?;
+        let device = self.device().map(|token| (&token.issuer, &token.device));
+        let parts = (self.only_database(), scope, device, key);
+        let text = serde_json::to_string(&parts).expect("strings serialize to JSON");
+        Some(TokenHash::from_secret(&text))
+    }
+
+    /// Returns the table `name` of `database`, unless it is missing or hidden from the sender's scope.
+    #[inline]
+    pub fn find_table<'a>(
+        &self,
+        database: &'a DatabaseSchema,
+        name: &str,
+    ) -> Option<&'a TableSchema> {
+        let table: &TableSchema = database.tables.get(name)?;
+        let scope = self.scope();
+        let is_visible = scope.is_none_or(|scope| scope.column(table).is_some());
+        is_visible.then_some(table)
+    }
+
+    /// Like [`DatabaseSchema::device_tag_of`], but treats a hidden table as a missing one.
+    pub fn device_tag_of<'a>(
+        &self,
+        database: &'a DatabaseSchema,
+        table: &str,
+    ) -> Option<&'a Arc<str>> {
+        match self.find_table(database, table) {
+            Some(table) => database.device_tag_in(table),
+            None => Some(database.device_tag()),
+        }
+    }
+
+    /// Returns the part of `catalog` that the sender may know of.
+    pub fn visible_catalog(&self, catalog: Arc<Catalog>) -> Arc<Catalog> {
+        let Some(database) = self.only_database() else {
+            return catalog;
+        };
+        let mut visible = catalog.restricted_to(database);
+        if let Some(scope) = self.scope() {
+            scope.hide_tables(&mut visible);
+        }
+        Arc::new(visible)
+    }
+
     /// Returns the name by which the client may refer to `policy`: its name in the catalog, or `D/P`
     /// if the token is for this policy alone. Returns `None` if it is outside the token's database.
     pub fn visible_name<'a>(&'a self, policy: &'a model::DatabaseSchema) -> Option<&'a Arc<str>> {
         match self.only_database() {
-            Some(scope) if policy.is_named(scope) => Some(scope),
-            Some(scope) => policy.is_within(scope).then_some(&policy.name),
+            Some(only) if policy.is_named(only) => Some(only),
+            Some(only) => policy.is_within(only).then_some(&policy.name),
             None => Some(&policy.name),
         }
     }
@@ -208,6 +289,14 @@ impl Access {
             Identity::Token(token) => token.expires,
             Identity::Device(_, token) => Some(Timestamp::from_seconds(token.expires_s)),
         }
+    }
+}
+
+fn internal_token(name: &str, database: &str, permissions: &[Permission]) -> Token {
+    Token {
+        permissions: permissions.to_vec(),
+        database: Some(database.into()),
+        ..Token::admin(name, INTERNAL_HASH.clone(), Timestamp(0))
     }
 }
 

@@ -1,6 +1,9 @@
-//! The audit log: one log event with the target `audit` for each administrative action.
+//! The audit log: one log event with the target `audit` for each administrative action, and
+//! with the setting `audit_reads` for each read.
 //!
 //! An event has no statement and no error text. Both can name a device, and a log outlives `ERASE`.
+
+use std::collections::BTreeSet;
 
 use model::text::truncate;
 
@@ -69,4 +72,26 @@ impl Drop for AuditEvent {
             "administrative action"
         );
     }
+}
+
+/// Logs a read. `action` is `QUERY` or `SUBSCRIBE`, `tables` have the form
+/// `database.table`, and `rows` is the number that was returned.
+pub fn audit_read(
+    access: &Access,
+    action: &'static str,
+    tables: &BTreeSet<String>,
+    rows: u64,
+    outcome: &'static str,
+) {
+    let tables = Vec::from_iter(tables.iter().map(String::as_str)).join(",");
+    tracing::info!(
+        target: "audit",
+        token = access.name(),
+        address = access.address.map(tracing::field::display),
+        action,
+        tables,
+        rows,
+        outcome,
+        "read"
+    );
 }

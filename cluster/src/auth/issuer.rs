@@ -11,7 +11,7 @@ use std::sync::Arc;
 use model::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::TokenHash;
+use super::{Scope, TokenHash};
 
 /// Seconds by which the clock of an issuer may be ahead of that of a node.
 pub const MAX_CLOCK_SKEW_S: i64 = 60;
@@ -31,6 +31,9 @@ pub struct Issuer {
     pub database: Arc<str>,
     /// The only tables that its devices reach.
     pub tables: BTreeSet<String>,
+    /// The tag whose value its tokens give in the claim `scope_value`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope_tag: Option<Arc<str>>,
     /// The keys that verify its tokens, oldest first; never empty.
     pub keys: Vec<IssuerKey>,
     /// The longest time from `iat` to `exp`, in seconds.
@@ -125,6 +128,8 @@ pub struct DeviceToken {
     pub key_id: Arc<str>,
     /// The value of the device tag.
     pub device: String,
+    /// The scope tag of its issuer with the claim `scope_value`, if the issuer has such a tag.
+    pub scope: Option<Arc<Scope>>,
     /// The result of [`device_hash`].
     pub device_hash: TokenHash,
     /// The time of signing.

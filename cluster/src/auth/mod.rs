@@ -10,10 +10,12 @@
 //! | `audit` | the events of the audit log |
 //! | `access` | the identity of a request's sender, and its permissions |
 //! | `issuer` | issuers, and the device tokens that they sign |
+//! | `scope` | the rows to which a token is limited |
 
 mod access;
 mod audit;
 mod issuer;
+mod scope;
 
 use std::fmt;
 use std::str::FromStr;
@@ -25,12 +27,13 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 pub use self::access::{Access, AuthorizationError, Identity};
-pub use self::audit::AuditEvent;
+pub use self::audit::{AuditEvent, audit_read};
 pub use self::issuer::{
     DeviceToken, DeviceTokenError, Issuer, IssuerChange, IssuerError, IssuerKey, MAX_CLOCK_SKEW_S,
     device_hash,
 };
 pub(crate) use self::issuer::{MAX_DENIALS, MAX_ISSUERS, MAX_KEYS};
+pub use self::scope::{MAX_SCOPE_VALUE_BYTES, MAX_SCOPE_VALUES, Scope, ScopeError};
 use crate::{Error, Result};
 
 /// Maximum number of tokens per cluster. Authenticating a request may compare against all of them.
@@ -56,6 +59,11 @@ impl TokenHash {
     /// Returns a number below `count` that spreads hashes evenly.
     pub fn bucket(&self, count: usize) -> usize {
         self.words()[0] as usize % count
+    }
+
+    /// Returns the first half of the hash, which is the same on every machine.
+    pub fn to_u128(&self) -> u128 {
+        u128::from_le_bytes(self.0.as_chunks().0[0])
     }
 
     /// Returns the hash as words, because a constant-time comparison costs the same for eight bytes
@@ -109,6 +117,11 @@ impl Permission {
         }
     }
 
+    /// Returns whether a scope can limit what this permission allows.
+    pub fn goes_with_scope(self) -> bool {
+        matches!(self, Permission::Read | Permission::Append)
+    }
+
     /// Returns the permission's name.
     pub fn name(self) -> &'static str {
         match self {
@@ -152,6 +165,9 @@ pub struct Token {
     pub created: Timestamp,
     /// The time from which the token is rejected, if there is one.
     pub expires: Option<Timestamp>,
+    /// The only rows that the token reaches. It then has a database, and may only read or append.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<Arc<Scope>>,
 }
 
 impl Token {
@@ -164,17 +180,19 @@ impl Token {
             database: None,
             created,
             expires: None,
+            scope: None,
         }
     }
 
     /// Returns whether the token grants `permission` on `database`. `None` stands for all databases
     /// and for cluster-wide operations.
     pub fn allows(&self, permission: Permission, database: Option<&str>) -> bool {
-        let is_in_scope = self
+        let is_covered = self
             .database
             .as_deref()
-            .is_none_or(|scope| database.is_some_and(|name| model::policy::covers(scope, name)));
-        is_in_scope && self.permissions.iter().any(|own| own.implies(permission))
+            .is_none_or(|own| database.is_some_and(|name| model::policy::covers(own, name)));
+        let fits_scope = self.scope.is_none() || permission.goes_with_scope();
+        is_covered && fits_scope && self.permissions.iter().any(|own| own.implies(permission))
     }
 
     /// Returns whether the token has expired at `now`.
@@ -254,6 +272,7 @@ mod tests {
             database: database.map(Into::into),
             created: Timestamp(0),
             expires: None,
+            scope: None,
         }
     }
 

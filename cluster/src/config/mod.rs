@@ -47,6 +47,8 @@ pub struct ClusterOptions {
     pub erasure_deadline: Duration,
     /// Time for which an erased device is remembered, while this node leads the metadata group.
     pub erasure_memory: Duration,
+    /// Whether the end of each live subscription is recorded in the audit log.
+    pub audit_reads: bool,
     /// The latest cluster version that this node accepts, normally [`ClusterVersion::LATEST`].
     pub max_cluster_version: ClusterVersion,
     /// The object store to which old days move; `None` keeps all files local.
@@ -79,6 +81,7 @@ impl ClusterOptions {
             undo_window: Duration::from_hours(24),
             erasure_deadline: Duration::from_hours(7 * 24),
             erasure_memory: Duration::from_hours(90 * 24),
+            audit_reads: false,
             max_cluster_version: ClusterVersion::LATEST,
             tier: None,
             splits: SplitOptions::default(),

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::point::KeyTags;
-use model::{Catalog, ColumnKind, PointBatch, TableSchema};
+use model::{Catalog, Column, ColumnKind, PointBatch, TableSchema};
 use serde::{Deserialize, Serialize};
+
+use crate::Scope;
 
 /// The rows that a subscriber selects. It holds names, so their objects may be created later.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +23,9 @@ pub struct RowFilter {
     pub spans_shards: bool,
     /// The permitted values of other tags, by name.
     pub tags: BTreeMap<String, BTreeSet<String>>,
+    /// The scope of the subscriber. A subscription overwrites it when it starts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<Arc<Scope>>,
 }
 
 /// The result of comparing a batch's table with a filter.
@@ -40,12 +45,26 @@ impl RowFilter {
         let is_routed = |table: &Arc<TableSchema>| table.device_tag.is_routing();
         let routes_new_tables = database.options.device_tag.is_none();
         match self.table.as_deref() {
-            Some(name) => database
-                .tables
-                .get(name)
+            Some(_) => self
+                .named_table(catalog)
                 .map_or(routes_new_tables, is_routed),
-            None => routes_new_tables && database.tables.values().all(is_routed),
+            None => {
+                let tables = database.tables.values();
+                routes_new_tables && tables.filter(|table| self.is_visible(table)).all(is_routed)
+            }
         }
+    }
+
+    /// Returns the table that the filter names, unless it is missing or hidden from the scope.
+    pub(crate) fn named_table<'a>(&self, catalog: &'a Catalog) -> Option<&'a Arc<TableSchema>> {
+        let tables = &catalog.database(&self.database)?.tables;
+        let table = tables.get(self.table.as_deref()?)?;
+        self.is_visible(table).then_some(table)
+    }
+
+    fn is_visible(&self, table: &TableSchema) -> bool {
+        let scope = self.scope.as_ref();
+        scope.is_none_or(|scope| scope.column(table).is_some())
     }
 
     /// Returns the values of the routing tag that all selected rows have, if they are known.
@@ -72,6 +91,7 @@ impl RowFilter {
                 .table
                 .as_deref()
                 .is_none_or(|name| name == &*table.name)
+            && self.is_visible(table)
         {
             TableMatch::Selected(table.clone())
         } else {
@@ -90,10 +110,10 @@ impl RowFilter {
             conditions.push((usize::from(table.device_position()?), &self.devices));
         }
         for (name, values) in &self.tags {
-            let ColumnKind::Tag { position } = table.column(name)?.kind else {
-                return None;
-            };
-            conditions.push((usize::from(position), values));
+            conditions.push((tag_position(table.column(name)?)?, values));
+        }
+        if let Some(scope) = &self.scope {
+            conditions.push((tag_position(scope.column(table)?)?, scope.values()));
         }
 
         let matches_series = |series| {
@@ -112,5 +132,13 @@ impl RowFilter {
             count if count == batch.rows() => Some(batch),
             _ => Some(Arc::new(batch.take(&rows))),
         }
+    }
+}
+
+/// Returns the position of `column` in a series key, or `None` for a field.
+pub(super) fn tag_position(column: &Column) -> Option<usize> {
+    match column.kind {
+        ColumnKind::Tag { position } => Some(usize::from(position)),
+        ColumnKind::Field(_) => None,
     }
 }

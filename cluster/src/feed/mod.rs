@@ -1,11 +1,12 @@
 //! The rows that a replica stores, for live subscriptions (decision 0063).
 //!
 //! A *tap* copies the rows of one subscription from one replica into a queue (`queue`). It runs while
-//! the entry is applied, so it never waits and selects only by table and device. The reader of the
-//! queue applies the rest of the filter (`filter`).
+//! the entry is applied, so it never waits and selects only by table, device and scope
+//! (`splitter`). The reader of the queue applies the whole filter (`filter`).
 
 pub(crate) mod filter;
 pub(crate) mod queue;
+mod splitter;
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tokio::sync::SetOnce;
 
 use self::filter::{RowFilter, TableMatch};
 use self::queue::RowQueue;
+use self::splitter::ScopeSplitter;
 use crate::metadata::MetadataClient;
 
 /// The devices of all databases share one index, and therefore one seed of their hashes.
@@ -43,16 +45,6 @@ struct Tap {
     queue: Arc<RowQueue>,
     metadata: Arc<MetadataClient>,
     closed: SetOnce<()>,
-}
-
-impl Tap {
-    fn should_receive(&self, batch: &PointBatch) -> bool {
-        !self.queue.has_overflowed()
-            && !matches!(
-                self.filter.match_table(&self.metadata.catalog(), batch),
-                TableMatch::Excluded
-            )
-    }
 }
 
 impl RowFeed {
@@ -109,15 +101,25 @@ impl RowFeed {
     }
 }
 
-/// Sends one shared copy of some rows of `batch` to those of `taps` that select its table.
+/// Sends one shared copy of some rows of `batch` to those of `taps` that select its table. A
+/// tap with a scope receives only its part, unless the batch is newer than the catalog.
 fn send<'a>(
     taps: impl Iterator<Item = &'a Arc<Tap>>,
     batch: &PointBatch,
     copy_rows: impl FnOnce() -> PointBatch,
 ) {
     let rows = LazyCell::new(|| Arc::new(copy_rows()));
-    for tap in taps.filter(|tap| tap.should_receive(batch)) {
-        tap.queue.push_rows(Arc::clone(&rows));
+    let mut splitter = ScopeSplitter::default();
+    for tap in taps.filter(|tap| !tap.queue.has_overflowed()) {
+        let table = tap.filter.match_table(&tap.metadata.catalog(), batch);
+        let selected = match (table, &tap.filter.scope) {
+            (TableMatch::Excluded, _) => None,
+            (TableMatch::Selected(table), Some(scope)) => splitter.select(&rows, &table, scope),
+            (TableMatch::Selected(_), None) | (TableMatch::Unknown, _) => Some(Arc::clone(&rows)),
+        };
+        if let Some(selected) = selected {
+            tap.queue.push_rows(selected);
+        }
     }
 }
 

@@ -363,6 +363,7 @@ mod tests {
             undo_window: std::time::Duration::from_hours(24),
             erasure_deadline: std::time::Duration::from_hours(7 * 24),
             erasure_memory: std::time::Duration::from_hours(90 * 24),
+            audit_reads: false,
             max_cluster_version: crate::ClusterVersion::LATEST,
             splits: Default::default(),
             moves: Default::default(),

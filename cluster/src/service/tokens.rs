@@ -1,12 +1,14 @@
 //! Creating, revoking and looking up access tokens and issuers. Their types are in `auth`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::Timestamp;
+use model::schema::sql_name;
 
 use crate::auth::{
-    DeviceToken, DeviceTokenError, Issuer, IssuerChange, Token, TokenHash, check_token_name, find,
+    DeviceToken, DeviceTokenError, Issuer, IssuerChange, Scope, Token, TokenHash, check_token_name,
+    find,
 };
 use crate::context::NodeContext;
 use crate::metadata::MetadataClient;
@@ -34,9 +36,10 @@ impl TokenService {
     /// # Errors
     ///
     /// Returns [`Error::InvalidTokenName`], [`Error::TokenExists`] or [`Error::TooManyTokens`] if
-    /// the token cannot be added.
+    /// the token cannot be added, and [`Error::InvalidRequest`] if its scope does not fit it.
     pub async fn create_token(&self, token: Token) -> Result<()> {
         check_token_name(&token.name)?;
+        check_scope(&token)?;
         let name = token.name.to_string();
         self.commit_token_command(&name, Command::CreateToken { token })
             .await
@@ -44,6 +47,7 @@ impl TokenService {
 
     /// Creates an access token, replacing any with the same name.
     pub async fn reset_token(&self, token: Token) -> Result<()> {
+        check_scope(&token)?;
         let name = token.name.to_string();
         self.commit_token_command(&name, Command::ResetToken { token })
             .await
@@ -75,8 +79,10 @@ impl TokenService {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Issuer`] if the name is taken or there are too many issuers.
+    /// Returns [`Error::Issuer`] if the name is taken or there are too many issuers, and
+    /// [`Error::InvalidRequest`] if its scope tag does not fit its tables.
     pub async fn create_issuer(&self, issuer: Arc<Issuer>) -> Result<()> {
+        self.check_scope_tag(&issuer, &issuer.tables)?;
         let name = issuer.name.clone();
         self.commit_token_command(&name, Command::CreateIssuer(issuer))
             .await
@@ -86,8 +92,18 @@ impl TokenService {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Issuer`] if the issuer or the key is missing, or a limit is reached.
+    /// Returns [`Error::Issuer`] if the issuer or the key is missing, or a limit is reached, and
+    /// [`Error::InvalidRequest`] if its scope tag does not fit the new tables.
     pub async fn change_issuer(&self, name: &str, change: IssuerChange) -> Result<()> {
+        if let IssuerChange::Alter {
+            tables: Some(tables),
+            ..
+        } = &change
+            && let Some(issuer) = self.issuers().get(name)
+        {
+            self.check_scope_tag(issuer, tables)?;
+        }
+
         let request_id = self.context.id_generator.lock().next_id();
         let command = Command::ChangeIssuer {
             name: name.into(),
@@ -95,6 +111,46 @@ impl TokenService {
             request_id,
         };
         self.commit_token_command(name, command).await
+    }
+
+    /// Checks the scope tag of `issuer` against those of `tables` that exist. One that is created
+    /// later without the tag stays hidden from the devices.
+    fn check_scope_tag(&self, issuer: &Issuer, tables: &BTreeSet<String>) -> Result<()> {
+        let Some(tag) = &issuer.scope_tag else {
+            return Ok(());
+        };
+        Scope::check_tag(tag).map_err(|error| Error::InvalidRequest(error.to_string()))?;
+        let catalog = self.metadata.catalog();
+        let Some(database) = catalog.database(&issuer.database) else {
+            return Ok(());
+        };
+
+        let existing = tables
+            .iter()
+            .filter_map(|name| database.tables.get(name.as_str()));
+        for table in existing {
+            let name = sql_name(&table.name);
+            let obstacle = match table.column(tag) {
+                None => format!(
+                    "has no such tag; first run ALTER TABLE {name} ADD COLUMN {} TAG",
+                    sql_name(tag)
+                ),
+                Some(column) if !column.is_tag() => {
+                    "has a field of that name; rename the field, and add a tag".to_owned()
+                }
+                // The scope of a device could then not change at a sale.
+                Some(_) if database.device_tag_in(table) == Some(tag) => format!(
+                    "has it as its device tag; leave out the scope tag, or name the tag of the \
+                     devices with ALTER TABLE {name} SET device_tag"
+                ),
+                Some(_) => continue,
+            };
+            return Err(Error::InvalidRequest(format!(
+                "invalid scope tag '{tag}' of issuer '{}': table '{}' {obstacle}",
+                issuer.name, table.name
+            )));
+        }
+        Ok(())
     }
 
     /// Commits a token command and waits for it to propagate, since the client may present the
@@ -164,4 +220,26 @@ impl TokenService {
     pub fn authorize(&self, hash: &TokenHash) -> Option<Arc<Token>> {
         find(self.metadata.state().tokens.values(), hash).cloned()
     }
+}
+
+/// Checks that the scope of `token`, if it has one, limits everything that the token allows.
+fn check_scope(token: &Token) -> Result<()> {
+    if token.scope.is_none() {
+        return Ok(());
+    }
+
+    let mut permissions = token.permissions.iter();
+    let obstacle = match permissions.find(|permission| !permission.goes_with_scope()) {
+        Some(permission) => {
+            format!("it cannot limit the permission {permission}; grant only read or append")
+        }
+        None if token.database.is_none() => {
+            "it applies to one database; name that with --db, or database in JSON".to_owned()
+        }
+        None => return Ok(()),
+    };
+    Err(Error::InvalidRequest(format!(
+        "invalid scope of token '{}': {obstacle}",
+        token.name
+    )))
 }

@@ -21,7 +21,10 @@ impl ClusterState {
             Ok(None) => return CommandResult::Done,
             Err(error) => return CommandResult::Schema(error),
         };
-        if let Err(error) = self.check_issuers_allow(database, old, change) {
+        let checked = self
+            .check_scopes_allow(database, old, change)
+            .and_then(|()| self.check_issuers_allow(database, old, change));
+        if let Err(error) = checked {
             return CommandResult::Schema(error);
         }
         if changed.name != old.name && database.has_name(&changed.name) {
@@ -50,9 +53,12 @@ mod tests {
     use std::sync::Arc;
 
     use model::ColumnType;
+    use model::Timestamp;
     use model::schema::NewColumn;
 
     use super::*;
+    use crate::state::command::Command;
+    use crate::{ClusterVersion, Permission, Scope, Token, TokenHash};
 
     /// Returns a state with the tables `a` (id 1) and `b` (id 2) in the database `d` (id 1).
     fn state_with_two_tables() -> ClusterState {
@@ -65,6 +71,51 @@ mod tests {
         let tables = ["a", "b"].map(|name| (Arc::<str>::from(name), vec![column.clone()]));
         state.add_columns(&"d".into(), &tables, 10);
         state
+    }
+
+    #[test]
+    fn no_tag_loses_or_gets_the_name_in_a_scope_until_its_token_is_revoked() {
+        let mut state = state_with_two_tables();
+        let tag = |name: &str| {
+            vec![NewColumn {
+                name: name.into(),
+                field: None,
+            }]
+        };
+        let tags = [("a".into(), tag("customer")), ("b".into(), tag("site"))];
+        state.add_columns(&"d".into(), &tags, 10);
+
+        let scope = Scope::new("customer", ["acme".to_owned()]).unwrap();
+        let token = Token {
+            permissions: vec![Permission::Read],
+            database: Some("d".into()),
+            scope: Some(scope.into()),
+            ..Token::admin("acme", TokenHash::from_secret("a"), Timestamp(0))
+        };
+        let command = Command::CreateToken { token };
+        assert_eq!(command.required_version(), ClusterVersion::FLEETS);
+        state.apply(&command);
+
+        let rename = |state: &mut ClusterState, table: u32, from: &str, to: &str| {
+            let (_, schema) = state.catalog.table(TableId(table)).unwrap();
+            let change = TableChange::RenameColumn(schema.column(from).unwrap().id, to.into());
+            let result = state.alter_table(TableId(table), &change);
+            result.into_result("d", None)
+        };
+        let renames = [(1, "customer", "owner"), (2, "site", "customer")];
+        for (table, from, to) in renames {
+            let error = rename(&mut state, table, from, to).unwrap_err().to_string();
+            assert!(error.ends_with("alluvium token revoke acme"), "{error}");
+        }
+        // A field of that name decides nothing.
+        rename(&mut state, 2, "v", "customer").unwrap();
+        rename(&mut state, 2, "customer", "v").unwrap();
+
+        let name = "acme".into();
+        state.apply(&Command::RevokeToken { name });
+        for (table, from, to) in renames {
+            rename(&mut state, table, from, to).unwrap();
+        }
     }
 
     #[test]

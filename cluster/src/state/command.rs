@@ -342,6 +342,13 @@ impl Command {
             Command::Erasure(ErasureCommand::Request(request)) if request.deadline.is_some() => {
                 ClusterVersion::FLEETS
             }
+            // An older node would ignore the scope, and grant access to all rows.
+            Command::CreateToken { token } | Command::ResetToken { token }
+                if token.scope.is_some() =>
+            {
+                ClusterVersion::FLEETS
+            }
+            Command::CreateIssuer(issuer) if issuer.scope_tag.is_some() => ClusterVersion::FLEETS,
             Command::SetDeviceTag { .. }
             | Command::Erasure(ErasureCommand::Start { .. })
             | Command::Erasure(ErasureCommand::Allow { .. } | ErasureCommand::Expire { .. })
@@ -430,9 +437,9 @@ pub(crate) fn estimated_size(command: &Command) -> usize {
                 .sum(),
             Command::Erasure(command) => command.estimated_size(),
             Command::Task(command) => command.estimated_size(),
-            Command::CreateIssuer(_) | Command::ChangeIssuer { .. } => {
-                Command::encode(std::slice::from_ref(command)).len()
-            }
+            Command::CreateToken { .. }
+            | Command::CreateIssuer(_)
+            | Command::ChangeIssuer { .. } => Command::encode(std::slice::from_ref(command)).len(),
             Command::CreateView { view, .. } => view_size(view),
             Command::CreatePlainView { view, .. } => view.size(),
             Command::DeclareTypes { addition, .. } => 2 * estimated_size(addition),

@@ -1,5 +1,5 @@
 //! The device tag of a database, and the protection of the objects that device tokens write to
-//! (decision 0068).
+//! (decision 0068) and of the tags that scopes name (decision 0082).
 
 use std::sync::Arc;
 
@@ -54,6 +54,52 @@ impl ClusterState {
             }
         }
         CommandResult::Done
+    }
+
+    /// Refuses to rename a tag of `table` from or to a name that a scope in its database has. Either
+    /// would let the values of another tag decide whose rows these are.
+    pub(super) fn check_scopes_allow(
+        &self,
+        database: &DatabaseSchema,
+        table: &TableSchema,
+        change: &TableChange,
+    ) -> Result<(), SchemaError> {
+        let TableChange::RenameColumn(id, new_name) = change else {
+            return Ok(());
+        };
+        let Some(column) = table.column_by_id(*id).filter(|column| column.is_tag()) else {
+            return Ok(());
+        };
+
+        let of_tokens = self.tokens.values().filter_map(|token| {
+            let tag = token.scope.as_ref()?.tag();
+            Some(("token", &token.name, token.database.as_ref()?, tag))
+        });
+        let of_issuers = self.issuers.by_name.values().filter_map(|issuer| {
+            let tag = issuer.scope_tag.as_ref()?;
+            Some(("issuer", &issuer.name, &issuer.database, tag))
+        });
+        let mut affected = of_tokens.chain(of_issuers).filter(|&(_, _, within, tag)| {
+            let is_database = |policy: &&Arc<DatabaseSchema>| policy.id == database.id;
+            (*tag == column.name || tag == new_name)
+                && self.catalog.policies(within).iter().any(is_database)
+        });
+        let Some((kind, name, _, tag)) = affected.next() else {
+            return Ok(());
+        };
+
+        let others = match affected.count() {
+            0 => String::new(),
+            count => format!(", and likewise for {count} more"),
+        };
+        Err(SchemaError::CannotAlter {
+            table: table.name.clone(),
+            reason: format!(
+                "the scope of {kind} '{name}' names the tag '{tag}', so no tag can lose or get \
+                 that name; first run alluvium {kind} revoke {}{others}",
+                shell_word(name)
+            ),
+        })
     }
 
     /// Refuses `change`, which has an effect on `table`, if devices rely on what it alters.

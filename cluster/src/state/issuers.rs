@@ -35,10 +35,13 @@ impl Issuers {
         token: &DeviceToken,
         now_s: i64,
     ) -> Result<&Arc<Issuer>, DeviceTokenError> {
+        // The issuer may have been created again since the signature was verified.
+        let scope_tag = token.scope.as_ref().map(|scope| scope.tag());
         let issuer = self
             .by_name
             .get(&token.issuer)
             .filter(|issuer| issuer.database == token.database)
+            .filter(|issuer| issuer.scope_tag.as_ref() == scope_tag)
             .filter(|issuer| issuer.keys.iter().any(|key| key.id == token.key_id))
             .ok_or(DeviceTokenError::Revoked)?;
         let denial = self.denials.get(&token.device_hash);

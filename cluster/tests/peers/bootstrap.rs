@@ -105,6 +105,7 @@ async fn token_changes_take_effect_on_all_nodes_before_returning() {
         database: None,
         created: NOW,
         expires: None,
+        scope: None,
     };
     let accepting_nodes = |cluster: &TestCluster| {
         (0..4)

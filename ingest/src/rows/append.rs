@@ -1,10 +1,12 @@
 //! The rules for a sender that has only the permission `append` (decision 0058).
 //!
-//! It changes no schema, and a device writes only its own rows. Every row is checked against the
-//! sender of its own body, because coalesced bodies share the parser and its cached series.
+//! It changes no schema, and its rows must have its required tags: the device tag if it is a device,
+//! and the tag of its scope (decision 0082). Every row is checked against the sender of its own body,
+//! because coalesced bodies share the parser and its cached series.
 
-use cluster::Access;
+use cluster::{Access, Scope};
 use hashbrown::{HashMap, HashSet};
+use model::point::KeyTags;
 use model::schema::{Alteration, sql_name};
 use model::{ColumnKind, ColumnType, TableSchema};
 
@@ -26,11 +28,15 @@ impl Parser {
     #[inline(never)]
     pub(crate) fn may_append(&mut self, appender: &Access, series: usize, table: usize) -> bool {
         let table = &self.tables.get(table).schema;
-        let is_own = appender.device().is_none_or(|token| {
-            let device = table.device_of(self.series.key(series));
+        let key = self.series.key(series);
+        let is_own_device = appender.device().is_none_or(|token| {
+            let device = table.device_of(key);
             device.is_some_and(|device| device == token.device)
         });
-        is_own && appender.may_append_to(&table.name)
+        let scope = appender.scope();
+        is_own_device
+            && scope.is_none_or(|scope| is_in_scope(scope, table, key))
+            && appender.may_append_to(&table.name)
     }
 
     /// Fails the body once its strings exceed the size limit. One that occurs once in a message can be
@@ -47,7 +53,8 @@ impl Parser {
         }
     }
 
-    /// Checks the table and the device of the current record, before any error can show the schema.
+    /// Checks the table and the required tags of the current record, before any error can show the
+    /// schema.
     #[inline(never)]
     pub(super) fn check_append_target(
         &self,
@@ -55,66 +62,92 @@ impl Parser {
         source: &str,
         options: &ParseOptions<'_>,
     ) -> Result<(), LineError> {
-        let text = |span: Span| self.record.text(source, span);
-        let name = text(self.record.table);
+        let name = self.record.text(source, self.record.table);
         if !appender.may_append_to(name) {
             let error = appender.refuse(&format!(
                 "write to table '{name:.255}': see the tables in 'alluvium issuer list'"
             ));
             return Err(LineError::limit(error.to_string()));
         }
-        let found = options
-            .schema
-            .and_then(|database| Some((database, database.tables.get(name)?)));
-        let Some((database, table)) = found else {
+        let Some((database, table)) = options.schema.zip(options.table(name)) else {
             return Err(missing_table(appender, name));
         };
-        let Some(token) = appender.device() else {
-            return Ok(());
-        };
 
-        let Some(tag) = database.device_tag_in(table).map(|tag| &**tag) else {
-            return Err(wrong_device(
-                appender,
-                "write to a table without devices: name its device tag with ALTER TABLE",
-            ));
-        };
-        let has_own_tag = self
-            .record
-            .tags
-            .iter()
-            .any(|&(name, value)| text(name) == tag && text(value) == token.device);
-        // A payload that names another device than its topic has that id as a field.
-        let names_other_device = self
-            .record
-            .fields
-            .iter()
-            .any(|&(name, _)| text(name) == tag)
-            && table.column(&format!("{tag}_field")).is_none();
-        if has_own_tag && !names_other_device {
-            Ok(())
-        } else {
-            Err(wrong_device(
-                appender,
-                &format!("write the rows of another device: set the tag {tag} to the token's sub"),
-            ))
+        if let Some(token) = appender.device() {
+            let Some(tag) = database.device_tag_in(table) else {
+                return Err(wrong_owner(
+                    appender,
+                    "write to a table without devices: name its device tag with ALTER TABLE",
+                ));
+            };
+            if !self.has_required_tag(source, table, tag, |value| value == token.device) {
+                let action = format!(
+                    "write the rows of another device: set the tag {tag} to the token's sub"
+                );
+                return Err(wrong_owner(appender, &action));
+            }
         }
+
+        if let Some(scope) = appender.scope() {
+            let tag = scope.tag();
+            if !self.has_required_tag(source, table, tag, |value| scope.values().contains(value)) {
+                let action = format!(
+                    "write rows outside its scope: send {tag} as a tag, with a value of the scope"
+                );
+                return Err(wrong_owner(appender, &action));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the current record has `tag` with a value for which `is_own` holds. A record
+    /// that repeats the tag is rejected when it is bound.
+    fn has_required_tag(
+        &self,
+        source: &str,
+        table: &TableSchema,
+        tag: &str,
+        is_own: impl Fn(&str) -> bool,
+    ) -> bool {
+        let text = |span: Span| self.record.text(source, span);
+        let mut tags = self.record.tags.iter();
+        let has_own_value = tags.any(|&(name, value)| text(name) == tag && is_own(text(value)));
+
+        // A payload that names another owner than its topic has that value as a field.
+        let mut fields = self.record.fields.iter();
+        let names_other_owner = fields.any(|&(name, _)| text(name) == tag)
+            && table.column(&format!("{tag}_field")).is_none();
+        has_own_value && !names_other_owner
     }
 }
 
-/// Returns the error for a row that is not of the device `appender`.
-pub(super) fn wrong_device(appender: &Access, action: &str) -> LineError {
+/// Returns whether the series `key` of `table` is within `scope`.
+fn is_in_scope(scope: &Scope, table: &TableSchema, key: &[u8]) -> bool {
+    let Some(ColumnKind::Tag { position }) = scope.column(table).map(|column| column.kind) else {
+        return false;
+    };
+    let value = KeyTags::new(key).nth(usize::from(position));
+    matches!(value, Some(Ok(Some(value))) if scope.values().contains(&*value))
+}
+
+/// Returns the error for a row that does not belong to `appender`.
+pub(super) fn wrong_owner(appender: &Access, action: &str) -> LineError {
     LineError {
-        kind: RejectionKind::WrongDevice,
+        kind: RejectionKind::WrongOwner,
         reason: appender.refuse(action).to_string(),
         depends_on_schema: false,
     }
 }
 
 /// Returns the error for a row of the table `name`, which `appender` may write to once it exists.
+/// A hidden table has the same error.
 fn missing_table(appender: &Access, name: &str) -> LineError {
+    let with_tag = appender.scope().map_or(String::new(), |scope| {
+        format!(" with the tag {}", scope.tag())
+    });
     let mut error = needs_schema_change(format!(
-        "table '{name:.255}' not found, and the permission append cannot create it: run CREATE TABLE"
+        "table '{name:.255}' not found, and the permission append cannot create it: run CREATE \
+         TABLE{with_tag}"
     ));
     if appender.device().is_some() {
         error.kind = RejectionKind::MissingTable;

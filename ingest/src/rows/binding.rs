@@ -23,6 +23,7 @@ impl Parser {
         let rules = ConflictRules {
             is_strict: options.is_strict(),
             is_untyped: self.record.is_untyped,
+            hides_stored_values: options.appender.is_some(),
         };
 
         let table = self

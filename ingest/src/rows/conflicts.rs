@@ -19,6 +19,8 @@ pub(super) struct ConflictRules {
     pub(super) is_strict: bool,
     /// See [`Record::is_untyped`].
     pub(super) is_untyped: bool,
+    /// Whether an error must not quote a stored value, which may be that of another customer.
+    pub(super) hides_stored_values: bool,
 }
 
 /// The changes that are needed before a record can be stored.
@@ -209,6 +211,9 @@ impl ConflictRules {
             _ if !is_number(requested) || !is_number(existing) => String::new(),
             _ if self.is_strict => " (the database has strict_schema)".to_owned(),
             (Some(integer), _) => format!(", which cannot represent {integer}"),
+            (None, Some(LargeValue::Recorded(_))) if self.hides_stored_values => {
+                " and has held a value beyond 2^53".to_owned()
+            }
             (None, Some(LargeValue::Recorded(large))) => {
                 format!(" and has held {large}, which is beyond 2^53")
             }

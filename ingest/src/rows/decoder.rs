@@ -7,7 +7,7 @@ use std::fmt::Debug;
 use std::sync::{Arc, LazyLock};
 
 use model::schema::DEFAULT_ROUTING_TAG;
-use model::{Column, ColumnKind, ColumnType, Timestamp};
+use model::{Column, ColumnKind, ColumnType, TableSchema, Timestamp};
 
 use super::line_error::{LineError, RejectedLine, RejectionKind, reported_text};
 use super::record::Record;
@@ -121,7 +121,7 @@ impl Decoder for LineProtocolDecoder {
     }
 }
 
-/// Receives the records of one body.
+/// Receives the records of one body. A table that is hidden from the sender appears to be missing.
 pub struct RecordSink<'a> {
     parser: &'a mut Parser,
     options: &'a ParseOptions<'a>,
@@ -165,13 +165,10 @@ impl<'a> RecordSink<'a> {
         let Some(database) = self.options.schema else {
             return vec![DEFAULT_ROUTING_TAG];
         };
-        let tags = database
-            .tables
-            .get(table)
-            .map(|table| table.tags())
-            .unwrap_or_default();
-        let names = tags.into_iter().map(|tag| &*tag.name);
-        names.chain(database.implied_tags(table)).collect()
+        let tags = self.options.table(table).map(TableSchema::tags);
+        let names = tags.into_iter().flatten().map(|tag| &*tag.name);
+        let names = names.chain([&*database.routing_tag]);
+        names.chain(self.device_tag(table)).collect()
     }
 
     /// Returns whether the database has the option `strict_schema`.
@@ -181,25 +178,24 @@ impl<'a> RecordSink<'a> {
 
     /// Returns the device tag of `table`, unless that is set to `none`.
     pub(crate) fn device_tag(&self, table: &str) -> Option<&'a str> {
-        match self.options.schema {
-            Some(database) => database.device_tag_of(table).map(|tag| &**tag),
-            None => Some(DEFAULT_ROUTING_TAG),
-        }
+        let Some(database) = self.options.schema else {
+            return Some(DEFAULT_ROUTING_TAG);
+        };
+        let tag = match self.options.appender {
+            Some(appender) => appender.device_tag_of(database, table),
+            None => database.device_tag_of(table),
+        };
+        tag.map(|tag| &**tag)
     }
 
     /// Returns whether `table` does not exist before this body.
     pub(crate) fn is_new_table(&self, table: &str) -> bool {
-        let database = self.options.schema;
-        database.is_none_or(|database| !database.tables.contains_key(table))
+        self.options.table(table).is_none()
     }
 
     /// Returns whether `table` has no tags, and was created by a write instead of `CREATE TABLE`.
     pub(crate) fn has_inferred_single_series(&self, table: &str) -> bool {
-        let table = self
-            .options
-            .schema
-            .and_then(|schema| schema.tables.get(table));
-        table.is_some_and(|table| {
+        self.options.table(table).is_some_and(|table| {
             let mut columns = table.columns().iter();
             table.declared_time_position.is_none()
                 && !columns.any(|column| matches!(column.kind, ColumnKind::Tag { .. }))
@@ -208,7 +204,7 @@ impl<'a> RecordSink<'a> {
 
     /// Returns the column `name` of `table`, also if an earlier record of the body adds it.
     fn column(&self, table: &str, name: &str) -> Option<&Column> {
-        let committed = || Some(&**self.options.schema?.tables.get(table)?);
+        let committed = || self.options.table(table);
         let current = self.parser.schema_changes.draft(table).or_else(committed);
         current?.column(name)
     }

@@ -33,8 +33,8 @@ pub enum RejectionKind {
     Retention,
     /// The row is older than the erasure of its device. The text of its line is not reported.
     Erased,
-    /// The sender is a device, and the row is not its own.
-    WrongDevice,
+    /// The sender is a device or has a scope, and the row is not its own.
+    WrongOwner,
     /// The row is valid without some of its fields, for which the sender may not change the schema.
     OmittedFields,
     /// The issuer of the sender lists the table, but it does not exist. A write fails as a whole.

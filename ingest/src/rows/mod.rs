@@ -40,6 +40,8 @@ pub(crate) mod record;
 pub mod record_origin;
 mod row_builder;
 mod schema_changes;
+#[cfg(test)]
+mod scope_tests;
 pub(crate) mod series_cache;
 pub(crate) mod table_cache;
 pub(crate) mod temporal;
@@ -171,11 +173,29 @@ pub struct ParseOptions<'a> {
     pub erasures: Option<&'a ErasureBlock>,
 }
 
-impl ParseOptions<'_> {
+impl<'a> ParseOptions<'a> {
     /// Returns the shard map index of the shard that owns the routing hash.
     #[inline]
     pub(crate) fn shard_index(&self, hash: u64) -> u32 {
         self.map.map_or(0, |map| map.position(hash) as u32)
+    }
+
+    /// Returns the table `name`, unless it is missing or hidden from the sender.
+    #[inline]
+    fn table(&self, name: &str) -> Option<&'a TableSchema> {
+        let database = self.schema?;
+        match self.appender {
+            Some(appender) => appender.find_table(database, name),
+            None => database.tables.get(name).map(|table| &**table),
+        }
+    }
+
+    /// Returns the name and the value of the tag that a row gets if it lacks it, which is the
+    /// sender's scope if that has one value.
+    #[inline]
+    pub(crate) fn default_tag(&self) -> Option<(&'a str, &'a str)> {
+        let scope = self.appender?.scope()?;
+        Some((&**scope.tag(), scope.only_value()?))
     }
 
     /// Returns whether the database has the option `strict_schema`.

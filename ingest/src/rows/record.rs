@@ -189,6 +189,16 @@ impl Record {
         Span::copied(start, self.buffer.len())
     }
 
+    /// Adds the tag `name` with `value`, unless the record has it. Returns whether it was added.
+    pub(crate) fn add_missing_tag(&mut self, source: &str, (name, value): (&str, &str)) -> bool {
+        let is_missing = self.tags.iter().all(|tag| self.text(source, tag.0) != name);
+        if is_missing {
+            let tag = (self.copy(name), self.copy(value));
+            self.tags.push(tag);
+        }
+        is_missing
+    }
+
     /// Merges fields of the same name into one, with the first position and the last value.
     pub(super) fn remove_overridden_fields(&mut self, source: &str) {
         let mut positions: HashMap<&str, usize> = HashMap::with_capacity(self.fields.len());

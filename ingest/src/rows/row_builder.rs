@@ -8,7 +8,7 @@ use model::point::write_key_component;
 use model::schema::{ATTRIBUTE_TIME, sql_name};
 use model::{TableSchema, Timestamp, keyed_hash, routing_hash};
 
-use super::append::wrong_device;
+use super::append::wrong_owner;
 use super::column_builder::Cell;
 use super::line_error::{LineError, RejectionKind};
 use super::record::Value;
@@ -24,12 +24,18 @@ impl Parser {
     pub(crate) fn append_record(
         &mut self,
         source: &str,
-        series_text: Option<&[u8]>,
+        mut series_text: Option<&[u8]>,
         number: usize,
         options: &ParseOptions<'_>,
     ) -> Result<(), LineError> {
         if let Some(appender) = options.appender {
             self.omission = None;
+            if let Some(tag) = options.default_tag()
+                && self.record.add_missing_tag(source, tag)
+            {
+                // From another sender, the same text is another series.
+                series_text = None;
+            }
             self.check_append_target(appender, source, options)?;
             self.limit_appended_text();
         }
@@ -42,7 +48,7 @@ impl Parser {
             if let Some(appender) = options.appender
                 && !self.may_append(appender, series, table)
             {
-                return Err(wrong_device(
+                return Err(wrong_owner(
                     appender,
                     "write to a table whose rows have no device tag",
                 ));

@@ -69,8 +69,8 @@ impl IdempotencyTracker {
 
 /// Derives the producer id of a request with an idempotency key.
 ///
-/// The same key with a different body is a different request. Each shard receives one write under
-/// this id, and a shard created by a split inherits the idempotency table of its parent.
+/// The same key with a different body or scope is a different request. Each shard receives one write
+/// under this id, and a shard created by a split inherits the idempotency table of its parent.
 fn keyed_producer_id(request: &WriteRequest<'_>, key: &str, body: &[u8]) -> u128 {
     let mut hash = Xxh3::new();
     for text in [request.database, key]
@@ -82,7 +82,11 @@ fn keyed_producer_id(request: &WriteRequest<'_>, key: &str, body: &[u8]) -> u128
     }
     hash.update(&[request.precision as u8, u8::from(request.accept_partial)]);
     hash.update(body);
-    hash.digest128()
+    let id = hash.digest128();
+
+    // XXH3 does not resist collisions, so the scope is not just one more input of it.
+    let scoped = request.access.scoped_key(&id.to_string());
+    scoped.map_or(id, |key| key.to_u128())
 }
 
 #[cfg(test)]

@@ -43,6 +43,9 @@ pub enum Error {
     /// The token is for another database.
     #[error("aud is not the database of its issuer")]
     WrongAudience,
+    /// The claim `scope_value` does not fit the issuer, for this reason.
+    #[error("claim scope_value: {0}")]
+    ScopeValue(String),
 }
 
 impl From<jsonwebtoken::errors::Error> for Error {
@@ -82,6 +85,9 @@ pub struct Claims {
     /// The time of the earliest row that the device may read. Without it, it reads nothing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_from: Option<UnixTime>,
+    /// The value of the issuer's scope tag in the device's rows, if the issuer has such a tag.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scope_value: Option<String>,
 }
 
 impl Claims {
@@ -94,6 +100,7 @@ impl Claims {
             exp: UnixTime(now.0.saturating_add(lifetime_s)),
             nbf: None,
             read_from: None,
+            scope_value: None,
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cluster::{Cluster, trace};
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use model::Catalog;
 use query::{
     Consistency, Engine, Error, RESULT_CHANNEL_CAPACITY, Result, ResultStream, RunOptions,
 };
@@ -41,6 +42,13 @@ impl Context {
         self.engine.cluster()
     }
 
+    /// Returns the part of this node's catalog that the client may know of.
+    pub(crate) fn catalog(&self) -> Arc<Catalog> {
+        self.options
+            .access
+            .visible_catalog(self.cluster().catalog())
+    }
+
     /// Returns the value of `now()`, in nanoseconds since the Unix epoch.
     pub(crate) fn now(&self) -> i64 {
         (self.engine.options().clock)().0
@@ -55,7 +63,10 @@ impl Context {
         Ok(())
     }
 
-    /// Runs generated SQL with the client's token and options.
+    /// Runs generated SQL with the client's token and options, so the engine applies its scope.
+    ///
+    /// A statement drops one result before it requests the next. A token with a scope runs only a
+    /// few queries at a time, so statements that held several could wait for each other.
     pub(crate) async fn run_sql(&self, database: &str, sql: &str) -> Result<ResultStream> {
         self.engine.run(database, sql, self.options.clone()).await
     }

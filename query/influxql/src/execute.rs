@@ -116,8 +116,8 @@ fn authorize(context: &Context, statement: &Statement) -> Result<()> {
             into::authorize(context, select)?;
         }
         Statement::ContinuousQuery(change) => continuous::authorize(context, change)?,
-        // The result is filtered by the client's access.
-        Statement::ShowContinuousQueries => {}
+        // The result is filtered by the client's database.
+        Statement::ShowContinuousQueries => access.check_unscoped("list continuous queries")?,
         Statement::Delete(rows) => delete::authorize(context, "DELETE", &rows.sources)?,
         Statement::DropMeasurement(source) => {
             delete::authorize(context, "DROP MEASUREMENT", std::slice::from_ref(source))?;
@@ -251,7 +251,7 @@ async fn dispatch(
         }
         Statement::Show(show) => {
             context.refresh_catalog().await?;
-            shows.show(&cluster.catalog(), show).await?
+            shows.show(&context.catalog(), show).await?
         }
         Statement::ShowDatabases => {
             let catalog = latest_or_cached_catalog(cluster).await;
@@ -301,14 +301,14 @@ async fn dispatch(
 async fn plan_select(context: &Context, select: &Select) -> Result<Plan> {
     let cluster = context.cluster();
     let now = context.now();
-    let catalog = cluster.catalog();
+    let catalog = context.catalog();
     let mut planner = Planner::new(&catalog, &context.scope, now);
     let plan = planner.plan(select);
     if cluster.peers().is_none() || (plan.is_ok() && !planner.depends_on_new_names) {
         return plan;
     }
     context.refresh_catalog().await?;
-    let latest = cluster.catalog();
+    let latest = context.catalog();
     if latest.version == catalog.version {
         plan
     } else {

@@ -12,11 +12,13 @@ pub(crate) mod materialized_view;
 pub(crate) mod plain_view;
 pub(crate) mod postgres;
 pub(crate) mod system;
+pub(crate) mod visibility;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use datafusion::catalog::information_schema::INFORMATION_SCHEMA;
+use datafusion::catalog::view::ViewTable;
 use datafusion::catalog::{CatalogProvider, CatalogProviderList, SchemaProvider, TableProvider};
 use datafusion::common::Result;
 use datafusion::logical_expr::TableType;
@@ -34,7 +36,7 @@ use crate::catalog::compat::database_alias;
 use crate::catalog::materialized_view::provider::view_provider;
 use crate::error::Error;
 use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
-use crate::options::{Dialect, Optimizations};
+use crate::options::Dialect;
 use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
@@ -157,11 +159,12 @@ impl CatalogProvider for DatabaseCatalog {
             return Some(Arc::new(SystemSchemaProvider {
                 query_ctx: self.query_ctx.clone(),
                 system_tables: self.system_tables.clone(),
+                is_listing: AtomicBool::new(false),
             }));
         }
         Some(Arc::new(DatabaseSchemaProvider {
             database: self.views.database(name)?,
-            optimizations: self.query_ctx.optimizations,
+            query_ctx: self.query_ctx.clone(),
             views: self.views.clone(),
             is_listing: AtomicBool::new(false),
         }))
@@ -171,7 +174,7 @@ impl CatalogProvider for DatabaseCatalog {
 /// Schema provider for the tables and views of one database. Each lookup of a schema creates one.
 struct DatabaseSchemaProvider {
     database: Arc<DatabaseSchema>,
-    optimizations: Optimizations,
+    query_ctx: Arc<QueryContext>,
     views: ViewPlanner,
     /// Whether it serves `information_schema`, which requests all names and then each table.
     is_listing: AtomicBool,
@@ -188,20 +191,31 @@ impl DatabaseSchemaProvider {
         let database = &self.database;
         if let Some(table) = database.tables.get(name) {
             let table = ShardedTable::new(database.clone(), table.clone(), ScanKind::All);
-            return Ok(Some(Arc::new(table.with_exact_filters(self.optimizations))));
-        }
-        if let Some((source, view)) = database.view(name) {
-            return view_provider(database, source, view).map(Some);
+            let table = table.with_exact_filters(self.query_ctx.optimizations);
+            return Ok(Some(Arc::new(table)));
         }
 
-        let provider = match database.plain_views.get(name) {
-            None => return Ok(None),
-            Some(view) if self.is_listing.load(Ordering::Relaxed) => {
-                Box::pin(self.views.listed_provider(database, view)).await
+        let provider = match (database.view(name), database.plain_views.get(name)) {
+            (Some((source, view)), _) => view_provider(database, source, view)?,
+            (None, Some(view)) if self.is_listing.load(Ordering::Relaxed) => {
+                let provider = Box::pin(self.views.listed_provider(database, view)).await;
+                provider.map_err(Error::into_datafusion)?
             }
-            Some(view) => Box::pin(self.views.provider(database, view)).await,
+            (None, Some(view)) => {
+                let provider = Box::pin(self.views.provider(database, view)).await;
+                provider.map_err(Error::into_datafusion)?
+            }
+            (None, None) => return Ok(None),
         };
-        provider.map(Some).map_err(Error::into_datafusion)
+
+        // The constants in a definition may name other customers.
+        let has_scope = self.query_ctx.access.scope().is_some();
+        let plan = provider.get_logical_plan().filter(|_| has_scope);
+        let without_definition = plan.map(|plan| ViewTable::new(plan.into_owned(), None));
+        Ok(Some(match without_definition {
+            Some(view) => Arc::new(view),
+            None => provider,
+        }))
     }
 }
 
@@ -250,6 +264,8 @@ impl SchemaProvider for DatabaseSchemaProvider {
 struct SystemSchemaProvider {
     query_ctx: Arc<QueryContext>,
     system_tables: Arc<SystemTables>,
+    /// Whether it serves `information_schema`, which reads no rows.
+    is_listing: AtomicBool,
 }
 
 impl std::fmt::Debug for SystemSchemaProvider {
@@ -263,13 +279,19 @@ impl SystemSchemaProvider {
         &'a self,
         name: &'a str,
     ) -> BoxFuture<'a, Result<Option<Arc<dyn TableProvider>>>> {
+        if !self.is_listing.load(Ordering::Relaxed) && self.table_exist(name) {
+            self.query_ctx.stats.record_name(SYSTEM, name);
+        }
         Box::pin(async move { self.system_tables.table(name, &self.query_ctx).await })
     }
 }
 
 impl SchemaProvider for SystemSchemaProvider {
     fn table_names(&self) -> Vec<String> {
-        SYSTEM_TABLES.iter().map(|n| (*n).to_owned()).collect()
+        self.is_listing.store(true, Ordering::Relaxed);
+        let names = SYSTEM_TABLES.into_iter();
+        let visible = names.filter(|name| self.table_exist(name));
+        visible.map(str::to_owned).collect()
     }
 
     fn table<'a, 'b, 'f>(
@@ -294,7 +316,10 @@ impl SchemaProvider for SystemSchemaProvider {
     }
 
     fn table_exist(&self, name: &str) -> bool {
-        SYSTEM_TABLES.contains(&name)
+        match self.query_ctx.access.scope() {
+            None => SYSTEM_TABLES.contains(&name),
+            Some(_) => system::SCOPED_TABLES.contains(&name),
+        }
     }
 }
 

@@ -141,6 +141,13 @@ impl ViewPlanner {
         let query = self.plan_query(database, view, &view.query).await;
         match query.and_then(|query| select_columns(query, view)) {
             Ok(plan) => Ok(Arc::new(ViewTable::new(plan, Some(view.query.to_string())))),
+            // The message may quote the definition.
+            Err(Error::Sql { .. }) if self.query_ctx.access.scope().is_some() => {
+                Err(Error::sql(format!(
+                    "invalid query of view '{}': a token without a scope gets the reason",
+                    view.name
+                )))
+            }
             // Its position and its cause would be taken for those of the caller's text.
             Err(Error::Sql { message, .. }) => Err(Error::sql(format!(
                 "invalid query of view '{}' (change it with CREATE OR REPLACE VIEW): {message}",

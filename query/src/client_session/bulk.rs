@@ -137,7 +137,7 @@ impl Session {
 
         let text = sql.to_owned();
         let find = move |session: &Session| {
-            let mut catalog = session.engine.catalog();
+            let mut catalog = session.catalog();
             if let Some(alias) = compat::database_alias(session.options.dialect)
                 && text.contains(alias)
                 && let Some(database) = catalog.database(&session.database).cloned()
@@ -162,7 +162,7 @@ impl Session {
     /// Looks up a table, which another node may just have created or changed.
     async fn find_current_table(&self, name: &TableName) -> Result<Option<Arc<TableSchema>>> {
         self.engine.executor().cluster.metadata().refresh().await?;
-        let catalog = self.engine.catalog();
+        let catalog = self.catalog();
         let database = catalog.database(name.database.as_deref().unwrap_or(&self.database));
         Ok(database.and_then(|database| database.tables.get(&*name.table).cloned()))
     }
@@ -174,7 +174,7 @@ impl Session {
             let column = ColumnDef::for_field(field, is_marked_as_tag(field))?;
             table.columns.push(column);
         }
-        let catalog = self.engine.catalog();
+        let catalog = self.catalog();
         let database = catalog.database(name.database.as_deref().unwrap_or(&self.database));
         let tags = database.map_or([DEFAULT_ROUTING_TAG; 2], |d| d.implied_tags(&name.table));
         if let Some(earlier) = database.and_then(|database| database.latest_table(&name.table)) {

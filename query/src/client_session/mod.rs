@@ -156,6 +156,12 @@ impl Session {
         self.cancel_handle.clone()
     }
 
+    /// Returns the part of this node's catalog that the client may see.
+    fn catalog(&self) -> Arc<model::Catalog> {
+        let catalog = self.engine.cluster().catalog();
+        self.options.access.visible_catalog(catalog)
+    }
+
     fn is_allowed(&self, permission: Permission) -> bool {
         self.options.access.allows(permission, Some(&self.database))
     }
@@ -171,10 +177,10 @@ impl Session {
             access.check(Permission::Read, Some(&self.database))?;
         }
         // Another node may just have created it.
-        if !is_readable(&self.engine.catalog(), &self.database) {
+        if !is_readable(&self.catalog(), &self.database) {
             self.engine.executor().cluster.metadata().refresh().await?;
         }
-        if is_readable(&self.engine.catalog(), &self.database) {
+        if is_readable(&self.catalog(), &self.database) {
             Ok(())
         } else {
             Err(Error::DatabaseNotFound {
@@ -191,7 +197,7 @@ impl Session {
     /// cluster's metadata is unavailable.
     pub async fn list_schemas(&self) -> Result<Vec<SchemaListing>> {
         self.refresh_catalog().await?;
-        let catalog = self.engine.catalog();
+        let catalog = self.catalog();
         let alias = compat::database_alias(self.options.dialect);
 
         let mut listings = Vec::new();
@@ -211,9 +217,13 @@ impl Session {
             {
                 let mut views = Vec::new();
                 for view in database.plain_views.values() {
-                    // One invalid view must not fail the listing.
-                    let columns = self.describe_view(name, &view.name).await;
-                    let columns = columns.unwrap_or_else(|_| untyped_schema(view));
+                    let columns = match self.describe_view(name, &view.name).await {
+                        Ok(columns) => columns,
+                        // The view may be hidden.
+                        Err(_) if self.options.access.scope().is_some() => continue,
+                        // One invalid view must not fail the listing.
+                        Err(_) => untyped_schema(view),
+                    };
                     views.push((view.name.to_string(), columns));
                 }
 

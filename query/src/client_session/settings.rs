@@ -161,7 +161,7 @@ impl Session {
     /// Rejects a path that leads to another database before the session's own. Ignoring it would
     /// apply the statements that follow, such as a `DELETE`, to tables that were not meant.
     fn check_search_path(&self, path: &str) -> Result<()> {
-        let catalog = self.engine.catalog();
+        let catalog = self.catalog();
         let other = path
             .split(',')
             .map(|schema| schema.trim().trim_matches(['"', '\'']))

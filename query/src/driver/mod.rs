@@ -8,6 +8,7 @@ mod retry;
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use cluster::trace;
@@ -26,8 +27,9 @@ use crate::commands::run::CommandContext;
 use crate::commands::syntax::parser;
 use crate::error::Error;
 use crate::execution::output::{PlanOutput, ResultSenders, StartedQuery, log_failure};
-use crate::execution::{Executor, FailedAttempt, QueryExecution, QueryRequest};
+use crate::execution::{ExecutionScope, Executor, FailedAttempt, QueryExecution, QueryRequest};
 use crate::runtime::context::QueryContext;
+use crate::runtime::memory::pool::QueryMemoryPool;
 use crate::runtime::panic_guard::{self, PanicGuard};
 use crate::runtime::registry::{AdmissionRequest, QueryPermit};
 use crate::runtime::result_stream::{RESULT_CHANNEL_CAPACITY, ResultStream, wait_for_cancellation};
@@ -40,7 +42,7 @@ impl Executor {
         runtime: &Handle,
     ) -> Result<ResultStream> {
         let started = Instant::now();
-        let permit = self.admit(&request)?;
+        let permit = self.admit(&request).await?;
         let id = permit.id;
         let cancellation = permit.cancellation.clone();
         let mut killed = permit.killed.clone();
@@ -76,7 +78,7 @@ impl Executor {
     }
 
     /// Registers the statement with its timeout. Fails if a concurrency limit is reached.
-    fn admit(&self, request: &QueryRequest<'_>) -> Result<QueryPermit> {
+    async fn admit(&self, request: &QueryRequest<'_>) -> Result<QueryPermit> {
         let timeout = match request.options.timeout {
             Some(requested) => requested.min(self.options.max_timeout),
             None if parser::is_maintenance(request.sql) => self.options.max_timeout,
@@ -95,10 +97,20 @@ impl Executor {
             started: request.now,
             timeout,
             is_query_management: parser::is_query_management(request.sql),
+            // The node that received a forwarded statement from its client logs it.
+            is_audited: self.options.audit_reads
+                && request.scope == ExecutionScope::Cluster
+                && !request.options.describe_only,
         };
-        self.registry.admit(request).inspect_err(|_| {
+        let permit = self.registry.admit(request).await.inspect_err(|_| {
             self.metrics.rejected.inc();
-        })
+        })?;
+
+        let pool = self.sessions.pool().downcast_ref::<QueryMemoryPool>();
+        if let (Some(pool), Some(share)) = (pool, permit.memory_share()) {
+            pool.attach(&permit.cancellation, share);
+        }
+        Ok(permit)
     }
 }
 
@@ -201,6 +213,7 @@ impl QueryExecution {
             .inspect_err(|_| self.count_rejection())?
         {
             None => {
+                query_ctx.stats.is_query.store(true, Ordering::Relaxed);
                 self.authorize_query(query_ctx, tokens)?;
                 self.start_query(query_ctx, &self.sql, tokens).await
             }

@@ -127,6 +127,30 @@ pub enum Error {
         /// Maximum number of concurrent queries per token.
         limit: usize,
     },
+    /// The queue of a scoped token is full.
+    #[error(
+        "too many queries for token '{token}': {running} run and {waiting} wait; try again when \
+         some have ended"
+    )]
+    TokenQueueFull {
+        /// Name of the token.
+        token: String,
+        /// Maximum number of its queries that run.
+        running: usize,
+        /// Maximum number of its queries that wait.
+        waiting: usize,
+    },
+    /// A query of a scoped token reached its deadline before its turn.
+    #[error(
+        "query timed out before it started, because token '{token}' runs only {running} queries at \
+         a time: end its slow queries, and close its cursors"
+    )]
+    TokenQueueTimeout {
+        /// Name of the token.
+        token: String,
+        /// Maximum number of its queries that run.
+        running: usize,
+    },
     /// The client's token does not permit the statement.
     #[error(transparent)]
     Forbidden(#[from] cluster::AuthorizationError),
@@ -273,6 +297,7 @@ impl Error {
             | Error::DatabaseNotFound { .. }
             | Error::QueryNotFound { .. }
             | Error::DeadlineExceeded { .. }
+            | Error::TokenQueueTimeout { .. }
             | Error::Killed { .. }
             | Error::Forbidden(_)
             | Error::RemoteCancelled { .. }
@@ -280,6 +305,7 @@ impl Error {
             | Error::MemoryLimitExceeded { .. } => ErrorKind::InvalidRequest,
             Error::TooManyQueries { .. }
             | Error::TooManyQueriesForToken { .. }
+            | Error::TokenQueueFull { .. }
             | Error::ShardMoved { .. }
             | Error::ReplicaTooStale { .. }
             | Error::Corruption {

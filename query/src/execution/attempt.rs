@@ -42,6 +42,7 @@ impl QueryExecution {
             ExecutionScope::Local => Duration::MAX,
         };
 
+        let catalogs = &self.executor.scoped_catalogs;
         let params = ContextParams {
             database: self.database.clone(),
             attempt_id: format!(
@@ -59,6 +60,7 @@ impl QueryExecution {
                 exclusions,
             ),
             shard_map: cluster.shard_map(),
+            catalog: catalogs.visible_to(&self.options.access, cluster.catalog()),
             batch_rows,
             stats: permit.stats.clone(),
             cancellation: permit.cancellation.clone(),
@@ -197,5 +199,6 @@ fn forward_target(
 pub(super) fn can_forward(query_ctx: &QueryContext) -> bool {
     query_ctx.partial == PartialResults::Reject
         && query_ctx.only_database.is_none()
+        && query_ctx.access.scope().is_none()
         && query_ctx.dialect == Dialect::Native
 }

@@ -48,6 +48,10 @@ impl QueryExecution {
             || self.sql.len() > MAX_CACHED_SQL_BYTES
             || !has_default_options
             || !access.allows(Permission::Read, Some(&self.database))
+            // The other node would not know the token's limits.
+            || access.only_database().is_some()
+            // Only planning finds the tables.
+            || self.executor.options.audit_reads
             || self.executor.route_cache.is_empty()
         {
             return None;
@@ -56,7 +60,7 @@ impl QueryExecution {
         let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes).ok()?;
         let key = CacheKey::new(
             &self.database,
-            access.only_database(),
+            access,
             options.dialect,
             options.time_zone.as_ref(),
             &tokens,
@@ -87,8 +91,7 @@ impl QueryExecution {
         forwarded.map_err(|e| (query_ctx, e)).transpose()
     }
 
-    /// Returns the remote node that the route cache predicts for a statement. Clients restricted to
-    /// one database have their own fingerprints, which are never forwarded.
+    /// Returns the remote node that the route cache predicts for a statement.
     async fn predict_node(
         &self,
         query_ctx: &QueryContext,

@@ -39,6 +39,7 @@ use parking_lot::Mutex;
 pub(crate) use self::describe::PARAMETER_KEY;
 use self::side_effects::SideEffects;
 use crate::catalog::system::SystemTables;
+use crate::catalog::visibility::ScopedCatalogs;
 use crate::distributed::DistributedRuntime;
 use crate::distributed::route_cache::RouteCache;
 use crate::error::Error;
@@ -80,6 +81,7 @@ pub(crate) struct Executor {
     pub distributed: Arc<DistributedRuntime>,
     pub plan_cache: PlanCache,
     pub route_cache: RouteCache,
+    pub scoped_catalogs: ScopedCatalogs,
 }
 
 /// One statement being executed.

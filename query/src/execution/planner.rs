@@ -94,11 +94,10 @@ impl QueryExecution {
         if !has_default_options || sql.len() > MAX_CACHED_SQL_BYTES {
             return None;
         }
-        let only_database = query_ctx.only_database.as_ref();
         let zone = query_ctx.time_zone.as_ref();
         CacheKey::new(
             &query_ctx.database,
-            only_database,
+            &query_ctx.access,
             query_ctx.dialect,
             zone,
             tokens,
@@ -643,7 +642,7 @@ pub(crate) fn parse(
 }
 
 /// Parses `input`, which must be exactly one statement. `sql` is its text.
-pub(super) fn parse_one(sql: &str, mut input: ParserInput<'_>) -> Result<Statement> {
+pub(crate) fn parse_one(sql: &str, mut input: ParserInput<'_>) -> Result<Statement> {
     if let ParserInput::Tokens(tokens) = &mut input {
         fetch::translate_fetch_clauses(tokens)?;
     }
@@ -666,7 +665,7 @@ pub(super) fn parse_one(sql: &str, mut input: ParserInput<'_>) -> Result<Stateme
 
 /// Returns the sqlparser statement, looking through `EXPLAIN`, or `None` for one of DataFusion's
 /// extension statements.
-pub(super) fn sql_statement(statement: &mut Statement) -> Option<&mut ast::Statement> {
+pub(crate) fn sql_statement(statement: &mut Statement) -> Option<&mut ast::Statement> {
     match statement {
         Statement::Statement(ast) => Some(ast.as_mut()),
         Statement::Explain(explain) => sql_statement(&mut explain.statement),

@@ -65,9 +65,13 @@ impl QueryExecution {
     }
 
     /// Rejects a plan that reads or generates rows, unless the client may read. PostgreSQL's catalog
-    /// and the rows of `VALUES` are exempt.
+    /// and the rows of `VALUES` are exempt. A scoped token may not see plans, which count all rows.
     pub(super) fn authorize_plan(&self, plan: &LogicalPlan) -> Result<()> {
         let access = &self.options.access;
+        if matches!(plan, LogicalPlan::Explain(_) | LogicalPlan::Analyze(_)) {
+            access.check_unscoped("run EXPLAIN")?;
+        }
+
         let Err(forbidden) = access.check(Permission::Read, Some(&self.database)) else {
             return Ok(());
         };

@@ -60,6 +60,8 @@ pub struct QueryOptions {
     pub max_concurrent: usize,
     /// Maximum number of concurrent queries per token.
     pub max_concurrent_per_token: usize,
+    /// Whether each query logs an event in the audit log.
+    pub audit_reads: bool,
     /// Maximum length of a statement, in bytes.
     pub max_sql_bytes: usize,
     /// Maximum number of buckets in the range of `time_bucket_gapfill`.
@@ -97,6 +99,7 @@ impl QueryOptions {
             max_timeout: Duration::from_secs(24 * 3_600),
             max_concurrent: 256,
             max_concurrent_per_token: 128,
+            audit_reads: false,
             max_sql_bytes: 1 << 20,
             max_gap_fill_buckets: 1_000_000,
             max_delete_rows: 100_000,

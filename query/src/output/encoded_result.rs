@@ -3,8 +3,6 @@
 //! Nothing is returned before the first rows are encoded, so most errors are reported before a
 //! protocol has started its response.
 
-use std::sync::Arc;
-
 use model::ShardId;
 use sql::runtime::cancel::AbortOnDrop;
 use sql::syntax::source_table::{SourceTable, find_source_table};
@@ -112,10 +110,7 @@ async fn source_table(
     if cluster.peers().is_some() && query_ctx.consistency != Consistency::Stale {
         cluster.metadata().refresh().await?;
     }
-    let mut catalog = cluster.catalog();
-    if let Some(only) = &query_ctx.only_database {
-        catalog = Arc::new(catalog.restricted_to(only));
-    }
+    let catalog = query_ctx.access.visible_catalog(cluster.catalog());
 
     let text = sql.to_owned();
     let database = query_ctx.database.clone();

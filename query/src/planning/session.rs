@@ -344,7 +344,7 @@ async fn session_for_one_task(
     };
 
     let values = config.get_extension::<SlotValues>().unwrap_or_default();
-    let template = ScanTemplate::new(&table, scan.projection.as_deref(), &scan.filters);
+    let template = ScanTemplate::new(query_ctx, &table, scan.projection.as_deref(), &scan.filters);
     let target = template.resolve(query_ctx, &values)?;
     let rows = template.expected_rows(query_ctx, &target).await?;
 

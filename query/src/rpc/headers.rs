@@ -193,6 +193,7 @@ impl QueryHeaders {
             now: self.now,
             placement: Placement::empty(cluster.node_id()),
             shard_map: cluster.shard_map(),
+            catalog: cluster.catalog(),
             batch_rows: self.batch_rows,
             stats: Arc::default(),
             cancellation: QueryCancellation::timeout(0, self.time_remaining),

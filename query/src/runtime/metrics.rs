@@ -15,6 +15,8 @@ pub struct Metrics {
     pub(crate) duration: Histogram,
     /// Number of running queries.
     pub(crate) running: Gauge,
+    /// Number of queries of scoped tokens that wait for their turn.
+    pub(crate) waiting: Gauge,
     /// Queries that ended with an error.
     pub(crate) failed: Counter,
     /// Queries rejected before execution: too many, too large or not allowed.
@@ -36,6 +38,7 @@ impl Default for Metrics {
         Metrics {
             duration: Histogram::new(exponential_buckets(0.000_25, 2.0, 20)),
             running: Gauge::default(),
+            waiting: Gauge::default(),
             failed: Counter::default(),
             rejected: Counter::default(),
             rows_scanned: Counter::default(),
@@ -59,6 +62,11 @@ impl Metrics {
             "alluvium_queries_running",
             "Queries currently running",
             self.running.clone(),
+        );
+        registry.register(
+            "alluvium_queries_waiting",
+            "Queries of scoped tokens that wait for their turn",
+            self.waiting.clone(),
         );
         registry.register(
             "alluvium_queries_failed",

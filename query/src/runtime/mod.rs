@@ -5,6 +5,7 @@
 //! | `result_stream` | the result as the client receives it |
 //! | `context` | state shared by all scans of one query, and the placement of its shards |
 //! | `registry` | the running and recent queries, and admission |
+//! | `token_queue` | the queries of a scoped token that wait for their turn |
 //! | `memory` | the memory pool and spill files |
 //! | `panic_guard`, `metrics` | panic handling; metrics |
 
@@ -14,3 +15,4 @@ pub(crate) mod metrics;
 pub(crate) mod panic_guard;
 pub(crate) mod registry;
 pub(crate) mod result_stream;
+mod token_queue;

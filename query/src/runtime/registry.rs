@@ -2,15 +2,16 @@
 //! `KILL QUERY` and `system.queries`.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cluster::auth::audit_read;
 use cluster::{Access, ErasedDevices, REDACTED};
 use model::text::truncate;
-use model::{NodeId, Timestamp};
+use model::{DatabaseSchema, NodeId, TableSchema, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sql::runtime::cancel::QueryCancellation;
@@ -18,7 +19,9 @@ use tokio::sync::watch;
 
 use crate::Result;
 use crate::error::Error;
+use crate::runtime::memory::pool::MemoryShare;
 use crate::runtime::metrics::Metrics;
+use crate::runtime::token_queue::{TokenQueues, Turn};
 
 /// Number of finished queries that are retained.
 const HISTORY_LEN: usize = 100;
@@ -52,9 +55,27 @@ pub(crate) struct QueryStats {
     pub shards: AtomicU64,
     /// Whether the statement had rows of erased devices. Its text may quote them, and is not kept.
     pub has_erased_rows: AtomicBool,
+    /// Whether the statement is a query, and not a command.
+    pub is_query: AtomicBool,
+    /// The tables that the statement reads, as `database.table`. Only an audited one lists them.
+    tables: Option<Mutex<BTreeSet<String>>>,
 }
 
 impl QueryStats {
+    /// Notes for the audit log that `table` is read, and the source if it holds the state of a view.
+    pub(crate) fn record_table(&self, database: &DatabaseSchema, table: &TableSchema) {
+        for table in [table].into_iter().chain(table.view_source.as_deref()) {
+            self.record_name(&database.name, &table.name);
+        }
+    }
+
+    /// Notes for the audit log that a table is read.
+    pub(crate) fn record_name(&self, database: &str, table: &str) {
+        if let Some(tables) = &self.tables {
+            tables.lock().insert(format!("{database}.{table}"));
+        }
+    }
+
     pub(crate) fn add_rows_scanned(&self, rows: usize) {
         self.rows_scanned.fetch_add(rows as u64, Ordering::Relaxed);
     }
@@ -64,6 +85,7 @@ impl QueryStats {
 pub(crate) struct QueryRegistry {
     limit: usize,
     limit_per_token: usize,
+    queues: TokenQueues,
     metrics: Metrics,
     state: Mutex<RegistryState>,
 }
@@ -91,6 +113,8 @@ pub(crate) struct AdmissionRequest<'a> {
     pub timeout: Duration,
     /// Whether the statement may use the [`RESERVED_SLOTS`].
     pub is_query_management: bool,
+    /// Whether its reads go into the audit log.
+    pub is_audited: bool,
 }
 
 struct RunningQuery {
@@ -130,6 +154,18 @@ pub(crate) struct QueryInfo {
 }
 
 impl RunningQuery {
+    /// Logs the statement, if it is audited and is a query or has read a table.
+    fn audit(&self, state: &'static str) {
+        let Some(tables) = self.stats.tables.as_ref().map(Mutex::lock) else {
+            return;
+        };
+        if self.stats.is_query.load(Ordering::Relaxed) || !tables.is_empty() {
+            let rows = self.stats.rows_returned.load(Ordering::Relaxed);
+            let outcome = if state == "done" { "ok" } else { state };
+            audit_read(&self.access, "QUERY", &tables, rows, outcome);
+        }
+    }
+
     fn to_info(&self, id: u64, state: &'static str, error: Option<String>) -> QueryInfo {
         QueryInfo {
             id,
@@ -194,19 +230,28 @@ impl QueryRegistry {
         Arc::new(QueryRegistry {
             limit,
             limit_per_token,
+            queues: TokenQueues::new(limit_per_token, metrics.waiting.clone()),
             metrics,
             state: Mutex::new(state),
         })
     }
 
     /// Admits a query, or fails if a concurrency limit is reached. Queries without a token are only
-    /// subject to the global limit.
-    pub(crate) fn admit(
+    /// subject to the global limit. One with a scoped token first waits for its turn, without a slot.
+    pub(crate) async fn admit(
         self: &Arc<QueryRegistry>,
         request: AdmissionRequest<'_>,
     ) -> Result<QueryPermit> {
+        let id = self.next_id();
+        let cancellation = QueryCancellation::timeout(id, request.timeout);
+        let mut turn = None;
+        if request.access.scope().is_some() && !request.access.is_internal() {
+            let waiting = self.queues.wait_for_turn(request.access, &cancellation);
+            turn = Some(Box::pin(waiting).await?);
+        }
+
         let token = request.access.name();
-        let extra_slots = if request.is_query_management {
+        let extra_slots = if request.is_query_management && turn.is_none() {
             RESERVED_SLOTS
         } else {
             0
@@ -233,11 +278,11 @@ impl QueryRegistry {
             });
         }
 
-        state.last_id += 1;
-        let id = state.last_id;
-        let stats = Arc::new(QueryStats::default());
+        let stats = Arc::new(QueryStats {
+            tables: request.is_audited.then(Mutex::default),
+            ..QueryStats::default()
+        });
         let (kill, killed) = watch::channel(false);
-        let cancellation = QueryCancellation::timeout(id, request.timeout);
         let entry = RunningQuery {
             access: request.access.clone(),
             process_id: request.process_id.unwrap_or_else(|| derive_process_id(id)),
@@ -260,10 +305,17 @@ impl QueryRegistry {
             killed,
             registry: self.clone(),
             outcome: None,
+            turn,
         })
     }
 
-    /// Returns whether another query is running, or has been admitted since query `id`.
+    fn next_id(&self) -> u64 {
+        let mut state = self.state.lock();
+        state.last_id += 1;
+        state.last_id
+    }
+
+    /// Returns whether another query is running, or has arrived since query `id`.
     pub(crate) fn has_competitors(&self, id: u64) -> bool {
         let state = self.state.lock();
         state.running.len() > 1 || state.last_id != id
@@ -348,9 +400,15 @@ pub(crate) struct QueryPermit {
     registry: Arc<QueryRegistry>,
     /// The query's final state and error.
     outcome: Option<(&'static str, Option<String>)>,
+    turn: Option<Turn>,
 }
 
 impl QueryPermit {
+    /// Returns the share of the memory pool to which the query is limited, if its token has a scope.
+    pub(crate) fn memory_share(&self) -> Option<Arc<MemoryShare>> {
+        self.turn.as_ref().map(Turn::memory_share)
+    }
+
     /// Records the query's outcome. A permit that is dropped without one counts as abandoned by its
     /// client.
     pub(crate) fn finish(mut self, outcome: Result<(), &Error>) {
@@ -409,6 +467,8 @@ impl Drop for QueryPermit {
             state.finished.pop_front();
         }
         state.finished.push_back(info);
+        drop(state);
+        entry.audit(final_state);
     }
 }
 
@@ -416,8 +476,8 @@ impl Drop for QueryPermit {
 mod tests {
     use super::*;
 
-    #[test]
-    fn client_disconnect_counts_as_abandoned_not_failed() {
+    #[tokio::test]
+    async fn client_disconnect_counts_as_abandoned_not_failed() {
         let registry = QueryRegistry::new(0, 1, 1, Metrics::default());
         let request = AdmissionRequest {
             database: "d",
@@ -428,8 +488,9 @@ mod tests {
             started: Timestamp(0),
             timeout: Duration::from_secs(3_600),
             is_query_management: false,
+            is_audited: false,
         };
-        let permit = registry.admit(request).unwrap();
+        let permit = registry.admit(request).await.unwrap();
         permit.cancellation.abandon();
         let error = Error::from(permit.cancellation.check().unwrap_err().into_datafusion());
         permit.finish(Err(&error));

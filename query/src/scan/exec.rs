@@ -52,6 +52,7 @@ use crate::error::Error;
 use crate::options::{Optimizations, PartialResults};
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
+use crate::runtime::memory::pool::SHARE_DIVISOR;
 use crate::scan::codec::ScanSpec;
 use crate::scan::table_provider::ScanKind;
 use crate::scan::time_filter::DynamicTimeFilter;
@@ -138,7 +139,9 @@ impl ShardScanExec {
         query_ctx: &QueryContext,
         session: &SessionConfig,
         template: ScanTemplate,
-        ScanTarget { request, shards }: ScanTarget,
+        ScanTarget {
+            request, shards, ..
+        }: ScanTarget,
         schema: SchemaRef,
     ) -> Result<ShardScanExec> {
         let resources = session.get_extension::<ScanResources>().unwrap_or_default();
@@ -174,7 +177,11 @@ impl ShardScanExec {
             shards.len().min(resources.max_partitions)
         };
         let has_partition_per_shard = partitions == shards.len();
-        let can_merge = has_partition_per_shard && decoders <= resources.max_decoders;
+        let max_decoders = match query_ctx.access.scope() {
+            None => resources.max_decoders,
+            Some(_) => resources.max_decoders / SHARE_DIVISOR,
+        };
+        let can_merge = has_partition_per_shard && decoders <= max_decoders;
         let config = ScanConfig {
             name,
             kind,
@@ -627,11 +634,11 @@ pub(crate) fn is_dynamic_filter(filter: &Arc<dyn PhysicalExpr>) -> bool {
 /// Returns the projected tags that the scan restricts to one value.
 fn constant_tags(config: &ScanConfig) -> Vec<ConstExpr> {
     let request = &config.request;
-    // The value of a slot must not become a property of the plan.
-    let has_slots = config
+    // The value of a slot or a scope must not become a property of the plan.
+    let is_variable = config
         .template
         .as_ref()
-        .is_some_and(|template| template.has_slots());
+        .is_some_and(|template| template.has_variable_tags());
     let constant = |filter: &storage::TagFilter| {
         let [value] = &filter.values[..] else {
             return None;
@@ -643,7 +650,7 @@ fn constant_tags(config: &ScanConfig) -> Vec<ConstExpr> {
         let value = ScalarValue::Utf8View(Some(value.clone()?));
         Some(ConstExpr::new(
             Arc::new(Column::new(config.schema.field(index).name(), index)),
-            AcrossPartitions::Uniform((!has_slots).then_some(value)),
+            AcrossPartitions::Uniform((!is_variable).then_some(value)),
         ))
     };
     match config.summary {

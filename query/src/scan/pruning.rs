@@ -119,7 +119,8 @@ impl ScanBounds {
         }
     }
 
-    fn from_tag_values(
+    /// Returns the bounds of the rows whose tag `column` has one of `values`.
+    pub(super) fn from_tag_values(
         column: ColumnId,
         values: impl IntoIterator<Item = Option<String>>,
     ) -> ScanBounds {
@@ -129,7 +130,8 @@ impl ScanBounds {
         }
     }
 
-    fn and(mut self, other: ScanBounds) -> ScanBounds {
+    /// Returns the bounds of the rows that are within both.
+    pub(super) fn and(mut self, other: ScanBounds) -> ScanBounds {
         self.times = (
             self.times.0.max(other.times.0),
             self.times.1.min(other.times.1),

@@ -4,6 +4,7 @@
 //! filters are only hints and stay above it, so an unrecognized filter only costs time.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use datafusion::arrow::datatypes::{DataType, Schema, SchemaRef};
 use datafusion::catalog::{Session, TableProvider};
@@ -163,7 +164,8 @@ impl ShardedTable {
         Box::pin(async move {
             let query_ctx = QueryContext::from_config(state.config())?;
             let values = state.config().get_extension::<SlotValues>();
-            let template = ScanTemplate::new(self, projection.map(Vec::as_slice), filters);
+            let columns = projection.map(Vec::as_slice);
+            let template = ScanTemplate::new(&query_ctx, self, columns, filters);
             let target = template.resolve(&query_ctx, &values.unwrap_or_default())?;
 
             let project = |schema: &SchemaRef| match projection {
@@ -174,6 +176,10 @@ impl ShardedTable {
             if target.shards.is_empty() {
                 if template.has_slots() {
                     return not_impl_err!("a plan with slots that reads no shard");
+                }
+                if template.has_variable_tags() {
+                    // Another scope may have rows.
+                    query_ctx.plan_expires_at.store(i64::MIN, Relaxed);
                 }
                 return Ok(Arc::new(EmptyExec::new(declared)) as Arc<dyn ExecutionPlan>);
             }

@@ -1,10 +1,14 @@
 //! Derives what a scan reads from its filters, when it is planned and whenever its plan is reused.
+//!
+//! This is the one place that applies a scope to reads (decision 0082). Every scan needs a
+//! [`ScanTarget`], and only [`ScanTemplate::resolve`] creates one, from the context of the query
+//! that runs. The storage and other nodes then see an ordinary filter on a tag.
 
 use std::sync::Arc;
 
 use datafusion::common::Result;
 use datafusion::logical_expr::Expr;
-use model::ShardId;
+use model::{DatabaseSchema, ShardId, TableSchema};
 use storage::scan::BucketScope;
 use storage::{ScanColumn, ScanRequest};
 
@@ -22,6 +26,8 @@ pub(crate) struct ScanTemplate {
     source: ShardedTable,
     projection: Vec<ScanColumn>,
     filters: Vec<Expr>,
+    /// Whether the caller has a scope. Like those of slots, its values change between executions.
+    is_scoped: bool,
 }
 
 /// The rows that one execution of a scan reads.
@@ -29,11 +35,14 @@ pub(crate) struct ScanTarget {
     pub request: ScanRequest,
     /// Empty if no row can pass the filters.
     pub shards: Vec<ShardId>,
+    /// Keeps other modules from creating a target that lacks the caller's scope.
+    _resolved: (),
 }
 
 impl ScanTemplate {
     /// Creates the scan of the columns at `projection` of the table's SQL schema, or of all.
     pub(crate) fn new(
+        query_ctx: &QueryContext,
         source: &ShardedTable,
         projection: Option<&[usize]>,
         filters: &[Expr],
@@ -46,6 +55,7 @@ impl ScanTemplate {
                 None => columns,
             },
             filters: filters.to_vec(),
+            is_scoped: query_ctx.access.scope().is_some(),
         }
     }
 
@@ -59,7 +69,12 @@ impl ScanTemplate {
         filters.any(has_slot)
     }
 
-    /// Returns the rows to read if the slots have `values`.
+    /// Returns whether another execution of the plan may read other values of tags.
+    pub(super) fn has_variable_tags(&self) -> bool {
+        self.is_scoped || self.has_slots()
+    }
+
+    /// Returns the rows to read for the caller of `query_ctx`, if the slots have `values`.
     pub(crate) fn resolve(
         &self,
         query_ctx: &QueryContext,
@@ -74,6 +89,8 @@ impl ScanTemplate {
             Optimizations::Off if !self.source.has_exact_filters => ScanBounds::unbounded(),
             _ => ScanBounds::from_filters(&filters, table),
         };
+        let bounds = bounds.and(scope_bounds(query_ctx, database, table)?);
+        query_ctx.stats.record_table(database, table);
         let source_bounds = ScanBounds::from_filters(&bind(&self.source.source_times)?, table);
 
         let map = &query_ctx.shard_map;
@@ -109,7 +126,11 @@ impl ScanTemplate {
             cancelled: Arc::default(),
             page_cache: None,
         };
-        Ok(ScanTarget { request, shards })
+        Ok(ScanTarget {
+            request,
+            shards,
+            _resolved: (),
+        })
     }
 
     /// Estimates the number of rows that `target` reads. Returns `None` unless this node reads all
@@ -146,4 +167,20 @@ impl ScanTemplate {
         }
         Ok(Some(rows))
     }
+}
+
+/// Returns the bounds of the rows of `table` that the caller may read. They are exact.
+fn scope_bounds(
+    query_ctx: &QueryContext,
+    database: &DatabaseSchema,
+    table: &TableSchema,
+) -> Result<ScanBounds> {
+    let Some(scope) = query_ctx.access.scope() else {
+        return Ok(ScanBounds::unbounded());
+    };
+    let tag = scope
+        .column(table)
+        .ok_or_else(|| Error::table_not_found(&database.name, &table.name).into_datafusion())?;
+    let values = scope.values().iter().cloned().map(Some);
+    Ok(ScanBounds::from_tag_values(tag.id, values))
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::auth::{DeviceToken, Issuer, device_hash};
-use cluster::{Access, Cluster, Identity, TokenHash};
+use cluster::{Access, Cluster, Identity, Scope, TokenHash};
 use device_token::{Claims, Error, PublicKey};
 use model::Timestamp;
 use parking_lot::Mutex;
@@ -95,14 +95,14 @@ impl DeviceRegistry {
         let Identity::Device(issuer, token) = &access.identity else {
             return None;
         };
+        // A device of one customer must not use up the quota of another's with the same id.
+        let scoped_key = access.scoped_key("");
+        let key = scoped_key.as_ref().unwrap_or(&token.device_hash);
         let known = self
             .quotas
-            .get(&token.device_hash)
+            .get(key)
             .filter(|quota| quota.has_rates_of(issuer));
-        Some(known.unwrap_or_else(|| {
-            self.quotas
-                .insert(&token.device_hash, DeviceQuota::new(issuer))
-        }))
+        Some(known.unwrap_or_else(|| self.quotas.insert(key, DeviceQuota::new(issuer))))
     }
 
     /// Returns the token with this hash, if its signature was verified recently.
@@ -157,11 +157,30 @@ fn to_token(claims: Claims, issuer: &Issuer, key_id: &Arc<str>) -> Result<Device
         key_id: key_id.clone(),
         device_hash: device_hash(&issuer.name, &claims.sub),
         device: claims.sub,
+        scope: to_scope(claims.scope_value, issuer)?,
         issued_s: claims.iat.0,
         not_before_s: claims.nbf.unwrap_or(claims.iat).0.max(claims.iat.0),
         expires_s: claims.exp.0,
         read_from: claims.read_from.map(|time| Timestamp::from_seconds(time.0)),
     })
+}
+
+/// Returns the scope for the claim `scope_value`. The claim is refused if it would limit nothing,
+/// because its signer relies on it.
+fn to_scope(value: Option<String>, issuer: &Issuer) -> Result<Option<Arc<Scope>>, Error> {
+    let reason = match (&issuer.scope_tag, value) {
+        (None, None) => return Ok(None),
+        (Some(tag), Some(value)) => match Scope::new(tag, [value]) {
+            Ok(scope) => return Ok(Some(Arc::new(scope))),
+            Err(error) => error.to_string(),
+        },
+        (Some(tag), None) => format!("it is missing; set it to the value of the tag {tag}"),
+        (None, Some(_)) => {
+            "its issuer has no scope tag; leave it out, or create an issuer with --scope-tag"
+                .to_owned()
+        }
+    };
+    Err(Error::ScopeValue(reason))
 }
 
 /// Number of parts of a [`RecentMap`]. Each has its own lock, and grows and is freed on its own.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cluster::auth::{Issuer, IssuerChange};
-use cluster::{Access, AuditEvent, Clock, Cluster, Identity, Permission, Token, TokenHash};
+use cluster::{Access, AuditEvent, Clock, Cluster, Identity, Permission, Scope, Token, TokenHash};
 use model::Timestamp;
 use model::schema::{SchemaError, validate_database_name};
 
@@ -76,6 +76,7 @@ impl TokenManager {
         name: String,
         mut permissions: Vec<Permission>,
         database: Option<String>,
+        scope: Option<Scope>,
         lifetime_ns: Option<i64>,
     ) -> Result<(Token, String), TokenError> {
         permissions.sort();
@@ -97,6 +98,7 @@ impl TokenManager {
             database: database.map(Into::into),
             created,
             expires: lifetime_ns.map(|lifetime| Timestamp(created.0.saturating_add(lifetime))),
+            scope: scope.map(Arc::new),
         };
 
         if !token.is_admin_of_all() {

@@ -23,10 +23,11 @@ const READ_INTERVAL: Duration = Duration::from_millis(50);
 
 type Limiter = RateLimiter<NotKeyed, InMemoryState, MonotonicClock, StateInformationMiddleware>;
 
-/// A request that exceeds a limit of its device.
+/// A request that exceeds a limit of its device, or of its scoped token.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("quota exceeded: a device is limited to {limit} {unit}; retry in {} s", self.retry_after_s())]
+#[error("quota exceeded: {subject} is limited to {limit} {unit}; retry in {} s", self.retry_after_s())]
 pub(crate) struct QuotaError {
+    pub(crate) subject: &'static str,
     pub(crate) limit: u32,
     pub(crate) unit: &'static str,
     pub(crate) retry_after: Duration,
@@ -71,6 +72,7 @@ impl DeviceQuota {
     /// Counts a request, before its body is read.
     pub(crate) fn admit(&self) -> Result<(), QuotaError> {
         self.requests.check().map_err(|not_until| QuotaError {
+            subject: "a device",
             limit: self.requests_per_second.get(),
             unit: "requests per second (--requests-per-second of its issuer)",
             retry_after: not_until.wait_time_from(MonotonicClock.now()),
@@ -98,6 +100,7 @@ impl DeviceQuota {
 
     fn bytes_error(&self, missing_bytes: u32) -> QuotaError {
         QuotaError {
+            subject: "a device",
             limit: self.bytes_per_second.get(),
             unit: "bytes per second (--bytes-per-second of its issuer)",
             retry_after: Duration::from_secs(missing_bytes.into()) / self.bytes_per_second.get(),

@@ -15,6 +15,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::quota::QuotaError;
 use super::verifier::{AuthError, Credential, TokenVerifier};
+use crate::net::slots::ConnectionSlot;
 
 /// Interval at which the clock is compared with the earliest expiry.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -98,21 +99,30 @@ impl TokenVerifier {
         receiver.await.unwrap_or(AuthError::UnknownToken)
     }
 
-    /// Fails if `credential` is a device token that may open no further connection. One device
-    /// could otherwise take all connections of the port.
-    pub(crate) fn check_connection_limit(&self, credential: &Credential) -> Result<(), QuotaError> {
-        let count = || {
-            self.subscribers
-                .callbacks
-                .lock()
-                .get(credential)
-                .map_or(0, HashMap::len)
+    /// Fails if `credential` may open no further connection on the port of `slot`. One device or
+    /// one customer could otherwise take them all.
+    pub(crate) fn check_connection_limit(
+        &self,
+        credential: &Credential,
+        slot: &ConnectionSlot,
+    ) -> Result<(), QuotaError> {
+        let has_scope = || {
+            self.verify(credential)
+                .is_ok_and(|access| access.scope().is_some())
         };
-        if matches!(credential, Credential::Device(_))
-            && count() >= MAX_DEVICE_SUBSCRIPTIONS as usize
-        {
+        let (subject, limit) = match credential {
+            Credential::Device(_) => ("a device", MAX_DEVICE_SUBSCRIPTIONS),
+            Credential::Token(_) if has_scope() => {
+                ("a token with a scope", slot.slots().capacity().div_ceil(2))
+            }
+            Credential::Token(_) | Credential::Anonymous => return Ok(()),
+        };
+
+        let callbacks = self.subscribers.callbacks.lock();
+        if callbacks.get(credential).map_or(0, HashMap::len) >= limit.max(1) as usize {
             return Err(QuotaError {
-                limit: MAX_DEVICE_SUBSCRIPTIONS,
+                subject,
+                limit,
                 unit: "connections",
                 retry_after: Duration::from_secs(1),
             });

@@ -389,9 +389,17 @@ pub struct Settings {
     )]
     pub log_format: LogFormat,
 
-    /// Log filter, such as `debug` or `info,storage=debug`
+    /// Log filter, such as `debug` or `info,storage=debug`; it does not apply to the audit log
     #[arg(long, env = "ALLUVIUM_LOG", value_name = "FILTER", default_value = "info", value_parser = parse_log_filter)]
     pub log: String,
+
+    /// Record the token, the tables and the row count of each query and live subscription in the
+    /// audit log
+    #[arg(
+        long, env = "ALLUVIUM_AUDIT_READS", value_name = "true|false", default_value_t = false,
+        action = clap::ArgAction::Set
+    )]
+    pub audit_reads: bool,
 
     /// Create a database on its first write; if false, such writes return 404. The 'default'
     /// database is always created

@@ -110,7 +110,7 @@ pub(super) fn query_status(error: Error) -> Status {
         } => Code::AlreadyExists,
         Error::Forbidden(_) => Code::PermissionDenied,
         Error::NotImplemented { .. } => Code::Unimplemented,
-        Error::DeadlineExceeded { .. } => Code::DeadlineExceeded,
+        Error::DeadlineExceeded { .. } | Error::TokenQueueTimeout { .. } => Code::DeadlineExceeded,
         Error::Killed { .. } => Code::Cancelled,
         Error::MemoryLimitExceeded { .. } | Error::RowTooWide { .. } => Code::ResourceExhausted,
         _ => match error.kind() {

@@ -10,11 +10,16 @@ use model::text::truncate;
 pub enum AuthRequirement {
     /// No token, for example for health probes.
     Public,
-    /// Any valid token, even that of a device. The handler checks its permissions.
+    /// Any valid token, even that of a device. The handler checks its permissions, and applies its
+    /// device and its scope.
     AnyToken,
-    /// A token that may do more than append. The handler checks its permissions for the database
-    /// and statement.
+    /// A token that may do more than append, and has no scope. The handler checks its permissions
+    /// for the database and statement. This is the requirement for a new route.
     Token,
+    /// Like [`Token`](Self::Token), but the token may have a scope. The handler must reveal nothing
+    /// outside it: it reads rows only with the sender's access, and tables only from
+    /// `Access::visible_catalog`.
+    ScopedToken,
     /// An admin token for all databases.
     GlobalAdmin,
 }
@@ -47,19 +52,19 @@ pub static ROUTES: [(&str, AuthRequirement); 44] = [
     ("/api/v1/prom/write", AuthRequirement::AnyToken),
     ("/v1/metrics", AuthRequirement::AnyToken),
     (DEVICE_PATH_PREFIX, AuthRequirement::AnyToken),
-    ("/api/v3/query_sql", AuthRequirement::Token),
-    ("/api/v3/query_influxql", AuthRequirement::Token),
-    ("/api/v3/configure/database", AuthRequirement::Token),
+    ("/api/v3/query_sql", AuthRequirement::ScopedToken),
+    ("/api/v3/query_influxql", AuthRequirement::ScopedToken),
+    ("/api/v3/configure/database", AuthRequirement::ScopedToken),
     (TOKEN_PATH, AuthRequirement::GlobalAdmin),
     (ISSUER_PATH, AuthRequirement::GlobalAdmin),
     ("/api/v2/delete", AuthRequirement::Token),
-    ("/api/v2/query", AuthRequirement::Token),
-    ("/api/v2/orgs", AuthRequirement::Token),
-    ("/api/v2/buckets", AuthRequirement::Token),
-    (BUCKET_PATH_PREFIX, AuthRequirement::Token),
-    (TAIL_PATH, AuthRequirement::Token),
-    ("/sql", AuthRequirement::Token),
-    ("/query", AuthRequirement::Token),
+    ("/api/v2/query", AuthRequirement::ScopedToken),
+    ("/api/v2/orgs", AuthRequirement::ScopedToken),
+    ("/api/v2/buckets", AuthRequirement::ScopedToken),
+    (BUCKET_PATH_PREFIX, AuthRequirement::ScopedToken),
+    (TAIL_PATH, AuthRequirement::ScopedToken),
+    ("/sql", AuthRequirement::ScopedToken),
+    ("/query", AuthRequirement::ScopedToken),
     ("/ping", AuthRequirement::Public),
     ("/health", AuthRequirement::Public),
     ("/ready", AuthRequirement::Public),
@@ -87,7 +92,7 @@ pub static ROUTES: [(&str, AuthRequirement); 44] = [
     ("/console.json", AuthRequirement::Public),
     ("/map.js", AuthRequirement::Public),
     ("/icon.svg", AuthRequirement::Public),
-    (FLIGHT_PATH_PREFIX, AuthRequirement::Token),
+    (FLIGHT_PATH_PREFIX, AuthRequirement::ScopedToken),
 ];
 
 /// Maximum length of the path of a Flight call in the log.

@@ -174,7 +174,7 @@ async fn accept_client<'a>(
         wait_for_quota(&quota, will_bytes, Instant::now() + MAX_QUOTA_WAIT).await?;
     }
     let credential = Credential::from_access(&access);
-    options.verifier.check_connection_limit(&credential)?;
+    options.verifier.check_connection_limit(&credential, slot)?;
 
     let will = will
         .map(|will| services.wills.admit(will, max_packet_bytes))
@@ -201,9 +201,10 @@ async fn accept_client<'a>(
 
     options.metrics.connections.inc();
     let id = assigned.unwrap_or(client_id);
-    let receipt_owner = match access.device() {
-        Some(token) => format!("{:?}", [&*token.issuer, &token.device, &id]),
-        None => format!("{id:?}"),
+    let receipt_owner = match (access.scoped_key(&id), access.device()) {
+        (Some(key), _) => key.to_u128().to_string(),
+        (None, Some(token)) => format!("{:?}", [&*token.issuer, &token.device, &id]),
+        (None, None) => format!("{id:?}"),
     };
     let client = Client {
         services,

@@ -248,8 +248,13 @@ impl MessageWriter<'_> {
             ["alluvium", database, table, device] if !device.is_empty() => {
                 validate_name("table", table).map_err(|error| error.to_string())?;
                 let catalog = self.options.cluster.catalog();
-                let tag = match catalog.database(database) {
-                    Some(schema) => schema.device_tag_of(table).map(|tag| tag.to_string()),
+                // The error below must not show that a table exists beyond the client's rights.
+                let is_allowed = self.access.allows(Permission::Append, Some(database));
+                let tag = match catalog.database(database).filter(|_| is_allowed) {
+                    Some(schema) => {
+                        let tag = self.access.device_tag_of(schema, table);
+                        tag.map(|tag| tag.to_string())
+                    }
                     None => Some(catalog.draft_database(database).device_tag().to_string()),
                 };
                 let tag = tag.ok_or_else(|| {
@@ -347,7 +352,7 @@ fn rejection_of_records(summary: &WriteSummary) -> MqttError {
     let is_forbidden = summary
         .rejected
         .iter()
-        .any(|line| line.kind == RejectionKind::WrongDevice);
+        .any(|line| line.kind == RejectionKind::WrongOwner);
     // `NotAuthorized` closes a connection of MQTT 3.1.1, whose client then sends the message again.
     let reason = if is_forbidden && !summary.stored {
         Reason::NotAuthorized

@@ -5,7 +5,7 @@
 
 use std::num::NonZeroU32;
 
-use cluster::{Access, Cluster, Gap, Permission, RowFilter, SubscribeError};
+use cluster::{Access, Cluster, Gap, RowFilter, SubscribeError};
 use futures::FutureExt;
 use futures::future::select_all;
 use model::ErrorKind;
@@ -45,12 +45,6 @@ impl Subscriptions {
         let Some(filter) = parse_filter(&request.filter)? else {
             return Ok(request.qos);
         };
-        access
-            .check(Permission::Read, Some(&filter.database))
-            .map_err(|error| {
-                let message = format!("{error}: use a token with the read permission");
-                MqttError::new(Reason::NotAuthorized, message)
-            })?;
 
         if let Some(existing) = self
             .0
@@ -74,6 +68,10 @@ impl Subscriptions {
             .await
             .map_err(|error| {
                 let reason = match &error {
+                    SubscribeError::Forbidden(_) => {
+                        let message = format!("{error}: use a token with the read permission");
+                        return MqttError::new(Reason::NotAuthorized, message);
+                    }
                     SubscribeError::TooManyForToken { .. }
                     | SubscribeError::Cluster(cluster::Error::Busy { .. }) => Reason::QuotaExceeded,
                     SubscribeError::Cluster(error) if error.kind() == ErrorKind::InvalidRequest => {

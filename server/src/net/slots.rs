@@ -80,6 +80,11 @@ impl ConnectionSlots {
         self.table().is_full(self.port)
     }
 
+    /// Returns the maximum number of authenticated connections.
+    pub(crate) fn capacity(&self) -> u32 {
+        self.table().capacity(self.port) as u32
+    }
+
     /// Waits for room for another socket, and evicts a connection if there is none.
     pub(super) async fn acquire(&self) -> SlotGuard {
         let waker = Arc::new(Notify::new());

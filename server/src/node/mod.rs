@@ -438,6 +438,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         erasure_deadline: settings.erasure_deadline.0,
         erasure_memory: settings.erasure_memory.0,
         max_columns_per_table: usize::from(settings.max_columns_per_table),
+        audit_reads: settings.audit_reads,
         max_cluster_version: settings.max_cluster_version,
         tier: settings
             .object_store

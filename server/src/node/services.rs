@@ -95,6 +95,7 @@ pub(super) fn start_services(
             .alert_targets()
             .map(|target| target.name.clone())
             .collect(),
+        audit_reads: settings.audit_reads,
         loses_input: influxql::loses_input,
         writer: Some(Arc::new(IngestWriter {
             ingest: ingest.clone(),

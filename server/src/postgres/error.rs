@@ -114,8 +114,12 @@ impl From<Error> for PgError {
             Error::TooLarge { .. } => PROGRAM_LIMIT_EXCEEDED,
             Error::NotAllowed { .. } | Error::NotImplemented { .. } => FEATURE_NOT_SUPPORTED,
             Error::Forbidden(_) => "42501",
-            Error::DeadlineExceeded { .. } | Error::Killed { .. } => QUERY_CANCELED,
-            Error::TooManyQueries { .. } | Error::TooManyQueriesForToken { .. } => "53000",
+            Error::DeadlineExceeded { .. }
+            | Error::TokenQueueTimeout { .. }
+            | Error::Killed { .. } => QUERY_CANCELED,
+            Error::TooManyQueries { .. }
+            | Error::TooManyQueriesForToken { .. }
+            | Error::TokenQueueFull { .. } => "53000",
             Error::MemoryLimitExceeded { .. } | Error::RowTooWide { .. } => "53200",
             Error::ShuttingDown => ADMIN_SHUTDOWN,
             _ => match error.kind() {

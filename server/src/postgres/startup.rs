@@ -284,6 +284,11 @@ async fn log_in<'a>(
     access.check_trusted().map_err(query::Error::from)?;
 
     let credential = Credential::from_access(&access);
+    let verifier = &services.options.verifier;
+    verifier
+        .check_connection_limit(&credential, slot)
+        .map_err(|error| PgError::new("53300", error.to_string()))?;
+
     let mut session = open_session(services, access.with_address(address), &parameters).await?;
     let registration = Registration::new(services, slot, &session)?;
     let (process_id, secret) = registration.key;

@@ -1,7 +1,10 @@
 //! Logging to stderr and the `/metrics` endpoint.
 //!
-//! Logs are human-readable text or one JSON object per line. All crates register their metrics in
-//! one [`Registry`], which `GET /metrics` serves. Process metrics are read on each scrape.
+//! Logs are human-readable text or one JSON object per line. Each line is written by the thread that
+//! logs it. A queue in between would have to drop lines, including those of the audit log.
+//!
+//! All crates register their metrics in one [`Registry`], which `GET /metrics` serves. Process
+//! metrics are read on each scrape.
 
 pub(crate) mod ingest_history;
 pub mod otlp;
@@ -55,12 +58,13 @@ pub enum LoggingError {
     Init(String),
 }
 
-/// Parses a log filter, and adds directives that silence noisy dependencies.
+/// Parses a log filter, and adds directives that silence noisy dependencies. The result always
+/// enables the audit log.
 pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
     let invalid_filter =
         |reason: &str| format!("{reason}; expected a filter such as info or info,storage=debug");
     // Leading whitespace would be parsed as part of a directive.
-    let parts: Vec<&str> = text.split(',').map(str::trim).collect();
+    let mut parts: Vec<&str> = text.split(',').map(str::trim).collect();
 
     // A bare word that is not a level is parsed as a target and disables all other logs, so a typo
     // such as `warning` would hide all errors. An empty directive has the same effect: it parses as
@@ -94,8 +98,16 @@ pub(crate) fn parse_filter(text: &str) -> Result<EnvFilter, String> {
     .map(|(_, directives)| directives)
     .collect();
 
-    EnvFilter::try_new(format!("{quiet}{}", parts.join(",")))
-        .map_err(|e| invalid_filter(&e.to_string()))
+    let parse = |parts: &[&str]| {
+        EnvFilter::try_new(format!("{quiet}{}", parts.join(",")))
+            .map_err(|e| invalid_filter(&e.to_string()))
+    };
+    parse(&parts)?;
+
+    // The directive with the longest target applies, so only one that names `audit` could prevail.
+    parts.retain(|part| part.split(['=', '[']).next() != Some("audit"));
+    parts.push("audit=info");
+    parse(&parts)
 }
 
 /// Initializes logging to stderr and, if `traces` is given, trace export. Can be called only once
@@ -109,6 +121,21 @@ pub fn init_logging(
         filter: filter.to_owned(),
         reason,
     })?;
+    install_subscriber(format, filter, traces)
+}
+
+/// Initializes logging of warnings only, for a temporary node whose audit log nobody keeps.
+pub fn init_warnings() -> Result<(), LoggingError> {
+    let filter = parse_filter("warn").expect("a level is a valid filter");
+    let directive = "audit=off".parse().expect("this is a valid directive");
+    install_subscriber(LogFormat::Text, filter.add_directive(directive), None)
+}
+
+fn install_subscriber(
+    format: LogFormat,
+    filter: EnvFilter,
+    traces: Option<&TraceExporter>,
+) -> Result<(), LoggingError> {
     let layer = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_span_events(FmtSpan::NONE);
@@ -287,6 +314,25 @@ mod tests {
             "[",
         ] {
             assert!(parse_filter(text).is_err(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn no_filter_switches_the_audit_log_off() {
+        for text in [
+            "off",
+            "error",
+            "aud=off",
+            "info, audit=off",
+            "audit[{token}]=off",
+            "[{token}]=off",
+        ] {
+            let subscriber = tracing_subscriber::registry().with(parse_filter(text).unwrap());
+            let is_enabled = tracing::subscriber::with_default(
+                subscriber,
+                || tracing::event_enabled!(target: "audit", tracing::Level::INFO, token),
+            );
+            assert!(is_enabled, "{text:?}");
         }
     }
 

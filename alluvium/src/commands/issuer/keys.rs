@@ -64,6 +64,10 @@ pub(super) struct SignArgs {
     /// [default: it reads nothing]
     #[arg(long, value_name = "TIME", value_parser = parse_read_from)]
     read_from: Option<i64>,
+
+    /// Value of the issuer's --scope-tag in the device's rows, such as its customer
+    #[arg(long, value_name = "VALUE", value_parser = NonEmptyStringValueParser::new())]
+    scope_value: Option<String>,
 }
 
 fn parse_read_from(text: &str) -> Result<i64, String> {
@@ -118,6 +122,7 @@ pub(super) fn sign(args: &SignArgs) -> anyhow::Result<()> {
     let lifetime_s = args.expires / SECOND;
     let claims = Claims {
         read_from: args.read_from.map(UnixTime),
+        scope_value: args.scope_value.clone(),
         ..Claims::new(
             &args.name,
             &args.device,

@@ -15,6 +15,7 @@ use server::http::routes::ISSUER_PATH;
 
 use self::keys::{KeygenArgs, SignArgs, read_public_key};
 use super::connection::{ConnectionArgs, ServerArgs};
+use super::token::create_with_limit;
 use crate::output::format::Column::{Number, Text};
 use crate::output::format::{self, OutputFormat, OutputSchema};
 use crate::output::table::escape_control_chars;
@@ -112,6 +113,10 @@ struct CreateArgs {
     /// P-256 or Ed25519 public key in PEM format
     #[arg(long, value_name = "FILE")]
     public_key: PathBuf,
+
+    /// Tag that its rows get from the claim scope_value
+    #[arg(long, value_name = "TAG")]
+    scope_tag: Option<String>,
 
     /// Longest accepted time from iat to exp [default: a year]
     #[arg(long, value_name = "DURATION")]
@@ -221,7 +226,8 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         "requests_per_second": args.quotas.requests_per_second,
         "bytes_per_second": args.quotas.bytes_per_second.map(|bytes| bytes.0),
     });
-    client.post_json(ISSUER_PATH, &request).await?;
+    let scope_tag = args.scope_tag.map(|tag| ("scope_tag", tag.into()));
+    create_with_limit(&client, ISSUER_PATH, &args.name, request, scope_tag).await?;
     notify(&format!(
         "created issuer {} (database {}; {} key {})",
         args.name,
@@ -256,6 +262,8 @@ async fn list(format: Option<OutputFormat>, server: &ConnectionArgs) -> anyhow::
 
     let mut issuers: Vec<Value> = serde_json::from_slice(&body)?;
     for issuer in &mut issuers {
+        // An older server omits it.
+        issuer["scope_tag"] = issuer["scope_tag"].take();
         for list in ["tables", "keys"] {
             let names: Vec<String> = serde_json::from_value(issuer[list].take())?;
             issuer[list] = names.join(",").into();
@@ -271,8 +279,9 @@ async fn list(format: Option<OutputFormat>, server: &ConnectionArgs) -> anyhow::
             Text("max_lifetime"),
             Number("requests_per_second"),
             Number("bytes_per_second"),
+            Text("scope_tag"),
         ],
-        extra_columns: &[Text("created")],
+        extra_columns: &[Text("created"), Text("scope_tag")],
         table_headers: &[
             ("requests_per_second", "requests/s"),
             ("bytes_per_second", "bytes/s"),

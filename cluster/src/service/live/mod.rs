@@ -24,7 +24,7 @@ use crate::feed::queue::QueueBudget;
 use crate::metadata::MetadataClient;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
-use crate::{Access, ClusterVersion, Error, Result};
+use crate::{Access, ClusterVersion, Error, Permission, Result};
 
 /// Serves the live subscriptions of this node's clients, and the taps of other nodes.
 pub struct LiveService {
@@ -60,24 +60,27 @@ impl LiveService {
     }
 
     /// Starts a subscription. It yields every matching row that is written after the future
-    /// completes, once, or a gap in its place. The caller checks the subscriber's permissions.
+    /// completes, once, or a gap in its place. Only rows within the scope of `access` match, and a
+    /// table that is hidden from it behaves like one that does not exist yet.
     ///
     /// # Errors
     ///
-    /// Fails at the limit of subscriptions of the token or of the node, during an upgrade from
-    /// version 11, and if a shard is unavailable.
+    /// Fails if `access` may not read the database, at the limit of subscriptions of the token or of
+    /// the node, during an upgrade from version 11, and if a shard is unavailable.
     pub async fn subscribe(
         self: &Arc<Self>,
         access: &Access,
         filter: RowFilter,
     ) -> std::result::Result<Subscription, SubscribeError> {
-        let slot = Slot::acquire(&self.slots, &self.context.options.memory, access.name())
+        access.check(Permission::Read, Some(&filter.database))?;
+        let slot = Slot::acquire(&self.slots, &self.context.options.memory, access)
             .inspect_err(|_| _ = self.context.metrics.live_rejected_subscriptions.inc())?;
-        Ok(self.start(filter, slot).await?)
+        Ok(self.start(access.clone(), filter, slot).await?)
     }
 
     fn start(
         self: &Arc<Self>,
+        access: Access,
         filter: RowFilter,
         slot: Slot,
     ) -> BoxFuture<'_, Result<Subscription>> {
@@ -87,7 +90,7 @@ impl LiveService {
                 .version()
                 .ensure_at_least(ClusterVersion::LIVE_ROWS)?;
 
-            let catalog = self.metadata.catalog();
+            let catalog = access.visible_catalog(self.metadata.catalog());
             if let Some(database) = catalog.database(&filter.database)
                 && let Some(name) = &filter.table
                 && let Some((source, _)) = database.view(name)
@@ -98,7 +101,9 @@ impl LiveService {
                 )));
             }
 
-            if let Some(database) = catalog.database(&filter.database)
+            // Only planning can show whether a plain view is hidden from a scope.
+            if access.scope().is_none()
+                && let Some(database) = catalog.database(&filter.database)
                 && let Some(name) = &filter.table
                 && database.plain_views.contains_key(&**name)
             {
@@ -107,7 +112,7 @@ impl LiveService {
                 )));
             }
 
-            Subscription::start(self.clone(), filter, slot).await
+            Subscription::start(self.clone(), access, filter, slot).await
         })
     }
 

@@ -1,5 +1,6 @@
 //! One live subscription: its reader, and the task that keeps a source open in each of its shards.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +16,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::LiveService;
 use super::slots::Slot;
 use super::source::Source;
+use crate::auth::audit_read;
 use crate::feed::filter::{RowFilter, TableMatch};
 use crate::feed::queue::{Gap, RowQueue};
 use crate::state::shard_map::ShardRange;
-use crate::{Error, Result};
+use crate::{Access, Error, Result};
 
 /// Maximum time to open the sources of a hash range; long enough for an election or a split.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,6 +42,10 @@ pub struct Subscription {
     sources: SourceManager,
     pending: Option<PendingBatch>,
     task: JoinHandle<()>,
+    access: Access,
+    /// The table that it names and those whose rows it has returned, for the audit log.
+    tables: BTreeSet<Arc<str>>,
+    returned_rows: u64,
     _slot: Slot,
 }
 
@@ -53,12 +59,15 @@ struct PendingBatch {
 impl Subscription {
     pub(super) async fn start(
         service: Arc<LiveService>,
+        access: Access,
         mut filter: RowFilter,
         slot: Slot,
     ) -> Result<Subscription> {
         let catalog = service.metadata.catalog();
+        filter.scope = access.scope().cloned();
         filter.spans_shards = !filter.has_routed_devices(&catalog);
         let ids = resolve_names(&filter, &catalog);
+        let named = filter.named_table(&catalog).map(|table| table.name.clone());
         let sources = SourceManager {
             database: catalog
                 .database(&filter.database)
@@ -71,12 +80,33 @@ impl Subscription {
         sources.open(0..=u64::MAX, &mut opened).await?;
 
         sources.service.context.metrics.live_subscriptions.inc();
-        Ok(Subscription {
+        let subscription = Subscription {
             task: tokio::spawn(sources.clone().run(opened, ids)),
             sources,
             pending: None,
+            access,
+            tables: BTreeSet::from_iter(named),
+            returned_rows: 0,
             _slot: slot,
-        })
+        };
+        // It may stay open for weeks, or until the node crashes.
+        subscription.audit("started");
+        Ok(subscription)
+    }
+
+    fn audit(&self, outcome: &'static str) {
+        if self.sources.service.context.options.audit_reads {
+            let database = &self.sources.filter.database;
+            let qualify = |table| format!("{database}.{table}");
+            let tables: BTreeSet<String> = self.tables.iter().map(qualify).collect();
+            audit_read(
+                &self.access,
+                "SUBSCRIBE",
+                &tables,
+                self.returned_rows,
+                outcome,
+            );
+        }
     }
 
     /// Waits for the next rows. Those of one device are in the order of its shard's log. Cancel safe.
@@ -89,7 +119,11 @@ impl Subscription {
         let result = self.next_rows().await;
         let metrics = &self.sources.service.context.metrics;
         match &result {
-            Ok(rows) => metrics.live_rows.inc_by(rows.batch.rows() as u64),
+            Ok(LiveRows { table, batch }) => {
+                self.tables.insert(table.name.clone());
+                self.returned_rows += batch.rows() as u64;
+                metrics.live_rows.inc_by(batch.rows() as u64)
+            }
             Err(_) => metrics.live_gaps.inc(),
         };
         result
@@ -124,12 +158,9 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.task.abort();
-        self.sources
-            .service
-            .context
-            .metrics
-            .live_subscriptions
-            .dec();
+        let context = &self.sources.service.context;
+        context.metrics.live_subscriptions.dec();
+        self.audit("ok");
     }
 }
 
@@ -270,7 +301,7 @@ impl SourceManager {
 /// A filter that relies on the routing tag to name devices has an id for that too.
 fn resolve_names(filter: &RowFilter, catalog: &Catalog) -> Vec<Option<u32>> {
     let database = catalog.database(&filter.database);
-    let table = database.and_then(|database| database.tables.get(filter.table.as_deref()?));
+    let table = filter.named_table(catalog);
 
     let mut ids = vec![
         database.map(|database| database.id.0),

@@ -121,6 +121,7 @@ impl Decoder for JsonDecoder {
                     || (!is_unattended && sink.has_inferred_single_series(&self.table))),
             constant_device: device_tag.and_then(|tag| Some((tag, self.constant(tag)?))),
             unset_device_tag,
+            default_tag: options.default_tag(),
             repeated_hour: RepeatedHour::default(),
             earlier_rows: None,
             columns: Vec::new(),
@@ -171,6 +172,8 @@ struct RecordBuilder<'a> {
     constant_device: Option<(&'a str, &'a str)>,
     /// The device tag, if a topic sets `device_id` instead, until a row has been reported for that.
     unset_device_tag: Option<&'a str>,
+    /// The tag that a row gets if it lacks it. It is added before rows are compared.
+    default_tag: Option<(&'a str, &'a str)>,
     repeated_hour: RepeatedHour,
     /// `None` if the body has only one row, or if rows may overwrite each other.
     earlier_rows: Option<EarlierRows>,
@@ -222,8 +225,9 @@ impl RecordBuilder<'_> {
         let time = time.map(|time| {
             let is_batch = self.number > 1 || rows.has_more();
             let arrival = sink.message_arrival();
+            let default_tag = self.default_tag;
             self.repeated_hour
-                .resolve_on_arrival(time, arrival, is_batch, || series_hash(row))
+                .resolve_on_arrival(time, arrival, is_batch, || series_hash(row, default_tag))
         });
         if !has_samples {
             return self.append_row(row, time, is_fallback_time, None, sink);
@@ -298,6 +302,9 @@ impl RecordBuilder<'_> {
                 Role::Tag => self.add_tag(record, row, leaf)?,
                 _ => self.add_field(record, row, leaf)?,
             }
+        }
+        if let Some(tag) = self.default_tag {
+            record.add_missing_tag(row.source, tag);
         }
         Ok(())
     }
@@ -375,7 +382,7 @@ impl RecordBuilder<'_> {
             !record.fields.is_empty() && !names.any(|name| record.text(row.source, name) == *tag)
         });
         if let (Some(tag), Err(error)) = (missing_tag, &mut appended)
-            && error.kind == RejectionKind::WrongDevice
+            && error.kind == RejectionKind::WrongOwner
         {
             error.reason = format!("{}; {}", error.reason, describe_unset_device_tag(tag));
         }
@@ -615,8 +622,11 @@ fn describe_unset_device_tag(tag: &str) -> String {
     )
 }
 
-fn series_hash(row: &Row<'_>) -> u64 {
-    let tags = row.values().filter(|value| value.role == Role::Tag);
+/// Hashes the tags of `row`. The result is the same with and without `default_tag`.
+fn series_hash(row: &Row<'_>, default_tag: Option<(&str, &str)>) -> u64 {
+    let tags = row
+        .values()
+        .filter(|value| value.role == Role::Tag && Some((value.name, value.text)) != default_tag);
     let hashes =
         tags.map(|tag| xxh3_64_with_seed(tag.text.as_bytes(), xxh3_64(tag.name.as_bytes())));
     hashes.fold(0, u64::wrapping_add)

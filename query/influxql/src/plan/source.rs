@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cluster::{Access, Permission};
-use model::policy::{is_default_database, policy_database, split_policy};
+use model::policy::{covers, is_default_database, policy_database, split_policy};
 use model::{Catalog, ColumnKind, ColumnType, DatabaseSchema, TableSchema};
 use query::{Error, Result};
 
@@ -135,7 +135,10 @@ impl Scope {
     ) -> Result<Vec<Table>> {
         let mut tables = BTreeMap::new();
         for measurement in measurements {
-            let database = self.whole_database_of(measurement);
+            // The catalog of a token for one policy lacks the rest of its database.
+            let whole = self.whole_database_of(measurement);
+            let only = access.only_database().filter(|only| covers(whole, only));
+            let database = only.map_or(whole, |only| &**only);
             find_policy(catalog, database)?;
 
             for policy in catalog.policies(database) {

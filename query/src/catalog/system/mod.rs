@@ -1,7 +1,7 @@
 //! The `system` schema: node and cluster state as tables, available in every database.
 //!
 //! Rows are computed when a query references the table. A client that is restricted to one database
-//! sees nothing about the others. `devices` is a view over the database's own tables.
+//! sees nothing about the others, and one with a scope sees only [`SCOPED_TABLES`]. `devices` is a view over the database's own tables.
 
 mod alerts;
 mod devices;
@@ -9,6 +9,7 @@ mod schemas;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use cluster::{Cluster, ListedTask, NodeInfo, NodeState, TaskKind};
 use datafusion::arrow::array::{ArrayRef, RecordBatch};
@@ -18,6 +19,7 @@ use datafusion::common::{DataFusionError, Result};
 use futures::future::join_all;
 
 use crate::error::Error;
+use crate::names::SYSTEM_TABLES;
 use crate::options::PartialResults;
 use crate::options::system_sources::{NodeRow, SystemSources};
 use crate::rpc::client;
@@ -34,6 +36,9 @@ pub(crate) const CATALOG_TABLES: [&str; 7] = [
     "materialized_views",
     "views",
 ];
+
+/// The system tables that a scoped token may read. They describe only what is visible to it.
+pub(crate) const SCOPED_TABLES: [&str; 4] = ["databases", "tables", "columns", "devices"];
 
 /// The state of a node as `system.nodes` shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +75,15 @@ impl SystemTables {
         name: &str,
         query_ctx: &QueryContext,
     ) -> Result<Option<Arc<dyn TableProvider>>> {
+        // `SHOW TABLES` selects the names of the views.
+        let is_shown = name == "views" && query_ctx.is_show.load(Ordering::Relaxed);
+        if SYSTEM_TABLES.contains(&name) && !SCOPED_TABLES.contains(&name) && !is_shown {
+            let allowed = query_ctx
+                .access
+                .check_unscoped(&format!("read system.{name}"));
+            allowed.map_err(|e| Error::from(e).into_datafusion())?;
+        }
+
         let columns = match name {
             "nodes" => schemas::nodes(&self.node_rows().await),
             "shards" => {
@@ -213,6 +227,10 @@ impl SystemTables {
 
     /// Returns the running and recent queries that the client may see, by the name of their node.
     pub(super) async fn queries(&self, query_ctx: &QueryContext) -> Vec<(String, Vec<QueryInfo>)> {
+        if query_ctx.access.scope().is_some() {
+            return Vec::new();
+        }
+
         let mut queries = vec![(self.cluster.this_node().name.clone(), self.registry.list())];
         queries.extend(client::list_queries(&self.cluster).await);
 

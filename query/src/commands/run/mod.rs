@@ -13,6 +13,7 @@ mod show_create;
 mod undo;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use cluster::{AuditEvent, Cluster};
 use datafusion::execution::session_state::SessionState;
@@ -218,6 +219,7 @@ impl<'a> CommandContext<'a> {
             sql = self.view_columns_query(&target).unwrap_or(sql);
         }
         let tokens = limits::tokenize(&sql, self.execution.executor.options.max_sql_bytes)?;
+        self.query_ctx.is_show.store(true, Ordering::Relaxed);
         self.execution
             .start_query(self.query_ctx, &sql, &tokens)
             .await

@@ -28,6 +28,10 @@ impl CommandContext<'_> {
         let statements = schema
             .and_then(|schema| statements(schema, &name.table))
             .ok_or_else(|| Error::table_not_found(database, &name.table))?;
+        if schema.is_some_and(|schema| !schema.tables.contains_key(&*name.table)) {
+            let access = &self.options.access;
+            access.check_unscoped("read the definition of a view")?;
+        }
 
         let column: ArrayRef = Arc::new(StringArray::from(statements));
         let rows = RecordBatch::try_from_iter([("statement", column)]);

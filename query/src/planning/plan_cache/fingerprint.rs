@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cluster::Access;
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan};
 use sql::session_zone::TimeZone;
@@ -19,6 +20,9 @@ pub(crate) struct Fingerprint {
     /// The token's database restriction. A plan that reads other databases must not be served to a
     /// restricted client.
     only_database: Option<Arc<str>>,
+    /// The tag of the token's scope, which decides what is hidden. The scan takes the scope's values
+    /// from each execution, so all customers share a plan.
+    scope_tag: Option<Arc<str>>,
     dialect: Dialect,
     /// The time zone of a PostgreSQL session.
     time_zone: Option<TimeZone>,
@@ -51,10 +55,10 @@ pub(crate) struct CacheKey {
 
 impl CacheKey {
     /// Returns the key of a statement, or `None` if its literals are too long or a parameter has no
-    /// value. `only_database` is the token's database restriction.
+    /// value.
     pub(crate) fn new(
         database: &Arc<str>,
-        only_database: Option<&Arc<str>>,
+        access: &Access,
         dialect: Dialect,
         time_zone: Option<&TimeZone>,
         tokens: &[TokenWithSpan],
@@ -63,7 +67,8 @@ impl CacheKey {
         let mut key = CacheKey {
             fingerprint: Fingerprint {
                 database: database.clone(),
-                only_database: only_database.cloned(),
+                only_database: access.only_database().cloned(),
+                scope_tag: access.scope().map(|scope| scope.tag().clone()),
                 dialect,
                 time_zone: time_zone.cloned(),
                 tokens: Vec::with_capacity(tokens.len()),

@@ -44,6 +44,8 @@ pub(crate) struct ContextParams {
     pub placement: Placement,
     /// The shard map at the start of the attempt.
     pub shard_map: Arc<ShardMap>,
+    /// The part of the catalog that the client may see.
+    pub catalog: Arc<Catalog>,
     /// Batch size in rows.
     pub batch_rows: usize,
     pub stats: Arc<QueryStats>,
@@ -100,6 +102,8 @@ pub(crate) struct QueryContext {
     pub plan_expires_at: AtomicI64,
     /// Whether the statement reads a plain view, so that its plan depends on more than its table.
     pub has_plain_view: AtomicBool,
+    /// Whether the query is the server's own translation of a `SHOW` statement.
+    pub is_show: AtomicBool,
     /// Whether all nodes share final aggregates and joins. Otherwise the coordinator gathers their input.
     pub shuffles: AtomicBool,
     /// Set when the coordinator has gathered so much that a shuffle would be better.
@@ -147,17 +151,11 @@ impl QueryContext {
         params: ContextParams,
         options: &RunOptions,
     ) -> QueryContext {
-        let only_database = options.access.only_database().cloned();
-        let mut catalog = cluster.catalog();
-        if let Some(only_database) = &only_database {
-            catalog = Arc::new(catalog.restricted_to(only_database));
-        }
-
         QueryContext {
             cluster,
-            catalog,
+            catalog: params.catalog,
             shard_map: params.shard_map,
-            only_database,
+            only_database: options.access.only_database().cloned(),
             access: options.access.clone(),
             database: params.database,
             dialect: options.dialect,
@@ -181,6 +179,7 @@ impl QueryContext {
             users: AtomicUsize::new(1),
             plan_expires_at: AtomicI64::new(i64::MAX),
             has_plain_view: AtomicBool::new(false),
+            is_show: AtomicBool::new(false),
             shuffles: AtomicBool::new(false),
             gather_overflow: SetOnce::new(),
             plan_rejection: SetOnce::new(),

@@ -9,9 +9,13 @@
 //! Memory is never revoked: an operator spills when its next request fails. A scan can neither
 //! spill nor run with less memory, so it [waits](resize_when_free) for others to finish. Any other
 //! operator fails its query, which then [waits](MemoryRetry) and starts again.
+//!
+//! The queries of one scoped token are subject to the same rules a second time, within
+//! [half of the pool](MemoryShare).
 
+use std::collections::HashMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use datafusion::common::{Result, human_readable_size, resources_datafusion_err};
@@ -19,7 +23,8 @@ use datafusion::execution::memory_pool::{
     MemoryConsumer, MemoryLimit, MemoryPool, MemoryReservation,
 };
 use parking_lot::Mutex;
-use sql::runtime::accounting::total_used_bytes;
+use sql::runtime::accounting::{MemoryAccount, total_used_bytes};
+use sql::runtime::cancel::QueryCancellation;
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -27,6 +32,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 const HEADROOM_DIVISOR: usize = 4;
 /// A reservation up to the pool size divided by this number counts as small.
 const SMALL_RESERVATION_DIVISOR: usize = 16;
+
+/// The pool size divided by this number is the most that one scoped token may reserve.
+pub(crate) const SHARE_DIVISOR: usize = 2;
 
 /// Maximum time that a scan waits for one reservation. There is no queue, so a smaller request may
 /// overtake it.
@@ -49,10 +57,43 @@ const SORT_MERGE_CONSUMER: &str = "ExternalSorterMerge";
 #[derive(Debug)]
 pub(crate) struct QueryMemoryPool {
     capacity: usize,
-    usage: Mutex<PoolUsage>,
+    state: Mutex<PoolState>,
     released: Notify,
     /// Held by the one query that may restart after running out of memory.
     restart_turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// The reservations of one scoped token. With a limit for them, its idle cursors cannot leave other
+/// customers without memory.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryShare(Mutex<PoolUsage>);
+
+#[derive(Debug, Default)]
+struct PoolState {
+    total: PoolUsage,
+    /// The queries that have a share. A thread's memory account names the one that it works for.
+    queries: Vec<(Weak<QueryCancellation>, Arc<MemoryShare>)>,
+    /// The shares of their consumers, by id.
+    consumers: HashMap<usize, Arc<MemoryShare>>,
+}
+
+impl PoolState {
+    /// Applies `change` to the total, and to the share of `consumer` if it has one.
+    fn update(&mut self, consumer: &MemoryConsumer, change: impl Fn(&mut PoolUsage)) {
+        change(&mut self.total);
+        if let Some(share) = self.consumers.get(&consumer.id()) {
+            change(&mut share.0.lock());
+        }
+    }
+
+    /// Returns the share of the query that the current thread works for.
+    fn current_share(&self) -> Option<Arc<MemoryShare>> {
+        let account = MemoryAccount::current();
+        let current = account.cancellation()?;
+        let mut queries = self.queries.iter();
+        let (_, share) = queries.find(|(query, _)| std::ptr::eq(query.as_ptr(), current))?;
+        Some(share.clone())
+    }
 }
 
 #[derive(Debug, Default)]
@@ -73,13 +114,44 @@ impl PoolUsage {
             &mut self.unspillable
         }
     }
+
+    /// Returns the number of bytes by which `reservation` may grow within `capacity`.
+    fn available_for(&self, reservation: &MemoryReservation, capacity: usize) -> usize {
+        let free = capacity.saturating_sub(self.spillable + self.unspillable);
+
+        if reservation
+            .consumer()
+            .name()
+            .starts_with(SORT_MERGE_CONSUMER)
+        {
+            let headroom = capacity / HEADROOM_DIVISOR;
+            return free
+                .saturating_sub(headroom)
+                .max(headroom.saturating_sub(reservation.size()).min(free));
+        }
+        if !reservation.consumer().can_spill() {
+            return free;
+        }
+
+        let shared = capacity.saturating_sub(self.unspillable);
+        let share = (shared - shared / HEADROOM_DIVISOR) / self.spillable_consumers.max(1);
+        let small_allowance = match reservation.size() {
+            0 => free,
+            held => (capacity / SMALL_RESERVATION_DIVISOR)
+                .saturating_sub(held)
+                .min(free.saturating_sub(shared / HEADROOM_DIVISOR)),
+        };
+        share
+            .saturating_sub(reservation.size())
+            .max(small_allowance)
+    }
 }
 
 impl QueryMemoryPool {
     pub(crate) fn new(capacity: usize) -> QueryMemoryPool {
         QueryMemoryPool {
             capacity,
-            usage: Mutex::default(),
+            state: Mutex::default(),
             released: Notify::new(),
             restart_turn: Arc::default(),
         }
@@ -92,37 +164,11 @@ impl QueryMemoryPool {
         }
     }
 
-    /// Returns the number of bytes by which `reservation` may grow.
-    fn available_for(&self, usage: &PoolUsage, reservation: &MemoryReservation) -> usize {
-        let free = self
-            .capacity
-            .saturating_sub(usage.spillable + usage.unspillable);
-
-        if reservation
-            .consumer()
-            .name()
-            .starts_with(SORT_MERGE_CONSUMER)
-        {
-            let headroom = self.capacity / HEADROOM_DIVISOR;
-            return free
-                .saturating_sub(headroom)
-                .max(headroom.saturating_sub(reservation.size()).min(free));
-        }
-        if !reservation.consumer().can_spill() {
-            return free;
-        }
-
-        let shared = self.capacity.saturating_sub(usage.unspillable);
-        let share = (shared - shared / HEADROOM_DIVISOR) / usage.spillable_consumers.max(1);
-        let small_allowance = match reservation.size() {
-            0 => free,
-            held => (self.capacity / SMALL_RESERVATION_DIVISOR)
-                .saturating_sub(held)
-                .min(free.saturating_sub(shared / HEADROOM_DIVISOR)),
-        };
-        share
-            .saturating_sub(reservation.size())
-            .max(small_allowance)
+    /// Charges the reservations of the query of `cancellation` to `share`.
+    pub(crate) fn attach(&self, cancellation: &Arc<QueryCancellation>, share: Arc<MemoryShare>) {
+        let queries = &mut self.state.lock().queries;
+        queries.retain(|(query, _)| query.strong_count() > 0);
+        queries.push((Arc::downgrade(cancellation), share));
     }
 }
 
@@ -202,41 +248,66 @@ impl MemoryPool for QueryMemoryPool {
     }
 
     fn register(&self, consumer: &MemoryConsumer) {
-        self.usage.lock().spillable_consumers += usize::from(consumer.can_spill());
+        let mut state = self.state.lock();
+        if let Some(share) = state.current_share() {
+            state.consumers.insert(consumer.id(), share);
+        }
+        let spillable = usize::from(consumer.can_spill());
+        state.update(consumer, |usage| usage.spillable_consumers += spillable);
     }
 
     fn unregister(&self, consumer: &MemoryConsumer) {
-        self.usage.lock().spillable_consumers -= usize::from(consumer.can_spill());
+        let mut state = self.state.lock();
+        let spillable = usize::from(consumer.can_spill());
+        state.update(consumer, |usage| usage.spillable_consumers -= spillable);
+        state.consumers.remove(&consumer.id());
     }
 
     fn grow(&self, reservation: &MemoryReservation, bytes: usize) {
-        *self.usage.lock().counter_for(reservation) += bytes;
+        let add = |usage: &mut PoolUsage| *usage.counter_for(reservation) += bytes;
+        self.state.lock().update(reservation.consumer(), add);
     }
 
     fn shrink(&self, reservation: &MemoryReservation, bytes: usize) {
-        *self.usage.lock().counter_for(reservation) -= bytes;
+        let subtract = |usage: &mut PoolUsage| *usage.counter_for(reservation) -= bytes;
+        self.state.lock().update(reservation.consumer(), subtract);
         self.released.notify_waiters();
     }
 
     fn try_grow(&self, reservation: &MemoryReservation, bytes: usize) -> Result<()> {
-        let mut usage = self.usage.lock();
-        let available = self.available_for(&usage, reservation);
+        let consumer = reservation.consumer();
+        let mut state = self.state.lock();
+        let in_pool = state.total.available_for(reservation, self.capacity);
+        let in_share = state
+            .consumers
+            .get(&consumer.id())
+            .map_or(in_pool, |share| {
+                let usage = share.0.lock();
+                usage.available_for(reservation, self.capacity / SHARE_DIVISOR)
+            });
+        let available = in_pool.min(in_share);
         if bytes <= available {
-            *usage.counter_for(reservation) += bytes;
+            state.update(consumer, |usage| *usage.counter_for(reservation) += bytes);
             return Ok(());
         }
+
         let [held, requested, available] =
             [reservation.size(), bytes, available].map(human_readable_size);
-        let consumer = reservation.consumer().name();
+        let consumer = consumer.name();
+        let recipient = if in_share < in_pool {
+            " to a token with a scope, which may use half"
+        } else {
+            ""
+        };
         Err(resources_datafusion_err!(
             "{consumer} holds {held} and requested {requested} more, but only {available} of \
-             {self} is available: narrow the query, or raise that setting"
+             {self} is available{recipient}: narrow the query, or raise that setting"
         ))
     }
 
     fn reserved(&self) -> usize {
-        let usage = self.usage.lock();
-        usage.spillable + usage.unspillable
+        let total = &self.state.lock().total;
+        total.spillable + total.unspillable
     }
 
     fn memory_limit(&self) -> MemoryLimit {

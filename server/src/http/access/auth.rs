@@ -143,9 +143,7 @@ impl Authenticator {
         if requirement != AuthRequirement::AnyToken {
             access.check_trusted()?;
         }
-        if requirement == AuthRequirement::GlobalAdmin
-            && let Err(forbidden) = access.check(Permission::Admin, None)
-        {
+        if let Err(forbidden) = check_route(&access, requirement, path) {
             if !request.method().is_safe() {
                 AuditEvent::start(&access, "ADMINISTER", path).deny();
             }
@@ -166,6 +164,26 @@ impl Authenticator {
     pub(crate) fn revalidate(&self, credential: &Credential) -> Result<Access, RequestRejection> {
         Ok(self.tokens.verify(credential)?)
     }
+}
+
+/// Checks that a route applies the sender's scope, and that only an admin reaches an admin's route.
+fn check_route(
+    access: &Access,
+    requirement: AuthRequirement,
+    path: &str,
+) -> Result<(), AuthorizationError> {
+    if matches!(
+        requirement,
+        AuthRequirement::AnyToken | AuthRequirement::ScopedToken
+    ) {
+        return Ok(());
+    }
+
+    access.check_unscoped(&format!("request {}", routes::logged_path(path)))?;
+    if requirement == AuthRequirement::GlobalAdmin {
+        access.check(Permission::Admin, None)?;
+    }
+    Ok(())
 }
 
 /// Extracts the token from the query string or the `Authorization` header.

@@ -37,7 +37,7 @@ impl ConnectionLogin {
     }
 
     /// Records a request with a valid `credential`. Fails if the connection is not yet
-    /// authenticated and the port stays full, or its device has too many connections.
+    /// authenticated and the port stays full, or its device or scoped token has too many connections.
     pub(crate) async fn record(
         &self,
         verifier: &Arc<TokenVerifier>,
@@ -68,7 +68,7 @@ impl ConnectionLogin {
             return Ok(());
         }
 
-        verifier.check_connection_limit(credential)?;
+        verifier.check_connection_limit(credential, &self.slot)?;
         *subscription = None;
         self.slot
             .promote()

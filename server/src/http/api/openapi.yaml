@@ -398,7 +398,9 @@ paths:
       tags: [Queries]
       operationId: getDeviceRows
       summary: Read the rows of one device
-      description: Requires `read` permission, or the device's token with the claim `read_from`.
+      description: >-
+        Requires `read` permission, or the device's token with the claim `read_from`. A token with a
+        scope receives only the rows within it.
       parameters:
         - {name: device, in: path, required: true, schema: {type: string}, example: p1}
         - {name: table, in: path, required: true, schema: {type: string}, example: phone}
@@ -437,7 +439,9 @@ paths:
       tags: [Queries]
       operationId: tailRows
       summary: Receive rows as they are committed
-      description: Requires `read` permission. Earlier rows are not replayed.
+      description: >-
+        Requires `read` permission. Earlier rows are not replayed. A token with a scope receives only
+        the rows within it.
       parameters:
         - name: db
           in: query
@@ -672,6 +676,7 @@ paths:
                 permissions: {$ref: "#/components/schemas/Permissions"}
                 database: {type: string, description: The default is all databases.}
                 expires: {type: string, description: The lifetime. The default is unlimited.}
+                scope: {$ref: "#/components/schemas/Scope"}
             example: {name: gateway, permissions: [write], database: home, expires: 90d}
       responses:
         "201":
@@ -719,6 +724,7 @@ paths:
                 database: {type: string}
                 tables: {type: array, minItems: 1, items: {type: string}}
                 public_key: {type: string, description: The key in PEM format.}
+                scope_tag: {type: string, description: The tag whose value is the claim scope_value.}
                 max_lifetime: {type: string, default: 365d6h}
                 requests_per_second: {type: integer, minimum: 1, default: 1000}
                 bytes_per_second: {type: integer, minimum: 1, default: 4194304}
@@ -1427,6 +1433,14 @@ components:
       type: array
       minItems: 1
       items: {type: string, enum: [read, append, write, admin]}
+    Scope:
+      type: [object, "null"]
+      description: The only rows that a token reaches. It needs a database, and only read or append.
+      required: [tag, values]
+      additionalProperties: false
+      properties:
+        tag: {type: string}
+        values: {type: array, minItems: 1, maxItems: 100, items: {type: string, minLength: 1}}
     Token:
       type: object
       required: [name, permissions, database, created, expires]
@@ -1436,6 +1450,7 @@ components:
         database: {type: [string, "null"]}
         created: {type: string}
         expires: {type: [string, "null"]}
+        scope: {$ref: "#/components/schemas/Scope"}
         token: {type: string, description: The secret. It is returned only on creation.}
     Issuer:
       type: object
@@ -1445,6 +1460,7 @@ components:
         database: {type: string}
         tables: {type: array, items: {type: string}}
         keys: {type: array, items: {type: string}, description: The IDs of the public keys.}
+        scope_tag: {type: [string, "null"]}
         max_lifetime: {type: string}
         requests_per_second: {type: integer}
         bytes_per_second: {type: integer}

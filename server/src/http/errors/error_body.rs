@@ -246,7 +246,7 @@ fn influx_v1_error(summary: &WriteSummary, first: &RejectedLine) -> String {
     match first.kind {
         // The reason for a conflict starts with "field type conflict".
         RejectionKind::TypeConflict
-        | RejectionKind::WrongDevice
+        | RejectionKind::WrongOwner
         | RejectionKind::OmittedFields
         | RejectionKind::Warning => {
             format!("{prefix}{reason} dropped={dropped}")

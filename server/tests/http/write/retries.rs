@@ -3,8 +3,13 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use cluster::{Access, Identity, Permission, Scope, Token, TokenHash};
+use ingest::WriteRequest;
+use ingest::rows::Precision;
+use model::Timestamp;
+
 use super::node::two_nodes::TwoNodeCluster;
-use super::node::{IngestNode, NOW};
+use super::node::{IngestNode, NOW, write_request};
 
 async fn write_with_key(node: &IngestNode, key: &str, body: &str) {
     let response = node
@@ -34,6 +39,32 @@ async fn writing_the_same_points_twice_is_idempotent() {
             "1970-01-01T00:00:00.000000001 b 2.0"
         ]
     );
+}
+
+#[tokio::test]
+async fn a_key_deduplicates_only_within_its_scope() {
+    let node = IngestNode::start().await;
+    node.write_ok("/write?db=d", "cpu,customer=other v=1 1")
+        .await;
+
+    for (name, customer) in [("first", "a"), ("second", "b"), ("rotated", "a")] {
+        let scope = Scope::new("customer", [customer.to_owned()]).unwrap();
+        let token = Token {
+            permissions: vec![Permission::Append],
+            database: Some("d".into()),
+            scope: Some(scope.into()),
+            ..Token::admin(name, TokenHash::from_secret(name), Timestamp(0))
+        };
+        let access = Access::from(Identity::Token(token.into()));
+        let request = WriteRequest {
+            access: &access,
+            idempotency_key: Some("17"),
+            ..write_request("d", Precision::Nanosecond)
+        };
+        let summary = node.write_request(request, "cpu v=2").await.unwrap();
+        assert!(summary.stored);
+    }
+    assert_eq!(node.rows("d", "cpu").await.len(), 3);
 }
 
 #[tokio::test]

@@ -187,7 +187,7 @@ impl RowWriter {
         self.tag_bytes += row.labels.iter().map(|tag| tag.value.len()).sum::<usize>();
         sink.charge_bytes(HASH_ENTRY_BYTES);
 
-        let identity = identify(row, time);
+        let identity = identify(row, time, sink.options().default_tag());
         // Two equal deltas are not a repetition: their sum counts.
         if let Some(&earlier) = self.values.get(&identity)
             && (metric.temporality == DELTA || !is_same_number(earlier, value))
@@ -205,11 +205,15 @@ impl RowWriter {
     }
 }
 
-/// Hashes the table, the tags in any order, and the time of a row.
-fn identify(row: &Series<'_>, time: i64) -> u128 {
+/// Hashes the table, the tags in any order, and the time of a row. The result is the same with and
+/// without `default_tag`.
+fn identify(row: &Series<'_>, time: i64, default_tag: Option<(&str, &str)>) -> u128 {
+    let default_tag = default_tag.map(|(name, value)| (name.as_bytes(), value.as_bytes()));
+    let is_given = |label: &&Label<'_>| Some((label.name, label.value)) != default_tag;
     let hash = |label: &Label<'_>| xxh3_128_with_seed(label.value, xxh3_64(label.name));
     let table = xxh3_128_with_seed(row.name, xxh3_64(&time.to_le_bytes()));
-    row.labels.iter().map(hash).fold(table, u128::wrapping_add)
+    let labels = row.labels.iter().filter(is_given);
+    labels.map(hash).fold(table, u128::wrapping_add)
 }
 
 fn is_same_number(a: Value, b: Value) -> bool {

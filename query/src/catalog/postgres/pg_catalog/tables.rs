@@ -50,7 +50,7 @@ pub(super) fn database(query_ctx: &QueryContext) -> Option<&Arc<DatabaseSchema>>
 /// Returns whether the client may see the queries of views, whose constants may be data.
 pub(super) fn may_read_queries(query_ctx: &QueryContext) -> bool {
     let access = &query_ctx.access;
-    access.allows(Permission::Read, Some(&query_ctx.database))
+    access.allows(Permission::Read, Some(&query_ctx.database)) && access.scope().is_none()
 }
 
 /// Returns a column of the `queries` of views. It is NULL if the client may not see them.

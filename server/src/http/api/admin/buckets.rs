@@ -195,12 +195,8 @@ pub(crate) async fn get_or_update_bucket(
 
 /// Returns the databases that the caller has access to, sorted by ID.
 pub(super) async fn visible_databases(api: &ApiState, access: &Access) -> Vec<Arc<DatabaseSchema>> {
-    let catalog = latest_or_cached_catalog(&api.cluster).await;
-    let restricted = access
-        .only_database()
-        .map(|scope| catalog.restricted_to(scope));
-    let visible = &restricted.as_ref().unwrap_or(&catalog).databases;
-    let mut databases: Vec<Arc<DatabaseSchema>> = visible.values().cloned().collect();
+    let catalog = access.visible_catalog(latest_or_cached_catalog(&api.cluster).await);
+    let mut databases: Vec<Arc<DatabaseSchema>> = catalog.databases.values().cloned().collect();
     databases.sort_by_key(|database| database.id);
     databases
 }

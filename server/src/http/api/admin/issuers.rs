@@ -2,7 +2,8 @@
 //! token for all databases.
 //!
 //! ```text
-//! POST   {"name", "database", "tables", "public_key", "max_lifetime"?, quotas?}   201, the issuer
+//! POST   {"name", "database", "tables", "public_key", "scope_tag"?, "max_lifetime"?, quotas?}
+//!                                                                            201, the issuer
 //! GET                                                                        200, all issuers
 //! PATCH  ?name=  {"alter": {"tables"?, quotas?}}, {"add_key": PEM}, {"remove_key": ID}
 //!                or {"deny": DEVICE}                                         204
@@ -58,6 +59,7 @@ struct CreateRequest {
     database: String,
     tables: BTreeSet<String>,
     public_key: String,
+    scope_tag: Option<Arc<str>>,
     max_lifetime: Option<String>,
     requests_per_second: Option<u64>,
     bytes_per_second: Option<u64>,
@@ -136,6 +138,7 @@ impl CreateRequest {
             name: self.name.into(),
             database: self.database.into(),
             tables: check_tables(self.tables)?,
+            scope_tag: self.scope_tag,
             keys: vec![parse_key(&self.public_key)?],
             max_lifetime_s: parse_lifetime(max_lifetime).map_err(invalid)? / SECOND,
             requests_per_second: self
@@ -219,6 +222,7 @@ fn to_json(issuer: &Issuer) -> Value {
         "name": issuer.name,
         "database": issuer.database,
         "tables": issuer.tables,
+        "scope_tag": issuer.scope_tag,
         "keys": issuer.keys.iter().map(|key| &key.id).collect::<Vec<_>>(),
         "max_lifetime": max_lifetime,
         "requests_per_second": issuer.requests_per_second,

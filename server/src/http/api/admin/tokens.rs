@@ -7,6 +7,8 @@
 //! GET                    200, all tokens, without secrets
 //! DELETE ?name=gateway   204
 //! ```
+//!
+//! A token for the rows of one customer also has `"scope": {"tag": "customer", "values": ["acme"]}`.
 
 use std::sync::Arc;
 
@@ -16,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use cluster::auth::IssuerError;
-use cluster::{Access, Permission, Token};
+use cluster::{Access, Permission, Scope, Token};
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -49,6 +51,15 @@ struct CreateTokenRequest {
     database: Option<String>,
     /// The lifetime.
     expires: Option<String>,
+    scope: Option<ScopeRequest>,
+}
+
+/// A [`Scope`] that has not been validated.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ScopeRequest {
+    tag: String,
+    values: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -82,7 +93,8 @@ async fn create(
         Err(error) => {
             return bad_request(format!(
                 "invalid request body: expected {{\"name\", \"permissions\": \
-                 [\"read\"|\"append\"|\"write\"|\"admin\"], \"database\", \"expires\"}}: {error}"
+                 [\"read\"|\"append\"|\"write\"|\"admin\"], \"database\", \"expires\", \
+                 \"scope\": {{\"tag\", \"values\"}}}}: {error}"
             ));
         }
     };
@@ -91,6 +103,13 @@ async fn create(
         Ok(lifetime_ns) => lifetime_ns,
         Err(reason) => return bad_request(reason),
     };
+    let scope = params
+        .scope
+        .map(|scope| Scope::new(&scope.tag, scope.values));
+    let scope = match scope.transpose() {
+        Ok(scope) => scope,
+        Err(error) => return bad_request(error.to_string()),
+    };
 
     match manager
         .create(
@@ -98,6 +117,7 @@ async fn create(
             params.name,
             params.permissions,
             params.database,
+            scope,
             lifetime_ns,
         )
         .await
@@ -164,5 +184,6 @@ fn token_to_json(token: &Token) -> Value {
         "database": token.database,
         "created": format_time(token.created),
         "expires": token.expires.map(format_time),
+        "scope": token.scope,
     })
 }

@@ -122,7 +122,7 @@ async fn read(
         .refresh()
         .await
         .map_err(query::Error::from)?;
-    let catalog = engine.cluster().catalog();
+    let catalog = access.visible_catalog(engine.cluster().catalog());
     let found = catalog
         .database(database)
         .and_then(|schema| {
@@ -147,11 +147,7 @@ async fn read(
     )?;
     let options = RunOptions {
         access: match access.device() {
-            Some(token) => Access::internal(
-                &format!("issuer {}", token.issuer),
-                database,
-                &[Permission::Read],
-            ),
+            Some(token) => access.internal_reader(&format!("issuer {}", token.issuer), database),
             None => access.clone(),
         },
         access_mode: AccessMode::ReadOnly,

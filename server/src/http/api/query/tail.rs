@@ -15,7 +15,7 @@ use cluster::{Access, Cluster, Permission, RowFilter, SubscribeError};
 use futures::{FutureExt, StreamExt, stream};
 use http::StatusCode;
 use model::schema::DEFAULT_DATABASE;
-use model::{Catalog, Column};
+use model::{Column, DatabaseSchema};
 
 use super::sql::{HandlerError, RequestError};
 use crate::http::errors::responses::status_for_forbidden;
@@ -87,15 +87,15 @@ async fn subscribe(
     // An acknowledged write may have added the table or a tag through another node.
     let refreshed = cluster.metadata().refresh().await;
     refreshed.map_err(query::Error::from)?;
-    resolve_filter(&mut filter, &cluster.catalog())?;
+    resolve_filter(&mut filter, access, cluster)?;
 
     let names_tables = filter.table.is_none();
     let subscription = cluster.live_service().subscribe(access, filter).await;
     let subscription = subscription.map_err(|error| match error {
-        SubscribeError::TooManyForToken { .. } => HandlerError::from(RequestError(
-            StatusCode::TOO_MANY_REQUESTS,
-            error.to_string(),
-        )),
+        SubscribeError::Forbidden(error) => HandlerError::from(query::Error::from(error)),
+        SubscribeError::TooManyForToken { .. } => {
+            RequestError(StatusCode::TOO_MANY_REQUESTS, error.to_string()).into()
+        }
         SubscribeError::Cluster(error) => query::Error::from(error).into(),
     })?;
     Ok(EventStream {
@@ -146,15 +146,26 @@ fn parse_filter(query: &str, access: &Access) -> Result<RowFilter, RequestError>
 }
 
 /// Checks that the names in `filter` exist, and turns the values of the routing tag into its devices.
-fn resolve_filter(filter: &mut RowFilter, catalog: &Catalog) -> Result<(), RequestError> {
+fn resolve_filter(
+    filter: &mut RowFilter,
+    access: &Access,
+    cluster: &Cluster,
+) -> Result<(), RequestError> {
     let Some(name) = filter.table.as_deref() else {
         return Err(bad_request(
             "missing parameter 'table': add table=NAME".to_owned(),
         ));
     };
+
+    let catalog = access.visible_catalog(cluster.catalog());
+    // Only planning can show whether a plain view is hidden from a scope.
+    let has_name = |database: &DatabaseSchema, name: &str| {
+        let may_be_hidden = access.scope().is_some() && database.plain_views.contains_key(name);
+        database.has_name(name) && !may_be_hidden
+    };
     let Some(database) = catalog
         .database(&filter.database)
-        .filter(|database| name == ALL_TABLES || database.has_name(name))
+        .filter(|database| name == ALL_TABLES || has_name(database, name))
     else {
         let message = format!(
             "table '{name:.255}' not found in database '{:.255}': create it or write to it first",
@@ -179,8 +190,8 @@ fn resolve_filter(filter: &mut RowFilter, catalog: &Catalog) -> Result<(), Reque
 
     filter
         .table
-        .take_if(|name| name == ALL_TABLES && !database.has_name(name));
-    if filter.has_routed_devices(catalog) {
+        .take_if(|name| name == ALL_TABLES && !has_name(database, name));
+    if filter.has_routed_devices(&catalog) {
         let devices = filter.tags.remove(&*database.routing_tag);
         filter.devices = devices.unwrap_or_default();
     }

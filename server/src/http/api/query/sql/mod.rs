@@ -200,12 +200,14 @@ fn query_error(e: &Error, error_id: &str) -> Response {
         Error::QueryNotFound { .. } => StatusCode::NOT_FOUND,
         Error::ReadOnly { .. } => StatusCode::METHOD_NOT_ALLOWED,
         Error::NotImplemented { .. } => StatusCode::NOT_IMPLEMENTED,
-        Error::DeadlineExceeded { .. } => StatusCode::REQUEST_TIMEOUT,
+        Error::DeadlineExceeded { .. } | Error::TokenQueueTimeout { .. } => {
+            StatusCode::REQUEST_TIMEOUT
+        }
         Error::Killed { .. } => StatusCode::from_u16(KILLED).expect("499 is a valid status code"),
         Error::Forbidden(_) => StatusCode::FORBIDDEN,
-        Error::TooManyQueries { .. } | Error::TooManyQueriesForToken { .. } => {
-            StatusCode::TOO_MANY_REQUESTS
-        }
+        Error::TooManyQueries { .. }
+        | Error::TooManyQueriesForToken { .. }
+        | Error::TokenQueueFull { .. } => StatusCode::TOO_MANY_REQUESTS,
         Error::MemoryLimitExceeded { .. } | Error::RowTooWide { .. } => {
             StatusCode::INSUFFICIENT_STORAGE
         }

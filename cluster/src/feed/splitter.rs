@@ -1,0 +1,66 @@
+//! The division of a batch among the scopes of its subscribers.
+//!
+//! It happens before the rows are queued. Otherwise the writes of one customer would overflow the
+//! queue of another, who could also measure them by its gaps.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use model::point::KeyTags;
+use model::{PointBatch, TableSchema};
+
+use super::filter::tag_position;
+use crate::Scope;
+
+/// The numbers of the rows of a batch by their value of one tag.
+type RowsByValue<'a> = BTreeMap<Cow<'a, str>, Vec<u32>>;
+/// The position of a scope's tag, and its values.
+type ScopeKey<'a> = (usize, &'a BTreeSet<String>);
+
+/// Divides one batch. It reads the batch once for each tag and copies rows once for each scope,
+/// for any number of taps.
+#[derive(Default)]
+pub(super) struct ScopeSplitter<'a> {
+    rows_by_position: BTreeMap<usize, RowsByValue<'a>>,
+    parts: BTreeMap<ScopeKey<'a>, Option<Arc<PointBatch>>>,
+}
+
+impl<'a> ScopeSplitter<'a> {
+    /// Returns the rows of `batch` within `scope`, if there are any. All calls pass the same batch.
+    pub(super) fn select(
+        &mut self,
+        batch: &'a PointBatch,
+        table: &TableSchema,
+        scope: &'a Scope,
+    ) -> Option<Arc<PointBatch>> {
+        let position = tag_position(scope.column(table)?)?;
+        let rows_by_value = self
+            .rows_by_position
+            .entry(position)
+            .or_insert_with(|| group_rows(batch, position));
+
+        let copy_rows = || {
+            let values = scope.values().iter();
+            let groups = values.filter_map(|value| rows_by_value.get(value.as_str()));
+            let mut rows: Vec<u32> = groups.flatten().copied().collect();
+            rows.sort_unstable();
+            (!rows.is_empty()).then(|| Arc::new(batch.take(&rows)))
+        };
+        let part = self.parts.entry((position, scope.values()));
+        part.or_insert_with(copy_rows).clone()
+    }
+}
+
+fn group_rows(batch: &PointBatch, position: usize) -> RowsByValue<'_> {
+    let value_of = |series| KeyTags::new(batch.key(series)).nth(position)?.ok()?;
+    let values: Vec<Option<Cow<'_, str>>> = (0..batch.series()).map(value_of).collect();
+
+    let mut groups = RowsByValue::new();
+    for row in 0..batch.rows() {
+        if let Some(value) = &values[batch.row_series[row] as usize] {
+            groups.entry(value.clone()).or_default().push(row as u32);
+        }
+    }
+    groups
+}
