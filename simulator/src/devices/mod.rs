@@ -202,6 +202,14 @@ impl Device {
         }
     }
 
+    /// Adds a tag to all further lines. Its name and value must need no escaping.
+    pub(crate) fn add_tag(&mut self, name: &str, value: &str) {
+        let tag = format!(",{name}={value}");
+        self.line_prefix.extend_from_slice(tag.as_bytes());
+        let hash = crate::line::cell_hash(name, value.as_bytes());
+        self.tags_hash = self.tags_hash.wrapping_add(hash);
+    }
+
     pub(crate) fn report(&mut self, at_ns: i64, elapsed_s: f64, values: &mut [Value]) {
         let hour = (at_ns as f64 / 3.6e12 + self.offset_hours).rem_euclid(24.0);
         self.behavior

@@ -14,6 +14,10 @@ use simulator::{DeviceKind, Fleet, FleetOptions};
 use crate::commands::now_ns;
 use crate::output::table::format_thousands;
 
+/// The tag that names the customer of a device.
+pub(super) const CUSTOMER_TAG: &str = "customer";
+/// The customers. The devices are dealt out among them.
+pub(super) const CUSTOMERS: [&str; 2] = ["acme", "bolt"];
 const DEVICES: u32 = 100;
 const HISTORY_NS: i64 = 2 * 86_400 * SECOND;
 /// Time between two reports of a phone. It is longer in the history, which then loads in seconds.
@@ -27,14 +31,16 @@ const CREATE_ALERT: &str = "CREATE ALERT warm_freezer EVERY '5s' FOR '15s' AS \
     SELECT device_id, last(freezer_temp, time) AS freezer_temp FROM fridge \
     GROUP BY device_id HAVING last(freezer_temp, time) > -10";
 const CREATE_OWNERS: &str = "CREATE ATTRIBUTE TABLE owners (device_id TAG, owner TEXT, plan TEXT)";
-/// The customers and their plans. The devices are dealt out among them.
-const OWNERS: [(&str, &str); 7] = [
+/// The owners and their plans. The devices are dealt out among them too. Their number is a multiple
+/// of that of the customers, so each owner's devices are with one customer.
+const OWNERS: [(&str, &str); 8] = [
     ("Alder Logistics", "business"),
     ("Birch Grocers", "business"),
     ("Cedar Clinic", "enterprise"),
     ("Hazel Rentals", "business"),
     ("Juniper Hotels", "enterprise"),
     ("Maple School", "basic"),
+    ("Rowan Florists", "basic"),
     ("Willow Bakery", "basic"),
 ];
 const MAX_BATCH_LINES: u64 = 5_000;
@@ -53,7 +59,7 @@ pub(super) struct LiveFleet {
 impl LiveFleet {
     /// Creates a fleet whose history is not loaded yet. `clients` must not be empty.
     pub(super) fn new(clients: Vec<Client>) -> LiveFleet {
-        let fleet = Fleet::new(FleetOptions {
+        let mut fleet = Fleet::new(FleetOptions {
             devices: DEVICES,
             kinds: DeviceKind::ALL.to_vec(),
             points: None,
@@ -64,6 +70,7 @@ impl LiveFleet {
             duplicate_pct: 1.0,
             offline_pct: 5.0,
         });
+        fleet.add_tag(CUSTOMER_TAG, &CUSTOMERS);
         LiveFleet {
             fleet,
             clients,

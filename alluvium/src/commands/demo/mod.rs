@@ -1,9 +1,10 @@
 //! `alluvium demo`: a temporary node or cluster with a simulated fleet, to explore in the console.
 //!
 //! `live` keeps the fleet writing until Ctrl-C. `tour` is the variant that ends by itself. Both use
-//! only the public HTTP API, like any other client.
+//! only the public HTTP API, like any other client. `tokens` gives the customers their logins.
 
 mod live;
+mod tokens;
 mod tour;
 
 use std::io::Write;
@@ -26,12 +27,17 @@ const DATABASE: &str = "demo";
 #[command(after_help = "Examples:\n  \
          alluvium demo\n  \
          alluvium demo --cluster\n  \
+         alluvium demo --customers\n  \
          alluvium demo --once\n  \
          alluvium demo --url http://127.0.0.1:2558")]
 pub(crate) struct DemoArgs {
     /// Run 3 ingest, 3 storage and 3 query nodes instead of one node
     #[arg(long, conflicts_with = "url")]
     cluster: bool,
+
+    /// Require a token, and print one for the operator and for each of two customers
+    #[arg(long, conflicts_with_all = ["cluster", "once", "url"])]
+    customers: bool,
 
     /// Write a fixed set of points, run three queries, verify every point and exit
     #[arg(long)]
@@ -117,10 +123,16 @@ async fn run_on_node(
         "alluvium demo · temporary node at {url} · data in {dir}"
     )?;
 
-    let server = args.server(url, DATABASE);
+    let mut server = args.server(url, DATABASE);
     if args.once {
         return until_signal(signals, tour::run(&server)).await;
     }
+
+    let logins = if args.customers {
+        until_signal(signals, tokens::create_all(&mut server)).await?
+    } else {
+        "To see the console as one of the fleet's two customers, add --customers.".to_owned()
+    };
 
     let mut fleet = LiveFleet::new(vec![server.client()?]);
     until_signal(signals, fleet.load_history()).await?;
@@ -128,7 +140,7 @@ async fn run_on_node(
         .startup_info()
         .postgres
         .map(|address| format!("  psql     psql postgresql://{address}/{DATABASE}\n"));
-    print_next_steps(url, &psql.unwrap_or_default())?;
+    print_next_steps(url, &format!("{}\n{logins}\n", psql.unwrap_or_default()))?;
 
     tokio::select! {
         () = fleet.write_forever() => {}
@@ -206,8 +218,7 @@ async fn start_node(dir: &Path) -> anyhow::Result<Node> {
         ("listen", "127.0.0.1:0"),
         ("pg_listen", "127.0.0.1:0"),
         ("data_dir", &*data_dir.to_string_lossy()),
-        ("log", "warn"),
     ])?;
-    server::telemetry::init_logging(loaded.settings.log_format, &loaded.settings.log, None)?;
+    server::telemetry::init_warnings()?;
     Ok(Node::start(&loaded).await?)
 }
