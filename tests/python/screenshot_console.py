@@ -11,7 +11,7 @@ import time
 from playwright.sync_api import expect
 
 from harness import ROOT
-from harness.browser import Console, demo, launch
+from harness.browser import Console, demo, demo_output, launch
 
 DIRECTORY = ROOT / "docs/images"
 # Time for the charts of the Cluster page to fill.
@@ -19,16 +19,23 @@ WARM_UP_S = 70
 # Time for the demo's alert to fire.
 OVERVIEW_WARM_UP_S = 30
 # The element that a picture waits for, if it is not a chart.
-LAST_DRAWN = {"overview": ".map-marker", "track": ".map-marker", "devices": "td.label"}
+LAST_DRAWN = {
+    "overview": ".map-marker",
+    "customer": ".map-marker",
+    "track": ".map-marker",
+    "devices": "td.label",
+}
 SQL = """SELECT time_bucket($bucket, time) AS time, model, avg(heart_rate) AS heart_rate
 FROM watch
 WHERE time BETWEEN $from AND $to
 GROUP BY 1, 2 ORDER BY 1"""
 
 
-def take(browser, url, name, theme, page, height=900, **parameters):
+def take(browser, url, name, theme, page, height=900, token=None, **parameters):
     console = Console(browser, url, height=height, color_scheme=theme)
     console.open(page, **parameters)
+    if token:
+        console.sign_in(token)
     expect(console.page.locator(LAST_DRAWN.get(name, "canvas")).first).to_be_visible()
     console.wait_until_loaded()
     expect(console.page.locator(".health:not(.good)")).to_have_count(0)
@@ -58,6 +65,8 @@ def main():
             take(browser, url, "track", "dark", "devices", height=1100, **car)
             time.sleep(OVERVIEW_WARM_UP_S)
             take(browser, url, "overview", "light", "overview", height=930)
+        with demo_output("--customers") as output:
+            take(browser, output["console"], "customer", "light", "overview", token=output["acme"])
         with demo("--cluster") as url:
             time.sleep(WARM_UP_S)
             take(browser, url, "cluster", "light", "cluster", minutes=1)

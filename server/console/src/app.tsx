@@ -15,6 +15,7 @@ import {
   WifiOff,
 } from "lucide";
 import { useEffect } from "preact/hooks";
+import { canSee, hasScope, loadAccess } from "./api/access";
 import { listDatabases, loadCatalog, telemetryTables } from "./api/catalog";
 import { isOffline, needsToken, setToken, token } from "./api/http";
 import { AlertsPage } from "./pages/alerts/page";
@@ -23,6 +24,7 @@ import { DevicePage } from "./pages/devices/device";
 import { FleetPage } from "./pages/devices/fleet";
 import { LifecyclePage } from "./pages/lifecycle";
 import { LoginPage } from "./pages/login";
+import { NoData } from "./pages/no-data";
 import { FirstPoint } from "./pages/overview/first-point";
 import { OverviewPage } from "./pages/overview/page";
 import { QueryPage } from "./pages/query/page";
@@ -34,14 +36,15 @@ import { Button, Icon, Select } from "./ui/controls";
 import { Loaded, Loading } from "./ui/layout";
 import { ZonePicker } from "./ui/time-controls";
 
+/** A page is hidden if the token cannot see the system table that it `needs`. */
 const PAGES = [
   { id: "overview", title: "Overview", icon: LayoutDashboard },
   { id: "devices", title: "Devices", icon: Cpu },
-  { id: "alerts", title: "Alerts", icon: Bell },
+  { id: "alerts", title: "Alerts", icon: Bell, needs: "alerts" },
   { id: "query", title: "Query", icon: Activity },
-  { id: "cluster", title: "Cluster", icon: Server },
-  { id: "lifecycle", title: "Lifecycle", icon: Archive },
-  { id: "write", title: "Write", icon: PencilLine },
+  { id: "cluster", title: "Cluster", icon: Server, needs: "nodes" },
+  { id: "lifecycle", title: "Lifecycle", icon: Archive, needs: "dropped" },
+  { id: "write", title: "Write", icon: PencilLine, needs: "rejected_lines" },
 ];
 /** The database that SQL accepts even before anything is written. */
 const DEFAULT_DATABASE = "default";
@@ -61,10 +64,28 @@ export function App() {
   );
 }
 
+function visiblePages() {
+  return PAGES.filter(({ needs }) => !needs || canSee(needs));
+}
+
+/** Lists the databases, once it is known which pages the token can use. */
+async function loadDatabases(signal: AbortSignal): Promise<string[]> {
+  const databases = await listDatabases(signal);
+  await loadAccess(databases[0] ?? DEFAULT_DATABASE, signal);
+  return databases;
+}
+
+/** Returns the database of the URL, or else the first. A token with a scope cannot open others. */
+function selectedDatabase(databases: string[]): string {
+  const { db } = route.value.params;
+  if (db && (!hasScope() || databases.includes(db))) return db;
+  return databases[0] ?? DEFAULT_DATABASE;
+}
+
 function Console() {
-  const databases = useResource(listDatabases, null, CATALOG_INTERVAL_MS);
+  const databases = useResource(loadDatabases, null, CATALOG_INTERVAL_MS);
   const isListed = databases.data || databases.error;
-  const db = route.value.params.db ?? databases.data?.[0] ?? DEFAULT_DATABASE;
+  const db = selectedDatabase(databases.data ?? []);
   return (
     <>
       <TopBar db={db} databases={databases.data ?? []} />
@@ -83,7 +104,7 @@ function TopBar({ db, databases }: { db: string; databases: string[] }) {
         alluvium
       </a>
       <nav aria-label="Pages">
-        {PAGES.map(({ id, title, icon }) => (
+        {visiblePages().map(({ id, title, icon }) => (
           <a key={id} href={linkTo(id)} aria-current={id === page ? "page" : undefined}>
             <Icon of={icon} />
             {title}
@@ -116,7 +137,7 @@ function TopBar({ db, databases }: { db: string; databases: string[] }) {
 function Page({ db, onSchemaChange }: { db: string; onSchemaChange: () => void }) {
   const { page, params } = route.value;
   const catalog = useResource((signal) => loadCatalog(db, signal), db, CATALOG_INTERVAL_MS);
-  const title = PAGES.find(({ id }) => id === page)?.title;
+  const title = visiblePages().find(({ id }) => id === page)?.title;
   const reload = () => {
     catalog.reload();
     onSchemaChange();
@@ -128,11 +149,12 @@ function Page({ db, onSchemaChange }: { db: string; onSchemaChange: () => void }
     if (!isCurrentPage(page)) return;
     if (!title) {
       navigate(linkTo("overview", params), "replace");
-    } else if (!params.db && catalog.data?.tables.length) {
+    } else if (params.db !== db && catalog.data?.tables.length) {
       setParams({ db }, "replace");
     }
-  }, [page, params.db, catalog.data]);
+  }, [page, title, params.db, catalog.data]);
 
+  if (!title) return <Loading />;
   switch (page) {
     case "overview":
       return (
@@ -140,6 +162,8 @@ function Page({ db, onSchemaChange }: { db: string; onSchemaChange: () => void }
           {(data) =>
             telemetryTables(data).length > 0 ? (
               <OverviewPage catalog={data} onSchemaChange={reload} />
+            ) : hasScope() ? (
+              <NoData db={db} />
             ) : (
               <FirstPoint catalog={data} reloadCatalog={reload} />
             )

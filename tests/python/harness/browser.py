@@ -4,6 +4,7 @@ The browser is the system's own, found on PATH or in the environment variable CH
 """
 
 import contextlib
+import itertools
 import os
 import re
 import shutil
@@ -77,6 +78,13 @@ class Console:
         self.page.goto(f"{self.url}/#/{page}?{urllib.parse.urlencode(parameters)}")
         return self.page
 
+    def sign_in(self, token):
+        """Fills in the login form, and forgets the 401 that led to it."""
+        field = self.page.get_by_label("Access token")
+        field.fill(token)
+        self.allow_errors("status of 401")
+        field.press("Enter")
+
     def button(self, name):
         return self.page.get_by_role("button", name=name, exact=True)
 
@@ -127,16 +135,23 @@ class Console:
 
 
 @contextlib.contextmanager
-def demo(*arguments):
-    """Runs `alluvium demo` and yields the URL of its console, without the final slash."""
+def demo_output(*arguments):
+    """Runs `alluvium demo` and yields the URL of its console and its tokens, by their labels."""
     command = [BINARY, "demo", *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
-            urls = (re.search(r"console +(http://\S+)/", line) for line in process.stdout)
-            match = next(filter(None, urls), None)
-            assert match, "the demo ended without printing the console's URL"
-            yield match[1]
+            lines = itertools.takewhile(lambda line: "keeps writing" not in line, process.stdout)
+            output = dict(re.findall(r"^  (\w+) +(\S+?)/?$", "".join(lines), re.MULTILINE))
+            assert "console" in output, "the demo ended without printing the console's URL"
+            yield output
         finally:
             process.terminate()
             process.communicate(timeout=TIMEOUT_S)
         assert process.returncode == 0
+
+
+@contextlib.contextmanager
+def demo(*arguments):
+    """Runs `alluvium demo` and yields the URL of its console, without the final slash."""
+    with demo_output(*arguments) as output:
+        yield output["console"]

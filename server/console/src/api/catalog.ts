@@ -1,5 +1,6 @@
 // The databases that the token can see, and the tables and columns of one of them.
 
+import { canSee } from "./access";
 import type { Cell } from "./csv";
 import { request } from "./http";
 import { select } from "./sql";
@@ -60,14 +61,16 @@ export async function listDatabases(signal?: AbortSignal): Promise<string[]> {
 export async function loadCatalog(db: string, signal: AbortSignal): Promise<Catalog> {
   const read = <Row>(sql: string) =>
     select<Row>({ db, sql, params: { db }, isStale: true }, signal);
+  const views = canSee("materialized_views")
+    ? `SELECT name, source_table FROM system.materialized_views WHERE ${IN_DATABASE}`
+    : "SELECT '' AS name, '' AS source_table";
   const [[database], settings, columns] = await Promise.all([
     read<{ device_tag: string; retention_ns: string | null }>(
       `SELECT device_tag, retention_ns FROM system.databases WHERE ${IN_DATABASE}`,
     ),
     read<{ table: string; device_tag: Cell; source_table: Cell }>(
       `SELECT "table", device_tag, source_table FROM system.tables
-       LEFT JOIN (SELECT name, source_table FROM system.materialized_views WHERE ${IN_DATABASE})
-       ON "table" = name WHERE ${IN_DATABASE}`,
+       LEFT JOIN (${views}) ON "table" = name WHERE ${IN_DATABASE}`,
     ),
     read<Column & { table: string }>(
       `SELECT "table", "column" AS name, kind, type FROM system.columns

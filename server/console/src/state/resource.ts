@@ -17,9 +17,10 @@ export interface Resource<T> {
 /**
  * Calls `load` whenever the JSON form of `key` changes, and again `intervalMs` after each call has
  * ended. Data is returned only for the key that it was loaded for. A hidden tab does not poll.
+ * While `load` is false, nothing is loaded.
  */
 export function useResource<T>(
-  load: (signal: AbortSignal) => Promise<T>,
+  load: ((signal: AbortSignal) => Promise<T>) | false,
   key: unknown,
   intervalMs?: number,
 ): Resource<T> {
@@ -32,6 +33,7 @@ export function useResource<T>(
   const abort = useRef(() => {});
 
   useEffect(() => {
+    if (!load) return;
     const controller = new AbortController();
     let timer: number | undefined;
     const update = (change: Partial<typeof state>) => {
@@ -60,7 +62,7 @@ export function useResource<T>(
       controller.abort();
       clearTimeout(timer);
     };
-  }, [id, intervalMs, reloads]);
+  }, [id, intervalMs, reloads, !load]);
 
   // A load that is still running is left alone, and a cancelled one stays cancelled.
   useEffect(() => {

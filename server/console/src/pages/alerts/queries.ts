@@ -1,6 +1,7 @@
 // The SQL that reads alerts. An alert can have an instance for every device, so each query either
 // aggregates or has a limit.
 
+import { canSee } from "../../api/access";
 import { ALERT_HISTORY, IN_DATABASE, type Table, tagNames } from "../../api/catalog";
 import type { Cell } from "../../api/csv";
 import { quoteName, quoteText, select } from "../../api/sql";
@@ -61,7 +62,7 @@ WHERE ${IN_DATABASE}${hasName(name)} ORDER BY state, since DESC, name, labels LI
     if (countInstances(alerts) === 0) return { alerts, instances: [] };
     return { alerts, instances: await select<Instance>({ db, sql, params: { db } }, signal) };
   };
-  return useResource(load, [db, sql], POLL_INTERVAL_MS);
+  return useResource(canSee("alerts") && load, [db, sql], POLL_INTERVAL_MS);
 }
 
 /** Returns the number of instances of `alerts` that are in one of `states`. */

@@ -1,6 +1,7 @@
 // Offers the tags of tables that have no device tag, and runs the ALTER for the one that is chosen.
 
 import { useState } from "preact/hooks";
+import { hasScope } from "../../api/access";
 import {
   type Catalog,
   deviceTagsInUse,
@@ -20,7 +21,7 @@ import { sqlName } from "../query/language";
 const KAFKA_OFFSETS = "kafka_offsets";
 const MAX_NAMED_TABLES = 8;
 
-/** Renders nothing if no table needs a device tag. */
+/** Renders nothing if no table needs a device tag, or if the token has a scope. */
 export function DeviceTagChooser({
   catalog,
   onChange,
@@ -30,7 +31,7 @@ export function DeviceTagChooser({
 }) {
   const [state, setState] = useState<{ isRunning?: boolean; error?: Error }>({});
   const offers = findOffers(catalog);
-  if (offers.length === 0) return null;
+  if (offers.length === 0 || hasScope()) return null;
   const undecided = [...new Set(offers.flatMap(({ tables }) => tables))];
 
   const run = async (statements: string[]) => {

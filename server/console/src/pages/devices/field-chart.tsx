@@ -2,6 +2,7 @@
 
 import { BellPlus } from "lucide";
 import { useState } from "preact/hooks";
+import { canSee } from "../../api/access";
 import { otherTags } from "../../api/catalog";
 import { selectQueued } from "../../api/sql";
 import { useLiveReload } from "../../state/live";
@@ -56,12 +57,14 @@ export function FieldChart({ db, table, source, splitTags, field, hasForecast }:
       }
       actions={
         <>
-          <Button
-            variant="quiet"
-            icon={BellPlus}
-            title={`Create an alert on ${field}`}
-            onClick={() => setDialogOpen(true)}
-          />
+          {canSee("alerts") && (
+            <Button
+              variant="quiet"
+              icon={BellPlus}
+              title={`Create an alert on ${field}`}
+              onClick={() => setDialogOpen(true)}
+            />
+          )}
           <OpenAsSql sql={sql} />
         </>
       }

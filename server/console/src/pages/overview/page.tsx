@@ -1,5 +1,6 @@
 // The Overview page, on which the console opens: devices, alerts, a map, ingest and rejected lines.
 
+import { canSee } from "../../api/access";
 import type { Catalog } from "../../api/catalog";
 import { linkTo, route } from "../../state/route";
 import { formatCompact, formatCount } from "../../ui/format";
@@ -54,27 +55,33 @@ export function OverviewPage({
           tone="warning"
           href={linkToDevices("silent")}
         />
-        <Figure
-          label="Firing alerts"
-          value={status.data && countInstances(status.data.alerts, ["firing"])}
-          tone="bad"
-          href={linkTo("alerts")}
-        />
-        <Figure
-          label="Lines per second"
-          value={ingest.data?.length ? currentRate(ingest.data) : undefined}
-          format={formatCompact}
-          href={linkTo("cluster")}
-        />
-        <Figure
-          label="Rejected lines, last hour"
-          value={rejected.data}
-          format={(count) => formatCount(count) + (count < MAX_RETAINED_LINES ? "" : "+")}
-          tone="warning"
-          href={linkTo("write")}
-        />
+        {canSee("alerts") && (
+          <Figure
+            label="Firing alerts"
+            value={status.data && countInstances(status.data.alerts, ["firing"])}
+            tone="bad"
+            href={linkTo("alerts")}
+          />
+        )}
+        {canSee("ingest_history") && (
+          <Figure
+            label="Lines per second"
+            value={ingest.data?.length ? currentRate(ingest.data) : undefined}
+            format={formatCompact}
+            href={linkTo("cluster")}
+          />
+        )}
+        {canSee("rejected_lines") && (
+          <Figure
+            label="Rejected lines, last hour"
+            value={rejected.data}
+            format={(count) => formatCount(count) + (count < MAX_RETAINED_LINES ? "" : "+")}
+            tone="warning"
+            href={linkTo("write")}
+          />
+        )}
       </dl>
-      <AlertsCard status={status} />
+      {canSee("alerts") && <AlertsCard status={status} />}
       {sources.length > 0 && (
         <FleetMap
           key={`map ${db}`}
@@ -84,10 +91,10 @@ export function OverviewPage({
         />
       )}
       <div class="columns">
-        <IngestCard ingest={ingest} />
+        {canSee("ingest_history") && <IngestCard ingest={ingest} />}
         <SilentCard fleet={fleet} />
       </div>
-      <RejectedLines db={db} limit={LISTED_ROWS} />
+      {canSee("rejected_lines") && <RejectedLines db={db} limit={LISTED_ROWS} />}
     </div>
   );
 }

@@ -1,10 +1,10 @@
 // The data of the Overview page. No query reads the history of a table or returns a row per device.
 
+import { canSee } from "../../api/access";
 import { type Catalog, devicesKey } from "../../api/catalog";
 import { select } from "../../api/sql";
 import { useResource } from "../../state/resource";
 import { historySql, INGEST_RATE } from "../cluster/activity";
-import { useSystemRows } from "../cluster/topology";
 import {
   type Device,
   fleetPageQuery,
@@ -59,7 +59,9 @@ export function mapIntervalMs(fleet?: Fleet): number {
 
 /** Polls the ingest rate of the cluster. A token for one database receives no samples. */
 export function useIngest(db: string) {
-  return useSystemRows<IngestSample>(db, INGEST_SQL, POLL_INTERVAL_MS);
+  const load = (signal: AbortSignal) =>
+    select<IngestSample>({ db, sql: INGEST_SQL, isStale: true }, signal);
+  return useResource(canSee("ingest_history") && load, db, POLL_INTERVAL_MS);
 }
 
 /** Returns the lines per second of the latest samples, of which there must be at least one. */
@@ -73,5 +75,5 @@ export function useRejectedCount(db: string) {
   const sql = `SELECT count(*) AS lines ${FROM_REJECTED_LINES} AND time > now() - INTERVAL '1 hour'`;
   const load = async (signal: AbortSignal) =>
     Number((await select({ db, sql, params: { db } }, signal))[0].lines);
-  return useResource(load, db, POLL_INTERVAL_MS);
+  return useResource(canSee("rejected_lines") && load, db, POLL_INTERVAL_MS);
 }

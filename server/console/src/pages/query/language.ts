@@ -2,6 +2,7 @@
 
 import { type Completion, type CompletionContext, ifNotIn } from "@codemirror/autocomplete";
 import { SQLDialect, sql } from "@codemirror/lang-sql";
+import { systemTables } from "../../api/access";
 import type { Catalog, Table } from "../../api/catalog";
 import { quoteName, selectQueued } from "../../api/sql";
 
@@ -27,13 +28,10 @@ export interface BuiltIns {
 }
 
 export async function loadBuiltIns(db: string, signal: AbortSignal): Promise<BuiltIns> {
-  const names = async (sql: string) => {
-    const rows = await selectQueued<Record<string, string>>({ db, sql }, signal);
-    return [...new Set(rows.map((row) => Object.values(row)[0]))];
-  };
+  const rows = await selectQueued<Record<string, string>>({ db, sql: "SHOW FUNCTIONS" }, signal);
   return {
-    functions: await names("SHOW FUNCTIONS"),
-    systemTables: await names("SHOW TABLES FROM system"),
+    functions: [...new Set(rows.map((row) => Object.values(row)[0]))],
+    systemTables: systemTables.peek() ?? [],
   };
 }
 

@@ -2,6 +2,7 @@
 
 import { Activity, ListTree, Play, ShieldAlert, Square } from "lucide";
 import { useState } from "preact/hooks";
+import { hasScope } from "../../api/access";
 import type { Catalog } from "../../api/catalog";
 import { ApiError } from "../../api/http";
 import { ConfirmationRequest } from "../../api/sql";
@@ -78,9 +79,11 @@ export function QueryPage({
           <Button icon={Square} disabled={!result.isLoading} onClick={result.cancel}>
             Cancel
           </Button>
-          <Button icon={ListTree} title="Run with EXPLAIN ANALYZE" onClick={runExplained}>
-            Explain
-          </Button>
+          {!hasScope() && (
+            <Button icon={ListTree} title="Run with EXPLAIN ANALYZE" onClick={runExplained}>
+              Explain
+            </Button>
+          )}
           <div class="controls">
             <RangePicker />
             <RefreshPicker />

@@ -2,6 +2,7 @@
 
 import { ChevronRight, Clock, Hash, Table2, Tag, ToggleLeft, Type } from "lucide";
 import { useState } from "preact/hooks";
+import { canSee } from "../../api/access";
 import {
   type Catalog,
   type Column,
@@ -31,14 +32,15 @@ const EAGERLY_COUNTED_TABLES = 12;
 
 export function SchemaTree({ catalog }: { catalog: Catalog }) {
   const { db, tables, retentionMs } = catalog;
-  const { data: sizes, error } = useResource(async (signal) => {
+  const loadSizes = async (signal: AbortSignal) => {
     const sql = `SELECT "table", sum(bytes) AS bytes FROM system.files WHERE ${IN_DATABASE} GROUP BY 1`;
     const rows = await selectQueued<{ table: string; bytes: string }>(
       { db, sql, params: { db } },
       signal,
     );
     return new Map(rows.map(({ table, bytes }) => [table, Number(bytes)]));
-  }, db);
+  };
+  const { data: sizes, error } = useResource(canSee("files") && loadSizes, db);
 
   if (tables.length === 0)
     return <Empty title="No tables" detail="The first write creates them." />;
@@ -119,8 +121,12 @@ function TableNode({ catalog, table, index, size }: TableNodeProps) {
                 <dd>attribute table</dd>
               </>
             )}
-            <dt>Size</dt>
-            <dd>{size}</dd>
+            {canSee("files") && (
+              <>
+                <dt>Size</dt>
+                <dd>{size}</dd>
+              </>
+            )}
           </dl>
           <a class="tree-row link" href={linkTo("query", { q: recentRows(table) })}>
             <Icon of={Table2} />
