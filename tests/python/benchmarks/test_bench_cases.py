@@ -19,6 +19,7 @@ NODE_CASES = {
     "mqtt": (f"{SMALL} --rounds 2 --idle-connections 50", "one_line_messages"),
     "erasures": (f"{SMALL} --pending 5 --remembered 100 --rounds 1", "max_time_ratio"),
     "device-tokens": (f"{SMALL} --rounds 1", "own_to_shared"),
+    "scopes": (f"{SMALL} --rounds 1 --requests 1", "max_scope_to_where"),
     "backup": ("--rows 2000 --devices 20", "second_to_first"),
     "delete": ("--rows 100000 --devices 1000 --rounds 1", "rows_deleted"),
     "views": ("--rows 20000 --loads 2 --rounds 1", "query_speedup"),
