@@ -39,13 +39,14 @@ class Node(Server):
 
     is_alluvium = True
 
-    def __init__(self, data_dir, *arguments):
-        flags = ["--shards", 2, "--pg-listen", "127.0.0.1:0", "--admin-token", ADMIN]
+    def __init__(self, data_dir, *arguments, shards=2, is_empty=False):
+        flags = ["--shards", shards, "--pg-listen", "127.0.0.1:0", "--admin-token", ADMIN]
         super().__init__(data_dir, *flags, *arguments)
         self.flight_url = f"grpc://127.0.0.1:{self.port}"
-        self.sql("CREATE DATABASE home WITH (routing_tag = 'h')")
-        self.write("home", LINES)
-        self.write("other", "secret v=1 1")
+        if not is_empty:
+            self.sql("CREATE DATABASE home WITH (routing_tag = 'h')")
+            self.write("home", LINES)
+            self.write("other", "secret v=1 1")
 
     def request(self, path, body=None, headers=None, **parameters):
         headers = {"Authorization": f"Bearer {ADMIN}", **(headers or {})}
@@ -61,8 +62,8 @@ class Node(Server):
         assert result.returncode == 0, result.stderr
         return result.stdout.strip()
 
-    def create_token(self, name, permissions, db):
-        return self.cli("token", "create", name, "--permissions", permissions, "--db", db)
+    def create_token(self, name, permissions, db, *flags):
+        return self.cli("token", "create", name, "--permissions", permissions, "--db", db, *flags)
 
     def pg_url(self, db="home", token=ADMIN):
         return f"postgresql://any:{token}@127.0.0.1:{self.pg_port}/{db}"
