@@ -10,7 +10,8 @@ import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 BINARY = os.environ.get("ALLUVIUM", "target/debug/alluvium")
-TIMEOUT_S = 60
+# An emulated server needs longer.
+TIMEOUT_S = int(os.environ.get("TEST_TIMEOUT_S", 60))
 
 
 def wait_until(description, condition):
