@@ -103,8 +103,14 @@ pub(crate) fn read_error(
         Ok(classified) => return classified,
         Err(error) => error,
     };
+    let damage = [
+        Errno::IO,
+        Errno::BADMSG,
+        #[cfg(target_os = "linux")]
+        Errno::UCLEAN,
+    ];
     match Errno::from_io_error(&error) {
-        Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN) => {
+        Some(errno) if damage.contains(&errno) => {
             corrupt(path, offset, format!("unreadable data ({error})"))
         }
         _ if error.kind() == io::ErrorKind::NotFound => {
