@@ -32,7 +32,7 @@ impl ScopedCatalogs {
     /// Returns the part of `full` that `access` may see. It may parse SQL, so call it on a query
     /// thread.
     pub(crate) fn visible_to(&self, access: &Access, full: Arc<Catalog>) -> Arc<Catalog> {
-        let (Some(database), Some(scope)) = (access.only_database(), access.scope()) else {
+        let Some((database, scope)) = access.only_database().zip(access.scope()) else {
             return access.visible_catalog(full);
         };
         let key = (database.clone(), scope.tag().clone());

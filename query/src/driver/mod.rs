@@ -107,7 +107,7 @@ impl Executor {
         })?;
 
         let pool = self.sessions.pool().downcast_ref::<QueryMemoryPool>();
-        if let (Some(pool), Some(share)) = (pool, permit.memory_share()) {
+        if let Some((pool, share)) = pool.zip(permit.memory_share()) {
             pool.attach(&permit.cancellation, share);
         }
         Ok(permit)
