@@ -1,7 +1,8 @@
 //! The `system` schema: node and cluster state as tables, available in every database.
 //!
 //! Rows are computed when a query references the table. A client that is restricted to one database
-//! sees nothing about the others, and one with a scope sees only [`SCOPED_TABLES`]. `devices` is a view over the database's own tables.
+//! sees nothing about the others, and one with a scope sees only [`SCOPED_TABLES`]. `devices` is
+//! a view over the database's own tables.
 
 mod alerts;
 mod devices;
