@@ -170,7 +170,7 @@ fn parse_scope(text: &str) -> Result<Scope, String> {
                 value.push(',');
                 value.push_str(part);
             }
-            // Whoever writes `customer=a,site=b` expects fewer rows than all of that customer.
+            // `customer=a,site=b` looks like a narrower scope, but would grant all rows of `a`.
             Some(_) if part.contains('=') => {
                 return Err(format!(
                     "a scope has one tag; if '{part}' is a value, give it a --scope of its own"

@@ -124,7 +124,7 @@ pub fn init_logging(
     install_subscriber(format, filter, traces)
 }
 
-/// Initializes logging of warnings only, for a temporary node whose audit log nobody keeps.
+/// Initializes logging of warnings only, without the audit log, for a temporary node.
 pub fn init_warnings() -> Result<(), LoggingError> {
     let filter = parse_filter("warn").expect("a level is a valid filter");
     let directive = "audit=off".parse().expect("this is a valid directive");
