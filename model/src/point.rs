@@ -7,6 +7,7 @@
 
 use std::borrow::Borrow;
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use chrono::{DateTime, SecondsFormat};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -37,6 +38,13 @@ impl Timestamp {
     /// Returns the UTC day of this timestamp, as days since 1970-01-01 (negative for earlier days).
     pub fn day(self) -> i32 {
         self.0.div_euclid(DAY) as i32
+    }
+
+    /// Returns the timestamps of a UTC day, given in days since the Unix epoch.
+    pub fn times_of_day(day: i32) -> RangeInclusive<i64> {
+        let midnight = |day: i32| i128::from(day) * i128::from(DAY);
+        let clamp = |time: i128| time.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
+        clamp(midnight(day))..=clamp(midnight(day) + midnight(1) - 1)
     }
 
     /// Formats the timestamp as RFC 3339 in UTC, with 0, 3, 6 or 9 fractional digits as needed.

@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
-use model::time::DAY;
 use model::{DatabaseId, Epoch, LogIndex, TableId, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -164,7 +163,7 @@ impl FileMeta {
     /// Returns one time range for each of its days. Together they contain all its rows.
     pub(crate) fn time_ranges(&self) -> Vec<RangeInclusive<i64>> {
         let within_file = |&day: &i32| {
-            let (first, last) = times_of_day(day).into_inner();
+            let (first, last) = Timestamp::times_of_day(day).into_inner();
             first.max(self.min_time)..=last.min(self.max_time)
         };
         self.days().iter().map(within_file).collect()
@@ -225,11 +224,4 @@ impl FileMeta {
                     && !component.contains(['\\', '\0'])
             })
     }
-}
-
-/// Returns the timestamps of a UTC day, given in days since the Unix epoch.
-pub(crate) fn times_of_day(day: i32) -> RangeInclusive<i64> {
-    let midnight = |day: i32| i128::from(day) * i128::from(DAY);
-    let clamp = |time: i128| time.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
-    clamp(midnight(day))..=clamp(midnight(day) + midnight(1) - 1)
 }

@@ -22,7 +22,7 @@ use model::view::{MaterializedView, bucket_start};
 use model::{Cutoffs, DatabaseId, Expiries, LogIndex, ReplicaId, TableId, TableSchema, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::file_meta::{FileMeta, times_of_day};
+use crate::file_meta::FileMeta;
 use crate::tombstone::{DeletePredicate, TimeSet, Tombstone};
 
 /// Maximum number of dirty ranges per view. Beyond it, the closest ones are joined.
@@ -312,7 +312,12 @@ impl Views {
         for file in lost {
             if let Some(view) = Arc::make_mut(&mut self.0).get_mut(&file.table) {
                 let days = file.days();
-                view.mark_dirty(&days.iter().map(|&day| times_of_day(day)).collect());
+                view.mark_dirty(
+                    &days
+                        .iter()
+                        .map(|&day| Timestamp::times_of_day(day))
+                        .collect(),
+                );
             }
         }
     }
@@ -449,7 +454,10 @@ mod tests {
         }
         assert!(views.get(SPEC.id).unwrap().dirty.len() <= MAX_DIRTY_RANGES);
         let dirty = dirty(&views);
-        assert!(days.map(times_of_day).all(|day| dirty.covers(&day)));
+        assert!(
+            days.map(Timestamp::times_of_day)
+                .all(|day| dirty.covers(&day))
+        );
     }
 
     #[test]

@@ -8,9 +8,7 @@ use std::ops::RangeInclusive;
 
 use model::Timestamp;
 
-use crate::file_meta::{
-    FileMeta, MAX_MERGED_SPAN_DAYS, MIN_MERGED_DAYS, MIN_OWN_FILE_ROWS, times_of_day,
-};
+use crate::file_meta::{FileMeta, MAX_MERGED_SPAN_DAYS, MIN_MERGED_DAYS, MIN_OWN_FILE_ROWS};
 use crate::time_set::TimeSet;
 
 /// Maximum number of days in one edit that are large or have files of their own.
@@ -120,7 +118,7 @@ fn choose_days(loads: &BTreeMap<i32, DayLoad>, may_share_files: bool) -> (BTreeS
             || days.len() == MAX_DAYS_PER_EDIT
             || rows >= MAX_ROWS_PER_EDIT
         {
-            return (days, *times_of_day(day).start() - 1);
+            return (days, *Timestamp::times_of_day(day).start() - 1);
         }
         days.insert(day);
         separate_days += usize::from(!may_share_files || !load.is_small() || load.files > 0);

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use model::view::bucket_start;
-use model::{Catalog, Expiry, LogIndex, TableId, TableSchema};
+use model::{Catalog, Expiry, LogIndex, TableId, TableSchema, Timestamp};
 
 use super::{Shard, full_scan_request};
-use crate::file_meta::{FileMeta, times_of_day};
+use crate::file_meta::FileMeta;
 use crate::flush::DayPartitionedWriter;
 use crate::manifest::ManifestEdit;
 use crate::materialized::{ViewProgress, ViewRefresh, Views, plan_refresh, view_bucket_start};
@@ -159,7 +159,8 @@ impl Shard {
         let mut written = Vec::new();
         let result = days.iter().try_for_each(|days| {
             let (first, last) = days.clone().into_inner();
-            let times = *times_of_day(first).start()..=*times_of_day(last).end();
+            let times =
+                *Timestamp::times_of_day(first).start()..=*Timestamp::times_of_day(last).end();
             let outdated = dirty.within(times.clone()).hull();
             let request = ScanRequest {
                 times,
