@@ -81,7 +81,7 @@ const KEYWORDS: [&str; 62] = [
     "WHERE",
 ];
 
-const FUNCTIONS: [&str; 62] = [
+const FUNCTIONS: [&str; 63] = [
     "abs",
     "age",
     "anomaly_score",
@@ -106,6 +106,7 @@ const FUNCTIONS: [&str; 62] = [
     "geo_distance",
     "geo_within",
     "geohash",
+    "hash_bucket",
     "greatest",
     "increase",
     "integral",

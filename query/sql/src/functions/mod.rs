@@ -17,6 +17,7 @@
 //! | `geo` | Distances, polygons and geohashes |
 //! | `json` | The operators `->` and `->>` |
 //! | `age`, `width_bucket` | PostgreSQL's functions of these names |
+//! | `hash_bucket` | A stable hash of text, for samples and the parts of an export |
 //! | `operators` | Limits for `\|\|`, `~` and `[a, b]` |
 //! | `pattern_checks` | Limits on the patterns of `~` and `LIKE` |
 //! | `regex`, `percentiles`, `casts` | Limits on regular expressions, centroids and cast types |
@@ -30,6 +31,7 @@ pub mod call_budget;
 pub(crate) mod cancellable_window;
 pub mod casts;
 mod geo;
+mod hash_bucket;
 pub(crate) mod identity;
 mod json;
 pub mod operators;
@@ -101,6 +103,7 @@ pub fn register(session: &mut SessionState) {
     json::register(session);
     age::register(session);
     width_bucket::register(session);
+    hash_bucket::register(session);
     casts::register(session);
     operators::register(session);
     pattern_checks::register(session);
