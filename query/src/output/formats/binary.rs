@@ -10,7 +10,8 @@ use datafusion::arrow::datatypes::{
 };
 use datafusion::arrow::ipc::writer::StreamWriter;
 use parking_lot::Mutex;
-use parquet::arrow::ArrowWriter;
+use parquet::arrow::arrow_writer::ArrowWriterOptions;
+use parquet::arrow::{ArrowWriter, add_encoded_arrow_schema_to_metadata};
 use parquet::basic::Compression;
 use parquet::errors::ParquetError;
 use parquet::file::properties::WriterProperties;
@@ -101,6 +102,16 @@ fn to_parquet_field(field: &FieldRef) -> FieldRef {
     Arc::new(field.as_ref().clone().with_data_type(data_type))
 }
 
+/// Returns the Arrow schema that a Parquet file suggests to its readers. Many of them cannot
+/// process string views, and the pages are the same for plain strings.
+fn without_string_views(schema: &Schema) -> Schema {
+    let fields = schema.fields().iter().map(|field| match field.data_type() {
+        DataType::Utf8View => Arc::new(field.as_ref().clone().with_data_type(DataType::Utf8)),
+        _ => field.clone(),
+    });
+    Schema::new_with_metadata(fields.collect::<Fields>(), schema.metadata().clone())
+}
+
 /// Marks a text column as a tag or a field with the metadata of InfluxDB 3, for its clients and
 /// for `alluvium write`.
 pub(crate) fn mark_role(field: FieldRef, source: Option<&SourceTable>) -> FieldRef {
@@ -141,11 +152,17 @@ impl ParquetEncoder {
                 .collect::<Fields>(),
             schema.metadata().clone(),
         ));
-        let properties = WriterProperties::builder()
+
+        let mut properties = WriterProperties::builder()
             .set_compression(Compression::ZSTD(Default::default()))
             .set_max_row_group_row_count(Some(ROW_GROUP_ROWS))
             .build();
-        let writer = ArrowWriter::try_new(buffer.clone(), schema.clone(), Some(properties))
+        add_encoded_arrow_schema_to_metadata(&without_string_views(&schema), &mut properties);
+        let options = ArrowWriterOptions::new()
+            .with_properties(properties)
+            .with_skip_arrow_metadata(true);
+
+        let writer = ArrowWriter::try_new_with_options(buffer.clone(), schema.clone(), options)
             .map_err(|e| encode_error("Parquet", &e))?;
         Ok(ParquetEncoder {
             buffer,
