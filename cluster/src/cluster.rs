@@ -194,6 +194,11 @@ impl Cluster {
         &self.services.backups
     }
 
+    /// Returns the service that describes tables and their days for exports.
+    pub fn export_service(&self) -> &crate::export::ExportService {
+        &self.services.exports
+    }
+
     /// Returns the service that recovers groups after quorum loss.
     pub fn recovery(&self) -> &UnsafeRecovery {
         &self.services.recovery

@@ -12,6 +12,7 @@
 //! | `startup` | startup stages and wiring |
 //! | `rpc_server` | handlers for inbound peer RPC |
 //! | `service` | catalog, token, task, placement, maintenance and status operations; live rows |
+//! | `export` | the tables and the fingerprints of their days, for exports |
 //! | `backup` | snapshots and files for backups; offline restore |
 //! | `recovery` | operator-initiated recovery after quorum loss; offline checks |
 //! | `controller` | replicas, membership, balancing, splits, retention, failure detection |
@@ -42,6 +43,7 @@ mod data_dir;
 mod discovery;
 mod disk_history;
 pub mod error;
+pub mod export;
 mod feed;
 mod health;
 mod maintenance;

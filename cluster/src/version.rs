@@ -26,7 +26,7 @@ impl ClusterVersion {
     pub(crate) const LIVE_ROWS: ClusterVersion = ClusterVersion(12);
     /// The version of release 0.2. It adds device tags other than the routing tag, protects the
     /// tables of issuers, lets a scan look for the latest rows up to a time, and adds plain views,
-    /// declared types and scopes.
+    /// declared types, scopes and exports.
     pub const FLEETS: ClusterVersion = ClusterVersion(13);
     /// The latest version that this binary supports.
     pub const LATEST: ClusterVersion = ClusterVersion::FLEETS;

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures::future::join_all;
 use http_body_util::BodyExt;
 use model::{ShardId, Timestamp};
-use storage::Entry;
 use storage::file_meta::object_key;
 use storage::manifest::Manifest;
+use storage::{Entry, Snapshot};
 use tokio::time::Instant;
 
 use super::draft::ShardVersion;
@@ -194,26 +194,7 @@ impl BackupService {
 
     /// Flushes a shard that this node leads, leases its snapshot and returns its manifest.
     async fn snapshot_locally(&self, id: &str, shard: ShardId) -> Result<Manifest> {
-        let slot = self.replicas.require(shard)?;
-        let running = slot.running()?;
-        let replica = &running.replica;
-        let store = running.replica.store().clone();
-
-        let acknowledged = replica.read().await?.applied();
-        running.maintenance.flush(None).await?;
-        // A flush without rows seals nothing, and so leaves out entries of other kinds.
-        if store.stats().flushed < acknowledged {
-            replica.propose(Entry::Seal).await?;
-            running.maintenance.flush(None).await?;
-        }
-
-        wait_for_compactions(replica).await?;
-        let snapshot = run_blocking(move || Ok(store.snapshot()?)).await?;
-        if snapshot.flushed().map(|(_, index)| index) < acknowledged {
-            return Err(Error::Unavailable(format!(
-                "shard {shard} has not flushed all acknowledged writes yet; retry the backup"
-            )));
-        }
+        let snapshot = flush_and_snapshot(&self.replicas, shard).await?;
 
         let mut manifest = snapshot.to_portable();
         // Release 0.1 would restore a tiered path without its object.
@@ -297,6 +278,34 @@ fn snapshot_lost(shard: ShardId) -> Error {
     Error::Unavailable(format!(
         "the backup's snapshot of shard {shard} is no longer held; retry the backup"
     ))
+}
+
+/// Returns a snapshot with every acknowledged change of a shard that this node leads.
+pub(crate) async fn flush_and_snapshot(
+    replicas: &ReplicaManager,
+    shard: ShardId,
+) -> Result<Snapshot> {
+    let slot = replicas.require(shard)?;
+    let running = slot.running()?;
+    let replica = &running.replica;
+    let store = running.replica.store().clone();
+
+    let acknowledged = replica.read().await?.applied();
+    running.maintenance.flush(None).await?;
+    // A flush without rows seals nothing, and so leaves out entries of other kinds.
+    if store.stats().flushed < acknowledged {
+        replica.propose(Entry::Seal).await?;
+        running.maintenance.flush(None).await?;
+    }
+
+    wait_for_compactions(replica).await?;
+    let snapshot = run_blocking(move || Ok(store.snapshot()?)).await?;
+    if snapshot.flushed().map(|(_, index)| index) < acknowledged {
+        return Err(Error::Unavailable(format!(
+            "shard {shard} has not flushed all acknowledged writes yet; try again"
+        )));
+    }
+    Ok(snapshot)
 }
 
 /// Waits a while for the compactions that are due. A busy shard may never be without one.

@@ -19,6 +19,7 @@ use crate::controller::erasure::replica::EditBarrier;
 use crate::controller::retention::ReadClock;
 use crate::discovery::{CommitBootstrap, Hello, Join, ReleasePromise, RequestPromise};
 use crate::disk_history::ExchangeHistories;
+use crate::export::GetShardDays;
 use crate::maintenance::MaintenanceJob;
 use crate::metadata::watch::{GetMetadata, WatchMetadata};
 use crate::metadata::{GetReadIndex, GetVoters, ProposeCommands};
@@ -217,6 +218,7 @@ async fn route_shard(
     let services = handlers.services()?;
     let Services {
         backups,
+        exports,
         live,
         maintenance,
         recovery,
@@ -275,6 +277,10 @@ async fn route_shard(
             let (id, checksum) = GetBackupFile::decode(body)?;
             let file = backups.read_local_file(&id, shard, checksum).await?;
             Ok(Response::new(file))
+        }
+        GetShardDays::ROUTE => {
+            let tables = GetShardDays::decode(body)?;
+            respond::<GetShardDays>(exports.local_days(shard, tables).await)
         }
         RecoverShard::ROUTE => {
             let max_term = RecoverShard::decode(body)?;

@@ -34,6 +34,7 @@ use crate::controller::membership::MembershipController;
 use crate::controller::node_health::NodeHealth;
 use crate::controller::retention::RetentionController;
 use crate::controller::split::SplitController;
+use crate::export::ExportService;
 use crate::metadata::MetadataClient;
 use crate::recovery::UnsafeRecovery;
 use crate::replica_manager::ReplicaManager;
@@ -58,6 +59,7 @@ pub(crate) struct Services {
     pub(crate) sweeper: Arc<ObjectSweeper>,
     pub(crate) recovery: UnsafeRecovery,
     pub(crate) backups: BackupService,
+    pub(crate) exports: ExportService,
     pub(crate) catalog: CatalogService,
     pub(crate) erasures: ErasureService,
     pub(crate) deletes: DeleteService,

@@ -15,6 +15,7 @@ use crate::controller::replicas::ReplicaController;
 use crate::controller::retention::RetentionController;
 use crate::controller::split::SplitController;
 use crate::controller::upgrade::UpgradeController;
+use crate::export::ExportService;
 use crate::metadata::MetadataClient;
 use crate::recovery::UnsafeRecovery;
 use crate::replica_manager::ReplicaManager;
@@ -101,6 +102,12 @@ pub(super) fn build(
             replicas.clone(),
             router.clone(),
         ),
+        exports: ExportService {
+            context: context.clone(),
+            metadata: metadata.clone(),
+            replicas: replicas.clone(),
+            router: router.clone(),
+        },
         recovery: UnsafeRecovery {
             context: context.clone(),
             metadata: metadata.clone(),

@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use command::{Command, CommandResult};
 use model::schema::MAX_COLUMNS_PER_TABLE;
-use model::{Catalog, Cutoffs, DatabaseId, Expiries, NodeId, ShardId, Timestamp};
+use model::{Catalog, Cutoffs, DatabaseId, Expiries, NodeId, ShardId, TableId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use self::erasure_memory::ErasureMemory;
@@ -69,6 +69,9 @@ pub(crate) struct ClusterState {
     pub(crate) lengthened: Arc<BTreeMap<DatabaseId, u64>>,
     /// Incremented on every change of a retention.
     pub(crate) retention_generation: u64,
+    /// The times whose rows were removed before a table's retention was lengthened.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) retention_gaps: Arc<BTreeMap<TableId, retention::RetentionGap>>,
     /// The last persisted time of the retention clock (`clock`).
     pub(crate) persisted_time: Option<Timestamp>,
     /// Access tokens by name.
@@ -132,6 +135,7 @@ impl Default for ClusterState {
             write_cutoffs: Arc::default(),
             lengthened: Arc::default(),
             retention_generation: 0,
+            retention_gaps: Arc::default(),
             persisted_time: None,
             tokens: Arc::default(),
             issuers: issuers::Issuers::default(),

@@ -24,12 +24,23 @@ use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
 use super::command::CommandResult;
+use crate::ClusterVersion;
 
 /// A database, or one of its tables or views.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct RetentionScope {
     pub(crate) database: DatabaseId,
     pub(crate) table: Option<TableId>,
+}
+
+/// The times at which a table has lost rows to a retention that was lengthened afterwards. Its
+/// cutoffs no longer show them, but an export must not replace the files that have those rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionGap {
+    /// The first retention generation after the latest lengthening.
+    pub generation: u64,
+    /// The latest cutoff that has moved back.
+    pub removed_before: Timestamp,
 }
 
 /// A change to retention. Each `now` is a time that a quorum of clocks has reached. Repeating a
@@ -120,6 +131,7 @@ impl ClusterState {
 
                 Arc::make_mut(&mut self.lengthened).remove(&database);
                 self.begin_generation();
+                self.record_gaps(&schema, now);
                 self.update_cutoffs(&schema, now, Update::MoveBack);
                 CommandResult::Done
             }
@@ -387,6 +399,25 @@ impl ClusterState {
                 .filter(|_| !is_view)
                 .unwrap_or(hidden_before);
             write_cutoffs.advance(id, rule.table, hidden_before.max(followed));
+        }
+    }
+
+    /// Remembers the cutoffs that are about to move back, and forgets those of purged tables.
+    fn record_gaps(&mut self, database: &DatabaseSchema, now: Timestamp) {
+        if self.version < ClusterVersion::FLEETS {
+            return;
+        }
+
+        let cleared = self.tables_to_clear(database, now);
+        let gaps = Arc::make_mut(&mut self.retention_gaps);
+        gaps.retain(|&table, _| !self.catalog.is_dropped(table));
+        for (table, cutoff) in cleared {
+            let earlier = gaps.get(&table).map_or(cutoff, |gap| gap.removed_before);
+            let gap = RetentionGap {
+                generation: self.retention_generation,
+                removed_before: cutoff.max(earlier),
+            };
+            gaps.insert(table, gap);
         }
     }
 

@@ -42,8 +42,11 @@ pub const DEVICE_PATH_PREFIX: &str = "/api/v1/devices/";
 /// Path of live rows, whose response does not end by itself.
 pub(super) const TAIL_PATH: &str = "/api/v1/tail";
 
+/// Path of the tables and days of an export.
+pub(super) const EXPORT_PLAN_PATH: &str = "/api/v1/export/plan";
+
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 44] = [
+pub static ROUTES: [(&str, AuthRequirement); 45] = [
     ("/write", AuthRequirement::AnyToken),
     ("/api/v2/write", AuthRequirement::AnyToken),
     ("/api/v3/write_lp", AuthRequirement::AnyToken),
@@ -63,6 +66,7 @@ pub static ROUTES: [(&str, AuthRequirement); 44] = [
     ("/api/v2/buckets", AuthRequirement::ScopedToken),
     (BUCKET_PATH_PREFIX, AuthRequirement::ScopedToken),
     (TAIL_PATH, AuthRequirement::ScopedToken),
+    (EXPORT_PLAN_PATH, AuthRequirement::Token),
     ("/sql", AuthRequirement::ScopedToken),
     ("/query", AuthRequirement::ScopedToken),
     ("/ping", AuthRequirement::Public),

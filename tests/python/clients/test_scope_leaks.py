@@ -191,6 +191,8 @@ def list_requests(hidden="zqtable"):
             in_fleet(table="fridge", tag="customer=zqcustomer"),
             in_fleet(table=hidden, tag="missing=1"),
         ],
+        "describeExport": [in_fleet(), in_fleet(table=hidden)],
+        "planExport": [in_fleet(), in_fleet(table="fridge")],
         "deleteRows": [Request({"bucket": "fleet"}, window)],
         "listDatabases": [Request(), Request({"policies": "true"})],
         "createDatabase": [Request(body={"db": "mine"})],

@@ -21,7 +21,7 @@ use super::admin::databases::{create_database, drop_database, list_databases};
 use super::admin::delete::handle_delete;
 use super::admin::{issuers, placement, tokens};
 use super::query::influxql::{handle_query, handle_query_influxql};
-use super::query::{device_rows, grpc, sql, tail};
+use super::query::{device_rows, export, grpc, sql, tail};
 use super::{openapi, probes, write};
 use crate::auth::manager::TokenManager;
 use crate::auth::tokens::LocalToken;
@@ -51,6 +51,7 @@ pub fn router(
         .merge(device_rows::router(engine.clone()))
         .merge(sql::router(engine))
         .merge(tail::router(cluster.clone()))
+        .merge(export::router(cluster.clone()))
         .merge(telemetry::router(registry))
         .merge(issuers::router(token_manager.clone()))
         .merge(tokens::router(token_manager))

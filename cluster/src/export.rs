@@ -1,0 +1,254 @@
+//! The cluster's part of `alluvium export`: the tables of a database, and a fingerprint of each of
+//! their days (decision 0083). The client reads the rows with queries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures::future::try_join_all;
+use model::{Cutoffs, DatabaseId, Epoch, ShardId, TableId, TableSchema, Timestamp};
+use serde::{Deserialize, Serialize};
+use storage::manifest::Manifest;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::backup::service::flush_and_snapshot;
+use crate::context::NodeContext;
+use crate::data_dir::blocking::run_blocking;
+use crate::metadata::MetadataClient;
+use crate::replica_manager::ReplicaManager;
+use crate::routing::{LeaderLocation, ShardRouter};
+use crate::rpc::call::{Json, peer_calls};
+use crate::state::ClusterState;
+pub use crate::state::retention::RetentionGap;
+use crate::{ClusterVersion, Error, Result};
+
+peer_calls! {
+    /// Flushes the shard, and describes the days of these tables.
+    GetShardDays(ShardId): "shards/N/export-days" on Requests,
+        Json<BTreeSet<TableId>> => Json<ShardDays>;
+}
+
+/// The tables of one retention policy, as an export needs to know them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExportPlan {
+    /// The id of the cluster, as 32 hexadecimal digits.
+    pub cluster: String,
+    /// The id of the retention policy.
+    pub policy: DatabaseId,
+    /// The tables by name.
+    pub tables: BTreeMap<String, TablePlan>,
+}
+
+/// One table of an [`ExportPlan`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct TablePlan {
+    /// The id of the table, which is never reused.
+    pub id: TableId,
+    /// Whether the table has no `time`. All its rows are then in one day.
+    pub is_attribute_table: bool,
+    /// The tags in the order of the series key, and then the fields.
+    pub columns: Vec<ExportColumn>,
+    /// Queries may not return the rows before this time.
+    pub expired_before: Timestamp,
+    /// Increases when the table's retention changes.
+    pub retention_generation: u64,
+    /// The times whose rows were removed before the retention was lengthened.
+    pub retention_gap: Option<RetentionGap>,
+    /// The days that may have rows, in days since the Unix epoch. It is empty unless the plan is
+    /// from [`ExportService::plan`].
+    pub days: BTreeMap<i32, DaySummary>,
+}
+
+/// A tag or field of a [`TablePlan`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportColumn {
+    /// The id of the column. One that is dropped and added again gets another.
+    pub id: u16,
+    /// The name of the column.
+    pub name: String,
+    /// `tag`, or the type of a field as in `system.columns`.
+    pub kind: String,
+}
+
+/// The stored data of one UTC day of a table.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct DaySummary {
+    /// A hash of the day's files and their tombstones. It changes whenever the rows do, and also
+    /// in a compaction or a split.
+    pub fingerprint: u64,
+    /// The total size of those files in bytes.
+    pub bytes: u64,
+}
+
+impl DaySummary {
+    /// Adds data of this size, which `identity` distinguishes from any other.
+    fn add(&mut self, identity: impl IntoIterator<Item = u64>, bytes: u64) {
+        for number in identity {
+            self.fingerprint = xxh3_64_with_seed(&number.to_le_bytes(), self.fingerprint);
+        }
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
+}
+
+/// The days of some tables in one shard.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ShardDays {
+    range_version: Epoch,
+    hidden_before: Cutoffs,
+    tables: BTreeMap<TableId, BTreeMap<i32, DaySummary>>,
+}
+
+impl ShardDays {
+    fn new(manifest: &Manifest, selection: &BTreeSet<TableId>) -> ShardDays {
+        let mut files: Vec<_> = manifest
+            .files
+            .values()
+            .filter(|file| selection.contains(&file.table) && !file.is_last_values())
+            .collect();
+        // Paths are left out, so that a move to the object store changes nothing.
+        files.sort_by_key(|file| (file.from, file.to, file.checksum));
+
+        let mut tables = BTreeMap::<_, BTreeMap<_, DaySummary>>::new();
+        for file in files {
+            let mut identity = vec![file.from.0, file.to.0, file.checksum];
+            let tombstones = manifest.tombstones.iter().filter(|t| t.applies_to(file));
+            identity.extend(tombstones.map(|tombstone| tombstone.index.0));
+
+            let days = tables.entry(file.table).or_default();
+            for &day in file.days().iter() {
+                let summary = days.entry(day).or_default();
+                summary.add(identity.iter().copied(), file.bytes);
+            }
+        }
+
+        ShardDays {
+            range_version: manifest.range.version,
+            hidden_before: manifest.cutoffs.hidden_before(),
+            tables,
+        }
+    }
+
+    /// Adds this shard's part of a table of `policy` to its plan.
+    fn add_to(&self, plan: &mut TablePlan, policy: DatabaseId) {
+        // A shard may still hide rows that the metadata shows again.
+        let hidden_before = self.hidden_before.of(policy, plan.id);
+        plan.expired_before = plan.expired_before.max(hidden_before);
+
+        for (&day, part) in self.tables.get(&plan.id).into_iter().flatten() {
+            let summary = plan.days.entry(day).or_default();
+            summary.add([part.fingerprint], part.bytes);
+        }
+    }
+}
+
+/// Describes tables and their days for exports.
+pub struct ExportService {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
+    pub(crate) router: Arc<ShardRouter>,
+}
+
+impl ExportService {
+    /// Describes the tables of `database` with these `names`, or all if there are none, without
+    /// their days. A table that does not exist is left out. The result is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database does not exist, or if a node of release 0.1 is in the cluster.
+    pub async fn describe(&self, database: &str, names: &[String]) -> Result<ExportPlan> {
+        self.metadata.refresh().await?;
+        let state = ClusterState::clone(&self.metadata.state());
+        state.version.ensure_at_least(ClusterVersion::FLEETS)?;
+
+        let not_found = || Error::DatabaseNotFound {
+            name: database.to_owned(),
+        };
+        let policy = state.catalog.database(database).ok_or_else(not_found)?;
+        let tables = policy
+            .tables
+            .values()
+            .filter(|table| names.is_empty() || names.iter().any(|name| **name == *table.name))
+            .map(|table| (table.name.to_string(), describe_table(&state, table)));
+        Ok(ExportPlan {
+            cluster: format!("{:032x}", state.cluster.unwrap_or_default()),
+            policy: policy.id,
+            tables: tables.collect(),
+        })
+    }
+
+    /// Like [`describe`](Self::describe), with the days. It flushes every shard, so the
+    /// fingerprints cover every change that was acknowledged before the call.
+    ///
+    /// # Errors
+    ///
+    /// Also returns a retryable error if a shard fails or is split during the call.
+    pub async fn plan(&self, database: &str, names: &[String]) -> Result<ExportPlan> {
+        let mut plan = self.describe(database, names).await?;
+        let selection = plan.tables.values().map(|table| table.id).collect();
+
+        let map = self.metadata.shard_map();
+        let requests = map.ranges.iter().map(|range| async {
+            let shard = range.shard;
+            let days = self.days_on_leader(shard, &selection).await?;
+            if days.range_version != range.version {
+                return Err(Error::Unavailable(format!(
+                    "shard {shard} is being split; retry the export"
+                )));
+            }
+            Ok(days)
+        });
+
+        for shard in try_join_all(requests).await? {
+            for table in plan.tables.values_mut() {
+                shard.add_to(table, plan.policy);
+            }
+        }
+        Ok(plan)
+    }
+
+    async fn days_on_leader(
+        &self,
+        shard: ShardId,
+        selection: &BTreeSet<TableId>,
+    ) -> Result<ShardDays> {
+        self.router
+            .with_leader(shard, |location| async move {
+                let LeaderLocation::Remote(node) = location else {
+                    return self.local_days(shard, selection.clone()).await;
+                };
+                let peers = self.context.require_peers(node)?;
+                peers.request(node, GetShardDays(shard), selection).await
+            })
+            .await
+    }
+
+    /// Flushes a shard that this node leads, and returns the days of the selected tables.
+    pub(crate) async fn local_days(
+        &self,
+        shard: ShardId,
+        selection: BTreeSet<TableId>,
+    ) -> Result<ShardDays> {
+        let snapshot = flush_and_snapshot(&self.replicas, shard).await?;
+        run_blocking(move || Ok(ShardDays::new(&snapshot.to_portable(), &selection))).await
+    }
+}
+
+fn describe_table(state: &ClusterState, table: &TableSchema) -> TablePlan {
+    let columns = table.tags().into_iter().chain(table.fields());
+    let columns = columns.map(|column| ExportColumn {
+        id: column.id.0,
+        name: column.name.to_string(),
+        kind: column.type_name().to_owned(),
+    });
+
+    let expiry = state.expiries.of(table.database, table.id);
+    TablePlan {
+        id: table.id,
+        is_attribute_table: table.is_attribute_table,
+        columns: columns.collect(),
+        expired_before: expiry.hidden_before,
+        retention_generation: expiry.generation,
+        retention_gap: state.retention_gaps.get(&table.id).copied(),
+        days: BTreeMap::new(),
+    }
+}
