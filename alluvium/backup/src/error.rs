@@ -119,6 +119,52 @@ pub enum Error {
         /// The cause.
         source: Box<Error>,
     },
+    /// A table that was selected for an export does not exist.
+    #[error(
+        "table '{table}' not found in database '{database}': check --db and --table; for a view, \
+         use 'alluvium sql --format parquet'"
+    )]
+    TableNotFound {
+        /// The name of the table.
+        table: String,
+        /// The name of the database.
+        database: String,
+    },
+    /// The target of an export has the files of another source, or was written with other options.
+    #[error("the export in {url} {reason}, or export to another URL")]
+    TargetMismatch {
+        /// URL of the target.
+        url: String,
+        /// The difference and its remedy.
+        reason: String,
+    },
+    /// One table cannot be exported. The others are not affected.
+    #[error("table '{table}' was not exported: {reason}")]
+    TableRefused {
+        /// The name of the table.
+        table: String,
+        /// The obstacle and its remedy.
+        reason: String,
+    },
+    /// The name, columns or retention of a table have changed since its export was planned.
+    #[error("the table has changed during the export")]
+    TableChanged,
+    /// A later run has taken over the export of a table.
+    #[error("another export to {url} has taken over table '{table}': run one export at a time")]
+    ExportSuperseded {
+        /// The name of the table.
+        table: String,
+        /// URL of the target.
+        url: String,
+    },
+    /// The rows of an exported file could not be read.
+    #[error("could not export {url} (the next run continues here)")]
+    ExportPart {
+        /// URL of the file.
+        url: String,
+        /// The cause.
+        source: Box<Error>,
+    },
     /// An operation on a local directory failed.
     #[error("could not {operation} {}", path.display())]
     Directory {

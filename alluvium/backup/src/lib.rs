@@ -1,5 +1,6 @@
 //! The client side of backup and restore: a repository of backups in a directory or an S3 bucket.
-//! `alluvium backup` and `alluvium restore` are its command line.
+//! `alluvium backup` and `alluvium restore` are its command line. [`export`] writes tables to the
+//! same kinds of store.
 //!
 //! [`cluster::backup`] provides the snapshots. This crate copies them with the credentials of the
 //! calling process. It prints nothing, and reports its progress as [`Event`]s.
@@ -11,6 +12,7 @@
 //! | `prune` | [`Prune`]: deletes old backups |
 //! | `restore` | [`restore()`]: downloads a backup into a new data directory |
 //! | `tier` | copies the tiered files of a restore into an object store |
+//! | `export` | keeps a copy of tables as Parquet files for other tools |
 //! | `lock` | keeps pruning from deleting the files of a running backup |
 //! | `repository` | [`Repository`]: the objects at a backup URL |
 //! | `progress` | [`Event`] and [`FileTotals`] |
@@ -18,6 +20,7 @@
 
 mod create;
 mod error;
+pub mod export;
 mod inspect;
 mod lock;
 mod progress;

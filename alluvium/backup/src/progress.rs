@@ -4,7 +4,7 @@ use cluster::backup::BackupFile;
 
 use crate::error::Error;
 
-/// An occurrence during a backup, a restore or an inspection.
+/// An occurrence during a backup, a restore, an inspection or an export.
 #[derive(Debug)]
 pub enum Event {
     /// The backup is waiting for another process to finish pruning.
@@ -19,6 +19,19 @@ pub enum Event {
     StageFinished,
     /// A snapshot or a transfer has failed, and the backup repeats the shards that it affects.
     Retrying(Error),
+    /// An export has begun to check or write the parts of a table.
+    TableStarted {
+        /// The name of the table.
+        table: String,
+        /// Number of parts.
+        parts: u64,
+    },
+    /// This many further bytes of those parts have been received.
+    PartReceived(u64),
+    /// One of those parts is done.
+    PartFinished,
+    /// A request of an export has failed with this message, and is repeated.
+    RequestFailed(String),
     /// The index of a backup is missing or corrupt.
     UnreadableIndex(Error),
     /// A data file is missing or corrupt.

@@ -15,6 +15,7 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use cluster::ObjectStoreUrl;
 use cluster::backup::{BackupFile, BackupIndex};
 use flate2::Compression;
@@ -41,10 +42,10 @@ const PART_BYTES: u64 = 8 << 20;
 /// Maximum number of parts of an upload. S3 allows 10,000.
 const MAX_PARTS: u64 = 9_000;
 
-/// The backups at one URL.
+/// The backups, or the export, at one URL.
 pub struct Repository {
     pub(crate) url: ObjectStoreUrl,
-    store: Arc<dyn ObjectStore>,
+    pub(crate) store: Arc<dyn ObjectStore>,
 }
 
 /// Returns a backup id such as `20260131-235959-123-9f2c`. Ids sort by time.
@@ -105,7 +106,8 @@ impl Repository {
         }
     }
 
-    fn corruption_error(&self, key: &Path, reason: impl Display) -> Error {
+    /// Returns the error for an object with the wrong content.
+    pub(crate) fn corruption_error(&self, key: &Path, reason: impl Display) -> Error {
         Error::CorruptObject {
             url: self.object_url(key),
             reason: reason.to_string(),
@@ -147,6 +149,12 @@ impl Repository {
             .try_collect()
             .await
             .map_err(|error| self.error("list", &Path::default(), error))
+    }
+
+    /// Reads an object into memory.
+    pub(crate) async fn get(&self, key: &Path) -> Result<Bytes> {
+        let read = async { self.store.get(key).await?.bytes().await };
+        read.await.map_err(|error| self.read_error(key, error))
     }
 
     /// Atomically creates or replaces an object.
@@ -199,8 +207,7 @@ impl Repository {
     /// Reads and verifies the index of a backup.
     pub(crate) async fn read_index(&self, id: &str) -> Result<BackupIndex> {
         let key = index_key(id);
-        let read = async { self.store.get(&key).await?.bytes().await };
-        let compressed = read.await.map_err(|error| self.read_error(&key, error))?;
+        let compressed = self.get(&key).await?;
         let mut json = Vec::new();
         if let Err(error) = MultiGzDecoder::new(&compressed[..]).read_to_end(&mut json) {
             return Err(self.corruption_error(&key, error));

@@ -81,6 +81,8 @@ enum Command {
     Backup(backup::BackupArgs),
     /// Create the data directory of a new node from a backup
     Restore(backup::restore::RestoreArgs),
+    /// Export tables as Parquet files for other tools, and keep them up to date
+    Export(backup::export::ExportArgs),
     /// Inspect manifests, WAL segments and Parquet files
     Inspect(inspect::InspectArgs),
     /// Verify all checksums in the data directory of a stopped node (read-only)
@@ -153,6 +155,9 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
         Command::Backup(args) => client_runtime().and_then(|r| r.block_on(backup::run(args))),
         Command::Restore(args) => {
             client_runtime().and_then(|r| r.block_on(backup::restore::run(args)))
+        }
+        Command::Export(args) => {
+            client_runtime().and_then(|r| r.block_on(backup::export::run(args)))
         }
         Command::Inspect(args) => inspect::run(&args),
         Command::Doctor(args) => doctor::run(&args),

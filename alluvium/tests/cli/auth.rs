@@ -19,7 +19,9 @@ const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OP
 
 /// One request on the database `home` for each route and method that operates on it, as `(method,
 /// path, query, body, required permission)`.
-const REQUESTS: [(&str, &str, &str, &str, &str); 42] = [
+const REQUESTS: [(&str, &str, &str, &str, &str); 44] = [
+    ("GET", "/api/v1/export/plan", "db=home", "", "read"),
+    ("POST", "/api/v1/export/plan", "db=home", "", "read"),
     ("GET", "/api/v1/devices/d/m", "db=home", "", "read"),
     // The stream of an existing table would never end.
     ("GET", "/api/v1/tail", "db=home&table=absent", "", "read"),

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const COMMANDS: [&str; 17] = [
+const COMMANDS: [&str; 18] = [
     "serve",
     "demo",
     "sql",
@@ -13,6 +13,7 @@ const COMMANDS: [&str; 17] = [
     "cluster",
     "backup",
     "restore",
+    "export",
     "inspect",
     "doctor",
     "token",

@@ -1,6 +1,7 @@
-//! `alluvium backup` and `alluvium restore`. The [`backup`] crate implements the repository, with
+//! `alluvium backup`, `restore` and `export`. The [`backup`] crate implements the repository, with
 //! the credentials of this process.
 
+pub(super) mod export;
 mod report;
 pub(super) mod restore;
 

@@ -1,6 +1,6 @@
-//! The progress bars and messages of `alluvium backup` and `alluvium restore`.
+//! The progress bars and messages of `alluvium backup`, `restore` and `export`.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io::Write;
 use std::time::Duration;
 
@@ -15,6 +15,8 @@ use crate::output::table::{escape_control_chars, format_thousands};
 /// A bar is cleared when its stage ends or the function is dropped, and hidden without a terminal.
 pub(super) fn show_progress(label: &'static str) -> impl Fn(Event) {
     let bar = RefCell::new(ProgressBar::hidden());
+    let received_bytes = Cell::new(0);
+    let last_failure = RefCell::new(String::new());
     move |event| match event {
         Event::WaitingForPrune => {
             notify("waiting for another backup command to finish deleting old files");
@@ -28,6 +30,22 @@ pub(super) fn show_progress(label: &'static str) -> impl Fn(Event) {
             let reason = format_error_chain(&error.into());
             let reason = reason.lines().next().unwrap_or_default();
             notify(&format!("retrying the unfinished shards: {reason}"));
+        }
+        Event::TableStarted { table, parts } => {
+            *bar.borrow_mut() = parts_bar(format!("{label} {table}"), parts);
+            received_bytes.set(0);
+        }
+        Event::PartReceived(bytes) => {
+            received_bytes.set(received_bytes.get() + bytes);
+            let total = HumanBytes(received_bytes.get());
+            bar.borrow().set_message(total.to_string());
+        }
+        Event::PartFinished => bar.borrow().inc(1),
+        Event::RequestFailed(reason) => {
+            if last_failure.replace(reason.clone()) != reason {
+                let message = format!("retrying: {reason}");
+                bar.borrow().suspend(|| notify(&message));
+            }
         }
         Event::UnreadableIndex(error) => notify(&error.to_string()),
         Event::DamagedFile { error, backups } => {
@@ -51,6 +69,17 @@ fn transfer_bar(label: &'static str, bytes: u64) -> ProgressBar {
         .with_style(ProgressStyle::with_template(template).expect("the template is constant"))
         .with_prefix(label)
         .with_finish(ProgressFinish::AndClear)
+}
+
+fn parts_bar(prefix: String, parts: u64) -> ProgressBar {
+    let template = "{prefix} {wide_bar} {human_pos}/{human_len} parts · {msg} · {eta} left";
+    let bar = ProgressBar::new(parts)
+        .with_style(ProgressStyle::with_template(template).expect("the template is constant"))
+        .with_prefix(escape_control_chars(&prefix))
+        .with_message(HumanBytes(0).to_string())
+        .with_finish(ProgressFinish::AndClear);
+    bar.tick();
+    bar
 }
 
 /// Prints a message for the operator. A closed stderr must not affect the outcome.

@@ -434,6 +434,38 @@ paths:
               schema: {type: array, items: {type: object}}
         default: {$ref: "#/components/responses/QueryError"}
 
+  /api/v1/export/plan:
+    parameters:
+      - $ref: "#/components/parameters/db"
+      - name: table
+        in: query
+        description: The tables to describe. The default is all of them.
+        schema: {type: array, items: {type: string}}
+    get:
+      tags: [Queries]
+      operationId: describeExport
+      summary: Describe tables (internal to `alluvium export`)
+      description: Requires `read` permission, without a scope.
+      responses:
+        "200":
+          description: The ids, columns and retention cutoffs of the tables.
+          content:
+            application/json:
+              schema: {type: object}
+        default: {$ref: "#/components/responses/QueryError"}
+    post:
+      tags: [Queries]
+      operationId: planExport
+      summary: Flush all shards, and describe the days of tables (internal to `alluvium export`)
+      description: Requires `read` permission, without a scope.
+      responses:
+        "200":
+          description: The same, with a fingerprint of each day.
+          content:
+            application/json:
+              schema: {type: object}
+        default: {$ref: "#/components/responses/QueryError"}
+
   /api/v1/tail:
     get:
       tags: [Queries]

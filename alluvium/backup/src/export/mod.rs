@@ -1,0 +1,156 @@
+//! `alluvium export`: a copy of tables as Parquet files that other tools read (decision 0083).
+//!
+//! Each file is the result of one query. [`cluster::export`] provides a fingerprint of each day,
+//! and a run rewrites the files whose fingerprint differs from the one that the target records.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `table` | brings the files of one table up to date |
+//! | `source` | the requests to the cluster |
+//! | `target` | the objects at the export's URL |
+//! | `state` | the records of a table's files, and the rule that decides what to do with each |
+//! | `part` | a file's place in its table: its key and its query |
+
+mod part;
+mod source;
+mod state;
+mod table;
+mod target;
+
+use std::collections::BTreeMap;
+
+use client::Client;
+use cluster::export::{ExportPlan, TablePlan};
+
+pub use self::part::TimeUnit;
+use self::source::Source;
+use self::table::TableExport;
+pub use self::table::TableSummary;
+use self::target::{Layout, Target};
+use crate::error::{Error, Result};
+use crate::progress::Event;
+use crate::repository::Repository;
+
+/// Number of times that a table is planned again because it has changed during the run.
+const MAX_RESTARTS: usize = 5;
+
+/// The choices of one run.
+#[derive(Debug)]
+pub struct ExportOptions {
+    /// The tables to export; all if it is empty.
+    pub tables: Vec<String>,
+    /// Number of files per day. `None` takes the target's, or 1 for a new target.
+    pub parts: Option<u32>,
+    /// The unit of timestamps. `None` takes the target's, or nanoseconds for a new target.
+    pub time_unit: Option<TimeUnit>,
+    /// Whether a table may have a column that readers confuse with the directories `day=…`.
+    pub allows_day_column: bool,
+    /// A random number that distinguishes this run from others.
+    pub run_id: u64,
+}
+
+/// The outcome of a run.
+#[derive(Debug, Default)]
+pub struct ExportSummary {
+    /// The tables that are up to date.
+    pub tables: BTreeMap<String, TableSummary>,
+    /// The tables that were exported earlier, and have since been dropped or renamed.
+    pub former_tables: Vec<String>,
+    /// An error for each table that was refused.
+    pub refusals: Vec<Error>,
+}
+
+/// Exports the tables of the database of `client` to `repository`. Afterwards the files have every
+/// change that was acknowledged before the call. The future may be dropped at any time.
+///
+/// # Errors
+///
+/// Fails if the target belongs to another database or has other options, if a selected table does
+/// not exist, or if the cluster or the store fails. The next run keeps the finished files.
+pub async fn export(
+    repository: &Repository,
+    client: &Client,
+    options: &ExportOptions,
+    on_event: &dyn Fn(Event),
+) -> Result<ExportSummary> {
+    let source = Source::new(client, on_event);
+    let catalog = source.describe(&[]).await?;
+    let mut selection = options.tables.iter();
+    if let Some(name) = selection.find(|name| !catalog.tables.contains_key(*name)) {
+        return Err(Error::TableNotFound {
+            table: name.clone(),
+            database: client.db.clone(),
+        });
+    }
+
+    let target = Target::open(repository, &catalog, &client.db, options).await?;
+    let run = ExportRun {
+        source,
+        target,
+        options,
+        on_event,
+    };
+    let plan = run.plan(&options.tables).await?;
+
+    let mut summary = ExportSummary::default();
+    for (name, table) in plan.tables {
+        match run.export_table(&name, table).await {
+            Ok(table) => summary.tables.extend(table.map(|table| (name, table))),
+            Err(error @ Error::TableRefused { .. }) => summary.refusals.push(error),
+            Err(error) => return Err(error),
+        }
+    }
+
+    let current = run.source.describe(&[]).await?;
+    summary.former_tables = run.target.table_names().await?;
+    summary
+        .former_tables
+        .retain(|name| !current.tables.contains_key(name));
+    Ok(summary)
+}
+
+/// The handles that all tables of a run share.
+struct ExportRun<'a> {
+    source: Source<'a>,
+    target: Target<'a>,
+    options: &'a ExportOptions,
+    on_event: &'a dyn Fn(Event),
+}
+
+impl ExportRun<'_> {
+    fn layout(&self) -> &Layout {
+        &self.target.layout
+    }
+
+    /// Flushes the cluster, and returns the days of the `tables`.
+    async fn plan(&self, tables: &[String]) -> Result<ExportPlan> {
+        (self.on_event)(Event::SnapshotStarted);
+        let plan = self.source.plan(tables).await?;
+        (self.on_event)(Event::StageFinished);
+
+        self.target.check_source(&plan)?;
+        Ok(plan)
+    }
+
+    /// Brings one table up to date. Returns `None` if it was dropped or renamed meanwhile.
+    async fn export_table(&self, name: &str, mut plan: TablePlan) -> Result<Option<TableSummary>> {
+        for _ in 0..=MAX_RESTARTS {
+            let export = TableExport::start(self, name, plan).await?;
+            match export.run().await {
+                Err(Error::TableChanged) => {}
+                result => return result.map(Some),
+            }
+
+            let mut latest = self.plan(&[name.to_owned()]).await?;
+            match latest.tables.remove(name) {
+                Some(table) => plan = table,
+                None => return Ok(None),
+            }
+        }
+
+        Err(Error::TableRefused {
+            table: name.to_owned(),
+            reason: "its columns or its retention keep changing; run the export again".to_owned(),
+        })
+    }
+}

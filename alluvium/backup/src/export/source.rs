@@ -1,0 +1,158 @@
+//! The requests of an export to the cluster. Transient failures are retried.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use client::{Body, Client, Retrier, RetryEvent};
+use cluster::export::ExportPlan;
+use http::{HeaderMap, Method, Response};
+use tokio::time::timeout;
+
+use crate::error::Result;
+use crate::progress::Event;
+
+/// The longest timeout that the server accepts. A day may be very large.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Maximum time without data from the server. It covers a flush of all shards.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
+/// Time for which a request is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The header or trailer with the number of rows of a result.
+const ROWS_HEADER: &str = "alluvium-rows";
+
+/// The database that is exported.
+pub(super) struct Source<'a> {
+    client: Client,
+    retrier: Retrier,
+    on_event: &'a dyn Fn(Event),
+}
+
+impl<'a> Source<'a> {
+    pub(super) fn new(client: &Client, on_event: &'a dyn Fn(Event)) -> Source<'a> {
+        let mut client = client.clone();
+        client.timeout = Some(QUERY_TIMEOUT);
+        Source {
+            client,
+            // Only writes use the id of the run.
+            retrier: Retrier::new(0, QUERY_TIMEOUT, Some(RETRY_TIMEOUT)),
+            on_event,
+        }
+    }
+
+    /// Describes the `tables`, or all if there are none, without their days.
+    pub(super) async fn describe(&self, tables: &[String]) -> Result<ExportPlan> {
+        self.retry(|| self.request_plan(Method::GET, tables)).await
+    }
+
+    /// Flushes all shards, and describes the `tables` with their days.
+    pub(super) async fn plan(&self, tables: &[String]) -> Result<ExportPlan> {
+        self.retry(|| self.request_plan(Method::POST, tables)).await
+    }
+
+    /// Returns the number of rows that the clauses `FROM` and `WHERE` in `source` select.
+    pub(super) async fn count(&self, source: &str) -> Result<u64> {
+        let sql = format!("SELECT count(*) {source}");
+        self.retry(|| async {
+            let csv = self.query(&sql, "csv").await?.read_to_end().await?;
+            let csv = String::from_utf8_lossy(&csv);
+            let count = csv.lines().nth(1).and_then(|line| line.parse().ok());
+            count.ok_or_else(|| client::Error::TruncatedResponse("it has no count".to_owned()))
+        })
+        .await
+    }
+
+    /// Starts a query, without retries.
+    pub(super) async fn query(
+        &self,
+        sql: &str,
+        format: &str,
+    ) -> Result<ResponseReader<'_>, client::Error> {
+        self.receive(self.client.sql(sql, format)).await
+    }
+
+    /// Repeats `attempt` until it succeeds or fails permanently.
+    pub(super) async fn retry<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T, client::Error>>,
+    {
+        let on_retry = |event: RetryEvent<'_>| {
+            if let RetryEvent::BackoffStarted(error) = event {
+                (self.on_event)(Event::RequestFailed(error.to_string()));
+            }
+        };
+        Ok(self.retrier.run(&self.client, attempt, on_retry).await?)
+    }
+
+    async fn request_plan(
+        &self,
+        method: Method,
+        tables: &[String],
+    ) -> Result<ExportPlan, client::Error> {
+        let mut parameters = vec![("db", self.client.db.as_str())];
+        parameters.extend(tables.iter().map(|table| ("table", table.as_str())));
+        let request = self
+            .client
+            .send(method, "/api/v1/export/plan", &parameters, &[], "");
+
+        let json = self.receive(request).await?.read_to_end().await?;
+        serde_json::from_slice(&json)
+            .map_err(|error| client::Error::TruncatedResponse(format!("invalid plan: {error}")))
+    }
+
+    async fn receive(
+        &self,
+        request: impl Future<Output = Result<Response<Body>, client::Error>>,
+    ) -> Result<ResponseReader<'_>, client::Error> {
+        let response = within_idle_timeout(&self.client, request).await?;
+        Ok(ResponseReader {
+            client: &self.client,
+            rows: row_count(response.headers()),
+            body: response.into_body(),
+        })
+    }
+}
+
+/// The body of a response, as it arrives.
+pub(super) struct ResponseReader<'a> {
+    client: &'a Client,
+    body: Body,
+    /// The number of rows of a complete result. It is `None` if a proxy has removed the trailers.
+    pub(super) rows: Option<u64>,
+}
+
+impl ResponseReader<'_> {
+    /// Returns the next bytes, or `None` at the end.
+    pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, client::Error> {
+        let frame = within_idle_timeout(self.client, client::next_frame(&mut self.body)).await?;
+        let Some(frame) = frame else {
+            return Ok(None);
+        };
+
+        self.rows = self.rows.or(frame.trailers_ref().and_then(row_count));
+        Ok(Some(frame.into_data().unwrap_or_default()))
+    }
+
+    async fn read_to_end(mut self) -> Result<Vec<u8>, client::Error> {
+        let mut bytes = Vec::new();
+        while let Some(chunk) = self.next_chunk().await? {
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(bytes)
+    }
+}
+
+fn row_count(headers: &HeaderMap) -> Option<u64> {
+    headers.get(ROWS_HEADER)?.to_str().ok()?.parse().ok()
+}
+
+async fn within_idle_timeout<T>(
+    client: &Client,
+    step: impl Future<Output = Result<T, client::Error>>,
+) -> Result<T, client::Error> {
+    timeout(IDLE_TIMEOUT, step).await.unwrap_or_else(|_| {
+        Err(client::Error::ConnectionLost {
+            url: client.url().to_owned(),
+            reason: format!("no data within {IDLE_TIMEOUT:?}"),
+        })
+    })
+}

@@ -1,0 +1,373 @@
+//! The export of one table.
+//!
+//! A file is replaced in this order, so that an interruption leaves either a record that is true,
+//! or none: its fingerprint is cleared, its rows are read, the table is checked again, the file
+//! appears, and the fingerprint from before the read is recorded.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
+
+use cluster::export::TablePlan;
+use futures::{StreamExt, stream};
+use tokio::time::Instant;
+
+use super::ExportRun;
+use super::part::{Part, select_all};
+use super::source::ResponseReader;
+use super::state::{PartAction, PartRecord, TableState, fingerprint};
+use super::target::{StagedFile, TableTarget};
+use crate::CONCURRENT_FILES;
+use crate::error::{Error, Result};
+use crate::progress::Event;
+
+/// The last bytes of a Parquet file.
+const PARQUET_MAGIC: &[u8] = b"PAR1";
+/// Upper bound for the size of exported rows, relative to the stored ones.
+const MAX_SIZE_FACTOR: u64 = 8;
+/// The time between two saves of the records, relative to the duration of a save.
+const SAVE_INTERVAL_FACTOR: u32 = 5;
+
+/// What a run has done with the files of one table.
+#[derive(Debug, Default)]
+pub struct TableSummary {
+    /// Number of files that were created or replaced.
+    pub files_written: u64,
+    /// Number of files that were deleted, because no row of theirs remains.
+    pub files_removed: u64,
+    /// Number of files that were left as they are.
+    pub files_unchanged: u64,
+    /// Number of rows in the written files.
+    pub rows_written: u64,
+    /// Total size of the written files in bytes.
+    pub bytes_written: u64,
+    /// The exported days that have begun to expire, as `YYYY-MM-DD`. No change reaches them.
+    pub expired_days: BTreeSet<String>,
+}
+
+/// The result of the work on one part.
+enum PartOutcome {
+    Confirmed,
+    Written { rows: u64, bytes: u64 },
+}
+
+/// The rows of a part, in a file that is not visible yet.
+struct Download {
+    file: StagedFile,
+    rows: Option<u64>,
+    bytes: u64,
+}
+
+/// One attempt to bring the files of a table up to date.
+pub(super) struct TableExport<'a> {
+    run: &'a ExportRun<'a>,
+    target: TableTarget<'a>,
+    name: &'a str,
+    plan: TablePlan,
+    /// The keys of the files that the target had at the start.
+    files: BTreeSet<String>,
+}
+
+impl<'a> TableExport<'a> {
+    /// Claims the table's directory.
+    pub(super) async fn start(
+        run: &'a ExportRun<'a>,
+        name: &'a str,
+        plan: TablePlan,
+    ) -> Result<TableExport<'a>> {
+        let target = run.target.table(name, run.options.run_id);
+        target.claim().await?;
+        Ok(TableExport {
+            files: target.list_files().await?,
+            run,
+            target,
+            name,
+            plan,
+        })
+    }
+
+    /// Writes the files that are missing or may be outdated.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TableChanged`] if the plan no longer describes the table.
+    pub(super) async fn run(self) -> Result<TableSummary> {
+        self.check_day_column()?;
+        let mut state = self.load_state().await?;
+        let mut actions = state.actions(&self.plan, self.run.layout().parts, &self.files);
+
+        let mut summary = TableSummary {
+            files_unchanged: self.files.len() as u64,
+            ..TableSummary::default()
+        };
+        let preserved = actions.iter().filter(|(_, a)| **a == PartAction::Preserve);
+        summary.expired_days = preserved.map(|(part, _)| part.date()).collect();
+
+        actions.retain(|_, action| matches!(action, PartAction::Write | PartAction::Confirm(_)));
+        if actions.is_empty() {
+            return Ok(summary);
+        }
+
+        self.clear_fingerprints(&mut state, &actions);
+        self.target.save_state(&state).await?;
+
+        let updated = self.update_parts(actions, &mut state, &mut summary).await;
+        self.target.save_state(&state).await?;
+        self.target.remove_empty_directories().await;
+        updated.map(|()| summary)
+    }
+
+    /// DuckDB would return the date of the directory in place of a column `day`.
+    fn check_day_column(&self) -> Result<()> {
+        if self.plan.is_attribute_table || self.run.options.allows_day_column {
+            return Ok(());
+        }
+
+        let mut names = self.plan.columns.iter().map(|column| &column.name);
+        match names.find(|name| name.eq_ignore_ascii_case("day")) {
+            None => Ok(()),
+            Some(name) => Err(self.refusal(format!(
+                "readers would replace its column '{name}' with the date of the directories \
+                 day=…. Rename the column, or pass --allow-day-column and read the files without \
+                 Hive partitioning"
+            ))),
+        }
+    }
+
+    /// Returns the records of the table's files. Fails if the files are from anything else.
+    async fn load_state(&self) -> Result<TableState> {
+        let problem = match self.target.load_state().await? {
+            Some(state) if state.table == self.plan.id => return Ok(state),
+            _ if self.files.is_empty() => {
+                return Ok(TableState {
+                    table: self.plan.id,
+                    parts: BTreeMap::new(),
+                });
+            }
+            Some(_) => "the files of an earlier table of this name, which was dropped or renamed",
+            None => "files that no export has recorded",
+        };
+        Err(self.refusal(format!(
+            "{} has {problem}. They may be the only copy: move or delete that directory, or \
+             export to another URL",
+            self.target.url()
+        )))
+    }
+
+    fn refusal(&self, reason: String) -> Error {
+        Error::TableRefused {
+            table: self.name.to_owned(),
+            reason,
+        }
+    }
+
+    fn clear_fingerprints(&self, state: &mut TableState, actions: &BTreeMap<Part, PartAction>) {
+        for (&part, _) in actions.iter().filter(|(_, a)| **a == PartAction::Write) {
+            let record = state.parts.entry(part).or_insert(self.record(part, 0));
+            record.fingerprint = None;
+        }
+    }
+
+    /// Returns the record of a part that was just read.
+    fn record(&self, part: Part, rows: u64) -> PartRecord {
+        PartRecord {
+            fingerprint: fingerprint(&self.plan, part),
+            rows,
+            is_confirmed: rows == 0,
+            retention_generation: self.plan.retention_generation,
+        }
+    }
+
+    /// Performs the `actions`, and saves the progress. After an error, the running ones finish.
+    async fn update_parts(
+        &self,
+        actions: BTreeMap<Part, PartAction>,
+        state: &mut TableState,
+        summary: &mut TableSummary,
+    ) -> Result<()> {
+        (self.run.on_event)(Event::TableStarted {
+            table: self.name.to_owned(),
+            parts: actions.len() as u64,
+        });
+
+        let has_failed = Cell::new(false);
+        let mut updates = stream::iter(actions)
+            .take_while(|_| ready(!has_failed.get()))
+            .map(|(part, action)| async move { (part, self.update_part(part, action).await) })
+            .buffer_unordered(CONCURRENT_FILES);
+        let mut result = Ok(());
+        let mut next_save = Instant::now();
+        while let Some((part, outcome)) = updates.next().await {
+            result = result.and(outcome.map(|outcome| self.apply(part, outcome, state, summary)));
+            has_failed.set(result.is_err());
+            (self.run.on_event)(Event::PartFinished);
+
+            // The records of a long history have megabytes.
+            let started = Instant::now();
+            if started >= next_save {
+                result = result.and(self.target.save_state(state).await);
+                next_save = Instant::now() + started.elapsed() * SAVE_INTERVAL_FACTOR;
+            }
+        }
+
+        (self.run.on_event)(Event::StageFinished);
+        result
+    }
+
+    fn apply(
+        &self,
+        part: Part,
+        outcome: PartOutcome,
+        state: &mut TableState,
+        summary: &mut TableSummary,
+    ) {
+        let PartOutcome::Written { rows, bytes } = outcome else {
+            let record = state.parts.entry(part);
+            record.and_modify(|record| record.is_confirmed = true);
+            return;
+        };
+
+        let record = self.record(part, rows);
+        if rows == 0 && record.fingerprint.is_none() {
+            state.parts.remove(&part);
+        } else {
+            state.parts.insert(part, record);
+        }
+
+        let had_file = u64::from(self.has_file(part));
+        summary.files_unchanged -= had_file;
+        if rows == 0 {
+            summary.files_removed += had_file;
+        } else {
+            summary.files_written += 1;
+            summary.rows_written += rows;
+            summary.bytes_written += bytes;
+        }
+    }
+
+    fn has_file(&self, part: Part) -> bool {
+        self.files.contains(&part.key(&self.plan))
+    }
+
+    async fn update_part(&self, part: Part, action: PartAction) -> Result<PartOutcome> {
+        let outcome = self.try_update_part(part, action).await;
+        // A query also fails if its table or one of its columns is gone.
+        if let Err(Error::Client(client::Error::Rejected(_))) = &outcome {
+            self.check_table(part).await?;
+        }
+
+        outcome.map_err(|error| match error {
+            Error::Client(_) => Error::ExportPart {
+                url: format!("{}/{}", self.target.url(), part.key(&self.plan)),
+                source: Box::new(error),
+            },
+            other => other,
+        })
+    }
+
+    async fn try_update_part(&self, part: Part, action: PartAction) -> Result<PartOutcome> {
+        let layout = self.run.layout();
+        let source = part.source(self.name, &self.plan, layout.parts);
+        if let PartAction::Confirm(rows) = action
+            && self.run.source.count(&source).await? == rows
+        {
+            return Ok(PartOutcome::Confirmed);
+        }
+
+        let sql = format!("{} {source}", select_all(&self.plan, layout.time_unit));
+        let attempt = || self.download(part, &sql);
+        let mut download = self.run.source.retry(attempt).await??;
+
+        let checked = self.check_download(part, &download, &source).await;
+        let bytes = download.bytes;
+        if let Ok(rows @ 1..) = checked {
+            self.target.publish(download.file).await?;
+            return Ok(PartOutcome::Written { rows, bytes });
+        }
+
+        // The pieces of an upload that is not aborted only take up space.
+        let _ = download.file.writer.abort().await;
+        let rows = checked?;
+        if self.has_file(part) {
+            self.target.remove(&part.key(&self.plan)).await?;
+        }
+        Ok(PartOutcome::Written { rows, bytes })
+    }
+
+    /// Stages the result of `sql`. The outer error is from the cluster, and the inner one from the
+    /// store, which has already retried.
+    async fn download(&self, part: Part, sql: &str) -> Result<Result<Download>, client::Error> {
+        let mut response = self.run.source.query(sql, "parquet").await?;
+        let stored_bytes = self.plan.days.get(&part.day).map_or(0, |day| day.bytes);
+        let max_bytes = stored_bytes / u64::from(self.run.layout().parts) * MAX_SIZE_FACTOR;
+        let mut file = self.target.stage(&part.key(&self.plan), max_bytes);
+
+        match self.copy(&mut response, &mut file).await {
+            Ok(bytes) => Ok(Ok(Download {
+                file,
+                rows: response.rows,
+                bytes,
+            })),
+            Err(error) => {
+                let _ = file.writer.abort().await;
+                match error {
+                    Error::Client(error) => Err(error),
+                    other => Ok(Err(other)),
+                }
+            }
+        }
+    }
+
+    /// Copies a Parquet file from `response`, and returns its size in bytes.
+    async fn copy(&self, response: &mut ResponseReader<'_>, file: &mut StagedFile) -> Result<u64> {
+        let mut bytes = 0;
+        let mut tail = Vec::new();
+        while let Some(chunk) = response.next_chunk().await? {
+            bytes += chunk.len() as u64;
+            (self.run.on_event)(Event::PartReceived(chunk.len() as u64));
+            tail = last_bytes(&[&tail, last_bytes(&chunk)].concat()).to_vec();
+
+            let written = file.writer.put(chunk).await;
+            written.map_err(|error| self.target.write_error(file, error))?;
+        }
+
+        // A proxy may end a response normally after the server has aborted it.
+        if tail != PARQUET_MAGIC {
+            let reason = "the Parquet file has no footer".to_owned();
+            return Err(client::Error::TruncatedResponse(reason).into());
+        }
+        Ok(bytes)
+    }
+
+    /// Checks that `download` may replace the file of `part`, and returns its number of rows.
+    async fn check_download(&self, part: Part, download: &Download, source: &str) -> Result<u64> {
+        let rows = match download.rows {
+            Some(rows) => rows,
+            None => self.run.source.count(source).await?,
+        };
+        self.check_table(part).await?;
+        self.target.check_claim().await?;
+        Ok(rows)
+    }
+
+    /// Fails if a query that has ended may have read another table or other columns than those of
+    /// the plan, or may have missed rows that the plan considers retained.
+    async fn check_table(&self, part: Part) -> Result<()> {
+        let latest = self.run.source.describe(&[self.name.to_owned()]).await?;
+        self.run.target.check_source(&latest)?;
+
+        let was_expiring = part.starts_before(self.plan.expired_before);
+        let is_unchanged = latest.tables.get(self.name).is_some_and(|table| {
+            table.id == self.plan.id
+                && table.columns == self.plan.columns
+                && table.retention_generation == self.plan.retention_generation
+                && (was_expiring || !part.starts_before(table.expired_before))
+        });
+        is_unchanged.then_some(()).ok_or(Error::TableChanged)
+    }
+}
+
+/// Returns as many bytes from the end as [`PARQUET_MAGIC`] has.
+fn last_bytes(bytes: &[u8]) -> &[u8] {
+    &bytes[bytes.len().saturating_sub(PARQUET_MAGIC.len())..]
+}

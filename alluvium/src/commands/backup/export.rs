@@ -1,0 +1,135 @@
+//! `alluvium export`. [`backup::export`] writes the files, with the credentials of this process.
+
+use backup::Repository;
+use backup::export::{ExportOptions, ExportSummary, TableSummary, TimeUnit, export};
+use clap::Args;
+use cluster::ObjectStoreUrl;
+use serde_json::{Value, json};
+
+use super::random_number;
+use super::report::{format_count, notify, show_progress};
+use crate::commands::connection::ServerArgs;
+use crate::commands::interruptible;
+use crate::exit::ExitError;
+use crate::output::format::Column::{Number, Text};
+use crate::output::format::{self, OutputFormat, OutputSchema};
+
+const SUMMARY_COLUMNS: OutputSchema = OutputSchema {
+    table_columns: &[
+        Text("table"),
+        Number("files_written"),
+        Number("files_removed"),
+        Number("files_unchanged"),
+        Number("rows_written"),
+        Number("bytes_written"),
+    ],
+    hide_first: &["bytes_written", "files_removed"],
+    ..OutputSchema::EMPTY
+};
+
+/// Maximum number of a table's expired days that are listed one by one.
+const MAX_LISTED_DAYS: usize = 31;
+
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  \
+    alluvium export --db fleet --to file:///srv/lake/fleet\n  \
+    alluvium export --db fleet --to s3://bucket/fleet --table car --parts 8 --time-unit us\n\n\
+    It writes TABLE/day=YYYY-MM-DD/part-K.parquet with the rows that SELECT * returns. A later run \
+    rewrites only the days that may have changed, and continues an interrupted one. It needs a \
+    token that may read the whole database. S3 is configured by the AWS_* variables.")]
+pub(crate) struct ExportArgs {
+    /// Target: file:///absolute/path or s3://bucket/prefix
+    #[arg(long, value_name = "URL")]
+    to: ObjectStoreUrl,
+
+    /// Table to export; may be repeated [default: all]
+    #[arg(long = "table", value_name = "NAME")]
+    tables: Vec<String>,
+
+    /// Number of files per day, among which the series are divided [default: that of the target,
+    /// or 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
+    parts: Option<u32>,
+
+    /// Unit of timestamps: ns, or us for Spark [default: that of the target, or ns]
+    #[arg(long, value_name = "UNIT")]
+    time_unit: Option<TimeUnit>,
+
+    /// Export tables that have a column named day. Readers must then turn Hive partitioning off
+    #[arg(long)]
+    allow_day_column: bool,
+
+    /// Output format of the summary [default: table on a terminal, otherwise csv]
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<OutputFormat>,
+
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+pub(crate) async fn run(args: ExportArgs) -> anyhow::Result<()> {
+    let repository = Repository::open(args.to)?;
+    let client = args.server.client()?;
+    let options = ExportOptions {
+        tables: args.tables,
+        parts: args.parts,
+        time_unit: args.time_unit,
+        allows_day_column: args.allow_day_column,
+        run_id: random_number()?,
+    };
+
+    let summary = interruptible(async {
+        Ok(export(&repository, &client, &options, &show_progress("exporting")).await?)
+    })
+    .await?;
+
+    let rows: Vec<Value> = summary.tables.iter().map(to_row).collect();
+    let format = OutputFormat::or_default(args.format);
+    let printed = format::print(&mut std::io::stdout(), format, &SUMMARY_COLUMNS, &rows);
+    list_preserved_files(&summary);
+
+    // A closed standard output must not hide a refusal.
+    if !summary.refusals.is_empty() {
+        let messages: Vec<String> = summary.refusals.iter().map(ToString::to_string).collect();
+        return Err(ExitError::Failed(messages.join("\n")).into());
+    }
+    printed?;
+    Ok(())
+}
+
+fn to_row((name, table): (&String, &TableSummary)) -> Value {
+    json!({
+        "table": name,
+        "files_written": table.files_written,
+        "files_removed": table.files_removed,
+        "files_unchanged": table.files_unchanged,
+        "rows_written": table.rows_written,
+        "bytes_written": table.bytes_written,
+    })
+}
+
+/// Lists the days and tables that the export no longer updates.
+fn list_preserved_files(summary: &ExportSummary) {
+    let mut lines = Vec::new();
+    for (name, table) in &summary.tables {
+        let days: Vec<&str> = table.expired_days.iter().map(String::as_str).collect();
+        let list = match days[..] {
+            [] => continue,
+            [first, .., last] if days.len() > MAX_LISTED_DAYS => {
+                format!("{} from {first} to {last}", format_count(days.len(), "day"))
+            }
+            _ => days.join(", "),
+        };
+        lines.push(format!("  {name}: expired or expiring: {list}"));
+    }
+    for name in &summary.former_tables {
+        lines.push(format!("  {name}: the table was dropped or renamed"));
+    }
+
+    if !lines.is_empty() {
+        notify(
+            "note: these files are left as they are; erasures and schema changes do not reach them:",
+        );
+        lines.iter().for_each(|line| notify(line));
+    }
+}
