@@ -1,0 +1,305 @@
+"""An export may be the only copy, so it must keep the rows that have left the server.
+
+They leave it when a day expires, and when a table is dropped or renamed. A target also belongs to
+one retention policy of one cluster.
+"""
+
+import itertools
+import time
+
+import pytest
+
+from harness import wait_until
+from harness.influxdb1 import query
+from lifecycle import test_export
+from lifecycle.test_export import (
+    CHANGES,
+    HOUR_NS,
+    Export,
+    assert_same_rows,
+    changed_paths,
+    date_of,
+    day_prefix,
+    midnight_ns,
+    new_export,
+    readings,
+)
+
+export = test_export.export
+
+WARNING = "erasures and schema changes"
+RECREATE = [
+    "DROP TABLE t",
+    "CREATE TABLE t (time TIMESTAMP, device_id TAG, v BIGINT)",
+    f"INSERT INTO t VALUES ({midnight_ns(10)}, 'new', 9)",
+]
+
+
+def retention_until(time_ns):
+    """Returns the clause that makes the rows before `time_ns` expire."""
+    return f"SET retention = '{(time.time_ns() - time_ns) // 10**9}s'"
+
+
+def retention_until_noon(days_ago):
+    return retention_until(midnight_ns(days_ago) + 12 * HOUR_NS)
+
+
+def listed_days(result, *candidates):
+    """Returns those of the days that an export has listed as expired."""
+    days = [day for day in candidates if str(date_of(midnight_ns(day))) in result.stderr]
+    assert (WARNING in result.stderr) == bool(days), result.stderr
+    return days
+
+
+def assert_day_matches_sql(export, days_ago):
+    rows = export.query(f"SELECT * FROM t WHERE time::DATE = '{date_of(midnight_ns(days_ago))}'")
+    assert_same_rows(export.read_with_pyarrow(day_prefix(days_ago)), rows)
+
+
+def assert_refused(export, *flags):
+    """Checks that an export fails and changes no file, and returns its error."""
+    before = export.all_files()
+    stderr = export.run(*flags, code=1).stderr
+    assert export.all_files() == before
+    return stderr
+
+
+@pytest.mark.parametrize("owner", ["TABLE t", "DATABASE {db}"])
+def test_days_that_have_begun_to_expire_are_left_and_listed_by_each_run(export, owner):
+    export.write(readings(9, 10, 11))
+    assert listed_days(export.check("--parts", 2), 9, 10, 11) == []
+    before = export.files()
+
+    export.execute(f"ALTER {owner.format(db=export.db)} {retention_until_noon(10)} PURGE")
+    for change in ["erasure", "rename"]:
+        export.execute(*CHANGES[change], "COMPACT TABLE t")
+        assert listed_days(export.run(), 9, 10, 11) == [10, 11]
+        assert changed_paths(before, export.files()) <= set(export.files(day_prefix(9)))
+        assert_day_matches_sql(export, 9)
+
+
+def test_day_is_left_once_the_clock_expires_its_first_row(export):
+    export.write([*readings(10), f"t,device_id=first v=1i {midnight_ns(10)}"])
+    export.check()
+    before = export.files()
+
+    export.execute(f"ALTER TABLE t {retention_until(midnight_ns(10) - 2 * 10**9)} PURGE")
+    wait_until("a row has expired", lambda: export.query("SELECT * FROM t").num_rows == 16)
+    export.execute(*CHANGES["delete"])
+    assert listed_days(export.run(), 10) == [10]
+    assert export.files() == before
+
+
+def test_expiring_day_that_was_never_exported_is_written_once(export):
+    export.write(readings(9, 10, 11))
+    export.execute(f"ALTER TABLE t {retention_until_noon(10)} PURGE")
+    export.check()
+    before = export.files(day_prefix(10))
+    assert export.read_with_pyarrow(day_prefix(10)).num_rows == 8
+
+    export.execute(*CHANGES["delete"])
+    assert listed_days(export.run(), 9, 10, 11) == [10]
+    assert export.files(day_prefix(10)) == before
+
+
+def test_missing_part_of_an_expiring_day_is_written_beside_the_others(export):
+    export.write(readings(10, devices=40))
+    export.run("--parts", 2)
+    before = export.files()
+    missing = min(before)
+    (export.root / missing).unlink()
+
+    export.execute(f"ALTER TABLE t {retention_until_noon(10)} PURGE")
+    export.run()
+    assert changed_paths(before, export.files()) == {missing}
+    assert export.read_file(missing).num_rows > 0
+
+
+def test_longer_retention_does_not_make_the_export_lose_removed_rows(export):
+    export.write(readings(9, 10, 11))
+    export.run()
+    before = export.files(day_prefix(10)) | export.files(day_prefix(11))
+    export.execute(
+        f"ALTER TABLE t {retention_until_noon(10)} PURGE",
+        "ALTER TABLE t SET retention = none",
+    )
+
+    # Day 12 is as old as the removed rows, but its file never had any of them.
+    for value in (2, 3):
+        export.write(readings(9, 10, 11, 12, devices=1, fields=f"v={value}i"))
+        assert listed_days(export.run(), 9, 10, 11, 12) == [10, 11]
+        assert before.items() <= export.files().items()
+        assert_day_matches_sql(export, 9)
+        assert_day_matches_sql(export, 12)
+
+
+def test_days_follow_changes_again_after_a_shortened_retention_is_undone(export):
+    export.write(readings(9, 10, 11))
+    export.run()
+    before = export.files()
+
+    export.execute(f"ALTER TABLE t {retention_until_noon(10)}")
+    assert listed_days(export.run(), 9, 10, 11) == [10, 11]
+    assert changed_paths(before, export.files()) <= set(export.files(day_prefix(9)))
+
+    export.execute("ALTER TABLE t SET retention = DEFAULT", *CHANGES["delete"])
+    assert listed_days(export.check(), 9, 10, 11) == []
+
+
+def test_day_that_was_exported_while_partly_hidden_is_completed_after_the_undo(export):
+    export.write(readings(9, 10, 11))
+    export.execute(f"ALTER TABLE t {retention_until_noon(10)}")
+    export.check()
+    export.execute("ALTER TABLE t SET retention = DEFAULT")
+    export.check()
+    assert export.read_with_pyarrow("t").num_rows == 48
+
+
+def test_attribute_table_never_expires(export):
+    export.execute(
+        f"ALTER DATABASE {export.db} SET retention = '1h' PURGE",
+        "CREATE ATTRIBUTE TABLE t (device_id TAG, owner TEXT)",
+    )
+    for statement in ["INSERT INTO t VALUES ('d0', 'Ada'), ('d1', 'Bo')", "ERASE DEVICE 'd0'"]:
+        export.execute(statement)
+        assert WARNING not in export.check().stderr
+
+
+def test_dropped_and_renamed_tables_are_left_and_listed_by_each_run(export):
+    export.write(readings(1, table="was_dropped") + readings(1, table="was_renamed"))
+    export.run()
+    before = export.files()
+
+    export.execute("DROP TABLE was_dropped", "ALTER TABLE was_renamed RENAME TO t")
+    for change in ["erasure", "rename"]:
+        export.execute(*CHANGES[change])
+        stderr = export.check().stderr
+        assert "was_dropped" in stderr and "was_renamed" in stderr and WARNING in stderr
+        assert export.files("was_") == before
+
+    export.execute("UNDROP TABLE was_dropped", "ALTER TABLE t RENAME TO was_renamed")
+    export.run()
+    export.assert_matches_sql("was_dropped", "was_renamed")
+
+
+def test_recreated_table_is_refused_until_its_directory_is_moved(export, tmp_path):
+    export.write(readings(9, 10))
+    export.run()
+    before = export.files()
+
+    export.execute(*RECREATE)
+    export.write(readings(1, table="a") + readings(1, table="z"))
+    for _ in range(2):
+        assert "move" in export.run(code=1).stderr.lower()
+        assert export.files("t/") == before
+        export.assert_matches_sql("a", "z")
+
+    (export.root / "t").rename(tmp_path / "old")
+    export.check()
+
+
+def test_files_that_no_export_has_recorded_are_not_replaced(export):
+    export.write(readings(1))
+    foreign = export.root / day_prefix(1) / "part-0.parquet"
+    foreign.parent.mkdir(parents=True)
+    foreign.write_text("the only copy")
+    for _ in range(2):
+        export.run(code=1)
+        assert foreign.read_text() == "the only copy"
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        "expiry",
+        "recreation",
+        pytest.param("expiry and longer retention", marks=pytest.mark.slow),
+        pytest.param("drop", marks=pytest.mark.slow),
+    ],
+)
+def test_rows_that_leave_the_server_at_any_point_of_an_export_stay_in_it(node, tmp_path, loss):
+    expiry = f"ALTER TABLE t {retention_until_noon(10)} PURGE"
+    statements = {
+        "expiry": [expiry],
+        "recreation": RECREATE,
+        "expiry and longer retention": [expiry, "ALTER TABLE t SET retention = none"],
+        "drop": ["DROP TABLE t PURGE"],
+    }[loss]
+
+    for request_number in itertools.count():
+        export = new_export(node, tmp_path / str(request_number))
+        export.write(readings(10, 11))
+        export.run()
+        rows = export.query("SELECT * FROM t")
+
+        # The same rows are sent again, so that both days are due for a rewrite.
+        export.write(readings(10, 11))
+        result = export.run_with_action(request_number, lambda _: export.execute(*statements))
+        export.assert_holds("t", rows)
+        if not result:
+            break
+
+
+def test_older_of_two_concurrent_exports_stops(node, tmp_path):
+    def change_and_export(_):
+        export.execute(*CHANGES["delete"])
+        export.run()
+
+    exit_codes = []
+    for request_number in itertools.count():
+        export = new_export(node, tmp_path / str(request_number))
+        export.write(readings(1))
+        result = export.run_with_action(request_number, change_and_export)
+        if not result:
+            break
+        exit_codes.append(result.code)
+        export.assert_matches_sql("t")
+        export.check()
+    # An export that has not claimed the table yet is the newer one.
+    assert 1 in exit_codes and set(exit_codes) <= {0, 1}
+
+
+def test_options_are_recorded_and_other_values_are_refused(export):
+    export.write(readings(1, devices=40))
+    export.run("--parts", 3, "--time-unit", "us")
+    export.write(readings(2, devices=40))
+    assert "--parts" in assert_refused(export, "--parts", 1)
+    assert "--time-unit" in assert_refused(export, "--time-unit", "ns")
+
+    export.run()
+    files = export.files(day_prefix(2))
+    assert [export.read_file(path)["time"].type.unit for path in files] == ["us"] * 3
+    export.run("--parts", 3, "--time-unit", "us")
+
+
+def test_target_of_another_cluster_is_refused(server, tmp_path):
+    # Both clusters have the same history, so all their other ids are equal.
+    first = Export(server, "d", tmp_path / "target")
+    first.write(readings(1))
+    first.run()
+
+    server.kill()
+    server.command[server.command.index("--data-dir") + 1] = str(tmp_path / "second")
+    server.start()
+    first.write(readings(2))
+    assert "cluster" in assert_refused(first)
+
+
+def test_target_of_another_database_or_policy_is_refused(export, node):
+    export.write(readings(1))
+    export.run()
+
+    other = new_export(node, export.root)
+    other.write(readings(2))
+    assert "--to" in assert_refused(other)
+
+    # The name of the database now means another policy, but the old one has a name of its own.
+    policy = f"CREATE RETENTION POLICY p ON {export.db} DURATION INF REPLICATION 1 DEFAULT"
+    assert query(node, policy, post=True) == {"results": [{"statement_id": 0}]}
+    export.write(readings(2))
+    assert "--to" in assert_refused(export)
+    Export(node, f"{export.db}/autogen", export.root).check()
+
+    node.sql(f"DROP DATABASE {export.db}")
+    export.write(readings(2))
+    assert "--to" in assert_refused(export)
