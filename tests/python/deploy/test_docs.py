@@ -2,6 +2,7 @@
 
 The examples of a page run in order against one fresh server, and exported variables carry over.
 The server has every `--mqtt-topic '…'` of the page, and a stand-in for each `--alert-target '…'`.
+The tutorial also runs after the README on one server, as it does for a new user.
 
 - In a `console` block, a command starts with `$ ` and is followed by its output.
 - A `sql` block is one statement. A `text` block directly after it is its result.
@@ -56,6 +57,8 @@ EXAMPLE_PAGES = [
     for page in sorted(ROOT.glob(pattern))
     if page.name not in generate_reference.PAGES
 ]
+# Each entry lists the pages whose examples run on one server.
+PAGE_SEQUENCES = [*([page] for page in EXAMPLE_PAGES), ["README.md", "docs/tutorial.md"]]
 
 
 def anchors(page):
@@ -142,22 +145,26 @@ def run_example(command, url, directory):
     )
 
 
+@pytest.fixture(params=PAGE_SEQUENCES, ids="+".join)
+def text(request):
+    return "\n".join((ROOT / page).read_text() for page in request.param)
+
+
 @pytest.fixture
-def server(tmp_path, page):
+def server(tmp_path, text):
     mqtt = ["--mqtt-listen", "127.0.0.1:0"]
-    mqtt += [f"--mqtt-topic={topic}" for topic in MQTT_TOPIC.findall((ROOT / page).read_text())]
+    mqtt += [f"--mqtt-topic={topic}" for topic in MQTT_TOPIC.findall(text)]
     tier = ["--object-store", (tmp_path / "history").as_uri()]
     with Webhook() as webhook:
-        names = ALERT_TARGET.findall((ROOT / page).read_text())
+        names = ALERT_TARGET.findall(text)
         flags = [*mqtt, *tier, *(f"--alert-target={name}:{webhook.url}" for name in names)]
         server = Server(tmp_path / "data", "--shards", 2, "--pg-listen", "127.0.0.1:0", *flags)
         yield server
         assert server.stop() == 0, "".join(server.output)
 
 
-@pytest.mark.parametrize("page", EXAMPLE_PAGES)
-def test_examples_produce_the_documented_output(page, server, tmp_path):
-    examples = list(parse_examples((ROOT / page).read_text()))
+def test_examples_produce_the_documented_output(text, server, tmp_path):
+    examples = list(parse_examples(text))
     assert examples, "every page needs a runnable example"
     needs_mosquitto = any("mosquitto_" in command for command, _ in examples)
     if needs_mosquitto and not shutil.which("mosquitto_sub"):
