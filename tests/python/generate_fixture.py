@@ -6,12 +6,16 @@ Two databases get the same objects. `saved` ends up in the metadata snapshot, th
 Parquet files and the backup. `logged` stays in the logs, because flushes fail while it is
 written and the node is then killed. `lifecycle/test_compatibility.py` has the expected contents.
 
+The objects that release 0.2 has added are in `saved_cars` and `logged_cars`.
+
 The clock is set to 2025-01-01, and everything that must not expire lasts 50 years.
 """
 
 import argparse
 import contextlib
+import gzip
 import hashlib
+import itertools
 import json
 import os
 import pathlib
@@ -23,14 +27,17 @@ import tarfile
 import tempfile
 import time
 
+import psycopg
+
 from harness import BINARY, ROOT, wait_until
-from harness.fixture_node import START_S, FixtureNode
+from harness.fixture_node import FORGOTTEN_LINE, START_S, FixtureNode
 from harness.issuer import Signer
 
 NOW_S = 1_735_689_600
 DAY_S = 86_400
 LIFETIME_DAYS = 50 * 365
 LIFETIME = f"{LIFETIME_DAYS}d"
+CLAIMS = {"iat": NOW_S - DAY_S, "exp": NOW_S + (LIFETIME_DAYS - 1) * DAY_S}
 # The node records the URL of its store. This path is the same on every machine.
 HERE = "/proc/self/cwd"
 DATA = pathlib.Path("data")
@@ -39,7 +46,12 @@ DATA = pathlib.Path("data")
 OMITTED_COMMANDS = {
     *("Bootstrap", "SetVersion", "SetNodeState", "RemoveNode", "SetPlacement", "CompleteMove"),
     *("RestoreSplit", "AcceptClaims"),
+    # These end an erasure, which needs a flush.
+    *("Confirm", "Complete"),
 }
+# These JSON keys are in the metadata snapshot, in its log and in the backup. The fixture lacks
+# `waiting_since` and `partial_run`, which a task has only while it is late or its target fails.
+METADATA_KEYS = "scope scope_tag declared database_alias has_postgres_values is_deferred"
 OMITTED_ENTRIES = {
     "COMPRESSED_MANIFEST",  # It needs 8 MiB of file metadata.
     "RANGE",  # It needs a shard that has lost its quorum.
@@ -167,7 +179,6 @@ def create_tokens(node, db):
     node.run_client("token", "revoke", f"{db}-revoked")
 
     options = ("--db", db, "--tables", "types", "--max-lifetime", LIFETIME)
-    claims = {"iat": NOW_S - DAY_S, "exp": NOW_S + (LIFETIME_DAYS - 1) * DAY_S}
     for name, issuer, algorithm, command in [
         ("revoked issuer", f"{db}-old", "ES256", ("create", *options)),
         ("removed key", db, "ES256", ("create", *options)),
@@ -176,8 +187,8 @@ def create_tokens(node, db):
     ]:
         signer = Signer(pathlib.Path(name), issuer, db, algorithm)
         node.run_client("issuer", *command, issuer, "--public-key", name)
-        tokens[name] = signer.sign("kept", **claims)
-    tokens["denied"] = signer.sign("stolen", **claims)
+        tokens[name] = signer.sign("kept", **CLAIMS)
+    tokens["denied"] = signer.sign("stolen", **CLAIMS)
     node.run_client("issuer", "revoke", f"{db}-old")
     node.run_client("issuer", "remove-key", db, "--public-key", "removed key")
     node.run_client("issuer", "alter", db, "--tables", "people", "--requests-per-second", 500)
@@ -185,13 +196,69 @@ def create_tokens(node, db):
     return tokens
 
 
+def create_cars(node, db):
+    """Creates device tags, declared types, views and an alert that all need cluster version 13."""
+    node.write(
+        db,
+        *(f"car,vin=A,customer=acme speed={d}i {START_S + d * DAY_S}" for d in range(12)),
+        f"car,vin=B,customer=bolt speed=50i {START_S}",
+        *(f"car,vin={vin} speed=0i {START_S}" for vin in ("erased", "allowed", "deferred")),
+        f"driver,user_id=u,shift=day score=1i {START_S}",
+        f"weather,site=erased celsius=2 {START_S}",
+    )
+    run_sql(
+        node,
+        db,
+        f"ALTER DATABASE {db} SET device_tag = 'vin'",
+        "ALTER TABLE driver SET device_tag = 'user_id'",
+        "ALTER TABLE weather SET device_tag = none",
+        """CREATE TABLE service (time TIMESTAMP, vin TAG, due DATE, done TIMESTAMP, km INTEGER,
+           litres REAL)""",
+        "INSERT INTO service VALUES ('2024-01-01', 'A', '2024-02-29', '2024-01-02 03:04', 7, 0.5)",
+        "CREATE ATTRIBUTE TABLE models (vin TAG, built DATE)",
+        "INSERT INTO models VALUES ('A', '1969-12-31')",
+        """CREATE MATERIALIZED VIEW daily AS
+           SELECT time_bucket('1d', time) AS time, vin, sum(speed) AS total
+           FROM car GROUP BY 1, 2""",
+        """CREATE MATERIALIZED VIEW weekly AS
+           SELECT time_bucket('1w', time) AS time, sum(speed) AS total FROM car GROUP BY 1""",
+        "CREATE VIEW fast AS SELECT vin, speed FROM car",
+        "CREATE OR REPLACE VIEW fast AS SELECT vin, speed FROM car WHERE speed ^ 2 > 100",
+        "CREATE VIEW removed AS SELECT 1 AS one",
+        "DROP VIEW removed",
+        "CREATE ALERT cubed EVERY '1s' AS SELECT user_id FROM latest(driver) WHERE score ^ 3 = 8",
+        "ERASE DEVICE 'erased', 'allowed'",
+        f"ALTER DATABASE {db} ALLOW DEVICE 'allowed'",
+    )
+    # Only the PostgreSQL port accepts the schema `public`.
+    url = f"postgresql://any:{node.token}@127.0.0.1:{node.pg_port}/{db}"
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute("CREATE VIEW fastest AS SELECT max(speed) AS speed FROM public.fast")
+
+
+def create_scoped_tokens(node, db):
+    """Creates tokens and an issuer with scopes, and returns the secrets by name."""
+    tokens = {}
+    for name, scope in {"read": "customer=acme,cedar", "append": "customer=cedar"}.items():
+        options = ("--db", db, "--permissions", name, "--scope", scope)
+        tokens[name] = node.run_client("token", "create", f"{db}-{name}", *options)
+
+    signer = Signer(pathlib.Path("scoped key"), db, db)
+    options = ("--db", db, "--tables", "car", "--max-lifetime", LIFETIME, "--scope-tag", "customer")
+    node.run_client("issuer", "create", db, *options, "--public-key", signer.public_path)
+    tokens["device"] = signer.sign("D", scope_value="dune", **CLAIMS)
+    return tokens
+
+
 def create_objects(node, db):
-    """Creates one object of every kind, and returns the secrets of the tokens."""
+    """Creates one object of every kind, and returns the secrets of the tokens by database."""
+    cars = f"{db}_cars"
     write_rows(node, db)
     create_policies(node, db)
     create_views(node, db)
     create_tasks(node, db)
-    return create_tokens(node, db)
+    create_cars(node, cars)
+    return {db: create_tokens(node, db), cars: create_scoped_tokens(node, cars)}
 
 
 def change_objects(node, db):
@@ -232,6 +299,7 @@ def change_objects(node, db):
         "UPDATE updated SET f = 0.1, i = -2, u = 3, b = true, s = 'new', cleared = NULL",
     )
     node.write(db, f"edited,device_id=d0 v=99i {START_S}")
+    node.sql("ERASE DEVICE 'deferred'", f"{db}_cars")
 
 
 def write_tiled_table(node):
@@ -248,10 +316,25 @@ def force_metadata_snapshot(node):
             node.sql(f"ALTER DATABASE default SET strict_schema = {value}")
 
 
-def reset_admin_token(node):
+def erase_earlier(node):
+    """Erases a device while the clock is still behind, and then corrects the clock."""
+    node.write("default", FORGOTTEN_LINE)
+    node.sql("ERASE DEVICE 'forgotten' WAIT")
+    assert node.stop() == 0
+    set_clock(NOW_S)
+    node.start()
+
+
+def restart_with_new_admin_token(node):
+    """Also lets the earlier erasure expire, and makes the deadline of later ones pass."""
     assert node.stop() == 0
     node.token = node.run("token", "reset", "--data-dir", DATA, check=True).stdout.strip()
+    os.environ.update(ALLUVIUM_ERASURE_MEMORY="30min", ALLUVIUM_ERASURE_DEADLINE="0s")
     node.start()
+    wait_until(
+        "the first erasure is forgotten",
+        lambda: node.request("/write", FORGOTTEN_LINE, db="default", precision="s")[0] == 204,
+    )
 
 
 def back_up(node):
@@ -271,8 +354,9 @@ def blocking_directories(*names):
 
 def populate(node):
     """Writes the directories `data`, `store` and `backup`, and the file `tokens.json`."""
+    erase_earlier(node)
     node.token = node.run_client("token", "create", "owner", "--permissions", "admin")
-    tokens = {"owner": node.token, "saved": create_objects(node, "saved")}
+    tokens = {"owner": node.token} | create_objects(node, "saved")
     write_tiled_table(node)
     # Shard 0 keeps most devices, because later splits rewrite the files of the others.
     node.run_client("cluster", "split", 0, "--at", 2**64 // 8 * 7, "--wait")
@@ -281,7 +365,7 @@ def populate(node):
 
     change_objects(node, "saved")
     force_metadata_snapshot(node)
-    reset_admin_token(node)
+    restart_with_new_admin_token(node)
     tokens["admin"] = node.token
     node.run_client("cluster", "resume-retention")
     back_up(node)
@@ -289,13 +373,14 @@ def populate(node):
 
     # Shards 0 and 1 cannot flush, and shard 2 cannot complete its split.
     with blocking_directories(*(f"shards/{n}/data/parquet/logged" for n in (0, 1)), "shards/3"):
-        tokens["logged"] = create_objects(node, "logged")
+        tokens |= create_objects(node, "logged")
         change_objects(node, "logged")
         node.sql("ERASE DEVICE 'erased'", "logged")
         node.run_client("cluster", "split", 2)
         wait_until(
             "the split has begun", lambda: b'"split":' in read_all(DATA, "shards/2/data/MANIFEST")
         )
+        wait_until("the rewrite is due", lambda: b'{"Start":' in read_all(DATA, "meta/wal/*.wal"))
         node.kill()
     pathlib.Path("tokens.json").write_text(json.dumps(tokens, indent=2))
 
@@ -334,16 +419,34 @@ def read_all(directory, pattern):
     return b"".join(path.read_bytes() for path in directory.glob(pattern) if path.is_file())
 
 
+def variants(file, enum):
+    source = (ROOT / "cluster/src/state" / file).read_text()
+    body = source.split(f"enum {enum} {{")[1].split("\n}")[0]
+    return set(re.findall(r"^    (\w+)", body, re.MULTILINE))
+
+
+def missing_metadata():
+    """Returns the commands that are not in the log after the snapshot, and the absent keys."""
+    snapshot = (DATA / "meta/snapshot").read_bytes()[24:-8]
+    _, applied = json.loads(snapshot)["applied"]
+    entries = [entry[1:] for entry in read_log(DATA / "meta/wal", applied)]
+
+    missing = variants("command.rs", "Command") | variants("erasures.rs", "ErasureCommand")
+    for command in itertools.chain.from_iterable(map(json.loads, entries)):
+        missing -= (
+            {command} if isinstance(command, str) else {*command, *command.get("Erasure", ())}
+        )
+
+    backups = gzip.decompress(read_all(pathlib.Path("backup"), "backups/*"))
+    for place, text in {"snapshot": snapshot, "log": b"".join(entries), "backup": backups}.items():
+        words = set(re.findall(r"\w+", text.decode()))
+        missing |= {f"{key} in the {place}" for key in METADATA_KEYS.split() if key not in words}
+    return missing - OMITTED_COMMANDS
+
+
 def verify_coverage():
     """Fails if the fixture lacks a kind of file, or a command or log entry of the source code."""
-    source = (ROOT / "cluster/src/state/command.rs").read_text()
-    variants = source.split("enum Command {")[1].split("\n}")[0]
-    missing = set(re.findall(r"^    (\w+)", variants, re.MULTILINE)) - OMITTED_COMMANDS
-    _, applied = json.loads((DATA / "meta/snapshot").read_bytes()[24:-8])["applied"]
-    for entry in read_log(DATA / "meta/wal", applied):
-        for command in json.loads(entry[1:]):
-            missing -= {command} if isinstance(command, str) else set(command)
-
+    missing = missing_metadata()
     missing |= set(entry_kinds().values()) - OMITTED_ENTRIES - unflushed_entry_kinds()
 
     for pattern, markers in {
@@ -352,6 +455,7 @@ def verify_coverage():
         "data/**/*.parquet": "alluvium.band_rows",
         "data/**/0-*.parquet": "PAR1",
         "data/**/*.last": "PAR1",
+        "data/**/saved_cars/daily/late/*.parquet": "PAR1",
         "store/**/*.parquet": "PAR1",
     }.items():
         contents = read_all(pathlib.Path(), pattern)
@@ -360,11 +464,14 @@ def verify_coverage():
     assert os.getcwdb() not in read_all(DATA, "**/*")
 
 
-def set_clock():
-    """Sets the clock of all later child processes to `NOW_S`."""
+def set_clock(now_s):
+    """Sets the clock of all later child processes. None may be running."""
+    pathlib.Path("clock").write_bytes(struct.pack("q", now_s - int(time.time())))
+
+
+def preload_clock():
     source = ROOT / "tests/python/harness/wrong_clock.c"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", "clock.so", source, "-ldl"], check=True)
-    pathlib.Path("clock").write_bytes(struct.pack("q", NOW_S - int(time.time())))
     os.environ.update(LD_PRELOAD=f"{HERE}/clock.so", WRONG_CLOCK="clock")
 
 
@@ -392,10 +499,13 @@ def main():
     scratch = tempfile.mkdtemp(prefix="alluvium-fixture-")
     print(f"working in {scratch}, which is kept after a failure")
     with contextlib.chdir(scratch):
-        set_clock()
+        # A node distrusts its clock after more than an hour of downtime.
+        set_clock(NOW_S - 45 * 60)
+        preload_clock()
+        os.environ.update(ALLUVIUM_ERASURE_MEMORY=LIFETIME, ALLUVIUM_ERASURE_DEADLINE=LIFETIME)
         # With a small cache, a small table gets a last-value file.
         options = ("--shards", 1, "--undo-window", LIFETIME, "--last-cache-bytes", "1MiB")
-        options += ("--erasure-deadline", "0s")
+        options += ("--pg-listen", "127.0.0.1:0")
         node = FixtureNode(DATA, f"{HERE}/store", *options)
         try:
             populate(node)

@@ -4,6 +4,8 @@ from harness.server import Server
 
 # The rows of a fixture are from 2024-01-01, apart from the expired ones.
 START_S = 1_704_067_200
+# The row of a device in `default` whose erasure has left the memory of erased devices.
+FORGOTTEN_LINE = f"visitors,device_id=forgotten v=1i {START_S}"
 
 
 class FixtureNode(Server):

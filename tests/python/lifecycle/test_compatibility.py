@@ -14,7 +14,7 @@ import tarfile
 import pytest
 
 from harness import BINARY, ROOT, TIMEOUT_S, wait_until
-from harness.fixture_node import START_S, FixtureNode
+from harness.fixture_node import FORGOTTEN_LINE, START_S, FixtureNode
 
 FIXTURES = ROOT / "tests" / "fixtures"
 pytestmark = pytest.mark.parametrize("release", sorted(path.name for path in FIXTURES.iterdir()))
@@ -22,6 +22,8 @@ pytestmark = pytest.mark.parametrize("release", sorted(path.name for path in FIX
 START = "2024-01-01T00:00:00Z"
 DAY_NS = 86_400 * 10**9
 YEAR_NS = 365 * DAY_NS
+PENDING_ERASURES = """SELECT database, extract(year FROM deadline) FROM system.erasures
+    WHERE state = 'pending'"""
 
 # The rows of each query, in any order. `{db}` is the current database.
 EXPECTED = {
@@ -97,6 +99,44 @@ TOKEN_STATUS = {
     **dict.fromkeys(["expired", "revoked", "denied", "removed key", "revoked issuer"], 401),
 }
 
+# The database `{db}_cars` exists from release 0.2 on.
+CARS = {
+    "SELECT vin, count(*) FROM car GROUP BY vin": [("A", 12), ("B", 1)],
+    "SELECT vin, speed FROM device_state(car)": [("A", 11), ("B", 50)],
+    "SELECT device_tag FROM system.databases WHERE database = '{db}'": [("vin",)],
+    """SELECT "table", device_tag FROM system.tables
+       WHERE database = '{db}' AND "table" IN ('car', 'driver', 'weather')""": [
+        ("car", "vin"),
+        ("driver", "user_id"),
+        ("weather", None),
+    ],
+    "SELECT site FROM weather": [("erased",)],
+    "SELECT due, done, km, litres FROM service": [("2024-02-29", "2024-01-02T03:04:00Z", 7, 0.5)],
+    "SELECT * FROM models": [("A", "1969-12-31")],
+    "SELECT total FROM daily WHERE vin = 'A'": [(day,) for day in range(12)],
+    "SELECT * FROM weekly": [(START, 71), ("2024-01-08T00:00:00Z", 45)],
+    "SELECT name FROM system.views WHERE database = '{db}'": [("fast",), ("fastest",)],
+    "SELECT * FROM fast": [("A", 11), ("B", 50)],
+    "SELECT * FROM fastest": [(50,)],
+    "SELECT devices FROM system.erasures WHERE database = '{db}'": [(2,), (1,)],
+}
+CARS_AFTER_CHANGES = {
+    "SELECT DISTINCT vin, customer FROM car": [
+        ("A", "acme"),
+        ("B", "bolt"),
+        ("C", "cedar"),
+        ("D", "dune"),
+        ("allowed", None),
+    ],
+    "SELECT total FROM daily WHERE vin = 'A'": [(day,) for day in (100, *range(1, 12))],
+    "SELECT * FROM fastest": [(100,)],
+    "SELECT due FROM service": [("2024-02-29",), ("2025-03-01",)],
+}
+
+
+def has_cars(release):
+    return release != "0.1"
+
 
 def run(*arguments):
     command = [BINARY, *map(str, arguments)]
@@ -117,7 +157,9 @@ def serve(directory, token):
     """Verifies the data directory, and runs a node on it that must log no error."""
     (directory / "store").mkdir(exist_ok=True)
     run("doctor", directory / "data", "--object-store", f"file://{directory}/store")
-    node = FixtureNode(directory / "data", directory / "store", token=token)
+    # By default, the node would forget the erasures of the fixture at once.
+    options = ("--erasure-memory", "100y")
+    node = FixtureNode(directory / "data", directory / "store", *options, token=token)
     try:
         yield node
         assert node.stop() == 0
@@ -133,13 +175,53 @@ def verify_rows(node, db, expected):
         assert sorted(actual, key=repr) == sorted(rows, key=repr), f"{db}: {sql}"
 
 
+def write_status(node, db, line, token=None):
+    return node.request("/write", line, token=token, db=db, precision="s")[0]
+
+
 def verify_tokens(node, db, tokens):
     line = f"people,device_id=kept v=1i {START_S}"
-    statuses = {
-        name: node.request("/write", line, token=token, db=db, precision="s")[0]
-        for name, token in tokens.items()
-    }
+    statuses = {name: write_status(node, db, line, token) for name, token in tokens.items()}
     assert statuses == TOKEN_STATUS
+
+
+def verify_scopes(node, db, tokens):
+    """Adds the cars C and D, which receive their customers from the tokens."""
+    for token, tags, status in [
+        ("append", "vin=C", 204),
+        ("append", "vin=C,customer=acme", 400),
+        ("device", "vin=D", 204),
+    ]:
+        assert write_status(node, db, f"car,{tags} speed=1i {START_S}", tokens[token]) == status
+
+    query = "SELECT DISTINCT vin FROM car ORDER BY vin"
+    _, _, body = node.request("/sql", query, token=tokens["read"], db=db, format="json")
+    assert json.loads(body) == [{"vin": "A"}, {"vin": "C"}]
+
+
+def verify_erasure_memory(node, db):
+    for vin, status in {"erased": 400, "deferred": 400, "allowed": 204}.items():
+        assert write_status(node, db, f"car,vin={vin} speed=1i {START_S}") == status, vin
+    assert write_status(node, "default", FORGOTTEN_LINE) == 204
+
+
+def verify_and_change_cars(node, db, tokens):
+    verify_rows(node, db, CARS)
+    [(definition,)] = node.rows("SHOW CREATE TABLE service", db)
+    assert "km INTEGER" in definition and "litres REAL" in definition
+    verify_scopes(node, db, tokens)
+    verify_erasure_memory(node, db)
+
+    node.write(
+        db,
+        # The states of this day share a file with those of other days.
+        f"car,vin=A,customer=acme speed=100i {START_S}",
+        f'service,vin=B due="2025-03-01" {START_S}',
+        f"driver,user_id=u,shift=day score=2i {START_S + 1}",
+    )
+    # Without the mark of its dialect, this alert would fail.
+    alerts = f"SELECT state, device FROM system.alerts WHERE database = '{db}'"
+    wait_until("the alert fires", lambda: node.rows(alerts) == [("firing", "u")])
 
 
 def make_changes(node, db):
@@ -161,19 +243,28 @@ def make_changes(node, db):
 def wait_for_background_work(node):
     for pending in (
         "system.moves WHERE state = 'running'",
-        "system.erasures WHERE state = 'pending'",
+        "system.erasures WHERE state = 'pending' AND (deadline > now()) IS NOT TRUE",
         "system.tasks WHERE error IS NOT NULL OR (name = 'daily' AND next_run < now())",
     ):
         wait_until(f"{pending} is empty", lambda: not node.rows(f"SELECT 1 FROM {pending}"))
 
 
-def verify_and_change(node, databases, tokens):
+def verify_and_change(node, release, databases, tokens):
     for db in databases:
         verify_rows(node, db, EXPECTED | BEFORE_CHANGES)
         verify_tokens(node, db, tokens[db])
         make_changes(node, db)
+        if has_cars(release):
+            verify_and_change_cars(node, f"{db}_cars", tokens[f"{db}_cars"])
     wait_for_background_work(node)
     node.sql("COMPACT")
+
+
+def verify_changed(node, release, db):
+    verify_rows(node, db, EXPECTED | AFTER_CHANGES)
+    if has_cars(release):
+        verify_rows(node, f"{db}_cars", CARS_AFTER_CHANGES)
+        verify_erasure_memory(node, f"{db}_cars")
 
 
 def test_data_directory_is_readable_and_writable(release, tmp_path):
@@ -184,13 +275,14 @@ def test_data_directory_is_readable_and_writable(release, tmp_path):
         for db in databases:
             # If the key were forgotten, this retry would overwrite the later value.
             node.write(db, f"retried,device_id=a v=1i {START_S}", headers={"Idempotency-Key": db})
-        verify_and_change(node, databases, tokens)
+        verify_and_change(node, release, databases, tokens)
 
     with serve(tmp_path, tokens["owner"]) as node:
         assert node.rows("SELECT count(*) FROM system.shards") == [(4,)]
+        assert node.rows(PENDING_ERASURES) == []
         assert node.rows("SELECT state FROM system.backups") == [("complete",)] * 2
         for db in databases:
-            verify_rows(node, db, EXPECTED | AFTER_CHANGES)
+            verify_changed(node, release, db)
 
 
 def test_incremental_backup_is_restorable_and_writable(release, tmp_path):
@@ -200,19 +292,32 @@ def test_incremental_backup_is_restorable_and_writable(release, tmp_path):
 
     with serve(tmp_path, tokens["admin"]) as node:
         node.run_client("cluster", "resume-retention")
-        verify_and_change(node, ["saved"], tokens)
+        verify_and_change(node, release, ["saved"], tokens)
 
     with serve(tmp_path, tokens["owner"]) as node:
-        verify_rows(node, "saved", EXPECTED | AFTER_CHANGES)
+        if has_cars(release):
+            assert node.rows(PENDING_ERASURES) == [("saved_cars", 2074)]
+            node.sql("ERASE DEVICE 'absent' WAIT")
+        assert node.rows(PENDING_ERASURES) == []
+        verify_changed(node, release, "saved")
 
 
-def test_earlier_backup_lacks_the_later_changes(release, tmp_path):
+def test_earlier_backup_lacks_the_later_changes_but_not_the_erasures(release, tmp_path):
     tokens = extract(FIXTURES / release / "backup.tar.xz", tmp_path)
     url = f"file://{tmp_path}/backup"
     backups = json.loads(run("backup", "--to", url, "--list", "--format", "json"))
     first = min(backups, key=lambda backup: backup["started_at"])
-    run("restore", "--from", url, "--backup", first["id"], "--data-dir", tmp_path / "data")
+    (tmp_path / "store").mkdir()
+    targets = ("--data-dir", tmp_path / "data", "--object-store", f"file://{tmp_path}/store")
+    run("restore", "--from", url, "--backup", first["id"], *targets)
+    assert list(tmp_path.glob("store/**/*.parquet"))
 
     with serve(tmp_path, tokens["owner"]) as node:
         assert node.rows("SELECT room, old, gone FROM original", "saved") == [("hall", 1, 2)]
         assert node.rows("SELECT count(*) FROM edited", "saved") == [(18,)]
+        assert node.rows("SELECT v FROM cold", "saved/archive") == [(5,)]
+        if has_cars(release):
+            assert node.rows("SELECT DISTINCT vin FROM car ORDER BY 1", "saved_cars") == [
+                ("A",),
+                ("B",),
+            ]
