@@ -6,8 +6,11 @@
 | `faults` | Kills, pauses and partitions |
 | `fleets` | The bulk of the points, and their comparison with views and restored backups |
 | `changes` | Deletes, updates and erasures, against a model |
+| `cars` | Another device tag, scopes, views, upserts, states and erased devices, against a model |
+| `recordings` | JSON with samples and repeated times |
+| `exports` | Incremental exports, and their comparison with SQL |
 | `tasks` | A continuous query and alerts |
-| `operations` | Backups, tiering and moves |
+| `operations` | Backups, tiering, moves and new storage nodes |
 | `resources`, `plot` | Memory, open files, disk use and latency over time |
 | `workload` | A retrying client, and the thread that each workload runs in |
 """

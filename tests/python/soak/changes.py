@@ -15,9 +15,10 @@ from soak.workload import DAY_S, TIERED, Workload, difference, run_command
 
 WRITABLE_DEVICES = 20
 HOUR_S = 3_600
-ID_PATTERN = re.compile(rb"meter-\d{6}")
+# The ids of this workload and of `Cars`.
+ID_PATTERN = re.compile(rb"(?:meter|truck)-\d{6}")
 # Manifests have series keys in hex.
-HEX_ID_PATTERN = re.compile(b"meter-".hex().encode() + rb"(?:3\d){6}")
+HEX_ID_PATTERN = re.compile(rf"(?:{b'meter-'.hex()}|{b'truck-'.hex()})(?:3\d){{6}}".encode())
 
 
 @dataclasses.dataclass
@@ -35,9 +36,10 @@ class Changes(Workload):
 
     pause_s = 2
 
-    def __init__(self, cluster, args, s3):
+    def __init__(self, cluster, args, s3, cars):
         super().__init__(cluster, args)
         self.s3 = s3
+        self.cars = cars
         self.new_ids = (f"meter-{number:06}" for number in itertools.count())
         self.writable = []
         self.erased = []
@@ -191,7 +193,8 @@ class Changes(Workload):
     def assert_no_erased_id(self, subject, content):
         found = {id.decode() for id in ID_PATTERN.findall(content)}
         found |= {bytes.fromhex(id.decode()).decode() for id in HEX_ID_PATTERN.findall(content)}
-        assert found.isdisjoint(self.erased), f"{subject} has {found & set(self.erased)}"
+        erased = found & {*self.erased, *self.cars.erased}
+        assert not erased, f"{subject} has {erased}"
         self.counts["files with other ids"] += bool(found)
 
 

@@ -1,5 +1,6 @@
 """The faults. Each is a context manager that ends its fault on exit."""
 
+import collections
 import contextlib
 import signal
 import time
@@ -22,7 +23,7 @@ class Faults(Workload):
         super().__init__(cluster, args)
         self.s3 = s3
         self.last_round = time.monotonic()
-        self.log_offsets = dict.fromkeys(cluster.nodes_with_role("storage"), 0)
+        self.log_offsets = collections.Counter()
         self.automatic_splits = 0
         self.schedule = []
 
@@ -65,9 +66,9 @@ class Faults(Workload):
 
     def has_split_started(self):
         before = self.automatic_splits
-        for node, offset in self.log_offsets.items():
+        for node in self.cluster.nodes_with_role("storage"):
             with open(self.cluster.log(node), "rb") as log:
-                log.seek(offset)
+                log.seek(self.log_offsets[node])
                 lines, newline, _ = log.read().rpartition(b"\n")
             self.log_offsets[node] += len(lines) + len(newline)
             self.automatic_splits += lines.count(b"splitting shard automatically")

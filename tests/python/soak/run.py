@@ -12,24 +12,26 @@ from harness.alert_targets import Webhook
 from harness.netns_cluster import NetnsCluster
 from harness.s3 import S3Server
 from soak import plot
+from soak.cars import Cars
 from soak.changes import Changes
+from soak.exports import Exports
 from soak.faults import Faults
-from soak.fleets import MQTT_PORT, WATCHES, Fleets
-from soak.operations import Backups, Moves, Tiering
+from soak.fleets import MQTT_PORT, Fleets
+from soak.operations import Backups, Growth, Moves, Tiering
+from soak.recordings import Recordings
 from soak.resources import MAX_OPEN_FILES, MEMORY_MIB, Latency, ObjectStoreUse, Resources, Samples
 from soak.tasks import Alerts, ContinuousQuery
 from soak.workload import TIERED, poll, run_command
 
-# One more storage node than replicas, so that shards can move.
-NODE_COUNTS = {"storage": 4, "ingest": 2, "query": 2}
+NODE_COUNTS = {"storage": 5, "ingest": 2, "query": 2}
 NODES = [f"{role}-{n + 1}" for role, count in NODE_COUNTS.items() for n in range(count)]
+# These join during the run. The fifth storage node makes the cluster split four shards into eight.
+NEW_NODES = ["storage-4", "storage-5"]
 INITIAL_SHARDS = 2
-PARQUET_BYTES_PER_ROW = 16
 
 
 def settings(args, s3, webhook):
     """Returns the settings of all nodes. Low limits make flushes, evictions and splits frequent."""
-    local_bytes = args.seconds * args.rate * WATCHES.share * PARQUET_BYTES_PER_ROW
     return {
         "mqtt_listen": f"0.0.0.0:{MQTT_PORT}",
         "object_store": s3.url("tier"),
@@ -40,11 +42,10 @@ def settings(args, s3, webhook):
         "object_cache_bytes": "32MiB",
         "flush_bytes": "4MiB",
         "erasure_deadline": f"{args.seconds // 6}s",
-        # The initial shards are split for their rate, and their halves later for their size.
+        # The initial shards are split for their rate, and their halves later for the new nodes.
         "split_rows_per_second": int(0.9 * args.rate / INITIAL_SHARDS),
-        "split_bytes": int(local_bytes / 5),
         "split_interval": f"{max(5, args.seconds // 60)}s",
-        "split_max_shards_per_node": min(6, 3 + args.seconds // 120),
+        "split_max_shards_per_node": 8,
     }
 
 
@@ -91,6 +92,7 @@ class Run:
     def start_cluster(self):
         flags = ["--shards", str(INITIAL_SHARDS), "--replicas", "3"]
         self.cluster = NetnsCluster(self.args.dir, NODES, flags, self.args.binary)
+        self.cluster.nodes = [node for node in NODES if node not in NEW_NODES]
         self.stack.callback(self.cluster.close)
         host = self.cluster.network.hosts["clients"]
         self.stack.enter_context(host.entered())
@@ -108,6 +110,8 @@ class Run:
             for name, value in settings(self.args, self.s3, self.webhook).items()
         }
         self.cluster.start()
+        # `--bootstrap-expect` grows with the nodes, and with `--shards` it would prevent splits.
+        self.cluster.storage_flags = []
         for database in (TIERED, "default"):
             self.cluster.sql(f'CREATE DATABASE IF NOT EXISTS "{database}"')
 
@@ -118,9 +122,19 @@ class Run:
         self.backups = Backups(*context, self.s3, self.fleets)
         self.faults = Faults(*context, self.s3)
         self.samples = Samples(self.args.dir / "samples.csv")
+        self.cars = Cars(*context)
+        changes = Changes(*context, self.s3, self.cars)
+        recordings = Recordings(*context)
+
+        # They finish in this order. The last erasure of `changes` completes that of `cars`, and
+        # could make an export rewrite the days that it has wrongly kept.
         self.workloads = [
+            Growth(*context, NEW_NODES),
             self.fleets,
-            Changes(*context, self.s3),
+            Exports(*context, self.fleets),
+            self.cars,
+            changes,
+            recordings,
             ContinuousQuery(*context),
             Alerts(*context, self.webhook),
             self.backups,
@@ -167,11 +181,12 @@ class Run:
                 workload.verify(workload.client)
 
     def verify_backups(self):
-        with self.stage("restore the last backup that began under faults"):
-            self.backups.verify_latest([])
+        under_faults = self.backups.latest
         with self.stage("make a final backup, and restore it"):
             poll("a backup succeeds", self.backups.try_backup)
-            self.backups.verify_latest(self.workloads)
+            self.backups.verify_restore(self.backups.latest, [w.verify for w in self.workloads])
+        with self.stage("restore the last backup that began under faults, with later erasures"):
+            self.backups.verify_restore(under_faults, [self.cars.verify_erased])
 
     def verify_other_replicas(self):
         """Only leaders serve queries, so this makes each shard change its leader."""

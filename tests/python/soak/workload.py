@@ -52,7 +52,7 @@ def command_environment(cluster):
     return kept | {"ALLUVIUM_TOKEN": TOKEN, "ALLUVIUM_URL": cluster.url("query-1")}
 
 
-def run_command(cluster, *arguments, check=True):
+def run_command(cluster, *arguments, check=True, timeout_s=8 * DEADLINE_S):
     """Runs a subcommand of alluvium to completion."""
     result = subprocess.run(
         [cluster.binary, *map(str, arguments)],
@@ -60,7 +60,7 @@ def run_command(cluster, *arguments, check=True):
         capture_output=True,
         text=True,
         env=command_environment(cluster),
-        timeout=4 * DEADLINE_S,
+        timeout=timeout_s,
     )
     assert not check or result.returncode == 0, f"{arguments}: {result.stdout}{result.stderr}"
     return result
@@ -78,11 +78,15 @@ class Client:
     def for_cluster(cls, cluster):
         return cls(*(map(cluster.url, cluster.nodes_with_role(r)) for r in ("ingest", "query")))
 
-    def send(self, urls, path, body, headers=HEADERS):
+    def send(self, urls, path, body, headers=HEADERS, rejection=None):
+        """Returns the response body. With `rejection`, it must be that of a 400 with this text."""
         deadline = time.monotonic() + DEADLINE_S
         for url in urls:
             response = send_request(url, path, body, headers, ATTEMPT_TIMEOUT_S)
             if response and response[0] < 300:
+                assert not rejection, f"{url}: nothing was rejected: {body:.200}"
+                return response[1]
+            if response and response[0] == 400 and rejection and rejection in response[1]:
                 return response[1]
 
             is_retryable = not response or response[0] == 503
@@ -90,14 +94,15 @@ class Client:
             self.retries += 1
             time.sleep(RETRY_DELAY_S)
 
-    def write(self, db, lines):
+    def write(self, db, lines, headers=HEADERS, rejection=None):
         """Writes lines whose times are in seconds."""
-        headers = HEADERS | {"Idempotency-Key": uuid.uuid4().hex}
-        self.send(self.write_urls, f"/write?db={db}&precision=s", "\n".join(lines), headers)
+        path = f"/write?db={db}&precision=s"
+        key = {"Idempotency-Key": uuid.uuid4().hex}
+        self.send(self.write_urls, path, "\n".join(lines), headers | key, rejection)
 
-    def sql(self, db, statement):
+    def sql(self, db, statement, headers=HEADERS):
         """Returns the rows as tuples."""
-        body = self.send(self.query_urls, f"/sql?db={db}&format=json", statement)
+        body = self.send(self.query_urls, f"/sql?db={db}&format=json", statement, headers)
         return [tuple(row.values()) for row in json.loads(body)]
 
 
@@ -127,6 +132,11 @@ class Workload(threading.Thread):
 
     def step(self):
         raise NotImplementedError
+
+    def require(self, *names):
+        """Fails if any of these counts is zero, because the run has then not tested it."""
+        missing = [name for name in names if not self.counts[name]]
+        assert not missing, f"the run had no {missing}; increase --minutes"
 
     def finish(self):
         """Checks the healed cluster after the last step."""
