@@ -36,6 +36,8 @@ pub struct ExportPlan {
     pub policy: DatabaseId,
     /// The tables by name.
     pub tables: BTreeMap<String, TablePlan>,
+    /// The names of all materialized views. They are not exported.
+    pub materialized_views: BTreeSet<String>,
 }
 
 /// One table of an [`ExportPlan`].
@@ -169,10 +171,12 @@ impl ExportService {
             .values()
             .filter(|table| names.is_empty() || names.iter().any(|name| **name == *table.name))
             .map(|table| (table.name.to_string(), describe_table(&state, table)));
+        let views = policy.views().map(|(_, view)| &view.definition.name);
         Ok(ExportPlan {
             cluster: format!("{:032x}", state.cluster.unwrap_or_default()),
             policy: policy.id,
             tables: tables.collect(),
+            materialized_views: views.map(ToString::to_string).collect(),
         })
     }
 

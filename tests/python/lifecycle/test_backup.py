@@ -101,9 +101,8 @@ def proxy(choose_upstream):
 
         def do_POST(self):
             body = self.rfile.read(int(self.headers.get("content-length", 0)))
-            request = urllib.request.Request(
-                choose_upstream(self.path, body) + self.path, body, dict(self.headers)
-            )
+            url = choose_upstream(self.path, body) + self.path
+            request = urllib.request.Request(url, body, dict(self.headers), method=self.command)
             try:
                 response = urllib.request.urlopen(request, timeout=TIMEOUT_S)
             except urllib.error.HTTPError as error:
@@ -114,6 +113,8 @@ def proxy(choose_upstream):
             self.send_header("content-length", str(len(content)))
             self.end_headers()
             self.wfile.write(content)
+
+        do_GET = do_POST
 
         def log_message(self, *_):
             pass

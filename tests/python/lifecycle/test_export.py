@@ -183,7 +183,8 @@ class Export:
     def read_with_duckdb(self, directory):
         pattern = f"{self.scheme.removeprefix('file://')}{self.root}/{directory}/**/*.parquet"
         with self.connect_duckdb() as connection:
-            return connection.execute("SELECT * FROM read_parquet(?)", [pattern]).to_arrow_table()
+            rows = connection.sql("SELECT * FROM read_parquet(?)", params=[pattern])
+            return rows.to_arrow_table()
 
     def assert_holds(self, directory, expected):
         """Checks the layout of a table's directory, and the rows that both readers find in it."""
@@ -399,16 +400,16 @@ def test_file_of_a_deleted_day_is_removed_also_after_a_compaction(export):
     assert export.files(day_prefix(3)) == {}
 
 
-def test_materialized_view_is_exported_and_follows_its_table(export):
+def test_materialized_view_is_named_as_not_exported(export):
     export.write(readings(1, 2))
     export.execute(
         "CREATE MATERIALIZED VIEW daily AS SELECT time_bucket('1d', time) AS time, device_id,"
         " avg(v) AS v FROM t GROUP BY 1, 2"
     )
-    for statements in ([], CHANGES["late row"], CHANGES["delete"]):
-        export.execute(*statements)
-        export.run()
-        export.assert_matches_sql("t", "daily")
+    assert "'daily' is not exported" in export.check().stderr
+    assert export.files("daily/") == {}
+    assert "daily" not in export.check("--table", "t").stderr
+    assert "--format parquet" in export.run("--table", "daily", code=1).stderr
 
 
 def test_run_without_changes_writes_no_data_file(own_export):

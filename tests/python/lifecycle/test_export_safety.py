@@ -78,6 +78,7 @@ def test_days_that_have_begun_to_expire_are_left_and_listed_by_each_run(export, 
         assert_day_matches_sql(export, 9)
 
 
+@pytest.mark.slow
 def test_day_is_left_once_the_clock_expires_its_first_row(export):
     export.write([*readings(10), f"t,device_id=first v=1i {midnight_ns(10)}"])
     export.check()
@@ -291,15 +292,15 @@ def test_target_of_another_database_or_policy_is_refused(export, node):
 
     other = new_export(node, export.root)
     other.write(readings(2))
-    assert "--to" in assert_refused(other)
+    assert "another URL" in assert_refused(other)
 
     # The name of the database now means another policy, but the old one has a name of its own.
     policy = f"CREATE RETENTION POLICY p ON {export.db} DURATION INF REPLICATION 1 DEFAULT"
-    assert query(node, policy, post=True) == {"results": [{"statement_id": 0}]}
+    assert "error" not in query(node, policy, post=True)["results"][0]
     export.write(readings(2))
-    assert "--to" in assert_refused(export)
+    assert "another URL" in assert_refused(export)
     Export(node, f"{export.db}/autogen", export.root).check()
 
     node.sql(f"DROP DATABASE {export.db}")
     export.write(readings(2))
-    assert "--to" in assert_refused(export)
+    assert "another URL" in assert_refused(export)

@@ -17,7 +17,7 @@ mod state;
 mod table;
 mod target;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use client::Client;
 use cluster::export::{ExportPlan, TablePlan};
@@ -56,6 +56,8 @@ pub struct ExportSummary {
     pub tables: BTreeMap<String, TableSummary>,
     /// The tables that were exported earlier, and have since been dropped or renamed.
     pub former_tables: Vec<String>,
+    /// The materialized views that an export of all tables has left out.
+    pub omitted_views: BTreeSet<String>,
     /// An error for each table that was refused.
     pub refusals: Vec<Error>,
 }
@@ -106,6 +108,9 @@ pub async fn export(
     summary
         .former_tables
         .retain(|name| !current.tables.contains_key(name));
+    if options.tables.is_empty() {
+        summary.omitted_views = current.materialized_views;
+    }
     Ok(summary)
 }
 

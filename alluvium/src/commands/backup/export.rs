@@ -87,6 +87,12 @@ pub(crate) async fn run(args: ExportArgs) -> anyhow::Result<()> {
     let format = OutputFormat::or_default(args.format);
     let printed = format::print(&mut std::io::stdout(), format, &SUMMARY_COLUMNS, &rows);
     list_preserved_files(&summary);
+    for view in &summary.omitted_views {
+        notify(&format!(
+            "note: the materialized view '{view}' is not exported; use 'alluvium sql --format \
+             parquet' for it"
+        ));
+    }
 
     // A closed standard output must not hide a refusal.
     if !summary.refusals.is_empty() {
