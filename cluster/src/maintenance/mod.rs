@@ -438,7 +438,9 @@ impl MaintenanceContext {
     ) -> Backoff {
         if matches!(
             error,
-            Error::ShuttingDown | Error::Storage(storage::Error::Splitting { .. })
+            Error::ShuttingDown
+                | Error::NotLeader { .. }
+                | Error::Storage(storage::Error::Splitting { .. })
         ) {
             return Backoff::after_failure(error, None, Instant::now());
         }
