@@ -774,8 +774,8 @@ fn describe_wait_reason(
             "all join addresses are unreachable; see the error of each".to_owned()
         }
         (None, None, None) => {
-            "none of the nodes belongs to a cluster; first start one of them without --join, or \
-             use --bootstrap-expect"
+            "none of the nodes belongs to a cluster yet; this node joins once they have formed \
+             one, for which they need --bootstrap-expect"
                 .to_owned()
         }
     }
