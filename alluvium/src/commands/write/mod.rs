@@ -51,7 +51,7 @@ pub(crate) struct WriteArgs {
 
     /// Column or key with the times; several, such as Date,Hour, are joined by a space [default:
     /// time or timestamp; in CSV and Parquet also a column of dates]
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, alias = "time-key", value_name = "NAME")]
     time_column: Option<String>,
 
     /// strftime pattern of the times, such as '%d/%m/%Y %H:%M' [default: ISO 8601, Unix times, or
