@@ -22,6 +22,9 @@ use crate::url::{build_uri, normalize_base_url};
 /// Maximum size of a response body that is buffered in memory.
 const MAX_BUFFERED_BODY_BYTES: usize = 16 << 20;
 
+/// Timeout for looking up the error of a query whose response was truncated.
+const ERROR_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Extra time to wait after the query timeout. The server reports timeouts itself, so a server that
 /// has not responded by then is considered hung.
 const TIMEOUT_GRACE: Duration = Duration::from_secs(5);
@@ -160,6 +163,21 @@ impl Client {
         self.send_sql(sql, format, "stale").await
     }
 
+    /// Returns an [`Error::TruncatedResponse`] with the error that `system.queries` has for the query
+    /// with this [`query_id`]. Once a response has started, the server can signal a failure only by
+    /// aborting it.
+    pub async fn explain_truncation(&self, id: Option<u64>) -> Option<Error> {
+        let id = id?;
+        let sql =
+            format!("SELECT error FROM system.queries WHERE query_id = {id} AND error IS NOT NULL");
+        let lookup = async { read_body(self.sql(&sql, "json").await?).await };
+        let json = tokio::time::timeout(ERROR_LOOKUP_TIMEOUT, lookup).await;
+
+        let rows: serde_json::Value = serde_json::from_slice(&json.ok()?.ok()?).ok()?;
+        let reason = rows[0]["error"].as_str()?;
+        Some(Error::TruncatedResponse(reason.to_owned()))
+    }
+
     async fn send_sql(
         &self,
         sql: &str,
@@ -214,6 +232,12 @@ impl Client {
 pub async fn next_frame(body: &mut Body) -> Result<Option<Frame<Bytes>>, Error> {
     let frame = body.frame().await.transpose();
     frame.map_err(|error| Error::TruncatedResponse(root_cause(&error)))
+}
+
+/// Returns the id of the query that `response` is the result of.
+pub fn query_id(response: &Response<Body>) -> Option<u64> {
+    let id = response.headers().get("alluvium-query-id")?;
+    id.to_str().ok()?.parse().ok()
 }
 
 /// Reads a small response body into memory.

@@ -12,7 +12,6 @@ use anyhow::Context;
 use arrow::array::RecordBatch;
 use arrow::buffer::Buffer;
 use arrow::ipc::reader::StreamDecoder;
-use arrow::util::display::array_value_to_string;
 use client::{Body, Client};
 use http::{HeaderMap, Response};
 
@@ -27,9 +26,6 @@ const MAX_PIPED_TABLE_ROWS: usize = 100_000;
 
 /// Width of a chart when stdout is not a terminal.
 const PIPED_CHART_WIDTH: usize = 80;
-
-/// Timeout for looking up the error of a query whose response was truncated.
-const ERROR_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options for printing a query result.
 #[derive(Clone, Copy, Debug)]
@@ -123,44 +119,17 @@ pub(crate) async fn execute_and_print(
         return Err(ConfirmationRequest(effect.to_str()?.to_owned()).into());
     }
 
-    let id = response
-        .headers()
-        .get("alluvium-query-id")
-        .and_then(|id| id.to_str().ok()?.parse().ok());
-    match (print_response(response, display, out, started).await, id) {
-        (Err(error), Some(id))
-            if matches!(
-                error.downcast_ref(),
-                Some(client::Error::TruncatedResponse(_))
-            ) =>
-        {
-            match fetch_query_error(client, id).await {
-                Some(reason) => Err(anyhow::anyhow!("response truncated: {reason}")),
-                None => Err(error),
-            }
-        }
-        (result, _) => result,
+    let id = client::query_id(&response);
+    let error = match print_response(response, display, out, started).await {
+        Ok(summary) => return Ok(summary),
+        Err(error) => error,
+    };
+    if let Some(client::Error::TruncatedResponse(_)) = error.downcast_ref()
+        && let Some(explained) = client.explain_truncation(id).await
+    {
+        return Err(anyhow::anyhow!("{explained}"));
     }
-}
-
-/// Looks up the error of a query in `system.queries`. Once a response has started, the server can
-/// signal a failure only by aborting it.
-async fn fetch_query_error(client: &Client, id: u64) -> Option<String> {
-    let sql =
-        format!("SELECT error FROM system.queries WHERE query_id = {id} AND error IS NOT NULL");
-    let batches = tokio::time::timeout(ERROR_LOOKUP_TIMEOUT, fetch_rows(client, &sql))
-        .await
-        .ok()?
-        .ok()?;
-    array_value_to_string(
-        batches
-            .iter()
-            .find(|batch| batch.num_rows() > 0)?
-            .columns()
-            .first()?,
-        0,
-    )
-    .ok()
+    Err(error)
 }
 
 async fn print_response(
