@@ -24,6 +24,8 @@ use crate::Result;
 /// Maximum rows and bytes of a row group in a result. A row group is buffered until it is written.
 const ROW_GROUP_ROWS: usize = 128 << 10;
 const ROW_GROUP_BYTES: usize = 64 << 20;
+/// The memory that the Parquet writer takes for a column without rows, mostly for its dictionary.
+const EMPTY_COLUMN_BYTES: usize = 72 << 10;
 
 /// The key in a field's metadata under which InfluxDB 3 stores its role, and the value for a tag.
 const ROLE_KEY: &str = "iox::column::type";
@@ -193,7 +195,8 @@ impl Encoder for ParquetEncoder {
             .and_then(|batch| self.writer.write(&batch))
             .map_err(|e| encode_error("Parquet", &e))?;
 
-        if self.writer.memory_size() > ROW_GROUP_BYTES {
+        let empty_bytes = self.schema.fields().len() * EMPTY_COLUMN_BYTES;
+        if self.writer.memory_size() > empty_bytes + ROW_GROUP_BYTES {
             self.writer
                 .flush()
                 .map_err(|e| encode_error("Parquet", &e))?;
