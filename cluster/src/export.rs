@@ -49,6 +49,8 @@ pub struct TablePlan {
     pub is_attribute_table: bool,
     /// The tags in the order of the series key, and then the fields.
     pub columns: Vec<ExportColumn>,
+    /// The cluster's time when the table was described.
+    pub described_at: Timestamp,
     /// Queries may not return the rows before this time.
     pub expired_before: Timestamp,
     /// Increases when the table's retention changes.
@@ -166,11 +168,12 @@ impl ExportService {
             name: database.to_owned(),
         };
         let policy = state.catalog.database(database).ok_or_else(not_found)?;
+        let now = self.context.now();
         let tables = policy
             .tables
             .values()
             .filter(|table| names.is_empty() || names.iter().any(|name| **name == *table.name))
-            .map(|table| (table.name.to_string(), describe_table(&state, table)));
+            .map(|table| (table.name.to_string(), describe_table(&state, table, now)));
         let views = policy.views().map(|(_, view)| &view.definition.name);
         Ok(ExportPlan {
             cluster: format!("{:032x}", state.cluster.unwrap_or_default()),
@@ -237,7 +240,7 @@ impl ExportService {
     }
 }
 
-fn describe_table(state: &ClusterState, table: &TableSchema) -> TablePlan {
+fn describe_table(state: &ClusterState, table: &TableSchema, now: Timestamp) -> TablePlan {
     let columns = table.tags().into_iter().chain(table.fields());
     let columns = columns.map(|column| ExportColumn {
         id: column.id.0,
@@ -250,6 +253,7 @@ fn describe_table(state: &ClusterState, table: &TableSchema) -> TablePlan {
         id: table.id,
         is_attribute_table: table.is_attribute_table,
         columns: columns.collect(),
+        described_at: now,
         expired_before: expiry.hidden_before,
         retention_generation: expiry.generation,
         retention_gap: state.retention_gaps.get(&table.id).copied(),

@@ -146,6 +146,18 @@ pub enum Error {
         /// The obstacle and its remedy.
         reason: String,
     },
+    /// A day has begun to expire, and its files were written before it was over.
+    #[error(
+        "table '{table}' has rows that cannot be exported, because their day began to expire before \
+         a run saw its end: make the retention longer than one day plus the time between two \
+         exports. To export the rest of this day, first move these files elsewhere: {urls}"
+    )]
+    IncompleteDay {
+        /// The name of the table.
+        table: String,
+        /// The URLs of the files.
+        urls: String,
+    },
     /// The name, columns or retention of a table have changed since its export was planned.
     #[error("the table has changed during the export")]
     TableChanged,

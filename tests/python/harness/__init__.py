@@ -14,9 +14,9 @@ BINARY = os.environ.get("ALLUVIUM", "target/debug/alluvium")
 TIMEOUT_S = int(os.environ.get("TEST_TIMEOUT_S", 60))
 
 
-def wait_until(description, condition):
+def wait_until(description, condition, timeout_s=TIMEOUT_S):
     """Polls until `condition()` is true. `description` appears in the timeout message."""
-    deadline = time.monotonic() + TIMEOUT_S
+    deadline = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting until {description}"
         time.sleep(0.02)

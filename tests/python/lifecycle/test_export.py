@@ -29,6 +29,7 @@ from fsspec.implementations.arrow import ArrowFSWrapper
 from clients.test_shell import Terminal
 from harness import TIMEOUT_S, wait_until
 from harness.protocol_node import ADMIN, Node
+from harness.server import Server
 from lifecycle.test_backup import DAY_NS, proxy, start
 
 TODAY_NS = time.time_ns() // DAY_NS * DAY_NS
@@ -574,6 +575,36 @@ def test_tables_are_selected_by_name_and_others_are_left_alone(export):
     assert export.files("u/") == before
 
 
+def test_table_whose_query_fails_does_not_stop_the_others(export):
+    export.write(readings(1, table="broken") + readings(1))
+
+    def choose_upstream(_, body):
+        return export.server.url + ("/missing" if b'"broken"' in body else "")
+
+    with proxy(choose_upstream) as url:
+        result = finish(export.start(url=url))
+    assert result.code == 1 and "broken/day=" in result.stderr and "404" in result.stderr
+    export.assert_matches_sql("t")
+
+
+@pytest.mark.slow
+def test_wide_table_is_exported_from_a_small_server_in_few_row_groups(tmp_path):
+    server = Server(tmp_path / "data", "--memory-bytes", "256MiB")
+    try:
+        export = Export(server, "d", tmp_path / "target")
+        for day in range(1, 5):
+            export.write(
+                f"t,device_id=d{n % 500} f{n % 1500}={n} {midnight_ns(day) + n}"
+                for n in range(6_000)
+            )
+        assert summary(export.run())["t"]["rows_written"] == 24_000
+    finally:
+        server.kill()
+
+    for path in export.files():
+        assert pyarrow.parquet.read_metadata(export.root / path).num_row_groups <= 3
+
+
 def test_table_name_cannot_leave_its_directory_or_act_as_a_pattern(export):
     directories = {
         "..": "%2E.",
@@ -661,7 +692,7 @@ def test_export_to_s3_follows_changes_and_uploads_a_large_day(node, s3):
         export.execute(*CHANGES[change])
         export.check()
 
-    write_random_text(export, "a/large é", 40)
+    write_random_text(export, r"a/large\ é", 40)
     assert summary(export.run())["a/large é"]["bytes_written"] > 24 << 20
     export.assert_holds("a%2Flarge é", export.query('SELECT * FROM "a/large é"'))
 

@@ -342,7 +342,7 @@ def running_nodes(directory, count):
             flags = ["--shards", 2, "--object-store", (directory / "cold").as_uri()]
             if count > 1:
                 flags += ["--node-id", f"n{number}", "--rpc-listen", address]
-                flags += ["--join", ",".join(addresses)]
+                flags += ["--join", addresses[0]] if number else []
             nodes.append(Server(directory / f"n{number}", *flags))
             stack.callback(nodes[-1].kill)
         yield nodes

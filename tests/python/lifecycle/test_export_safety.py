@@ -9,11 +9,12 @@ import time
 
 import pytest
 
-from harness import wait_until
+from harness import TIMEOUT_S, wait_until
 from harness.influxdb1 import query
 from lifecycle import test_export
 from lifecycle.test_export import (
     CHANGES,
+    DAY_NS,
     HOUR_NS,
     Export,
     assert_same_rows,
@@ -85,7 +86,11 @@ def test_day_is_left_once_the_clock_expires_its_first_row(export):
     before = export.files()
 
     export.execute(f"ALTER TABLE t {retention_until(midnight_ns(10) - 2 * 10**9)} PURGE")
-    wait_until("a row has expired", lambda: export.query("SELECT * FROM t").num_rows == 16)
+    wait_until(
+        "the cutoff has advanced, which it does once a minute",
+        lambda: export.query("SELECT * FROM t").num_rows == 16,
+        60 + TIMEOUT_S,
+    )
     export.execute(*CHANGES["delete"])
     assert listed_days(export.run(), 10) == [10]
     assert export.files() == before
@@ -101,6 +106,27 @@ def test_expiring_day_that_was_never_exported_is_written_once(export):
     export.execute(*CHANGES["delete"])
     assert listed_days(export.run(), 9, 10, 11) == [10]
     assert export.files(day_prefix(10)) == before
+
+
+def test_rows_that_a_short_retention_keeps_out_of_the_export_are_reported(export, tmp_path):
+    wait_until("the day has some seconds left", lambda: time.time() % 86_400 < 86_370)
+    export.execute("CREATE TABLE t (time TIMESTAMP, device_id TAG, v BIGINT)")
+    export.write(["t,device_id=a v=1i", "u,device_id=a v=1i"])
+    midnight = time.time_ns() // DAY_NS * DAY_NS
+    export.check()
+
+    export.execute(f"ALTER TABLE t {retention_until(midnight + 10**9)} PURGE")
+    export.run()
+    before = export.files("t/")
+    export.write(["t,device_id=a v=2i", "u,device_id=a v=2i"])
+    stderr = export.run(code=1).stderr
+    [path] = before
+    assert "retention longer" in stderr and path in stderr
+    assert export.files("t/") == before
+    export.assert_matches_sql("u")
+
+    (export.root / path).rename(tmp_path / "earlier.parquet")
+    export.check()
 
 
 def test_missing_part_of_an_expiring_day_is_written_beside_the_others(export):

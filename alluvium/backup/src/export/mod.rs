@@ -58,8 +58,20 @@ pub struct ExportSummary {
     pub former_tables: Vec<String>,
     /// The materialized views that an export of all tables has left out.
     pub omitted_views: BTreeSet<String>,
-    /// An error for each table that was refused.
-    pub refusals: Vec<Error>,
+    /// An error for each table that was refused, has failed or is incomplete.
+    pub failures: Vec<Error>,
+}
+
+impl ExportSummary {
+    fn add(&mut self, name: String, table: TableSummary) {
+        if !table.incomplete_files.is_empty() {
+            self.failures.push(Error::IncompleteDay {
+                table: name.clone(),
+                urls: table.incomplete_files.join(", "),
+            });
+        }
+        self.tables.insert(name, table);
+    }
 }
 
 /// Exports the tables of the database of `client` to `repository`. Afterwards the files have every
@@ -97,8 +109,13 @@ pub async fn export(
     let mut summary = ExportSummary::default();
     for (name, table) in plan.tables {
         match run.export_table(&name, table).await {
-            Ok(table) => summary.tables.extend(table.map(|table| (name, table))),
-            Err(error @ Error::TableRefused { .. }) => summary.refusals.push(error),
+            Ok(None) => {}
+            Ok(Some(table)) => summary.add(name, table),
+            Err(error @ Error::TableRefused { .. }) => summary.failures.push(error),
+            // While the cluster responds, the other tables may succeed.
+            Err(error @ Error::ExportPart { .. }) if run.source.is_available().await => {
+                summary.failures.push(error);
+            }
             Err(error) => return Err(error),
         }
     }

@@ -75,6 +75,11 @@ impl Part {
         *Timestamp::times_of_day(self.day).start() < cutoff.0
     }
 
+    /// Returns whether some time of the day is after `time`.
+    pub(super) fn ends_after(self, time: Timestamp) -> bool {
+        *Timestamp::times_of_day(self.day).end() > time.0
+    }
+
     /// Returns the day as `YYYY-MM-DD`.
     pub(super) fn date(self) -> String {
         let mut text = Timestamp(*Timestamp::times_of_day(self.day).start()).to_rfc3339();

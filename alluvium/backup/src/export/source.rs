@@ -6,6 +6,9 @@ use bytes::Bytes;
 use client::{Body, Client, Retrier, RetryEvent};
 use cluster::export::ExportPlan;
 use http::{HeaderMap, Method, Response};
+use model::Timestamp;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::error::Result;
@@ -44,6 +47,11 @@ impl<'a> Source<'a> {
         self.retry(|| self.request_plan(Method::GET, tables)).await
     }
 
+    /// Returns whether the cluster can describe the database now.
+    pub(super) async fn is_available(&self) -> bool {
+        self.request_plan(Method::GET, &[]).await.is_ok()
+    }
+
     /// Flushes all shards, and describes the `tables` with their days.
     pub(super) async fn plan(&self, tables: &[String]) -> Result<ExportPlan> {
         self.retry(|| self.request_plan(Method::POST, tables)).await
@@ -51,14 +59,26 @@ impl<'a> Source<'a> {
 
     /// Returns the number of rows that the clauses `FROM` and `WHERE` in `source` select.
     pub(super) async fn count(&self, source: &str) -> Result<u64> {
-        let sql = format!("SELECT count(*) {source}");
-        self.retry(|| async {
-            let csv = self.query(&sql, "csv").await?.read_to_end().await?;
-            let csv = String::from_utf8_lossy(&csv);
-            let count = csv.lines().nth(1).and_then(|line| line.parse().ok());
-            count.ok_or_else(|| client::Error::TruncatedResponse("it has no count".to_owned()))
-        })
-        .await
+        let count = self.aggregate("count(*)", source).await?;
+        Ok(count.map_or(0, i64::unsigned_abs))
+    }
+
+    /// Returns the latest time of those rows, or `None` if there are none.
+    pub(super) async fn last_time(&self, source: &str) -> Result<Option<Timestamp>> {
+        let nanos = self.aggregate("CAST(max(time) AS BIGINT)", source).await?;
+        Ok(nanos.map(Timestamp))
+    }
+
+    async fn aggregate(&self, expression: &str, source: &str) -> Result<Option<i64>> {
+        #[derive(Deserialize)]
+        struct Row {
+            value: Option<i64>,
+        }
+
+        let sql = format!("SELECT {expression} AS value {source}");
+        let attempt = || async { self.query(&sql, "json").await?.read_json().await };
+        let [Row { value }] = self.retry(attempt).await?;
+        Ok(value)
     }
 
     /// Starts a query, without retries.
@@ -94,9 +114,7 @@ impl<'a> Source<'a> {
             .client
             .send(method, "/api/v1/export/plan", &parameters, &[], "");
 
-        let json = self.receive(request).await?.read_to_end().await?;
-        serde_json::from_slice(&json)
-            .map_err(|error| client::Error::TruncatedResponse(format!("invalid plan: {error}")))
+        self.receive(request).await?.read_json().await
     }
 
     async fn receive(
@@ -106,6 +124,7 @@ impl<'a> Source<'a> {
         let response = within_idle_timeout(&self.client, request).await?;
         Ok(ResponseReader {
             client: &self.client,
+            query_id: client::query_id(&response),
             rows: row_count(response.headers()),
             body: response.into_body(),
         })
@@ -116,6 +135,7 @@ impl<'a> Source<'a> {
 pub(super) struct ResponseReader<'a> {
     client: &'a Client,
     body: Body,
+    query_id: Option<u64>,
     /// The number of rows of a complete result. It is `None` if a proxy has removed the trailers.
     pub(super) rows: Option<u64>,
 }
@@ -123,21 +143,27 @@ pub(super) struct ResponseReader<'a> {
 impl ResponseReader<'_> {
     /// Returns the next bytes, or `None` at the end.
     pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, client::Error> {
-        let frame = within_idle_timeout(self.client, client::next_frame(&mut self.body)).await?;
-        let Some(frame) = frame else {
-            return Ok(None);
+        let next = within_idle_timeout(self.client, client::next_frame(&mut self.body)).await;
+        let frame = match next {
+            Ok(Some(frame)) => frame,
+            Ok(None) => return Ok(None),
+            Err(error) => {
+                let explained = self.client.explain_truncation(self.query_id).await;
+                return Err(explained.unwrap_or(error));
+            }
         };
 
         self.rows = self.rows.or(frame.trailers_ref().and_then(row_count));
         Ok(Some(frame.into_data().unwrap_or_default()))
     }
 
-    async fn read_to_end(mut self) -> Result<Vec<u8>, client::Error> {
+    async fn read_json<T: DeserializeOwned>(mut self) -> Result<T, client::Error> {
         let mut bytes = Vec::new();
         while let Some(chunk) = self.next_chunk().await? {
             bytes.extend_from_slice(&chunk);
         }
-        Ok(bytes)
+        serde_json::from_slice(&bytes)
+            .map_err(|error| client::Error::TruncatedResponse(format!("invalid JSON: {error}")))
     }
 }
 

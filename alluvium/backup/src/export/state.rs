@@ -28,6 +28,8 @@ pub(super) struct PartRecord {
     /// Whether a later run has counted the same number of rows. Until then, the file may have a
     /// row that arrived after the fingerprint and was deleted without leaving a trace in the next.
     pub(super) is_confirmed: bool,
+    /// The time of the last row, if the day was not over yet.
+    pub(super) last_time: Option<Timestamp>,
     /// The table's retention generation.
     pub(super) retention_generation: u64,
 }
@@ -140,6 +142,7 @@ mod tests {
             id: TableId(1),
             is_attribute_table: false,
             columns: Vec::new(),
+            described_at: Timestamp(30 * DAY),
             expired_before: Timestamp(10 * DAY),
             retention_generation: 3,
             retention_gap: None,
@@ -149,6 +152,7 @@ mod tests {
             fingerprint: fingerprint(&plan, PART),
             rows: 7,
             is_confirmed: false,
+            last_time: None,
             retention_generation: 3,
         };
         let state = TableState {

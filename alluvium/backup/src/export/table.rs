@@ -10,6 +10,8 @@ use std::future::ready;
 
 use cluster::export::TablePlan;
 use futures::{StreamExt, stream};
+use model::Timestamp;
+use tokio::sync::RwLock;
 use tokio::time::Instant;
 
 use super::ExportRun;
@@ -43,12 +45,14 @@ pub struct TableSummary {
     pub bytes_written: u64,
     /// The exported days that have begun to expire, as `YYYY-MM-DD`. No change reaches them.
     pub expired_days: BTreeSet<String>,
+    /// The URLs of the files of such days that end before the table's last row of the day.
+    pub incomplete_files: Vec<String>,
 }
 
 /// The result of the work on one part.
 enum PartOutcome {
     Confirmed,
-    Written { rows: u64, bytes: u64 },
+    Written { record: PartRecord, bytes: u64 },
 }
 
 /// The rows of a part, in a file that is not visible yet.
@@ -66,6 +70,8 @@ pub(super) struct TableExport<'a> {
     plan: TablePlan,
     /// The keys of the files that the target had at the start.
     files: BTreeSet<String>,
+    /// First attempts to download share this lock, and retries hold it alone.
+    downloads: RwLock<()>,
 }
 
 impl<'a> TableExport<'a> {
@@ -79,6 +85,7 @@ impl<'a> TableExport<'a> {
         target.claim().await?;
         Ok(TableExport {
             files: target.list_files().await?,
+            downloads: RwLock::new(()),
             run,
             target,
             name,
@@ -100,8 +107,12 @@ impl<'a> TableExport<'a> {
             files_unchanged: self.files.len() as u64,
             ..TableSummary::default()
         };
-        let preserved = actions.iter().filter(|(_, a)| **a == PartAction::Preserve);
-        summary.expired_days = preserved.map(|(part, _)| part.date()).collect();
+        for (&part, _) in actions.iter().filter(|(_, a)| **a == PartAction::Preserve) {
+            summary.expired_days.insert(part.date());
+            if self.has_later_rows(part, &state).await? {
+                summary.incomplete_files.push(self.file_url(part));
+            }
+        }
 
         actions.retain(|_, action| matches!(action, PartAction::Write | PartAction::Confirm(_)));
         if actions.is_empty() {
@@ -115,6 +126,18 @@ impl<'a> TableExport<'a> {
         self.target.save_state(&state).await?;
         self.target.remove_empty_directories().await;
         updated.map(|()| summary)
+    }
+
+    /// Returns whether the file of `part` was read before the end of its day, and the table has rows
+    /// of the rest of that day.
+    async fn has_later_rows(&self, part: Part, state: &TableState) -> Result<bool> {
+        let exported = state.parts.get(&part).and_then(|record| record.last_time);
+        if exported.is_none() || !part.ends_after(self.plan.expired_before) {
+            return Ok(false);
+        }
+
+        let source = part.source(self.name, &self.plan, self.run.layout().parts);
+        Ok(self.run.source.last_time(&source).await? > exported)
     }
 
     /// DuckDB would return the date of the directory in place of a column `day`.
@@ -163,17 +186,21 @@ impl<'a> TableExport<'a> {
 
     fn clear_fingerprints(&self, state: &mut TableState, actions: &BTreeMap<Part, PartAction>) {
         for (&part, _) in actions.iter().filter(|(_, a)| **a == PartAction::Write) {
-            let record = state.parts.entry(part).or_insert(self.record(part, 0));
+            let record = state
+                .parts
+                .entry(part)
+                .or_insert(self.record(part, 0, None));
             record.fingerprint = None;
         }
     }
 
     /// Returns the record of a part that was just read.
-    fn record(&self, part: Part, rows: u64) -> PartRecord {
+    fn record(&self, part: Part, rows: u64, last_time: Option<Timestamp>) -> PartRecord {
         PartRecord {
             fingerprint: fingerprint(&self.plan, part),
             rows,
             is_confirmed: rows == 0,
+            last_time,
             retention_generation: self.plan.retention_generation,
         }
     }
@@ -221,13 +248,13 @@ impl<'a> TableExport<'a> {
         state: &mut TableState,
         summary: &mut TableSummary,
     ) {
-        let PartOutcome::Written { rows, bytes } = outcome else {
+        let PartOutcome::Written { record, bytes } = outcome else {
             let record = state.parts.entry(part);
             record.and_modify(|record| record.is_confirmed = true);
             return;
         };
 
-        let record = self.record(part, rows);
+        let rows = record.rows;
         if rows == 0 && record.fingerprint.is_none() {
             state.parts.remove(&part);
         } else {
@@ -249,6 +276,10 @@ impl<'a> TableExport<'a> {
         self.files.contains(&part.key(&self.plan))
     }
 
+    fn file_url(&self, part: Part) -> String {
+        format!("{}/{}", self.target.url(), part.key(&self.plan))
+    }
+
     async fn update_part(&self, part: Part, action: PartAction) -> Result<PartOutcome> {
         let outcome = self.try_update_part(part, action).await;
         // A query also fails if its table or one of its columns is gone.
@@ -258,7 +289,7 @@ impl<'a> TableExport<'a> {
 
         outcome.map_err(|error| match error {
             Error::Client(_) => Error::ExportPart {
-                url: format!("{}/{}", self.target.url(), part.key(&self.plan)),
+                url: self.file_url(part),
                 source: Box::new(error),
             },
             other => other,
@@ -274,15 +305,22 @@ impl<'a> TableExport<'a> {
             return Ok(PartOutcome::Confirmed);
         }
 
+        let mut last_time = None;
+        if !self.plan.is_attribute_table && part.ends_after(self.plan.described_at) {
+            last_time = self.run.source.last_time(&source).await?;
+        }
         let sql = format!("{} {source}", select_all(&self.plan, layout.time_unit));
-        let attempt = || self.download(part, &sql);
-        let mut download = self.run.source.retry(attempt).await??;
+        let mut download = self.download_with_retries(part, &sql).await?;
 
         let checked = self.check_download(part, &download, &source).await;
         let bytes = download.bytes;
+        let written = |rows| PartOutcome::Written {
+            record: self.record(part, rows, last_time),
+            bytes,
+        };
         if let Ok(rows @ 1..) = checked {
             self.target.publish(download.file).await?;
-            return Ok(PartOutcome::Written { rows, bytes });
+            return Ok(written(rows));
         }
 
         // The pieces of an upload that is not aborted only take up space.
@@ -291,7 +329,19 @@ impl<'a> TableExport<'a> {
         if self.has_file(part) {
             self.target.remove(&part.key(&self.plan)).await?;
         }
-        Ok(PartOutcome::Written { rows, bytes })
+        Ok(written(rows))
+    }
+
+    /// Retries run one at a time, because the server may lack the memory for several queries.
+    async fn download_with_retries(&self, part: Part, sql: &str) -> Result<Download> {
+        let shared = self.downloads.read().await;
+        if let Ok(download) = self.download(part, sql).await {
+            return download;
+        }
+        drop(shared);
+
+        let _exclusive = self.downloads.write().await;
+        self.run.source.retry(|| self.download(part, sql)).await?
     }
 
     /// Stages the result of `sql`. The outer error is from the cluster, and the inner one from the

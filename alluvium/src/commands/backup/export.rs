@@ -24,6 +24,12 @@ const SUMMARY_COLUMNS: OutputSchema = OutputSchema {
         Number("bytes_written"),
     ],
     hide_first: &["bytes_written", "files_removed"],
+    table_headers: &[
+        ("files_removed", "removed"),
+        ("files_unchanged", "unchanged"),
+        ("rows_written", "rows"),
+        ("bytes_written", "bytes"),
+    ],
     ..OutputSchema::EMPTY
 };
 
@@ -94,9 +100,10 @@ pub(crate) async fn run(args: ExportArgs) -> anyhow::Result<()> {
         ));
     }
 
-    // A closed standard output must not hide a refusal.
-    if !summary.refusals.is_empty() {
-        let messages: Vec<String> = summary.refusals.iter().map(ToString::to_string).collect();
+    // A closed standard output must not hide a failure.
+    if !summary.failures.is_empty() {
+        let errors = summary.failures.into_iter().map(anyhow::Error::from);
+        let messages: Vec<String> = errors.map(|error| format!("{error:#}")).collect();
         return Err(ExitError::Failed(messages.join("\n")).into());
     }
     printed?;

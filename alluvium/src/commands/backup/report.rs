@@ -72,7 +72,7 @@ fn transfer_bar(label: &'static str, bytes: u64) -> ProgressBar {
 }
 
 fn parts_bar(prefix: String, parts: u64) -> ProgressBar {
-    let template = "{prefix} {wide_bar} {human_pos}/{human_len} parts · {msg} · {eta} left";
+    let template = "{prefix} {wide_bar} {human_pos}/{human_len} parts · {msg} · {elapsed}";
     let bar = ProgressBar::new(parts)
         .with_style(ProgressStyle::with_template(template).expect("the template is constant"))
         .with_prefix(escape_control_chars(&prefix))
