@@ -3,10 +3,12 @@
 //! Building a session registers about 300 functions and rules, so one is built per database and
 //! time zone, and cloned for each query.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
 use chrono::DateTime;
+use cluster::ClusterVersion;
 use datafusion::catalog::Session;
 use datafusion::common::Result;
 use datafusion::execution::config::SessionConfig;
@@ -76,7 +78,7 @@ pub(crate) struct SessionCache {
     max_gap_fill_buckets: usize,
     scan_resources: Arc<ScanResources>,
     base_config: SessionConfig,
-    /// A session that serves only as a function registry.
+    /// The session for the plans of other nodes.
     functions: OnceLock<SessionState>,
     cache: Mutex<HashMap<SessionKey, SessionState>>,
 }
@@ -152,8 +154,12 @@ impl SessionCache {
     }
 
     /// Returns the session for a stage from another node, with the given configuration.
-    pub(crate) fn stage_session(&self, config: SessionConfig) -> SessionState {
-        let mut state = self.base_session(SessionKey::default());
+    pub(crate) fn stage_session(
+        &self,
+        config: SessionConfig,
+        query_ctx: &QueryContext,
+    ) -> SessionState {
+        let mut state = self.peer_session(query_ctx).into_owned();
         *state.config_mut() = config.with_extension(self.scan_resources.clone());
         spill::configure(state.config_mut().options_mut(), self.memory_bytes);
         state
@@ -163,10 +169,18 @@ impl SessionCache {
     pub(crate) fn task_context(&self, query_ctx: &Arc<QueryContext>) -> Arc<TaskContext> {
         let mut config = self.base_config.clone();
         query_ctx.attach_to(&mut config);
-        let functions = self
-            .functions
-            .get_or_init(|| self.build_session(&SessionKey::default()));
-        Arc::new(TaskContext::from(functions).with_session_config(config))
+        let functions = self.peer_session(query_ctx);
+        Arc::new(TaskContext::from(&*functions).with_session_config(config))
+    }
+
+    /// Returns the session whose functions the plans of other nodes call.
+    fn peer_session(&self, query_ctx: &QueryContext) -> Cow<'_, SessionState> {
+        let build = || self.build_session(&SessionKey::default());
+        let mut session = Cow::Borrowed(self.functions.get_or_init(build));
+        if query_ctx.cluster.metadata().version() < ClusterVersion::FLEETS {
+            functions::time_bucket::register_for_old_plans(session.to_mut());
+        }
+        session
     }
 
     /// Returns the context for running an existing plan. It has the query context and the limits,

@@ -35,6 +35,8 @@ use crate::expr_util::rewrite_all_exprs;
 pub(crate) struct TimeBucket {
     signature: Signature,
     date_bin: Arc<ScalarUDF>,
+    /// Whether a call without an origin counts even weeks from the Unix epoch.
+    counts_from_epoch: bool,
 }
 
 impl TimeBucket {
@@ -42,15 +44,29 @@ impl TimeBucket {
         TimeBucket {
             signature: Signature::user_defined(Volatility::Immutable),
             date_bin: date_bin(),
+            counts_from_epoch: false,
         }
     }
 }
 
 /// Registers `time_bucket`.
 pub(crate) fn register(session: &mut SessionState) {
-    let bucket = Arc::new(ScalarUDF::new_from_impl(TimeBucket::new()));
+    register_variant(session, TimeBucket::new());
+}
+
+/// Replaces `time_bucket` for running the plans of other nodes, which may be of release 0.1. Their
+/// weeks start on Thursday, while the plans of later releases name the origin.
+pub fn register_for_old_plans(session: &mut SessionState) {
+    let function = TimeBucket {
+        counts_from_epoch: true,
+        ..TimeBucket::new()
+    };
+    register_variant(session, function);
+}
+
+fn register_variant(session: &mut SessionState, function: TimeBucket) {
     session
-        .register_udf(bucket)
+        .register_udf(Arc::new(ScalarUDF::new_from_impl(function)))
         .expect("registering a function cannot fail");
 }
 
@@ -182,7 +198,9 @@ impl ScalarUDFImpl for TimeBucket {
             }
         };
 
-        if let Some(origin) = implied_origin(interval, args.args.len()) {
+        if !self.counts_from_epoch
+            && let Some(origin) = implied_origin(interval, args.args.len())
+        {
             args.arg_fields.push(args.arg_fields[1].clone());
             args.args.push(ColumnarValue::Scalar(origin));
         }
