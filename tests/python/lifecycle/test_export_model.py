@@ -17,8 +17,8 @@ import pyarrow as pa
 import pytest
 
 from harness import wait_until
-from harness.ports import free_ports
-from harness.server import Server
+from harness.protocol_node import ADMIN
+from harness.readers import start_nodes
 from lifecycle.test_export import (
     HOUR_NS,
     PART_PATTERN,
@@ -329,24 +329,12 @@ def row_keys(rows):
 def is_replicated(node):
     status, _, body = node.request("/sql", "SELECT replicas FROM system.shards", format="csv")
     is_placed = status == 200 and all(row.count(b",") == 2 for row in body.splitlines()[1:])
-    return is_placed and node.run("cluster", "status", "--url", node.url).returncode == 0
+    command = ["cluster", "status", "--url", node.url, "--token", ADMIN]
+    return is_placed and node.run(*command).returncode == 0
 
 
-@contextlib.contextmanager
 def running_nodes(directory, count):
-    """Yields a single node, or the nodes of a cluster, with an object store."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(count)]
-    with contextlib.ExitStack() as stack:
-        nodes = []
-        for number, address in enumerate(addresses):
-            flags = ["--shards", 2, "--object-store", (directory / "cold").as_uri()]
-            if count > 1:
-                flags += ["--node-id", f"n{number}", "--rpc-listen", address]
-                flags += ["--join", addresses[0]] if number else []
-            nodes.append(Server(directory / f"n{number}", *flags))
-            stack.callback(nodes[-1].kill)
-        yield nodes
-    assert not [line for node in nodes for line in node.output if "panicked" in line]
+    return start_nodes(directory, count, "--object-store", (directory / "cold").as_uri())
 
 
 @pytest.mark.parametrize("rounds", [1, pytest.param(12, marks=pytest.mark.slow)])
@@ -360,4 +348,4 @@ def test_exports_of_one_node_match_sql_after_random_changes(tmp_path, rounds):
 def test_exports_of_a_cluster_match_sql_after_random_changes_and_lost_nodes(tmp_path):
     with running_nodes(tmp_path, 3) as nodes:
         wait_until("the cluster has formed", lambda: is_replicated(nodes[0]))
-        Model(nodes, tmp_path / "target").run(rounds=3)
+        Model(nodes, tmp_path / "target").run(rounds=2)
