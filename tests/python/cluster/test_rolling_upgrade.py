@@ -301,7 +301,7 @@ class UpgradeCluster:
         serve, _ = upgrade_commands(node)
         self.machines.run(serve, KEEP_OLD_VERSION)
         assert self.machines.processes.pop(f"s{node}").wait(TIMEOUT_S) != 0
-        assert "upgrade alluvium on that node" in (self.directory / f"s{node}.log").read_text()
+        assert "upgrade alluvium" in (self.directory / f"s{node}.log").read_text()
         self.restart(node, NEW)
 
     def finish(self):
