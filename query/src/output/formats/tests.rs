@@ -7,7 +7,7 @@ use datafusion::arrow::array::{
     StringViewArray, StructArray, TimestampMillisecondArray, TimestampNanosecondArray,
     TimestampSecondArray, UInt64Array,
 };
-use datafusion::arrow::compute::concat_batches;
+use datafusion::arrow::compute::{cast, concat_batches};
 use datafusion::arrow::datatypes::{DataType, Field, Int64Type, Schema};
 use datafusion::arrow::ipc::reader::StreamReader;
 use datafusion::common::utils::SingleRowListArrayBuilder;
@@ -191,7 +191,11 @@ fn arrow_and_parquet_round_trip() {
         .unwrap()
         .map(|b| b.unwrap())
         .collect();
-    assert_eq!(concat_batches(&batch().schema(), &read).unwrap(), batch());
+    let read = concat_batches(&read[0].schema(), &read).unwrap();
+    assert_eq!(read.column(1).data_type(), &DataType::Utf8);
+    for (read, written) in read.columns().iter().zip(batch().columns()) {
+        assert_eq!(&cast(read, written.data_type()).unwrap(), written);
+    }
 }
 
 #[test]
