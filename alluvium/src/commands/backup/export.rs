@@ -39,7 +39,8 @@ const MAX_LISTED_DAYS: usize = 31;
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     alluvium export --db fleet --to file:///srv/lake/fleet\n  \
-    alluvium export --db fleet --to s3://bucket/fleet --table car --parts 8 --time-unit us\n\n\
+    alluvium export --db fleet --to s3://bucket/fleet --table car --parts 8\n  \
+    alluvium export --db fleet --to s3://bucket/spark --time-unit us\n\n\
     It writes TABLE/day=YYYY-MM-DD/part-K.parquet with the rows that SELECT * returns. A later run \
     rewrites only the days that may have changed, and continues an interrupted one. It needs a \
     token that may read the whole database. S3 is configured by the AWS_* variables.")]
