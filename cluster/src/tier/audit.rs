@@ -161,13 +161,15 @@ impl Auditor {
         }
     }
 
-    /// Returns the replicas to audit. One that has yet to catch up may list deleted objects.
+    /// Returns the replicas to audit. One that has yet to apply its log or to fetch files may list
+    /// deleted objects.
     fn ready_shards(&self) -> Vec<Arc<Shard>> {
         self.replicas
             .running()
             .into_iter()
             .filter(|replica| self.replicas.has_caught_up(replica))
             .map(|replica| replica.store().clone())
+            .filter(|shard| shard.stats().edits_behind == 0)
             .collect()
     }
 

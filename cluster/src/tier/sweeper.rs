@@ -10,7 +10,8 @@
 //!    map, so the reports cover every shard that exists.
 //!
 //! A key is never used twice, so an object that survives both rounds stays unreferenced. Any number
-//! of nodes may therefore sweep at once. Nothing is deleted while a node or a leader is unreachable.
+//! of nodes may therefore sweep at once. Nothing is deleted while a node or a leader is unreachable,
+//! or while a node is opening its replicas.
 //!
 //! The rounds know only this history of the cluster. A new claim precedes every deletion, and fails
 //! if another copy of the cluster has used the store (`claimed_store`).
@@ -295,6 +296,13 @@ impl ObjectSweeper {
             .collect()
     }
 
+    /// Returns the shards that have a placement, and the children of running splits.
+    fn known_shards(&self) -> BTreeSet<ShardId> {
+        let state = self.metadata.state();
+        let children = state.splits.values().map(|split| split.child);
+        state.placements.keys().copied().chain(children).collect()
+    }
+
     /// Returns every shard with the version of its hash range.
     fn range_versions(&self) -> Result<Vec<(ShardId, Epoch)>> {
         let map = self.metadata.shard_map();
@@ -333,6 +341,10 @@ impl ObjectSweeper {
     }
 
     /// The first round: returns those of `keys` that this node neither uploads nor reads.
+    ///
+    /// # Errors
+    ///
+    /// Fails with a retryable error while a replica on this node's disk has yet to be opened.
     pub(crate) async fn unreferenced_locally(&self, mut keys: Keys) -> Result<Keys> {
         // An upload ends after its edit is applied, so check the uploads first.
         if let Some(tier) = &self.context.tier {
@@ -340,8 +352,24 @@ impl ObjectSweeper {
                 keys.remove(&key);
             }
         }
+
         let slots = self.replicas.all();
+        let mut closed = self.known_shards();
+        for slot in &slots {
+            closed.remove(&slot.shard);
+        }
+
+        let context = self.context.clone();
         run_blocking(move || {
+            // Such a replica will open with its old manifest, and read those files until it has
+            // fetched the new ones.
+            if let Some(shard) = closed.iter().find(|shard| context.has_replica_of(**shard)) {
+                return Err(Error::Unavailable(format!(
+                    "node {} has not yet opened its replica of shard {shard}",
+                    context.local_node.name
+                )));
+            }
+
             for replica in slots.iter().filter_map(|slot| slot.replica().ok()) {
                 replica.store().remove_referenced_objects(&mut keys);
             }

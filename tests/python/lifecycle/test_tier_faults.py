@@ -1,7 +1,10 @@
 """Tests lost objects, and copies of a data directory that share an object store."""
 
+import concurrent.futures
 import contextlib
+import fcntl
 import json
+import pathlib
 import shutil
 import signal
 import subprocess
@@ -595,6 +598,47 @@ def test_cluster_that_is_rolled_back_reports_the_conflict(tmp_path, store):
         assert name in failed.stderr and "retrying" not in failed.stderr
         cluster.sql(remedy(lost))
         cluster.wait("the report ends", lambda: not cluster.health()["lost_objects"])
+    finally:
+        cluster.terminate()
+
+
+@contextlib.contextmanager
+def leased(path):
+    """Makes other processes wait in `open`, for at most the kernel's 45 seconds."""
+    with open(path) as file:
+        # The default signal for a waiting process would end this one.
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        yield
+
+
+@pytest.mark.slow
+@pytest.mark.serial
+def test_objects_are_kept_while_a_node_opens_its_replica(tmp_path, store):
+    cluster = TieredCluster(tmp_path / "c", store)
+    try:
+        cluster.sql("CREATE DATABASE d WITH (tier_after = '7d')")
+        rows = cluster.move(readings(10))
+        [old] = store.objects("d")
+        slow = cluster.storage[0]
+        cluster.stop_node(slow)
+        rows |= cluster.move(readings(10, offset=5))
+        cluster.wait("the day is rewritten", lambda: old not in tiered_paths(cluster.sql))
+
+        def is_refused():
+            assert old in store.objects("d")
+            logs = (pathlib.Path(process["log"]).read_text() for process in cluster.nodes.values())
+            return any(f"node {slow} has not yet opened its replica" in log for log in logs)
+
+        with concurrent.futures.ThreadPoolExecutor() as threads:
+            with leased(cluster.directory / slow / "shards/0/data/MANIFEST"):
+                restarted = threads.submit(cluster.restart, slow)
+                cluster.wait("a sweep is refused", is_refused)
+            restarted.result()
+
+        cluster.wait("garbage is deleted", lambda: store.objects("d") == tiered_paths(cluster.sql))
+        assert store.rows("d") == rows
+        assert cluster.find_errors() == []
     finally:
         cluster.terminate()
 
