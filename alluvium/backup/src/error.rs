@@ -158,6 +158,17 @@ pub enum Error {
         /// The URLs of the files.
         urls: String,
     },
+    /// Files of days that have begun to expire have lost their end.
+    #[error(
+        "table '{table}' has truncated files that cannot be written again, because their days have \
+         begun to expire: restore them from a copy, or move them elsewhere: {urls}"
+    )]
+    TruncatedFiles {
+        /// The name of the table.
+        table: String,
+        /// The URLs of the files.
+        urls: String,
+    },
     /// The name, columns or retention of a table have changed since its export was planned.
     #[error("the table has changed during the export")]
     TableChanged,

@@ -5,8 +5,10 @@ one retention policy of one cluster.
 """
 
 import itertools
+import os
 import time
 
+import pyarrow.parquet
 import pytest
 
 from harness import TIMEOUT_S, wait_until
@@ -127,6 +129,26 @@ def test_rows_that_a_short_retention_keeps_out_of_the_export_are_reported(export
 
     (export.root / path).rename(tmp_path / "earlier.parquet")
     export.check()
+
+
+@pytest.mark.parametrize("size", [0, 100])
+def test_truncated_file_is_written_again_or_reported_if_its_day_expires(node, tmp_path, size):
+    export = new_export(node, tmp_path)
+    export.write(readings(9, 10))
+    export.check()
+    (path,) = [f"{export.root}/{key}" for key in export.files(day_prefix(10))]
+
+    os.truncate(path, size)
+    export.check()
+
+    export.execute(f"ALTER TABLE t {retention_until_noon(10)} PURGE")
+    pyarrow.parquet.write_table(pyarrow.parquet.ParquetFile(path).read().slice(1), path)
+    export.run()
+
+    os.truncate(path, size)
+    stderr = export.run(code=1).stderr
+    assert "truncated files" in stderr and path in stderr
+    assert os.path.getsize(path) == size
 
 
 def test_missing_part_of_an_expiring_day_is_written_beside_the_others(export):

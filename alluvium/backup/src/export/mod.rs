@@ -70,6 +70,12 @@ impl ExportSummary {
                 urls: table.incomplete_files.join(", "),
             });
         }
+        if !table.truncated_files.is_empty() {
+            self.failures.push(Error::TruncatedFiles {
+                table: name.clone(),
+                urls: table.truncated_files.join(", "),
+            });
+        }
         self.tables.insert(name, table);
     }
 }

@@ -1,6 +1,6 @@
 //! What a target records about the files of one table, and what a run does with each of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use cluster::export::TablePlan;
 use model::{TableId, Timestamp};
@@ -25,6 +25,8 @@ pub(super) struct PartRecord {
     pub(super) fingerprint: Option<u64>,
     /// Number of rows. A part without rows has no file.
     pub(super) rows: u64,
+    /// The size of the file. A file of another size was truncated or replaced by something else.
+    pub(super) bytes: u64,
     /// Whether a later run has counted the same number of rows. Until then, the file may have a
     /// row that arrived after the fingerprint and was deleted without leaving a trace in the next.
     pub(super) is_confirmed: bool,
@@ -48,13 +50,13 @@ pub(super) enum PartAction {
 }
 
 impl TableState {
-    /// Returns the action for each part that has rows in `plan`, or a record. `files` has the keys
+    /// Returns the action for each part that has rows in `plan`, or a record. `files` has the sizes
     /// of the table's files.
     pub(super) fn actions(
         &self,
         plan: &TablePlan,
         parts: u32,
-        files: &BTreeSet<String>,
+        files: &BTreeMap<String, u64>,
     ) -> BTreeMap<Part, PartAction> {
         let parts_of_day = |&day| (0..parts).map(move |index| Part { day, index });
         let visible_days = plan.days.range(plan.expired_before.day()..);
@@ -62,22 +64,23 @@ impl TableState {
             .flat_map(|(day, _)| parts_of_day(day))
             .chain(self.parts.keys().copied())
             .map(|part| {
-                let has_file = files.contains(&part.key(plan));
-                (part, self.action(plan, part, has_file))
+                let file_bytes = files.get(&part.key(plan)).copied();
+                (part, self.action(plan, part, file_bytes))
             })
             .collect()
     }
 
-    fn action(&self, plan: &TablePlan, part: Part, has_file: bool) -> PartAction {
+    fn action(&self, plan: &TablePlan, part: Part, file_bytes: Option<u64>) -> PartAction {
         let record = self.parts.get(&part);
         let read_in = record.map_or(0, |record| record.retention_generation);
-        if has_file && part.starts_before(lost_before(plan, read_in)) {
+        if file_bytes.is_some() && part.starts_before(lost_before(plan, read_in)) {
             return PartAction::Preserve;
         }
 
         let latest = fingerprint(plan, part);
         let current = record.filter(|record| {
-            latest.is_some() && record.fingerprint == latest && has_file == (record.rows > 0)
+            let expected_bytes = (record.rows > 0).then_some(record.bytes);
+            latest.is_some() && record.fingerprint == latest && file_bytes == expected_bytes
         });
         match current {
             None => PartAction::Write,
@@ -151,6 +154,7 @@ mod tests {
         let record = PartRecord {
             fingerprint: fingerprint(&plan, PART),
             rows: 7,
+            bytes: 900,
             is_confirmed: false,
             last_time: None,
             retention_generation: 3,
@@ -165,11 +169,11 @@ mod tests {
     #[test]
     fn file_is_preserved_from_the_first_expired_nanosecond() {
         let (mut plan, state) = exported_table();
-        assert_eq!(state.action(&plan, PART, true), PartAction::Confirm(7));
+        assert_eq!(state.action(&plan, PART, Some(900)), PartAction::Confirm(7));
 
         plan.expired_before.0 += 1;
-        assert_eq!(state.action(&plan, PART, true), PartAction::Preserve);
-        assert_eq!(state.action(&plan, PART, false), PartAction::Write);
+        assert_eq!(state.action(&plan, PART, Some(900)), PartAction::Preserve);
+        assert_eq!(state.action(&plan, PART, None), PartAction::Write);
     }
 
     #[test]
@@ -182,7 +186,7 @@ mod tests {
                 generation,
                 removed_before: Timestamp(20 * DAY),
             });
-            assert_eq!(state.action(&plan, PART, true), action);
+            assert_eq!(state.action(&plan, PART, Some(900)), action);
         }
     }
 }

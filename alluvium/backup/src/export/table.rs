@@ -47,12 +47,14 @@ pub struct TableSummary {
     pub expired_days: BTreeSet<String>,
     /// The URLs of the files of such days that end before the table's last row of the day.
     pub incomplete_files: Vec<String>,
+    /// The URLs of the files of such days that are not whole Parquet files.
+    pub truncated_files: Vec<String>,
 }
 
 /// The result of the work on one part.
 enum PartOutcome {
     Confirmed,
-    Written { record: PartRecord, bytes: u64 },
+    Written(PartRecord),
 }
 
 /// The rows of a part, in a file that is not visible yet.
@@ -68,8 +70,8 @@ pub(super) struct TableExport<'a> {
     target: TableTarget<'a>,
     name: &'a str,
     plan: TablePlan,
-    /// The keys of the files that the target had at the start.
-    files: BTreeSet<String>,
+    /// The sizes of the files that the target had at the start, by key.
+    files: BTreeMap<String, u64>,
     /// First attempts to download share this lock, and retries hold it alone.
     downloads: RwLock<()>,
 }
@@ -112,6 +114,9 @@ impl<'a> TableExport<'a> {
             if self.has_later_rows(part, &state).await? {
                 summary.incomplete_files.push(self.file_url(part));
             }
+            if self.is_truncated(part, &state).await? {
+                summary.truncated_files.push(self.file_url(part));
+            }
         }
 
         actions.retain(|_, action| matches!(action, PartAction::Write | PartAction::Confirm(_)));
@@ -138,6 +143,21 @@ impl<'a> TableExport<'a> {
 
         let source = part.source(self.name, &self.plan, self.run.layout().parts);
         Ok(self.run.source.last_time(&source).await? > exported)
+    }
+
+    /// Returns whether the file of `part` has lost its end. Another size alone is allowed, because
+    /// users remove the rows of erased devices from expired days.
+    async fn is_truncated(&self, part: Part, state: &TableState) -> Result<bool> {
+        let key = part.key(&self.plan);
+        let bytes = self.files[&key];
+        if state.parts.get(&part).map(|record| record.bytes) == Some(bytes) {
+            return Ok(false);
+        }
+
+        let Some(start) = bytes.checked_sub(PARQUET_MAGIC.len() as u64) else {
+            return Ok(true);
+        };
+        Ok(self.target.read_range(&key, start..bytes).await? != PARQUET_MAGIC)
     }
 
     /// DuckDB would return the date of the directory in place of a column `day`.
@@ -189,16 +209,23 @@ impl<'a> TableExport<'a> {
             let record = state
                 .parts
                 .entry(part)
-                .or_insert(self.record(part, 0, None));
+                .or_insert(self.record(part, 0, 0, None));
             record.fingerprint = None;
         }
     }
 
     /// Returns the record of a part that was just read.
-    fn record(&self, part: Part, rows: u64, last_time: Option<Timestamp>) -> PartRecord {
+    fn record(
+        &self,
+        part: Part,
+        rows: u64,
+        bytes: u64,
+        last_time: Option<Timestamp>,
+    ) -> PartRecord {
         PartRecord {
             fingerprint: fingerprint(&self.plan, part),
             rows,
+            bytes,
             is_confirmed: rows == 0,
             last_time,
             retention_generation: self.plan.retention_generation,
@@ -248,7 +275,7 @@ impl<'a> TableExport<'a> {
         state: &mut TableState,
         summary: &mut TableSummary,
     ) {
-        let PartOutcome::Written { record, bytes } = outcome else {
+        let PartOutcome::Written(record) = outcome else {
             let record = state.parts.entry(part);
             record.and_modify(|record| record.is_confirmed = true);
             return;
@@ -268,12 +295,12 @@ impl<'a> TableExport<'a> {
         } else {
             summary.files_written += 1;
             summary.rows_written += rows;
-            summary.bytes_written += bytes;
+            summary.bytes_written += record.bytes;
         }
     }
 
     fn has_file(&self, part: Part) -> bool {
-        self.files.contains(&part.key(&self.plan))
+        self.files.contains_key(&part.key(&self.plan))
     }
 
     fn file_url(&self, part: Part) -> String {
@@ -314,10 +341,7 @@ impl<'a> TableExport<'a> {
 
         let checked = self.check_download(part, &download, &source).await;
         let bytes = download.bytes;
-        let written = |rows| PartOutcome::Written {
-            record: self.record(part, rows, last_time),
-            bytes,
-        };
+        let written = |rows| PartOutcome::Written(self.record(part, rows, bytes, last_time));
         if let Ok(rows @ 1..) = checked {
             self.target.publish(download.file).await?;
             return Ok(written(rows));

@@ -10,8 +10,9 @@
 //!
 //! The directory of a table only ever has complete files, because readers take all that it has.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
+use std::ops::Range;
 
 use cluster::export::ExportPlan;
 use futures::TryStreamExt;
@@ -233,8 +234,8 @@ impl TableTarget<'_> {
         write_json(self.repository, &self.record_key("state.json"), state).await
     }
 
-    /// Returns the keys of the table's Parquet files, relative to its directory.
-    pub(super) async fn list_files(&self) -> Result<BTreeSet<String>> {
+    /// Returns the sizes in bytes of the table's Parquet files, by key relative to its directory.
+    pub(super) async fn list_files(&self) -> Result<BTreeMap<String, u64>> {
         let directory = parse_key(self.directory.clone());
         let listing = self.repository.store.list(Some(&directory));
         let objects: Vec<_> = listing
@@ -243,11 +244,19 @@ impl TableTarget<'_> {
             .map_err(|error| self.repository.error("list", &directory, error))?;
 
         let prefix = format!("{directory}/");
-        let keys = objects
-            .iter()
-            .filter_map(|object| object.location.as_ref().strip_prefix(&prefix))
-            .filter(|key| key.ends_with(".parquet"));
-        Ok(keys.map(str::to_owned).collect())
+        let files = objects.iter().filter_map(|object| {
+            let key = object.location.as_ref().strip_prefix(&prefix)?;
+            Some((key.to_owned(), object.size))
+        });
+        Ok(files.filter(|(key, _)| key.ends_with(".parquet")).collect())
+    }
+
+    /// Returns some bytes of the file `key`.
+    pub(super) async fn read_range(&self, key: &str, range: Range<u64>) -> Result<Vec<u8>> {
+        let key = self.file_key(key);
+        let bytes = self.repository.store.get_range(&key, range).await;
+        let bytes = bytes.map_err(|error| self.repository.error("read", &key, error))?;
+        Ok(bytes.to_vec())
     }
 
     /// Starts to write the file `key`, which will have at most about `bytes`.
