@@ -74,7 +74,7 @@ pub enum Error {
         /// The cause.
         reason: String,
     },
-    /// The body would create an [`UntaggedTable`](crate::rows::UntaggedTable).
+    /// The body would create a table without tags, for rows with their own times.
     #[error("{reason}")]
     UntaggedTable {
         /// The description, with the remedy.

@@ -112,7 +112,11 @@ impl Sender {
             report.emit(Event::Retry(event));
         };
         let rejected = match self.retrier.write(&self.client, request, on_retry).await {
-            Ok(_) => 0,
+            Ok(None) => 0,
+            Ok(Some(warning)) => {
+                report.emit(Event::Note(&warning));
+                0
+            }
             Err(error) => {
                 if !may_be_stored && !is_outcome_unknown(&error) {
                     report.counts.in_flight = 0;

@@ -117,6 +117,7 @@ impl Parser {
         let committed = table.map(|table| &*self.tables.get(table).schema);
         let name = self.record.text(source, self.record.table);
         let current = self.schema_changes.draft(name).or(committed);
+        self.quoted_decimals.collect(&self.record, source, current);
         rules.adapt_odd_values(&mut self.record, source, current);
     }
 

@@ -14,7 +14,7 @@ use super::record::Record;
 use super::record_origin::RecordOrigin;
 use super::{
     CELL_BYTES, MAX_APPEND_BODY_BYTES, MAX_REPORTED_REJECTIONS, ParseOptions, Parser, Precision,
-    UntaggedTable,
+    SchemaWarning,
 };
 use crate::error::Error;
 
@@ -220,7 +220,7 @@ impl<'a> RecordSink<'a> {
             .is_some_and(|column| column.kind == ColumnKind::Field(ColumnType::Str))
     }
 
-    /// Reports record `number` as an [`UntaggedTable`], unless some record gives its table a tag.
+    /// Reports record `number` in a [`SchemaWarning`], unless some record gives its table a tag.
     pub(crate) fn expect_tags(
         &mut self,
         original: &[u8],
@@ -228,8 +228,8 @@ impl<'a> RecordSink<'a> {
         reason: String,
         is_allowed: bool,
     ) {
-        let untagged = || UntaggedTable {
-            warning: RejectedLine {
+        let untagged = || SchemaWarning {
+            line: RejectedLine {
                 line_number: number,
                 original_line: reported_text(original),
                 reason,
@@ -239,7 +239,7 @@ impl<'a> RecordSink<'a> {
         };
         self.parser
             .parsed
-            .untagged_table
+            .schema_warning
             .get_or_insert_with(untagged);
     }
 

@@ -25,17 +25,17 @@ impl Parser {
         schema: &mut Arc<DatabaseSchema>,
         options: &ParseOptions<'_>,
     ) -> Result<ParsedBody, Error> {
-        let mut untagged_table = None;
+        let mut schema_warning = None;
         for _ in 0..MAX_PARSES {
             let options = ParseOptions {
                 schema: Some(&*schema),
                 ..*options
             };
             let mut parsed = self.decode(decoder, body, &options)?;
-            untagged_table = untagged_table.or(parsed.untagged_table.take());
+            schema_warning = schema_warning.or(parsed.schema_warning.take());
             if !parsed.needs_schema_change() {
                 return Ok(ParsedBody {
-                    untagged_table,
+                    schema_warning,
                     ..parsed
                 });
             }

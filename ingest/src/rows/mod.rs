@@ -259,15 +259,16 @@ pub struct ParsedBody {
     pub schema_changes: Vec<(Arc<str>, Vec<NewColumn>)>,
     /// Changes to columns that valid lines need, to be committed after `schema_changes`.
     pub column_changes: Vec<ColumnChange>,
-    /// Set if the table of the rows has no tags, and the sender has not asked for that.
-    pub untagged_table: Option<UntaggedTable>,
+    /// Set if the table of the rows may not be as the sender expects.
+    pub schema_warning: Option<SchemaWarning>,
 }
 
-/// A table without tags for rows with their own times, which merge if two devices send the same.
+/// A warning about a table: it has no tags for rows with their own times, which merge if two
+/// devices send the same, or it gets a numeric column for text that may be a version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UntaggedTable {
-    /// The first such row, with the remedy.
-    pub warning: RejectedLine,
+pub struct SchemaWarning {
+    /// The remedy, with the first row without tags. A warning about columns has no row.
+    pub line: RejectedLine,
     /// Whether the rows are stored, because the table exists or the sender cannot react to an error.
     pub is_allowed: bool,
 }
@@ -301,6 +302,7 @@ pub struct Parser {
     pub(crate) record: Record,
     /// The error that names the fields that were left out of the current record, if any were.
     omission: Option<LineError>,
+    quoted_decimals: odd_values::QuotedDecimals,
     /// Bytes of the string fields so far, of senders that have only the permission `append`.
     appended_text_bytes: u64,
     /// Incremented for each new set of batches. Distinguishes current series slots from stale ones.
@@ -413,6 +415,7 @@ impl Parser {
         self.series
             .set_block_version(options.erasures.and_then(ErasureBlock::version));
         self.lookahead.clear();
+        self.quoted_decimals.clear();
         self.appended_text_bytes = 0;
         self.has_attribute_rows = false;
         self.origin = None;
@@ -447,8 +450,9 @@ impl Parser {
             .iter()
             .flat_map(|(_, columns)| columns);
         if new_columns.any(|column| column.field.is_none()) {
-            parsed.untagged_table = None;
+            parsed.schema_warning = None;
         }
+        self.quoted_decimals.report(&mut parsed);
         if parsed.needs_schema_change() {
             parsed.batches.clear();
             parsed.rows = 0;

@@ -160,7 +160,7 @@ impl Parser {
                         && !sink.has_skipped()
                 }
             };
-            let has_warning = parser.parsed.untagged_table.take().is_some();
+            let has_warning = parser.parsed.schema_warning.take().is_some();
             (is_accepted && !has_warning).then_some(()).ok_or(())
         })
         .ok()?;

@@ -81,8 +81,7 @@ pub struct WriteSummary {
     pub rejected: Vec<RejectedLine>,
     /// The first rejected line that is not of an erased device.
     pub first_invalid: Option<Box<RejectedLine>>,
-    /// The first row of an [`UntaggedTable`](crate::rows::UntaggedTable) that the body has written to.
-    /// It does not count as rejected.
+    /// The [`SchemaWarning`](crate::rows::SchemaWarning) of the body. It does not count as rejected.
     pub warning: Option<Box<RejectedLine>>,
     /// Whether the valid lines are durable and visible. If `false`, nothing was stored.
     pub stored: bool,
@@ -91,7 +90,7 @@ pub struct WriteSummary {
 impl WriteSummary {
     /// Returns the summary of a body before any of it is stored.
     pub(super) fn new(arrived_at: Timestamp, parsed: &ParsedBody) -> WriteSummary {
-        let untagged_table = parsed.untagged_table.as_ref();
+        let schema_warning = parsed.schema_warning.as_ref();
         WriteSummary {
             arrived_at,
             base_timestamp: parsed.base_timestamp,
@@ -102,7 +101,7 @@ impl WriteSummary {
             skipped_rows: parsed.skipped_rows as u64,
             rejected: parsed.rejected.clone(),
             first_invalid: parsed.first_invalid.clone().map(Box::new),
-            warning: untagged_table.map(|table| Box::new(table.warning.clone())),
+            warning: schema_warning.map(|warning| Box::new(warning.line.clone())),
             stored: false,
         }
     }

@@ -55,13 +55,13 @@ impl Ingest {
         }
 
         // A sender that cannot react is warned only by the parse before the table is created.
-        let mut untagged_table = None;
+        let mut schema_warning = None;
         for _ in 0..MAX_SCHEMA_UPDATE_ATTEMPTS {
             refuse_untagged_table(&parsed)?;
-            untagged_table = untagged_table.or(parsed.untagged_table.take());
+            schema_warning = schema_warning.or(parsed.schema_warning.take());
             if !parsed.needs_schema_change() || write.request.refuses(&parsed) {
                 return Ok(ParsedBody {
-                    untagged_table,
+                    schema_warning,
                     ..parsed
                 });
             }
@@ -267,9 +267,9 @@ fn may_accept_after_refresh(before: SchemaState<'_>, latest: SchemaState<'_>) ->
 
 /// Fails if the body would create a table without tags, and its sender can correct that.
 fn refuse_untagged_table(parsed: &ParsedBody) -> Result<(), Error> {
-    match &parsed.untagged_table {
-        Some(table) if !table.is_allowed => Err(Error::UntaggedTable {
-            reason: table.warning.reason.clone(),
+    match &parsed.schema_warning {
+        Some(warning) if !warning.is_allowed => Err(Error::UntaggedTable {
+            reason: warning.line.reason.clone(),
         }),
         _ => Ok(()),
     }

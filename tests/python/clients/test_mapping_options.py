@@ -33,6 +33,8 @@ OPTIONS = {
     "plain": "",
     "untagged": "",
     "single": "tags=",
+    "stamped": "time_key=sent",
+    "versions": "",
 }
 
 
@@ -356,6 +358,47 @@ def test_table_needs_no_tag_from_a_record_without_a_time_or_once_it_exists(node)
         assert status == 204
         assert ("device_key" in headers.get("x-alluvium-warning", "")) == is_warned
     assert post(node, [{"time": T, "v": 1}, reading(v=2)], table="mixed")[0] == 204
+
+
+@pytest.mark.parametrize(("db", "stored"), [("http", [2, 3]), ("mqtt", [1, 2, 3])])
+def test_record_without_the_time_key_is_reported_unless_it_is_null(node, db, stored):
+    times = [{"Sent": T}, {"sent": T}, {"sent": None}]
+    messages = [{"device_id": "a", "v": n, **time} for n, time in enumerate(times, start=1)]
+
+    assert send(node, db, "stamped", *messages).count("has no key 'sent'") == 1
+    assert [v for (v,) in rows(node, "SELECT v FROM stamped ORDER BY v", db)] == stored
+
+
+def test_arrow_stream_without_the_time_key_is_refused(node):
+    table = pyarrow.table({"Sent": [T], "device_id": ["a"], "v": [1]})
+    sink = pyarrow.BufferOutputStream()
+    with pyarrow.ipc.new_stream(sink, table.schema) as stream:
+        stream.write_table(table)
+
+    body = sink.getvalue().to_pybytes()
+    status, _, error = node.request("/api/v1/write/arrow", body, table="frame", time_key="sent")
+    assert status == 400 and "no column 'sent'" in json.loads(error)["message"]
+
+
+@pytest.mark.parametrize("db", ["mqtt", "file"])
+def test_quoted_decimal_that_starts_a_numeric_column_is_reported_once(node, db):
+    messages = [reading(time=T + n, fw="2026.20", c=4.5, count="7", tag="1.2.3") for n in range(2)]
+    reports = send(node, db, "versions", *messages)
+    assert reports.count("text stored as numbers") == 1 and "('fw')" in reports
+
+
+def test_remedy_for_a_quoted_version_keeps_its_text(node):
+    def write():
+        body = json.dumps(reading(fw="2026.20", c=4.5))
+        status, headers, _ = node.request("/api/v1/write/json", body, table="firmware")
+        assert status == 204
+        return headers.get("x-alluvium-warning", "")
+
+    assert "('fw')" in write()
+    rows(node, "ALTER TABLE firmware DROP COLUMN fw")
+    rows(node, "ALTER TABLE firmware ADD COLUMN fw TEXT")
+    assert write() == ""
+    assert rows(node, "SELECT fw FROM firmware") == [("2026.20",)]
 
 
 def test_empty_tags_declares_one_series(node, db):

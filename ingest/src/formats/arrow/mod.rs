@@ -37,7 +37,8 @@ pub struct ArrowDecoder {
     pub tag_columns: Vec<String>,
     /// The column that is stored in the device tag, and that every row must have.
     pub device_column: Option<String>,
-    /// The column with the timestamps. Rows without one get the arrival time.
+    /// The column with the timestamps. Rows without one get the arrival time. The column must
+    /// exist, unless it is called `time`.
     pub time_column: String,
     /// The position from which all columns are fields, even if a tag has the same name.
     pub first_field: Option<usize>,
@@ -206,6 +207,13 @@ impl Layout {
                 Some((column, tag.ok_or_else(|| invalid(NO_DEVICE_TAG))?))
             }
         };
+
+        let time_column = &decoder.time_column;
+        if time_column != TIME_COLUMN && schema.column_with_name(time_column).is_none() {
+            return Err(invalid(format!(
+                "missing time: the stream has no column '{time_column:.255}'; correct time_key"
+            )));
+        }
 
         let mut device_tag = None;
         let mut names = decoder.table.clone();

@@ -15,7 +15,7 @@ mod senml;
 #[cfg(test)]
 mod tests;
 
-use model::schema::DEFAULT_ROUTING_TAG;
+use model::schema::{DEFAULT_ROUTING_TAG, TIME_COLUMN};
 use model::{ColumnType, Timestamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -222,6 +222,7 @@ impl RecordBuilder<'_> {
         if row.is_envelope && time.is_none() {
             return Ok(());
         }
+        let missing_time = time.map_or_else(|| self.check_time_key(row), |_| Ok(None))?;
         let time = time.map(|time| {
             let is_batch = self.number > 1 || rows.has_more();
             let arrival = sink.message_arrival();
@@ -230,10 +231,10 @@ impl RecordBuilder<'_> {
                 .resolve_on_arrival(time, arrival, is_batch, || series_hash(row, default_tag))
         });
         if !has_samples {
-            return self.append_row(row, time, is_fallback_time, None, sink);
+            return self.append_row(row, time, is_fallback_time, missing_time, sink);
         }
 
-        let warning = rows.start_samples(time).err();
+        let warning = rows.start_samples(time).err().or(missing_time);
         let mut appended = self.append_row(rows.row(), time, is_fallback_time, warning, sink);
         while !sink.is_done()
             && let Some(time) = rows.next_sample()
@@ -433,6 +434,29 @@ impl RecordBuilder<'_> {
             "conflicting devices: the value of device_key is not '{constant:.255}', which the topic \
              or a parameter stores in '{tag}'; remove device_key, or give that tag another name"
         )))
+    }
+
+    /// Fails if `row`, which has no time, lacks the key that `time_key` names, as it does if that is
+    /// misspelled. An unattended sender gets a warning instead. `null` asks for the arrival time.
+    fn check_time_key(&self, row: &Row<'_>) -> Result<Option<LineError>, LineError> {
+        let key = self.decoder.mapping.time_key.as_deref();
+        let Some(key) = key.filter(|key| *key != TIME_COLUMN) else {
+            return Ok(None);
+        };
+        let mut leaves = row.leaves.iter();
+        if leaves.any(|leaf| matches!(leaf.role, Role::Time(_))) {
+            return Ok(None);
+        }
+
+        let reason = format!(
+            "missing time: the record has no key '{key:.255}'; correct time_key, or send that key, \
+             with null for the arrival time"
+        );
+        if self.is_unattended {
+            let reason = format!("row stored at its arrival time: {reason}");
+            return Ok(Some(LineError::warning(reason)));
+        }
+        Err(LineError::parse(reason))
     }
 
     #[cold]

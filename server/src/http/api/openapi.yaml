@@ -1250,8 +1250,9 @@ components:
       name: time_key
       in: query
       description: >-
-        The key with the time. A record without it gets the arrival time. If this is omitted, the
-        key is `time`, or else a plausible `timestamp`.
+        The key with the time. A record that lacks it is rejected, and `null` means the arrival
+        time. If this is omitted, the key is `time`, or else a plausible `timestamp`; a record
+        without either gets the arrival time.
       schema: {type: string}
     dryRun:
       name: dry_run

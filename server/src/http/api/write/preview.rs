@@ -70,14 +70,16 @@ fn preview_body(preview: &Preview) -> Vec<u8> {
         original_line: &line.original_line,
         error_message: &line.reason,
     });
-    let untagged_table = parsed.untagged_table.iter();
+    let schema_warning = parsed.schema_warning.iter();
     let mut body = PreviewBody {
         row_count: parsed.rows,
         uses_arrival_time: parsed.base_timestamp.is_some(),
         absent_values: parsed.absent_values,
         rejected: rejected.take(MAX_LISTED_ROWS).collect(),
         rejected_count: parsed.rejected_count,
-        warnings: untagged_table.map(|table| &*table.warning.reason).collect(),
+        warnings: schema_warning
+            .map(|warning| &*warning.line.reason)
+            .collect(),
         ..PreviewBody::default()
     };
 
