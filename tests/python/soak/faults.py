@@ -6,7 +6,7 @@ import signal
 import time
 
 from harness.network import CUT
-from soak.workload import DEADLINE_S, Workload
+from soak.workload import DEADLINE_S, Client, Workload
 
 # These nodes are paused and partitioned but never restarted, so that a leak has time to show.
 LONG_LIVED = ["storage-1", "ingest-1", "query-1"]
@@ -32,6 +32,11 @@ class Faults(Workload):
         if time.monotonic() < self.last_round + interval_s:
             return
         self.last_round = time.monotonic()
+
+        # A scan of a whole table can take longer than the time between two faults.
+        if Client.longest_wait_s() > DEADLINE_S / 2:
+            self.counts["rounds left out for a waiting request"] += 1
+            return
 
         if not self.schedule:
             self.schedule = 4 * [self.kill] + 2 * [self.pause, self.partition]

@@ -1,6 +1,7 @@
 """A client that retries as an application would, and the base class of all workloads."""
 
 import collections
+import contextlib
 import itertools
 import json
 import os
@@ -17,7 +18,7 @@ from harness.netns_cluster import HEADERS, TOKEN
 # The database whose old days move to the object store. Those of `default` stay local.
 TIERED = "tiered"
 DAY_S = 86_400
-# Consecutive faults may delay an operation for this long.
+# Consecutive faults may delay an operation for this long. They pause after half of it.
 DEADLINE_S = 150
 ATTEMPT_TIMEOUT_S = 30
 RETRY_DELAY_S = 0.2
@@ -69,6 +70,9 @@ def run_command(cluster, *arguments, check=True, timeout_s=8 * DEADLINE_S):
 class Client:
     """Sends each request to the next node until one accepts it. Only a 503 is a valid failure."""
 
+    # When each request of any client that is in progress was first sent.
+    pending = []
+
     def __init__(self, write_urls, query_urls):
         self.write_urls = itertools.cycle(write_urls)
         self.query_urls = itertools.cycle(query_urls)
@@ -78,21 +82,38 @@ class Client:
     def for_cluster(cls, cluster):
         return cls(*(map(cluster.url, cluster.nodes_with_role(r)) for r in ("ingest", "query")))
 
+    @classmethod
+    def longest_wait_s(cls):
+        """Returns the age of the oldest request that is in progress."""
+        now = time.monotonic()
+        return now - min(cls.pending.copy(), default=now)
+
+    @contextlib.contextmanager
+    def track_request(self):
+        started = time.monotonic()
+        self.pending.append(started)
+        try:
+            yield started + DEADLINE_S
+        finally:
+            self.pending.remove(started)
+
     def send(self, urls, path, body, headers=HEADERS, rejection=None):
         """Returns the response body. With `rejection`, it must be that of a 400 with this text."""
-        deadline = time.monotonic() + DEADLINE_S
-        for url in urls:
-            response = send_request(url, path, body, headers, ATTEMPT_TIMEOUT_S)
-            if response and response[0] < 300:
-                assert not rejection, f"{url}: nothing was rejected: {body:.200}"
-                return response[1]
-            if response and response[0] == 400 and rejection and rejection in response[1]:
-                return response[1]
+        with self.track_request() as deadline:
+            for url in urls:
+                response = send_request(url, path, body, headers, ATTEMPT_TIMEOUT_S)
+                if response and response[0] < 300:
+                    assert not rejection, f"{url}: nothing was rejected: {body:.200}"
+                    return response[1]
+                if response and response[0] == 400 and rejection and rejection in response[1]:
+                    return response[1]
 
-            is_retryable = not response or response[0] == 503
-            assert is_retryable and time.monotonic() < deadline, f"{url}: {body:.200}: {response}"
-            self.retries += 1
-            time.sleep(RETRY_DELAY_S)
+                is_retryable = not response or response[0] == 503
+                assert is_retryable and time.monotonic() < deadline, (
+                    f"{url}: {body:.200}: {response}"
+                )
+                self.retries += 1
+                time.sleep(RETRY_DELAY_S)
 
     def write(self, db, lines, headers=HEADERS, rejection=None):
         """Writes lines whose times are in seconds."""
