@@ -173,7 +173,6 @@ def measure(context):
 
     arguments = context.arguments
     first_s = (int(time.time()) // DAY_S - DAYS) * DAY_S
-    path = write_lines(context.directory / "lines.lp", generate_lines(arguments.devices, first_s))
     clients = {}
 
     def take_turn(contestant, index):
@@ -184,7 +183,9 @@ def measure(context):
         ]
         return time_spelling(*clients[build], spelling, requests), None
 
-    with contextlib.ExitStack() as cleanup:
+    with context.scratch() as scratch, contextlib.ExitStack() as cleanup:
+        lines = generate_lines(arguments.devices, first_s)
+        path = write_lines(scratch.directory / "lines.lp", lines)
         for build in context.builds:
             with step(f"loading {build.name}"):
                 flags = ["--shards=2", "--pg-listen=127.0.0.1:0"]
