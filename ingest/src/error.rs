@@ -74,9 +74,10 @@ pub enum Error {
         /// The cause.
         reason: String,
     },
-    /// The body would create a table without tags, for rows with their own times.
+    /// The body would create a table without tags for rows with their own times, or a numeric
+    /// column for text that may be a version.
     #[error("{reason}")]
-    UntaggedTable {
+    AmbiguousSchema {
         /// The description, with the remedy.
         reason: String,
     },
@@ -144,7 +145,7 @@ impl Error {
             | Error::RetentionPolicyNotFound { .. }
             | Error::IdempotencyConflict
             | Error::TooSparse
-            | Error::UntaggedTable { .. }
+            | Error::AmbiguousSchema { .. }
             | Error::InvalidBody { .. } => ErrorKind::InvalidRequest,
             // Clients drop points after an invalid request, and these points are valid.
             Error::BodyTimeout

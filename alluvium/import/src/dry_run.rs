@@ -8,7 +8,7 @@ use ingest::{ArrowDecoder, Decoder, JsonDecoder, LineProtocolDecoder};
 use model::schema::{DEFAULT_ROUTING_TAG, NewColumn, TIME_COLUMN, validate_database_name};
 use model::{DatabaseId, DatabaseSchema, TableId, Timestamp};
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::item::{Batch, BodyFormat, ExistingTable, Target};
 use crate::progress::Report;
 
@@ -80,6 +80,9 @@ impl DryRun {
         let parsed = self
             .parser
             .dry_run(&*decoder, &batch.body, schema, &options)?;
+        if let Some(refusal) = parsed.schema_warning.filter(|warning| !warning.is_allowed) {
+            return Err(Error::refused(refusal.line.reason));
+        }
 
         for line in &parsed.rejected {
             let position = batch.positions.of(line.line_number as u64);

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::io::Read;
 
 use ingest::formats::json::{Role, Row, RowValue, Rows, SenmlTime, ValueKind};
-use ingest::mapping::{Duplicates, Mapping, is_placeholder, is_plain_number};
+use ingest::mapping::{Duplicates, Mapping, is_placeholder, starts_numeric_column};
 use ingest::rows::FALLBACK_TIME_KEY;
 use model::schema::TIME_COLUMN;
 use model::{ColumnType, Timestamp};
@@ -411,13 +411,16 @@ impl<'a> Reader<'a> {
     fn type_of(&self, value: &RowValue<'_>) -> Option<ColumnType> {
         let column = self.column_type(value.name);
         let may_be_numeric = !matches!(column, Some(ColumnType::Str | ColumnType::Bool));
+        let quoted_numbers = self.context.options.mapping.quoted_numbers;
         let is_number = match value.kind {
             ValueKind::Null | ValueKind::Placeholder => return None,
             ValueKind::Bool(_) => return Some(ColumnType::Bool),
             ValueKind::Number { .. } => true,
             ValueKind::Text if !may_be_numeric => false,
             ValueKind::Text if is_placeholder(value.text) => return None,
-            ValueKind::Text if column.is_none() => is_plain_number(value.text),
+            ValueKind::Text if column.is_none() => {
+                starts_numeric_column(value.text, quoted_numbers)
+            }
             ValueKind::Text => value.text.trim().parse::<f64>().is_ok(),
         };
 
@@ -507,6 +510,7 @@ impl<'a> Reader<'a> {
             time_key: Some(self.time_key().to_owned()),
             // The rows have been compared across the whole file.
             duplicates: Some(Duplicates::Overwrite),
+            quoted_numbers: self.context.options.mapping.quoted_numbers,
             ..Mapping::default()
         };
         let target = Target {

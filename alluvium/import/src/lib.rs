@@ -49,7 +49,7 @@ mod summary;
 mod text;
 mod times;
 
-pub use ingest::mapping::{Duplicates, Mapping, TimeFormat, TimeZone};
+pub use ingest::mapping::{Duplicates, Mapping, QuotedNumbers, TimeFormat, TimeZone};
 
 pub use self::error::Error;
 pub use self::importer::{Destination, Importer};

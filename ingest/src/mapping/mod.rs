@@ -23,10 +23,10 @@ pub use self::repeated_hour::RepeatedHour;
 pub(crate) use self::time::scale_decimal;
 pub use self::time::{ParsedTime, TimeError, TimeParser, TimeZone};
 pub use self::time_format::TimeFormat;
-pub use crate::rows::text_values::{is_placeholder, is_plain_number};
+pub use crate::rows::text_values::{is_placeholder, is_plain_number, starts_numeric_column};
 
 /// The names of the options, as [`Mapping::set`] takes them.
-pub const OPTION_NAMES: [&str; 10] = [
+pub const OPTION_NAMES: [&str; 11] = [
     "device_key",
     "tags",
     "time_key",
@@ -36,6 +36,7 @@ pub const OPTION_NAMES: [&str; 10] = [
     "samples",
     "sample_rate",
     "duplicates",
+    "quoted_numbers",
     "format",
 ];
 
@@ -76,6 +77,36 @@ impl FromStr for Duplicates {
     }
 }
 
+/// The type of a new column whose first value is a number in quotes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotedNumbers {
+    /// `DOUBLE`, for readings.
+    Number,
+    /// `TEXT`, for versions and ids.
+    Text,
+}
+
+impl QuotedNumbers {
+    fn as_str(self) -> &'static str {
+        match self {
+            QuotedNumbers::Number => "number",
+            QuotedNumbers::Text => "text",
+        }
+    }
+}
+
+impl FromStr for QuotedNumbers {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<QuotedNumbers, &'static str> {
+        match text.to_ascii_lowercase().as_str() {
+            "number" => Ok(QuotedNumbers::Number),
+            "text" => Ok(QuotedNumbers::Text),
+            _ => Err("use number or text"),
+        }
+    }
+}
+
 /// The options that decide which rows a message or file becomes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mapping {
@@ -100,6 +131,9 @@ pub struct Mapping {
     pub sample_rate: Option<String>,
     /// The treatment of rows with equal tags and time, if it was chosen.
     pub duplicates: Option<Duplicates>,
+    /// The type of a new column for numbers in quotes. If it is not chosen, the column is numeric,
+    /// and a body that would lose a digit by that is refused.
+    pub quoted_numbers: Option<QuotedNumbers>,
     /// Whether a message is a SenML pack (RFC 8428).
     pub is_senml: bool,
 }
@@ -122,6 +156,7 @@ impl Mapping {
             "samples" => self.samples.extend(split_names(value).map(str::to_owned)),
             "sample_rate" => self.sample_rate = Some(value.to_owned()),
             "duplicates" => self.duplicates = Some(value.parse()?),
+            "quoted_numbers" => self.quoted_numbers = Some(value.parse()?),
             "format" => {
                 self.is_senml = value.eq_ignore_ascii_case("senml");
                 if !self.is_senml && !value.eq_ignore_ascii_case("json") {
@@ -138,6 +173,7 @@ impl Mapping {
         let tags = self.tags.iter().map(|tag| ("tags", tag.as_str()));
         let samples = self.samples.iter().map(|key| ("samples", key.as_str()));
         let time_format = self.time_format.as_ref().map(TimeFormat::as_str);
+        let quoted_numbers = self.quoted_numbers.map(QuotedNumbers::as_str);
         let others = [
             ("tags", self.allows_no_tags.then_some("")),
             ("device_key", self.device_key.as_deref()),
@@ -147,6 +183,7 @@ impl Mapping {
             ("records", self.records.as_deref()),
             ("sample_rate", self.sample_rate.as_deref()),
             ("duplicates", self.duplicates.map(Duplicates::as_str)),
+            ("quoted_numbers", quoted_numbers),
             ("format", self.is_senml.then_some("senml")),
         ]
         .into_iter();

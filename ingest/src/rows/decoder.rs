@@ -17,6 +17,7 @@ use super::{
     SchemaWarning,
 };
 use crate::error::Error;
+use crate::mapping::QuotedNumbers;
 
 /// The key that holds the time if no `time_key` is set and a message has no `time`.
 pub const FALLBACK_TIME_KEY: &str = "timestamp";
@@ -218,6 +219,16 @@ impl<'a> RecordSink<'a> {
     pub(crate) fn has_text_column(&self, table: &str, name: &str) -> bool {
         self.column(table, name)
             .is_some_and(|column| column.kind == ColumnKind::Field(ColumnType::Str))
+    }
+
+    /// Sets the option `quoted_numbers` of the body, and whether its sender cannot react to an error.
+    pub(crate) fn set_quoted_numbers(
+        &mut self,
+        option: Option<QuotedNumbers>,
+        is_unattended: bool,
+    ) {
+        self.parser.quoted_decimals.option = option;
+        self.parser.quoted_decimals.is_unattended = is_unattended;
     }
 
     /// Reports record `number` in a [`SchemaWarning`], unless some record gives its table a tag.

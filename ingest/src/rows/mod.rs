@@ -36,6 +36,7 @@ pub(crate) mod numbers;
 mod odd_values;
 pub(crate) mod pool;
 mod precision;
+mod quoted_decimals;
 pub(crate) mod record;
 pub mod record_origin;
 mod row_builder;
@@ -68,6 +69,7 @@ use self::line_error::reported_text;
 pub use self::line_error::{LineError, MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
 pub use self::multi_body::{AcceptedBody, BodyInput, ParsedBodies};
 pub use self::precision::Precision;
+use self::quoted_decimals::QuotedDecimals;
 use self::record::{Record, Span, Value};
 use self::record_origin::RecordOrigin;
 use self::schema_changes::SchemaChanges;
@@ -269,7 +271,7 @@ pub struct ParsedBody {
 pub struct SchemaWarning {
     /// The remedy, with the first row without tags. A warning about columns has no row.
     pub line: RejectedLine,
-    /// Whether the rows are stored, because the table exists or the sender cannot react to an error.
+    /// Whether the rows are stored. A sender that cannot react to an error is never refused.
     pub is_allowed: bool,
 }
 
@@ -302,7 +304,7 @@ pub struct Parser {
     pub(crate) record: Record,
     /// The error that names the fields that were left out of the current record, if any were.
     omission: Option<LineError>,
-    quoted_decimals: odd_values::QuotedDecimals,
+    quoted_decimals: QuotedDecimals,
     /// Bytes of the string fields so far, of senders that have only the permission `append`.
     appended_text_bytes: u64,
     /// Incremented for each new set of batches. Distinguishes current series slots from stale ones.

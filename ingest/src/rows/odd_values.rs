@@ -8,77 +8,11 @@ use model::schema::{MAX_NAME_BYTES, TIME_COLUMN};
 use model::{Column, ColumnKind, ColumnType, TableSchema};
 
 use super::conflicts::ConflictRules;
-use super::line_error::{RejectedLine, RejectionKind};
 use super::record::{Record, Value};
-use super::text_values::{is_placeholder, is_plain_number};
-use super::{ParsedBody, SchemaWarning};
+use super::text_values::{is_placeholder, starts_numeric_column};
+use crate::mapping::QuotedNumbers;
 
 const STRING_SUFFIX: &str = "_string";
-/// Maximum number of fields that the warning about quoted decimals lists.
-const MAX_LISTED_FIELDS: usize = 20;
-
-/// The new fields of a body whose first value is text such as `"2026.20"`. That may be a reading,
-/// or a version, which a float cannot tell from `"2026.2"`.
-#[derive(Debug, Default)]
-pub(super) struct QuotedDecimals {
-    names: Vec<String>,
-}
-
-impl QuotedDecimals {
-    pub(super) fn clear(&mut self) {
-        self.names.clear();
-    }
-
-    /// Adds such fields of `record`, whose values must not have been adapted yet.
-    pub(super) fn collect(&mut self, record: &Record, source: &str, table: Option<&TableSchema>) {
-        for &(name, value) in &record.fields {
-            let Value::Str(text) = value else { continue };
-            let name = record.text(source, name);
-            let text = record.text(source, text);
-
-            if self.names.len() < MAX_LISTED_FIELDS
-                && table.is_none_or(|table| table.column(name).is_none())
-                && text.contains('.')
-                && is_plain_number(text)
-                && !self.names.iter().any(|listed| listed == name)
-            {
-                self.names.push(name.to_owned());
-            }
-        }
-    }
-
-    /// Adds a warning to `parsed` about the fields for which it creates a numeric column.
-    pub(super) fn report(&self, parsed: &mut ParsedBody) {
-        let new_columns = parsed.schema_changes.iter().flat_map(|(_, new)| new);
-        let names: Vec<String> = new_columns
-            .filter(|column| column.field == Some(ColumnType::F64))
-            .filter(|column| self.names.iter().any(|name| **name == *column.name))
-            .map(|column| format!("'{}'", column.name))
-            .collect();
-        if names.is_empty() {
-            return;
-        }
-
-        let reason = format!(
-            "text stored as numbers: new DOUBLE columns ({}) do not keep trailing zeros; if one \
-             holds a version or an id, drop it, add it as TEXT, and send its values again",
-            names.join(", ")
-        );
-        if let Some(warning) = &mut parsed.schema_warning {
-            warning.line.reason += &format!("; {reason}");
-            return;
-        }
-        parsed.schema_warning = Some(SchemaWarning {
-            line: RejectedLine {
-                line_number: 0,
-                original_line: String::new(),
-                reason,
-                kind: RejectionKind::Warning,
-            },
-            is_allowed: true,
-        });
-    }
-}
 
 impl ConflictRules {
     /// Changes the fields of `record` so that none conflicts with `table`. With `strict_schema`, it
@@ -88,6 +22,7 @@ impl ConflictRules {
         record: &mut Record,
         source: &str,
         table: Option<&TableSchema>,
+        quoted_numbers: Option<QuotedNumbers>,
     ) {
         let mut fields = std::mem::take(&mut record.fields);
         let mut renames = Vec::new();
@@ -102,6 +37,7 @@ impl ConflictRules {
             rules: self,
             table,
             tags: &tags,
+            quoted_numbers,
         };
 
         fields.retain_mut(|(name, value)| {
@@ -152,6 +88,7 @@ struct Target<'a> {
     table: Option<&'a TableSchema>,
     /// The tags of the record.
     tags: &'a HashSet<&'a str>,
+    quoted_numbers: Option<QuotedNumbers>,
 }
 
 impl Target<'_> {
@@ -172,7 +109,9 @@ impl Target<'_> {
         let value = match (text, column.map(|column| column.kind)) {
             (Some(_), None) if name.ends_with(STRING_SUFFIX) => value,
             (Some(text), None) if is_placeholder(text) => return None,
-            (Some(text), None) if is_plain_number(text) => parse_text(text).unwrap_or(value),
+            (Some(text), None) if starts_numeric_column(text, self.quoted_numbers) => {
+                parse_text(text).unwrap_or(value)
+            }
             (Some(text), Some(ColumnKind::Field(kind))) if is_numeric(kind) && !is_strict => {
                 if is_placeholder(text) {
                     return None;

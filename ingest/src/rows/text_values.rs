@@ -1,5 +1,7 @@
 //! The meaning of text where a number may be expected.
 
+use crate::mapping::QuotedNumbers;
+
 /// The texts that devices and exports send in place of a reading.
 const PLACEHOLDERS: [&str; 8] = [
     "",
@@ -36,6 +38,11 @@ fn is_non_finite(text: &str) -> bool {
 
 fn is_one_of(text: &str, words: &[&str]) -> bool {
     words.iter().any(|word| text.eq_ignore_ascii_case(word))
+}
+
+/// Returns whether a new column for the JSON string `text` is numeric.
+pub fn starts_numeric_column(text: &str, option: Option<QuotedNumbers>) -> bool {
+    option != Some(QuotedNumbers::Text) && is_plain_number(text)
 }
 
 /// Returns whether `text` is a number rather than an identifier: a decimal literal without leading

@@ -31,7 +31,7 @@ impl Ingest {
         let name = write.request.database;
         let was_full = self.cluster.metadata().has_full_schema();
         let mut parsed = self.parse(write, target.database(), map).await?;
-        if parsed.has_schema_rejections || refuse_untagged_table(&parsed).is_err() {
+        if parsed.has_schema_rejections || refuse_ambiguous_schema(&parsed).is_err() {
             // Clients drop rejected lines, so first check whether the conflicting table or database
             // has been dropped on another node.
             Box::pin(self.cluster.metadata().refresh()).await?;
@@ -57,7 +57,7 @@ impl Ingest {
         // A sender that cannot react is warned only by the parse before the table is created.
         let mut schema_warning = None;
         for _ in 0..MAX_SCHEMA_UPDATE_ATTEMPTS {
-            refuse_untagged_table(&parsed)?;
+            refuse_ambiguous_schema(&parsed)?;
             schema_warning = schema_warning.or(parsed.schema_warning.take());
             if !parsed.needs_schema_change() || write.request.refuses(&parsed) {
                 return Ok(ParsedBody {
@@ -143,7 +143,7 @@ impl Ingest {
         let parsed = self
             .parse(write, &Arc::new(empty), &self.cluster.shard_map())
             .await?;
-        if let Err(refusal) = refuse_untagged_table(&parsed) {
+        if let Err(refusal) = refuse_ambiguous_schema(&parsed) {
             // Another node may have created the database, with another device tag or with the table.
             Box::pin(self.cluster.metadata().refresh()).await?;
             let is_created = self.cluster.catalog().database(request.database).is_some();
@@ -265,10 +265,10 @@ fn may_accept_after_refresh(before: SchemaState<'_>, latest: SchemaState<'_>) ->
         || (before.is_catalog_full && !latest.is_catalog_full)
 }
 
-/// Fails if the body would create a table without tags, and its sender can correct that.
-fn refuse_untagged_table(parsed: &ParsedBody) -> Result<(), Error> {
+/// Fails if the body needs an option to create its table or columns, and its sender can add one.
+fn refuse_ambiguous_schema(parsed: &ParsedBody) -> Result<(), Error> {
     match &parsed.schema_warning {
-        Some(warning) if !warning.is_allowed => Err(Error::UntaggedTable {
+        Some(warning) if !warning.is_allowed => Err(Error::AmbiguousSchema {
             reason: warning.line.reason.clone(),
         }),
         _ => Ok(()),

@@ -35,6 +35,9 @@ OPTIONS = {
     "single": "tags=",
     "stamped": "time_key=sent",
     "versions": "",
+    "zeros": "",
+    "as_text": "quoted_numbers=text",
+    "as_number": "quoted_numbers=number",
 }
 
 
@@ -382,22 +385,48 @@ def test_arrow_stream_without_the_time_key_is_refused(node):
 
 @pytest.mark.parametrize("db", ["mqtt", "file"])
 def test_quoted_decimal_that_starts_a_numeric_column_is_reported_once(node, db):
-    messages = [reading(time=T + n, fw="2026.20", c=4.5, count="7", tag="1.2.3") for n in range(2)]
+    messages = [reading(time=T + n, fw="2026.0", c=4.5, count="70", tag="1.2.0") for n in range(2)]
     reports = send(node, db, "versions", *messages)
-    assert reports.count("text stored as numbers") == 1 and "('fw')" in reports
+    assert reports.count("text stored as numbers") == 1 and "('fw' is 2026.0)" in reports
+
+
+def test_quoted_decimal_that_would_lose_a_digit_is_refused_if_the_sender_can_react(node, db):
+    message = [reading(fw="2026.19"), reading(time=T + 1, fw="2026.20")]
+    reports = send(node, db, "zeros", message)
+
+    assert "('fw' is 2026.20)" in reports and "quoted_numbers" in reports
+    assert ("ambiguous text" in reports) == (db != "mqtt")
+    tables = rows(node, "SELECT * FROM system.tables")
+    assert any({db, "zeros"} <= set(table) for table in tables) == (db == "mqtt")
+
+
+def test_dry_run_of_a_file_shows_the_refusal_of_a_quoted_decimal(node):
+    command = ["write", "--url", node.url, "--table", "zeros", "--dry-run"]
+    result = node.run(*command, input=json.dumps(reading(fw="2026.20")))
+    assert result.returncode != 0 and "quoted_numbers" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("table", "stored"), [("as_text", ("2026.20", "7", 4.5)), ("as_number", (2026.2, 7, 4.5))]
+)
+def test_quoted_numbers_chooses_the_type_of_new_columns(node, db, table, stored):
+    reports = send(node, db, table, reading(fw="2026.20", build="7", c=4.5))
+
+    assert "quoted_numbers" not in reports
+    assert rows(node, f"SELECT fw, build, c FROM {table}", db) == [stored]
 
 
 def test_remedy_for_a_quoted_version_keeps_its_text(node):
-    def write():
-        body = json.dumps(reading(fw="2026.20", c=4.5))
+    def write(version):
+        body = json.dumps(reading(fw=version, c=4.5))
         status, headers, _ = node.request("/api/v1/write/json", body, table="firmware")
         assert status == 204
         return headers.get("x-alluvium-warning", "")
 
-    assert "('fw')" in write()
+    assert "('fw' is 2026.19)" in write("2026.19")
     rows(node, "ALTER TABLE firmware DROP COLUMN fw")
     rows(node, "ALTER TABLE firmware ADD COLUMN fw TEXT")
-    assert write() == ""
+    assert write("2026.20") == ""
     assert rows(node, "SELECT fw FROM firmware") == [("2026.20",)]
 
 

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use import::{
-    Decimal, Destination, Duplicates, Importer, Input, Mapping, ReadOptions, SendOptions,
-    TimeFormat, TimeZone,
+    Decimal, Destination, Duplicates, Importer, Input, Mapping, QuotedNumbers, ReadOptions,
+    SendOptions, TimeFormat, TimeZone,
 };
 use model::schema::TIME_COLUMN;
 use model::{DatabaseSchema, Timestamp};
@@ -80,6 +80,11 @@ pub(crate) struct WriteArgs {
     #[arg(long, value_name = "HZ|KEY", requires = "samples")]
     sample_rate: Option<String>,
 
+    /// Type of a new column for JSON numbers in quotes [default: number, unless a value such as
+    /// "2026.20" would lose a digit]
+    #[arg(long, value_name = "number|text")]
+    quoted_numbers: Option<QuotedNumbers>,
+
     /// Read JSON as SenML packs (RFC 8428)
     #[arg(long, value_name = "senml", value_parser = ["senml"], hide_possible_values = true)]
     format: Option<String>,
@@ -143,6 +148,7 @@ pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
         duplicates: args
             .duplicates
             .or(args.overwrite.then_some(Duplicates::Overwrite)),
+        quoted_numbers: args.quoted_numbers,
         is_senml: args.format.is_some(),
     };
     let options = ReadOptions {

@@ -129,6 +129,10 @@ paths:
           in: query
           description: The treatment of rows with equal tags and time within the request.
           schema: {type: string, enum: [reject, overwrite, keep], default: reject}
+        - name: quoted_numbers
+          in: query
+          description: The type of a new column whose first value is a number in quotes.
+          schema: {type: string, enum: [number, text]}
         - name: message_lengths
           in: query
           description: >-

@@ -13,6 +13,7 @@ export type Options = Record<
   | "samples"
   | "sample_rate"
   | "duplicates"
+  | "quoted_numbers"
   | "format",
   string
 >;

@@ -30,6 +30,7 @@ const NO_OPTIONS: Options = {
   samples: "",
   sample_rate: "",
   duplicates: "",
+  quoted_numbers: "",
   format: "",
 };
 
@@ -43,6 +44,7 @@ const OPTION_FIELDS: [keyof Options, string, string][] = [
   ["records", "Records", "key of an array of rows"],
   ["samples", "Samples", "keys of arrays of readings"],
   ["sample_rate", "Sample rate", "hertz, or its key"],
+  ["quoted_numbers", "Quoted numbers", "number or text"],
   ["format", "Format", "json or senml"],
 ];
 
