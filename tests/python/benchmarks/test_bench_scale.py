@@ -55,6 +55,9 @@ def test_history_relates_each_query_and_the_settled_size(tmp_path):
     ratios = {row["ratio"]: row["value"] for row in report["ratios"]}
     size = ratios.pop("bytes 1 s after loading 30 days to those after COMPACT")
     assert size == pytest.approx(long["settled_bytes"] / long["compacted_bytes"])
+    shorthand = ratios.pop("device_state() to last() of every field")
+    assert shorthand == pytest.approx(long["device_state()"] / long["last() of every field"])
+
     assert len(ratios) > 10
     for label, value in ratios.items():
         query = label.removesuffix(", 30 days to 3")
