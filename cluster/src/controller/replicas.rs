@@ -238,6 +238,11 @@ async fn delete_when_unused(
     store: Option<Arc<Shard>>,
     was_away: bool,
 ) {
+    // The reply to a request for a file may still arrive.
+    if let Some(store) = &store {
+        store.stop_receiving();
+    }
+
     let mut last_move_at = Instant::now();
     let mut has_failed = false;
     while let Some(controller) = controller.upgrade() {

@@ -87,7 +87,7 @@ impl Shard {
     }
 
     /// Starts receiving a file. An existing copy is replaced once the new one is complete, which
-    /// repairs corruption.
+    /// repairs corruption. Fails with [`Error::ValidationFailed`] after [`Shard::stop_receiving`].
     pub fn receive_file(&self, file: &FileMeta) -> Result<FileReceiver> {
         if !file.has_valid_path() || file.is_tiered() {
             return Err(Error::ValidationFailed {
@@ -95,6 +95,13 @@ impl Shard {
                 reason: "the path is outside the shard directory".to_owned(),
             });
         }
+
+        // This reference makes the shard count as in use, so take it before creating anything.
+        let parquet = self.is_receiving.lock().then(|| self.parquet.clone());
+        let parquet = parquet.ok_or_else(|| Error::ValidationFailed {
+            resource: file.path.clone(),
+            reason: "the replica was removed from this node".to_owned(),
+        })?;
 
         let fs = &self.options.fs;
         let incoming_dir = self.options.dir.join(INCOMING_DIR);
@@ -115,10 +122,16 @@ impl Shard {
             temp_file: Some(temp_file),
             written: 0,
             hash: Box::default(),
-            parquet: self.parquet.clone(),
+            parquet,
             rename_lock: self.rename_lock.clone(),
             state: self.state.clone(),
         })
+    }
+
+    /// Refuses all later transfers, which would recreate the shard directory after its deletion.
+    /// Those that have started keep the shard [in use](Shard::is_in_use) until they end.
+    pub fn stop_receiving(&self) {
+        *self.is_receiving.lock() = false;
     }
 
     /// Opens a file for sending. It must be referenced by the manifest or by an edit that has not

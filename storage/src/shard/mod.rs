@@ -151,6 +151,8 @@ pub struct Shard {
     /// Holds the writer of the manifest file.
     save_lock: Mutex<ManifestLog>,
     rename_lock: Arc<Mutex<()>>,
+    /// Whether new file transfers are accepted. No other lock is acquired while this one is held.
+    is_receiving: Mutex<bool>,
     row_counts: Mutex<RowCountCache>,
     /// Whether compaction writes last-value files.
     writes_last_values: AtomicBool,
@@ -228,6 +230,7 @@ impl Shard {
             compaction_lock: Mutex::default(),
             save_lock: Mutex::new(manifest_log),
             rename_lock: Arc::default(),
+            is_receiving: Mutex::new(true),
             row_counts: Mutex::default(),
             rewrite_through: Mutex::default(),
             writes_last_values: AtomicBool::new(false),

@@ -91,6 +91,24 @@ fn mismatched_bytes_are_rejected_and_leave_no_file() {
 }
 
 #[test]
+fn late_transfer_does_not_recreate_a_deleted_directory() {
+    let (from, disk, file) = shard_with_pending_flush();
+    let to = open_on(&disk, 2).unwrap();
+    let mut started = to.receive_file(&file).unwrap();
+
+    to.stop_receiving();
+    assert!(to.is_in_use(), "the deletion waits for this transfer");
+    started.write(&file_contents(&from, &file)).unwrap();
+    started.finish().unwrap();
+    assert!(!to.is_in_use());
+
+    let late = to.receive_file(&file);
+    assert!(late.is_err_and(|error| error.kind() == Kind::Unavailable));
+    assert_eq!(files_under(&disk, "incoming").len(), 0);
+    assert!(!to.is_in_use());
+}
+
+#[test]
 fn partially_received_file_is_removed_at_open() {
     let (from, disk, file) = shard_with_pending_flush();
     let to = open_on(&disk, 2).unwrap();
