@@ -132,7 +132,8 @@ pub struct Mapping {
     /// The treatment of rows with equal tags and time, if it was chosen.
     pub duplicates: Option<Duplicates>,
     /// The type of a new column for numbers in quotes. If it is not chosen, the column is numeric,
-    /// and a body that would lose a digit by that is refused.
+    /// and a body that would lose a digit by that is refused. Unless it is `Number`, a numeric column
+    /// gets a second one for text that the number does not reproduce.
     pub quoted_numbers: Option<QuotedNumbers>,
     /// Whether a message is a SenML pack (RFC 8428).
     pub is_senml: bool,

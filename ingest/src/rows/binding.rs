@@ -119,7 +119,7 @@ impl Parser {
         let current = self.schema_changes.draft(name).or(committed);
         let decimals = &mut self.quoted_decimals;
         decimals.collect(&self.record, source, committed);
-        rules.adapt_odd_values(&mut self.record, source, current, decimals.option);
+        rules.adapt_odd_values(&mut self.record, source, current, decimals);
     }
 
     /// Renames the conflicting columns of the record, and records the schema changes that it needs.

@@ -229,6 +229,7 @@ impl<'a> RecordSink<'a> {
     ) {
         self.parser.quoted_decimals.option = option;
         self.parser.quoted_decimals.is_unattended = is_unattended;
+        self.parser.quoted_decimals.can_add_columns = self.options.appender.is_none();
     }
 
     /// Reports record `number` in a [`SchemaWarning`], unless some record gives its table a tag.

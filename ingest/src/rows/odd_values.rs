@@ -8,24 +8,27 @@ use model::schema::{MAX_NAME_BYTES, TIME_COLUMN};
 use model::{Column, ColumnKind, ColumnType, TableSchema};
 
 use super::conflicts::ConflictRules;
+use super::quoted_decimals::QuotedDecimals;
 use super::record::{Record, Value};
-use super::text_values::{is_placeholder, starts_numeric_column};
+use super::text_values::{is_placeholder, is_plain_number, loses_digit, starts_numeric_column};
 use crate::mapping::QuotedNumbers;
 
 const STRING_SUFFIX: &str = "_string";
 
 impl ConflictRules {
     /// Changes the fields of `record` so that none conflicts with `table`. With `strict_schema`, it
-    /// only reads the text for new columns.
+    /// only reads the text for new columns. Text that its number does not reproduce is also kept in
+    /// a second field, and `decimals` is told if that field has no column.
     pub(super) fn adapt_odd_values(
         self,
         record: &mut Record,
         source: &str,
         table: Option<&TableSchema>,
-        quoted_numbers: Option<QuotedNumbers>,
+        decimals: &mut QuotedDecimals,
     ) {
         let mut fields = std::mem::take(&mut record.fields);
         let mut renames = Vec::new();
+        let mut originals = Vec::new();
         let mut kept = 0;
         let before = fields.len();
         let tags: HashSet<&str> = record
@@ -37,7 +40,7 @@ impl ConflictRules {
             rules: self,
             table,
             tags: &tags,
-            quoted_numbers,
+            quoted_numbers: decimals.option,
         };
 
         fields.retain_mut(|(name, value)| {
@@ -45,17 +48,24 @@ impl ConflictRules {
                 Value::Str(span) => Some(record.text(source, span)),
                 _ => None,
             };
-            let Some((generated, adapted)) = target.place(record.text(source, *name), *value, text)
-            else {
+            let name = record.text(source, *name);
+            let Some((generated, adapted)) = target.place(name, *value, text) else {
                 return false;
             };
+
+            let stored_name = generated.as_deref().unwrap_or(name);
+            if let Some(text) = text.filter(|text| target.keeps_text(stored_name, text, adapted)) {
+                originals.push((format!("{stored_name}{STRING_SUFFIX}"), *value, name, text));
+            }
             *value = adapted;
             renames.extend(generated.map(|generated| (kept, generated)));
             kept += 1;
             true
         });
 
-        if !renames.is_empty() {
+        let absent_values = before - fields.len();
+        let mut texts = Vec::new();
+        if !renames.is_empty() || !originals.is_empty() {
             let names: HashSet<&str> = fields
                 .iter()
                 .map(|field| record.text(source, field.0))
@@ -63,13 +73,24 @@ impl ConflictRules {
             for (index, generated) in &mut renames {
                 target.avoid_names(generated, fields[*index].1, &names);
             }
+
+            for (mut generated, value, name, text) in originals {
+                target.avoid_names(&mut generated, value, &names);
+                let has_column = target.column(&generated).is_some();
+                if has_column || decimals.request_text_column(&generated, name, text) {
+                    texts.push((generated, value));
+                }
+            }
         }
         drop(tags);
 
         for (index, generated) in renames {
             fields[index].0 = record.copy(&generated);
         }
-        record.absent_values += before - fields.len();
+        for (generated, value) in texts {
+            fields.push((record.copy(&generated), value));
+        }
+        record.absent_values += absent_values;
         record.fields = fields;
     }
 
@@ -127,6 +148,28 @@ impl Target<'_> {
             generated = Some(format!("{name}{}", suffix_of(value)));
         }
         Some((generated, value))
+    }
+
+    /// Returns whether `text` is stored too, because the field `name` takes it as a `number` from
+    /// which it cannot be restored.
+    fn keeps_text(&self, name: &str, text: &str, number: Value) -> bool {
+        let is_converted = !matches!(number, Value::Str(_)) && !self.rules.is_strict;
+        if !is_converted || self.quoted_numbers == Some(QuotedNumbers::Number) {
+            return false;
+        }
+
+        let text = text.trim_ascii();
+        if is_plain_number(text) {
+            return loses_digit(text);
+        }
+        let stored = match self.column(name).map(|column| column.kind) {
+            Some(ColumnKind::Field(kind)) => self.rules.convert(number, kind),
+            _ => self.rules.convert(number, ColumnType::F64),
+        };
+        match stored.unwrap_or(number) {
+            Value::F64(float) => float.to_string() != text,
+            stored => stored.integer().is_none_or(|n| n.to_string() != text),
+        }
     }
 
     /// Extends a generated name until neither the record nor the table uses it for something else.

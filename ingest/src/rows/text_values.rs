@@ -58,6 +58,11 @@ pub fn is_plain_number(text: &str) -> bool {
         && unsigned.bytes().filter(u8::is_ascii_digit).count() <= MAX_EXACT_DIGITS
 }
 
+/// Returns whether a query would show the plain number `text` without its last zero. It shows `1.0`.
+pub(super) fn loses_digit(text: &str) -> bool {
+    text.contains('.') && text.ends_with('0') && !text.ends_with(".0")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -253,6 +253,20 @@ def test_append_changes_no_schema(fleet, appender):
     assert fleet.rows() == [("victim", 60)]
 
 
+def test_append_is_warned_until_text_that_is_not_its_number_has_a_column(fleet, appender):
+    def write(time):
+        body = json.dumps({"time": time, "device_id": "w1", "hr": "70.50"})
+        status, headers, _ = fleet.request(appender, JSON, body, table="watch")
+        assert status == 204
+        return headers.get("x-alluvium-warning", "")
+
+    assert "'hr_string'" in write(T0) and "'hr_string'" in write(T0 + 1)
+    fleet.sql("ALTER TABLE watch ADD COLUMN hr_string TEXT")
+    assert write(T0 + 2) == ""
+    sql = "SELECT hr, coalesce(hr_string, '') FROM watch WHERE device_id = 'w1' ORDER BY time"
+    assert fleet.sql(sql) == [(70.5, ""), (70.5, ""), (70.5, "70.50")]
+
+
 def test_append_reaches_no_statement_and_no_schema(fleet, appender):
     for sql in ["FLUSH", "COMPACT", "SHOW TABLES", "INSERT INTO watch VALUES (now(), 'x', 1, 1)"]:
         assert fleet.request(appender, "/sql", sql)[0] == 403

@@ -328,6 +328,23 @@ def test_each_table_has_its_own_offsets(broker, name, subscribe):
     assert subscriber.numbers() == [1, 2]
 
 
+@pytest.mark.parametrize(
+    ("options", "sql", "stored"),
+    [
+        ("", "coalesce(fw_string, fw::TEXT)", ["2026.19", "2026.20"]),
+        ("?quoted_numbers=text", "fw", ["2026.19", "2026.20"]),
+        ("?quoted_numbers=number", "fw", [2026.19, 2026.2]),
+    ],
+)
+def test_numbers_in_quotes(broker, name, subscribe, options, sql, stored):
+    messages = [{"device_id": "d", "n": n, "fw": f"2026.{n}"} for n in (19, 20)]
+    Topic(broker, name).send(map(json.dumps, messages))
+
+    subscriber = subscribe(f".m{options}")
+    subscriber.wait_for_offsets(2)
+    assert subscriber.select(f"SELECT {sql} FROM m ORDER BY n") == stored
+
+
 def test_token_needs_read_and_write(broker, name, subscribe, node):
     Topic(broker, name).send(lines([1]))
     node.sql(f"CREATE DATABASE {name} WITH (retention = '1h')")

@@ -36,6 +36,7 @@ OPTIONS = {
     "stamped": "time_key=sent",
     "versions": "",
     "zeros": "",
+    "updates": "",
     "as_text": "quoted_numbers=text",
     "as_number": "quoted_numbers=number",
 }
@@ -398,6 +399,19 @@ def test_quoted_decimal_that_would_lose_a_digit_is_refused_if_the_sender_can_rea
     assert ("ambiguous text" in reports) == (db != "mqtt")
     tables = rows(node, "SELECT * FROM system.tables")
     assert any({db, "zeros"} <= set(table) for table in tables) == (db == "mqtt")
+    if db == "mqtt":
+        assert rows(node, "SELECT fw_string FROM zeros WHERE fw = 2026.2", db) == [("2026.20",)]
+
+
+def test_text_that_a_numeric_column_cannot_reproduce_is_kept(node, db):
+    versions = ["2026.19", "2026.20", "2026.2", "2026.30"]
+    messages = [reading(time=T + n, fw=version) for n, version in enumerate(versions)]
+    reports = send(node, db, "updates", *messages)
+
+    if db != "http":
+        assert reports.count("text differs from its number") == 1 and "'fw_string'" in reports
+    sql = "SELECT fw, coalesce(fw_string, fw::TEXT) AS sent FROM updates ORDER BY time"
+    assert rows(node, sql, db) == [(float(version), version) for version in versions]
 
 
 def test_dry_run_of_a_file_shows_the_refusal_of_a_quoted_decimal(node):

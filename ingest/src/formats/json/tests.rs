@@ -222,13 +222,55 @@ fn placeholders_are_absent_from_new_and_numeric_columns() {
 
 #[test]
 fn numbers_in_quotes_are_numbers_unless_they_start_a_column_of_identifiers() {
-    let numbers = [r#""21.5""#, r#""007""#, r#"" +1e3""#];
-    assert_eq!(fields_of(&numbers), ["v=21.5", "v=7.0", "v=1000.0"]);
+    let numbers = [
+        r#""21.5""#,
+        r#"" 70""#,
+        r#""1.0""#,
+        r#""0.30000000000000004""#,
+    ];
+    assert_eq!(
+        fields_of(&numbers),
+        ["v=21.5", "v=70.0", "v=1.0", "v=0.30000000000000004"]
+    );
 
     for identifier in [r#""007""#, r#""12e3""#, r#""8949020000123456789""#] {
         let expected = [format!("v={identifier}"), r#"v="5""#.to_owned()];
         assert_eq!(fields_of(&[identifier, r#""5""#]), expected);
     }
+}
+
+#[test]
+fn text_is_kept_beside_a_number_that_does_not_reproduce_it() {
+    for (text, number) in [
+        ("2026.20", "2026.2"),
+        ("007", "7.0"),
+        ("+49301", "49301.0"),
+        ("12e3", "12000.0"),
+        ("9007199254740993", "9007199254740992.0"),
+    ] {
+        assert_eq!(
+            fields_of(&[r#""5""#, &format!(r#""{text}""#)])[1],
+            format!(r#"v={number},v_string="{text}""#)
+        );
+    }
+
+    let messages = [r#"{"time":1,"v":"1.50","v_string":"a"}"#];
+    assert_eq!(
+        rows_of("", &messages),
+        [r#"m v=1.5,v_string="a",v_string_string="1.50" 1000000000"#]
+    );
+    assert_eq!(
+        rows_of("quoted_numbers=number", &messages),
+        [r#"m v=1.5,v_string="a" 1000000000"#]
+    );
+
+    let mut database = TestDatabase::default();
+    database.write(&LineProtocolDecoder::Influx, "m i=1i 1");
+    let body = r#"{"time":2,"i":"8949020000123456789"}"#;
+    assert_eq!(
+        database.write(&JsonDecoder::new("m"), body).0,
+        ["m i=8949020000123456789i 2"]
+    );
 }
 
 #[test]

@@ -131,7 +131,9 @@ paths:
           schema: {type: string, enum: [reject, overwrite, keep], default: reject}
         - name: quoted_numbers
           in: query
-          description: The type of a new column whose first value is a number in quotes.
+          description: >-
+            The type of a new column whose first value is a number in quotes. Unless it is `number`, text
+            that a numeric column cannot reproduce is also stored in `<name>_string`.
           schema: {type: string, enum: [number, text]}
         - name: message_lengths
           in: query
