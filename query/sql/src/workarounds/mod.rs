@@ -1,4 +1,4 @@
-//! Workarounds for cases where DataFusion 55.2 returns a wrong result or fails on valid SQL.
+//! Workarounds for cases where DataFusion 55.3 returns a wrong result or fails on valid SQL.
 //!
 //! Each file handles one problem, or a few related ones. Its header has a case for each, in a code
 //! block marked `sql`:
