@@ -3,6 +3,7 @@
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
 use super::settings::{DEFAULT_READ_ONLY, TRANSACTION_READ_ONLY};
+use crate::commands::syntax::kind::CommandKind;
 
 /// Maximum number of tokens that are examined. Control statements are short.
 const MAX_TOKENS: usize = 64;
@@ -16,14 +17,7 @@ pub enum StatementKind {
     /// Returns rows.
     Query,
     /// Acts on the database or the node, and commits at once.
-    Command {
-        /// The leading keywords, such as `DROP TABLE`.
-        tag: String,
-        /// Whether it changes data or schemas, which no `ROLLBACK` undoes.
-        is_change: bool,
-        /// Whether it may remove data.
-        is_destructive: bool,
-    },
+    Command(CommandKind),
     /// Acts on the session. The protocol executes it; the engine rejects it.
     Control(Control),
 }
@@ -34,7 +28,7 @@ impl StatementKind {
     pub fn returns_rows(&self) -> bool {
         match self {
             StatementKind::Query => true,
-            StatementKind::Command { tag, .. } => tag == "ERASE",
+            StatementKind::Command(kind) => kind.verb() == "ERASE",
             StatementKind::Empty | StatementKind::Control(_) => false,
         }
     }
@@ -88,33 +82,14 @@ fn leading_words(tokens: &[TokenWithSpan]) -> Vec<String> {
     words.collect()
 }
 
-pub(super) fn classify(tokens: &[TokenWithSpan]) -> StatementKind {
+/// Returns the kind of the statement `sql`, which consists of `tokens`.
+pub(super) fn classify(sql: &str, tokens: &[TokenWithSpan]) -> StatementKind {
     let words = leading_words(tokens);
-    let mut words: Vec<&str> = words.iter().map(String::as_str).collect();
-    if words.starts_with(&["create", "or", "replace"]) {
-        words.drain(1..3);
-    }
-    if words.starts_with(&["create", "attribute"]) {
-        words.remove(1);
-    }
-    if let Some(control) = parse_control(&words) {
-        return StatementKind::Control(control);
-    }
-    let (tag_words, is_change, is_destructive) = match words[..] {
-        ["flush" | "compact", ..] => (1, false, false),
-        ["kill", _, ..] => (2, false, false),
-        ["insert" | "undrop", ..] => (1, true, false),
-        ["create", "materialized", _, ..] => (3, true, false),
-        ["drop" | "alter", "materialized", _, ..] => (3, true, true),
-        ["create", _, ..] => (2, true, false),
-        ["update" | "delete" | "erase" | "purge", ..] => (1, true, true),
-        ["drop" | "alter", _, ..] => (2, true, true),
-        _ => return StatementKind::Query,
-    };
-    StatementKind::Command {
-        tag: words[..tag_words].join(" ").to_ascii_uppercase(),
-        is_change,
-        is_destructive,
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    match (parse_control(&words), CommandKind::of(sql)) {
+        (Some(control), _) => StatementKind::Control(control),
+        (None, Some(kind)) if kind.verb() != "SHOW" => StatementKind::Command(kind),
+        (None, _) => StatementKind::Query,
     }
 }
 

@@ -47,6 +47,7 @@ use crate::catalog::plain_view::untyped_schema;
 pub use crate::catalog::postgres::rewrite::arrays::split_array;
 use crate::catalog::{compat, is_readable};
 pub use crate::commands::syntax::copy::{CopyOption, CopyStatement};
+pub use crate::commands::syntax::kind::CommandKind;
 pub use crate::commands::syntax::transfer::{Declare, Direction, Fetch, Transfer};
 use crate::engine::Engine;
 use crate::error::Error;

@@ -242,20 +242,17 @@ fn prepare_transfer(
     let mut statement = PreparedStatement::default();
     if let Some(range) = transfer.query_tokens() {
         let query = &tokens[range];
-        if query.is_empty() || kind::classify(query) != StatementKind::Query {
+        if !query.is_empty() {
+            statement = prepare(sql, query, Dialect::Postgres, cursor)?;
+        }
+        if statement.kind != StatementKind::Query {
             return Err(Error::sql_at(
                 format!("{} needs a query: use SELECT", tokens[0].token),
                 tokens[0].span.start,
             ));
         }
-        statement = prepare(sql, query, Dialect::Postgres, cursor)?;
     } else if let Transfer::Copy(CopyStatement { is_input: true, .. }) = transfer {
         statement = prepare(sql, tokens, Dialect::Postgres, cursor)?;
-        statement.kind = StatementKind::Command {
-            tag: "COPY FROM".to_owned(),
-            is_change: true,
-            is_destructive: false,
-        };
     } else if let Transfer::Copy(copy) = &transfer
         && let CopySubject::Table(table) = &copy.subject
     {
@@ -314,16 +311,12 @@ fn prepare(
                 | Keyword::FETCH => is_in_condition = true,
                 _ => {}
             },
-            Token::Placeholder(text) => {
+            Token::Placeholder(_) => {
                 let before = &tokens[..position];
                 let after = &tokens[position + 1..];
                 let quantifier_start =
                     quantifier(before, after).map(|word| cursor.advance(word.span.start));
                 let bytes = cursor.advance(token.span.start)..cursor.advance(token.span.end);
-                // Tokens inside an optimizer hint comment have no reliable location.
-                if sql[bytes.clone()] != **text {
-                    return Err(Error::sql(format!("parameter {text} is inside a comment")));
-                }
 
                 let cast_type = cast_type(before, after);
                 let argument_type = calls.argument_type(before, after);
@@ -357,7 +350,7 @@ fn prepare(
             Dialect::Native
         },
         values_start,
-        kind: kind::classify(tokens),
+        kind: kind::classify(&sql[first_byte..], tokens),
         transfer: None,
         parameter_names,
         start,

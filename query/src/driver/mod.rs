@@ -24,6 +24,7 @@ use tracing::Instrument;
 use crate::Result;
 use crate::catalog::compat::database_alias;
 use crate::commands::run::CommandContext;
+use crate::commands::syntax::kind::CommandKind;
 use crate::commands::syntax::parser;
 use crate::error::Error;
 use crate::execution::output::{PlanOutput, ResultSenders, StartedQuery, log_failure};
@@ -79,9 +80,11 @@ impl Executor {
 
     /// Registers the statement with its timeout. Fails if a concurrency limit is reached.
     async fn admit(&self, request: &QueryRequest<'_>) -> Result<QueryPermit> {
+        let kind = CommandKind::of(request.sql);
+        let is_maintenance = kind.as_ref().is_some_and(CommandKind::is_maintenance);
         let timeout = match request.options.timeout {
             Some(requested) => requested.min(self.options.max_timeout),
-            None if parser::is_maintenance(request.sql) => self.options.max_timeout,
+            None if is_maintenance => self.options.max_timeout,
             None => self.options.default_timeout,
         };
         let request = AdmissionRequest {
@@ -96,7 +99,7 @@ impl Executor {
                 .map_or("", String::as_str),
             started: request.now,
             timeout,
-            is_query_management: parser::is_query_management(request.sql),
+            is_query_management: kind.as_ref().is_some_and(CommandKind::is_query_management),
             // The node that received a forwarded statement from its client logs it.
             is_audited: self.options.audit_reads
                 && request.scope == ExecutionScope::Cluster

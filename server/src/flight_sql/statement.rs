@@ -79,7 +79,7 @@ pub(super) struct Statement {
 }
 
 fn is_command(statement: &PreparedStatement) -> bool {
-    matches!(statement.kind(), StatementKind::Command { .. })
+    matches!(statement.kind(), StatementKind::Command(_))
 }
 
 fn check_value_count(statement: &PreparedStatement, given: usize) -> Result<()> {

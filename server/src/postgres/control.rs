@@ -6,7 +6,7 @@
 use pgwire::messages::response::{EmptyQueryResponse, NoticeResponse};
 use query::CommandOutcome;
 use query::client_session::{
-    Bound, Control, PreparedStatement, StatementKind, TRANSACTION_READ_ONLY,
+    Bound, CommandKind, Control, PreparedStatement, StatementKind, TRANSACTION_READ_ONLY,
 };
 
 use super::connection::Connection;
@@ -45,11 +45,11 @@ impl Connection {
                 let tag = self.execute_control(control)?;
                 self.send_complete(tag)
             }
-            StatementKind::Command {
+            StatementKind::Command(CommandKind {
                 tag,
                 is_change,
                 is_destructive,
-            } => {
+            }) => {
                 self.ensure_allowed_in_transaction(statement)?;
                 // The change is recorded first, because a cancel request drops this future.
                 let had_changes = self.has_changes();
@@ -92,22 +92,22 @@ impl Connection {
         statement: &PreparedStatement,
     ) -> Result<()> {
         match statement.kind() {
-            StatementKind::Command {
+            StatementKind::Command(CommandKind {
                 tag,
                 is_change: true,
                 ..
-            } if self.session.is_read_only() => Err(PgError::new(
+            }) if self.session.is_read_only() => Err(PgError::new(
                 "25006",
                 format!(
                     "cannot execute {tag} in a read-only transaction: use BEGIN READ WRITE, or SET \
                      default_transaction_read_only = off"
                 ),
             )),
-            StatementKind::Command {
+            StatementKind::Command(CommandKind {
                 tag,
                 is_destructive: true,
                 ..
-            } if self.transaction.is_some() => Err(PgError::new(
+            }) if self.transaction.is_some() => Err(PgError::new(
                 "25001",
                 format!(
                     "{tag} cannot run inside a transaction block, because it cannot be rolled \

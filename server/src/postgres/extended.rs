@@ -99,7 +99,7 @@ impl Statement {
     /// Returns whether the engine has anything to report: columns, or the types of parameters.
     fn needs_description(&self) -> bool {
         match self.prepared.kind() {
-            StatementKind::Query | StatementKind::Command { .. } => {
+            StatementKind::Query | StatementKind::Command(_) => {
                 self.is_query() || self.declared_types.contains(&None)
             }
             StatementKind::Empty | StatementKind::Control(_) => false,

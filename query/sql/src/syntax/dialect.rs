@@ -6,6 +6,7 @@
 //! - Clauses that DataFusion would silently ignore are not parsed: `PREWHERE`,
 //!   `GROUP BY x WITH ROLLUP`, `SETTINGS` and `FORMAT`. `workarounds::unsupported_syntax` rejects
 //!   the rest.
+//! - `/*! … */` is a comment. sqlparser would read its content as SQL, like MySQL.
 //! - If a construct such as `CAST` fails to parse, sqlparser backtracks and parses it again as a
 //!   function call. Each nesting level doubles the time, and nothing can interrupt it, so the
 //!   number of attempts is limited.
@@ -145,7 +146,7 @@ impl Dialect for AlluviumDialect {
         supports_projection_trailing_commas, supports_asc_desc_in_column_definition, supports_try_convert,
         supports_bitwise_shift_operators, supports_comment_on, supports_load_extension,
         supports_named_fn_args_with_assignment_operator, supports_struct_literal, supports_empty_projections,
-        supports_nested_comments, supports_multiline_comment_hints, supports_user_host_grantee, supports_string_escape_constant,
+        supports_nested_comments, supports_user_host_grantee, supports_string_escape_constant,
         supports_array_typedef_with_brackets, supports_match_against, supports_set_names,
         supports_comma_separated_set_assignments, supports_filter_during_aggregation, supports_select_wildcard_exclude,
         supports_data_type_signed_suffix, supports_interval_options, supports_quote_delimited_string,

@@ -1,7 +1,8 @@
 //! The syntax of commands. `parser` lists them all, and `cursor` reads their tokens.
 //!
-//! `transfer` has the statements of PostgreSQL's cursors, and `unsupported` the errors for statements
-//! of other systems. The other modules are named after their statement.
+//! `kind` classifies a command before it is parsed. `transfer` has the statements of PostgreSQL's
+//! cursors, and `unsupported` the errors for statements of other systems. The other modules are
+//! named after their statement.
 
 pub(crate) mod alert;
 pub(crate) mod alter_table;
@@ -10,6 +11,7 @@ pub(crate) mod cursor;
 mod database;
 pub(crate) mod delete;
 pub(crate) mod erase;
+pub(crate) mod kind;
 pub(crate) mod parser;
 pub(crate) mod table;
 pub(crate) mod transfer;

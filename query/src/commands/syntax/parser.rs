@@ -314,38 +314,6 @@ impl Command {
     }
 }
 
-/// Returns whether `sql` starts with `FLUSH`, `COMPACT`, `DELETE`, `UPDATE`, `ERASE`, `ALTER` or
-/// `COPY`, whose duration can depend on the amount of data.
-pub(crate) fn is_maintenance(sql: &str) -> bool {
-    let word = sql
-        .trim_start()
-        .split(|c: char| !c.is_ascii_alphabetic())
-        .next()
-        .unwrap_or_default();
-    [
-        "FLUSH", "COMPACT", "DELETE", "UPDATE", "ERASE", "ALTER", "COPY",
-    ]
-    .iter()
-    .any(|name| word.eq_ignore_ascii_case(name))
-}
-
-/// Returns whether `sql` starts with `SHOW QUERIES` or `KILL QUERY`. Administrators need both when
-/// the concurrency limit is reached.
-pub(crate) fn is_query_management(sql: &str) -> bool {
-    let mut words = sql
-        .split_ascii_whitespace()
-        .map(|word| word.trim_end_matches(';'));
-    let leading_words = [words.next(), words.next()].map(Option::unwrap_or_default);
-    [["SHOW", "QUERIES"], ["KILL", "QUERY"]]
-        .iter()
-        .any(|keywords| {
-            keywords
-                .iter()
-                .zip(leading_words)
-                .all(|(word, actual)| actual.eq_ignore_ascii_case(word))
-        })
-}
-
 /// Parses `tokens` as a command. Returns `None` if the statement is for DataFusion. A table name may
 /// be qualified with `database_alias` in place of the request's `database`.
 pub(crate) fn parse(
@@ -780,22 +748,6 @@ mod tests {
                 (Permission::Write, Some(expected)),
                 "{sql} in {database}"
             );
-        }
-    }
-
-    #[test]
-    fn query_management_is_detected_before_parsing() {
-        for sql in ["SHOW QUERIES", "show queries;", " kill\nquery 7"] {
-            assert!(is_query_management(sql), "{sql}");
-        }
-        for sql in [
-            "",
-            "KILL",
-            "SHOW TABLES",
-            "SELECT * FROM system.queries",
-            "QUERY KILL",
-        ] {
-            assert!(!is_query_management(sql), "{sql}");
         }
     }
 
