@@ -10,7 +10,6 @@
 //! ```
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use datafusion::catalog::view::ViewTable;
 use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
@@ -143,7 +142,7 @@ fn tag_list(table: &TableSchema) -> String {
 /// The time is rounded so that the plan can be cached for the rest of that minute.
 pub(crate) fn latest_plausible_time(query_ctx: &QueryContext) -> Expr {
     let end = bucket_last(query_ctx.now.0, MINUTE);
-    query_ctx.plan_expires_at.fetch_min(end, Ordering::Relaxed);
+    query_ctx.plan_validity.lock().expire_at(end);
     let limit = end.saturating_add(DAY);
     lit(ScalarValue::TimestampNanosecond(Some(limit), None))
 }

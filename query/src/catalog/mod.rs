@@ -9,6 +9,7 @@ mod ast_util;
 pub(crate) mod compat;
 pub(crate) mod device_state;
 pub(crate) mod materialized_view;
+pub(crate) mod parser;
 pub(crate) mod plain_view;
 pub(crate) mod postgres;
 pub(crate) mod system;
@@ -25,10 +26,11 @@ use datafusion::logical_expr::TableType;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use futures::future::BoxFuture;
 use model::policy::is_default_database;
-use model::{Catalog, DatabaseSchema};
+use model::{Catalog, DatabaseSchema, PlainView};
+use parking_lot::Mutex;
 use sql::boxed_future::ready;
 
-use self::plain_view::ViewPlanner;
+use self::plain_view::{Expansion, ViewPlanner};
 use self::postgres::PG_CATALOG;
 use self::postgres::pg_catalog::PgCatalog;
 use self::system::SystemTables;
@@ -72,20 +74,29 @@ pub(crate) fn is_catalog_query(tokens: &[TokenWithSpan], database: &str) -> bool
         || words().zip(words().skip(1)).any(is_catalog_table)
 }
 
-/// The catalog list, which contains a single catalog.
-pub(crate) struct CatalogList {
+/// The catalog in which a statement, or the query of a view, resolves its names. It is also the only
+/// entry of its own catalog list.
+#[derive(Clone)]
+pub(crate) struct QueryCatalog {
     pub query_ctx: Arc<QueryContext>,
     pub system_tables: Arc<SystemTables>,
-    pub views: ViewPlanner,
+    pub view_planner: Arc<dyn ViewPlanner>,
+    /// Whether the statement is the server's own translation of `SHOW`.
+    pub is_show: bool,
+    /// A database as it will be after a change that is being checked.
+    pub draft: Option<Arc<DatabaseSchema>>,
+    /// The views whose queries are being planned, outermost first, with their databases.
+    pub enclosing: Vec<(Arc<DatabaseSchema>, Arc<PlainView>)>,
+    pub expansion: Arc<Mutex<Expansion>>,
 }
 
-impl std::fmt::Debug for CatalogList {
+impl std::fmt::Debug for QueryCatalog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.query_ctx.fmt(f)
     }
 }
 
-impl CatalogProviderList for CatalogList {
+impl CatalogProviderList for QueryCatalog {
     fn register_catalog(
         &self,
         _name: String,
@@ -99,29 +110,11 @@ impl CatalogProviderList for CatalogList {
     }
 
     fn catalog(&self, name: &str) -> Option<Arc<dyn CatalogProvider>> {
-        (name == CATALOG || self.views.is_catalog_alias(name)).then(|| {
-            Arc::new(DatabaseCatalog {
-                query_ctx: self.query_ctx.clone(),
-                system_tables: self.system_tables.clone(),
-                views: self.views.clone(),
-            }) as Arc<dyn CatalogProvider>
-        })
+        (name == CATALOG || self.is_catalog_alias(name)).then(|| Arc::new(self.clone()) as _)
     }
 }
 
-struct DatabaseCatalog {
-    query_ctx: Arc<QueryContext>,
-    system_tables: Arc<SystemTables>,
-    views: ViewPlanner,
-}
-
-impl std::fmt::Debug for DatabaseCatalog {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.query_ctx.fmt(f)
-    }
-}
-
-impl CatalogProvider for DatabaseCatalog {
+impl CatalogProvider for QueryCatalog {
     fn schema_names(&self) -> Vec<String> {
         let alias = database_alias(self.query_ctx.dialect);
         self.query_ctx
@@ -138,17 +131,14 @@ impl CatalogProvider for DatabaseCatalog {
     }
 
     fn schema(&self, name: &str) -> Option<Arc<dyn SchemaProvider>> {
-        let dialect = if self.views.is_inside_view() {
-            Dialect::Native
-        } else {
+        // The caller's dialect does not apply inside a view.
+        let dialect = if self.enclosing.is_empty() {
             self.query_ctx.dialect
+        } else {
+            Dialect::Native
         };
         if dialect == Dialect::Postgres && name == PG_CATALOG {
-            return Some(Arc::new(PgCatalog {
-                views: self.views.clone(),
-                query_ctx: self.query_ctx.clone(),
-                system_tables: self.system_tables.clone(),
-            }));
+            return Some(Arc::new(PgCatalog::new(self)));
         }
         let name = if database_alias(dialect) == Some(name) {
             &*self.query_ctx.database
@@ -157,15 +147,13 @@ impl CatalogProvider for DatabaseCatalog {
         };
         if name == SYSTEM {
             return Some(Arc::new(SystemSchemaProvider {
-                query_ctx: self.query_ctx.clone(),
-                system_tables: self.system_tables.clone(),
+                catalog: self.clone(),
                 is_listing: AtomicBool::new(false),
             }));
         }
         Some(Arc::new(DatabaseSchemaProvider {
-            database: self.views.database(name)?,
-            query_ctx: self.query_ctx.clone(),
-            views: self.views.clone(),
+            database: self.database(name)?,
+            catalog: self.clone(),
             is_listing: AtomicBool::new(false),
         }))
     }
@@ -174,8 +162,7 @@ impl CatalogProvider for DatabaseCatalog {
 /// Schema provider for the tables and views of one database. Each lookup of a schema creates one.
 struct DatabaseSchemaProvider {
     database: Arc<DatabaseSchema>,
-    query_ctx: Arc<QueryContext>,
-    views: ViewPlanner,
+    catalog: QueryCatalog,
     /// Whether it serves `information_schema`, which requests all names and then each table.
     is_listing: AtomicBool,
 }
@@ -191,25 +178,23 @@ impl DatabaseSchemaProvider {
         let database = &self.database;
         if let Some(table) = database.tables.get(name) {
             let table = ShardedTable::new(database.clone(), table.clone(), ScanKind::All);
-            let table = table.with_exact_filters(self.query_ctx.optimizations);
+            let table = table.with_exact_filters(self.catalog.query_ctx.optimizations);
             return Ok(Some(Arc::new(table)));
         }
 
         let provider = match (database.view(name), database.plain_views.get(name)) {
             (Some((source, view)), _) => view_provider(database, source, view)?,
-            (None, Some(view)) if self.is_listing.load(Ordering::Relaxed) => {
-                let provider = Box::pin(self.views.listed_provider(database, view)).await;
-                provider.map_err(Error::into_datafusion)?
-            }
             (None, Some(view)) => {
-                let provider = Box::pin(self.views.provider(database, view)).await;
-                provider.map_err(Error::into_datafusion)?
+                let is_listing = self.is_listing.load(Ordering::Relaxed);
+                let planner = &self.catalog.view_planner;
+                let provider = planner.provider(&self.catalog, database, view, is_listing);
+                provider.await.map_err(Error::into_datafusion)?
             }
             (None, None) => return Ok(None),
         };
 
         // The constants in a definition may name other customers.
-        let has_scope = self.query_ctx.access.scope().is_some();
+        let has_scope = self.catalog.query_ctx.access.scope().is_some();
         let plan = provider.get_logical_plan().filter(|_| has_scope);
         let without_definition = plan.map(|plan| ViewTable::new(plan.into_owned(), None));
         Ok(Some(match without_definition {
@@ -261,17 +246,11 @@ impl SchemaProvider for DatabaseSchemaProvider {
     }
 }
 
+#[derive(Debug)]
 struct SystemSchemaProvider {
-    query_ctx: Arc<QueryContext>,
-    system_tables: Arc<SystemTables>,
+    catalog: QueryCatalog,
     /// Whether it serves `information_schema`, which reads no rows.
     is_listing: AtomicBool,
-}
-
-impl std::fmt::Debug for SystemSchemaProvider {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.query_ctx.fmt(f)
-    }
 }
 
 impl SystemSchemaProvider {
@@ -280,9 +259,9 @@ impl SystemSchemaProvider {
         name: &'a str,
     ) -> BoxFuture<'a, Result<Option<Arc<dyn TableProvider>>>> {
         if !self.is_listing.load(Ordering::Relaxed) && self.table_exist(name) {
-            self.query_ctx.stats.record_name(SYSTEM, name);
+            self.catalog.query_ctx.stats.record_name(SYSTEM, name);
         }
-        Box::pin(async move { self.system_tables.table(name, &self.query_ctx).await })
+        Box::pin(async move { self.catalog.system_tables.table(name, &self.catalog).await })
     }
 }
 
@@ -316,7 +295,7 @@ impl SchemaProvider for SystemSchemaProvider {
     }
 
     fn table_exist(&self, name: &str) -> bool {
-        match self.query_ctx.access.scope() {
+        match self.catalog.query_ctx.access.scope() {
             None => SYSTEM_TABLES.contains(&name),
             Some(_) => system::SCOPED_TABLES.contains(&name),
         }

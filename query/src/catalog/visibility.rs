@@ -5,21 +5,13 @@
 //! only keeps its name and columns out of the listings.
 
 use std::collections::HashMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use cluster::Access;
-use datafusion::sql::parser::ParserInput;
-use datafusion::sql::sqlparser::ast::{
-    Expr, FunctionArg, FunctionArgExpr, Ident, TableFactor, Visitor,
-};
-use model::{Catalog, DatabaseSchema, PlainView};
+use model::Catalog;
 use parking_lot::Mutex;
-use sql::limits;
-use sql::syntax::names::quote_keyword_names;
-use sql::walk::WalkSyntax;
 
-use crate::execution::planner::{parse_one, sql_statement};
+use super::plain_view::{Source, find_sources};
 
 /// The catalogs of scopes, for one version of the cluster's catalog. There is at most one for each
 /// token or issuer.
@@ -64,7 +56,7 @@ fn hide_views(visible: &mut Catalog, full: &Catalog) {
 
     // Removing a view hides the views that read it.
     loop {
-        let is_hidden = |source: &Source| source.is_in(full) && !source.is_in(visible);
+        let is_hidden = |source: &Source| has_source(full, source) && !has_source(visible, source);
         let hidden = views.extract_if(.., |(_, _, sources)| {
             sources.as_ref().is_none_or(|all| all.iter().any(is_hidden))
         });
@@ -81,70 +73,7 @@ fn hide_views(visible: &mut Catalog, full: &Catalog) {
     }
 }
 
-/// A table or view that a query names.
-struct Source {
-    database: String,
-    name: String,
-}
-
-impl Source {
-    fn is_in(&self, catalog: &Catalog) -> bool {
-        let database = catalog.database(&self.database);
-        database.is_some_and(|database| database.has_name(&self.name))
-    }
-}
-
-/// Returns what `view` of the database `owner` reads, or `None` if its query cannot be parsed.
-fn find_sources(view: &PlainView, owner: &DatabaseSchema, full: &Catalog) -> Option<Vec<Source>> {
-    let mut tokens = limits::tokenize(&view.query, usize::MAX).ok()?;
-    quote_keyword_names(&mut tokens, full, &owner.name).ok()?;
-    let mut statement = parse_one(&view.query, ParserInput::Tokens(tokens)).ok()?;
-
-    let mut finder = SourceFinder {
-        view,
-        owner,
-        sources: Vec::new(),
-    };
-    let _ = sql_statement(&mut statement)?.visit_dyn(&mut finder);
-    Some(finder.sources)
-}
-
-struct SourceFinder<'a> {
-    view: &'a PlainView,
-    owner: &'a DatabaseSchema,
-    sources: Vec<Source>,
-}
-
-impl Visitor for SourceFinder<'_> {
-    type Break = ();
-
-    fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
-        let mut parts = source_name(table).into_iter().map(|part| &*part.value);
-        if let Some(name) = parts.next_back() {
-            let alias = self.view.database_alias.as_deref();
-            let database = parts.next_back().filter(|&other| Some(other) != alias);
-            self.sources.push(Source {
-                database: database.unwrap_or(&self.owner.name).to_owned(),
-                name: name.to_owned(),
-            });
-        }
-        ControlFlow::Continue(())
-    }
-}
-
-/// Returns the parts of the name of a table, or of the first argument of a function like `latest`.
-fn source_name(table: &TableFactor) -> Vec<&Ident> {
-    let TableFactor::Table { name, args, .. } = table else {
-        return Vec::new();
-    };
-    let Some(call) = args else {
-        return name.0.iter().filter_map(|part| part.as_ident()).collect();
-    };
-    match call.args.first() {
-        Some(FunctionArg::Unnamed(FunctionArgExpr::Expr(Expr::Identifier(name)))) => vec![name],
-        Some(FunctionArg::Unnamed(FunctionArgExpr::Expr(Expr::CompoundIdentifier(parts)))) => {
-            parts.iter().collect()
-        }
-        _ => Vec::new(),
-    }
+fn has_source(catalog: &Catalog, source: &Source) -> bool {
+    let database = catalog.database(&source.database);
+    database.is_some_and(|database| database.has_name(&source.name))
 }

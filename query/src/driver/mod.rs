@@ -12,9 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use cluster::trace;
-use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::FutureExt;
-use sql::limits;
 use sql::runtime::accounting::MemoryAccount;
 use sql::runtime::cancel::{AbandonOnDrop, AbortOnDrop};
 use tokio::runtime::Handle;
@@ -23,6 +21,7 @@ use tracing::Instrument;
 
 use crate::Result;
 use crate::catalog::compat::database_alias;
+use crate::catalog::parser::SqlText;
 use crate::commands::run::CommandContext;
 use crate::commands::syntax::kind::CommandKind;
 use crate::commands::syntax::parser;
@@ -194,11 +193,11 @@ impl QueryExecution {
 
     /// Runs one attempt: checks the limits, then executes a command or plans and starts a query.
     async fn start_attempt(&self, query_ctx: &Arc<QueryContext>) -> Result<PlanOutput> {
-        let tokens = limits::tokenize(&self.sql, self.executor.options.max_sql_bytes)
+        let text = SqlText::new(&self.sql, self.executor.options.max_sql_bytes)
             .inspect_err(|_| self.count_rejection())?;
-        self.start_statement(query_ctx, &tokens)
+        self.start_statement(query_ctx, &text)
             .await
-            .map_err(|e| e.with_hint(&tokens, &query_ctx.catalog, &self.database))
+            .map_err(|e| e.with_hint(&text.tokens, &query_ctx.catalog, &self.database))
     }
 
     fn count_rejection(&self) {
@@ -209,20 +208,20 @@ impl QueryExecution {
     async fn start_statement(
         &self,
         query_ctx: &Arc<QueryContext>,
-        tokens: &[TokenWithSpan],
+        text: &SqlText<'_>,
     ) -> Result<PlanOutput> {
         let alias = database_alias(self.options.dialect);
-        match parser::parse(tokens, &self.database, alias)
+        match parser::parse(&text.tokens, &self.database, alias)
             .inspect_err(|_| self.count_rejection())?
         {
             None => {
                 query_ctx.stats.is_query.store(true, Ordering::Relaxed);
-                self.authorize_query(query_ctx, tokens)?;
-                self.start_query(query_ctx, &self.sql, tokens).await
+                self.authorize_query(query_ctx, text)?;
+                self.start_query(query_ctx, text).await
             }
             Some(command) => {
                 let context = CommandContext::new(self, query_ctx);
-                context.run(command, tokens).boxed().await
+                context.run(command, &text.tokens).boxed().await
             }
         }
     }

@@ -261,6 +261,21 @@ pub enum Error {
 }
 
 impl Error {
+    /// Fails with `remedy` if a statement that needs a table names a plain view.
+    pub(crate) fn ensure_not_plain_view(
+        catalog: &Catalog,
+        database: &str,
+        name: &str,
+        remedy: &str,
+    ) -> Result<(), Error> {
+        match catalog.database(database) {
+            Some(database) if database.plain_views.contains_key(name) => {
+                Err(Error::sql(format!("{name} is a view: {remedy}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Creates an [`Error::ReplicaTooStale`] for a replica whose staleness `age` exceeds `limit`.
     pub(crate) fn replica_too_stale(shard: ShardId, age: Duration, limit: Duration) -> Error {
         let age = age.as_secs_f64();

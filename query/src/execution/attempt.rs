@@ -16,6 +16,7 @@ use super::output::PlanOutput;
 use super::planner::PlannedQuery;
 use super::{ExecutionScope, QueryExecution};
 use crate::Result;
+use crate::catalog::parser::SqlText;
 use crate::catalog::postgres::rewrite::reads_catalog;
 use crate::catalog::{is_catalog_query, is_readable};
 use crate::error::Error;
@@ -73,16 +74,15 @@ impl QueryExecution {
     pub(crate) async fn start_query(
         &self,
         query_ctx: &Arc<QueryContext>,
-        sql: &str,
-        tokens: &[TokenWithSpan],
+        text: &SqlText<'_>,
     ) -> Result<PlanOutput> {
-        self.check_catalog(query_ctx, tokens).await?;
+        self.check_catalog(query_ctx, &text.tokens).await?;
         if self.options.describe_only {
-            return Box::pin(self.describe(query_ctx, sql)).await;
+            return Box::pin(self.describe(query_ctx, text)).await;
         }
 
-        let cache_key = self.cache_key(query_ctx, sql, tokens);
-        let plan = self.plan_query(query_ctx, sql, cache_key.as_ref()).await?;
+        let cache_key = self.cache_key(query_ctx, text);
+        let plan = self.plan_query(query_ctx, text, cache_key.as_ref()).await?;
         let shards = scanned_shards(&plan.physical);
         let mode = self.execution_mode(query_ctx, &shards).await?;
         let target = forward_target(query_ctx, &plan, mode);
@@ -90,7 +90,7 @@ impl QueryExecution {
 
         match target {
             Some(node) => {
-                self.forward_statement(query_ctx, node, ConnectionClass::Plans, sql)
+                self.forward_statement(query_ctx, node, ConnectionClass::Plans, text.sql)
                     .await
             }
             None => {

@@ -10,13 +10,12 @@ use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::logical_expr::{Expr, LogicalPlan};
 use datafusion::physical_plan::stream::EmptyRecordBatchStream;
-use sql::limits;
-use sql::syntax::read_only;
 use sql::walk::{WalkPlan, WalkTree};
 
 use super::QueryExecution;
 use super::output::PlanOutput;
 use crate::Result;
+use crate::catalog::parser::SqlText;
 use crate::execution::outcome::CommandOutcome;
 use crate::runtime::context::QueryContext;
 
@@ -30,12 +29,10 @@ impl QueryExecution {
     pub(crate) async fn describe(
         &self,
         query_ctx: &Arc<QueryContext>,
-        sql: &str,
+        text: &SqlText<'_>,
     ) -> Result<PlanOutput> {
-        let session = self.new_session(query_ctx);
-        let plan = self.logical_plan(&session, sql).await?;
-        limits::check_plan(&plan)?;
-        read_only::ensure_read_only(&plan)?;
+        let session = self.session_for(query_ctx, text);
+        let plan = self.logical_plan(&session, text, None).await?;
         let inferred = parameter_fields(&plan)?;
         // Some rules need the values of parameters. Execution reports any other failure.
         let analyzed =

@@ -9,26 +9,18 @@ use std::sync::atomic::Ordering;
 
 use datafusion::catalog::cte_worktable::CteWorkTable;
 use datafusion::common::ScalarValue;
-use datafusion::common::config::SqlParserOptions;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::datasource::source_as_provider;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, Statement as PlanStatement};
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion::sql::parser::{DFParserBuilder, ParserInput, Statement};
-use datafusion::sql::sqlparser::ast;
-use datafusion::sql::sqlparser::tokenizer::{TokenWithSpan, Tokenizer};
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 use model::ErrorKind;
 use sql::conformance::upgrade;
-use sql::syntax::dialect::AlluviumDialect;
-use sql::syntax::names::quote_keyword_names;
-use sql::syntax::{column_names, fetch, parameters, read_only};
 use sql::walk::{WalkPlan, WalkTree};
 use sql::workarounds::name_resolution::named_casts;
 use sql::workarounds::subquery::{correlated_limit, not_in};
-use sql::{limits, session_zone};
 
 use super::QueryExecution;
 use super::attempt::can_forward;
@@ -36,14 +28,16 @@ use super::join_keys::{KeySource, SourceRows, find_key_sources};
 use super::output::PlanOutput;
 use super::scalar_subqueries::{SubqueryResults, find_scalar_subqueries};
 use crate::Result;
-use crate::catalog::compat;
+use crate::catalog::parser::{ParseOptions, SqlText, StatementRewrite, sql_statement};
+use crate::catalog::{QueryCatalog, compat};
 use crate::distributed::{collect_remote_stats, explain_distributed};
 use crate::error::Error;
-use crate::options::{Dialect, Optimizations};
+use crate::options::Optimizations;
 use crate::planning::optimizer::last_value::use_latest_rows;
 use crate::planning::plan_cache::{
     CacheKey, InputRewrite, MAX_CACHED_SQL_BYTES, SlotFormulas, may_be_cached,
 };
+use crate::planning::rules;
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
@@ -51,11 +45,6 @@ use crate::scan::plan_util::{reads_only_shards, scanned_shards};
 
 /// Maximum number of join inputs that are evaluated for one statement before it runs.
 const MAX_KEY_SOURCES: usize = 4;
-
-/// A change to the syntax tree of a query, applied after its parameters are bound.
-pub(crate) trait StatementRewrite: Sync {
-    fn rewrite(&self, statement: &mut ast::Statement);
-}
 
 /// A query that is ready to run.
 pub(super) struct PlannedQuery {
@@ -84,14 +73,13 @@ impl QueryExecution {
     pub(super) fn cache_key(
         &self,
         query_ctx: &QueryContext,
-        sql: &str,
-        tokens: &[TokenWithSpan],
+        text: &SqlText<'_>,
     ) -> Option<CacheKey> {
         let has_default_options = query_ctx.optimizations == Optimizations::On
             && query_ctx.batch_rows == self.executor.options.batch_rows
-            && compat::is_cacheable(query_ctx.dialect, tokens)
+            && compat::is_cacheable(query_ctx.dialect, &text.tokens)
             && !self.options.is_from_first_release;
-        if !has_default_options || sql.len() > MAX_CACHED_SQL_BYTES {
+        if !has_default_options || text.sql.len() > MAX_CACHED_SQL_BYTES {
             return None;
         }
         let zone = query_ctx.time_zone.as_ref();
@@ -100,7 +88,7 @@ impl QueryExecution {
             &query_ctx.access,
             query_ctx.dialect,
             zone,
-            tokens,
+            &text.tokens,
             &self.options.parameters,
         )
     }
@@ -109,7 +97,7 @@ impl QueryExecution {
     pub(super) async fn plan_query(
         &self,
         query_ctx: &Arc<QueryContext>,
-        sql: &str,
+        text: &SqlText<'_>,
         cache_key: Option<&CacheKey>,
     ) -> Result<PlannedQuery> {
         let cache = &self.executor.plan_cache;
@@ -119,7 +107,7 @@ impl QueryExecution {
                 return Ok(PlannedQuery::from_cache(physical));
             }
             if cache.should_try_slots(key) {
-                match Box::pin(self.plan_with_slots(query_ctx, sql, key)).await {
+                match Box::pin(self.plan_with_slots(query_ctx, text, key)).await {
                     Ok(Some(physical)) => return Ok(PlannedQuery::from_cache(physical)),
                     Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
                     // Planning with the literals succeeds, or reports the error in their terms.
@@ -128,9 +116,9 @@ impl QueryExecution {
             }
         }
 
-        let session = self.new_session(query_ctx);
+        let session = self.session_for(query_ctx, text);
         let (logical, mut physical, has_inlined_subqueries) =
-            Box::pin(self.plan(query_ctx, &session, sql)).await?;
+            Box::pin(self.plan(query_ctx, &session, text)).await?;
         if let Some(key) = cache_key.filter(|_| !has_inlined_subqueries && may_be_cached(&logical))
         {
             let slots = SlotFormulas::default();
@@ -161,21 +149,18 @@ impl QueryExecution {
     async fn plan_with_slots(
         &self,
         query_ctx: &Arc<QueryContext>,
-        sql: &str,
+        text: &SqlText<'_>,
         key: &CacheKey,
     ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
-        let mut session = self.new_session(query_ctx);
+        let mut session = self.session_for(query_ctx, text);
         let rewrite = InputRewrite::new(key);
-        let plan = self
-            .rewritten_logical_plan(&session, sql, Some(&rewrite))
-            .await?;
+        let plan = self.unchecked_plan(&session, text, Some(&rewrite)).await?;
         let LogicalPlan::Statement(PlanStatement::Prepare(prepared)) = plan else {
             return Ok(None);
         };
         let inputs = rewrite.into_inputs();
         let logical = &*prepared.input;
-        limits::check_plan(logical)?;
-        read_only::ensure_read_only(logical)?;
+        rules::check(logical)?;
         if inputs.is_empty() || !may_be_cached(logical) {
             return Ok(None);
         }
@@ -199,11 +184,33 @@ impl QueryExecution {
             .await?)
     }
 
+    /// Creates the catalog for one attempt.
+    pub(crate) fn new_catalog(&self, query_ctx: &Arc<QueryContext>) -> QueryCatalog {
+        QueryCatalog {
+            query_ctx: query_ctx.clone(),
+            system_tables: self.executor.system_tables.clone(),
+            view_planner: self.executor.sessions.clone(),
+            is_show: false,
+            draft: None,
+            enclosing: Vec::new(),
+            expansion: Arc::default(),
+        }
+    }
+
     /// Creates the DataFusion session for one attempt.
     pub(crate) fn new_session(&self, query_ctx: &Arc<QueryContext>) -> SessionState {
-        self.executor
-            .sessions
-            .session(query_ctx, &self.executor.system_tables)
+        self.executor.sessions.session(self.new_catalog(query_ctx))
+    }
+
+    /// Creates the session that plans `text`.
+    pub(super) fn session_for(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        text: &SqlText<'_>,
+    ) -> SessionState {
+        let mut catalog = self.new_catalog(query_ctx);
+        catalog.is_show = text.is_show;
+        self.executor.sessions.session(catalog)
     }
 
     /// Returns the logical and the physical plan of a statement, and whether subquery results were
@@ -212,13 +219,11 @@ impl QueryExecution {
         &self,
         query_ctx: &Arc<QueryContext>,
         session: &SessionState,
-        sql: &str,
+        text: &SqlText<'_>,
     ) -> Result<(LogicalPlan, Arc<dyn ExecutionPlan>, bool)> {
-        let plan = self.logical_plan(session, sql).await?;
-        limits::check_plan(&plan)?;
-        read_only::ensure_read_only(&plan)?;
+        let plan = self.logical_plan(session, text, None).await?;
         if self.options.is_from_first_release {
-            self.ensure_same_meaning(session, sql, &plan)?;
+            self.ensure_same_meaning(session, text, &plan)?;
         }
         self.physical_plan(query_ctx, session, plan).await
     }
@@ -227,16 +232,12 @@ impl QueryExecution {
     fn ensure_same_meaning(
         &self,
         session: &SessionState,
-        sql: &str,
+        text: &SqlText<'_>,
         plan: &LogicalPlan,
     ) -> Result<()> {
         let query_ctx = QueryContext::from_config(session.config())?;
-        let mut tokens = limits::tokenize(sql, self.executor.options.max_sql_bytes)?;
-        quote_keyword_names(&mut tokens, &query_ctx.catalog, &self.database)?;
-        let input = ParserInput::Tokens(compat::rewrite_tokens(query_ctx.dialect, &tokens));
-        let mut statement = parse_one(sql, input)?;
-
-        if upgrade::has_changed_precedence(&tokens)
+        let mut statement = text.parse(&query_ctx.catalog, &self.database, query_ctx.dialect)?;
+        if upgrade::has_changed_precedence(&text.tokens)
             || sql_statement(&mut statement).is_some_and(|ast| upgrade::has_changed_syntax(ast))
             || upgrade::has_changed_value(plan, session)?
         {
@@ -343,26 +344,35 @@ impl QueryExecution {
         Ok(fits.then_some(rows))
     }
 
-    /// Returns the unoptimized logical plan of `sql`.
+    /// Returns the unoptimized logical plan of the query `text`, after `rewrite`.
     pub(crate) async fn logical_plan(
         &self,
         session: &SessionState,
-        sql: &str,
-    ) -> Result<LogicalPlan> {
-        self.rewritten_logical_plan(session, sql, None).await
-    }
-
-    /// Like [`QueryExecution::logical_plan`], but applies `rewrite` first.
-    pub(crate) async fn rewritten_logical_plan(
-        &self,
-        session: &SessionState,
-        sql: &str,
+        text: &SqlText<'_>,
         rewrite: Option<&dyn StatementRewrite>,
     ) -> Result<LogicalPlan> {
-        let statement = self.parse_and_rewrite(session, sql, rewrite)?;
+        let plan = self.unchecked_plan(session, text, rewrite).await?;
+        rules::check(&plan)?;
+        Ok(plan)
+    }
+
+    async fn unchecked_plan(
+        &self,
+        session: &SessionState,
+        text: &SqlText<'_>,
+        last_rewrite: Option<&dyn StatementRewrite>,
+    ) -> Result<LogicalPlan> {
+        let options = ParseOptions {
+            dialect: self.options.dialect,
+            // The columns of the query inside a command may be stored, and need plain names.
+            names_columns: self.options.is_postgres_session() && text.sql == self.sql,
+            parameters: Some(&self.options.parameters),
+            last_rewrite,
+        };
+        let statement = text.to_statement(session, options)?;
         let plan = match session.statement_to_plan(statement).await {
             Err(error) if named_casts::is_duplicate_name(&error) => {
-                let mut statement = self.parse_and_rewrite(session, sql, rewrite)?;
+                let mut statement = text.to_statement(session, options)?;
                 if !sql_statement(&mut statement).is_some_and(named_casts::rewrite_casts) {
                     return Err(error.into());
                 }
@@ -376,78 +386,6 @@ impl QueryExecution {
         };
         self.authorize_plan(&plan)?;
         Ok(plan)
-    }
-
-    fn parse_and_rewrite(
-        &self,
-        session: &SessionState,
-        sql: &str,
-        rewrite: Option<&dyn StatementRewrite>,
-    ) -> Result<Statement> {
-        let mut statement = self.parse_and_bind(session, sql)?;
-        if let (Some(rewrite), Some(ast)) = (rewrite, sql_statement(&mut statement)) {
-            rewrite.rewrite(ast);
-        }
-        Ok(statement)
-    }
-
-    /// Parses `sql` and binds its parameters.
-    fn parse_and_bind(&self, session: &SessionState, sql: &str) -> Result<Statement> {
-        if self.options.dialect != Dialect::Native {
-            return self.parse_in_dialect(session, sql);
-        }
-
-        let query_ctx = QueryContext::from_config(session.config())?;
-        let mut tokens = Tokenizer::new(&AlluviumDialect::default(), sql)
-            .tokenize_with_location()
-            .map_err(|e| Error::sql_at(e.message, e.location))?;
-        quote_keyword_names(&mut tokens, &query_ctx.catalog, &self.database)?;
-
-        let mut statement = parse(session, sql, ParserInput::Tokens(tokens), |ast| {
-            self.rewrite_for_session(ast, sql);
-            Ok(())
-        })?;
-        if let Some(ast) =
-            sql_statement(&mut statement).filter(|_| !self.options.parameters.is_empty())
-        {
-            parameters::bind_parameters(
-                ast,
-                &self.options.parameters,
-                self.executor.options.max_sql_bytes,
-            )?;
-            limits::expr_expansion::check(ast)?;
-            limits::name_expansion::check(ast)?;
-        }
-        Ok(statement)
-    }
-
-    /// Parses a statement of another dialect. Its parameters are bound first, because the rewrites
-    /// need their values.
-    fn parse_in_dialect(&self, session: &SessionState, sql: &str) -> Result<Statement> {
-        let query_ctx = QueryContext::from_config(session.config())?;
-        let max_bytes = self.executor.options.max_sql_bytes;
-        let mut tokens = limits::tokenize(sql, max_bytes)?;
-        quote_keyword_names(&mut tokens, &query_ctx.catalog, &self.database)?;
-        let input = ParserInput::Tokens(compat::rewrite_tokens(query_ctx.dialect, &tokens));
-        parse(session, sql, input, |ast| {
-            self.rewrite_for_session(ast, sql);
-            if !self.options.parameters.is_empty() {
-                parameters::bind_parameters(ast, &self.options.parameters, max_bytes)?;
-            }
-            compat::rewrite_statement(ast, &tokens, &query_ctx)
-        })
-    }
-
-    /// Gives a statement of a PostgreSQL session its column names and its time zone syntax.
-    fn rewrite_for_session(&self, statement: &mut ast::Statement, sql: &str) {
-        if !self.options.is_postgres_session() {
-            return;
-        }
-        // The columns of the query inside a command may be stored, and need plain names.
-        if sql == self.sql {
-            column_names::name_columns(statement);
-        }
-        session_zone::rewrite_syntax(statement);
     }
 
     /// Evaluates the uncorrelated scalar subqueries, innermost first, and replaces them with their
@@ -621,121 +559,5 @@ fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
         ))
     } else {
         Ok(())
-    }
-}
-
-/// Parses `input`, which must be exactly one statement with the text `sql`. Applies `rewrite`, and
-/// then the AST-level limits and rewrites.
-pub(crate) fn parse(
-    session: &SessionState,
-    sql: &str,
-    input: ParserInput<'_>,
-    rewrite: impl FnOnce(&mut ast::Statement) -> Result<()>,
-) -> Result<Statement> {
-    let mut statement = parse_one(sql, input)?;
-    if let Some(ast) = sql_statement(&mut statement) {
-        limits::check_lists(ast)?;
-        rewrite(ast)?;
-        sql::pipeline::rewrite(ast, session)?;
-    }
-    Ok(statement)
-}
-
-/// Parses `input`, which must be exactly one statement. `sql` is its text.
-pub(crate) fn parse_one(sql: &str, mut input: ParserInput<'_>) -> Result<Statement> {
-    if let ParserInput::Tokens(tokens) = &mut input {
-        fetch::translate_fetch_clauses(tokens)?;
-    }
-
-    let mut statements = DFParserBuilder::new(input)
-        .with_dialect(&AlluviumDialect::default())
-        .with_recursion_limit(SqlParserOptions::default().recursion_limit.get())
-        .build()?
-        .parse_statements()
-        .map_err(|e| Error::from(e).with_eof_position(sql))?;
-
-    match (statements.pop_front(), statements.is_empty()) {
-        (Some(statement), true) => Ok(statement),
-        (Some(_), false) => Err(Error::sql(
-            "multiple statements are not supported: send one at a time",
-        )),
-        (None, _) => Err(Error::sql("the SQL text contains no statement")),
-    }
-}
-
-/// Returns the sqlparser statement, looking through `EXPLAIN`, or `None` for one of DataFusion's
-/// extension statements.
-pub(crate) fn sql_statement(statement: &mut Statement) -> Option<&mut ast::Statement> {
-    match statement {
-        Statement::Statement(ast) => Some(ast.as_mut()),
-        Statement::Explain(explain) => sql_statement(&mut explain.statement),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn relations_are_counted_in_from_lists() {
-        let tables = |n: usize| {
-            (0..n)
-                .map(|i| format!("t a{i}"))
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
-        let session = datafusion::prelude::SessionContext::new().state();
-        let parse = |sql: &str| parse(&session, sql, ParserInput::Sql(sql), |_| Ok(()));
-
-        for many in [
-            format!("SELECT 1 FROM {}", tables(200)),
-            format!(
-                "SELECT 1 FROM {} (SELECT 1) x, {}",
-                "(SELECT 1) x, ".repeat(60),
-                tables(60)
-            ),
-            format!(
-                "SELECT 1 FROM t CROSS JOIN t{}",
-                ", t JOIN t ON a = b".repeat(60)
-            ),
-            format!(
-                "SELECT * FROM {}",
-                (0..40)
-                    .map(|i| format!("(SELECT 1 FROM {}) b{i}", tables(4)))
-                    .collect::<Vec<_>>()
-                    .join(", ")
-            ),
-            format!("SELECT 1 FROM t JOIN t b ON where, {}", tables(200)),
-        ] {
-            assert!(
-                matches!(parse(&many), Err(Error::TooLarge { .. })),
-                "{many}"
-            );
-        }
-
-        let columns = (0..500)
-            .map(|i| format!("c{i}"))
-            .collect::<Vec<_>>()
-            .join(", ");
-        for few in [
-            format!(
-                "SELECT {columns} FROM {} WHERE x IN ({columns}) GROUP BY {columns} ORDER BY \
-                 {columns}",
-                tables(90)
-            ),
-            format!("SELECT a IS NOT DISTINCT FROM b, {columns} FROM t"),
-            format!("SELECT extract(year FROM time), {columns} FROM t"),
-            format!("SELECT * FROM (VALUES (1){})", ", (2)".repeat(500)),
-            format!("SELECT 1 FROM t UNION SELECT {columns} FROM t"),
-            ["SELECT 1 FROM t WHERE a = 1 AND b = 2 AND c = 3 AND d = 4 AND e = 5 AND f = 6 \
-                 AND g = 7 AND h = 8"; 90]
-                .join(" UNION ALL "),
-        ] {
-            let tokens = limits::tokenize(&few, 1 << 20);
-            assert!(!matches!(tokens, Err(sql::Error::TooLarge { .. })), "{few}");
-            let parsed = parse(&few);
-            assert!(!matches!(parsed, Err(Error::TooLarge { .. })), "{few}");
-        }
     }
 }

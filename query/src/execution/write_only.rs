@@ -10,18 +10,15 @@ use std::ops::ControlFlow;
 use cluster::Permission;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::logical_expr::LogicalPlan;
-use datafusion::sql::parser::ParserInput;
 use datafusion::sql::sqlparser::ast::{
     BinaryOperator, Expr, Function, FunctionArguments, Query, SetExpr, TableFactor, Visitor,
 };
-use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
-use sql::limits;
 use sql::walk::{WalkPlan, WalkSyntax};
 
 use super::QueryExecution;
-use super::planner::{parse_one, sql_statement};
 use crate::Result;
 use crate::catalog::compat;
+use crate::catalog::parser::{SqlText, sql_statement};
 use crate::catalog::postgres::PG_CATALOG;
 use crate::catalog::postgres::rewrite::reads_catalog;
 use crate::options::Dialect;
@@ -44,11 +41,11 @@ const GENERATING_FUNCTIONS: [&str; 6] = [
 ];
 
 impl QueryExecution {
-    /// Checks that the client may run the statement, which is a query with these `tokens`.
+    /// Checks that the client may run the query `text`.
     pub(crate) fn authorize_query(
         &self,
         query_ctx: &QueryContext,
-        tokens: &[TokenWithSpan],
+        text: &SqlText<'_>,
     ) -> Result<()> {
         let access = &self.options.access;
         let Err(forbidden) = access.check(Permission::Read, Some(&self.database)) else {
@@ -56,7 +53,7 @@ impl QueryExecution {
         };
         if self.options.dialect == Dialect::Postgres
             && access.allows(Permission::Write, Some(&self.database))
-            && is_driver_query(&self.sql, tokens, query_ctx)?
+            && is_driver_query(text, query_ctx)?
         {
             Ok(())
         } else {
@@ -107,26 +104,24 @@ impl QueryExecution {
 }
 
 /// Returns whether a query in PostgreSQL's dialect has the form of one that drivers send.
-fn is_driver_query(sql: &str, tokens: &[TokenWithSpan], query_ctx: &QueryContext) -> Result<bool> {
-    let is_catalog_query = reads_catalog(tokens);
+fn is_driver_query(text: &SqlText<'_>, query_ctx: &QueryContext) -> Result<bool> {
+    let is_catalog_query = reads_catalog(&text.tokens);
     let max_bytes = if is_catalog_query {
         MAX_CATALOG_QUERY_BYTES
     } else {
         MAX_STARTUP_QUERY_BYTES
     };
-    if sql.len() > max_bytes {
+    if text.sql.len() > max_bytes {
         return Ok(false);
     }
 
-    let input = ParserInput::Tokens(compat::rewrite_tokens(Dialect::Postgres, tokens));
-    let mut statement = parse_one(sql, input)?;
+    let mut statement = text.parse(&query_ctx.catalog, &query_ctx.database, Dialect::Postgres)?;
     let Some(ast) = sql_statement(&mut statement) else {
         return Ok(false);
     };
 
     // This replaces session functions with constants, and removes queries on empty relations.
-    limits::check_lists(ast)?;
-    compat::rewrite_statement(ast, tokens, query_ctx)?;
+    compat::rewrite_statement(Dialect::Postgres, ast, &text.tokens, query_ctx)?;
     let mut finder = ComputationFinder { is_catalog_query };
     Ok(ast.visit_dyn(&mut finder).is_continue())
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `session` | DataFusion's options, functions and planners |
 //! | `rules` | all analyzer and optimizer rules, in the order in which they run |
+//! | `plain_view` | plans the queries of plain views |
 //! | `plan_cache` | cached plans for queries of one table |
 //! | `plan_paths` | paths to the scans of a logical plan |
 //! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
@@ -11,7 +12,8 @@
 
 pub(crate) mod batch_limits;
 pub(crate) mod optimizer;
+mod plain_view;
 pub(crate) mod plan_cache;
 pub(crate) mod plan_paths;
-mod rules;
+pub(crate) mod rules;
 pub(crate) mod session;

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use datafusion::logical_expr::LogicalPlan;
 use datafusion::optimizer::{Analyzer, AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use sql::asof_join::{PlanAsOfJoin, PushFilterBelowAsOfJoin};
@@ -14,7 +15,9 @@ use sql::functions::operators::LimitOperators;
 use sql::functions::pattern_checks::LimitPatterns;
 use sql::functions::time_bucket::NormalizeBucketArguments;
 use sql::gap_fill::PlanGapFill;
+use sql::limits;
 use sql::session_zone::{ApplyTimeZone, TimeZone, UnifyTimestampOperands};
+use sql::syntax::read_only;
 use sql::workarounds::{
     aggregate, disabled_rules, functional_deps, numeric, ordering, predicate, reset_properties,
     subquery, temporal, window,
@@ -30,6 +33,12 @@ use super::optimizer::time_ordered_limit::TimeOrderedLimit;
 use super::plan_paths::{device_tag, varies_in_series};
 use crate::catalog::materialized_view::rewrite::UseMaterializedViews;
 use crate::options::Optimizations;
+
+/// Rejects a plan that is too large to optimize, or that does more than read.
+pub(crate) fn check(plan: &LogicalPlan) -> crate::Result<()> {
+    limits::check_plan(plan)?;
+    Ok(read_only::ensure_read_only(plan)?)
+}
 
 /// Returns the analyzer rules. Only a PostgreSQL session has a time zone.
 pub(super) fn analyzer(time_zone: Option<&TimeZone>) -> Vec<Arc<dyn AnalyzerRule + Send + Sync>> {

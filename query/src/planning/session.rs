@@ -39,10 +39,9 @@ use sql::{asof_join, functions, gap_fill, workarounds};
 use super::optimizer::last_value::use_latest_rows;
 use super::plan_paths::only_scan;
 use super::rules;
+use crate::catalog::QueryCatalog;
 use crate::catalog::device_state::DeviceStateFunction;
-use crate::catalog::plain_view::ViewPlanner;
 use crate::catalog::postgres::pg_catalog::PgCatalog;
-use crate::catalog::system::SystemTables;
 use crate::names::CATALOG;
 use crate::options::{Dialect, Optimizations, QueryOptions};
 use crate::runtime::context::QueryContext;
@@ -126,30 +125,24 @@ impl SessionCache {
         }
     }
 
-    /// Returns the session for one query.
-    pub(crate) fn session(
-        self: &Arc<SessionCache>,
-        query_ctx: &Arc<QueryContext>,
-        system_tables: &Arc<SystemTables>,
-    ) -> SessionState {
+    /// Returns the session for one query, whose names are those of `catalog`.
+    pub(crate) fn session(&self, catalog: QueryCatalog) -> SessionState {
+        let query_ctx = &catalog.query_ctx;
         let mut state = self.base_session(SessionKey {
             database: query_ctx.database.clone(),
             optimizations: query_ctx.optimizations,
             time_zone: query_ctx.time_zone.clone(),
         });
         query_ctx.attach_to(state.config_mut());
-        let views = ViewPlanner::new(query_ctx, system_tables, self);
-        state.register_catalog_list(Arc::new(views.catalog_list()));
+        if let Some((database, _)) = catalog.enclosing.last() {
+            state.config_mut().options_mut().catalog.default_schema = database.name.to_string();
+        }
         if query_ctx.dialect == Dialect::Postgres {
-            let catalog = PgCatalog {
-                query_ctx: query_ctx.clone(),
-                system_tables: system_tables.clone(),
-                views,
-            };
-            catalog.register_functions(&mut state);
+            PgCatalog::new(&catalog).register_functions(&mut state);
         }
         state.execution_props_mut().query_execution_start_time =
             Some(DateTime::from_timestamp_nanos(query_ctx.now.0));
+        state.register_catalog_list(Arc::new(catalog));
         state
     }
 

@@ -17,7 +17,6 @@ use model::{DatabaseSchema, TableSchema};
 use storage::scan::BatchIter;
 use storage::{ReadView, ScanColumn, ScanRequest};
 
-use crate::catalog::plain_view::ensure_not_plain_view;
 use crate::error::Error;
 use crate::options::Optimizations;
 use crate::runtime::context::QueryContext;
@@ -49,7 +48,7 @@ pub(crate) fn resolve_table<'a>(
     let default = &session.config_options().catalog.default_schema;
     let database = name.relation.as_ref().map_or(&**default, |r| r.table());
     let remedy = "pass one of its tables to the function";
-    ensure_not_plain_view(&query_ctx.catalog, database, &name.name, remedy)
+    Error::ensure_not_plain_view(&query_ctx.catalog, database, &name.name, remedy)
         .map_err(Error::into_datafusion)?;
 
     let lookup = query_ctx

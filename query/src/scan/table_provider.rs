@@ -4,7 +4,6 @@
 //! filters are only hints and stay above it, so an unrecognized filter only costs time.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use datafusion::arrow::datatypes::{DataType, Schema, SchemaRef};
 use datafusion::catalog::{Session, TableProvider};
@@ -179,7 +178,7 @@ impl ShardedTable {
                 }
                 if template.has_variable_tags() {
                     // Another scope may have rows.
-                    query_ctx.plan_expires_at.store(i64::MIN, Relaxed);
+                    query_ctx.plan_validity.lock().expire_at(i64::MIN);
                 }
                 return Ok(Arc::new(EmptyExec::new(declared)) as Arc<dyn ExecutionPlan>);
             }

@@ -10,7 +10,7 @@ use crate::error::Error;
 /// Maximum number of tokens in a row count.
 const MAX_COUNT_TOKENS: usize = 32;
 
-/// Replaces each `FETCH` clause. The other tokens keep their positions.
+/// Replaces each `FETCH` clause. The other tokens, none of which is whitespace, keep their positions.
 ///
 /// # Errors
 ///
@@ -19,7 +19,6 @@ pub fn translate_fetch_clauses(tokens: &mut Vec<TokenWithSpan>) -> Result<()> {
     if !tokens.iter().any(|token| is_word(token, &["fetch"])) {
         return Ok(());
     }
-    tokens.retain(|token| !matches!(token.token, Token::Whitespace(_)));
 
     let mut output = Vec::with_capacity(tokens.len());
     let mut rest = &tokens[..];

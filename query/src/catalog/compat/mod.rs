@@ -47,20 +47,21 @@ pub(crate) fn is_cacheable(dialect: Dialect, tokens: &[TokenWithSpan]) -> bool {
 }
 
 /// Rewrites the tokens of a statement before it is parsed.
-pub(crate) fn rewrite_tokens(dialect: Dialect, tokens: &[TokenWithSpan]) -> Vec<TokenWithSpan> {
+pub(crate) fn rewrite_tokens(dialect: Dialect, tokens: Vec<TokenWithSpan>) -> Vec<TokenWithSpan> {
     match dialect {
-        Dialect::Postgres => postgres::rewrite_tokens(tokens),
-        Dialect::Native | Dialect::InfluxDb => tokens.to_vec(),
+        Dialect::Postgres => postgres::rewrite_tokens(&tokens),
+        Dialect::Native | Dialect::InfluxDb => tokens,
     }
 }
 
 /// Rewrites a statement, whose original tokens are `tokens`, into alluvium's dialect.
 pub(crate) fn rewrite_statement(
+    dialect: Dialect,
     statement: &mut Statement,
     tokens: &[TokenWithSpan],
     query_ctx: &QueryContext,
 ) -> Result<()> {
-    match query_ctx.dialect {
+    match dialect {
         Dialect::Native => {}
         Dialect::Postgres => postgres::rewrite_statement(statement, tokens, query_ctx)?,
         Dialect::InfluxDb => influxdb::rewrite_statement(statement, &query_ctx.database),

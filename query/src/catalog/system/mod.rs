@@ -10,7 +10,6 @@ mod schemas;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use cluster::{Cluster, ListedTask, NodeInfo, NodeState, TaskKind};
 use datafusion::arrow::array::{ArrayRef, RecordBatch};
@@ -19,6 +18,7 @@ use datafusion::catalog::{MemTable, TableProvider};
 use datafusion::common::{DataFusionError, Result};
 use futures::future::join_all;
 
+use super::QueryCatalog;
 use crate::error::Error;
 use crate::names::SYSTEM_TABLES;
 use crate::options::PartialResults;
@@ -74,10 +74,11 @@ impl SystemTables {
     pub(super) async fn table(
         &self,
         name: &str,
-        query_ctx: &QueryContext,
+        catalog: &QueryCatalog,
     ) -> Result<Option<Arc<dyn TableProvider>>> {
+        let query_ctx = &*catalog.query_ctx;
         // `SHOW TABLES` selects the names of the views.
-        let is_shown = name == "views" && query_ctx.is_show.load(Ordering::Relaxed);
+        let is_shown = name == "views" && catalog.is_show;
         if SYSTEM_TABLES.contains(&name) && !SCOPED_TABLES.contains(&name) && !is_shown {
             let allowed = query_ctx
                 .access

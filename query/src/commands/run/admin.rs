@@ -11,7 +11,6 @@ use super::CommandContext;
 use super::undo::with_undo_hint;
 use crate::Result;
 use crate::catalog::materialized_view::materialize;
-use crate::catalog::plain_view::ensure_not_plain_view;
 use crate::commands::columns::{self, Role, TableDefinition};
 use crate::commands::syntax::alter_table::{Action, AlterTable, new_columns};
 use crate::commands::syntax::cursor::TableName;
@@ -136,7 +135,7 @@ impl CommandContext<'_> {
         let cluster = self.cluster;
         let table_database = name.database.as_deref().unwrap_or(self.database);
         let lookup = find_table(cluster, self.database, &name).await;
-        ensure_not_plain_view(
+        Error::ensure_not_plain_view(
             &cluster.catalog(),
             table_database,
             &name.table,
@@ -213,7 +212,7 @@ impl CommandContext<'_> {
         cluster.metadata().refresh().await?;
         let database = name.database.as_deref().unwrap_or(self.database);
         let catalog = cluster.catalog();
-        ensure_not_plain_view(&catalog, database, &name.table, "use DROP VIEW")?;
+        Error::ensure_not_plain_view(&catalog, database, &name.table, "use DROP VIEW")?;
         let view = catalog.database(database).and_then(|d| d.view(&name.table));
         let Some(id) = view.map(|(_, view)| view.id) else {
             let message = format!("materialized view {} does not exist", name.table);
@@ -354,7 +353,7 @@ pub(super) async fn alter_table(
     let database = find_database(cluster, name.database.as_deref().unwrap_or(database)).await?;
     let name = name.table;
     let remedy = "use CREATE OR REPLACE VIEW";
-    ensure_not_plain_view(&cluster.catalog(), &database.name, &name, remedy)?;
+    Error::ensure_not_plain_view(&cluster.catalog(), &database.name, &name, remedy)?;
     let kind = if is_view {
         "materialized view"
     } else {

@@ -112,10 +112,7 @@ impl CommandContext<'_> {
         let columns = self
             .column_names(&sql, definition.run_options(&create.name, self.database))
             .await?;
-        let plan = self
-            .execution
-            .logical_plan(&self.new_session(), &sql)
-            .await?;
+        let plan = self.plan_query(&self.new_session(), &sql, None).await?;
         let roles = AlertColumns::of(&plan, &columns, device_tag);
         if let Some(column) = roles.beyond_erasure.first() {
             return Err(Error::sql(format!(

@@ -29,7 +29,7 @@ impl CommandContext<'_> {
 
         let session = self.new_session();
         let sql = text_from(self.sql, create.query_start);
-        let query = self.execution.logical_plan(&session, &sql).await?;
+        let query = self.plan_query(&session, &sql, None).await?;
         let (source, definition) = define_view(name, create.retention_ns, &query)?;
         if schema.is_none_or(|schema| schema.id != source.database) {
             return Err(Error::sql(format!(

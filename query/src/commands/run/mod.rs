@@ -13,19 +13,19 @@ mod show_create;
 mod undo;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use cluster::{AuditEvent, Cluster};
 use datafusion::execution::session_state::SessionState;
+use datafusion::logical_expr::LogicalPlan;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use sql::limits;
 
 use self::admin::alter_table;
 use self::undo::{purge, undrop};
 use super::syntax::parser::{Command, ShowTarget};
 use crate::Result;
+use crate::catalog::parser::{SqlText, StatementRewrite};
 use crate::error::Error;
 use crate::execution::QueryExecution;
 use crate::execution::describe::describe_command;
@@ -218,11 +218,20 @@ impl<'a> CommandContext<'a> {
             target.ensure_exists(&self.query_ctx.catalog)?;
             sql = self.view_columns_query(&target).unwrap_or(sql);
         }
-        let tokens = limits::tokenize(&sql, self.execution.executor.options.max_sql_bytes)?;
-        self.query_ctx.is_show.store(true, Ordering::Relaxed);
-        self.execution
-            .start_query(self.query_ctx, &sql, &tokens)
-            .await
+        let mut text = SqlText::new(&sql, self.execution.executor.options.max_sql_bytes)?;
+        text.is_show = true;
+        self.execution.start_query(self.query_ctx, &text).await
+    }
+
+    /// Returns the logical plan of `sql`, the query inside the command, after `rewrite`.
+    async fn plan_query(
+        &self,
+        session: &SessionState,
+        sql: &str,
+        rewrite: Option<&dyn StatementRewrite>,
+    ) -> Result<LogicalPlan> {
+        let text = SqlText::new(sql, self.execution.executor.options.max_sql_bytes)?;
+        self.execution.logical_plan(session, &text, rewrite).await
     }
 
     fn new_session(&self) -> SessionState {

@@ -8,7 +8,7 @@ use datafusion::logical_expr::LogicalPlan;
 use model::plain_view::ViewColumn;
 use model::schema::{ALERT_HISTORY_TABLE, KAFKA_OFFSETS_TABLE};
 use model::text::quote_literal;
-use model::{DatabaseSchema, PlainView, TableId};
+use model::{Catalog, DatabaseSchema, PlainView, TableId};
 use sql::syntax::column_names::visible_name;
 
 use super::CommandContext;
@@ -17,7 +17,7 @@ use super::alert_columns::AlertColumns;
 use crate::Result;
 use crate::catalog::alert::AlertDefinition;
 use crate::catalog::compat::database_alias;
-use crate::catalog::plain_view::ViewPlanner;
+use crate::catalog::plain_view::{Source, find_sources};
 use crate::commands::syntax::cursor::TableName;
 use crate::commands::syntax::parser::ShowTarget;
 use crate::commands::syntax::table::{text_before, text_from};
@@ -63,9 +63,12 @@ impl CommandContext<'_> {
             database_alias: alias.map(Arc::from),
             columns: Vec::new(),
         };
-        let planner = self.view_planner();
-        let query = planner
-            .plan_query(&database, &Arc::new(view.clone()), &sql)
+        let catalog = self.execution.new_catalog(self.query_ctx);
+        let query = self
+            .execution
+            .executor
+            .sessions
+            .plan_view(&catalog, &database, &Arc::new(view.clone()), &sql)
             .await?;
         view.columns = view_columns(&query, &create.columns)?;
         self.check_alerts(&database, &view).await?;
@@ -93,9 +96,7 @@ impl CommandContext<'_> {
 
         match database.map(|database| (database, database.plain_views.get(name))) {
             Some((database, Some(view))) => {
-                let planner = self.view_planner();
-                if checks_readers
-                    && let Some(reader) = planner.find_reader(&catalog, database, name).await
+                if checks_readers && let Some(reader) = find_reader(&catalog, database, name).await
                 {
                     return Err(Error::sql(format!(
                         "view {name} is read by view {reader}: drop that first, or omit CASCADE and \
@@ -133,11 +134,6 @@ impl CommandContext<'_> {
             quote_literal(schema.unwrap_or(&database.name)),
             quote_literal(&view.name)
         ))
-    }
-
-    fn view_planner(&self) -> ViewPlanner {
-        let executor = &self.execution.executor;
-        ViewPlanner::new(self.query_ctx, &executor.system_tables, &executor.sessions)
     }
 
     /// Fails if `view` would move the device ids of an alert to a column of its history in which
@@ -178,16 +174,39 @@ impl CommandContext<'_> {
         alert: &AlertDefinition,
         policy: &DatabaseSchema,
     ) -> Option<AlertColumns> {
-        let planner = self.view_planner().with_draft(policy.clone());
+        let mut catalog = self.execution.new_catalog(self.query_ctx);
+        catalog.draft = Some(Arc::new(policy.clone()));
         let alias = database_alias(alert.dialect);
-        let plan = planner
-            .plan_alert(database, alias, &alert.query)
+        let plan = self
+            .execution
+            .executor
+            .sessions
+            .plan_alert(&catalog, database, alias, &alert.query)
             .await
             .ok()?;
         let fields = plan.schema().fields().iter();
         let names: Vec<String> = fields.map(|f| visible_name(f.name()).to_owned()).collect();
         Some(AlertColumns::of(&plan, &names, policy.device_tag()))
     }
+}
+
+/// Returns the name of a view in `catalog` whose query refers to `name` in `database`.
+async fn find_reader(catalog: &Catalog, database: &DatabaseSchema, name: &str) -> Option<String> {
+    let is_named = |source: &Source| source.name == name && database.is_named(&source.database);
+    // A view may read the other retention policies of its database.
+    for owner in catalog.databases.values() {
+        if owner.base_name() != database.base_name() {
+            continue;
+        }
+        for view in owner.plain_views.values() {
+            tokio::task::yield_now().await;
+            // A query that cannot be parsed any more reads nothing.
+            if find_sources(view, owner, catalog).is_some_and(|all| all.iter().any(is_named)) {
+                return Some(view.name.to_string());
+            }
+        }
+    }
+    None
 }
 
 /// Returns the columns of a view with this `query`. The first ones have the `listed` names.

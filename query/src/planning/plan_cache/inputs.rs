@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use sql::walk::{WalkSyntaxMut, visit_expressions, visit_expressions_mut};
 
 use super::fingerprint::{CacheKey, Literal};
-use crate::execution::planner::StatementRewrite;
+use crate::catalog::parser::StatementRewrite;
 
 /// The source of one parameter. A number is that of a literal in the [`CacheKey`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -26,7 +26,6 @@ mod slot_formulas;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use datafusion::common::Result;
 use datafusion::common::config::ConfigOptions;
@@ -139,6 +138,7 @@ impl PlanCache {
         }
         let literals = key.literals.iter().enumerate();
         let literals = literals.filter(|(index, _)| !slots.replaces(*index));
+        let validity = *query_ctx.plan_validity.lock();
         let cached = Arc::new(CachedPlan {
             plan: reset_plan_states(plan.clone())?,
             bytes: count_columns(plan) * COLUMN_BYTES + slots.count() * SLOT_BYTES,
@@ -147,10 +147,9 @@ impl PlanCache {
                 .collect(),
             slots,
             catalog_version: query_ctx.catalog.version,
-            table: read_table(logical)
-                .filter(|_| !query_ctx.has_plain_view.load(Ordering::Relaxed)),
+            table: read_table(logical).filter(|_| !validity.has_plain_view),
             shard_map_epoch: query_ctx.shard_map.epoch,
-            expires_at: query_ctx.plan_expires_at.load(Ordering::Relaxed),
+            expires_at: validity.expires_at.unwrap_or(i64::MAX),
         });
         let Some(plan) = self.instantiate(query_ctx, key, &cached).await? else {
             return Ok(None);
@@ -215,7 +214,7 @@ struct CachedPlan {
     /// The table, if the plan depends on nothing else in the catalog.
     table: Option<TableVersion>,
     shard_map_epoch: Epoch,
-    /// See [`QueryContext::plan_expires_at`].
+    /// The time from which it must not be reused, in nanoseconds.
     expires_at: i64,
 }
 

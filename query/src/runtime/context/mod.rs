@@ -11,7 +11,7 @@ pub(crate) mod placement;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -98,12 +98,8 @@ pub(crate) struct QueryContext {
     /// The leading keys by which the query sorts rows that are not aggregated. A scan merges its
     /// sources to declare an ordering only if that starts with one of them.
     pub sort_keys: Mutex<BTreeSet<String>>,
-    /// The time from which a plan of this statement must not be reused, in nanoseconds.
-    pub plan_expires_at: AtomicI64,
-    /// Whether the statement reads a plain view, so that its plan depends on more than its table.
-    pub has_plain_view: AtomicBool,
-    /// Whether the query is the server's own translation of a `SHOW` statement.
-    pub is_show: AtomicBool,
+    /// The limits on reusing the plan, which planning collects for the plan cache.
+    pub plan_validity: Mutex<PlanValidity>,
     /// Whether all nodes share final aggregates and joins. Otherwise the coordinator gathers their input.
     pub shuffles: AtomicBool,
     /// Set when the coordinator has gathered so much that a shuffle would be better.
@@ -125,6 +121,22 @@ pub(crate) struct QueryContext {
     lag: AtomicU64,
     /// Number of remote reads that have not reported their staleness yet.
     pending_lag_reports: AtomicUsize,
+}
+
+/// What a plan depends on besides its table and the shard map.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct PlanValidity {
+    /// The time from which it must not be reused, in nanoseconds.
+    pub expires_at: Option<i64>,
+    /// Whether it reads a plain view, and so depends on the whole catalog.
+    pub has_plain_view: bool,
+}
+
+impl PlanValidity {
+    /// Makes the plan expire at `time`, or earlier.
+    pub(crate) fn expire_at(&mut self, time: i64) {
+        self.expires_at = Some(self.expires_at.map_or(time, |earlier| earlier.min(time)));
+    }
 }
 
 /// The shards that are missing from a result.
@@ -177,9 +189,7 @@ impl QueryContext {
             placement: ArcSwap::from_pointee(params.placement),
             is_remote: false,
             users: AtomicUsize::new(1),
-            plan_expires_at: AtomicI64::new(i64::MAX),
-            has_plain_view: AtomicBool::new(false),
-            is_show: AtomicBool::new(false),
+            plan_validity: Mutex::default(),
             shuffles: AtomicBool::new(false),
             gather_overflow: SetOnce::new(),
             plan_rejection: SetOnce::new(),

@@ -27,7 +27,8 @@ use crate::Result;
 /// Maximum number of names in a hint.
 const MAX_HINTED_NAMES: usize = 3;
 
-/// Quotes the keywords that a query uses as names. `database` is that of unqualified tables.
+/// Quotes the keywords that a query uses as names. `database` is that of unqualified tables, and
+/// `tokens` must contain no whitespace.
 ///
 /// # Errors
 ///
@@ -37,19 +38,11 @@ pub fn quote_keyword_names(
     catalog: &Catalog,
     database: &str,
 ) -> Result<()> {
-    let is_significant = |token: &TokenWithSpan| !matches!(token.token, Token::Whitespace(_));
-    let significant: Vec<_> = tokens
-        .iter()
-        .filter(|token| is_significant(token))
-        .collect();
-    let columns = KnownColumns::collect(&significant, catalog, database);
-    let names = find_operand_keywords(&significant, &columns)?.names;
-
-    let significant = tokens.iter_mut().filter(|token| is_significant(token));
-    for (index, token) in significant.enumerate() {
-        if names.contains(&index) {
-            token.token = Token::make_word(&token.token.to_string(), Some('"'));
-        }
+    let read: Vec<&TokenWithSpan> = tokens.iter().collect();
+    let columns = KnownColumns::collect(&read, catalog, database);
+    for index in find_operand_keywords(&read, &columns)?.names {
+        let token = &mut tokens[index].token;
+        *token = Token::make_word(&token.to_string(), Some('"'));
     }
     Ok(())
 }

@@ -24,7 +24,11 @@ use crate::runtime::registry::QueryInfo;
 
 /// Lists the running queries that the client may see.
 async fn running_queries(catalog: &PgCatalog) -> Vec<QueryInfo> {
-    let nodes = catalog.system_tables.queries(&catalog.query_ctx).await;
+    let nodes = catalog
+        .native
+        .system_tables
+        .queries(&catalog.query_ctx)
+        .await;
     let queries = nodes.into_iter().flat_map(|(_, queries)| queries);
     queries.filter(|query| query.state == "running").collect()
 }
@@ -96,7 +100,7 @@ impl CancelBackend {
 
     /// Kills a query, unless it has ended meanwhile.
     async fn kill(&self, id: u64) -> crate::Result<()> {
-        let system_tables = &self.catalog.system_tables;
+        let system_tables = &self.catalog.native.system_tables;
         if system_tables.registry.kill(id).is_ok() {
             return Ok(());
         }

@@ -31,8 +31,7 @@ use datafusion::execution::session_state::SessionState;
 use futures::future::BoxFuture;
 
 use self::rows::Rows;
-use crate::catalog::plain_view::ViewPlanner;
-use crate::catalog::system::SystemTables;
+use crate::catalog::QueryCatalog;
 use crate::runtime::context::QueryContext;
 
 const OWNER_OID: i64 = 10;
@@ -78,11 +77,18 @@ pub(crate) fn has_rows(name: &str) -> bool {
 #[derive(Clone)]
 pub(crate) struct PgCatalog {
     pub query_ctx: Arc<QueryContext>,
-    pub system_tables: Arc<SystemTables>,
-    pub views: ViewPlanner,
+    /// The catalog that it describes.
+    pub native: QueryCatalog,
 }
 
 impl PgCatalog {
+    pub(crate) fn new(native: &QueryCatalog) -> PgCatalog {
+        PgCatalog {
+            query_ctx: native.query_ctx.clone(),
+            native: native.clone(),
+        }
+    }
+
     /// Registers the functions that read the catalog.
     pub(crate) fn register_functions(&self, session: &mut SessionState) {
         for function in names::functions(self).chain([activity::cancel_function(self)]) {

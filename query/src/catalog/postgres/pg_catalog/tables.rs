@@ -121,7 +121,11 @@ async fn typed_classes(catalog: &PgCatalog) -> Result<Vec<Class<'_>>> {
     };
     for class in &mut classes {
         if let Some(view) = database.plain_views.get(class.name) {
-            let provider = catalog.views.listed_provider(database, view).await;
+            let native = &catalog.native;
+            let provider = native
+                .view_planner
+                .provider(native, database, view, true)
+                .await;
             let schema = provider.map_err(Error::into_datafusion)?.schema();
             class.attributes = attributes(&schema, VIEW);
         }

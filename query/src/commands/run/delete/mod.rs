@@ -31,8 +31,6 @@ use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, ident, lit
 use futures::TryStreamExt;
 use model::schema::TIME_COLUMN;
 use model::{TableSchema, Timestamp};
-use sql::limits;
-use sql::syntax::read_only;
 use storage::{Condition, DeletePredicate, DeleteScope, FieldUpdate};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -41,7 +39,6 @@ use super::CommandContext;
 use super::insert::lineage::reads_table;
 use super::preview::{format_rows, preview_of};
 use crate::Result;
-use crate::catalog::plain_view::ensure_not_plain_view;
 use crate::commands::syntax::cursor::TableName;
 use crate::commands::syntax::delete::Delete;
 use crate::distributed::collect_remote_stats;
@@ -108,7 +105,7 @@ impl CommandContext<'_> {
         self.ensure_complete_view(Change::Delete).await?;
         let session = self.new_session();
         let sql = delete.query_text(self.sql);
-        let plan = self.execution.logical_plan(&session, &sql).await?;
+        let plan = self.plan_query(&session, &sql, None).await?;
         let selection = self.selection_of(Change::Delete, &delete.table, session, &plan)?;
         if self.options.describe_only {
             let parameters = parameter_fields(&selection.filtered(&selection.conjuncts)?)?;
@@ -231,9 +228,7 @@ impl CommandContext<'_> {
         let name = table.table.as_str();
         let database = table.database.as_deref().unwrap_or(self.database);
         let remedy = "delete from one of its tables";
-        ensure_not_plain_view(&self.query_ctx.catalog, database, name, remedy)?;
-        limits::check_plan(plan)?;
-        read_only::ensure_read_only(plan)?;
+        Error::ensure_not_plain_view(&self.query_ctx.catalog, database, name, remedy)?;
 
         let (scan, conjuncts) = split_query(plan).ok_or_else(|| {
             Error::sql(format!(

@@ -14,7 +14,7 @@ use storage::FieldUpdate;
 
 use super::{Change, ambiguity, terms};
 use crate::Result;
-use crate::catalog::plain_view::ensure_not_plain_view;
+use crate::catalog::parser::StatementRewrite;
 use crate::commands::columns::{self, ColumnDef};
 use crate::commands::run::CommandContext;
 use crate::commands::run::insert::convert::convert_batch;
@@ -25,7 +25,6 @@ use crate::error::{Error, SqlErrorCause};
 use crate::execution::describe::{describe_command, parameter_fields};
 use crate::execution::outcome::CommandOutcome;
 use crate::execution::output::PlanOutput;
-use crate::execution::planner::StatementRewrite;
 
 /// A field and its new value, where `None` is NULL.
 struct Assignment<'a> {
@@ -50,10 +49,7 @@ impl CommandContext<'_> {
 
         let session = self.new_session();
         let sql = update.query_text(self.sql);
-        let plan = self
-            .execution
-            .rewritten_logical_plan(&session, &sql, Some(&targets))
-            .await?;
+        let plan = self.plan_query(&session, &sql, Some(&targets)).await?;
         let constants = constants_of(&plan, table, &fields)?;
         let selection = self.selection_of(Change::Update, &update.table, session, &plan)?;
         if self.options.describe_only {
@@ -190,7 +186,7 @@ impl CommandContext<'_> {
 }
 
 fn find_table<'a>(catalog: &'a Catalog, database: &str, name: &str) -> Result<&'a TableSchema> {
-    ensure_not_plain_view(catalog, database, name, "update one of its tables")?;
+    Error::ensure_not_plain_view(catalog, database, name, "update one of its tables")?;
     let schema = catalog.database(database);
     if let Some((source, _)) = schema.and_then(|schema| schema.view(name)) {
         return Err(Error::sql(format!(

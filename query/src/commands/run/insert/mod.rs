@@ -31,15 +31,13 @@ use datafusion::logical_expr::LogicalPlan;
 use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use model::schema::{DEFAULT_DATABASE, DEFAULT_ROUTING_TAG};
 use model::{Catalog, TableSchema};
-use sql::limits;
-use sql::syntax::read_only;
 
 use self::sink::{RowOrigin, Sink};
 use self::source::SourceRows;
 use super::CommandContext;
 use super::admin::create_table;
 use crate::Result;
-use crate::catalog::plain_view::ensure_not_plain_view;
+use crate::catalog::parser::StatementRewrite;
 use crate::commands::columns::{self, ColumnDef, TableDefinition};
 use crate::commands::syntax::table::{Destination, Insert};
 use crate::distributed::collect_remote_stats;
@@ -47,7 +45,6 @@ use crate::error::Error;
 use crate::execution::describe::{describe_command, parameter_fields};
 use crate::execution::outcome::CommandOutcome;
 use crate::execution::output::PlanOutput;
-use crate::execution::planner::StatementRewrite;
 use crate::execution::side_effects::Progress;
 use crate::scan::plan_util::scanned_shards;
 
@@ -76,7 +73,7 @@ fn ensure_database_exists(catalog: &Catalog, database: &str) -> Result<()> {
 /// Looks up the existing table that a statement writes to.
 fn find_table<'a>(catalog: &'a Catalog, database: &str, name: &str) -> Result<&'a TableSchema> {
     ensure_database_exists(catalog, database)?;
-    ensure_not_plain_view(catalog, database, name, "insert into one of its tables")?;
+    Error::ensure_not_plain_view(catalog, database, name, "insert into one of its tables")?;
     let schema = catalog.database(database);
     if let Some((source, _)) = schema.and_then(|schema| schema.view(name)) {
         return Err(Error::sql(format!(
@@ -134,12 +131,7 @@ impl CommandContext<'_> {
         let session = self.new_session();
         let sql = insert.query_text(self.sql);
         let rewrite = existing.as_ref().map(|(_, c)| c as &dyn StatementRewrite);
-        let query = self
-            .execution
-            .rewritten_logical_plan(&session, &sql, rewrite)
-            .await?;
-        limits::check_plan(&query)?;
-        read_only::ensure_read_only(&query)?;
+        let query = self.plan_query(&session, &sql, rewrite).await?;
 
         let mut plan = InsertPlan {
             insert,

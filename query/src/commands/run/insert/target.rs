@@ -13,10 +13,10 @@ use model::{ColumnType, DeclaredType, TableSchema};
 use sql::session_zone::INSTANT;
 
 use crate::Result;
+use crate::catalog::parser::StatementRewrite;
 use crate::commands::columns::{self, ColumnDef, Role};
 use crate::error::{Error, SqlErrorCause};
 use crate::execution::describe::parameter_field;
-use crate::execution::planner::StatementRewrite;
 
 /// The columns of an existing table that an `INSERT` may write, by position.
 pub(super) struct Candidates {
