@@ -58,6 +58,7 @@ use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
 use crate::scan::codec::PlanCodec;
 use crate::scan::exec::{LAG_MS, ROWS_SCANNED, ScanConfig, ShardScanExec};
+use crate::scan::inputs::ScanInputs;
 use crate::scan::plan_util::scanned_shards;
 
 /// Time to wait for the metrics of other nodes at the end of a query. Stale reads wait longer,
@@ -107,9 +108,8 @@ pub(crate) async fn distribute_plan(
             (Err(_), Some(logical)) => {
                 // Plan again without declared scan orderings. On one node they save a sort or a
                 // hash table, but a shuffle destroys them.
-                let declared = query_ctx.declares_order.swap(false, Ordering::Relaxed);
-                let unordered = session.create_physical_plan(logical).await;
-                query_ctx.declares_order.store(declared, Ordering::Relaxed);
+                let unordered = ScanInputs::default().attach_to(session.clone());
+                let unordered = unordered.create_physical_plan(logical).await;
 
                 let (staged, state) =
                     self::split_into_stages(runtime, query_ctx, session.clone(), unordered?)
@@ -151,7 +151,7 @@ fn choose_transport(
         Some(plan) => gather_exec::with_gather_exec(plan, &nodes, query_ctx)?,
         None => staged,
     };
-    if !query_ctx.shuffles.load(Ordering::Relaxed) && can_shuffle(original, nodes.len())? {
+    if !query_ctx.shuffles && can_shuffle(original, nodes.len())? {
         with_gather_limit(plan)
     } else {
         Ok(plan)
@@ -233,7 +233,7 @@ async fn split_into_stages(
         .with_distributed_worker_connection_buffer_budget_bytes(CONNECTION_BUFFER_BYTES)?
         .with_distributed_local_worker_context(local);
 
-    if !(query_ctx.shuffles.load(Ordering::Relaxed) && can_shuffle(&plan, tasks)?) {
+    if !(query_ctx.shuffles && can_shuffle(&plan, tasks)?) {
         // Divide the task count by this factor after each operator that reduces cardinality, such
         // as a filter or a partial aggregate.
         planning =

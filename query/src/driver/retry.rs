@@ -9,7 +9,6 @@
 use std::collections::{BTreeSet, HashMap};
 use std::mem::Discriminant;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -72,9 +71,9 @@ impl QueryExecution {
             let (query_ctx, e) = match previous_failure.take() {
                 Some(failure) => failure,
                 None => {
-                    let query_ctx =
-                        Arc::new(self.new_context(permit, attempt, &exclusions, batch_rows));
-                    query_ctx.shuffles.store(shuffles, Relaxed);
+                    let mut query_ctx = self.new_context(permit, attempt, &exclusions, batch_rows);
+                    query_ctx.shuffles = shuffles;
+                    let query_ctx = Arc::new(query_ctx);
                     let guard = ContextGuard(query_ctx.clone());
                     let start = async {
                         let rows = if self.sql.len() > LONG_SQL_BYTES {

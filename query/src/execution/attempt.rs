@@ -94,16 +94,10 @@ impl QueryExecution {
                     .await
             }
             None => {
-                let logical = plan.logical.as_ref();
-                self.run_plan(
-                    query_ctx,
-                    plan.session,
-                    plan.physical,
-                    logical,
-                    &shards,
-                    mode,
-                )
-                .await
+                let (logical, session) = plan.source.unzip();
+                let logical = logical.as_ref();
+                self.run_plan(query_ctx, session, plan.physical, logical, &shards, mode)
+                    .await
             }
         }
     }

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use datafusion::execution::TaskContext;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::physical_plan::{ExecutionPlan, execute_stream};
 use model::ShardId;
 
 use super::output::PlanOutput;
+use super::planner::PlannedQuery;
 use super::{ExecutionScope, QueryExecution};
 use crate::Result;
 use crate::distributed::{PlanPurpose, distribute_plan, fail_on_plan_rejection};
@@ -17,10 +19,11 @@ use crate::options::PartialResults;
 use crate::planning::batch_limits;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
+use crate::scan::plan_util::scanned_shards;
 
 impl QueryExecution {
     /// Chooses the execution mode for a plan that reads `shards`.
-    pub(crate) async fn execution_mode(
+    pub(super) async fn execution_mode(
         &self,
         query_ctx: &QueryContext,
         shards: &BTreeSet<ShardId>,
@@ -56,8 +59,22 @@ impl QueryExecution {
         }
     }
 
+    /// Executes the query inside a command, which is never forwarded.
+    pub(crate) async fn start_plan(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        plan: PlannedQuery,
+    ) -> Result<PlanOutput> {
+        let shards = scanned_shards(&plan.physical);
+        let mode = self.execution_mode(query_ctx, &shards).await?;
+        let (logical, session) = plan.source.unzip();
+        let logical = logical.as_ref();
+        self.run_plan(query_ctx, session, plan.physical, logical, &shards, mode)
+            .await
+    }
+
     /// Executes a plan that this node coordinates.
-    pub(crate) async fn run_plan(
+    pub(super) async fn run_plan(
         &self,
         query_ctx: &Arc<QueryContext>,
         session: Option<SessionState>,
@@ -66,6 +83,9 @@ impl QueryExecution {
         shards: &BTreeSet<ShardId>,
         mode: ExecutionMode,
     ) -> Result<PlanOutput> {
+        let with_limits = |plan, context: &TaskContext| {
+            batch_limits::apply_batch_limits(plan, query_ctx.batch_rows, context.memory_pool())
+        };
         match mode {
             ExecutionMode::Distributed => {
                 let session = session.unwrap_or_else(|| self.new_session(query_ctx));
@@ -80,11 +100,7 @@ impl QueryExecution {
                 .await?;
 
                 let context = session.task_ctx();
-                let plan = batch_limits::apply_batch_limits(
-                    plan,
-                    query_ctx.batch_rows,
-                    context.memory_pool(),
-                )?;
+                let plan = with_limits(plan, &context)?;
 
                 query_ctx.expect_remote_lag();
                 shards
@@ -105,12 +121,7 @@ impl QueryExecution {
                     || self.executor.sessions.execution_context(query_ctx),
                     |session| session.task_ctx(),
                 );
-                let plan = batch_limits::apply_batch_limits(
-                    plan,
-                    query_ctx.batch_rows,
-                    context.memory_pool(),
-                )?;
-                Ok(execute_stream(plan, context)?.into())
+                Ok(execute_stream(with_limits(plan, &context)?, context)?.into())
             }
         }
     }

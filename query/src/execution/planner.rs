@@ -3,24 +3,18 @@
 //! Uncorrelated scalar subqueries are evaluated first and replaced by their values. So are small
 //! inputs of joins, where their keys restrict a scan.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use datafusion::catalog::cte_worktable::CteWorkTable;
 use datafusion::common::ScalarValue;
-use datafusion::common::tree_node::TreeNodeRecursion;
-use datafusion::datasource::source_as_provider;
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, Statement as PlanStatement};
+use datafusion::logical_expr::{LogicalPlan, LogicalPlanBuilder, Statement as PlanStatement};
 use datafusion::physical_plan::ExecutionPlan;
 use futures::TryStreamExt;
 use futures::future::try_join_all;
 use model::ErrorKind;
 use sql::conformance::upgrade;
-use sql::walk::{WalkPlan, WalkTree};
+use sql::walk::WalkTree;
 use sql::workarounds::name_resolution::named_casts;
-use sql::workarounds::subquery::{correlated_limit, not_in};
 
 use super::QueryExecution;
 use super::attempt::can_forward;
@@ -41,18 +35,17 @@ use crate::planning::rules;
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
+use crate::scan::inputs::ScanInputs;
 use crate::scan::plan_util::{reads_only_shards, scanned_shards};
 
 /// Maximum number of join inputs that are evaluated for one statement before it runs.
 const MAX_KEY_SOURCES: usize = 4;
 
 /// A query that is ready to run.
-pub(super) struct PlannedQuery {
+pub(crate) struct PlannedQuery {
     pub physical: Arc<dyn ExecutionPlan>,
-    /// The source of `physical`; `None` for a cached plan.
-    pub logical: Option<LogicalPlan>,
-    /// The session that planned the query; `None` for a cached plan.
-    pub session: Option<SessionState>,
+    /// The unoptimized plan, and the session that planned it; `None` for a cached plan.
+    pub source: Option<(LogicalPlan, SessionState)>,
     /// Whether the plan contains subquery results, and so is only valid for this attempt.
     pub has_inlined_subqueries: bool,
 }
@@ -61,8 +54,7 @@ impl PlannedQuery {
     fn from_cache(physical: Arc<dyn ExecutionPlan>) -> PlannedQuery {
         PlannedQuery {
             physical,
-            logical: None,
-            session: None,
+            source: None,
             has_inlined_subqueries: false,
         }
     }
@@ -117,31 +109,29 @@ impl QueryExecution {
         }
 
         let session = self.session_for(query_ctx, text);
-        let (logical, mut physical, has_inlined_subqueries) =
-            Box::pin(self.plan(query_ctx, &session, text)).await?;
-        if let Some(key) = cache_key.filter(|_| !has_inlined_subqueries && may_be_cached(&logical))
-        {
-            let slots = SlotFormulas::default();
-            let copy = Box::pin(cache.insert(query_ctx, key, slots, &logical, &physical)).await?;
-            physical = copy.unwrap_or(physical);
+        let logical = Box::pin(self.logical_plan(&session, text, None)).await?;
+        if self.options.is_from_first_release {
+            self.ensure_same_meaning(&session, text, &logical)?;
         }
+        let mut planned = Box::pin(self.physical_plan(query_ctx, session, logical)).await?;
+        let Some((logical, session)) = &planned.source else {
+            return Ok(planned);
+        };
 
-        if let LogicalPlan::Explain(explain) = &logical
+        let is_reusable = !planned.has_inlined_subqueries && may_be_cached(logical);
+        if let Some(key) = cache_key.filter(|_| is_reusable) {
+            let slots = SlotFormulas::default();
+            let copy = cache.insert(query_ctx, key, slots, logical, &planned.physical);
+            planned.physical = Box::pin(copy).await?.unwrap_or(planned.physical);
+        }
+        if let LogicalPlan::Explain(explain) = logical
             && !query_ctx.placement().is_standalone()
         {
             let runtime = &self.executor.distributed;
-            physical = Box::pin(explain_distributed(
-                runtime, query_ctx, &session, explain, physical,
-            ))
-            .await?;
+            let plan = explain_distributed(runtime, query_ctx, session, explain, planned.physical);
+            planned.physical = Box::pin(plan).await?;
         }
-
-        Ok(PlannedQuery {
-            physical,
-            logical: Some(logical),
-            session: Some(session),
-            has_inlined_subqueries,
-        })
+        Ok(planned)
     }
 
     /// Plans the query with slots, caches the plan, and returns its copy for this execution. Returns
@@ -174,7 +164,7 @@ impl QueryExecution {
         };
         session.config_mut().set_extension(Arc::new(values));
 
-        record_needed_order(query_ctx, logical)?;
+        let session = ScanInputs::of(logical)?.attach_to(session);
         let optimized = session.optimizer().optimize(plan, &session, |_, _| {})?;
         let planner = session.query_planner();
         let physical = planner.create_physical_plan(&optimized, &session).await?;
@@ -213,21 +203,6 @@ impl QueryExecution {
         self.executor.sessions.session(catalog)
     }
 
-    /// Returns the logical and the physical plan of a statement, and whether subquery results were
-    /// inlined into them.
-    async fn plan(
-        &self,
-        query_ctx: &Arc<QueryContext>,
-        session: &SessionState,
-        text: &SqlText<'_>,
-    ) -> Result<(LogicalPlan, Arc<dyn ExecutionPlan>, bool)> {
-        let plan = self.logical_plan(session, text, None).await?;
-        if self.options.is_from_first_release {
-            self.ensure_same_meaning(session, text, &plan)?;
-        }
-        self.physical_plan(query_ctx, session, plan).await
-    }
-
     /// Rejects a query that release 0.1 has stored, if its result may have changed since.
     fn ensure_same_meaning(
         &self,
@@ -251,25 +226,19 @@ impl QueryExecution {
         Ok(())
     }
 
-    /// Continues [`QueryExecution::plan`] with a logical plan that has passed its checks.
+    /// Returns the physical plan for an unoptimized one.
     pub(crate) async fn physical_plan(
         &self,
         query_ctx: &Arc<QueryContext>,
-        session: &SessionState,
+        session: SessionState,
         plan: LogicalPlan,
-    ) -> Result<(LogicalPlan, Arc<dyn ExecutionPlan>, bool)> {
-        // DataFusion treats a CTE as non-recursive if it references itself only in subqueries.
-        ensure_no_stray_work_table(&plan)?;
-        let plan = correlated_limit::rewrite_correlated_limits(plan, session)?;
-        record_needed_order(query_ctx, &plan)?;
-        let plan = not_in::rewrite_subquery_predicates(plan)?;
-        let (plan, has_inlined) = self
-            .inline_scalar_subqueries(query_ctx, session, plan)
-            .await?;
+    ) -> Result<PlannedQuery> {
+        let (plan, mut has_inlined) = self.resolve_subqueries(query_ctx, &session, plan).await?;
+        let session = ScanInputs::of(&plan)?.attach_to(session);
 
         let optimized = session.optimize(&plan)?;
         let planner = session.query_planner();
-        let physical = planner.create_physical_plan(&optimized, session).await?;
+        let mut physical = planner.create_physical_plan(&optimized, &session).await?;
 
         // The node that the statement is forwarded to restricts the scans itself.
         let mode = query_ctx
@@ -281,12 +250,16 @@ impl QueryExecution {
             && reads_only_shards(&physical);
         if !is_forwarded
             && let Some(restricted) =
-                Box::pin(self.inline_key_sources(query_ctx, session, optimized)).await?
+                Box::pin(self.inline_key_sources(query_ctx, &session, optimized)).await?
         {
-            let physical = planner.create_physical_plan(&restricted, session).await?;
-            return Ok((plan, physical, true));
+            physical = planner.create_physical_plan(&restricted, &session).await?;
+            has_inlined = true;
         }
-        Ok((plan, physical, has_inlined))
+        Ok(PlannedQuery {
+            physical,
+            source: Some((plan, session)),
+            has_inlined_subqueries: has_inlined,
+        })
     }
 
     /// Evaluates the small inputs of joins in an optimized plan, and restricts scans to their keys.
@@ -334,7 +307,7 @@ impl QueryExecution {
         let physical = planner.create_physical_plan(&plan, session).await?;
 
         let mut output = self
-            .start_subquery(query_ctx, session, physical, None)
+            .start_subquery(query_ctx, session.clone(), physical, None)
             .await?;
         let mut fits = true;
         while fits && let Some(batch) = output.stream.try_next().await? {
@@ -388,14 +361,15 @@ impl QueryExecution {
         Ok(plan)
     }
 
-    /// Evaluates the uncorrelated scalar subqueries, innermost first, and replaces them with their
-    /// values.
-    async fn inline_scalar_subqueries(
+    /// Rewrites the subqueries of `plan`, and replaces the uncorrelated scalar ones with their values,
+    /// innermost first. Returns whether there were any.
+    pub(crate) async fn resolve_subqueries(
         &self,
         query_ctx: &Arc<QueryContext>,
         session: &SessionState,
         plan: LogicalPlan,
     ) -> Result<(LogicalPlan, bool)> {
+        let plan = rules::before_analyzer(plan, session)?;
         let mut results = SubqueryResults::default();
         for subquery in find_scalar_subqueries(&plan)?.into_iter().rev() {
             if !results.contains(&subquery) {
@@ -420,9 +394,10 @@ impl QueryExecution {
         session: &SessionState,
         plan: LogicalPlan,
     ) -> Result<ScalarValue> {
-        ensure_no_stray_work_table(&plan)?;
+        rules::ensure_no_stray_work_table(&plan)?;
         // Two rows are enough to detect that there is more than one.
         let plan = LogicalPlanBuilder::from(plan).limit(0, Some(2))?.build()?;
+        let session = ScanInputs::of(&plan)?.attach_to(session.clone());
         let physical_plan = session.create_physical_plan(&plan).await?;
         let mut output = self
             .start_subquery(query_ctx, session, physical_plan, Some(&plan))
@@ -451,7 +426,7 @@ impl QueryExecution {
     async fn start_subquery(
         &self,
         query_ctx: &Arc<QueryContext>,
-        session: &SessionState,
+        session: SessionState,
         physical: Arc<dyn ExecutionPlan>,
         logical: Option<&LogicalPlan>,
     ) -> Result<PlanOutput> {
@@ -468,96 +443,15 @@ impl QueryExecution {
             try_join_all(others.map(|node| client::pin_context(query_ctx, node))).await?;
         }
 
-        let session = Some(session.clone());
-        self.run_plan(query_ctx, session, physical, logical, &shards, mode)
+        self.run_plan(query_ctx, Some(session), physical, logical, &shards, mode)
             .await
     }
 }
 
 /// Ends a subquery, and adds the statistics of other nodes to those of the query.
-async fn finish_subquery(output: PlanOutput, query_ctx: &Arc<QueryContext>) {
+pub(crate) async fn finish_subquery(output: PlanOutput, query_ctx: &Arc<QueryContext>) {
     drop(output.stream);
     if let Some(plan) = output.distributed_plan {
         collect_remote_stats(plan, query_ctx).await;
-    }
-}
-
-/// Records for the scans of an unoptimized `plan` which order is useful.
-fn record_needed_order(query_ctx: &QueryContext, plan: &LogicalPlan) -> Result<()> {
-    let declares_order = benefits_from_scan_order(plan)?;
-    query_ctx
-        .declares_order
-        .store(declares_order, Ordering::Relaxed);
-    *query_ctx.sort_keys.lock() = sort_keys(plan)?;
-    Ok(())
-}
-
-/// Returns whether the plan or one of its subqueries sorts or groups, and none has a window
-/// function.
-fn benefits_from_scan_order(plan: &LogicalPlan) -> Result<bool> {
-    let mut sorts_or_groups = false;
-    let mut has_windows = false;
-    plan.apply_with_subqueries_dyn(|node| {
-        sorts_or_groups |= matches!(
-            node,
-            LogicalPlan::Sort(_) | LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_)
-        );
-        has_windows |= matches!(node, LogicalPlan::Window(_));
-        Ok(TreeNodeRecursion::Continue)
-    })?;
-    Ok(sorts_or_groups && !has_windows)
-}
-
-/// Returns the leading keys of the sorts that have no aggregate below them, under every name that
-/// they have between the scan and the sort. Groups are cheaper to sort than rows are to merge.
-fn sort_keys(plan: &LogicalPlan) -> Result<BTreeSet<String>> {
-    let column_name = |expr: &Expr| expr.try_as_col().map(|column| column.name.clone());
-    let mut names: BTreeSet<String> = BTreeSet::new();
-    // Top-down: a name is used before its alias is defined.
-    plan.apply_with_subqueries_dyn(|node| {
-        match node {
-            LogicalPlan::Sort(sort) => {
-                names.extend(sort.expr.first().and_then(|key| column_name(&key.expr)));
-            }
-            LogicalPlan::Aggregate(_) | LogicalPlan::Distinct(_) => names.clear(),
-            LogicalPlan::Projection(projection) => {
-                for expr in &projection.expr {
-                    if let Expr::Alias(alias) = expr
-                        && names.contains(&alias.name)
-                    {
-                        names.extend(column_name(&alias.expr));
-                    }
-                }
-            }
-            _ => {}
-        }
-        Ok(TreeNodeRecursion::Continue)
-    })?;
-
-    Ok(names)
-}
-
-/// Rejects a plan that reads the work table of a recursive CTE outside the recursion, where it does
-/// not exist.
-fn ensure_no_stray_work_table(plan: &LogicalPlan) -> Result<()> {
-    let mut found = false;
-    plan.apply_with_subqueries_dyn(|node| {
-        if let LogicalPlan::RecursiveQuery(_) = node {
-            return Ok(TreeNodeRecursion::Jump);
-        }
-        found |= matches!(node, LogicalPlan::TableScan(scan) if source_as_provider(&scan.source)
-            .is_ok_and(|provider| (provider.as_ref() as &dyn std::any::Any).is::<CteWorkTable>()));
-        Ok(if found {
-            TreeNodeRecursion::Stop
-        } else {
-            TreeNodeRecursion::Continue
-        })
-    })?;
-    if found {
-        Err(Error::sql(
-            "a subquery cannot reference the enclosing WITH RECURSIVE query: use a join instead",
-        ))
-    } else {
-        Ok(())
     }
 }

@@ -3,7 +3,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `session` | DataFusion's options, functions and planners |
-//! | `rules` | all analyzer and optimizer rules, in the order in which they run |
+//! | `rules` | all passes over a plan, in the order in which they run |
 //! | `plain_view` | plans the queries of plain views |
 //! | `plan_cache` | cached plans for queries of one table |
 //! | `plan_paths` | paths to the scans of a logical plan |

@@ -1,23 +1,49 @@
-//! All analyzer and optimizer rules, in the order in which they run.
+//! All passes over a plan, in the order in which they run.
+//!
+//! A pass that executes a plan or reads a shard is called from the module in parentheses.
+//!
+//! | Pass | Reason for its position |
+//! |---|---|
+//! | [`check`] | Every later pass recurses over the plan. |
+//! | [`before_analyzer`] | It adds scalar subqueries. |
+//! | `resolve_subqueries` (`execution`) | The optimizer folds their values. |
+//! | `ScanInputs::of` (`execution`) | It needs the names that the statement sorts by. |
+//! | [`analyzer`], [`logical`] | |
+//! | `inline_key_sources` (`execution`) | The optimizer has found the join keys. |
+//! | [`after_optimizer`] | The optimizer would undo these passes, or not recognize their functions. |
+//! | `session_for_one_task` (`session`) | The filters of the scan are final. |
+//! | `with_slot_calls` (`session`) | The estimate of the scan's rows needs the slots. |
+//! | DataFusion's physical planner, [`physical`] | |
+//! | `make_cancellable` (`session`) | No rule may see the operators that it adds. |
+//! | `distribute_plan` (`execution`) | The plan cache holds the plan of one node. |
+//! | `apply_batch_limits` (`execution`) | Its operators have state, and cannot be sent to other nodes. |
 //!
 //! DataFusion's own rules keep their order. Those that are wrong for some plans have been wrapped or
 //! removed by [`disabled_rules`].
 
 use std::sync::Arc;
 
+use datafusion::catalog::cte_worktable::CteWorkTable;
+use datafusion::common::Result;
+use datafusion::common::tree_node::TreeNodeRecursion;
+use datafusion::datasource::source_as_provider;
+use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::optimizer::{Analyzer, AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use sql::asof_join::{PlanAsOfJoin, PushFilterBelowAsOfJoin};
 use sql::bucket_steps::PlanBucketSteps;
+use sql::cancellation::with_cancellable_window_aggregates;
 use sql::conformance::Conformance;
-use sql::functions::operators::LimitOperators;
+use sql::functions::call_budget::insert_budget_checks;
+use sql::functions::operators::{LimitOperators, limit_regex_operators};
 use sql::functions::pattern_checks::LimitPatterns;
 use sql::functions::time_bucket::NormalizeBucketArguments;
 use sql::gap_fill::PlanGapFill;
 use sql::limits;
 use sql::session_zone::{ApplyTimeZone, TimeZone, UnifyTimestampOperands};
 use sql::syntax::read_only;
+use sql::walk::WalkPlan;
 use sql::workarounds::{
     aggregate, disabled_rules, functional_deps, numeric, ordering, predicate, reset_properties,
     subquery, temporal, window,
@@ -25,6 +51,7 @@ use sql::workarounds::{
 
 use super::optimizer::attribute_join::AggregateBeforeAttributeJoin;
 use super::optimizer::device_sort::DeviceSort;
+use super::optimizer::last_value::use_latest_rows;
 use super::optimizer::local_groups::LocalGroups;
 use super::optimizer::run_aggregate::RunAggregation;
 use super::optimizer::series_filter::SeriesFilterPushdown;
@@ -32,12 +59,26 @@ use super::optimizer::summary::SummaryPushdown;
 use super::optimizer::time_ordered_limit::TimeOrderedLimit;
 use super::plan_paths::{device_tag, varies_in_series};
 use crate::catalog::materialized_view::rewrite::UseMaterializedViews;
+use crate::error::Error;
 use crate::options::Optimizations;
+use crate::runtime::context::QueryContext;
 
 /// Rejects a plan that is too large to optimize, or that does more than read.
 pub(crate) fn check(plan: &LogicalPlan) -> crate::Result<()> {
     limits::check_plan(plan)?;
     Ok(read_only::ensure_read_only(plan)?)
+}
+
+/// Rewrites the subqueries that DataFusion cannot plan, while they are as the user wrote them.
+pub(crate) fn before_analyzer(
+    plan: LogicalPlan,
+    session: &SessionState,
+) -> crate::Result<LogicalPlan> {
+    // DataFusion treats a CTE as non-recursive if it references itself only in subqueries.
+    ensure_no_stray_work_table(&plan)?;
+    // The next pass rejects the limits that remain in correlated subqueries.
+    let plan = subquery::correlated_limit::rewrite_correlated_limits(plan, session)?;
+    Ok(subquery::not_in::rewrite_subquery_predicates(plan)?)
 }
 
 /// Returns the analyzer rules. Only a PostgreSQL session has a time zone.
@@ -117,6 +158,20 @@ pub(super) fn logical(optimizations: Optimizations) -> Vec<Arc<dyn OptimizerRule
     rules.list
 }
 
+/// Rewrites an optimized plan for the physical planner.
+pub(super) fn after_optimizer(plan: &LogicalPlan, query_ctx: &QueryContext) -> Result<LogicalPlan> {
+    // This pass must recognize the expressions that the others wrap.
+    let plan = use_latest_rows(plan.clone(), query_ctx)?;
+    // The order of the terms of each filter is final.
+    let plan = predicate::short_circuit::short_circuit_predicates(&plan)?;
+    // The optimizer has simplified some patterns. The others become calls, which get budgets next.
+    let plan = limit_regex_operators(plan)?;
+    let plan = insert_budget_checks(plan)?;
+    // The optimizer would remove these casts, and the next pass hides the aggregates.
+    let plan = aggregate::string_accumulators::cast_view_arguments(plan)?;
+    with_cancellable_window_aggregates(plan, &query_ctx.cancellation)
+}
+
 /// Returns the optimizer rules for physical plans.
 pub(super) fn physical(
     optimizations: Optimizations,
@@ -159,6 +214,31 @@ pub(super) fn physical(
         rules.add(Arc::new(LocalGroups));
     }
     rules.list
+}
+
+/// Rejects a plan that reads the work table of a recursive CTE outside the recursion, where it does
+/// not exist.
+pub(crate) fn ensure_no_stray_work_table(plan: &LogicalPlan) -> crate::Result<()> {
+    let mut found = false;
+    plan.apply_with_subqueries_dyn(|node| {
+        if let LogicalPlan::RecursiveQuery(_) = node {
+            return Ok(TreeNodeRecursion::Jump);
+        }
+        found |= matches!(node, LogicalPlan::TableScan(scan) if source_as_provider(&scan.source)
+            .is_ok_and(|provider| (provider.as_ref() as &dyn std::any::Any).is::<CteWorkTable>()));
+        Ok(if found {
+            TreeNodeRecursion::Stop
+        } else {
+            TreeNodeRecursion::Continue
+        })
+    })?;
+    if found {
+        Err(Error::sql(
+            "a subquery cannot reference the enclosing WITH RECURSIVE query: use a join instead",
+        ))
+    } else {
+        Ok(())
+    }
 }
 
 /// A list of rules that is built from front to back.

@@ -22,21 +22,17 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_planner::{DefaultPhysicalPlanner, PhysicalPlanner};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use sql::cancellation::{make_cancellable, planner_rules, with_cancellable_window_aggregates};
+use sql::cancellation::{make_cancellable, planner_rules};
 use sql::conformance::{self, ConformancePlanner};
-use sql::functions::call_budget::insert_budget_checks;
-use sql::functions::operators::{LimitOperators, limit_regex_operators};
+use sql::functions::operators::LimitOperators;
 use sql::operator_planner::OperatorPlanner;
 use sql::session_zone::{self, ApplyTimeZone, TimeZone, WallClockTypes};
-use sql::workarounds::aggregate::string_accumulators::cast_view_arguments;
 use sql::workarounds::functional_deps::RemoveInvalidKeys;
-use sql::workarounds::predicate::short_circuit::short_circuit_predicates;
 use sql::workarounds::table_functions::TableFunctionPlanner;
 use sql::workarounds::temporal::dates::DateArithmeticPlanner;
 use sql::workarounds::temporal::interval_arithmetic::IntervalArithmeticPlanner;
 use sql::{asof_join, functions, gap_fill, workarounds};
 
-use super::optimizer::last_value::use_latest_rows;
 use super::plan_paths::only_scan;
 use super::rules;
 use crate::catalog::QueryCatalog;
@@ -46,6 +42,7 @@ use crate::names::CATALOG;
 use crate::options::{Dialect, Optimizations, QueryOptions};
 use crate::runtime::context::QueryContext;
 use crate::runtime::memory::spill;
+use crate::scan::inputs::ScanInputs;
 use crate::scan::latest::LatestFunction;
 use crate::scan::resources::ScanResources;
 use crate::scan::slots::{SlotValues, with_slot_calls};
@@ -309,13 +306,7 @@ impl AlluviumQueryPlanner {
     ) -> BoxFuture<'a, Result<Arc<dyn ExecutionPlan>>> {
         Box::pin(async move {
             let query_ctx = QueryContext::from_config(session.config())?;
-            let cancellation = &query_ctx.cancellation;
-            let logical = use_latest_rows(logical.clone(), &query_ctx)?;
-            let logical = short_circuit_predicates(&logical)?;
-            let logical = limit_regex_operators(logical)?;
-            let logical = insert_budget_checks(logical)?;
-            let logical = cast_view_arguments(logical)?;
-            let mut logical = with_cancellable_window_aggregates(logical, cancellation)?;
+            let mut logical = rules::after_optimizer(logical, &query_ctx)?;
 
             let one_task = session_for_one_task(&logical, &query_ctx, session).await?;
             let session = one_task
@@ -329,7 +320,7 @@ impl AlluviumQueryPlanner {
             let operators = Arc::new(OperatorPlanner { max_buckets });
             let planner = DefaultPhysicalPlanner::with_extension_planners(vec![operators]);
             let plan = planner.create_physical_plan(&logical, session).await?;
-            make_cancellable(plan, cancellation)
+            make_cancellable(plan, &query_ctx.cancellation)
         })
     }
 }
@@ -357,11 +348,9 @@ async fn session_for_one_task(
 
     let state = session.as_any().downcast_ref::<SessionState>();
     let state = state.filter(|_| rows.is_some_and(|rows| rows < max_rows));
-    Ok(state.map(|state| {
-        let mut state = Box::new(state.clone());
-        state.config_mut().options_mut().execution.target_partitions = 1;
-        state
-    }))
+    let mut inputs = Arc::unwrap_or_clone(config.get_extension::<ScanInputs>().unwrap_or_default());
+    inputs.is_small = true;
+    Ok(state.map(|state| Box::new(inputs.attach_to(state.clone()))))
 }
 
 impl QueryPlanner for AlluviumQueryPlanner {

@@ -9,7 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use cluster::Cluster;
 use datafusion::arrow::array::RecordBatch;
@@ -43,6 +42,7 @@ use model::{Epoch, NodeId, ShardId, TableSchema, Timestamp};
 use storage::scan::{LatestRows, ParallelScan, ScanDirection, summary_schema};
 use storage::{RunColumns, ScanColumn, ScanRequest, Statistic};
 
+use super::inputs::ScanInputs;
 use super::local::{LocalScan, ReadOrder};
 use super::resources::ScanResources;
 use super::series_filter::SeriesFilter;
@@ -145,6 +145,7 @@ impl ShardScanExec {
         schema: SchemaRef,
     ) -> Result<ShardScanExec> {
         let resources = session.get_extension::<ScanResources>().unwrap_or_default();
+        let inputs = session.get_extension::<ScanInputs>().unwrap_or_default();
         let (database, table, kind) = template.source().parts();
         let name = format!("{}.{}", database.name, table.name);
 
@@ -170,8 +171,7 @@ impl ShardScanExec {
             });
         }
 
-        let is_small = session.target_partitions() == 1;
-        let partitions = if is_small {
+        let partitions = if inputs.is_small {
             1
         } else {
             shards.len().min(resources.max_partitions)
@@ -187,7 +187,7 @@ impl ShardScanExec {
             kind,
             latest_rows: template.source().latest_rows.clone(),
             template: Some(Arc::new(template)),
-            is_small,
+            is_small: inputs.is_small,
             request,
             series_filter: None,
             summary: None,
@@ -206,7 +206,7 @@ impl ShardScanExec {
             ordered: query_ctx.optimizations == Optimizations::On
                 && kind == ScanKind::All
                 && has_partition_per_shard
-                && query_ctx.declares_order.load(Relaxed),
+                && inputs.declares_order,
             time_order: None,
             time_filter: DynamicTimeFilter::default(),
         };
@@ -216,7 +216,7 @@ impl ShardScanExec {
             .properties
             .output_ordering()
             .and_then(|order| order.first().expr.downcast_ref::<Column>())
-            .is_some_and(|tag| query_ctx.sort_keys.lock().contains(tag.name()));
+            .is_some_and(|tag| inputs.sort_keys.contains(tag.name()));
         let is_worth_merging = can_merge
             && decoders <= MAX_DECODERS_FOR_SORT
             && (is_sorted_by_tag || !query_ctx.optimizations.enables("unordered_groups"));

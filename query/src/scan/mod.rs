@@ -2,6 +2,7 @@
 
 pub(crate) mod codec;
 pub(crate) mod exec;
+pub(crate) mod inputs;
 pub(crate) mod latest;
 mod local;
 pub(crate) mod plan_util;

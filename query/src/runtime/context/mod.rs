@@ -11,7 +11,7 @@ pub(crate) mod placement;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -89,19 +89,10 @@ pub(crate) struct QueryContext {
     pub now: Timestamp,
     /// Batch size in rows.
     pub batch_rows: usize,
-    /// Whether scans declare their output ordering.
-    ///
-    /// They do not if nothing needs it, because an ordered scan reads all days at once. Nor do they
-    /// below window functions: DataFusion reverses those that need the opposite order, and some of
-    /// them then return wrong values.
-    pub declares_order: AtomicBool,
-    /// The leading keys by which the query sorts rows that are not aggregated. A scan merges its
-    /// sources to declare an ordering only if that starts with one of them.
-    pub sort_keys: Mutex<BTreeSet<String>>,
     /// The limits on reusing the plan, which planning collects for the plan cache.
     pub plan_validity: Mutex<PlanValidity>,
     /// Whether all nodes share final aggregates and joins. Otherwise the coordinator gathers their input.
-    pub shuffles: AtomicBool,
+    pub shuffles: bool,
     /// Set when the coordinator has gathered so much that a shuffle would be better.
     pub gather_overflow: SetOnce<()>,
     /// The error with which a node rejected its stage of the plan.
@@ -184,13 +175,11 @@ impl QueryContext {
             trace: params.trace,
             now: params.now,
             batch_rows: params.batch_rows,
-            declares_order: AtomicBool::new(true),
-            sort_keys: Mutex::default(),
             placement: ArcSwap::from_pointee(params.placement),
             is_remote: false,
             users: AtomicUsize::new(1),
             plan_validity: Mutex::default(),
-            shuffles: AtomicBool::new(false),
+            shuffles: false,
             gather_overflow: SetOnce::new(),
             plan_rejection: SetOnce::new(),
             shard_reads: Mutex::default(),

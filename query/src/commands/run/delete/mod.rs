@@ -41,14 +41,13 @@ use super::preview::{format_rows, preview_of};
 use crate::Result;
 use crate::commands::syntax::cursor::TableName;
 use crate::commands::syntax::delete::Delete;
-use crate::distributed::collect_remote_stats;
 use crate::error::Error;
 use crate::execution::describe::{describe_command, parameter_fields};
 use crate::execution::outcome::CommandOutcome;
 use crate::execution::output::PlanOutput;
+use crate::execution::planner::finish_subquery;
 use crate::execution::side_effects::Progress;
 use crate::options::{Consistency, PartialResults};
-use crate::scan::plan_util::scanned_shards;
 
 /// The kind of a statement.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -317,9 +316,11 @@ impl CommandContext<'_> {
         let plan = LogicalPlanBuilder::from(rows)
             .aggregate(Vec::<Expr>::new(), [call])?
             .build()?;
-        // This rewrites and inlines the subqueries of the condition.
-        let (plan, ..) =
-            Box::pin(self.execution.physical_plan(self.query_ctx, session, plan)).await?;
+        let (plan, _) = Box::pin(
+            self.execution
+                .resolve_subqueries(self.query_ctx, session, plan),
+        )
+        .await?;
         Box::pin(
             self.execution
                 .evaluate_scalar(self.query_ctx, session, plan),
@@ -357,9 +358,12 @@ impl CommandContext<'_> {
     ) -> Result<Option<Condition>> {
         let session = &selection.session;
         let plan = selection.filtered(conjuncts)?;
-        // This inlines scalar subqueries. The optimizer then folds constants such as `now()`.
-        let (plan, ..) =
-            Box::pin(self.execution.physical_plan(self.query_ctx, session, plan)).await?;
+        // The optimizer folds the values of subqueries, and constants such as `now()`.
+        let (plan, _) = Box::pin(
+            self.execution
+                .resolve_subqueries(self.query_ctx, session, plan),
+        )
+        .await?;
         let optimized = session.optimize(&plan)?;
         Ok(condition::of_plan(&optimized, selection.table))
     }
@@ -371,26 +375,11 @@ impl CommandContext<'_> {
         let limit = self.execution.executor.options.max_delete_rows;
         let filtered = selection.filtered(&selection.conjuncts)?;
         let query = matches.query(filtered, table, session, limit)?;
-        let (query, physical, _) =
-            Box::pin(self.execution.physical_plan(self.query_ctx, session, query)).await?;
-
-        let shards = scanned_shards(&physical);
-        let mode = self
+        let planning = self
             .execution
-            .execution_mode(self.query_ctx, &shards)
-            .await?;
-        let session = Some(session.clone());
-        let mut output = self
-            .execution
-            .run_plan(
-                self.query_ctx,
-                session,
-                physical,
-                Some(&query),
-                &shards,
-                mode,
-            )
-            .await?;
+            .physical_plan(self.query_ctx, session.clone(), query);
+        let planned = Box::pin(planning).await?;
+        let mut output = self.execution.start_plan(self.query_ctx, planned).await?;
 
         let mut rows = 0;
         while let Some(batch) = output.stream.try_next().await? {
@@ -398,10 +387,7 @@ impl CommandContext<'_> {
             matches.check_limit(rows, limit, selection.change)?;
         }
 
-        drop(output.stream);
-        if let Some(plan) = output.distributed_plan {
-            collect_remote_stats(plan, self.query_ctx).await;
-        }
+        finish_subquery(output, self.query_ctx).await;
         Ok(rows)
     }
 

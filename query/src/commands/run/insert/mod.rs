@@ -46,7 +46,6 @@ use crate::execution::describe::{describe_command, parameter_fields};
 use crate::execution::outcome::CommandOutcome;
 use crate::execution::output::PlanOutput;
 use crate::execution::side_effects::Progress;
-use crate::scan::plan_util::scanned_shards;
 
 /// The query of an [`Insert`], and the table that its rows go to.
 struct InsertPlan<'a> {
@@ -187,18 +186,19 @@ impl CommandContext<'_> {
             Some(zone) if !zone.is_utc() => target::with_instants(query, &columns)?,
             _ => query,
         };
-        let (query, physical, _) = self
+        let tag_columns = lineage::tag_columns(&query);
+        let runtime = session.runtime_env().clone();
+        let planned = self
             .execution
-            .physical_plan(self.query_ctx, &session, query)
+            .physical_plan(self.query_ctx, session, query)
             .await?;
         if existing.is_none() {
             let tags = schema.map_or([DEFAULT_ROUTING_TAG; 2], |schema| {
                 schema.implied_tags(&insert.table.table)
             });
-            let derived = target::new_columns(&physical.schema(), &lineage::tag_columns(&query))?;
+            let derived = target::new_columns(&planned.physical.schema(), &tag_columns)?;
             columns = columns::declare(derived, &tags)?;
         }
-        let runtime = session.runtime_env().clone();
         let sink = Sink::new(self, start, database, table, &columns, &runtime.memory_pool)?
             .with_required(required);
         let row_origin = if insert.is_values {
@@ -207,23 +207,7 @@ impl CommandContext<'_> {
             RowOrigin::Computed
         };
 
-        let shards = scanned_shards(&physical);
-        let mode = self
-            .execution
-            .execution_mode(self.query_ctx, &shards)
-            .await?;
-        let output = self
-            .execution
-            .run_plan(
-                self.query_ctx,
-                Some(session),
-                physical,
-                Some(&query),
-                &shards,
-                mode,
-            )
-            .await?;
-
+        let output = self.execution.start_plan(self.query_ctx, planned).await?;
         let mut source = SourceRows::new(output.stream);
         let mut batches = sink.convert(source.next_batch().await?, &row_origin)?;
         // A scan takes its read view when it starts, which on another node may be after our first
