@@ -37,7 +37,7 @@ use self::system::SystemTables;
 use crate::catalog::compat::database_alias;
 use crate::catalog::materialized_view::provider::view_provider;
 use crate::error::Error;
-use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES};
+use crate::names::{CATALOG, SYSTEM, SYSTEM_TABLES, SystemRows, system_rows};
 use crate::options::Dialect;
 use crate::runtime::context::QueryContext;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
@@ -67,7 +67,7 @@ pub(crate) fn is_catalog_query(tokens: &[TokenWithSpan], database: &str) -> bool
     let is_catalog_table = |(previous, word): (&str, &str)| {
         word == INFORMATION_SCHEMA
             || ((previous == SYSTEM || database == SYSTEM)
-                && system::CATALOG_TABLES.contains(&word))
+                && system_rows(word).is_some_and(|rows| rows != SystemRows::Cluster))
     };
     describes
         || database == INFORMATION_SCHEMA
@@ -268,7 +268,7 @@ impl SystemSchemaProvider {
 impl SchemaProvider for SystemSchemaProvider {
     fn table_names(&self) -> Vec<String> {
         self.is_listing.store(true, Ordering::Relaxed);
-        let names = SYSTEM_TABLES.into_iter();
+        let names = SYSTEM_TABLES.into_iter().map(|(name, _)| name);
         let visible = names.filter(|name| self.table_exist(name));
         visible.map(str::to_owned).collect()
     }
@@ -295,10 +295,8 @@ impl SchemaProvider for SystemSchemaProvider {
     }
 
     fn table_exist(&self, name: &str) -> bool {
-        match self.catalog.query_ctx.access.scope() {
-            None => SYSTEM_TABLES.contains(&name),
-            Some(_) => system::SCOPED_TABLES.contains(&name),
-        }
+        let has_scope = self.catalog.query_ctx.access.scope().is_some();
+        system_rows(name).is_some_and(|rows| !has_scope || rows == SystemRows::Visible)
     }
 }
 

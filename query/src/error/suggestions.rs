@@ -26,7 +26,7 @@ pub(super) fn table_not_found(qualified_name: &str, catalog: &Catalog) -> String
 
     let databases = || catalog.databases.values().rev();
     let hint = if let Some(table) = strip_qualifier(SYSTEM, qualified_name) {
-        suggest_or_list(table, &SYSTEM_TABLES, "tables")
+        suggest_or_list(table, &SYSTEM_TABLES.map(|(name, _)| name), "tables")
     } else if let Some((database, table)) = databases()
         .find_map(|database| Some((database, strip_qualifier(&database.name, qualified_name)?)))
     {

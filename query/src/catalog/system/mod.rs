@@ -1,7 +1,7 @@
 //! The `system` schema: node and cluster state as tables, available in every database.
 //!
 //! Rows are computed when a query references the table. A client that is restricted to one database
-//! sees nothing about the others, and one with a scope sees only [`SCOPED_TABLES`]. `devices` is
+//! sees nothing about the others, and one with a scope sees only [`SystemRows::Visible`]. `devices` is
 //! a view over the database's own tables.
 
 mod alerts;
@@ -20,26 +20,12 @@ use futures::future::join_all;
 
 use super::QueryCatalog;
 use crate::error::Error;
-use crate::names::SYSTEM_TABLES;
+use crate::names::{SystemRows, system_rows};
 use crate::options::PartialResults;
 use crate::options::system_sources::{NodeRow, SystemSources};
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
 use crate::runtime::registry::{QueryInfo, QueryRegistry};
-
-/// The system tables whose rows are derived from the catalog.
-pub(crate) const CATALOG_TABLES: [&str; 7] = [
-    "alerts",
-    "databases",
-    "tables",
-    "columns",
-    "devices",
-    "materialized_views",
-    "views",
-];
-
-/// The system tables that a scoped token may read. They describe only what is visible to it.
-pub(crate) const SCOPED_TABLES: [&str; 4] = ["databases", "tables", "columns", "devices"];
 
 /// The state of a node as `system.nodes` shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +65,7 @@ impl SystemTables {
         let query_ctx = &*catalog.query_ctx;
         // `SHOW TABLES` selects the names of the views.
         let is_shown = name == "views" && catalog.is_show;
-        if SYSTEM_TABLES.contains(&name) && !SCOPED_TABLES.contains(&name) && !is_shown {
+        if system_rows(name).is_some_and(|rows| rows != SystemRows::Visible) && !is_shown {
             let allowed = query_ctx
                 .access
                 .check_unscoped(&format!("read system.{name}"));

@@ -58,7 +58,7 @@ use crate::catalog::is_readable;
 use crate::catalog::postgres::PUBLIC;
 use crate::commands::columns::TableDefinition;
 use crate::error::Error;
-use crate::names::{SYSTEM, SYSTEM_TABLES};
+use crate::names::{SYSTEM, system_rows};
 
 /// A parsed statement other than a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -159,7 +159,7 @@ impl ShowTarget {
     pub(crate) fn ensure_exists(&self, catalog: &Catalog) -> Result<()> {
         let ShowTarget { database, table } = self;
         let has_table = |table: &str| match database.as_str() {
-            SYSTEM => SYSTEM_TABLES.contains(&table),
+            SYSTEM => system_rows(table).is_some(),
             INFORMATION_SCHEMA => INFORMATION_SCHEMA_TABLES.contains(&table),
             _ => catalog.database(database).is_some_and(|database| {
                 database.tables.contains_key(table) || database.plain_views.contains_key(table)
