@@ -16,142 +16,18 @@ use reedline::{Completer, CompletionResult, Span, Suggestion};
 
 use super::execute::fetch_rows;
 
-const KEYWORDS: [&str; 62] = [
-    "ALTER",
-    "ANALYZE",
-    "AND",
-    "AS",
-    "ASC",
-    "ATTRIBUTE",
-    "BETWEEN",
-    "BY",
-    "CASE",
-    "CAST",
-    "COMPACT",
-    "COUNT",
-    "CREATE",
-    "CROSS",
-    "DATABASE",
-    "DESC",
-    "DESCRIBE",
-    "DISTINCT",
-    "DROP",
-    "ELSE",
-    "END",
-    "EXCEPT",
-    "EXISTS",
-    "EXPLAIN",
-    "FALSE",
-    "FILTER",
-    "FLUSH",
-    "FROM",
-    "FULL",
-    "GROUP",
-    "HAVING",
-    "ILIKE",
-    "IN",
-    "INNER",
-    "INTERSECT",
-    "INTERVAL",
-    "IS",
-    "JOIN",
-    "KILL",
-    "LEFT",
-    "LIKE",
-    "LIMIT",
-    "NOT",
-    "NULL",
-    "OFFSET",
-    "ON",
-    "OR",
-    "ORDER",
-    "OVER",
-    "PURGE",
-    "PARTITION",
-    "QUERY",
-    "SELECT",
-    "SHOW",
-    "TABLE",
-    "THEN",
-    "TRUE",
-    "UNDROP",
-    "UNION",
-    "UPDATE",
-    "WHEN",
-    "WHERE",
-];
-
-const FUNCTIONS: [&str; 63] = [
-    "abs",
-    "age",
-    "anomaly_score",
-    "approx_distinct",
-    "approx_percentile_cont",
-    "arg_max",
-    "arg_min",
-    "array_agg",
-    "avg",
-    "ceil",
-    "coalesce",
-    "count",
-    "date_bin",
-    "date_part",
-    "date_trunc",
-    "delta",
-    "device_state",
-    "first",
-    "first_value",
-    "floor",
-    "forecast",
-    "geo_distance",
-    "geo_within",
-    "geohash",
-    "hash_bucket",
-    "greatest",
-    "increase",
-    "integral",
-    "interpolate",
-    "lag",
-    "last",
-    "last_value",
-    "latest",
-    "lead",
-    "least",
-    "length",
-    "locf",
-    "lower",
-    "lttb",
-    "max",
-    "median",
-    "min",
-    "mode",
-    "now",
-    "nullif",
-    "percentile_disc",
-    "power",
-    "rank",
-    "rate",
-    "round",
-    "row_number",
-    "session_number",
-    "sqrt",
-    "state_number",
-    "stddev",
-    "sum",
-    "time_bucket",
-    "time_bucket_gapfill",
-    "time_in_state",
-    "time_weighted_avg",
-    "to_timestamp",
-    "upper",
-    "width_bucket",
-];
+const KEYWORDS: &str = "ALERT ALTER ANALYZE AND AS ASC ATTRIBUTE BETWEEN BY CASE CAST COMPACT CREATE \
+    CROSS DATABASE DELETE DESC DESCRIBE DEVICE DISTINCT DROP ELSE END ERASE \
+    EXCEPT EXISTS EXPLAIN FALSE FILTER FLUSH FROM FULL GROUP HAVING ILIKE IN \
+    INNER INSERT INTERSECT INTERVAL INTO IS JOIN KILL LEFT LIKE LIMIT \
+    MATERIALIZED NOT NULL OFFSET ON OR ORDER OVER PARTITION PURGE QUERY SELECT \
+    SET SHOW TABLE THEN TRUE UNDROP UNION UPDATE VALUES VIEW WHEN WHERE WITH";
 
 pub(super) const META_COMMANDS: [&str; 9] = [
     "\\?", "\\c", "\\d", "\\format", "\\l", "\\q", "\\timing", "\\watch", "\\x",
 ];
 
-/// The name of a database, table or column.
+/// The name of a database, table, column or function.
 pub(super) struct CatalogName {
     name: String,
     /// The kind of object, which the completion menu shows.
@@ -196,6 +72,12 @@ async fn load_names(client: &Client) -> Option<Vec<CatalogName>> {
             "SELECT DISTINCT column_name FROM information_schema.columns WHERE table_schema NOT \
              IN ('information_schema', 'system')",
             "column",
+        ),
+        // `SHOW FUNCTIONS` reads this table. The names with a period are internal.
+        (
+            "SELECT DISTINCT routine_name FROM information_schema.routines WHERE routine_name NOT \
+             LIKE '%.%' ORDER BY 1",
+            "function",
         ),
     ] {
         for batch in fetch_rows(client, sql).await.ok()? {
@@ -279,6 +161,7 @@ impl Completer for SqlCompleter {
         if let Ok(names) = self.names.read() {
             let qualify = |name: &str, kind: &str| match kind {
                 SYSTEM_TABLE if !before[..span.start].ends_with('.') => format!("system.{name}"),
+                "function" => format!("{name}("),
                 _ => quote_if_needed(name),
             };
             suggestions.extend(
@@ -289,15 +172,8 @@ impl Completer for SqlCompleter {
             );
         }
 
-        suggestions.extend(
-            FUNCTIONS
-                .iter()
-                .filter(|f| matches_prefix(f))
-                .map(|f| suggest(&format!("{f}("), "function")),
-        );
-
         let lower = word.chars().all(|c| c.is_lowercase());
-        suggestions.extend(KEYWORDS.iter().filter(|k| matches_prefix(k)).map(|k| {
+        suggestions.extend(KEYWORDS.split(' ').filter(|k| matches_prefix(k)).map(|k| {
             if lower {
                 suggest(&k.to_lowercase(), "keyword")
             } else {
@@ -335,6 +211,7 @@ mod tests {
             ("battery_pct", "column"),
             ("Table X", "table"),
             ("shards", SYSTEM_TABLE),
+            ("time_weighted_avg", "function"),
         ]
         .map(|(name, kind)| CatalogName {
             name: name.to_owned(),
@@ -367,6 +244,7 @@ mod tests {
         assert_eq!(suggestions_for("from system.shar"), ["shards"]);
         assert_eq!(suggestions_for("SEL"), ["SELECT"]);
         assert_eq!(suggestions_for("sel"), ["select"]);
+        assert_eq!(suggestions_for("ERA"), ["ERASE"]);
         assert_eq!(suggestions_for("\\wa"), ["\\watch"]);
         assert_eq!(suggestions_for("select avg(batt"), ["battery_pct"]);
         assert!(suggestions_for("select ").is_empty());
