@@ -6,24 +6,25 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`topic`] | MQTT topic templates and the batching of messages |
-//! | `time` | [`TimeParser`]: numbers, ISO 8601 and time zones |
-//! | `time_format` | [`TimeFormat`], a strftime pattern |
 //! | `repeated_hour` | [`RepeatedHour`] resolves the local times that occur twice in autumn |
 
 mod repeated_hour;
-mod time;
-mod time_format;
 #[cfg(test)]
 mod time_tests;
 pub mod topic;
 
 use std::str::FromStr;
 
+use model::Timestamp;
+
 pub use self::repeated_hour::RepeatedHour;
-pub(crate) use self::time::scale_decimal;
-pub use self::time::{ParsedTime, TimeError, TimeParser, TimeZone};
-pub use self::time_format::TimeFormat;
-pub use crate::rows::text_values::{is_placeholder, is_plain_number, starts_numeric_column};
+use crate::rows::Precision;
+pub use crate::rows::text_values::{
+    QuotedNumbers, is_placeholder, is_plain_number, starts_numeric_column,
+};
+pub use crate::rows::time_format::TimeFormat;
+pub(crate) use crate::rows::time_text::scale_decimal;
+pub use crate::rows::time_text::{ParsedTime, TimeError, TimeParser, TimeZone};
 
 /// The names of the options, as [`Mapping::set`] takes them.
 pub const OPTION_NAMES: [&str; 11] = [
@@ -77,32 +78,14 @@ impl FromStr for Duplicates {
     }
 }
 
-/// The type of a new column whose first value is a number in quotes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum QuotedNumbers {
-    /// `DOUBLE`, for readings.
-    Number,
-    /// `TEXT`, for versions and ids.
-    Text,
-}
-
-impl QuotedNumbers {
-    fn as_str(self) -> &'static str {
-        match self {
-            QuotedNumbers::Number => "number",
-            QuotedNumbers::Text => "text",
-        }
-    }
-}
-
-impl FromStr for QuotedNumbers {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<QuotedNumbers, &'static str> {
-        match text.to_ascii_lowercase().as_str() {
-            "number" => Ok(QuotedNumbers::Number),
-            "text" => Ok(QuotedNumbers::Text),
-            _ => Err("use number or text"),
+impl<'a> TimeParser<'a> {
+    /// Creates a parser with the format and zone of `mapping`.
+    pub fn new(mapping: &'a Mapping, precision: Precision, now: Timestamp) -> TimeParser<'a> {
+        TimeParser {
+            format: mapping.time_format.as_ref(),
+            zone: mapping.time_zone.as_ref(),
+            precision,
+            now,
         }
     }
 }

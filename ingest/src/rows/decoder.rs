@@ -12,12 +12,12 @@ use model::{Column, ColumnKind, ColumnType, TableSchema, Timestamp};
 use super::line_error::{LineError, RejectedLine, RejectionKind, reported_text};
 use super::record::Record;
 use super::record_origin::RecordOrigin;
+use super::text_values::QuotedNumbers;
 use super::{
     CELL_BYTES, MAX_APPEND_BODY_BYTES, MAX_REPORTED_REJECTIONS, ParseOptions, Parser, Precision,
     SchemaWarning,
 };
 use crate::error::Error;
-use crate::mapping::QuotedNumbers;
 
 /// The key that holds the time if no `time_key` is set and a message has no `time`.
 pub const FALLBACK_TIME_KEY: &str = "timestamp";

@@ -7,7 +7,8 @@
 //! The result depends only on the body and the options, never on what the parser has cached.
 //!
 //! `binding`, `conflicts` and `odd_values` resolve the names of a record, and `row_builder` appends
-//! it. [`timestamps`] and [`record_origin`] supply the time of a record that has none.
+//! it. [`timestamps`] and [`record_origin`] supply the time of a record that has none. `time_text`
+//! and `time_format` read times that are written as text.
 //!
 //! `multi_body` parses several small bodies together, which is cheaper. `append` restricts the
 //! senders that are not trusted with the schema, and `attributes` the rows of attribute tables.
@@ -49,6 +50,8 @@ pub(crate) mod temporal;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod text_values;
+pub(crate) mod time_format;
+pub(crate) mod time_text;
 pub mod timestamps;
 
 use std::ops::Range;

@@ -10,8 +10,8 @@ use model::{Column, ColumnKind, ColumnType, TableSchema};
 use super::conflicts::ConflictRules;
 use super::quoted_decimals::QuotedDecimals;
 use super::record::{Record, Value};
+use super::text_values::QuotedNumbers;
 use super::text_values::{is_placeholder, is_plain_number, loses_digit, starts_numeric_column};
-use crate::mapping::QuotedNumbers;
 
 const STRING_SUFFIX: &str = "_string";
 

@@ -9,9 +9,9 @@ use model::{ColumnType, TableSchema};
 
 use super::line_error::{RejectedLine, RejectionKind};
 use super::record::{Record, Value};
+use super::text_values::QuotedNumbers;
 use super::text_values::{is_plain_number, loses_digit};
 use super::{ParsedBody, SchemaWarning};
-use crate::mapping::QuotedNumbers;
 
 /// Maximum number of fields that are remembered. No table can have as many.
 const MAX_FIELDS: usize = 1 << 16;

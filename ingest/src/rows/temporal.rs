@@ -10,8 +10,8 @@ use super::line_error::LineError;
 use super::odd_values::suffix_of;
 use super::record::{Record, Value};
 use super::text_values::is_placeholder;
+use super::time_text::{TimeError, TimeParser};
 use super::{ParseOptions, Parser};
-use crate::mapping::{TimeError, TimeParser};
 
 impl Parser {
     /// Converts the values of the current record for the temporal fields of `table`. What cannot

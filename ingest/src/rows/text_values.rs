@@ -1,6 +1,36 @@
 //! The meaning of text where a number may be expected.
 
-use crate::mapping::QuotedNumbers;
+use std::str::FromStr;
+
+/// The type of a new column whose first value is a number in quotes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotedNumbers {
+    /// `DOUBLE`, for readings.
+    Number,
+    /// `TEXT`, for versions and ids.
+    Text,
+}
+
+impl QuotedNumbers {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            QuotedNumbers::Number => "number",
+            QuotedNumbers::Text => "text",
+        }
+    }
+}
+
+impl FromStr for QuotedNumbers {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<QuotedNumbers, &'static str> {
+        match text.to_ascii_lowercase().as_str() {
+            "number" => Ok(QuotedNumbers::Number),
+            "text" => Ok(QuotedNumbers::Text),
+            _ => Err("use number or text"),
+        }
+    }
+}
 
 /// The texts that devices and exports send in place of a reading.
 const PLACEHOLDERS: [&str; 8] = [

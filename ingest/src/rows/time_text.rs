@@ -6,7 +6,7 @@ use chrono::{LocalResult, NaiveDateTime, TimeDelta, TimeZone as _};
 use model::Timestamp;
 use model::time::{CivilTime, Zone, ZoneNames, parse_iso};
 
-use super::{Mapping, TimeFormat};
+use super::time_format::TimeFormat;
 use crate::rows::Precision;
 use crate::rows::line_error::LineError;
 use crate::rows::numbers::{parse_float, parse_integer};
@@ -106,7 +106,7 @@ impl TimeError {
     }
 }
 
-/// Parses times according to a [`Mapping`].
+/// Parses times in one format and zone.
 #[derive(Clone, Copy, Debug)]
 pub struct TimeParser<'a> {
     /// The pattern of the text. Without one, it is ISO 8601 or a number.
@@ -119,17 +119,7 @@ pub struct TimeParser<'a> {
     pub now: Timestamp,
 }
 
-impl<'a> TimeParser<'a> {
-    /// Creates a parser with the format and zone of `mapping`.
-    pub fn new(mapping: &'a Mapping, precision: Precision, now: Timestamp) -> TimeParser<'a> {
-        TimeParser {
-            format: mapping.time_format.as_ref(),
-            zone: mapping.time_zone.as_ref(),
-            precision,
-            now,
-        }
-    }
-
+impl TimeParser<'_> {
     /// Parses `text`, ignoring its padding.
     #[inline]
     pub fn parse(&self, text: &str) -> Result<ParsedTime, TimeError> {
