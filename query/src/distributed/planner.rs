@@ -1,6 +1,6 @@
 //! Splits a physical plan into stages that run on several nodes.
 //!
-//! Every scan requests one task per node of the query, and task `i` of such a stage runs on node
+//! A scan of several partitions requests one task per node, and task `i` of such a stage runs on node
 //! `i`. Variant `i` of a scan therefore reads the shards that node `i` leads, padded with empty
 //! partitions because all variants need the same partition count. If a stage is given a different
 //! number of tasks, its scans read remotely. The nodes come from the query's placement, which is
@@ -178,10 +178,12 @@ async fn split_into_stages(
     let tasks = nodes.len();
 
     let desired_task_count = move |event: DesiredTaskCountEvent<'_>| {
-        event
-            .plan
-            .is::<ShardScanExec>()
-            .then(|| Ok(DesiredTaskCountEventResponse::desired(tasks)))
+        let scan = event.plan.downcast_ref::<ShardScanExec>()?;
+        // The operators above a single partition assume that they see all of its rows.
+        Some(Ok(match scan.config().partitions {
+            1 => DesiredTaskCountEventResponse::maximum(1),
+            _ => DesiredTaskCountEventResponse::desired(tasks),
+        }))
     };
 
     let pin_scans = {
@@ -413,9 +415,9 @@ fn pin_scan(
         .enumerate()
         .for_each(|(index, shard)| shards[task_of(index, *shard)].push(*shard));
 
-    // At least two partitions; see `ensure_no_ordered_shuffle`.
+    // Several partitions stay several (see `ensure_no_ordered_shuffle`), and one stays one.
     let most_shards = shards.iter().map(Vec::len).max().unwrap_or(0);
-    let partitions = most_shards.min(scan_config.partitions).max(2);
+    let partitions = most_shards.max(2).min(scan_config.partitions);
     let variant = |shards: Vec<ShardId>| {
         let nodes = shards
             .iter()
