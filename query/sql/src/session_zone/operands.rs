@@ -1,7 +1,8 @@
 //! Chooses the type of operands that mix instants and wall-clock times.
 //!
 //! PostgreSQL converts the wall-clock times to instants. DataFusion would do the reverse, which
-//! merges the two instants of a repeated hour and hides `time` from pruning.
+//! merges the two instants of a repeated hour and hides `time` from pruning. A date among wall-clock
+//! times becomes one, where DataFusion would make it an instant.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -140,19 +141,26 @@ fn operands(expr: &mut Expr) -> Vec<&mut Expr> {
 fn unify_operands(operands: Vec<&mut Expr>, schema: &DFSchema) -> bool {
     let mut has_instant = false;
     let mut wall_clocks = Vec::new();
+    let mut dates = Vec::new();
     for operand in operands {
         match operand.get_type(schema) {
             Ok(data_type) if is_wall_clock(&data_type) => wall_clocks.push(operand),
+            Ok(data_type) if is_date(&data_type) => dates.push(operand),
             Ok(data_type) => has_instant |= is_instant(&data_type),
             Err(_) => {}
         }
     }
 
-    let is_mixed = has_instant && !wall_clocks.is_empty();
-    for operand in wall_clocks.into_iter().filter(|_| is_mixed) {
-        cast_in_place(operand, INSTANT);
+    let (converted, common_type) = match (has_instant, wall_clocks.is_empty()) {
+        (_, true) => return false,
+        (true, false) => (wall_clocks, INSTANT),
+        (false, false) => (dates, wall_clock_type()),
+    };
+    let is_changed = !converted.is_empty();
+    for operand in converted {
+        cast_in_place(operand, common_type.clone());
     }
-    is_mixed
+    is_changed
 }
 
 /// Makes the origin of a bucket function the same kind of timestamp as its time.
