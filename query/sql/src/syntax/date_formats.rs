@@ -2,18 +2,32 @@
 //!
 //! Without it, `to_char(time, 'YYYY-MM-DD')` returns the text `YYYY-MM-DD`. BI tools also write
 //! their time filters as `to_timestamp('…', 'YYYY-MM-DD HH24:MI:SS.US')`.
+//!
+//! DataFusion drops the whole time of day unless a format has its hour and minute. The fields that
+//! a format lacks are therefore added to it, and their first values to the text.
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 
+use chrono::format::{Fixed, Item, Numeric, StrftimeItems};
 use datafusion::sql::sqlparser::ast::{
-    Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Value,
+    BinaryOperator, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Value,
 };
 
 use crate::Result;
 use crate::error::Error;
 use crate::walk::visit_expressions_mut;
 
-const FUNCTIONS: [&str; 3] = ["to_char", "to_date", "to_timestamp"];
+/// The fields that can be added to a format, each with its first value.
+const DEFAULTS: [(&str, &str); 7] = [
+    ("%m", "01"),
+    ("%d", "01"),
+    ("%H", "00"),
+    ("%I", "12"),
+    ("%p", "AM"),
+    ("%M", "00"),
+    ("%S", "00"),
+];
 
 /// The patterns and their translations. A pattern precedes its prefixes.
 const PATTERNS: [(&str, &str); 23] = [
@@ -42,44 +56,143 @@ const PATTERNS: [(&str, &str); 23] = [
     ("TZH:TZM", "%:z"),
 ];
 
-/// Translates each literal format that contains no `%`.
+/// Translates each literal format that contains no `%`, and completes those that read text.
 ///
 /// # Errors
 ///
-/// Fails if such a format has an unsupported pattern.
+/// Fails if such a format has an unsupported pattern, or if one that reads text is not a literal.
 pub fn translate_date_formats(statement: &mut Statement) -> Result<()> {
-    let outcome = visit_expressions_mut(statement, |expr| {
-        if let Some((format, is_output)) = literal_format(expr)
-            && !format.contains('%')
-        {
-            match translate(format, is_output) {
-                Ok(translated) => *format = translated,
-                Err(error) => return ControlFlow::Break(error),
-            }
-        }
-        ControlFlow::Continue(())
+    let outcome = visit_expressions_mut(statement, |expr| match rewrite_call(expr) {
+        Ok(()) => ControlFlow::Continue(()),
+        Err(error) => ControlFlow::Break(error),
     });
     outcome.break_value().map_or(Ok(()), Err)
 }
 
-/// Returns the second argument of one of [`FUNCTIONS`], if it is a string literal, and whether the
-/// function writes text.
-fn literal_format(expr: &mut Expr) -> Option<(&mut String, bool)> {
+fn rewrite_call(expr: &mut Expr) -> Result<()> {
     let Expr::Function(call) = expr else {
-        return None;
+        return Ok(());
     };
-    let name = call.name.0.last()?.as_ident()?.value.to_ascii_lowercase();
-    if FUNCTIONS.contains(&name.as_str())
-        && let FunctionArguments::List(list) = &mut call.args
-        && let [
-            _,
-            FunctionArg::Unnamed(FunctionArgExpr::Expr(Expr::Value(literal))),
-        ] = &mut list.args[..]
-        && let Value::SingleQuotedString(format) = &mut literal.value
-    {
-        return Some((format, name == "to_char"));
+    let name = call.name.0.last().and_then(|name| name.as_ident());
+    let name = name.map_or_else(String::new, |name| name.value.to_ascii_lowercase());
+    let is_output = name == "to_char";
+    let reads_time = name.starts_with("to_timestamp") || name == "to_unixtime";
+    let FunctionArguments::List(list) = &mut call.args else {
+        return Ok(());
+    };
+    let mut arguments = list.args.iter_mut().filter_map(|argument| match argument {
+        FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) => Some(value),
+        _ => None,
+    });
+    let Some(text) = arguments
+        .next()
+        .filter(|_| is_output || reads_time || name == "to_date")
+    else {
+        return Ok(());
+    };
+
+    let mut formats = Vec::new();
+    for argument in arguments {
+        match as_literal(argument) {
+            Some(Value::SingleQuotedString(format) | Value::EscapedStringLiteral(format)) => {
+                if !format.contains('%') {
+                    *format = translate(format, is_output)?;
+                }
+                formats.push(format);
+            }
+            None if reads_time => {
+                return Err(Error::sql(format!(
+                    "the format of {name} must be a literal or a parameter: to try several \
+                     formats, pass each as a further argument"
+                )));
+            }
+            _ => {}
+        }
     }
-    None
+    if !is_output {
+        complete(text, &mut formats);
+    }
+    Ok(())
+}
+
+/// Returns the literal that `expr` consists of, ignoring casts and parentheses.
+fn as_literal(mut expr: &mut Expr) -> Option<&mut Value> {
+    loop {
+        match expr {
+            Expr::Nested(inner) | Expr::Cast { expr: inner, .. } => expr = inner,
+            Expr::Value(literal) => return Some(&mut literal.value),
+            _ => return None,
+        }
+    }
+}
+
+/// Puts the fields that `formats` lack before each of them, and their values before `text`.
+fn complete(text: &mut Expr, formats: &mut [&mut String]) {
+    let missing = Vec::from_iter(formats.iter().map(|format| missing_fields(format)));
+    let mut prefix = String::new();
+    for (field, value) in DEFAULTS.into_iter().rev() {
+        if missing.iter().any(|fields| fields.contains(&field)) {
+            prefix = format!("{value} {prefix}");
+            for (format, fields) in formats.iter_mut().zip(&missing) {
+                let reader = if fields.contains(&field) {
+                    field
+                } else {
+                    value
+                };
+                **format = format!("{reader} {format}");
+            }
+        }
+    }
+
+    if !prefix.is_empty() {
+        let rest = std::mem::replace(text, Expr::value(Value::Null));
+        *text = Expr::BinaryOp {
+            left: Box::new(Expr::value(Value::SingleQuotedString(prefix))),
+            op: BinaryOperator::StringConcat,
+            right: Box::new(rest),
+        };
+    }
+}
+
+/// Returns the [`DEFAULTS`] without which `format` has no whole date, or loses its time of day.
+fn missing_fields(format: &str) -> Vec<&'static str> {
+    let mut fields = HashSet::<&str>::new();
+    for item in StrftimeItems::new(format) {
+        fields.extend(match item {
+            Item::Numeric(Numeric::Timestamp, _) | Item::Fixed(Fixed::RFC3339) | Item::Error => {
+                return Vec::new();
+            }
+            Item::Numeric(Numeric::Month, _)
+            | Item::Fixed(Fixed::ShortMonthName | Fixed::LongMonthName) => &["%m"][..],
+            Item::Numeric(Numeric::Day, _) => &["%d"],
+            Item::Numeric(
+                Numeric::Ordinal | Numeric::IsoWeek | Numeric::WeekFromMon | Numeric::WeekFromSun,
+                _,
+            ) => &["%m", "%d"],
+            Item::Numeric(Numeric::Hour, _) => &["time", "%H"],
+            Item::Numeric(Numeric::Hour12, _) => &["time", "%I"],
+            Item::Fixed(Fixed::LowerAmPm | Fixed::UpperAmPm) => &["time", "%p"],
+            Item::Numeric(Numeric::Minute, _) => &["time", "%M"],
+            Item::Numeric(Numeric::Second, _) => &["time", "%S"],
+            Item::Fixed(Fixed::ShortWeekdayName | Fixed::LongWeekdayName) => &[],
+            // These are fractions of a second, and zones.
+            Item::Numeric(Numeric::Nanosecond, _) | Item::Fixed(_) => &["time", "fraction"],
+            _ => &[],
+        });
+    }
+
+    let has = |field: &str| fields.contains(&field);
+    let is_of_twelve_hours = !has("%H") && (has("%I") || has("%p"));
+    let is_needed = |field: &str| match field {
+        "%H" => has("time") && !is_of_twelve_hours,
+        "%I" | "%p" => is_of_twelve_hours,
+        "%M" => has("time"),
+        "%S" => has("fraction"),
+        _ => true,
+    };
+    let all = DEFAULTS.into_iter().map(|(field, _)| field);
+    all.filter(|field| is_needed(field) && !has(field))
+        .collect()
 }
 
 /// Returns whether `strftime` writes the same as PostgreSQL for `pattern`, which `text` starts with
