@@ -22,7 +22,8 @@
 //! - `common_sub_expression_eliminate` evaluates a repeated fallible subexpression of a filter for
 //!   all rows (see `short_circuit`).
 //! - `replace_distinct_aggregate`, `eliminate_join`, `eliminate_duplicated_expr` and
-//!   `optimize_projections` rely on invalid keys (see `functional_deps`).
+//!   `optimize_projections` rely on invalid keys (see `functional_deps`). The last also merges
+//!   projections that only look alike (see `equal_projections`).
 //! - `eliminate_group_by_constant` turns `GROUP BY time, time::date` into two columns with the same
 //!   name. It stays for other keys, because a constant key such as `'cpu' AS metric` doubles the
 //!   cost of grouping.
@@ -124,7 +125,7 @@ use datafusion::physical_plan::{
     ReplaceChildrenOptions,
 };
 
-use super::name_resolution::duplicate_columns;
+use super::name_resolution::{duplicate_columns, equal_projections};
 use super::predicate::{commuted_comparison, in_list, short_circuit};
 use super::{LogicalRule, functional_deps};
 use crate::walk::{WalkPlan, WalkTree};
@@ -178,7 +179,7 @@ pub fn optimizer_rules() -> Vec<LogicalRule> {
         ),
         (
             "optimize_projections",
-            functional_deps::rewrite_without_dependencies,
+            equal_projections::optimize_projections,
         ),
         ("eliminate_group_by_constant", eliminate_group_by_constant),
     ];
