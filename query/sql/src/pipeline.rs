@@ -21,7 +21,7 @@ pub fn rewrite(ast: &mut ast::Statement, session: &SessionState) -> Result<()> {
     row_in::rewrite_row_subqueries(ast);
     function_aliases::resolve(ast);
     date_formats::translate_date_formats(ast)?;
-    floats::widen_float_casts(ast);
+    floats::adjust_number_types(ast);
     varchar_length::truncate_varchar_casts(ast);
     unsupported_syntax::ensure_supported(ast, session)?;
     natural::check(ast)?;

@@ -502,6 +502,9 @@ fn unsupported_type_hint(sql_type: &DataType, depth: usize) -> Option<&'static s
         | DataType::Numeric(PrecisionAndScale(_, ..0)) => {
             Some("use round(x, -2) to round to hundreds")
         }
+        // DataFusion would keep only the lowest byte.
+        DataType::Decimal(PrecisionAndScale(_, 77..))
+        | DataType::Numeric(PrecisionAndScale(_, 77..)) => Some("use at most 76 decimal places"),
         DataType::Char(Some(CharacterLength::IntegerLength { .. }))
         | DataType::Varchar(Some(CharacterLength::IntegerLength { .. }))
         | DataType::String(Some(_)) => {
