@@ -149,7 +149,7 @@ impl From<DataFusionError> for Error {
             }
             DataFusionError::NotImplemented(message) if is_undecorrelated_subquery(message) => {
                 Error::sql(
-                    "unsupported subquery: IN, EXISTS and correlated references are only \
+                    "unsupported subquery: a correlated IN or EXISTS is only \
                      supported in WHERE; below a LIMIT a correlation must be an equality, and it \
                      cannot be in a nested subquery. Use a join instead, with DISTINCT ON to keep \
                      the first row of each key",

@@ -12,6 +12,7 @@ use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{Expr, LogicalPlan, Subquery};
 use sql::expr_util::rewrite_node_exprs;
 use sql::walk::{WalkPlan, WalkTree};
+use sql::workarounds::subquery::values;
 
 /// Maximum total size in bytes of the values inlined into a plan, counting every occurrence.
 const MAX_INLINED_BYTES: usize = 128 << 20;
@@ -59,31 +60,31 @@ impl SubqueryResults {
 
         let bytes = Cell::new(0);
         let inline_value = |e: Expr| {
-            let Expr::ScalarSubquery(subquery) = &e else {
+            let subquery = match &e {
+                Expr::ScalarSubquery(subquery) => Some(subquery),
+                Expr::InList(test) => values::list_subquery(test),
+                _ => None,
+            };
+            let result = self
+                .0
+                .iter()
+                .find(|(evaluated, _)| Some(evaluated) == subquery);
+            let Some((_, value)) = result else {
                 return Ok(Transformed::no(e));
             };
-            Ok(
-                match self.0.iter().find(|(evaluated, _)| evaluated == subquery) {
-                    Some((_, value)) => {
-                        bytes.set(bytes.get() + value.size());
-                        if bytes.get() > MAX_INLINED_BYTES {
-                            let message = format!(
-                                "scalar subquery results take more than {MAX_INLINED_BYTES} \
-                                 bytes in the plan: use a join instead"
-                            );
-                            return Err(
-                                crate::Error::MemoryLimitExceeded { message }.into_datafusion()
-                            );
-                        }
-                        Transformed::new(
-                            Expr::Literal(value.clone(), None),
-                            true,
-                            TreeNodeRecursion::Jump,
-                        )
-                    }
-                    None => Transformed::no(e),
-                },
-            )
+
+            bytes.set(bytes.get() + value.size());
+            if bytes.get() > MAX_INLINED_BYTES {
+                let message = format!(
+                    "scalar subquery results take more than {MAX_INLINED_BYTES} bytes in the \
+                     plan: use a join instead"
+                );
+                return Err(crate::Error::MemoryLimitExceeded { message }.into_datafusion());
+            }
+            Ok(Transformed::yes(match e {
+                Expr::InList(test) => values::expand_list(test, value)?,
+                _ => Expr::Literal(value.clone(), None),
+            }))
         };
 
         let plan = plan.transform_down_with_subqueries_dyn(|node| {

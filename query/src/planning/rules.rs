@@ -76,6 +76,8 @@ pub(crate) fn before_analyzer(
 ) -> crate::Result<LogicalPlan> {
     // DataFusion treats a CTE as non-recursive if it references itself only in subqueries.
     ensure_no_stray_work_table(&plan)?;
+    // The last pass would hide which subqueries are values.
+    let plan = subquery::values::rewrite_subquery_values(plan)?;
     // The next pass rejects the limits that remain in correlated subqueries.
     let plan = subquery::correlated_limit::rewrite_correlated_limits(plan, session)?;
     Ok(subquery::not_in::rewrite_subquery_predicates(plan)?)

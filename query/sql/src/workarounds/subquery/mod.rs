@@ -7,9 +7,11 @@
 //! | `correlated_limit` | `LIMIT` in a correlated subquery is unsupported |
 //! | `distinct_keys` | `IN` and `EXISTS` take quadratic time on duplicate keys |
 //! | `row_in` | `(a, b) IN (SELECT …)` is unsupported |
+//! | `values` | `IN` and `EXISTS` are unsupported outside of filters |
 
 pub mod correlated_limit;
 pub(crate) mod count_bug;
 pub mod distinct_keys;
 pub mod not_in;
 pub mod row_in;
+pub mod values;

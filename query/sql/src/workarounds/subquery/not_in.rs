@@ -409,7 +409,7 @@ fn definitely_not_in(
 }
 
 /// Returns the aliased output column of a subquery and a builder for its plan.
-fn aliased_output(subquery: &Subquery) -> Result<(Expr, LogicalPlanBuilder)> {
+pub(super) fn aliased_output(subquery: &Subquery) -> Result<(Expr, LogicalPlanBuilder)> {
     let column = Expr::from(Column::from(subquery.subquery.schema().qualified_field(0)));
     let rows = LogicalPlanBuilder::from(subquery.subquery.as_ref().clone())
         .project([column.alias(VALUE_ALIAS)])?;
@@ -417,7 +417,7 @@ fn aliased_output(subquery: &Subquery) -> Result<(Expr, LogicalPlanBuilder)> {
 }
 
 /// Builds a predicate that tests whether `rows` is non-empty. `outer` lists its outer references.
-fn is_non_empty(rows: LogicalPlanBuilder, outer: Vec<Expr>) -> Result<Expr> {
+pub(super) fn is_non_empty(rows: LogicalPlanBuilder, outer: Vec<Expr>) -> Result<Expr> {
     if outer.is_empty() {
         // A scalar subquery is evaluated once and needs no join.
         let row_count = rows
