@@ -19,7 +19,7 @@ use crate::{Result, asof_join, conformance, limits};
 pub fn rewrite(ast: &mut ast::Statement, session: &SessionState) -> Result<()> {
     conformance::syntax::rewrite(ast)?;
     row_in::rewrite_row_subqueries(ast);
-    function_aliases::resolve(ast);
+    function_aliases::resolve(ast)?;
     date_formats::translate_date_formats(ast)?;
     floats::adjust_number_types(ast);
     varchar_length::truncate_varchar_casts(ast);

@@ -12,6 +12,7 @@ use datafusion::sql::sqlparser::ast::{
 
 use crate::Result;
 use crate::error::Error;
+use crate::syntax::ast_util::binary;
 use crate::walk::visit_expressions;
 
 /// Maximum number of columns. More comparisons would nest too deeply to be planned.
@@ -115,14 +116,6 @@ fn not(condition: Expr) -> Expr {
     Expr::UnaryOp {
         op: UnaryOperator::Not,
         expr: nested(condition),
-    }
-}
-
-pub(super) fn binary(left: Expr, op: BinaryOperator, right: Expr) -> Expr {
-    Expr::BinaryOp {
-        left: nested(left),
-        op,
-        right: nested(right),
     }
 }
 

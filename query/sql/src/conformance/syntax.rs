@@ -1,6 +1,5 @@
 //! The rewrites of the syntax tree.
 
-use std::mem::replace;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
@@ -11,6 +10,7 @@ use datafusion::sql::sqlparser::ast::{
 use super::rows;
 use crate::Result;
 use crate::error::Error;
+use crate::syntax::ast_util::{binary, take};
 use crate::walk::visit_expressions_mut;
 
 /// Maximum length of a chain of `^`. Each is a nested function call, which is slow to plan.
@@ -57,7 +57,7 @@ fn rewrite_expr(expr: &mut Expr) -> Result<bool> {
         }
         // DataFusion ignores the NULL, which makes the result unknown unless it is true.
         Expr::AnyOp { right, .. } if has_null_element(right) => {
-            let any = rows::binary(take(expr), BinaryOperator::Or, Expr::value(Value::Null));
+            let any = binary(take(expr), BinaryOperator::Or, Expr::value(Value::Null));
             *expr = Expr::Nested(Box::new(any));
         }
         Expr::Function(call) => return Ok(rewrite_call(call)),
@@ -103,10 +103,6 @@ fn check_powers(base: &Expr) -> Result<()> {
         });
     }
     Ok(())
-}
-
-fn take(expr: &mut Expr) -> Expr {
-    replace(expr, Expr::value(Value::Null))
 }
 
 fn as_text(expr: &Expr) -> Option<&str> {

@@ -7,13 +7,12 @@ use datafusion::arrow::datatypes::{DataType, Field, FieldRef, TimeUnit};
 use datafusion::common::Result;
 use datafusion::logical_expr::planner::TypePlanner;
 use datafusion::sql::sqlparser::ast::{
-    self, CastKind, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, TimezoneInfo,
-    Value,
+    self, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, TimezoneInfo, Value,
 };
 
 use super::WALL_CLOCK_ZONE;
 use super::functions::TIMEZONE;
-use crate::syntax::ast_util::function_call;
+use crate::syntax::ast_util::{cast, function_call, take};
 use crate::walk::visit_expressions_mut;
 
 const TIMESTAMP: ast::DataType = ast::DataType::Timestamp(None, TimezoneInfo::None);
@@ -125,19 +124,5 @@ fn is_time(expr: &Expr) -> bool {
                 && matches!(&list.args[..], [FunctionArg::Unnamed(FunctionArgExpr::Expr(e))] if is_time(e))
         }
         _ => false,
-    }
-}
-
-fn take(expr: &mut Expr) -> Expr {
-    std::mem::replace(expr, Expr::value(Value::Null))
-}
-
-fn cast(value: Expr, data_type: ast::DataType) -> Expr {
-    Expr::Cast {
-        kind: CastKind::Cast,
-        expr: Box::new(value),
-        data_type,
-        array: false,
-        format: None,
     }
 }

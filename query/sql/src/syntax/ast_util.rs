@@ -51,3 +51,28 @@ pub(crate) fn function_call<const N: usize>(name: &str, values: [ast::Expr; N]) 
         within_group: Vec::new(),
     })
 }
+
+/// Builds the AST of a binary operation.
+pub(crate) fn binary(left: ast::Expr, op: ast::BinaryOperator, right: ast::Expr) -> ast::Expr {
+    ast::Expr::BinaryOp {
+        left: Box::new(left),
+        op,
+        right: Box::new(right),
+    }
+}
+
+/// Builds the AST of a cast.
+pub(crate) fn cast(value: ast::Expr, data_type: ast::DataType) -> ast::Expr {
+    ast::Expr::Cast {
+        kind: ast::CastKind::Cast,
+        expr: Box::new(value),
+        data_type,
+        array: false,
+        format: None,
+    }
+}
+
+/// Moves `expr` out of its tree. Cloning would recurse over it without growing the stack.
+pub(crate) fn take(expr: &mut ast::Expr) -> ast::Expr {
+    std::mem::replace(expr, ast::Expr::value(ast::Value::Null))
+}

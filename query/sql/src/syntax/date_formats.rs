@@ -14,6 +14,7 @@ use datafusion::sql::sqlparser::ast::{
     BinaryOperator, Expr, FunctionArg, FunctionArgExpr, FunctionArguments, Statement, Value,
 };
 
+use super::ast_util::{binary, take};
 use crate::Result;
 use crate::error::Error;
 use crate::walk::visit_expressions_mut;
@@ -145,12 +146,8 @@ fn complete(text: &mut Expr, formats: &mut [&mut String]) {
     }
 
     if !prefix.is_empty() {
-        let rest = std::mem::replace(text, Expr::value(Value::Null));
-        *text = Expr::BinaryOp {
-            left: Box::new(Expr::value(Value::SingleQuotedString(prefix))),
-            op: BinaryOperator::StringConcat,
-            right: Box::new(rest),
-        };
+        let prefix = Expr::value(Value::SingleQuotedString(prefix));
+        *text = binary(prefix, BinaryOperator::StringConcat, take(text));
     }
 }
 
