@@ -25,6 +25,7 @@ use datafusion::logical_expr::{
 };
 use model::time::{DAY, MINUTE};
 
+use super::intervals::spell_out_clock;
 use crate::workarounds::temporal::interval_comparison::{INTERVAL, interval_length};
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
@@ -78,7 +79,7 @@ impl Conversion {
             Conversion::ParseInterval => {
                 let parse = |text| {
                     let config = IntervalParseConfig::new(IntervalUnit::Second);
-                    parse_interval_month_day_nano_config(text, config)
+                    parse_interval_month_day_nano_config(&spell_out_clock(text), config)
                 };
                 let texts = cast(values, &DataType::Utf8)?;
                 let texts = texts.as_string::<i32>().iter();

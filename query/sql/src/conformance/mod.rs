@@ -11,6 +11,7 @@
 //! | `decimals` | the floats that are decimals in PostgreSQL |
 //! | `planner` | the rewrites that change a type |
 //! | [`syntax`] | the rewrites of the syntax tree |
+//! | `intervals` | intervals in the form of a clock |
 //! | `rows` | comparisons of rows |
 //! | `functions` | the functions that those rewrites call |
 //!
@@ -18,6 +19,7 @@
 
 mod decimals;
 mod functions;
+mod intervals;
 mod planner;
 mod rows;
 mod rule;

@@ -3,6 +3,7 @@
 
 use std::mem::take;
 
+use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
 use datafusion::arrow::datatypes::{DECIMAL128_MAX_PRECISION, DataType};
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{DFSchema, Result, ScalarValue, plan_err};
@@ -15,6 +16,7 @@ use datafusion::logical_expr::{
 };
 use datafusion::sql::sqlparser::ast::BinaryOperator;
 
+use super::intervals::spell_out_clock;
 use crate::walk::WalkTree;
 use crate::workarounds::temporal::interval_comparison::INTERVAL;
 use crate::workarounds::temporal::years::extract;
@@ -49,6 +51,12 @@ impl ExprPlanner for ConformancePlanner {
         if matches!(binary.op, Eq | NotEq | Lt | LtEq | Gt | GtEq) {
             type_duration_literal(&mut binary.left, &binary.right, schema)?;
             type_duration_literal(&mut binary.right, &binary.left, schema)?;
+        }
+        if matches!(binary.op, Plus | Minus) {
+            type_interval_literal(&mut binary.right, &binary.left, schema)?;
+        }
+        if binary.op == Plus {
+            type_interval_literal(&mut binary.left, &binary.right, schema)?;
         }
         if matches!(binary.op, Plus | Minus | Multiply | Divide | Modulo) {
             for operand in [&mut binary.left, &mut binary.right] {
@@ -209,13 +217,32 @@ fn type_duration_literal(operand: &mut Expr, other: &Expr, schema: &DFSchema) ->
         return Ok(());
     }
 
-    // `DELETE` and `UPDATE` refuse these, but cannot recognize an interval without its keyword.
-    if let Some(text) = text
-        && let "" | "m" | "M" = text.trim_matches(|c: char| !c.is_alphabetic() && c != ':')
+    cast_to_interval(operand)
+}
+
+/// Casts `step` to an interval, if it is a string literal with one that is added to a timestamp.
+fn type_interval_literal(step: &mut Expr, start: &Expr, schema: &DFSchema) -> Result<()> {
+    let text = step.as_literal().and_then(|text| text.try_as_str()?);
+    if text.is_some_and(|text| parse_interval_month_day_nano(&spell_out_clock(text)).is_ok())
+        && matches!(start.get_type(schema), Ok(DataType::Timestamp(..)))
     {
-        return plan_err!(
-            "ambiguous interval '{text:.40}': write out the unit, such as minutes, days or months"
-        );
+        cast_to_interval(step)?;
+    }
+    Ok(())
+}
+
+fn cast_to_interval(operand: &mut Expr) -> Result<()> {
+    if let Some(text) = operand.as_literal().and_then(|text| text.try_as_str()?) {
+        // `DELETE` and `UPDATE` refuse these, but cannot recognize an interval without its keyword.
+        let has_unit = |c: char| c.is_alphabetic() || c == ':';
+        if !text.trim_end().ends_with(has_unit) && !text.contains(':')
+            || matches!(text.trim_matches(|c| !has_unit(c)), "m" | "M")
+        {
+            return plan_err!(
+                "ambiguous interval '{text:.40}': write out the unit, such as minutes, days or months"
+            );
+        }
+        *operand = lit(&*spell_out_clock(text));
     }
     *operand = cast(take(operand), INTERVAL);
     Ok(())

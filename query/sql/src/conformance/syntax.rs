@@ -7,6 +7,7 @@ use datafusion::sql::sqlparser::ast::{
     FunctionArguments, Interval, ObjectNamePart, Statement, UnaryOperator, Value,
 };
 
+use super::intervals::spell_out_clock;
 use super::rows;
 use crate::Result;
 use crate::error::Error;
@@ -61,7 +62,20 @@ fn rewrite_expr(expr: &mut Expr) -> Result<bool> {
             *expr = Expr::Nested(Box::new(any));
         }
         Expr::Function(call) => return Ok(rewrite_call(call)),
-        Expr::Interval(interval) => return check_interval(interval).map(|()| false),
+        Expr::Interval(interval) => {
+            if interval.leading_field.is_none() {
+                rewrite_clock(&mut interval.value);
+            }
+            return check_interval(interval).map(|()| false);
+        }
+        Expr::Cast {
+            expr: operand,
+            data_type: DataType::Interval { fields: None, .. },
+            ..
+        } => {
+            rewrite_clock(operand);
+            return Ok(false);
+        }
         Expr::Cast {
             expr: operand,
             data_type: DataType::Char(None),
@@ -128,6 +142,15 @@ fn has_several_parts(interval: &Interval) -> bool {
         let after_first_unit = text.trim_start_matches(|c: char| !c.is_alphabetic());
         after_first_unit.contains(|c: char| c.is_ascii_digit())
     })
+}
+
+/// Spells out the clock of an interval, if its `text` is a literal.
+fn rewrite_clock(text: &mut Expr) {
+    if let Expr::Value(literal) = text
+        && let Value::SingleQuotedString(text) = &mut literal.value
+    {
+        *text = spell_out_clock(text).into_owned();
+    }
 }
 
 /// Rejects the fractions that PostgreSQL and Arrow round differently.

@@ -22,15 +22,16 @@
 //! This planner also rejects `latest(phone)` and `device_state(phone)` if `phone` is a CTE, because
 //! the function would read the table of that name.
 
-use datafusion::common::{DFSchema, Result, TableReference, plan_err};
+use datafusion::common::{DFSchema, Result, ScalarValue, TableReference, plan_err};
 use datafusion::logical_expr::planner::{
     PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning,
 };
-use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder};
+use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, cast, lit};
 use datafusion::sql::sqlparser::ast::{self, FunctionArg, FunctionArgExpr, Ident, TableFactor};
 use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::parser::Parser;
 
+use super::temporal::interval_comparison::INTERVAL;
 use super::temporal::{literal_without_seconds, zones};
 use crate::functions::pattern_checks::PatternChecker;
 use crate::session_zone::ApplyTimeZone;
@@ -85,12 +86,18 @@ impl RelationPlanner for TableFunctionPlanner {
             );
         }
 
-        let arguments: Vec<Expr> = raw_args
+        let mut arguments: Vec<Expr> = raw_args
             .iter()
             .map(|argument| plan_argument(argument, self.time_zone.as_ref(), context))
             .map(|argument| argument.and_then(self.rewrite_argument))
             .collect::<Result<_>>()?;
         let name = name.to_ascii_lowercase();
+        if let ("generate_series" | "range", [_, _, step]) = (&*name, &mut arguments[..])
+            && let Some(Some(text)) = step.as_literal().and_then(ScalarValue::try_as_str)
+            && text.contains(char::is_alphabetic)
+        {
+            *step = cast(lit(text), INTERVAL);
+        }
         let scan_name = scan_name(&name, &arguments);
         let source = context
             .context_provider()
