@@ -3,7 +3,7 @@
 use datafusion::execution::session_state::SessionState;
 use datafusion::sql::sqlparser::ast;
 
-use crate::syntax::{date_formats, function_aliases};
+use crate::syntax::{date_formats, function_aliases, series_columns};
 use crate::workarounds::name_resolution::{aliases, natural, using};
 use crate::workarounds::numeric::floats;
 use crate::workarounds::subquery::row_in;
@@ -20,6 +20,7 @@ pub fn rewrite(ast: &mut ast::Statement, session: &SessionState) -> Result<()> {
     conformance::syntax::rewrite(ast)?;
     row_in::rewrite_row_subqueries(ast);
     function_aliases::resolve(ast)?;
+    series_columns::name_series_columns(ast);
     date_formats::translate_date_formats(ast)?;
     floats::adjust_number_types(ast);
     varchar_length::truncate_varchar_casts(ast);

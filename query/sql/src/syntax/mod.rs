@@ -9,4 +9,5 @@ pub mod function_aliases;
 pub mod names;
 pub mod parameters;
 pub mod read_only;
+pub mod series_columns;
 pub mod source_table;
