@@ -12,7 +12,7 @@ use datafusion::sql::sqlparser::tokenizer::TokenWithSpan;
 use model::Catalog;
 use sql::syntax::dialect::AlluviumDialect;
 use sql::syntax::names::quote_keyword_names;
-use sql::syntax::{column_names, fetch, parameters};
+use sql::syntax::{attribute_groups, column_names, fetch, parameters};
 use sql::{limits, session_zone};
 
 use super::compat;
@@ -82,6 +82,7 @@ impl<'a> SqlText<'a> {
             parameters::bind_parameters(ast, values, self.max_bytes)?;
         }
         compat::rewrite_statement(options.dialect, ast, &self.tokens, &query_ctx)?;
+        attribute_groups::add_dependent_fields(ast, &query_ctx.catalog, session);
         sql::pipeline::rewrite(ast, session)?;
 
         if let Some(last) = options.last_rewrite {

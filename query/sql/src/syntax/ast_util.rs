@@ -1,5 +1,6 @@
 //! Helpers that build and inspect sqlparser's syntax tree.
 
+use datafusion::execution::session_state::SessionState;
 use datafusion::sql::sqlparser::ast::{
     self, FunctionArg, FunctionArgExpr, FunctionArgumentList, FunctionArguments, Ident, ObjectName,
     TableAlias, TableFactor,
@@ -75,4 +76,15 @@ pub(crate) fn cast(value: ast::Expr, data_type: ast::DataType) -> ast::Expr {
 /// Moves `expr` out of its tree. Cloning would recurse over it without growing the stack.
 pub(crate) fn take(expr: &mut ast::Expr) -> ast::Expr {
     std::mem::replace(expr, ast::Expr::value(ast::Value::Null))
+}
+
+/// Returns whether `call` is one of an aggregate without a window.
+pub(crate) fn is_aggregate(call: &ast::Function, session: &SessionState) -> bool {
+    let name = call.name.0.last().and_then(|name| name.as_ident());
+    call.over.is_none()
+        && name.is_some_and(|name| {
+            session
+                .aggregate_functions()
+                .contains_key(&name.value.to_lowercase())
+        })
 }

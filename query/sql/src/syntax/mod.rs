@@ -1,6 +1,7 @@
 //! SQL text and syntax trees: the dialect, parameters and the read-only check.
 
 pub mod ast_util;
+pub mod attribute_groups;
 pub mod column_names;
 pub mod date_formats;
 pub mod dialect;

@@ -41,11 +41,11 @@ use std::ops::ControlFlow;
 
 use datafusion::execution::session_state::SessionState;
 use datafusion::sql::sqlparser::ast::{
-    Expr, Function, Ident, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, Statement,
+    Expr, Ident, OrderByExpr, OrderByKind, Query, Select, SelectItem, SetExpr, Statement,
     TableAlias, TableFactor, TableWithJoins, Value, VisitorMut,
 };
 
-use crate::syntax::ast_util::table_qualifier;
+use crate::syntax::ast_util::{is_aggregate, table_qualifier};
 use crate::walk::{WalkSyntaxMut, visit_expressions};
 
 /// Rewrites the statement so that shadowed names are unambiguous.
@@ -226,16 +226,6 @@ impl AliasResolver<'_> {
             .map(|expr| expr.as_ident().cloned())
             .collect()
     }
-}
-
-fn is_aggregate(call: &Function, session: &SessionState) -> bool {
-    let name = call.name.0.last().and_then(|name| name.as_ident());
-    call.over.is_none()
-        && name.is_some_and(|name| {
-            session
-                .aggregate_functions()
-                .contains_key(&name.value.to_lowercase())
-        })
 }
 
 fn tables(from: &mut [TableWithJoins]) -> impl Iterator<Item = &mut TableFactor> {
