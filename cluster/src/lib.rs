@@ -19,18 +19,19 @@
 //! | `tier` | the connection to the object store; lost and unreferenced objects |
 //! | `routing` | leader lookup, request forwarding, reads, peer probes |
 //! | `replica_manager` | opening and closing local replicas |
+//! | `discovery` | peer discovery and bootstrap |
 //! | `maintenance` | seal, flush, log purge, compaction, file repair, claims of the object store |
 //! | `replica` | group commit, reads, shard state machine, file transfer |
 //! | `feed` | the rows that a replica stores, for live subscriptions |
-//! | `discovery`, `metadata` | peer discovery and bootstrap; the metadata group |
+//! | `metadata` | the metadata group |
 //! | `context`, `config` | resources shared by all groups; node options |
 //! | `disk_history` | detection of data directories that were rolled back |
 //! | `raft` | openraft types, log store, network, read index, replica status |
-//! | `state`, `data_dir`, `rpc` | replicated state; identity and disk monitoring; peer transport |
+//! | `state`, `data_dir`, `rpc`, `error` | replicated state; identity and disk monitoring; peer transport; the error type |
 //! | `auth` | tokens, issuers, the audit log |
 //! | `version` | the cluster version, for rolling upgrades |
 //! | `health`, `clock`, `trace` | fatal-error state; the clock for retention; trace propagation |
-//! | `error`, `metrics` | the error type; Prometheus metrics |
+//! | `metrics` | Prometheus metrics |
 
 pub mod auth;
 pub mod backup;

@@ -2,8 +2,11 @@
 //! it logs `ready`.
 
 use std::io::{BufRead, BufReader, Read, Write};
+use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
@@ -81,6 +84,16 @@ impl CommandOutput {
         assert_eq!(self.code, 0, "{self:#?}");
         self.stdout
     }
+}
+
+/// Returns an address for a port that a node must keep when it restarts. Its host belongs to this
+/// call alone, so that no other test can take the port meanwhile.
+pub(crate) fn private_address() -> String {
+    static NEXT_HOST: AtomicU8 = AtomicU8::new(2);
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    let host = Ipv4Addr::new(127, high, low, NEXT_HOST.fetch_add(1, Ordering::Relaxed));
+    let listener = std::net::TcpListener::bind((host, 0)).expect("a free port");
+    listener.local_addr().expect("an address").to_string()
 }
 
 /// A node process that listens on a free port.
@@ -164,6 +177,18 @@ impl RunningNode {
                 self.log
             );
         }
+    }
+
+    /// Prints the rest of the log, which a failed test shows. A log that nobody reads would block the
+    /// node once it has filled its pipe.
+    pub(crate) fn forward_log(&mut self) {
+        let stderr = self.stderr.get_ref().as_fd().try_clone_to_owned();
+        let stderr = std::fs::File::from(stderr.expect("a free file descriptor"));
+        std::thread::spawn(move || {
+            for line in BufReader::new(stderr).lines().map_while(Result::ok) {
+                eprintln!("{line}");
+            }
+        });
     }
 
     pub(crate) fn pid(&self) -> u32 {

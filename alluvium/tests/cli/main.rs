@@ -6,6 +6,7 @@ mod common;
 mod demo;
 mod memory;
 mod nodes;
+mod scripts;
 mod simulate;
 mod tls;
 mod traces;
@@ -17,4 +18,4 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::{RunningNode, alluvium, run, run_with_input};
+use common::{RunningNode, alluvium, private_address, run, run_with_input};

@@ -1,8 +1,6 @@
 //! Tests for node startup, shutdown and administration.
 
 use std::collections::VecDeque;
-use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicU8, Ordering};
 
 use super::*;
 
@@ -437,16 +435,6 @@ fn node_waiting_for_its_cluster_responds_503() {
         health.starts_with("HTTP/1.1 503 ") && health.contains("\r\nretry-after: 1\r\n"),
         "{health}"
     );
-}
-
-/// Returns an address for a port that a node must keep when it restarts. Its host belongs to this
-/// call alone, so that no other test can take the port meanwhile.
-fn private_address() -> String {
-    static NEXT_HOST: AtomicU8 = AtomicU8::new(2);
-    let [_, _, high, low] = std::process::id().to_be_bytes();
-    let host = Ipv4Addr::new(127, high, low, NEXT_HOST.fetch_add(1, Ordering::Relaxed));
-    let listener = std::net::TcpListener::bind((host, 0)).expect("a free port");
-    listener.local_addr().expect("an address").to_string()
 }
 
 #[test]

@@ -7,10 +7,10 @@
 //! |---|---|
 //! | [`pipeline`] | the checks and rewrites of a syntax tree, in order |
 //! | [`operator_planner`] | the physical operators of this crate's logical nodes |
+//! | [`conformance`] | PostgreSQL's values for expressions that DataFusion reads differently |
 //! | [`bucket_steps`] | division of the steps of `increase` and its relatives between time buckets |
 //! | [`asof_join`], [`gap_fill`] | `ASOF JOIN`; `time_bucket_gapfill`, `locf` and `interpolate` |
 //! | [`cancellation`] | cancellation checks in operators and rules that do not yield |
-//! | [`conformance`] | PostgreSQL's values for expressions that DataFusion reads differently |
 //! | [`workarounds`] | fixes for cases in which DataFusion deviates from SQL semantics |
 //! | [`session_zone`] | PostgreSQL's timestamp types and the time zone of a session |
 //! | [`functions`] | the available SQL functions and their limits |

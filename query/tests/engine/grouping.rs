@@ -7,7 +7,7 @@ use test_support::{NodeConfig, TestNode};
 const SECOND: i64 = 1_000_000_000;
 const DEVICES: i64 = 6;
 
-/// Starts a node whose plans have one partition per shard.
+/// Starts a node whose plans have one partition per shard, however few rows they read.
 async fn start_node() -> TestNode {
     let config = NodeConfig {
         name: "n1".to_owned(),
@@ -15,7 +15,11 @@ async fn start_node() -> TestNode {
         peers: None,
         seed: 7,
     };
-    TestNode::setup(config, |options| options.threads = 2).await
+    TestNode::setup(config, |options| {
+        options.threads = 2;
+        options.small_query_rows = 0;
+    })
+    .await
 }
 
 /// Returns one line per device and step of ten seconds. Each device changes its `os` at step 1,000.

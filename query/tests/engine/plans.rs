@@ -88,7 +88,7 @@ async fn pattern_with_escaped_alternatives_prunes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grouping_does_not_ask_for_the_scan_order() {
-    let node = populated_node().await;
+    let node = populate(TestNode::start_without_small_queries().await).await;
     for sql in [
         "SELECT device_id, os, time_bucket('1m', time) AS t, avg(v) FROM phone GROUP BY 1, 2, 3",
         "SELECT device_id, count(*) FROM phone GROUP BY device_id ORDER BY device_id",
@@ -109,7 +109,8 @@ async fn days_are_merged_only_if_series_order_is_declared() {
             peers: None,
             seed: 7,
         },
-        |_| {},
+        // The order of a scan matters only for large queries.
+        |options| options.small_query_rows = 0,
     )
     .await;
 
@@ -156,7 +157,8 @@ async fn wide_tables_merge_days_only_if_series_order_is_required() {
             peers: None,
             seed: 7,
         },
-        |_| {},
+        // The order of a scan matters only for large queries.
+        |options| options.small_query_rows = 0,
     )
     .await;
 
@@ -206,7 +208,7 @@ async fn wide_tables_merge_days_only_if_series_order_is_required() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn run_aggregation_applies_directly_above_a_scan() {
-    let node = populated_node().await;
+    let node = populate(TestNode::start_without_small_queries().await).await;
     for (sql, uses_run_aggregate) in [
         (
             "SELECT time_bucket('1h', time) AS t, avg(v), max(v), count(*) FROM phone WHERE v > \
@@ -253,7 +255,7 @@ async fn run_aggregation_applies_directly_above_a_scan() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cube_over_a_constant_column_emits_each_group_once() {
-    let node = TestNode::start().await;
+    let node = TestNode::start_without_small_queries().await;
     node.write(
         &(0..30_000i64)
             .map(|i| {
@@ -276,7 +278,7 @@ async fn cube_over_a_constant_column_emits_each_group_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn time_of_day_forms_one_group_across_days() {
-    let node = TestNode::start().await;
+    let node = TestNode::start_without_small_queries().await;
     // Three days with one point every 8 seconds.
     node.write(
         &(0..32_400i64)
@@ -445,7 +447,7 @@ async fn two_scans_of_one_query_agree_during_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn latest_rows_are_found_without_a_full_scan() {
-    let node = TestNode::start().await;
+    let node = TestNode::start_without_small_queries().await;
     let day = 86_400_000_000_000i64;
     for d in 0..20 {
         let lines: Vec<String> = (0..200)
@@ -648,7 +650,8 @@ async fn scan_below_an_inner_limit_is_not_reversed() {
             peers: None,
             seed: 7,
         },
-        |_| {},
+        // The order of a scan matters only for large queries.
+        |options| options.small_query_rows = 0,
     )
     .await;
 

@@ -57,7 +57,12 @@ async fn large_scans_of_one_shard_agree_with_unoptimized_ones() {
         peers: None,
         seed: 7,
     };
-    let node = TestNode::setup(config, |options| options.threads = 3).await;
+    let node = TestNode::setup(config, |options| {
+        options.threads = 3;
+        // A small query would read each shard in one stream.
+        options.small_query_rows = 0;
+    })
+    .await;
     write_ticks(&node, 0..1_000, 0).await;
     node.query("FLUSH").await;
     node.query("COMPACT").await;

@@ -1,16 +1,11 @@
 //! Runs the SQL scripts in `tests/sql`.
 //!
-//! Each query runs in several storage states, with and without optimizations. Its result must not
-//! depend on flushes, compaction or the plan.
-//!
-//! ```text
-//! write         points, one per line (see `node`)
-//! query         a query, `----`, and its result as CSV; `(nothing)` stands for a
-//!               single NULL column, which CSV writes as an empty line
-//! error WORDS   a query that must fail with a client error that contains WORDS
-//! ```
+//! Each query runs in several storage states: twice with the default options, so that it also uses its
+//! cached plan, without optimizations, and without the single task of a small query. Its result must
+//! not depend on any of that. [`test_support::script`] describes the format.
 
 use query::{Optimizations, RunOptions};
+use test_support::script::{self, Action, Failure};
 use test_support::{TestNode, with_stale_values};
 
 /// Location of the points when the queries run.
@@ -22,51 +17,6 @@ enum StorageState {
     MemoryOverFiles,
     /// Stale and real values flushed to several files, then compacted.
     Compacted,
-}
-
-#[derive(Debug, PartialEq)]
-enum Directive {
-    Write(String),
-    Query { sql: String, rows: String },
-    Error { message: String, sql: String },
-}
-
-fn parse_script(script: &str) -> Vec<(usize, Directive)> {
-    let mut directives = Vec::new();
-    let mut lines = script.lines().enumerate().peekable();
-    while let Some((index, header)) = lines.next() {
-        if header.is_empty() || header.starts_with('#') {
-            continue;
-        }
-
-        let mut body = Vec::new();
-        while let Some((_, line)) = lines.next_if(|(_, l)| !l.is_empty()) {
-            body.push(line);
-        }
-        let body = body.join("\n");
-
-        let directive = match header.split_once(' ').unwrap_or((header, "")) {
-            ("write", "") => Directive::Write(body),
-            ("query", "") => {
-                let (sql, rows) = body
-                    .split_once("\n----")
-                    .unwrap_or_else(|| panic!("line {}: missing ----", index + 1));
-                let rows = rows.trim_start_matches('\n').replace("(nothing)", "");
-                Directive::Query {
-                    sql: sql.to_owned(),
-                    rows,
-                }
-            }
-            ("error", message) => Directive::Error {
-                message: message.to_owned(),
-                sql: body,
-            },
-            _ => panic!("line {}: {header}", index + 1),
-        };
-        directives.push((index + 1, directive));
-    }
-
-    directives
 }
 
 async fn write_in_state(node: &TestNode, lines: &str, state: StorageState) {
@@ -94,44 +44,39 @@ async fn write_in_state(node: &TestNode, lines: &str, state: StorageState) {
     }
 }
 
-/// Runs one script in one storage state and returns a description of each failure.
-async fn run_script(name: &str, script: &str, state: StorageState) -> Vec<String> {
-    let node = TestNode::start().await;
+/// Runs one script on `node`, each query once in each of the `modes`, and describes each failure.
+async fn run_script(
+    name: &str,
+    node: TestNode,
+    state: StorageState,
+    modes: &[Optimizations],
+) -> Vec<String> {
+    let small_rows = node.engine.options().small_query_rows;
     let mut failures = Vec::new();
+    for directive in script::read(name) {
+        let modes = match directive.action {
+            Action::Write => {
+                write_in_state(&node, &directive.text, state).await;
+                continue;
+            }
+            Action::InfluxQl(_) => continue,
+            Action::Statement => &modes[..1],
+            Action::Query(_) | Action::Error(_) => modes,
+        };
 
-    for (line, directive) in parse_script(script) {
-        if let Directive::Write(lines) = &directive {
-            write_in_state(&node, lines, state).await;
-            continue;
-        }
-
-        for optimizations in [Optimizations::On, Optimizations::Off] {
-            let location = format!("{name}:{line} ({state:?}, shortcuts {optimizations:?})");
+        for &optimizations in modes {
             let options = RunOptions {
                 optimizations,
                 ..RunOptions::unrestricted()
             };
-            match &directive {
-                Directive::Write(_) => unreachable!("writes are handled above"),
-                Directive::Query { sql, rows } => match node.try_query(sql, options).await {
-                    Ok(result) if result.trim_end() == rows.trim_end() => {}
-                    Ok(result) => failures.push(format!(
-                        "{location}\n{sql}\nexpected:\n{rows}\ngot:\n{result}"
-                    )),
-                    Err(e) => failures.push(format!("{location}\n{sql}\n{e}")),
-                },
-                Directive::Error { message, sql } => match node.try_query(sql, options).await {
-                    Ok(result) => failures.push(format!(
-                        "{location}\n{sql}\nexpected the error {message}, got:\n{result}"
-                    )),
-                    Err(e)
-                        if e.kind() == model::ErrorKind::InvalidRequest
-                            && e.to_string().contains(message.as_str()) => {}
-                    Err(e) => failures.push(format!(
-                        "{location}\n{sql}\nexpected the error {message}, got: {e}"
-                    )),
-                },
-            }
+            let outcome = node.try_query(&directive.text, options).await;
+            let mismatch = directive.mismatch(outcome.map_err(|e| Failure {
+                is_client_error: e.kind() == model::ErrorKind::InvalidRequest,
+                message: e.to_string(),
+            }));
+            failures.extend(mismatch.map(|text| {
+                format!("{name} ({state:?}, {optimizations:?}, small below {small_rows}), {text}")
+            }));
         }
     }
 
@@ -149,12 +94,13 @@ const ALL_STATES: [StorageState; 4] = [
 const MEMORY_AND_COMPACTED: [StorageState; 2] = [StorageState::Memory, StorageState::Compacted];
 
 async fn check_script(name: &str, states: &[StorageState]) {
-    let script =
-        std::fs::read_to_string(format!("{}/tests/sql/{name}", env!("CARGO_MANIFEST_DIR")))
-            .unwrap();
+    use Optimizations::{Off, On};
+
     let mut failures = Vec::new();
-    for state in states {
-        failures.extend(run_script(name, &script, *state).await);
+    for &state in states {
+        failures.extend(run_script(name, TestNode::start().await, state, &[On, On, Off]).await);
+        let large = TestNode::start_without_small_queries().await;
+        failures.extend(run_script(name, large, state, &[On]).await);
     }
     assert!(
         failures.is_empty(),
@@ -264,25 +210,34 @@ async fn system_tables_reflect_current_state() {
     check_script("system.slt", &MEMORY_AND_COMPACTED).await;
 }
 
-#[test]
-fn parses_script_directives() {
-    let directives = parse_script(
-        "# remark\nwrite\nt a=b v=1 1\n\nquery\nSELECT 1\n----\na\n1\n\nerror not found\nSELECT x",
-    );
-    assert_eq!(
-        directives.into_iter().map(|(_, s)| s).collect::<Vec<_>>(),
-        [
-            Directive::Write("t a=b v=1 1".to_owned()),
-            Directive::Query {
-                sql: "SELECT 1".to_owned(),
-                rows: "a\n1".to_owned()
-            },
-            Directive::Error {
-                message: "not found".to_owned(),
-                sql: "SELECT x".to_owned()
-            },
-        ]
-    );
+#[tokio::test(flavor = "multi_thread")]
+async fn insert_stores_values_and_the_results_of_queries() {
+    check_script("insert.slt", &MEMORY_AND_COMPACTED).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn update_and_delete_change_only_the_matching_rows() {
+    check_script("update.slt", &ALL_STATES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn views_follow_their_tables() {
+    check_script("views.slt", &ALL_STATES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn erased_device_is_in_no_result() {
+    check_script("erase.slt", &ALL_STATES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_device_joins_small_tables() {
+    check_script("small_joins.slt", &MEMORY_AND_COMPACTED).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn spellings_of_postgresql_are_accepted() {
+    check_script("spellings.slt", &[StorageState::Memory]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -391,7 +391,8 @@ async fn compare(node: &TestNode, context: &SessionContext, location: &str) -> V
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn typical_queries_match_stock_datafusion() {
-    let node = TestNode::start().await;
+    // The rows stand for those of a benchmark.
+    let node = TestNode::start_without_small_queries().await;
     let lines = lines();
     node.write(&lines).await;
     let context = reference_context(&node).await;

@@ -1,27 +1,20 @@
-//! A test node: a single-node cluster in a temporary directory, with a query engine. Points are
-//! written one per line:
-//!
-//! ```text
-//! phone,device_id=p1,os=a celsius=1.5,steps=3i,on=t,note="x" 1000
-//! ```
-//!
-//! The syntax is line protocol without escapes, because `query` does not depend on the real parser.
+//! A test node: a cluster member in a temporary directory, with a write path and a query engine.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::mpsc::Receiver;
 
-use cluster::{Cluster, ClusterOptions, PeerOptions, Roles};
-use model::batch::{Bitmap, FieldColumn, PointBatch, Values};
-use model::schema::{DEFAULT_DATABASE, NewColumn};
-use model::{ColumnType, DatabaseSchema, FieldValue, ShardId, TableId, Timestamp, routing_hash};
+use cluster::{Access, Cluster, ClusterOptions, PeerOptions, Roles};
+use ingest::rows::Precision;
+use ingest::{Ingest, IngestOptions, LineProtocolDecoder, WriteRequest};
+use model::Timestamp;
+use model::schema::DEFAULT_DATABASE;
 use parking_lot::Mutex;
 use query::{Engine, Format, QueryOptions, RunOptions, SystemSources};
-use storage::ShardWrite;
-use storage::log_entry::RetryWindow;
 use tempfile::TempDir;
+
+use crate::writer::IngestWriter;
 
 /// Memtable size that triggers a flush. Large enough that tests never reach it.
 const FLUSH_BYTES: usize = 1 << 30;
@@ -49,15 +42,19 @@ pub struct TestNode {
     /// The next query that reads `system.rejected_lines` takes this receiver and blocks its thread
     /// until the sender is dropped.
     pub blocker: Arc<Mutex<Option<Receiver<()>>>>,
-    producer_id: u128,
-    sequence: AtomicU64,
+    ingest: Arc<Ingest>,
     dir: TempDir,
 }
 
 impl TestNode {
-    /// Starts a node with three shards.
+    /// Starts a node with three shards and the default options.
     pub async fn start() -> TestNode {
         TestNode::start_with(|_| {}).await
+    }
+
+    /// Starts a node that plans even a query of few rows with the operators for large ones.
+    pub async fn start_without_small_queries() -> TestNode {
+        TestNode::start_with(|options| options.small_query_rows = 0).await
     }
 
     /// Starts a node with custom query options.
@@ -101,9 +98,20 @@ impl TestNode {
         .await
         .unwrap();
 
+        let ingest = Ingest::new(
+            cluster.clone(),
+            IngestOptions {
+                auto_create_databases: true,
+                max_body_bytes: 1 << 30,
+                max_line_bytes: 1 << 30,
+                max_in_flight_bytes: u64::MAX,
+                series_cache_bytes: usize::MAX,
+                clock: clock.clone(),
+                producer_id: config.seed.into(),
+            },
+        );
         let mut options = QueryOptions::new(dir.path().join("spill"), clock);
-        // Tests have few rows, and would otherwise not reach the operators for large queries.
-        options.small_query_rows = 0;
+        options.writer = Some(Arc::new(IngestWriter::new(&ingest)));
         configure(&mut options);
         let started = cluster.this_node().started;
 
@@ -151,8 +159,7 @@ impl TestNode {
             cluster,
             now,
             blocker,
-            producer_id: config.seed.into(),
-            sequence: AtomicU64::new(0),
+            ingest,
             dir,
         }
     }
@@ -186,105 +193,32 @@ impl TestNode {
         std::fs::write(&path, bytes).unwrap();
     }
 
-    /// Writes points to the default database.
+    /// Writes line protocol to the default database. Panics unless every line is stored.
     pub async fn write(&self, lines: &str) {
         self.write_to(DEFAULT_DATABASE, lines).await;
     }
 
-    /// Writes points to `database`, creating it and any missing columns.
+    /// Like [`write`](Self::write), to `database`.
     pub async fn write_to(&self, database: &str, lines: &str) {
-        if self.cluster.catalog().database(database).is_none() {
-            self.cluster
-                .catalog_service()
-                .create_database(database, None, None)
-                .await
-                .unwrap();
-        }
-
-        let points: Vec<Point> = lines
-            .lines()
-            .filter(|l| !l.trim().is_empty())
-            .map(Point::parse)
-            .collect();
-
-        let mut tables: BTreeMap<&str, Vec<NewColumn>> = BTreeMap::new();
-        for point in &points {
-            let columns = tables.entry(&point.table).or_default();
-            columns.extend(point.tags.iter().map(|(name, _)| NewColumn {
-                name: name.as_str().into(),
-                field: None,
-            }));
-            columns.extend(point.fields.iter().map(|(name, v)| NewColumn {
-                name: name.as_str().into(),
-                field: Some(column_type(v)),
-            }));
-        }
-
-        let tables = tables
-            .into_iter()
-            .map(|(name, columns)| (name.into(), columns))
-            .collect();
-        let committed = self
-            .cluster
-            .catalog_service()
-            .add_columns(database, tables)
+        let request = WriteRequest {
+            access: &Access::UNRESTRICTED,
+            database,
+            decoder: LineProtocolDecoder::Influx.shared(),
+            precision: Precision::Nanosecond,
+            accept_partial: false,
+            idempotency_key: None,
+            base_timestamp: None,
+            may_create_database: true,
+            statement: None,
+        };
+        let mut permit = self.ingest.admission().admit(0).unwrap();
+        let body = lines.to_owned().into();
+        let summary = self
+            .ingest
+            .write(&request, body, &mut permit)
             .await
             .unwrap();
-        assert!(committed.rejected.is_empty(), "{:?}", committed.rejected);
-        self.store(committed.catalog.database(database).unwrap(), &points, 0)
-            .await;
-    }
-
-    /// Writes points with existing columns to the default database, as if from a node whose table
-    /// schemas are `versions` versions newer.
-    pub async fn write_with_newer_schema(&self, lines: &str, versions: u32) {
-        let points: Vec<Point> = lines.lines().map(Point::parse).collect();
-        self.store(
-            self.cluster.catalog().database(DEFAULT_DATABASE).unwrap(),
-            &points,
-            versions,
-        )
-        .await;
-    }
-
-    async fn store(&self, schema: &DatabaseSchema, points: &[Point], version_offset: u32) {
-        let mut shard_batches: BTreeMap<ShardId, Vec<PointBatch>> = BTreeMap::new();
-        for point in points {
-            let table = &schema.tables[point.table.as_str()];
-            let (key, mut batch) = point.to_batch(table);
-            batch.schema_version += version_offset;
-            let shard = self
-                .cluster
-                .shard_map()
-                .range_of(routing_hash(schema.id, &key))
-                .shard;
-            shard_batches.entry(shard).or_default().push(batch);
-        }
-
-        for (shard, batches) in shard_batches {
-            let range_version = self
-                .cluster
-                .shard_map()
-                .ranges
-                .iter()
-                .find(|r| r.shard == shard)
-                .unwrap()
-                .version;
-            let shard_write = ShardWrite {
-                producer_id: self.producer_id,
-                sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
-                arrived_at: Timestamp(self.now.load(Ordering::Relaxed)),
-                range_version,
-                erasure_generation: self.cluster.erasure_service().generation(),
-                retry_window: RetryWindow::Recent,
-                batches,
-            };
-            self.cluster
-                .router()
-                .write(shard, shard_write)
-                .await
-                .unwrap();
-        }
+        assert!(summary.rejected.is_empty(), "{:?}", summary.rejected);
     }
 
     /// Runs a query and returns its result as CSV.
@@ -302,137 +236,4 @@ impl TestNode {
             .await
             .unwrap_or_else(|e| panic!("{sql}: {e}"))
     }
-}
-
-fn column_type(value: &FieldValue) -> ColumnType {
-    match value {
-        FieldValue::F64(_) => ColumnType::F64,
-        FieldValue::I64(_) => ColumnType::I64,
-        FieldValue::U64(_) => ColumnType::U64,
-        FieldValue::Bool(_) => ColumnType::Bool,
-        FieldValue::Str(_) => ColumnType::Str,
-    }
-}
-
-/// One parsed line.
-struct Point {
-    table: String,
-    tags: Vec<(String, String)>,
-    fields: Vec<(String, FieldValue)>,
-    time: i64,
-}
-
-impl Point {
-    fn parse(line: &str) -> Point {
-        let [series, fields, time] = line
-            .split_whitespace()
-            .collect::<Vec<_>>()
-            .try_into()
-            .unwrap_or_else(|_| panic!("expected series, fields and time: {line}"));
-        let mut series = series.split(',');
-        let pair = |text: &str| {
-            text.split_once('=')
-                .map(|(n, v)| (n.to_owned(), v.to_owned()))
-                .unwrap_or_else(|| panic!("missing '=': {text}"))
-        };
-        Point {
-            table: series.next().unwrap().to_owned(),
-            tags: series.map(pair).collect(),
-            fields: fields
-                .split(',')
-                .map(pair)
-                .map(|(name, v)| (name, parse_value(&v)))
-                .collect(),
-            time: time.parse().unwrap(),
-        }
-    }
-
-    fn to_batch(&self, table: &model::TableSchema) -> (Vec<u8>, PointBatch) {
-        let tag = |name: &str| {
-            self.tags
-                .iter()
-                .find(|(n, _)| n == name)
-                .map(|(_, v)| v.as_str())
-        };
-
-        // A point may omit a tag, including the routing tag. Its position in the key is then empty.
-        let mut by_position: BTreeMap<u16, &str> = BTreeMap::new();
-        for column in table.tags() {
-            if let (model::ColumnKind::Tag { position }, Some(value)) =
-                (column.kind, tag(&column.name))
-            {
-                by_position.insert(position, value);
-            }
-        }
-        let last = by_position.keys().last().copied();
-        let key = model::SeriesKey::new(
-            last.into_iter()
-                .flat_map(|last| 0..=last)
-                .map(|p| by_position.get(&p).copied()),
-        );
-
-        let mut batch = PointBatch::new(TableId(table.id.0), table.version);
-        batch.push_series(key.as_bytes());
-        batch.row_series.push(0);
-        batch.times.push(self.time);
-        for (name, value) in &self.fields {
-            let values = match value {
-                FieldValue::F64(v) => Values::F64(vec![*v].into()),
-                FieldValue::I64(v) => Values::I64(vec![*v].into()),
-                FieldValue::U64(v) => Values::U64(vec![*v].into()),
-                FieldValue::Bool(v) => Values::Bool(Bitmap::filled(1, *v)),
-                FieldValue::Str(v) => {
-                    let mut strings = model::batch::Strings::default();
-                    strings.push(v);
-                    Values::Str(strings)
-                }
-            };
-            batch.columns.push(FieldColumn {
-                id: table.column(name).unwrap().id,
-                values,
-                valid: None,
-            });
-        }
-
-        (key.as_bytes().to_vec(), batch)
-    }
-}
-
-fn parse_value(text: &str) -> FieldValue {
-    match text {
-        "t" => FieldValue::Bool(true),
-        "f" => FieldValue::Bool(false),
-        _ if text.starts_with('"') => FieldValue::Str(text.trim_matches('"').to_owned()),
-        _ if text.ends_with('i') => FieldValue::I64(text[..text.len() - 1].parse().unwrap()),
-        _ if text.ends_with('u') => FieldValue::U64(text[..text.len() - 1].parse().unwrap()),
-        _ => FieldValue::F64(text.parse().unwrap()),
-    }
-}
-
-/// Returns the same points with different field values, for the real points to overwrite.
-pub fn with_stale_values(lines: &str) -> String {
-    let line = |line: &str| {
-        let parts: Vec<&str> = line.split_whitespace().collect();
-        let fields: Vec<String> = parts[1]
-            .split(',')
-            .map(|f| {
-                let (name, text) = f.split_once('=').unwrap();
-                let old = match parse_value(text) {
-                    FieldValue::F64(v) => (v - 1_000.5).to_string(),
-                    FieldValue::I64(v) => format!("{}i", v.wrapping_sub(77)),
-                    FieldValue::U64(v) => format!("{}u", v.wrapping_add(77)),
-                    FieldValue::Bool(v) => if v { "f" } else { "t" }.to_owned(),
-                    FieldValue::Str(_) => "\"stale\"".to_owned(),
-                };
-                format!("{name}={old}")
-            })
-            .collect();
-        format!("{} {} {}", parts[0], fields.join(","), parts[2])
-    };
-    lines
-        .lines()
-        .filter(|l| !l.trim().is_empty())
-        .map(line)
-        .collect::<Vec<_>>()
-        .join("\n")
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use model::batch::{FieldColumn, PointBatch, Values};
 use model::point::routing_hash_of_tag;
 use model::schema::NewColumn;
 use model::{ColumnType, ShardId};
@@ -177,6 +178,40 @@ async fn populate(node: &TestNode) {
     node.query("FLUSH").await;
     node.write(&phones()).await;
     node.write(&watches()).await;
+}
+
+/// Overwrites the row of the device `c1`, as a node whose schema of `table` is one version newer.
+async fn write_with_newer_schema(node: &TestNode, table: &str) {
+    let catalog = node.cluster.catalog();
+    let database = catalog.database("default").unwrap();
+    let table = &database.tables[table];
+    let key = model::SeriesKey::new([Some("c1")]);
+    let mut batch = PointBatch::new(table.id, table.version + 1);
+    batch.push_series(key.as_bytes());
+    batch.row_series.push(0);
+    batch.times.push(1);
+    batch.columns.push(FieldColumn {
+        id: table.column("v").unwrap().id,
+        values: Values::F64(vec![2.0].into()),
+        valid: None,
+    });
+
+    let shard_map = node.cluster.shard_map();
+    let range = shard_map.range_of(model::routing_hash(database.id, key.as_bytes()));
+    let write = storage::ShardWrite {
+        producer_id: 1,
+        sequence: table.id.0.into(),
+        arrived_at: model::Timestamp(node.now.load(Ordering::Relaxed)),
+        range_version: range.version,
+        erasure_generation: node.cluster.erasure_service().generation(),
+        retry_window: storage::log_entry::RetryWindow::Recent,
+        batches: vec![batch],
+    };
+    node.cluster
+        .router()
+        .write(range.shard, write)
+        .await
+        .unwrap();
 }
 
 /// Returns the value of one of a node's metrics.
@@ -828,10 +863,7 @@ async fn query_planned_with_a_stale_schema_is_replanned() {
         let before = metric_value(coordinator, "alluvium_query_retries_total");
         let was_retried =
             || async { metric_value(coordinator, "alluvium_query_retries_total") > before };
-        test_cluster
-            .node(0)
-            .write_with_newer_schema(&format!("{table},device_id=c1 v=2 1"), 1)
-            .await;
+        write_with_newer_schema(test_cluster.node(0), &table).await;
 
         let sql = format!("SELECT * FROM {table} ORDER BY device_id");
         let column = NewColumn {
