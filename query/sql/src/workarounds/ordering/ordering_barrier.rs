@@ -1,14 +1,8 @@
 //! Hides many-to-one expressions from DataFusion's ordering and constant inference.
 //!
 //! For a filter such as `CAST(time AS DATE) = …` or an integer division, DataFusion 55.2 inverts
-//! the expression, concludes that the column is constant and removes a sort on it
-//! (datafusion-physical-expr, `CastExpr::propagate_constraints`):
-//!
-//! ```sql
-//! SELECT x FROM (VALUES (3), (2)) t(x) WHERE x / 2 = 1 ORDER BY x
-//! -- correct: 2; 3
-//! -- stock: 3; 2
-//! ```
+//! the expression and concludes that the column is constant. Version 55.3 does not, but a node of
+//! release 0.2 would, for a plan that it receives.
 //!
 //! DataFusion does not look inside functions, so these expressions are wrapped in an identity
 //! function:
@@ -19,7 +13,7 @@
 //! - Nullable `AND` and `OR` in sorts and projections, which are assumed to preserve the order of
 //!   their operands (`SortProperties::and_or`).
 //!
-//! Further cases:
+//! The cases that remain:
 //!
 //! ```sql
 //! -- A cast to `TIME`.

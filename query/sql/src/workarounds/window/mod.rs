@@ -5,7 +5,7 @@
 //! | `named_windows` | References to named windows are ignored |
 //! | `ranges`, `null_keys` | `RANGE` frames with unitless offsets, unsupported types or NULL keys |
 //! | `sliding` | Values that have left a sliding frame still affect the result |
-//! | `value_functions` | `lead` and `lag` with `IGNORE NULLS` lose values |
+//! | `value_functions` | `lead`, `lag` and their relatives cannot be cancelled |
 //! | `window_limits` | `LIMIT` is pushed below a window function |
 
 pub mod named_windows;

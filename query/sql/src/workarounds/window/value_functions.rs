@@ -1,21 +1,8 @@
-//! Wraps the window functions that return a value from another row, to fix `IGNORE NULLS` and to
-//! make them cancellable while they copy large values.
-//!
-//! The streaming evaluation of `lead` and `lag` with `IGNORE NULLS` in DataFusion 55.2 loses values
-//! when the following rows are NULL (`WindowShiftEvaluator::evaluate`):
-//!
-//! ```sql
-//! -- https://github.com/apache/datafusion/issues/25471
-//! SELECT lead(nullif(value % 3, 0), 2) IGNORE NULLS OVER (ORDER BY value) FROM range(8)
-//! -- correct: 2; 1; 2; 2; 1; NULL; NULL; NULL
-//! -- stock: 2; 1; 2; 2; NULL; NULL; NULL; NULL
-//! ```
-//!
-//! Here these calls are evaluated over the whole partition.
+//! Wraps the window functions that return a value from another row, to make them cancellable while
+//! they copy large values.
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::ArrayRef;
 use datafusion::arrow::datatypes::{DataType, FieldRef};
 use datafusion::common::Result;
 use datafusion::execution::FunctionRegistry;
@@ -62,13 +49,9 @@ impl WindowUDFImpl for ValueFunctionUdwf {
         &self,
         args: PartitionEvaluatorArgs,
     ) -> Result<Box<dyn PartitionEvaluator>> {
-        let skips_nulls = args.ignore_nulls() && matches!(self.name(), "lead" | "lag");
-        let inner = self.0.inner().partition_evaluator(args)?;
-        Ok(if skips_nulls {
-            Box::new(WholePartitionEvaluator(inner))
-        } else {
-            cancellable_evaluator(inner)
-        })
+        Ok(cancellable_evaluator(
+            self.0.inner().partition_evaluator(args)?,
+        ))
     }
 
     fn field(&self, args: WindowUDFFieldArgs) -> Result<FieldRef> {
@@ -90,18 +73,5 @@ impl WindowUDFImpl for ValueFunctionUdwf {
 
     fn documentation(&self) -> Option<&Documentation> {
         self.0.inner().documentation()
-    }
-}
-
-#[derive(Debug)]
-struct WholePartitionEvaluator(Box<dyn PartitionEvaluator>);
-
-impl PartitionEvaluator for WholePartitionEvaluator {
-    fn evaluate_all(&mut self, values: &[ArrayRef], rows: usize) -> Result<ArrayRef> {
-        self.0.evaluate_all(values, rows)
-    }
-
-    fn supports_bounded_execution(&self) -> bool {
-        false
     }
 }
