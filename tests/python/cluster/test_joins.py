@@ -22,7 +22,9 @@ def nodes(tmp_path):
     flags = ["--join", ",".join(addresses), "--bootstrap-expect", 3]
 
     def start(n):
-        return Server(tmp_path / f"n{n}", "--node-id", f"n{n}", "--rpc-listen", addresses[n], *flags)
+        return Server(
+            tmp_path / f"n{n}", "--node-id", f"n{n}", "--rpc-listen", addresses[n], *flags
+        )
 
     with concurrent.futures.ThreadPoolExecutor() as pool:
         nodes = list(pool.map(start, range(3)))

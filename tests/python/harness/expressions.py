@@ -5,6 +5,7 @@ replaced by another expression. `{a|b}` is a choice. Leaves include the columns 
 `operands`, so that expressions are also evaluated at run time, and not only while planning.
 """
 
+import datetime
 import re
 
 TABLE = "time TIMESTAMPTZ, n BIGINT, m BIGINT, x DOUBLE PRECISION, y DOUBLE PRECISION, s TEXT"
@@ -30,7 +31,8 @@ LEAVES = {
     "INTERVAL '1 year 2 months 3 days 4 hours 5 minutes 6.5 seconds'; INTERVAL '40 days'; "
     "INTERVAL '-14 months'; INTERVAL '1.5 days'; INTERVAL '1.5 months'; INTERVAL '90'; "
     "INTERVAL '3' HOUR; INTERVAL '1 day -1 hour'; INTERVAL '-1 day 2 hours'; '90'::interval; "
-    "'5 min'::interval; INTERVAL '1.5' HOUR; INTERVAL '1.55 years'; INTERVAL '1 m'",
+    "'5 min'::interval; INTERVAL '1.5' HOUR; INTERVAL '1.55 years'; INTERVAL '1 m'; "
+    "INTERVAL '01:30:00'; '-1 day +02:03:04.5'::interval",
     "bool": "true; false; NULL::boolean",
 }
 
@@ -152,6 +154,8 @@ FORMS = {
         "<time>::timestamp({0|3})",
         "(<time> AT TIME ZONE '{UTC|Asia/Tokyo|America/New_York}')",
         "to_timestamp('2026-02-03 04:05', 'YYYY-MM-DD HH24:MI')",
+        "(<time> + make_interval({days|hours|months} => <small>))",
+        "(<time> + '{1 day|01:30|-2 months 3 hours}')",
     ],
     "date": [
         "<time>::date",
@@ -208,3 +212,56 @@ def generate(rng, count):
     while len(expressions) < count:
         expressions[expand(rng, rng.choice(forms), rng.randrange(3))] = None
     return list(expressions)
+
+
+# The days around the clock changes of Berlin, New York and Lord Howe Island in 2026.
+DAYS = ["03-07", "03-08", "03-28", "03-29", "03-30", "04-05", "10-24", "10-25", "11-01"]
+CLOCKS = ["00:00", "01:30", "02:30", "08:00", "23:59:59.5"]
+STEPS = ["1 day", "2 days", "1 month", "1 week", "24 hours", "90 minutes", "1 day 2 hours", "03:00"]
+ZONES = ["UTC", "Asia/Tokyo", "Europe/Berlin", "America/New_York", "Australia/Lord_Howe"]
+
+
+def generate_sum(rng):
+    """Returns a sum of a date or a timestamp with days, times and intervals, in other zones."""
+
+    def start():
+        day = f"2026-{rng.choice(DAYS)}"
+        moment = f"{day} {rng.choice(CLOCKS)}"
+        dates = [f"DATE '{day}'", f"(DATE '{day}' + 1)", "(time::date + 81)"]
+        return rng.choice([*dates, f"TIMESTAMP '{moment}'", f"TIMESTAMPTZ '{moment}'"])
+
+    value = start()
+    for _ in range(rng.randrange(1, 4)):
+        step = f"INTERVAL '{rng.choice(STEPS)}'"
+        step = rng.choice([step, step, f"TIME '{rng.choice(CLOCKS)}'", f"n * {step}"])
+        value = rng.choice([f"({value} + {step})", f"({value} - {step})", f"({step} + {value})"])
+        if rng.random() < 0.5:
+            value = f"({value} AT TIME ZONE '{rng.choice(ZONES)}')"
+    return rng.choice([value, value, f"{value} - {start()}", f"{value} < {start()}"])
+
+
+# The patterns of `to_timestamp`, and the same in `strftime` syntax.
+DATE_FORMATS = {
+    "YYYY-MM-DD": "%Y-%m-%d",
+    "DD.MM.YY": "%d.%m.%y",
+    "YYYYMMDD": "%Y%m%d",
+    "Mon DD, YYYY": "%b %d, %Y",
+    "YYYY DDD": "%Y %j",
+    "YYYY-MM": "%Y-%m",
+    "YYYY": "%Y",
+}
+TIME_FORMATS = [
+    {"HH24": "%H", "HH12": "%I", "HH": "%I", "HH12 AM": "%I %p"},
+    {"MI": "%M"},
+    {"SS": "%S", "SS.US": "%S.%f"},
+    {"TZH:TZM": "+05:30"},
+]
+
+
+def generate_conversion(rng):
+    """Returns a call of `to_timestamp` whose format has any subset of the fields of a time."""
+    day = datetime.datetime.fromisoformat(f"2026-{rng.choice(DAYS)}")
+    moment = day + datetime.timedelta(microseconds=rng.randrange(86_400_000_000))
+    groups = [DATE_FORMATS, *(group for group in TIME_FORMATS if rng.random() < 0.6)]
+    patterns, fields = zip(*(rng.choice(list(group.items())) for group in groups), strict=True)
+    return f"to_timestamp('{moment.strftime(' '.join(fields))}', '{' '.join(patterns)}')"

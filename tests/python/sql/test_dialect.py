@@ -82,6 +82,12 @@ VALUES = {
     "extract(day FROM time - TIMESTAMPTZ '2026-01-01')": 5,
     "extract(second FROM time - TIMESTAMPTZ '2026-01-01')": 7.25,
     "extract(second FROM time)": 7.25,
+    "extract(hour FROM to_timestamp('2026-03-27 09', 'YYYY-MM-DD HH24'))": 9,
+    "round(x::NUMERIC(1000, 15), 2)": 2.5,
+    "mod(-n, 4) * sign(y) * ceiling(x)": 9,
+    "extract(epoch FROM make_interval(mins => n::INT) + INTERVAL '01:30:00')": 5_820,
+    "(SELECT sum(h) FROM generate_series(0, 23) h)": 276,
+    "m NOT IN (SELECT n FROM operands) AND EXISTS (SELECT 1 FROM operands)": True,
     "date_part('milliseconds', INTERVAL '61.5 seconds')": 1500,
     "extract(epoch FROM INTERVAL '13 months')": 34_149_600,
     "extract(hour FROM time) / 2": 11.5,
@@ -188,6 +194,28 @@ def test_generated_expressions_agree_with_postgresql(node, postgres15):
     print(outcomes)
     assert not unexplained, "\n".join(unexplained)
     assert outcomes["equal"] > 1_500 and len(DIFFERENCES) <= 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("generate", [expressions.generate_sum, expressions.generate_conversion])
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "America/New_York"])
+def test_generated_times_agree_with_postgresql_in_every_zone(node, postgres15, zone, generate):
+    seed = int(os.environ.get("ALLUVIUM_SEED", 106))
+    print(f"ALLUVIUM_SEED={seed}")
+    rng = random.Random(f"{seed} {zone}")
+    load_operands(node)
+    load_operands(postgres15)
+
+    differences = []
+    options = f"-c TimeZone={zone}"
+    with node.connect(options=options) as ours, postgres15.connect(options=options) as theirs:
+        for _ in range(400):
+            # The text also shows whether a timestamp has a zone.
+            sql = f"({generate(rng)})::text"
+            expected, actual = evaluate(theirs, sql), evaluate(ours, sql)
+            if actual != expected:
+                differences.append(f"{sql} is {actual}, not {expected}")
+    assert not differences, "\n".join(differences)
 
 
 def test_expressions_have_the_values_of_postgresql(postgres):
