@@ -132,13 +132,15 @@ fn dividend_type(left: &Expr, right: &Expr, schema: &DFSchema) -> Option<DataTyp
 /// Returns the type of a quotient with this `operand`, if that is computed from a function whose
 /// result is an integer here but not in PostgreSQL.
 ///
-/// There, `round` of an integer is a float, or with a number of places a decimal. Here it stays an
-/// integer until it is divided, so that a large one keeps its digits.
+/// There, `round` of an integer is a float, or with a number of places a decimal, like a
+/// `factorial`. Here it stays an integer until it is divided, so that a large one keeps its digits.
 pub(super) fn quotient_type(operand: &Expr, schema: &DFSchema) -> Option<DataType> {
     if is_date_field(operand, schema) || has_integer_call(operand, "round", 1, schema) {
         Some(DataType::Float64)
     } else {
-        has_integer_call(operand, "round", 2, schema).then_some(DECIMAL_DIVIDEND)
+        let is_decimal = has_integer_call(operand, "round", 2, schema)
+            || has_integer_call(operand, "factorial", 1, schema);
+        is_decimal.then_some(DECIMAL_DIVIDEND)
     }
 }
 
