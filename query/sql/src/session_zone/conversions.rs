@@ -39,8 +39,12 @@ impl AnalyzerRule for ApplyTimeZone {
     }
 }
 
+/// Returns the text of a literal. Some drivers cast each parameter, as in `$1::VARCHAR`.
 fn as_text(expr: &Expr) -> Option<&str> {
-    expr.as_literal()?.try_as_str()?
+    match expr {
+        Expr::Cast(Cast { expr, field }) if field.data_type().is_string() => as_text(expr),
+        _ => expr.as_literal()?.try_as_str()?,
+    }
 }
 
 /// Casts `value` unless it has the type already.
@@ -53,19 +57,36 @@ fn with_type(value: Expr, data_type: DataType, schema: &DFSchema) -> Expr {
 }
 
 impl ApplyTimeZone {
-    /// Applies the zone to an argument of a table function, which no analyzer rule sees.
-    pub(crate) fn rewrite_argument(&self, argument: Expr) -> Result<Expr> {
+    /// Applies the zone to the arguments of a table function, which no analyzer rule sees.
+    ///
+    /// Its dates and timestamps get one type. As for PostgreSQL's `generate_series`, they are
+    /// wall-clock times if one of them is and none is an instant.
+    pub(crate) fn rewrite_arguments(&self, arguments: Vec<Expr>) -> Result<Vec<Expr>> {
         let schema = DFSchema::empty();
-        let mut argument = argument
-            .transform_up_dyn(|expr| Ok(operands::unify(expr, &schema)))?
-            .data;
-        if argument
-            .get_type(&schema)
-            .is_ok_and(|found| is_date(&found))
-        {
-            argument = cast(argument, INSTANT);
+        let mut typed = Vec::with_capacity(arguments.len());
+        for argument in arguments {
+            let unified = argument.transform_up_dyn(|expr| Ok(operands::unify(expr, &schema)))?;
+            let data_type = unified.data.get_type(&schema).unwrap_or(DataType::Null);
+            typed.push((unified.data, data_type));
         }
 
+        let has = |is_kind: fn(&DataType) -> bool| typed.iter().any(|(_, found)| is_kind(found));
+        let common = if has(is_wall_clock) && !has(is_instant) {
+            wall_clock_type()
+        } else {
+            INSTANT
+        };
+        let rewrite = |(mut argument, found): (Expr, DataType)| {
+            if is_date(&found) || is_wall_clock(&found) {
+                argument = with_type(argument, common.clone(), &schema);
+            }
+            self.rewrite_argument(argument)
+        };
+        typed.into_iter().map(rewrite).collect()
+    }
+
+    fn rewrite_argument(&self, argument: Expr) -> Result<Expr> {
+        let schema = DFSchema::empty();
         let simplifier = ExprSimplifier::new(SimplifyContext::builder().build());
         let mut argument = simplifier
             .coerce(argument, &schema)?
@@ -261,13 +282,17 @@ impl ApplyTimeZone {
                 let arguments = vec![lit(width), take(time), lit(self.0.arrow_name())];
                 Some(ScalarUDF::new_from_impl(TimeBucket::new()).call(arguments))
             }
-            ("to_timestamp", [_, format]) => {
-                let format = as_text(format)?;
+            (name, [_, formats @ ..]) if name.starts_with("to_timestamp") => {
                 let specifiers = ["%z", "%:z", "%::z", "%#z", "%Z", "%+", "%s"];
-                if specifiers.iter().any(|offset| format.contains(offset)) {
+                let is_local = |format: &Expr| {
+                    as_text(format).is_some_and(|text| !specifiers.iter().any(|s| text.contains(s)))
+                };
+                if formats.is_empty() || !formats.iter().all(is_local) {
                     return None;
                 }
-                Some(self.to_instant(func.call(take(&mut call.args)), schema))
+                let data_type = func.call(call.args.clone()).get_type(schema).ok()?;
+                let instant = self.to_instant(func.call(take(&mut call.args)), schema);
+                Some(with_type(instant, data_type, schema))
             }
             _ => None,
         }

@@ -22,11 +22,12 @@
 //! This planner also rejects `latest(phone)` and `device_state(phone)` if `phone` is a CTE, because
 //! the function would read the table of that name.
 
+use datafusion::arrow::datatypes::DataType;
 use datafusion::common::{DFSchema, Result, ScalarValue, TableReference, plan_err};
 use datafusion::logical_expr::planner::{
     PlannedRelation, RelationPlanner, RelationPlannerContext, RelationPlanning,
 };
-use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, cast, lit};
+use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan, LogicalPlanBuilder, cast, lit};
 use datafusion::sql::sqlparser::ast::{self, FunctionArg, FunctionArgExpr, Ident, TableFactor};
 use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::parser::Parser;
@@ -88,9 +89,16 @@ impl RelationPlanner for TableFunctionPlanner {
 
         let mut arguments: Vec<Expr> = raw_args
             .iter()
-            .map(|argument| plan_argument(argument, self.time_zone.as_ref(), context))
-            .map(|argument| argument.and_then(self.rewrite_argument))
+            .map(|argument| plan_argument(argument, context))
             .collect::<Result<_>>()?;
+        if let Some(rule) = &self.time_zone {
+            arguments = rule.rewrite_arguments(arguments)?;
+        }
+        let mut arguments: Vec<Expr> = arguments
+            .into_iter()
+            .map(|argument| apply_workarounds(argument).and_then(self.rewrite_argument))
+            .collect::<Result<_>>()?;
+
         let name = name.to_ascii_lowercase();
         if let ("generate_series" | "range", [_, _, step]) = (&*name, &mut arguments[..])
             && let Some(Some(text)) = step.as_literal().and_then(ScalarValue::try_as_str)
@@ -127,20 +135,20 @@ fn scan_name(function: &str, arguments: &[Expr]) -> TableReference {
     TableReference::bare(format!("{function}({})", arguments.join(", ")))
 }
 
-fn plan_argument(
-    argument: &FunctionArg,
-    time_zone: Option<&ApplyTimeZone>,
-    context: &mut dyn RelationPlannerContext,
-) -> Result<Expr> {
+fn plan_argument(argument: &FunctionArg, context: &mut dyn RelationPlannerContext) -> Result<Expr> {
     let FunctionArg::Unnamed(FunctionArgExpr::Expr(value)) = argument else {
         return plan_err!("table functions accept only positional value arguments, got {argument}");
     };
-    let empty_schema = DFSchema::empty();
-    let value = context.sql_expr_to_logical_expr(value.clone(), &empty_schema)?;
+    let value = context.sql_expr_to_logical_expr(value.clone(), &DFSchema::empty())?;
     // The argument is evaluated before the analyzer runs.
-    let mut value = PatternChecker::default().check_all(value)?.data;
-    if let Some(rule) = time_zone {
-        value = rule.rewrite_argument(value)?;
+    Ok(PatternChecker::default().check_all(value)?.data)
+}
+
+fn apply_workarounds(mut value: Expr) -> Result<Expr> {
+    let empty_schema = DFSchema::empty();
+    // The functions accept no other integers.
+    if let Ok(DataType::Int16 | DataType::Int32) = value.get_type(&empty_schema) {
+        value = cast(value, DataType::Int64);
     }
     Ok(value
         .transform_up_dyn(|expr| {
