@@ -50,7 +50,8 @@ pub(super) fn wire_type(data_type: &DataType) -> DataType {
     match data_type {
         Boolean | Int16 | Int32 | Int64 | UInt64 | Float32 | Float64 | Utf8View | Date32
         | Interval(_) => data_type.clone(),
-        Decimal128(_, scale) if *scale >= 0 => data_type.clone(),
+        // The encoder has no larger scale.
+        Decimal128(_, 0..=28) => data_type.clone(),
         Int8 | UInt8 => Int16,
         UInt16 | UInt32 => Int64,
         _ if is_wall_clock(data_type) => Timestamp(TimeUnit::Microsecond, None),

@@ -218,6 +218,33 @@ def test_generated_times_agree_with_postgresql_in_every_zone(node, postgres15, z
     assert not differences, "\n".join(differences)
 
 
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York"])
+def test_bounds_of_series_and_formats_are_in_the_zone_of_the_session(node, postgres15, zone):
+    day, instant = "DATE '2026-03-01'", "TIMESTAMPTZ '2026-03-01 12:00+00'"
+    bounds = [
+        (f"{day} - INTERVAL '7 days'", day),
+        (day, f"{day} + INTERVAL '23 hours'"),
+        (f"{day} - INTERVAL '1 day'", instant),
+        (instant, f"{day} + INTERVAL '40 days'"),
+        (day, f"{day} + 1"),
+    ]
+    queries = [
+        f"SELECT count(*), min(g)::text, max(g)::text "
+        f"FROM generate_series({start}, {end}, INTERVAL '1 hour') g"
+        for start, end in bounds
+    ]
+    queries += [
+        "SELECT to_timestamp('2026-03-27 09:00'::varchar, 'YYYY-MM-DD HH24:MI'::varchar)::text",
+        f"SELECT date_trunc('day'::text, {instant})::text",
+        "SELECT (2.5::numeric(1000, 15) * 2.5::numeric(1000, 15)) AS product",
+    ]
+
+    options = f"-c TimeZone={zone}"
+    with node.connect(options=options) as ours, postgres15.connect(options=options) as theirs:
+        for sql in queries:
+            assert ours.execute(sql).fetchall() == theirs.execute(sql).fetchall(), sql
+
+
 def test_expressions_have_the_values_of_postgresql(postgres):
     load_operands(postgres)
     with postgres.connect() as connection:
