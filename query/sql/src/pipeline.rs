@@ -6,7 +6,7 @@ use datafusion::sql::sqlparser::ast;
 use crate::syntax::{date_formats, function_aliases, series_columns};
 use crate::workarounds::name_resolution::{aliases, natural, using};
 use crate::workarounds::numeric::floats;
-use crate::workarounds::subquery::row_in;
+use crate::workarounds::subquery::{predicate_names, row_in};
 use crate::workarounds::window::named_windows;
 use crate::workarounds::{unsupported_syntax, varchar_length};
 use crate::{Result, asof_join, conformance, limits};
@@ -32,5 +32,6 @@ pub fn rewrite(ast: &mut ast::Statement, session: &SessionState) -> Result<()> {
     limits::name_expansion::check(ast)?;
     using::resolve_join_columns(ast)?;
     aliases::resolve_shadowed_names(ast, session);
+    predicate_names::number_predicates(ast);
     Ok(())
 }

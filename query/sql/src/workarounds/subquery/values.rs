@@ -15,6 +15,7 @@ use datafusion::common::tree_node::Transformed;
 use datafusion::common::{Result, ScalarValue, plan_err};
 use datafusion::functions_aggregate::expr_fn::array_agg;
 use datafusion::logical_expr::expr::{Exists, InList, InSubquery, SetQuantifier};
+use datafusion::logical_expr::utils::{conjunction, split_conjunction};
 use datafusion::logical_expr::{
     Expr, Filter, JoinType, LogicalPlan, Operator, Subquery, lit, not, scalar_subquery,
 };
@@ -40,9 +41,44 @@ pub fn rewrite_subquery_values(plan: LogicalPlan) -> Result<LogicalPlan> {
             let filter = Filter::try_new(condition, Arc::new(LogicalPlan::Join(join)))?;
             Ok(Transformed::yes(LogicalPlan::Filter(filter)))
         }
-        _ => rewrite_node_exprs(node, |expr| expr.transform_up_dyn(rewrite_value)),
+        _ => filter_optional_input(node)?.transform_data(|node| {
+            rewrite_node_exprs(node, |expr| expr.transform_up_dyn(rewrite_value))
+        }),
     })?;
     Ok(plan.data)
+}
+
+/// Moves the subquery predicates of an outer join that concern only its optional input there.
+fn filter_optional_input(node: LogicalPlan) -> Result<Transformed<LogicalPlan>> {
+    let LogicalPlan::Join(mut join) = node else {
+        return Ok(Transformed::no(node));
+    };
+    let (input, condition) = match (join.join_type, &join.filter) {
+        (JoinType::Left, Some(condition)) => (&mut join.right, condition),
+        (JoinType::Right, Some(condition)) => (&mut join.left, condition),
+        _ => return Ok(Transformed::no(LogicalPlan::Join(join))),
+    };
+
+    let is_movable = |term: &Expr| {
+        let is_correlated = term.exists_dyn(|part| {
+            Ok(matches!(part, Expr::Exists(Exists { subquery, .. })
+                | Expr::InSubquery(InSubquery { subquery, .. })
+                if !subquery.outer_ref_columns.is_empty()))
+        });
+        let mut columns = term.column_refs().into_iter();
+        has_predicate(term)
+            && matches!(is_correlated, Ok(false))
+            && columns.all(|column| input.schema().has_column(column))
+    };
+    let terms = split_conjunction(condition).into_iter().cloned();
+    let (moved, kept): (Vec<Expr>, Vec<Expr>) = terms.partition(is_movable);
+    let Some(moved) = conjunction(moved) else {
+        return Ok(Transformed::no(LogicalPlan::Join(join)));
+    };
+
+    *input = Arc::new(LogicalPlan::Filter(Filter::try_new(moved, input.clone())?));
+    join.filter = Some(conjunction(kept).unwrap_or(lit(true)));
+    Ok(Transformed::yes(LogicalPlan::Join(join)))
 }
 
 fn has_predicate(condition: &Expr) -> bool {
