@@ -235,7 +235,7 @@ impl DirectWriter {
         disk.create_dir_all(dir).expect("create directory");
         let (mut wal, _) = Wal::open(WalOptions {
             fs: disk.clone(),
-            syncer: Syncer::start(),
+            syncer: Syncer::start(1),
             dir: dir.join("wal"),
             first_segment_bytes: 4 << 20,
             max_segment_bytes: 64 << 20,

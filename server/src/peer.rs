@@ -25,7 +25,6 @@ use tokio::runtime::Runtime;
 use tokio::sync::{Notify, watch};
 
 use crate::net::tls::ReloadableTls;
-use crate::os::host;
 
 /// Minimum number of worker threads. There is one for every two cores, because they decode all appends
 /// and forwarded writes, which is a fifth of the work of a bulk load.
@@ -110,11 +109,12 @@ impl PeerListener {
         peer_server: Arc<PeerServer>,
         tls: Option<Arc<ReloadableTls>>,
         max_unauthenticated: u32,
+        cores: u32,
     ) -> io::Result<PeerListener> {
         let address = listener.local_addr()?;
         listener.set_nonblocking(true)?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(MIN_WORKER_THREADS.max(host::cores() as usize / 2))
+            .worker_threads(MIN_WORKER_THREADS.max(cores as usize / 2))
             .thread_name("peers")
             .enable_all()
             .build()?;

@@ -108,7 +108,7 @@ impl WalFixture {
 /// the callback.
 #[divan::bench(args = SIZES)]
 fn wal_with_sync_thread(bencher: Bencher<'_, '_>, bytes: usize) {
-    WalFixture::open(Syncer::start(), bytes).bench(bencher);
+    WalFixture::open(Syncer::start(1), bytes).bench(bencher);
 }
 
 /// The same without the round trip to the sync thread.

@@ -50,7 +50,7 @@ pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
     server::os::sys::configure_allocator(loaded.settings.memory_bytes.0);
     exit_with_parent()?;
 
-    let runtime = server::net::runtime::build_runtime()?;
+    let runtime = server::net::runtime::build_runtime(loaded.settings.cores)?;
     let traces = {
         let _guard = runtime.enter();
         TraceExporter::from_env()

@@ -24,6 +24,8 @@ pub struct ClusterOptions {
     pub fs: Arc<dyn FileSystem>,
     /// Number of shards in a new cluster. Ignored for an existing data directory.
     pub shards: u32,
+    /// Number of CPU cores for which the thread pools are sized; at least 1.
+    pub cores: usize,
     /// The source of wall-clock time.
     pub clock: Clock,
     /// Seed for the ids that this node generates, such as cluster and replica ids.
@@ -62,14 +64,15 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Returns options for a standalone node with one shard on the local file system, whose
-    /// memtables are limited only by `flush_bytes`.
+    /// Returns options for a standalone node with one shard and two cores on the local file system,
+    /// whose memtables are limited only by `flush_bytes`.
     pub fn standalone(node: &str, data_dir: PathBuf, clock: Clock, seed: u64) -> ClusterOptions {
         ClusterOptions {
             node: node.to_owned(),
             data_dir,
             fs: Arc::new(LocalFileSystem),
             shards: 1,
+            cores: 2,
             clock,
             seed,
             flush_bytes: 64 << 20,

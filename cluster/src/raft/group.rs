@@ -391,7 +391,7 @@ mod tests {
         let dir = PathBuf::from("/data/meta");
         let wal = WalOptions {
             fs: fs.clone(),
-            syncer: Syncer::start(),
+            syncer: Syncer::start(1),
             dir: dir.join("wal"),
             first_segment_bytes: 1 << 20,
             max_segment_bytes: 1 << 20,

@@ -861,7 +861,7 @@ mod tests {
     #[tokio::test]
     async fn saved_vote_implies_earlier_entries_are_durable() {
         let fs = FaultInjectionFileSystem::new(1);
-        let mut store = open(&fs, Syncer::start());
+        let mut store = open(&fs, Syncer::start(1));
         // Block the thread that would sync the entry.
         let (release, released) = mpsc::sync_channel::<()>(0);
         {

@@ -392,7 +392,7 @@ pub async fn recover_metadata_offline(
     let (first_segment_bytes, max_segment_bytes) = METADATA_SEGMENT_BYTES;
     let wal = WalOptions {
         fs: fs.clone(),
-        syncer: Syncer::start(),
+        syncer: Syncer::start(1),
         dir: dir.join("wal"),
         first_segment_bytes,
         max_segment_bytes,

@@ -352,6 +352,7 @@ mod tests {
             data_dir: data_dir.clone(),
             fs: disk.clone(),
             shards: 1,
+            cores: 2,
             clock: Arc::new(|| Timestamp(1_780_000_000_000_000_000)),
             seed: 7,
             flush_bytes: 16 << 20,

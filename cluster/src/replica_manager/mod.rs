@@ -118,14 +118,14 @@ pub(crate) struct ReplicaManager {
 }
 
 impl ReplicaManager {
-    /// Creates a registry without replicas, for a node with `cores` CPU cores.
+    /// Creates a registry without replicas.
     pub(crate) fn new(
         context: Arc<NodeContext>,
         metadata: Arc<MetadataClient>,
         groups: Option<Arc<GroupRegistry>>,
         compaction_budget: CompactionBudget,
-        cores: usize,
     ) -> ReplicaManager {
+        let cores = context.options.cores;
         let job_limiter = JobLimiter::new(cores, context.options.memory.maintenance_bytes);
         ReplicaManager {
             write_buffer_manager: WriteBufferManager::new(

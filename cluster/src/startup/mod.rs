@@ -56,16 +56,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// long time, occasional jobs would keep all threads of a burst alive.
 const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-/// Returns the number of Raft runtime threads: half the cores. Messages between the tasks of a
-/// group then mostly stay on one thread, which avoids wakeups.
-fn raft_thread_count() -> usize {
-    core_count().div_ceil(2)
-}
-
-fn core_count() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
-}
-
 /// A node that has finished startup.
 pub(crate) struct StartedNode {
     /// The Raft runtime, unless the node runs on its caller's.
@@ -77,8 +67,10 @@ pub(crate) struct StartedNode {
 
 /// Creates the Raft runtime and starts the node on it.
 pub(crate) async fn start(options: ClusterOptions) -> Result<StartedNode> {
+    // With half the cores, messages between the tasks of a group mostly stay on one thread, which
+    // avoids wakeups.
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(raft_thread_count())
+        .worker_threads(options.cores.div_ceil(2))
         .thread_name("groups")
         .thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE)
         .enable_all()
@@ -279,7 +271,7 @@ impl LocalNode {
         let syncer = if is_simulated {
             Syncer::inline()
         } else {
-            Syncer::start()
+            Syncer::start(self.options.cores)
         };
         let metrics = Metrics::new(syncer.metrics().clone());
 
@@ -333,7 +325,6 @@ async fn open_replicas(
         metadata.clone(),
         handlers.map(|handlers| handlers.groups.clone()),
         CompactionBudget::new(RESERVE_BYTES),
-        core_count(),
     );
     let services = Arc::new(services::build(context, metadata, Arc::new(replicas)));
     if let Some(handlers) = handlers {

@@ -192,6 +192,7 @@ impl TestCluster {
             data_dir: PathBuf::from("/data"),
             fs: Arc::new(disk),
             shards: self.shards,
+            cores: 2,
             clock: Arc::new(|| {
                 if let Some(hook) = ON_NEXT_CLOCK_READ.take() {
                     hook();

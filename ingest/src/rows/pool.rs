@@ -33,8 +33,7 @@ pub(crate) struct ParserPool {
 
 impl ParserPool {
     /// Creates a pool whose parsers cache up to `max_bytes`. The latest one is retained regardless.
-    pub(crate) fn new(max_bytes: usize) -> ParserPool {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
+    pub(crate) fn new(cores: usize, max_bytes: usize) -> ParserPool {
         ParserPool {
             idle: Mutex::default(),
             max_parsers: IDLE_PARSERS_PER_CORE * cores.max(2),
@@ -93,7 +92,7 @@ mod tests {
 
     #[test]
     fn pool_prefers_the_parser_last_used_by_this_thread() {
-        let parsers = ParserPool::new(usize::MAX);
+        let parsers = ParserPool::new(2, usize::MAX);
         let one = parsers.acquire(DatabaseId(1));
         let two = parsers.acquire(DatabaseId(1));
         let last: *const Parser = &*two;

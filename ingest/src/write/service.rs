@@ -74,7 +74,10 @@ impl Ingest {
             admission,
             next_sequence: AtomicU64::new(1),
             draining: AtomicBool::new(false),
-            parsers: ParserPool::new(options.series_cache_bytes),
+            parsers: ParserPool::new(
+                tokio::runtime::Handle::current().metrics().num_workers(),
+                options.series_cache_bytes,
+            ),
             coalescer: WriteCoalescer::default(),
             timestamps: TimestampAllocator::default(),
             rejected_log: RejectedLineLog::default(),

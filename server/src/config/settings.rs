@@ -176,8 +176,20 @@ pub struct Settings {
     )]
     pub node_id: String,
 
+    /// Number of CPU cores for which the thread pools and the default of --shards are sized
+    /// [default: the cores that the process may use]
+    #[arg(
+        long,
+        env = "ALLUVIUM_CORES",
+        value_name = "N",
+        default_value_t = host::cores(),
+        hide_default_value = true,
+        value_parser = values::parse_cores
+    )]
+    pub cores: u32,
+
     /// Number of shards in a new data directory or cluster; more are added when storage nodes join
-    /// [default: a quarter of the CPU cores, from 2 to 16, rounded up to a multiple of
+    /// [default: a quarter of --cores, from 2 to 16, rounded up to a multiple of
     /// --bootstrap-expect]
     #[arg(
         long,
@@ -773,7 +785,7 @@ impl Settings {
     /// Returns the number of shards in a new data directory or cluster.
     pub fn initial_shards(&self) -> u32 {
         let founders = self.bootstrap_expect.0.map_or(1, NonZeroU32::get);
-        let default = values::default_shard_count(host::cores()).next_multiple_of(founders);
+        let default = values::default_shard_count(self.cores).next_multiple_of(founders);
         self.shards.0.map_or(default, NonZeroU32::get)
     }
 

@@ -6,6 +6,7 @@ use std::num::{IntErrorKind, NonZeroU32, ParseIntError};
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::os::host::MAX_CORES;
 use model::time::{DurationError, Units, format_duration, parse_duration};
 
 /// Optional setting value. The empty string parses as `None`.
@@ -49,6 +50,13 @@ pub(super) fn parse_optional_count(text: &str) -> Result<OptionalValue<NonZeroU3
         "" => Ok(OptionalValue(None)),
         text => parse_positive(text).map(|count| OptionalValue(Some(count))),
     }
+}
+
+pub(super) fn parse_cores(text: &str) -> Result<u32, String> {
+    let cores = text.trim().parse().ok();
+    cores
+        .filter(|cores| (1..=MAX_CORES).contains(cores))
+        .ok_or_else(|| format!("must be a whole number from 1 to {MAX_CORES}"))
 }
 
 /// Returns the default number of shards for a machine with `cores` cores. A write costs every shard

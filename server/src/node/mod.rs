@@ -420,6 +420,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         data_dir: settings.data_dir.clone(),
         fs: disk,
         shards: settings.initial_shards(),
+        cores: settings.cores as usize,
         clock,
         seed: seed(),
         flush_bytes: settings.flush_bytes.0 as usize,

@@ -197,8 +197,14 @@ pub(super) async fn start_peer_listener(
         tls: tls.as_ref().and_then(|tls| tls.client()),
     });
     Ok((
-        PeerListener::open(listener, peer_server.clone(), tls, max_unauthenticated)
-            .map_err(bind_error)?,
+        PeerListener::open(
+            listener,
+            peer_server.clone(),
+            tls,
+            max_unauthenticated,
+            settings.cores,
+        )
+        .map_err(bind_error)?,
         peer_server,
     ))
 }

@@ -28,7 +28,6 @@ use crate::net::limits::ConnectionLimits;
 use crate::net::slots::SlotPool;
 use crate::net::tls::ReloadableTls;
 use crate::os::fd_limit::ConnectionBudget;
-use crate::os::host;
 use crate::peer::PeerListener;
 use crate::postgres::{self, PostgresMetrics, PostgresOptions};
 use crate::scheduler::{self, TaskMetrics};
@@ -82,7 +81,7 @@ pub(super) fn start_services(
         plan_cache_bytes: budgets.plan_cache as usize,
         batch_rows: budgets.query_batch_rows,
         scan_bytes: budgets.queries as usize,
-        threads: budgets.max_query_threads.min(host::cores() as usize),
+        threads: budgets.max_query_threads.min(settings.cores as usize),
         spill_bytes: settings.query_spill_bytes.0,
         spill_files: crate::os::fd_limit::max_spill_files(),
         default_timeout: settings.query_timeout.0,

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use super::{read_kernel_file, sys};
 
+/// Highest value of the setting `cores`.
+pub(crate) const MAX_CORES: u32 = 1_024;
 /// Memory size assumed if it cannot be determined.
 const ASSUMED_MEMORY_BYTES: u64 = 8 << 30;
 
@@ -16,9 +18,9 @@ pub fn hostname() -> String {
     }
 }
 
-/// Returns the number of cores available to this process, at most 1,024.
+/// Returns the number of cores available to this process, at most [`MAX_CORES`].
 pub(crate) fn cores() -> u32 {
-    std::thread::available_parallelism().map_or(1, |n| n.get().min(1024) as u32)
+    std::thread::available_parallelism().map_or(1, |n| n.get().min(MAX_CORES as usize) as u32)
 }
 
 /// Returns the memory available to this process in bytes: the lower of physical memory and any

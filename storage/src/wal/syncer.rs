@@ -147,12 +147,11 @@ pub(super) enum SegmentJob {
 }
 
 impl Syncer {
-    /// Starts the threads.
+    /// Starts the threads for a node with `cores` CPU cores.
     ///
     /// # Panics
     /// If a thread cannot be spawned.
-    pub fn start() -> Syncer {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
+    pub fn start(cores: usize) -> Syncer {
         let sync_threads = cores / CORES_PER_SYNC_THREAD;
         Syncer::with_threads(sync_threads.clamp(MIN_SYNC_THREADS, MAX_SYNC_THREADS))
     }

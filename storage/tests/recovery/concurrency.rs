@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn shared_syncer_serves_several_wals_with_readers_on_the_local_file_system() {
     let dir = tempfile::tempdir().unwrap();
-    let syncer = Syncer::start();
+    let syncer = Syncer::start(1);
     std::thread::scope(|scope| {
         for shard in 0..3u64 {
             let syncer = syncer.clone();
@@ -53,7 +53,7 @@ fn shared_syncer_serves_several_wals_with_readers_on_the_local_file_system() {
 fn records_of_wals_that_are_synced_in_one_round_survive_a_power_loss() {
     const WALS: usize = 12;
     let disk = FaultInjectionFileSystem::new(1);
-    let syncer = Syncer::start();
+    let syncer = Syncer::start(1);
     let options_of = |disk: &FaultInjectionFileSystem, shard: usize| WalOptions {
         syncer: syncer.clone(),
         dir: PathBuf::from(format!("shard-{shard}/log")),
