@@ -47,7 +47,7 @@ pub(crate) fn run(args: &ServeArgs, argv: &[OsString]) -> anyhow::Result<()> {
         args.config.as_deref(),
     )?;
     ensure_cluster_is_discoverable(&loaded.settings)?;
-    server::os::sys::configure_allocator(loaded.settings.memory_bytes.0);
+    server::os::allocator::configure(loaded.settings.memory_bytes.0, loaded.settings.cores)?;
     exit_with_parent()?;
 
     let runtime = server::net::runtime::build_runtime(loaded.settings.cores)?;

@@ -1,5 +1,6 @@
 //! Operating system interfaces: host resources, file descriptor limits and the allocator.
 
+pub mod allocator;
 pub(crate) mod fd_limit;
 pub mod host;
 pub mod sys;
@@ -13,4 +14,13 @@ pub(crate) fn read_kernel_file(path: &std::path::Path) -> String {
         return String::new();
     }
     std::fs::read_to_string(path).unwrap_or_default()
+}
+
+/// Returns a size in `/proc/self/status`, such as `VmRSS`, in bytes.
+pub(crate) fn status_bytes(field: &str) -> Option<u64> {
+    let status = read_kernel_file("/proc/self/status".as_ref());
+    let value = status
+        .lines()
+        .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
+    Some(value.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
 }

@@ -142,25 +142,28 @@ unsafe impl GlobalAlloc for TrackingAllocator {
 const PURGE_DELAY_OPTION: libc::c_int = 15;
 /// Time for which freed memory is kept for reuse, in milliseconds.
 const PURGE_DELAY_MS: libc::c_long = 10_000;
-/// A node with less memory than this cannot spare any for the allocator's reuse.
-const SMALL_NODE_BYTES: u64 = 1 << 30;
 
 unsafe extern "C" {
     fn mi_option_set_default(option: libc::c_int, value: libc::c_long);
+    fn mi_collect(force: bool);
 }
 
-/// Configures the allocator for a node with `memory_bytes`. Call it before starting threads.
-///
-/// A large node keeps freed memory for ten seconds. Under load, the next memtable and flush need
-/// the memory of the previous ones within seconds. If it has been returned, the kernel must zero and
-/// map each page again. A small node returns it immediately. The environment variable
-/// `MIMALLOC_PURGE_DELAY` overrides the delay.
-pub fn configure_allocator(memory_bytes: u64) {
-    let is_small = memory_bytes < SMALL_NODE_BYTES;
-    AVOIDS_LARGE_PAGES.store(is_small, Relaxed);
-    let delay_ms = if is_small { 0 } else { PURGE_DELAY_MS };
-    // SAFETY: mimalloc is linked, and the call only stores an integer in its table of options.
-    unsafe { mi_option_set_default(PURGE_DELAY_OPTION, delay_ms) };
+/// Sets whether the allocator keeps freed memory for ten seconds, or returns it immediately. The
+/// environment variable `MIMALLOC_PURGE_DELAY` overrides the delay.
+pub(super) fn set_keeps_freed_memory(keeps: bool) {
+    AVOIDS_LARGE_PAGES.store(!keeps, Relaxed);
+    // SAFETY: mimalloc is linked, and any thread may collect. The option is one aligned word, which
+    // the other threads read anew for each block that they free.
+    unsafe {
+        if keeps {
+            mi_option_set_default(PURGE_DELAY_OPTION, PURGE_DELAY_MS);
+        } else {
+            // Without a delay, mimalloc no longer looks for memory that it has kept.
+            mi_option_set_default(PURGE_DELAY_OPTION, 1);
+            mi_collect(true);
+            mi_option_set_default(PURGE_DELAY_OPTION, 0);
+        }
+    }
 }
 
 /// Disables transparent huge pages for this process and its children. Has no effect on kernels
@@ -270,7 +273,7 @@ mod tests {
         // SAFETY: the call only reads mimalloc's table of options.
         let delay_ms = || unsafe { mi_option_get(PURGE_DELAY_OPTION) };
         assert_eq!(delay_ms(), 1_000, "mimalloc's default");
-        configure_allocator(SMALL_NODE_BYTES);
+        set_keeps_freed_memory(true);
         assert_eq!(delay_ms(), PURGE_DELAY_MS);
     }
 

@@ -230,7 +230,7 @@ struct ProcessCollector;
 
 impl Collector for ProcessCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        if let Some(bytes) = resident_bytes() {
+        if let Some(bytes) = os::status_bytes("VmRSS") {
             encode_gauge(
                 &mut encoder,
                 "alluvium_process_resident_memory_bytes",
@@ -276,14 +276,6 @@ fn encode_gauge(
 ) -> Result<(), std::fmt::Error> {
     let gauge = ConstGauge::new(value);
     gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)
-}
-
-fn resident_bytes() -> Option<u64> {
-    let status = os::read_kernel_file("/proc/self/status".as_ref());
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
-    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
 }
 
 #[cfg(test)]
