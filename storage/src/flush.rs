@@ -15,6 +15,7 @@ use model::{ColumnId, Epoch, LogIndex, TableSchema, Timestamp};
 
 use crate::Result;
 use crate::file_meta::FileMeta;
+use crate::parallel;
 use crate::row_set::filter_rows;
 use crate::scan_request::BatchIter;
 use crate::sst::{EncodingProfile, FileSpec, FileWriter, ParquetFiles, truncate_bounds};
@@ -103,11 +104,8 @@ fn write_tables(
             profile: EncodingProfile::Fast,
         };
 
-        let mut writer = DayPartitionedWriter::with_days(files, spec, &days_with_own_file(&days));
-        for batch in rows {
-            writer.write(&batch?)?;
-        }
-        writer.finish(written)?;
+        let writer = DayPartitionedWriter::with_days(files, spec, &days_with_own_file(&days));
+        writer.write_all(rows, days.values().sum(), written)?;
     }
 
     files.sync_dirs(written.iter())
@@ -167,6 +165,26 @@ impl DayPartitionedWriter {
             day_writers: days.iter().map(|&day| (day, None)).collect(),
             late_writer: None,
         }
+    }
+
+    /// Writes `batches`, which have about `rows` rows, and [finishes](Self::finish) the files. With
+    /// several threads, the next batch is read while one is encoded.
+    pub(crate) fn write_all(
+        mut self,
+        mut batches: impl Iterator<Item = Result<RecordBatch>> + Send,
+        rows: u64,
+        written: &mut Vec<FileMeta>,
+    ) -> Result<()> {
+        parallel::with_threads(self.files.job_threads(), rows, move || {
+            let mut next = batches.next();
+            while let Some(batch) = next.transpose()? {
+                let writer = &mut self;
+                let outcome;
+                (next, outcome) = parallel::join(|| batches.next(), move || writer.write(&batch));
+                outcome?;
+            }
+            self.finish(written)
+        })
     }
 
     pub(crate) fn write(&mut self, batch: &RecordBatch) -> Result<()> {

@@ -32,6 +32,7 @@
 //! | [`schema_fence`] | Rejection of requests that predate an `ALTER TABLE` |
 //! | [`idempotency`] | Deduplication of retried writes |
 //! | [`memory`] | Memory limits that the shards of a node share |
+//! | `parallel` | The threads of one flush or compaction |
 //! | [`thread_priority`] | Scheduling priority of threads |
 //! | [`error`] | The error type |
 
@@ -54,6 +55,7 @@ pub mod merge;
 mod nonblocking;
 pub mod overlap;
 pub mod page_cache;
+mod parallel;
 #[cfg(feature = "planted-bugs")]
 pub mod planted_bugs;
 mod row_set;

@@ -65,7 +65,8 @@ pub struct ShardMemory {
     /// Working memory in bytes of the flushes and compactions. Most jobs need a fraction of it, so
     /// each may use all, and the caller limits their number.
     pub maintenance_bytes: usize,
-    /// Number of cores of the node, which limits the series in its last-value caches.
+    /// Number of cores of the node, which limits the series in its last-value caches, and the threads
+    /// of a flush or compaction.
     pub cores: usize,
 }
 
@@ -84,6 +85,12 @@ impl ShardMemory {
     pub(crate) fn max_cached_series(&self) -> usize {
         let shards = self.last_cache.shares.load(Relaxed).max(1);
         CACHED_SERIES_PER_CORE * self.cores.max(shards) / shards
+    }
+
+    /// Returns the number of threads of one flush or compaction. A node has at least two shards by
+    /// default, and beyond eight threads the merge is the limit.
+    pub(crate) fn job_threads(&self) -> usize {
+        (self.cores / 2).clamp(1, 8)
     }
 
     /// Returns the number of files that a compaction has the memory to merge.

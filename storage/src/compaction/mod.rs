@@ -265,26 +265,20 @@ fn merge_into(
         })
         .collect::<Result<Vec<BatchIter>>>()?;
 
-    let mut writer = DayPartitionedWriter::with_days(files, new_file, separate_days);
-    for batch in merge::merge(
-        &table,
-        &request.projection,
-        &request.projection,
-        sources,
-        BATCH_ROWS,
-    ) {
+    let columns = &request.projection;
+    let batches = merge::merge(&table, columns, columns, sources, BATCH_ROWS).map(|batch| {
         let batch = batch?;
-        if has_gaps {
-            let times = batch
-                .column(0)
-                .as_primitive::<TimestampNanosecondType>()
-                .values();
-            writer.write(&filter_rows(&batch, |row| {
-                days.binary_search(&Timestamp(times[row]).day()).is_ok()
-            }))?;
-        } else {
-            writer.write(&batch)?;
+        if !has_gaps {
+            return Ok(batch);
         }
-    }
-    writer.finish(outputs)
+        let times = batch.column(0).as_primitive::<TimestampNanosecondType>();
+        Ok(filter_rows(&batch, |row| {
+            days.binary_search(&Timestamp(times.value(row)).day())
+                .is_ok()
+        }))
+    });
+
+    let rows = plan.inputs.iter().map(|file| file.rows).sum();
+    DayPartitionedWriter::with_days(files, new_file, separate_days)
+        .write_all(batches, rows, outputs)
 }

@@ -200,7 +200,7 @@ impl Shard {
             dir.clone(),
             options.replica,
             tier,
-            options.memory.maintenance_bytes,
+            &options.memory,
         );
         parquet.remove_empty_dirs()?;
         let paths = parquet.list()?;

@@ -23,6 +23,7 @@ use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::ColumnPath;
 
 use super::tiling::{self, TileShape};
+use crate::parallel;
 use crate::scan_request::{ScanColumn, full_layout};
 use crate::series_keys::KeyColumns;
 
@@ -232,9 +233,8 @@ fn smallest_format(
     let kinds = column_kinds(table).into_iter();
     let mut columns: Vec<ColumnFormat> = kinds.map(first_candidate).collect();
 
-    let mut bytes = 0;
-    for (leaf, kind) in measured_columns(table) {
-        let mut best_bytes = u64::MAX;
+    let smallest = parallel::map(measured_columns(table), |(leaf, kind)| {
+        let mut best = (u64::MAX, columns[leaf]);
         for &level in levels {
             for &encoding in candidates(kind) {
                 let format = ColumnFormat {
@@ -242,13 +242,18 @@ fn smallest_format(
                     compression: zstd_at(level),
                 };
                 let size = encoded_size(schema, batches, leaf, format, page_rows)?;
-                if size < best_bytes {
-                    columns[leaf] = format;
-                    best_bytes = size;
+                if size < best.0 {
+                    best = (size, format);
                 }
             }
         }
-        bytes += best_bytes;
+        Ok::<_, ParquetError>((leaf, best))
+    })?;
+
+    let mut bytes = 0;
+    for (leaf, (size, format)) in smallest {
+        columns[leaf] = format;
+        bytes += size;
     }
 
     let format = FileFormat {

@@ -52,7 +52,7 @@ use crate::row_set::{RowSet, SeriesRows};
 use crate::scan_request::{BatchIter, ScanRequest};
 use crate::tier::Tier;
 use crate::tombstone::TombstoneFilter;
-use crate::{Error, Result, nonblocking};
+use crate::{Error, Result, ShardMemory, nonblocking};
 
 /// The file cache may use `1 / FD_LIMIT_DIVISOR` of the process's file descriptors. Connections and
 /// WALs need the rest, and a WAL that cannot open a file cannot continue.
@@ -87,21 +87,22 @@ pub struct ParquetFiles {
     tiling: Mutex<TilingPolicy>,
     /// See [`ShardMemory::maintenance_bytes`](crate::ShardMemory::maintenance_bytes).
     maintenance_bytes: usize,
+    job_threads: usize,
 }
 
 impl ParquetFiles {
     /// Creates a handle for the files under the shard directory `dir`. It cannot read tiered files.
     pub fn new(fs: Arc<dyn FileSystem>, dir: PathBuf, replica: ReplicaId) -> Arc<ParquetFiles> {
-        ParquetFiles::with_tier(fs, dir, replica, None, usize::MAX)
+        ParquetFiles::with_tier(fs, dir, replica, None, &ShardMemory::with_last_cache(0))
     }
 
-    /// Like [`new`](ParquetFiles::new), with the node's tier and its memory for maintenance.
+    /// Like [`new`](ParquetFiles::new), with the node's tier and its limits for maintenance.
     pub(crate) fn with_tier(
         fs: Arc<dyn FileSystem>,
         dir: PathBuf,
         replica: ReplicaId,
         tier: Option<Arc<Tier>>,
-        maintenance_bytes: usize,
+        limits: &ShardMemory,
     ) -> Arc<ParquetFiles> {
         // Start at a random file number, because other replicas may know the files of an earlier
         // process by name. If the RNG fails, names are still unique locally.
@@ -118,7 +119,8 @@ impl ParquetFiles {
             closing: Arc::default(),
             tier,
             tiling: Mutex::default(),
-            maintenance_bytes,
+            maintenance_bytes: limits.maintenance_bytes,
+            job_threads: limits.job_threads(),
         })
     }
 
@@ -140,6 +142,11 @@ impl ParquetFiles {
     /// Returns the working memory in bytes that a flush or compaction may use.
     pub(crate) fn maintenance_bytes(&self) -> usize {
         self.maintenance_bytes
+    }
+
+    /// Returns the number of threads that one flush or compaction may use.
+    pub(crate) fn job_threads(&self) -> usize {
+        self.job_threads
     }
 
     /// Sets the policy for the compacted files that are created from now on.

@@ -38,7 +38,7 @@ use crate::fs::WriteFile;
 use crate::overlap::Overlap;
 use crate::scan_request::{ScanColumn, arrow_field, full_layout};
 use crate::series_keys::KeyColumns;
-use crate::{Error, Result};
+use crate::{Error, Result, parallel};
 
 /// The parameters of a file to be written.
 #[derive(Clone, Debug)]
@@ -397,7 +397,7 @@ impl FileWriter {
             start += rows;
 
             if encoder.tiles.is_none() {
-                let encoded = encoder.append(&self.schema, &part);
+                let encoded = encoder.append(&self.schema, &[part]);
                 encoded.map_err(|e| self.encode_error(e))?;
             } else {
                 self.pending.push(part);
@@ -423,9 +423,7 @@ impl FileWriter {
         };
         let shape = encoder.tiles.expect("only a tiled file has pending rows");
         let band = concat_batches(&first.schema(), &batches).expect("the batches have one schema");
-        let encoded = tiling::slice_band(&band, shape.page_rows)
-            .iter()
-            .try_for_each(|slice| encoder.append(&self.schema, slice));
+        let encoded = encoder.append(&self.schema, &tiling::slice_band(&band, shape.page_rows));
         encoded.map_err(|e| self.encode_error(e))
     }
 
@@ -575,27 +573,22 @@ impl Encoder {
     fn append(
         &mut self,
         schema: &Schema,
-        batch: &RecordBatch,
+        batches: &[RecordBatch],
     ) -> std::result::Result<(), ParquetError> {
         if self.group.is_empty() {
             self.start_row_group()?;
         }
-        for ((field, array), writer) in schema
-            .fields()
-            .iter()
-            .zip(batch.columns())
-            .zip(&mut self.group)
-        {
-            match writer {
-                ColumnWriter::Tag(tag) => tag.append(array.as_string_view())?,
-                ColumnWriter::Other(writer) => {
-                    for leaf in compute_leaves(field, array)? {
-                        writer.write(&leaf)?;
-                    }
-                }
-            }
-        }
-        self.group_rows += batch.num_rows();
+
+        parallel::map(self.group.iter_mut().enumerate(), |(column, writer)| {
+            let mut arrays = batches.iter().map(|batch| batch.column(column));
+            arrays.try_for_each(|array| match writer {
+                ColumnWriter::Tag(tag) => tag.append(array.as_string_view()),
+                ColumnWriter::Other(writer) => compute_leaves(schema.field(column), array)?
+                    .iter()
+                    .try_for_each(|leaf| writer.write(leaf)),
+            })
+        })?;
+        self.group_rows += batches.iter().map(RecordBatch::num_rows).sum::<usize>();
         Ok(())
     }
 
