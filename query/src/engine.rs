@@ -117,8 +117,8 @@ impl Engine {
             registry: registry.clone(),
             sources: Arc::new(sources),
         };
-        let scan_resources = ScanResources::new(&options, metrics.page_cache.clone());
-        let plan_cache = PlanCache::new(options.plan_cache_bytes, scan_resources.small_query_rows);
+        let scan_resources = Arc::new(ScanResources::new(&options, metrics.page_cache.clone()));
+        let plan_cache = PlanCache::new(options.plan_cache_bytes, scan_resources.clone());
         let sessions = Arc::new(SessionCache::new(env.clone(), &options, scan_resources));
         let distributed = DistributedRuntime::new(cluster.clone(), sessions.clone(), env);
 

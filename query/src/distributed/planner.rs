@@ -187,12 +187,13 @@ async fn split_into_stages(
     };
 
     let pin_scans = {
+        let threads = session.config().target_partitions();
         let nodes = nodes.clone();
         let query_ctx = query_ctx.clone();
         move |event: ScaleUpLeafNodeEvent<'_>| {
             let scan = event.plan.downcast_ref::<ShardScanExec>()?;
             Some(
-                pin_scan(scan, event.task_count, &nodes, &query_ctx)
+                pin_scan(scan, event.task_count, threads, &nodes, &query_ctx)
                     .map(ScaleUpLeafNodeEventResponse::new),
             )
         }
@@ -382,10 +383,11 @@ fn is_window(operator: &Arc<dyn ExecutionPlan>) -> Result<bool> {
     Ok(operator.is::<WindowAggExec>() || operator.is::<BoundedWindowAggExec>())
 }
 
-/// Splits `scan` into one variant per task.
+/// Splits `scan` into one variant per task, for nodes with `threads` query threads.
 fn pin_scan(
     scan: &ShardScanExec,
     tasks: usize,
+    threads: usize,
     nodes: &[NodeId],
     query_ctx: &QueryContext,
 ) -> Result<Arc<dyn ExecutionPlan>> {
@@ -417,7 +419,12 @@ fn pin_scan(
 
     // Several partitions stay several (see `ensure_no_ordered_shuffle`), and one stays one.
     let most_shards = shards.iter().map(Vec::len).max().unwrap_or(0);
-    let partitions = most_shards.max(2).min(scan_config.partitions);
+    let useful = if scan_config.is_divisible() {
+        threads
+    } else {
+        0
+    };
+    let partitions = most_shards.max(useful).max(2).min(scan_config.partitions);
     let variant = |shards: Vec<ShardId>| {
         let nodes = shards
             .iter()

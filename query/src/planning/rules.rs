@@ -11,7 +11,7 @@
 //! | [`analyzer`], [`logical`] | |
 //! | `inline_key_sources` (`execution`) | The optimizer has found the join keys. |
 //! | [`after_optimizer`] | The optimizer would undo these passes, or not recognize their functions. |
-//! | `session_for_one_task` (`session`) | The filters of the scan are final. |
+//! | `session_for_few_rows` (`session`) | The filters of the scan are final. |
 //! | `with_slot_calls` (`session`) | The estimate of the scan's rows needs the slots. |
 //! | DataFusion's physical planner, [`physical`] | |
 //! | `make_cancellable` (`session`) | No rule may see the operators that it adds. |
@@ -54,6 +54,7 @@ use super::optimizer::device_sort::DeviceSort;
 use super::optimizer::last_value::use_latest_rows;
 use super::optimizer::local_groups::LocalGroups;
 use super::optimizer::run_aggregate::RunAggregation;
+use super::optimizer::scan_partitions::ScanPartitions;
 use super::optimizer::series_filter::SeriesFilterPushdown;
 use super::optimizer::summary::SummaryPushdown;
 use super::optimizer::time_ordered_limit::TimeOrderedLimit;
@@ -203,6 +204,9 @@ pub(super) fn physical(
 
     if optimizations == Optimizations::On {
         rules.add(Arc::new(TimeOrderedLimit));
+        if optimizations.enables("scan_partitions") {
+            rules.add(Arc::new(ScanPartitions));
+        }
         rules.add(Arc::new(RunAggregation));
     }
     rules.add_remaining_builtin();

@@ -83,11 +83,10 @@ impl SessionCache {
     pub(crate) fn new(
         env: Arc<RuntimeEnv>,
         options: &QueryOptions,
-        scan_resources: ScanResources,
+        scan_resources: Arc<ScanResources>,
     ) -> SessionCache {
         let partitions = options.threads.max(MIN_PARTITIONS);
         let memory_bytes = options.memory_bytes;
-        let scan_resources = Arc::new(scan_resources);
         let mut base_config = SessionConfig::new()
             .with_target_partitions(partitions)
             .with_batch_size(options.batch_rows)
@@ -308,8 +307,8 @@ impl AlluviumQueryPlanner {
             let query_ctx = QueryContext::from_config(session.config())?;
             let mut logical = rules::after_optimizer(logical, &query_ctx)?;
 
-            let one_task = session_for_one_task(&logical, &query_ctx, session).await?;
-            let session = one_task
+            let fewer_tasks = session_for_few_rows(&logical, &query_ctx, session).await?;
+            let session = fewer_tasks
                 .as_deref()
                 .map_or(session, |state| state as &dyn Session);
             if session.config().get_extension::<SlotValues>().is_some() {
@@ -325,18 +324,14 @@ impl AlluviumQueryPlanner {
     }
 }
 
-/// Returns `session` with a single partition, if `plan` reads few rows of one table on this node.
-async fn session_for_one_task(
+/// Returns `session` with fewer partitions than threads, if `plan` reads few rows of one table on this node.
+async fn session_for_few_rows(
     plan: &LogicalPlan,
     query_ctx: &QueryContext,
     session: &dyn Session,
 ) -> Result<Option<Box<SessionState>>> {
     let config = session.config();
-    let max_rows = config
-        .get_extension::<ScanResources>()
-        .unwrap_or_default()
-        .small_query_rows;
-    let is_enabled = query_ctx.optimizations == Optimizations::On && max_rows > 0;
+    let is_enabled = query_ctx.optimizations == Optimizations::On;
     let Some((scan, table)) = only_scan(plan).filter(|_| is_enabled) else {
         return Ok(None);
     };
@@ -346,10 +341,12 @@ async fn session_for_one_task(
     let target = template.resolve(query_ctx, &values)?;
     let rows = template.expected_rows(query_ctx, &target).await?;
 
+    let resources = config.get_extension::<ScanResources>().unwrap_or_default();
+    let tasks = rows.map_or(usize::MAX, |rows| resources.tasks_for(rows));
     let state = session.as_any().downcast_ref::<SessionState>();
-    let state = state.filter(|_| rows.is_some_and(|rows| rows < max_rows));
+    let state = state.filter(|_| tasks < usize::MAX);
     let mut inputs = Arc::unwrap_or_clone(config.get_extension::<ScanInputs>().unwrap_or_default());
-    inputs.is_small = true;
+    inputs.tasks = Some(tasks);
     Ok(state.map(|state| Box::new(inputs.attach_to(state.clone()))))
 }
 

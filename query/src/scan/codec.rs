@@ -314,7 +314,7 @@ impl ScanSpec {
             nodes: self.nodes,
             row_estimates: Vec::new(),
             template: None,
-            is_small: false,
+            tasks: usize::MAX,
             local_decoders: None,
             can_merge: false,
             limit: self.limit,

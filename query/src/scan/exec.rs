@@ -1,5 +1,6 @@
 //! The leaf operator of every plan. It reads some columns of one table, with one partition per
-//! shard. If there is not enough memory for that, each partition reads several shards in turn.
+//! shard. If there is not enough memory for that, each partition reads several shards in turn. A
+//! scan without an order may also have several partitions per shard (`shared_streams`).
 //!
 //! Local shards are read directly (`scan::local`) and remote shards over RPC (`rpc::client`), so a
 //! plan can run on any node. Rows are ordered by tags and time, and the scan declares that ordering
@@ -46,6 +47,7 @@ use super::inputs::ScanInputs;
 use super::local::{LocalScan, ReadOrder};
 use super::resources::ScanResources;
 use super::series_filter::SeriesFilter;
+use super::shared_streams::{PartitionStreams, ShardStreams};
 use super::slots::SlotValues;
 use super::template::{ScanTarget, ScanTemplate};
 use crate::error::Error;
@@ -95,8 +97,8 @@ pub(crate) struct ScanConfig {
     pub row_estimates: Vec<Option<u64>>,
     /// The source of `request` and `shards`. Only the node that planned the scan has it.
     pub template: Option<Arc<ScanTemplate>>,
-    /// Whether the query runs as one task, because it reads few rows and only from this node.
-    pub is_small: bool,
+    /// See [`ScanResources::tasks_for`].
+    pub tasks: usize,
     /// Number of column decoders that reading in series order needs. It is known only on the node
     /// that planned the scan, and only if all shards were on that node.
     pub local_decoders: Option<usize>,
@@ -117,7 +119,17 @@ impl ScanConfig {
         self.shards.len() <= self.partitions || (self.partitions > 0 && !self.ordered)
     }
 
-    /// Returns the indexes of the shards that `partition` reads.
+    /// Returns whether several partitions can each read a part of a shard.
+    pub(crate) fn is_divisible(&self) -> bool {
+        self.kind == ScanKind::All
+            && !self.ordered
+            && self.summary.is_none()
+            && self.time_order.is_none()
+            && self.limit.is_none()
+            && !self.request.selects_few_devices()
+    }
+
+    /// Returns the indexes of the shards that `partition` reads, if no shard is divided.
     fn shards_of(&self, partition: usize) -> impl Iterator<Item = usize> + use<> {
         (partition..self.shards.len()).step_by(self.partitions.max(1))
     }
@@ -131,6 +143,8 @@ pub(crate) struct ShardScanExec {
     cluster: Arc<Cluster>,
     properties: Arc<PlanProperties>,
     metrics: ExecutionPlanMetricsSet,
+    /// Set if there are more partitions than shards. It serves one execution.
+    streams: Option<Arc<PartitionStreams>>,
 }
 
 impl ShardScanExec {
@@ -171,7 +185,8 @@ impl ShardScanExec {
             });
         }
 
-        let partitions = if inputs.is_small {
+        let tasks = inputs.tasks.unwrap_or(usize::MAX);
+        let partitions = if tasks == 1 {
             1
         } else {
             shards.len().min(resources.max_partitions)
@@ -187,7 +202,7 @@ impl ShardScanExec {
             kind,
             latest_rows: template.source().latest_rows.clone(),
             template: Some(Arc::new(template)),
-            is_small: inputs.is_small,
+            tasks,
             request,
             series_filter: None,
             summary: None,
@@ -222,17 +237,20 @@ impl ShardScanExec {
             && (is_sorted_by_tag || !query_ctx.optimizations.enables("unordered_groups"));
 
         // An ordered scan merges all sources at once; an unordered one reads them one at a time.
-        Ok(if !is_worth_merging && !scan.can_read_by_day() {
-            ShardScanExec::new(
-                ScanConfig {
-                    ordered: false,
-                    ..scan.config
-                },
-                scan.cluster,
-            )
-        } else {
-            scan
-        })
+        let has_order = scan.properties.output_ordering().is_some();
+        Ok(
+            if !has_order || (!is_worth_merging && !scan.can_read_by_day()) {
+                ShardScanExec::new(
+                    ScanConfig {
+                        ordered: false,
+                        ..scan.config
+                    },
+                    scan.cluster,
+                )
+            } else {
+                scan
+            },
+        )
     }
 
     /// Creates a scan from its configuration.
@@ -262,6 +280,7 @@ impl ShardScanExec {
             Boundedness::Bounded,
         );
         ShardScanExec {
+            streams: PartitionStreams::new(config.shards.len(), config.partitions),
             config,
             cluster,
             properties: Arc::new(properties),
@@ -278,6 +297,18 @@ impl ShardScanExec {
         &self.config.shards
     }
 
+    /// Returns the scan with more `partitions` and no order, if it can divide its shards among them.
+    pub(crate) fn with_partitions(&self, partitions: usize) -> Option<ShardScanExec> {
+        let config = ScanConfig {
+            partitions,
+            can_merge: false,
+            ordered: false,
+            ..self.config.clone()
+        };
+        (config.is_divisible() && partitions > config.shards.len())
+            .then(|| ShardScanExec::new(config, self.cluster.clone()))
+    }
+
     /// Lets the scan stop after `limit` rows per partition.
     pub(crate) fn with_limit(mut self, limit: Option<usize>) -> ShardScanExec {
         self.config.limit = limit;
@@ -290,7 +321,7 @@ impl ShardScanExec {
         &self,
         query_ctx: &QueryContext,
         values: &SlotValues,
-        small_query_rows: u64,
+        resources: &ScanResources,
     ) -> Result<Option<ShardScanExec>> {
         let config = &self.config;
         let Some(template) = &config.template else {
@@ -308,7 +339,7 @@ impl ShardScanExec {
 
         let rows = template.expected_rows(query_ctx, &target).await?;
         if rows.is_some() != config.local_decoders.is_some()
-            || rows.is_some_and(|rows| rows < small_query_rows) != config.is_small
+            || rows.map_or(usize::MAX, |rows| resources.tasks_for(rows)) != config.tasks
         {
             return Ok(None);
         }
@@ -463,9 +494,7 @@ impl ShardScanExec {
         {
             return ReadOrder::ByDay;
         }
-        let is_parallel = self.config.limit.is_none()
-            && !self.config.is_small
-            && optimizations.enables("parallel_scan");
+        let is_parallel = self.config.limit.is_none() && optimizations.enables("parallel_scan");
         ReadOrder::Any(ParallelScan {
             max_streams: if is_parallel {
                 threads.div_ceil(self.config.shards.len())
@@ -484,10 +513,24 @@ impl ShardScanExec {
         context: &TaskContext,
         runs: RunColumns,
     ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
+        if let Some(streams) = &self.streams {
+            let query_ctx = QueryContext::from_config(context.session_config())?;
+            let shard = self.config.shards[partition % self.config.shards.len()];
+            // A shard that may be skipped could be readable for one partition and not for another.
+            if self.config.is_divisible()
+                && query_ctx.optimizations == Optimizations::On
+                && query_ctx.partial == PartialResults::Reject
+                && self.node_of(shard, &query_ctx) == Some(query_ctx.placement().local_node())
+            {
+                let streams = Some(streams.take(partition)?);
+                return self.scan_shard(shard, partition, context, runs, streams);
+            }
+        }
+
         let shards = self
             .config
             .shards_of(partition)
-            .map(|i| self.scan_shard(self.config.shards[i], partition, context, runs))
+            .map(|i| self.scan_shard(self.config.shards[i], partition, context, runs, None))
             .collect::<Result<Vec<_>>>()?;
 
         let shards = stream::iter(shards);
@@ -502,13 +545,15 @@ impl ShardScanExec {
         })
     }
 
-    /// Returns the rows of one shard. Reading starts when the stream is first polled.
+    /// Returns the rows of one shard, or of one of its `shared` streams. Reading starts when the
+    /// stream is first polled.
     fn scan_shard(
         &self,
         shard: ShardId,
         partition: usize,
         context: &TaskContext,
         runs: RunColumns,
+        shared: Option<Arc<ShardStreams>>,
     ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
         let query_ctx = QueryContext::from_config(context.session_config())?;
         let baseline = BaselineMetrics::new(&self.metrics, partition);
@@ -530,6 +575,10 @@ impl ShardScanExec {
                     .unwrap_or_default();
                 let optimizations = query_ctx.optimizations;
                 let page_cache = resources.page_cache.clone();
+                let threads = match shared {
+                    Some(_) => self.config.partitions,
+                    None => resources.threads.min(self.config.tasks),
+                };
                 let read = LocalScan {
                     query_ctx: query_ctx.clone(),
                     shard,
@@ -537,14 +586,15 @@ impl ShardScanExec {
                     kind: self.local_kind(),
                     latest_rows: self.config.latest_rows.clone(),
                     series_filter: self.config.series_filter.clone(),
-                    order: self.read_order(optimizations, resources.threads, runs),
+                    order: self.read_order(optimizations, threads, runs),
+                    shared,
                     local_shards: self.count_shards_on(node, &query_ctx),
                     request: ScanRequest {
                         page_cache: page_cache.filter(|_| optimizations.enables("page_cache")),
                         ..self.config.request.clone()
                     },
                     summary: self.config.summary.clone(),
-                    starts_inline: self.config.is_small
+                    starts_inline: self.config.tasks == 1
                         || (self.config.summary.is_some() && self.config.local_decoders.is_some()),
                     time_order: self.time_ordered_params(),
                     limiter,
@@ -724,11 +774,12 @@ impl ExecutionPlan for ShardScanExec {
         Ok(self)
     }
 
-    /// Clears the dynamic filters, which are only valid for one execution.
+    /// Clears the dynamic filters and the streams, which are only valid for one execution.
     fn reset_state(self: Arc<Self>) -> Result<Arc<dyn ExecutionPlan>> {
         let mut scan = (*self).clone();
         scan.config.time_filter = DynamicTimeFilter::default();
         scan.metrics = ExecutionPlanMetricsSet::new();
+        scan.streams = PartitionStreams::new(scan.config.shards.len(), scan.config.partitions);
         Ok(Arc::new(scan))
     }
 
@@ -743,6 +794,7 @@ impl ExecutionPlan for ShardScanExec {
     ) -> Result<Arc<Statistics>> {
         let mut statistics = Statistics::new_unknown(&self.schema());
         let rows: Option<u64> = match args.partition() {
+            Some(_) if self.streams.is_some() => None,
             Some(partition) => self
                 .config
                 .shards_of(partition)
@@ -907,6 +959,9 @@ impl DisplayAs for ShardScanExec {
             shards.join(", "),
             self.describe_placement()
         )?;
+        if self.streams.is_some() && self.config.is_divisible() {
+            write!(f, ", partitions={}", self.config.partitions)?;
+        }
         write!(f, ", columns=[{}]", names.join(", "))?;
 
         let start = *self.config.request.times.start();

@@ -21,8 +21,8 @@ pub(crate) struct ScanInputs {
     /// The leading keys by which the query sorts rows that are not aggregated. A scan merges its
     /// sources to declare an ordering only if that starts with one of them.
     pub sort_keys: BTreeSet<String>,
-    /// Whether the query runs as one task, because it reads few rows and only from this node.
-    pub is_small: bool,
+    /// The number of tasks, if the query reads only from this node and is not worth all its threads.
+    pub tasks: Option<usize>,
 }
 
 impl ScanInputs {
@@ -31,15 +31,15 @@ impl ScanInputs {
         Ok(ScanInputs {
             declares_order: benefits_from_scan_order(plan)?,
             sort_keys: sort_keys(plan)?,
-            is_small: false,
+            tasks: None,
         })
     }
 
     /// Returns `session` with these inputs.
     pub(crate) fn attach_to(self, mut session: SessionState) -> SessionState {
         let config = session.config_mut();
-        if self.is_small {
-            config.options_mut().execution.target_partitions = 1;
+        if let Some(tasks) = self.tasks {
+            config.options_mut().execution.target_partitions = tasks;
         }
         config.set_extension(Arc::new(self));
         session

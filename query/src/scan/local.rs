@@ -13,7 +13,8 @@
 //! They start again on a blocking thread if they need a page that is not cached.
 //!
 //! A scan that promises no order is read as several streams at once, each with its own pull, so
-//! that it keeps all cores busy even if there are few shards.
+//! that it keeps all cores busy even if there are few shards. If the shard has several partitions,
+//! each reads only one of the streams.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -34,6 +35,7 @@ use storage::{ReadView, ScanRequest, Statistic};
 use tokio::task::{JoinError, JoinHandle};
 
 use super::exec::OutputLimiter;
+use super::shared_streams::ShardStreams;
 use crate::error::Error;
 use crate::options::{BATCH_ROWS, Optimizations};
 use crate::runtime::context::QueryContext;
@@ -73,6 +75,8 @@ pub(crate) struct LocalScan {
     pub(crate) latest_rows: Arc<LatestRows>,
     pub(crate) series_filter: Option<SeriesFilter>,
     pub(crate) order: ReadOrder,
+    /// The streams of the shard, if other partitions read it too.
+    pub(super) shared: Option<Arc<ShardStreams>>,
     /// Number of shards that the scan reads on this node, and so through one page cache.
     pub(crate) local_shards: usize,
     pub(crate) request: ScanRequest,
@@ -99,59 +103,20 @@ impl LocalScan {
             .map_err(|e| self.query_ctx.wrap_error(e))?;
         self.lag.set(self.query_ctx.lag_ms().unwrap_or(0) as usize);
 
-        let stopped = Arc::new(AtomicBool::new(false));
+        let streams = self.shared.clone().unwrap_or_default();
+        let partitions = match (&self.shared, self.order) {
+            (Some(_), ReadOrder::Any(options)) => options.max_streams,
+            _ => 1,
+        };
         let iterator_bytes = shard_read
             .as_ref()
-            .map_or(0, |shard_read| self.estimate_memory(&shard_read.view));
+            .map_or(0, |read| self.estimate_memory(&read.view) / partitions);
         self.reserve(iterator_bytes).await?;
 
-        let first_pull = shard_read.as_ref().map(|shard_read| {
-            let view = shard_read.view.clone();
-            let method = ScanMethod {
-                kind: self.kind,
-                latest_rows: self.latest_rows.clone(),
-                series_filter: self.series_filter.clone(),
-                order: self.order,
-                local_shards: self.local_shards,
-                time_order: self.time_order.clone(),
-                optimizations: self.query_ctx.optimizations,
-            };
-            let stopped = stopped.clone();
-            let request = ScanRequest {
-                cancelled: stopped.clone(),
-                ..self.request.clone()
-            };
-            let short_batch_rows = self.short_batch_threshold();
-            let summary = self.summary.clone();
-
-            let pull = move |batches: usize| {
-                let opened = match &summary {
-                    Some(statistics) => view.summarize(&request, statistics).map(|rows| vec![rows]),
-                    None => open_scan(view.clone(), method.clone(), request.clone()),
-                };
-                match opened {
-                    Ok(mut streams) => {
-                        let first = streams.pop().expect("a scan has a stream");
-                        PullResult {
-                            other_streams: streams,
-                            ..pull_batches(first, batches, short_batch_rows, &stopped)
-                        }
-                    }
-                    Err(e) => PullResult::new(VecDeque::new(), PullStatus::Failed(e)),
-                }
-            };
-
-            let needs_all = self.time_order.is_none() && self.limiter.remaining == usize::MAX;
-            let batches = if needs_all { BATCHES_PER_PULL } else { 1 };
-            let inline = self
-                .starts_inline
-                .then(|| storage::without_blocking(|| pull(batches)));
-            match inline.flatten() {
-                Some(pulled) => Either::Left(ready(Ok(pulled))),
-                None => on_blocking_thread(move || pull(1)),
-            }
-        });
-
+        let first_pull = match &shard_read {
+            Some(read) => self.first_pull(read.view.clone(), &streams).await?,
+            None => None,
+        };
         let state = LocalScanState {
             scan: self,
             unconfirmed: shard_read,
@@ -159,11 +124,67 @@ impl LocalScan {
             ready: VecDeque::new(),
             pending_pulls: first_pull.into_iter().collect(),
             paused: None,
-            stopped,
+            streams,
         };
         Ok(stream::try_unfold(state, |mut state| async move {
             let batch = state.next().await?;
             Ok(batch.map(|batch| (batch, state)))
+        }))
+    }
+
+    /// Opens the scan and starts to read. Returns `None` if other partitions read all its streams.
+    async fn first_pull(
+        &self,
+        view: Arc<ReadView>,
+        streams: &ShardStreams,
+    ) -> Result<Option<PendingPull>> {
+        let method = ScanMethod {
+            kind: self.kind,
+            latest_rows: self.latest_rows.clone(),
+            series_filter: self.series_filter.clone(),
+            order: self.order,
+            local_shards: self.local_shards,
+            time_order: self.time_order.clone(),
+            optimizations: self.query_ctx.optimizations,
+        };
+        let stopped = streams.stopped.clone();
+        let request = ScanRequest {
+            cancelled: stopped.clone(),
+            ..self.request.clone()
+        };
+        let short_batch_rows = self.short_batch_threshold();
+        let summary = self.summary.clone();
+        let open = move || match &summary {
+            Some(statistics) => view.summarize(&request, statistics).map(|rows| vec![rows]),
+            None => open_scan(view.clone(), method.clone(), request.clone()),
+        };
+
+        if self.shared.is_some() {
+            let (query_ctx, shard) = (self.query_ctx.clone(), self.shard);
+            let to_error = move |e| query_ctx.wrap_error(Error::from_scan_error(shard, e));
+            let rows = streams.take(move || open().map_err(to_error)).await?;
+            let pull = move |rows| pull_batches(rows, BATCHES_PER_PULL, short_batch_rows, &stopped);
+            return Ok(rows.map(|rows| on_blocking_thread(move || pull(rows))));
+        }
+
+        let pull = move |batches: usize| match open() {
+            Ok(mut streams) => {
+                let first = streams.pop().expect("a scan has a stream");
+                PullResult {
+                    other_streams: streams,
+                    ..pull_batches(first, batches, short_batch_rows, &stopped)
+                }
+            }
+            Err(e) => PullResult::new(VecDeque::new(), PullStatus::Failed(e)),
+        };
+        let needs_all = self.time_order.is_none() && self.limiter.remaining == usize::MAX;
+        let batches = if needs_all { BATCHES_PER_PULL } else { 1 };
+        let inline = self
+            .starts_inline
+            .then(|| storage::without_blocking(|| pull(batches)));
+        Ok(Some(match inline.flatten() {
+            Some(pulled) => Either::Left(ready(Ok(pulled))),
+            None => on_blocking_thread(move || pull(1)),
         }))
     }
 
@@ -352,7 +373,7 @@ fn pull_batches(
     PullResult::new(batches, PullStatus::More(rows))
 }
 
-/// A local shard scan in progress. Dropping it signals the blocking threads to stop.
+/// A local shard scan in progress.
 struct LocalScanState {
     scan: LocalScan,
     /// The read view, until it is confirmed. No rows may be returned before that.
@@ -364,7 +385,7 @@ struct LocalScanState {
     pending_pulls: FuturesUnordered<PendingPull>,
     /// The iterator of a time-ordered scan, paused until the consumer requests more rows.
     paused: Option<BatchIter>,
-    stopped: Arc<AtomicBool>,
+    streams: Arc<ShardStreams>,
 }
 
 impl LocalScanState {
@@ -454,16 +475,10 @@ impl LocalScanState {
     }
 
     fn start_pull(&mut self, rows: BatchIter, n: usize) {
-        let stopped = self.stopped.clone();
+        let stopped = self.streams.stopped.clone();
         let short_batch_rows = self.scan.short_batch_threshold();
         self.pending_pulls.push(on_blocking_thread(move || {
             pull_batches(rows, n, short_batch_rows, &stopped)
         }));
-    }
-}
-
-impl Drop for LocalScanState {
-    fn drop(&mut self) {
-        self.stopped.store(true, Ordering::Relaxed);
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod pruning;
 pub(crate) mod pushdown;
 pub(crate) mod resources;
 pub(crate) mod series_filter;
+mod shared_streams;
 pub(crate) mod slots;
 pub(crate) mod table_provider;
 pub(crate) mod template;

@@ -22,7 +22,7 @@ pub(crate) struct ScanResources {
     /// Maximum number of column decoders that one scan opens in order to merge its files.
     pub(crate) max_decoders: usize,
     /// See [`QueryOptions::small_query_rows`].
-    pub(crate) small_query_rows: u64,
+    small_query_rows: u64,
 }
 
 impl Default for ScanResources {
@@ -53,6 +53,21 @@ impl ScanResources {
             } else {
                 0
             },
+        }
+    }
+
+    /// Returns the number of tasks that a query of `rows` rows is worth, or `usize::MAX` for one
+    /// task per thread. It is a power of two, so that a cached plan suits a range of sizes.
+    pub(crate) fn tasks_for(&self, rows: u64) -> usize {
+        match rows.checked_div(self.small_query_rows) {
+            Some(0) => 1,
+            Some(multiple) => {
+                let tasks = ((multiple / 2).min(self.threads as u64) as usize).next_power_of_two();
+                Some(tasks.max(2))
+                    .filter(|tasks| *tasks < self.threads)
+                    .unwrap_or(usize::MAX)
+            }
+            None => usize::MAX,
         }
     }
 }

@@ -137,7 +137,7 @@ impl ScanRequest {
     }
 
     /// Returns whether the request is for so few devices that one thread reads them quickly.
-    pub(crate) fn selects_few_devices(&self) -> bool {
+    pub fn selects_few_devices(&self) -> bool {
         const FEW_DEVICES: usize = 64;
         self.estimate_matching_series(usize::MAX) <= FEW_DEVICES
     }

@@ -100,6 +100,7 @@ fn device_column_of_scan(scan: &ShardScanExec) -> Option<DeviceColumn> {
     let request = &scan.config().request;
     if config.local_decoders.is_none()
         || config.summary.is_some()
+        || config.partitions > config.shards.len()
         || matches!(config.kind, ScanKind::Buckets(_))
     {
         return None;

@@ -5,6 +5,7 @@ pub(crate) mod device_sort;
 pub(crate) mod last_value;
 pub(crate) mod local_groups;
 pub(crate) mod run_aggregate;
+pub(crate) mod scan_partitions;
 pub(crate) mod series_filter;
 mod substitute;
 pub(crate) mod summary;

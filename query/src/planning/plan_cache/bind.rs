@@ -36,7 +36,7 @@ pub(super) async fn bind_plan(
     let mut scan: Option<Plan> = None;
     if let Some(planned) = leaf.downcast_ref::<ShardScanExec>() {
         let Some(bound) = planned
-            .bind(query_ctx, values, cache.small_query_rows)
+            .bind(query_ctx, values, &cache.scan_resources)
             .await?
         else {
             return Ok(None);

@@ -42,6 +42,7 @@ pub(crate) use self::fingerprint::{CacheKey, Fingerprint, Literal, MAX_CACHED_SQ
 pub(crate) use self::inputs::InputRewrite;
 pub(crate) use self::slot_formulas::SlotFormulas;
 use crate::runtime::context::QueryContext;
+use crate::scan::resources::ScanResources;
 
 /// Maximum number of fingerprints. A full cache is cleared, which costs one planning pass per plan.
 const MAX_FINGERPRINTS: usize = 1_024;
@@ -58,7 +59,7 @@ pub(crate) struct PlanCache {
     state: Mutex<CacheState>,
     options: ConfigOptions,
     max_bytes: usize,
-    small_query_rows: u64,
+    scan_resources: Arc<ScanResources>,
 }
 
 #[derive(Default)]
@@ -78,14 +79,14 @@ struct CacheEntry {
 }
 
 impl PlanCache {
-    /// Creates a cache of about `max_bytes`. Queries of fewer than `small_query_rows` rows have
-    /// their own plans.
-    pub(crate) fn new(max_bytes: usize, small_query_rows: u64) -> PlanCache {
+    /// Creates a cache of about `max_bytes`. Queries for which `scan_resources` has different
+    /// numbers of tasks have different plans.
+    pub(crate) fn new(max_bytes: usize, scan_resources: Arc<ScanResources>) -> PlanCache {
         PlanCache {
             state: Mutex::default(),
             options: ConfigOptions::default(),
             max_bytes,
-            small_query_rows,
+            scan_resources,
         }
     }
 

@@ -1,0 +1,64 @@
+//! The state of a scan that has more partitions than shards (decision 0085).
+//!
+//! Each partition then reads one of the streams of its shard. They take their tasks from one queue,
+//! so a partition has whatever rows its stream happens to read.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use datafusion::common::{DataFusionError, Result, internal_datafusion_err};
+use parking_lot::Mutex;
+use sql::runtime::accounting::MemoryAccount;
+use storage::scan::BatchIter;
+use tokio::sync::OnceCell;
+
+/// The streams of one shard in one execution. Dropping them signals the blocking threads to stop.
+#[derive(Default)]
+pub(crate) struct ShardStreams {
+    unread: OnceCell<Mutex<Vec<BatchIter>>>,
+    pub(super) stopped: Arc<AtomicBool>,
+}
+
+impl ShardStreams {
+    /// Returns a stream that no other partition reads, if one is left. The first caller runs `open`
+    /// on a blocking thread.
+    pub(super) async fn take(
+        &self,
+        open: impl FnOnce() -> Result<Vec<BatchIter>> + Send + 'static,
+    ) -> Result<Option<BatchIter>> {
+        let unread = self.unread.get_or_try_init(async || {
+            let account = MemoryAccount::current();
+            let opened = tokio::task::spawn_blocking(move || account.charge(open)).await;
+            opened
+                .map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?
+                .map(Mutex::new)
+        });
+        Ok(unread.await?.lock().pop())
+    }
+}
+
+impl Drop for ShardStreams {
+    fn drop(&mut self) {
+        self.stopped.store(true, Ordering::Relaxed);
+    }
+}
+
+/// The streams of each partition's shard, until the partition is executed.
+pub(super) struct PartitionStreams(Mutex<Vec<Option<Arc<ShardStreams>>>>);
+
+impl PartitionStreams {
+    /// Assigns the shards to the partitions in turn. Returns `None` unless there are more partitions.
+    pub(super) fn new(shards: usize, partitions: usize) -> Option<Arc<PartitionStreams>> {
+        (1..partitions).contains(&shards).then(|| {
+            let streams: Vec<_> = (0..shards).map(|_| Some(Arc::default())).collect();
+            let assigned = streams.into_iter().cycle().take(partitions).collect();
+            Arc::new(PartitionStreams(Mutex::new(assigned)))
+        })
+    }
+
+    /// Returns the streams of `partition`. Fails the second time, because their rows are gone.
+    pub(super) fn take(&self, partition: usize) -> Result<Arc<ShardStreams>> {
+        let streams = self.0.lock().get_mut(partition).and_then(Option::take);
+        streams.ok_or_else(|| internal_datafusion_err!("scan partition {partition} was run twice"))
+    }
+}
