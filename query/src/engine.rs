@@ -166,7 +166,7 @@ impl Engine {
 
     /// Returns the memory pool that all queries share.
     pub fn memory_pool(&self) -> &dyn MemoryPool {
-        self.executor.sessions.pool()
+        &**self.executor.sessions.pool()
     }
 
     /// Returns the handle of the query runtime.

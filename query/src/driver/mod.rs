@@ -26,7 +26,7 @@ use crate::commands::run::CommandContext;
 use crate::commands::syntax::kind::CommandKind;
 use crate::commands::syntax::parser;
 use crate::error::Error;
-use crate::execution::output::{PlanOutput, ResultSenders, StartedQuery, log_failure};
+use crate::execution::output::{PlanOutput, ResultSenders, StartedQuery, fail_before_rows};
 use crate::execution::{ExecutionScope, Executor, FailedAttempt, QueryExecution, QueryRequest};
 use crate::runtime::context::QueryContext;
 use crate::runtime::memory::pool::QueryMemoryPool;
@@ -68,6 +68,7 @@ impl Executor {
             schema: header.schema,
             is_small: header.is_small,
             receiver,
+            current: None,
             query_ctx: header.query_ctx,
             killed,
             started,
@@ -127,16 +128,19 @@ impl QueryExecution {
     ) -> Option<AbortOnDrop<()>> {
         let span = tracing::info_span!("query", id = permit.id, database = &*self.database);
         let forwarded = Box::pin(self.try_forward(&mut permit).instrument(span.clone())).await;
+        let pool = self.executor.sessions.pool().clone();
         let driver = match forwarded {
             Some(Ok(query)) if query.is_small() => {
-                let sending = query.send_results(permit, senders, PanicGuard::new(None));
+                let sending = query.send_results(permit, senders, PanicGuard::new(None), pool);
                 Box::pin(sending.instrument(span)).await;
                 return None;
             }
             Some(Ok(query)) => {
                 let query_key = panic_guard::next_query_key();
                 let guard = PanicGuard::new(Some(query_key.clone()));
-                let sending = query.send_results(permit, senders, guard).instrument(span);
+                let sending = query
+                    .send_results(permit, senders, guard, pool)
+                    .instrument(span);
                 runtime.spawn(panic_guard::with_query_key(query_key, sending))
             }
             not_forwarded => {
@@ -158,14 +162,11 @@ impl QueryExecution {
     ) {
         let query_key = panic_guard::next_query_key();
         let guard = PanicGuard::new(Some(query_key.clone()));
+        let pool = self.executor.sessions.pool().clone();
         let work = async move {
             match self.first_rows(previous_failure, &mut permit).await {
-                Ok(query) => query.send_results(permit, senders, guard).await,
-                Err(e) => {
-                    log_failure(&e);
-                    permit.finish(Err(&e));
-                    let _ = senders.0.send(Err(e)); // The client may have disconnected.
-                }
+                Ok(query) => query.send_results(permit, senders, guard, pool).await,
+                Err(e) => fail_before_rows(permit, senders.0, e),
             }
         };
         panic_guard::with_query_key(query_key, work).await;
@@ -179,7 +180,7 @@ impl QueryExecution {
         permit: &mut QueryPermit,
     ) -> Result<StartedQuery> {
         let pool = self.executor.sessions.pool();
-        let account = MemoryAccount::current_or_new(pool, &permit.cancellation)?;
+        let account = MemoryAccount::current_or_new(&**pool, &permit.cancellation)?;
         let started = account
             .charge_future(pin!(self.start_with_retries(previous_failure, permit)))
             .await

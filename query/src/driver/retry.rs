@@ -199,7 +199,7 @@ impl QueryExecution {
     async fn wait_for_memory(&self, query_ctx: &QueryContext, retry: &mut MemoryRetry) -> bool {
         let remaining = query_ctx.cancellation.time_remaining();
         let deadline = tokio::time::Instant::now() + remaining.saturating_sub(DEADLINE_MARGIN);
-        retry.wait(self.executor.sessions.pool(), deadline).await
+        retry.wait(&**self.executor.sessions.pool(), deadline).await
     }
 
     /// Returns whether another attempt may succeed after `e`, given the earlier `failures` of the

@@ -13,10 +13,12 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::concat_batches;
 use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::execution::SendableRecordBatchStream;
+use datafusion::execution::memory_pool::MemoryPool;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::stream::{EmptyRecordBatchStream, RecordBatchStreamAdapter};
 use futures::{StreamExt, TryStreamExt, stream};
 use model::ErrorKind;
+use sql::arrays::row_size::retained_bytes;
 use sql::runtime::cancel::QueryCancellation;
 use tokio::sync::{mpsc, oneshot};
 
@@ -26,6 +28,7 @@ use crate::error::Error;
 use crate::execution::outcome::CommandOutcome;
 use crate::options::BATCH_ROWS;
 use crate::runtime::context::QueryContext;
+use crate::runtime::memory::results::{ResultMemory, detach};
 use crate::runtime::panic_guard::PanicGuard;
 use crate::runtime::registry::QueryPermit;
 use crate::runtime::result_stream::{ResultMessage, wait_for_cancellation};
@@ -108,6 +111,8 @@ pub(crate) struct StartedQuery {
     first: Option<RecordBatch>,
     /// Whether no batch follows `first`.
     is_complete: bool,
+    /// The size of the batches that are in memory, including `first`.
+    buffered_bytes: usize,
 }
 
 impl StartedQuery {
@@ -124,6 +129,8 @@ impl StartedQuery {
         let mut buffered_rows = 0;
         let mut buffered_bytes = 0;
         let schema = output.stream.schema();
+        let detached = output.stream.map(|batch| detach(batch?));
+        output.stream = Box::pin(RecordBatchStreamAdapter::new(schema.clone(), detached));
 
         while buffered.len() < 2
             || (buffered_rows <= BATCH_ROWS && buffered_bytes <= MAX_BUFFERED_BYTES)
@@ -143,6 +150,7 @@ impl StartedQuery {
             buffered.push_back(batch);
         }
 
+        let buffered_bytes = buffered.iter().map(retained_bytes).sum();
         let first = buffered.pop_front();
         let is_complete = buffered.is_empty();
         output.stream = Box::pin(RecordBatchStreamAdapter::new(
@@ -155,6 +163,7 @@ impl StartedQuery {
             output,
             first,
             is_complete,
+            buffered_bytes,
         })
     }
 
@@ -173,16 +182,27 @@ impl StartedQuery {
         mut permit: QueryPermit,
         (header_sender, sender): ResultSenders,
         panic_guard: PanicGuard,
+        pool: Arc<dyn MemoryPool>,
     ) {
         let is_small = self.is_small();
         let StartedQuery {
             query_ctx,
             mut output,
             first,
+            buffered_bytes,
             ..
         } = self;
 
         let runner = CancellableRunner(permit.cancellation.clone());
+        let mut memory = None;
+        if !is_small {
+            let reserved = ResultMemory::new(&pool, &runner.0, buffered_bytes);
+            match runner.run(&mut permit, Box::pin(reserved)).await.flatten() {
+                Ok(reserved) => memory = Some(reserved),
+                Err(e) => return fail_before_rows(permit, header_sender, e),
+            }
+        }
+
         let mut killed = permit.killed.clone();
         if header_sender
             .send(Ok(ResultHeader {
@@ -205,10 +225,14 @@ impl StartedQuery {
                 .rows_returned
                 .fetch_add(batch.num_rows() as u64, Ordering::Relaxed);
 
-            match runner
-                .run(&mut permit, sender.send(ResultMessage::Rows(batch)))
-                .await
-            {
+            let send = async {
+                let memory = match &memory {
+                    Some(memory) => Some(Box::pin(memory.admit(&batch)).await?),
+                    None => None,
+                };
+                Ok(sender.send(ResultMessage::Rows(batch, memory)).await)
+            };
+            match runner.run(&mut permit, send).await.flatten() {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
                 Err(e) => break Some(e),
@@ -223,7 +247,7 @@ impl StartedQuery {
             }
         };
 
-        drop(output.stream);
+        drop((output.stream, memory));
         if let (None, Some(plan)) = (&failure, output.distributed_plan) {
             collect_remote_stats(plan, &query_ctx).await;
         }
@@ -252,6 +276,17 @@ impl StartedQuery {
     }
 }
 
+/// Ends a query that has failed before it returned any rows.
+pub(crate) fn fail_before_rows(
+    permit: QueryPermit,
+    header_sender: oneshot::Sender<Result<ResultHeader>>,
+    e: Error,
+) {
+    log_failure(&e);
+    permit.finish(Err(&e));
+    let _ = header_sender.send(Err(e)); // The client may have disconnected.
+}
+
 fn fits_small_result(schema: &SchemaRef, rows: usize, bytes: usize) -> bool {
     rows * schema.fields().len() <= SMALL_RESULT_VALUES && bytes <= SMALL_RESULT_BYTES
 }
@@ -274,7 +309,7 @@ impl CancellableRunner {
 }
 
 /// Logs a failed query at the level that matches the error's kind.
-pub(crate) fn log_failure(e: &Error) {
+fn log_failure(e: &Error) {
     match e.kind() {
         _ if matches!(e, Error::Abandoned) => tracing::debug!("query abandoned"),
         ErrorKind::InvalidRequest => tracing::debug!(error = %e.log_text(), "query failed"),

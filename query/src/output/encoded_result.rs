@@ -220,10 +220,22 @@ async fn encode_results(
                 Ok(bytes) => buffer.extend(bytes),
                 Err(e) => break 'rows Chunk::Failed(e),
             }
-            has_started |= buffer.len() >= CHUNK_BYTES;
-            if buffer.len() >= CHUNK_BYTES && !send(Chunk::Bytes(std::mem::take(&mut buffer))).await
-            {
-                return;
+            if buffer.len() < CHUNK_BYTES {
+                continue;
+            }
+
+            // The text waits here, where it is counted, and not in the queues of the connection.
+            has_started = true;
+            let text = std::mem::take(&mut buffer);
+            let _memory = results.current.as_ref().map(|batch| {
+                let memory = batch.reservation.new_empty();
+                memory.grow(text.capacity());
+                memory
+            });
+            for chunk in text.chunks(2 * CHUNK_BYTES) {
+                if !send(Chunk::Bytes(chunk.to_vec())).await {
+                    return;
+                }
             }
         }
     };

@@ -110,8 +110,8 @@ impl SessionCache {
     }
 
     /// Returns the memory pool shared by all queries.
-    pub(crate) fn pool(&self) -> &dyn MemoryPool {
-        self.env.memory_pool.as_ref()
+    pub(crate) fn pool(&self) -> &Arc<dyn MemoryPool> {
+        &self.env.memory_pool
     }
 
     /// Removes all pages from the page cache.

@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, watch};
 use crate::Result;
 use crate::error::Error;
 use crate::runtime::context::{Lag, QueryContext};
+use crate::runtime::memory::results::BatchMemory;
 
 /// Number of batches buffered for a slow client.
 pub const RESULT_CHANNEL_CAPACITY: usize = 4;
@@ -29,7 +30,8 @@ const CANCELLATION_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// A message from the executing query to its [`ResultStream`]. The result is incomplete unless
 /// `End` arrives.
 pub(crate) enum ResultMessage {
-    Rows(RecordBatch),
+    /// Only a small result has no reservation.
+    Rows(RecordBatch, Option<BatchMemory>),
     End,
     Failed(Error),
 }
@@ -41,6 +43,8 @@ pub struct ResultStream {
     /// Whether the result is already complete and has only a few rows.
     pub(crate) is_small: bool,
     pub(crate) receiver: mpsc::Receiver<ResultMessage>,
+    /// The memory of the batch that was returned last.
+    pub(crate) current: Option<BatchMemory>,
     pub(crate) query_ctx: Arc<QueryContext>,
     pub(crate) killed: watch::Receiver<bool>,
     pub(crate) started: Instant,
@@ -89,8 +93,9 @@ impl ResultStream {
     }
 
     /// Returns the next batch, or `None` once the result is complete. The stream ends after an
-    /// error.
+    /// error. The batch counts towards the memory of queries until the next call.
     pub async fn next(&mut self) -> Option<Result<RecordBatch>> {
+        self.current = None;
         if self.finished {
             return None;
         }
@@ -101,7 +106,10 @@ impl ResultStream {
             e = wait_for_cancellation(&self.query_ctx.cancellation, &mut self.killed) => Some(ResultMessage::Failed(e)),
         };
         match message {
-            Some(ResultMessage::Rows(batch)) => return Some(Ok(batch)),
+            Some(ResultMessage::Rows(batch, memory)) => {
+                self.current = memory;
+                return Some(Ok(batch));
+            }
             Some(ResultMessage::End) => {
                 self.finished = true;
                 return None;

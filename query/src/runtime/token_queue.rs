@@ -21,12 +21,14 @@ const MAX_WAITING: usize = 128;
 
 /// The queues of the tokens that have a query. A token is known by its name and creation time.
 pub(super) struct TokenQueues {
-    queues: Mutex<HashMap<TokenKey, Weak<TokenQueue>>>,
+    queues: Mutex<HashMap<TokenKey, TokenState>>,
     max_running: usize,
     waiting: Gauge,
 }
 
 type TokenKey = (String, Option<Timestamp>);
+/// The share outlives the queue while the token has unread results.
+type TokenState = (Weak<TokenQueue>, Weak<MemoryShare>);
 
 struct TokenQueue {
     /// One permit for each query that runs or waits.
@@ -95,17 +97,20 @@ impl TokenQueues {
     fn queue_of(&self, access: &Access) -> Arc<TokenQueue> {
         let key = (access.name().to_owned(), access.created());
         let mut queues = self.queues.lock();
-        if let Some(queue) = queues.get(&key).and_then(Weak::upgrade) {
+        let known = queues.get(&key);
+        if let Some(queue) = known.and_then(|(queue, _)| queue.upgrade()) {
             return queue;
         }
 
         let queue = Arc::new(TokenQueue {
             places: Arc::new(Semaphore::new(self.max_running + MAX_WAITING)),
             turns: Arc::new(Semaphore::new(self.max_running)),
-            memory: Arc::default(),
+            memory: known
+                .and_then(|(_, memory)| memory.upgrade())
+                .unwrap_or_default(),
         });
-        queues.retain(|_, queue| queue.strong_count() > 0);
-        queues.insert(key, Arc::downgrade(&queue));
+        queues.retain(|_, (_, memory)| memory.strong_count() > 0);
+        queues.insert(key, (Arc::downgrade(&queue), Arc::downgrade(&queue.memory)));
         queue
     }
 }
