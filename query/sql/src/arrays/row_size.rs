@@ -32,7 +32,7 @@ pub fn is_copied_type(data_type: &DataType) -> bool {
 }
 
 /// Returns whether repeated values of this type share their data, however large it is.
-pub(crate) fn is_view_type(data_type: &DataType) -> bool {
+pub fn is_view_type(data_type: &DataType) -> bool {
     matches!(data_type, DataType::Utf8View | DataType::BinaryView)
 }
 

@@ -3,7 +3,8 @@
 //! Each expression stays within the batch size limit, but an operator evaluates all of them before
 //! it emits a batch: a hundred casts to a 16 kB type take 13 GB. If a plan has more than a few such
 //! expressions, each is wrapped in a function that checks whether the query may continue. A string
-//! view or a dictionary is also checked before a cast materializes it.
+//! view or a dictionary is also checked before a cast materializes it, and so is an argument of an
+//! aggregate or window function that may repeat a large constant.
 
 use datafusion::arrow::array::{Array, AsArray};
 use datafusion::arrow::datatypes::DataType;
@@ -26,6 +27,8 @@ use crate::walk::{WalkPlan, WalkTree};
 const MAX_UNCHECKED_COPIES: usize = 4;
 /// Maximum size of a copy that is made without regard to the available memory.
 const MAX_UNCHECKED_BYTES: usize = 16 << 20;
+/// Maximum size of a constant whose copies for a whole batch need no check.
+const MAX_UNCHECKED_CONSTANT_BYTES: usize = MAX_UNCHECKED_BYTES / 8_192;
 
 /// Registers the check function.
 pub(crate) fn register(session: &mut SessionState) {
@@ -35,20 +38,21 @@ pub(crate) fn register(session: &mut SessionState) {
 /// Inserts the checks into an optimized plan.
 pub fn insert_budget_checks(plan: LogicalPlan) -> Result<LogicalPlan> {
     let mut copy_count = 0;
-    let mut has_materializing_cast = false;
+    let mut has_shared_strings = false;
     plan.apply_dyn(|plan_node| {
         let schema = merge_schema(&plan_node.inputs());
         plan_node.apply_expressions_dyn(|expression| {
             expression.apply_dyn(|sub_expr| {
                 copy_count += usize::from(copies_large_values(sub_expr, &schema));
-                has_materializing_cast |= materializes_views(sub_expr, &schema);
+                has_shared_strings |=
+                    materializes_views(sub_expr, &schema) || is_large_constant(sub_expr);
                 Ok(TreeNodeRecursion::Continue)
             })
         })?;
         Ok(TreeNodeRecursion::Continue)
     })?;
 
-    if copy_count <= MAX_UNCHECKED_COPIES && !has_materializing_cast {
+    if copy_count <= MAX_UNCHECKED_COPIES && !has_shared_strings {
         return Ok(plan);
     }
 
@@ -80,6 +84,10 @@ fn wrap_expr(
 ) -> Result<Transformed<Expr>> {
     let is_copy = copies_large_values(&sub_expr, schema);
     let is_materializing = materializes_views(&sub_expr, schema);
+    let keeps_arguments = matches!(
+        sub_expr,
+        Expr::AggregateFunction(_) | Expr::WindowFunction(_)
+    );
     let mut is_first = true;
     let sub_expr = sub_expr.map_children_dyn(|child| {
         let child = wrap_expr(
@@ -88,7 +96,9 @@ fn wrap_expr(
             check_all,
             std::mem::take(&mut is_first) && is_copy,
         )?;
-        Ok(if is_materializing {
+        let repeats_constant =
+            keeps_arguments && child.data.exists_dyn(|part| Ok(is_large_constant(part)))?;
+        Ok(if is_materializing || repeats_constant {
             Transformed::yes(BudgetCheck.wrap(child.data))
         } else {
             child
@@ -115,6 +125,14 @@ fn copies_large_values(sub_expr: &Expr, schema: &DFSchema) -> bool {
             | Expr::ScalarFunction(_)
             | Expr::HigherOrderFunction(_)
     ) && sub_expr.get_type(schema).is_ok_and(is_large)
+}
+
+/// Returns whether an expression is a constant with large strings, which all rows would share.
+fn is_large_constant(sub_expr: &Expr) -> bool {
+    let values = sub_expr
+        .as_literal()
+        .and_then(|value| value.to_array().ok());
+    values.is_some_and(|values| shared_bytes(&values) > MAX_UNCHECKED_CONSTANT_BYTES)
 }
 
 /// Returns whether an expression is a cast that copies shared strings for each row.
@@ -151,8 +169,8 @@ impl IdentityFunction for BudgetCheck {
         let limit = MAX_UNSPLITTABLE_BYTES.min(MemoryAccount::current().available_bytes());
         if bytes > limit {
             return resources_err!(
-                "the strings of one batch would take {bytes} bytes, the limit is {limit}: remove \
-                 the cast, or shorten the strings first"
+                "the strings of one batch would take {bytes} bytes, the limit is {limit}: shorten \
+                 the strings first, or remove the cast if they have one"
             );
         }
         Ok(())

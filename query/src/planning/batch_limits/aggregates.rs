@@ -1,12 +1,17 @@
 //! Limits the input batches of aggregates, which may retain a copy of each row and report it to the
 //! memory pool late or never.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use datafusion::common::Result;
+use datafusion::arrow::array::RecordBatch;
+use datafusion::common::tree_node::TreeNodeRecursion;
+use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::SendableRecordBatchStream;
+use datafusion::physical_expr::expressions::Column;
+use datafusion::physical_expr::utils::collect_columns;
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion::physical_plan::aggregates::AggregateExec;
+use datafusion::physical_plan::aggregates::{AggregateExec, AggregateInputMode};
 
 use super::inspect_exec::{BatchInspector, PartitionExecution, inspect_inputs, slice_batch};
 use super::split_batch;
@@ -16,16 +21,50 @@ const MAX_SETS_PER_FULL_BATCH: usize = 8;
 
 /// Applies the limits if the operator is an aggregate.
 pub(crate) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    match operator
-        .downcast_ref::<AggregateExec>()
-        .map(|aggregate| aggregate.group_expr().groups().len())
-    {
-        None => Ok(operator),
-        Some(..=MAX_SETS_PER_FULL_BATCH) => inspect_inputs(operator, SplitLargeBatches),
-        Some(sets) => inspect_inputs(
-            inspect_inputs(operator, SplitForGroupingSets(sets))?,
-            SplitLargeBatches,
-        ),
+    let Some(aggregate) = operator.downcast_ref::<AggregateExec>() else {
+        return Ok(operator);
+    };
+    let sets = aggregate.group_expr().groups().len();
+    let reads_rows = aggregate.mode().input_mode() == AggregateInputMode::Raw;
+
+    // All arguments are evaluated at once, so a column counts once for each.
+    let schema = aggregate.input().schema();
+    let mut arguments = Vec::new();
+    aggregate.apply_expressions(&mut |expression| {
+        arguments.extend(collect_columns(expression).iter().map(Column::index));
+        Ok(TreeNodeRecursion::Continue)
+    })?;
+    arguments.retain(|column| {
+        let field = schema.fields().get(*column).filter(|_| reads_rows);
+        field.is_some_and(|field| !field.data_type().is_primitive())
+    });
+
+    let mut operator = operator;
+    if sets > MAX_SETS_PER_FULL_BATCH {
+        operator = inspect_inputs(operator, SplitForGroupingSets(sets))?;
+    }
+    if BTreeSet::from_iter(&arguments).len() < arguments.len() {
+        operator = inspect_inputs(operator, SplitByColumns(arguments.into()))?;
+    }
+    inspect_inputs(operator, SplitLargeBatches)
+}
+
+/// Splits batches so that a copy of these columns is small. A column may be listed several times.
+#[derive(Debug)]
+struct SplitByColumns(Arc<[usize]>);
+
+impl BatchInspector for SplitByColumns {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let columns = self.0.clone();
+        execution.execute_with(move |batch| {
+            let copied = batch.project(&columns).map_err(DataFusionError::from)?;
+            let mut start = 0;
+            let slice = |chunk: RecordBatch| {
+                start += chunk.num_rows();
+                batch.slice(start - chunk.num_rows(), chunk.num_rows())
+            };
+            Ok(split_batch(copied).into_iter().map(slice).collect())
+        })
     }
 }
 

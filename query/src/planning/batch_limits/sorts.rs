@@ -13,10 +13,10 @@ use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
 use sql::arrays::compact::compact_batch;
-use sql::arrays::row_size::retained_bytes;
+use sql::arrays::row_size::{is_view_type, retained_bytes, view_data_bytes};
 
 use super::inspect_exec::{BatchInspector, PartitionExecution, inspect_inputs};
-use super::{check_row_size, reduced_batch_rows};
+use super::{MAX_BATCH_BYTES, MAX_CHUNK_BYTES, check_row_size, reduced_batch_rows};
 
 /// Number of batches per input that a merge is assumed to hold.
 const BATCHES_PER_MERGE_INPUT: usize = 4;
@@ -25,16 +25,51 @@ const SMALL_BATCH_BYTES: usize = 2 << 20;
 
 /// Applies the limits if the operator is a sort or merge.
 pub(crate) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
-    match operator
-        .downcast_ref::<SortExec>()
-        .map(|sort| sort.dynamic_expressions_produced().pop())
-    {
-        Some(Some(top_k_filter)) => inspect_inputs(operator, TopKPrefilter { top_k_filter }),
-        Some(None) => inspect_inputs(operator, SortInputCheck),
-        None if operator.is::<SortPreservingMergeExec>() => {
-            inspect_inputs(operator, CompactBatches)
-        }
-        None => Ok(operator),
+    if operator.is::<SortPreservingMergeExec>() {
+        return inspect_inputs(operator, CompactBatches);
+    }
+    let Some(sort) = operator.downcast_ref::<SortExec>() else {
+        return Ok(operator);
+    };
+
+    let schema = sort.input().schema();
+    let may_share = |key: &Arc<dyn PhysicalExpr>| {
+        let data_type = key.data_type(&schema);
+        data_type.is_ok_and(|data_type| is_view_type(&data_type) || data_type.is_nested())
+    };
+    let keys = sort.expr().iter().map(|key| key.expr.clone());
+    let keys: Arc<[_]> = keys.filter(may_share).collect();
+
+    let operator = match sort.dynamic_expressions_produced().pop() {
+        Some(top_k_filter) => inspect_inputs(operator, TopKPrefilter { top_k_filter })?,
+        None => inspect_inputs(operator, SortInputCheck)?,
+    };
+    if keys.is_empty() {
+        return Ok(operator);
+    }
+    inspect_inputs(operator, SortKeyCheck(keys))
+}
+
+/// Checks the size of the keys, which a sort copies even if their rows share a string.
+#[derive(Debug)]
+struct SortKeyCheck(Arc<[Arc<dyn PhysicalExpr>]>);
+
+impl BatchInspector for SortKeyCheck {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let keys = self.0.clone();
+        let batch_rows = execution.batch_rows();
+        execution.execute_with(move |batch| {
+            let mut bytes = 0;
+            for key in keys.iter() {
+                bytes += view_data_bytes(&key.evaluate(&batch)?.into_array(batch.num_rows())?);
+            }
+            if bytes > MAX_CHUNK_BYTES {
+                // The weight makes the limit of a batch apply to a chunk.
+                let weighted = bytes / batch.num_rows() * (MAX_BATCH_BYTES / MAX_CHUNK_BYTES);
+                check_row_size(weighted.min(MAX_BATCH_BYTES), batch_rows)?;
+            }
+            Ok(vec![batch])
+        })
     }
 }
 
