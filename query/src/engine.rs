@@ -30,7 +30,7 @@ use crate::options::{QueryOptions, RunOptions};
 use crate::planning::plan_cache::PlanCache;
 use crate::planning::session::SessionCache;
 use crate::runtime::memory::pool::QueryMemoryPool;
-use crate::runtime::memory::spill;
+use crate::runtime::memory::spill::{self, SpillFileFactory};
 use crate::runtime::metrics::Metrics;
 use crate::runtime::panic_guard;
 use crate::runtime::registry::{QueryRegistry, query_id_range};
@@ -82,9 +82,10 @@ impl Engine {
             _ => {}
         }
 
+        let spill_files = SpillFileFactory::new(Arc::new(storage::fs::LocalFileSystem), &options);
         let env = RuntimeEnvBuilder::new()
             .with_memory_pool(Arc::new(QueryMemoryPool::new(options.memory_bytes)))
-            .with_disk_manager_builder(spill::disk_manager(&options))
+            .with_disk_manager_builder(spill::disk_manager(spill_files.clone()))
             .build_arc()?;
         // DataFusion registers the local file system by default. Queries must not reach the
         // server's files.
@@ -131,6 +132,7 @@ impl Engine {
             system_tables: Arc::new(system_tables),
             distributed: Arc::new(distributed),
             plan_cache,
+            spill_files,
             route_cache: RouteCache::default(),
             scoped_catalogs: ScopedCatalogs::default(),
         };

@@ -41,8 +41,9 @@ pub trait ErasureListener: Send + Sync {
     /// Removes `devices` of `databases` from memory.
     fn forget_devices(&self, databases: &BTreeSet<DatabaseId>, devices: &Arc<ErasedDevices>);
 
-    /// Returns whether the component has temporary files with rows, which delay an erasure.
-    fn has_temporary_files(&self) -> bool {
+    /// Returns whether the component has temporary files with rows of `databases`, which delay an
+    /// erasure there.
+    fn has_temporary_files(&self, _databases: &BTreeSet<DatabaseId>) -> bool {
         false
     }
 }

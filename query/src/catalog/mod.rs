@@ -260,6 +260,7 @@ impl SystemSchemaProvider {
     ) -> BoxFuture<'a, Result<Option<Arc<dyn TableProvider>>>> {
         if !self.is_listing.load(Ordering::Relaxed) && self.table_exist(name) {
             self.catalog.query_ctx.stats.record_name(SYSTEM, name);
+            self.catalog.query_ctx.cancellation.record_database(None);
         }
         Box::pin(async move { self.catalog.system_tables.table(name, &self.catalog).await })
     }

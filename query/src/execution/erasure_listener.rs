@@ -1,7 +1,6 @@
 //! The removal of erased ids from the engine's memory (decision 0034).
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 
 use cluster::{ErasedDevices, ErasureListener};
@@ -17,13 +16,7 @@ impl ErasureListener for Executor {
         self.sessions.clear_page_cache();
     }
 
-    fn has_temporary_files(&self) -> bool {
-        has_files(&self.options.spill_dir)
+    fn has_temporary_files(&self, databases: &BTreeSet<DatabaseId>) -> bool {
+        self.spill_files.has_rows_of(databases)
     }
-}
-
-/// Returns whether there is a file at any depth below `dir`.
-fn has_files(dir: &Path) -> bool {
-    let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.any(|entry| entry.path().is_file() || has_files(&entry.path()))
 }

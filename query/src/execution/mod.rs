@@ -47,6 +47,7 @@ use crate::options::{QueryOptions, RunOptions};
 use crate::planning::plan_cache::PlanCache;
 use crate::planning::session::SessionCache;
 use crate::runtime::context::QueryContext;
+use crate::runtime::memory::spill::SpillFileFactory;
 use crate::runtime::metrics::Metrics;
 use crate::runtime::registry::QueryRegistry;
 
@@ -82,6 +83,7 @@ pub(crate) struct Executor {
     pub plan_cache: PlanCache,
     pub route_cache: RouteCache,
     pub scoped_catalogs: ScopedCatalogs,
+    pub spill_files: Arc<SpillFileFactory>,
 }
 
 /// One statement being executed.

@@ -185,6 +185,7 @@ impl ScanSpec {
         let mut table = table
             .ok_or_else(|| stale_schema("but the reading node does not know the table"))?
             .clone();
+        query_ctx.cancellation.record_database(Some(table.database));
         if table.version < self.schema_version {
             return Err(stale_schema(&format!(
                 "but the reading node only has version {}",

@@ -91,6 +91,7 @@ impl ScanTemplate {
         };
         let bounds = bounds.and(scope_bounds(query_ctx, database, table)?);
         query_ctx.stats.record_table(database, table);
+        query_ctx.cancellation.record_database(Some(table.database));
         let source_bounds = ScanBounds::from_filters(&bind(&self.source.source_times)?, table);
 
         let map = &query_ctx.shard_map;

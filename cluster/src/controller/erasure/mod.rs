@@ -161,7 +161,7 @@ impl ErasureController {
         let context = self.context.clone();
         let open_shards = shards.clone();
         run_blocking(move || purge_directories(&context, &open_shards)).await?;
-        if self.has_temporary_files() {
+        if self.has_temporary_files(&jobs) {
             let reason = "a running query has spill files";
             return Err(Error::Unavailable(reason.to_owned()));
         }
@@ -210,9 +210,13 @@ impl ErasureController {
         Ok(())
     }
 
-    fn has_temporary_files(&self) -> bool {
+    fn has_temporary_files(&self, jobs: &[Erasure]) -> bool {
+        let targets = jobs.iter().flat_map(|job| &job.request.targets);
+        let databases = targets.map(|target| target.database).collect();
         let listeners = self.live_listeners();
-        listeners.iter().any(|other| other.has_temporary_files())
+        listeners
+            .iter()
+            .any(|other| other.has_temporary_files(&databases))
     }
 
     /// Purges all local replicas, including those that are opened meanwhile, and returns their

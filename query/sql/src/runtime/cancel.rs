@@ -2,11 +2,14 @@
 //!
 //! `crate::cancellation` inserts the checks into plans.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use datafusion::common::{DataFusionError, Result};
+use model::DatabaseId;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::error::Error;
@@ -23,6 +26,8 @@ pub struct QueryCancellation {
     state: AtomicU8,
     deadline: Instant,
     timeout: Duration,
+    /// The databases that the query reads. `None` stands for a table that concerns all of them.
+    databases: Mutex<BTreeSet<Option<DatabaseId>>>,
 }
 
 impl QueryCancellation {
@@ -33,7 +38,18 @@ impl QueryCancellation {
             state: AtomicU8::new(RUNNING),
             deadline: Instant::now() + timeout,
             timeout,
+            databases: Mutex::default(),
         })
+    }
+
+    /// Records that the query reads `database`, or with `None` a table that concerns all databases.
+    pub fn record_database(&self, database: Option<DatabaseId>) {
+        self.databases.lock().insert(database);
+    }
+
+    /// Returns the databases that the query reads, or `None` if they may be any.
+    pub fn databases(&self) -> Option<BTreeSet<DatabaseId>> {
+        self.databases.lock().iter().copied().collect()
     }
 
     /// Returns the deadline.

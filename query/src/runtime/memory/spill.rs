@@ -3,16 +3,20 @@
 //! Spilling is limited by total size, by the free disk space that writes need, and by the number of
 //! files, each of which stays open until it has been read.
 
+use std::collections::{BTreeSet, HashMap};
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use datafusion::common::config::{ConfigNonZeroUsize, ConfigOptions};
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::disk_manager::{DiskManager, DiskManagerBuilder, DiskManagerMode};
 use datafusion::execution::{SpillFile, TempFileFactory};
+use model::DatabaseId;
 use parking_lot::Mutex;
-use storage::fs::{FileSystem, LocalFileSystem};
+use sql::runtime::accounting::MemoryAccount;
+use sql::runtime::cancel::QueryCancellation;
+use storage::fs::FileSystem;
 
 use crate::options::QueryOptions;
 
@@ -26,26 +30,10 @@ const MAX_CONCURRENT_SORTS: usize = 1_024;
 /// Disk space that spilling leaves free for writes, which are rejected below a quarter of this.
 const RESERVED_DISK_BYTES: u64 = 128 << 20;
 
-/// Configures DataFusion's disk manager. The directory is created with the first file, so that a
-/// node can start on a full disk.
-pub(crate) fn disk_manager(options: &QueryOptions) -> DiskManagerBuilder {
-    disk_manager_on(Arc::new(LocalFileSystem), options)
-}
-
-/// Like [`disk_manager`], but measures the free space through `disk`.
-fn disk_manager_on(disk: Arc<dyn FileSystem>, options: &QueryOptions) -> DiskManagerBuilder {
-    let dir = options.spill_dir.clone();
-    let max_bytes = options.spill_bytes;
-    let max_files = options.spill_files;
-    let files = SpillFileFactory {
-        disk,
-        dir,
-        directory: Mutex::default(),
-        max_bytes,
-        max_files,
-    };
+/// Configures DataFusion's disk manager to create its files with `files`.
+pub(crate) fn disk_manager(files: Arc<SpillFileFactory>) -> DiskManagerBuilder {
     DiskManagerBuilder::default()
-        .with_mode(DiskManagerMode::Custom(Arc::new(files)))
+        .with_mode(DiskManagerMode::Custom(files))
         .with_max_spill_merge_fan_in(MAX_MERGE_FAN_IN)
 }
 
@@ -65,12 +53,14 @@ pub(crate) fn configure(options: &mut ConfigOptions, memory_bytes: usize) {
 
 /// Creates the spill files of all queries and limits their number, because the WAL cannot continue
 /// without file descriptors.
-struct SpillFileFactory {
+pub(crate) struct SpillFileFactory {
     disk: Arc<dyn FileSystem>,
     dir: PathBuf,
     directory: Mutex<Option<SpillDirectory>>,
     max_bytes: u64,
     max_files: usize,
+    /// The databases whose rows a file may have, where they are known. Some of the files are gone.
+    contents: Mutex<HashMap<PathBuf, BTreeSet<DatabaseId>>>,
 }
 
 struct SpillDirectory {
@@ -80,6 +70,45 @@ struct SpillDirectory {
 }
 
 impl SpillFileFactory {
+    /// Creates a factory that measures the free space through `disk`. The directory is created with
+    /// the first file, so that a node can start on a full disk.
+    pub(crate) fn new(disk: Arc<dyn FileSystem>, options: &QueryOptions) -> Arc<SpillFileFactory> {
+        Arc::new(SpillFileFactory {
+            disk,
+            dir: options.spill_dir.clone(),
+            directory: Mutex::default(),
+            max_bytes: options.spill_bytes,
+            max_files: options.spill_files,
+            contents: Mutex::default(),
+        })
+    }
+
+    /// Returns whether a spill file may have rows of one of `databases`.
+    pub(crate) fn has_rows_of(&self, databases: &BTreeSet<DatabaseId>) -> bool {
+        has_file(&self.dir, &|path| {
+            let contents = self.contents.lock();
+            contents
+                .get(path)
+                .is_none_or(|read| !read.is_disjoint(databases))
+        })
+    }
+
+    /// Records that `path` belongs to the query that the current thread works for.
+    fn record_contents(&self, path: &Path) {
+        let account = MemoryAccount::current();
+        let Some(databases) = account
+            .cancellation()
+            .and_then(QueryCancellation::databases)
+        else {
+            return;
+        };
+        let mut contents = self.contents.lock();
+        if contents.len() >= 2 * self.max_files {
+            contents.retain(|path, _| path.exists());
+        }
+        contents.insert(path.to_owned(), databases);
+    }
+
     fn create(&self, description: &str) -> Result<Arc<dyn SpillFile>> {
         let mut guard = self.directory.lock();
         // An administrator may have removed the directory to free disk space.
@@ -122,11 +151,27 @@ impl SpillFileFactory {
                 .min(progress.current_bytes.saturating_add(free_bytes)),
         )?;
 
-        directory
+        let file = directory
             .manager
             .create_tmp_file(description)
-            .inspect_err(|_| directory.failed += 1)
+            .inspect_err(|_| directory.failed += 1)?;
+        if let Some(path) = file.path() {
+            self.record_contents(path);
+        }
+        Ok(file)
     }
+}
+
+/// Returns whether a file at any depth below `dir` satisfies `predicate`.
+fn has_file(dir: &Path, predicate: &dyn Fn(&Path) -> bool) -> bool {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path()).any(|path| {
+        if path.is_file() {
+            predicate(&path)
+        } else {
+            has_file(&path, predicate)
+        }
+    })
 }
 
 impl TempFileFactory for SpillFileFactory {
@@ -150,7 +195,13 @@ mod tests {
     use model::Timestamp;
     use storage::fs::FaultInjectionFileSystem;
 
+    use storage::fs::LocalFileSystem;
+
     use super::*;
+
+    fn disk_manager_on(disk: Arc<dyn FileSystem>, options: &QueryOptions) -> DiskManagerBuilder {
+        disk_manager(SpillFileFactory::new(disk, options))
+    }
     use crate::error::Error;
 
     #[test]
@@ -160,7 +211,11 @@ mod tests {
             spill_files: 2,
             ..QueryOptions::new(dir.path().to_owned(), Arc::new(|| Timestamp(0)))
         };
-        let manager = Arc::new(disk_manager(&options).build().unwrap());
+        let manager = Arc::new(
+            disk_manager_on(Arc::new(LocalFileSystem), &options)
+                .build()
+                .unwrap(),
+        );
         let [first, _second] =
             ["first", "second"].map(|name| manager.create_tmp_file(name).unwrap());
         assert!(matches!(
@@ -202,7 +257,11 @@ mod tests {
     fn missing_spill_directory_is_created() {
         let dir = tempfile::tempdir().unwrap();
         let options = QueryOptions::new(dir.path().join("spill"), Arc::new(|| Timestamp(0)));
-        let manager = Arc::new(disk_manager(&options).build().unwrap());
+        let manager = Arc::new(
+            disk_manager_on(Arc::new(LocalFileSystem), &options)
+                .build()
+                .unwrap(),
+        );
         manager.create_tmp_file("first").unwrap();
         std::fs::remove_dir_all(&options.spill_dir).unwrap();
         manager.create_tmp_file("second").unwrap();
