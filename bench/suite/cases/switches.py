@@ -65,6 +65,7 @@ PROBES = {
         f"SELECT * FROM phone WHERE device_id = 'phone-000002' AND {TEN_MINUTES} ORDER BY time"
     ),
     "parallel_scan": Probe(f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"),
+    "scan_partitions": Probe(f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"),
     "series_filters": Probe("SELECT avg(cpu_temp) FROM phone WHERE device_id LIKE '%002'"),
     "small_queries": Probe(
         f"""SELECT {MINUTE}, avg(cpu_temp) FROM phone WHERE device_id = 'phone-000002'

@@ -1,4 +1,4 @@
-"""Cost as nodes, connections, devices, days, shards and tables grow.
+"""Cost as nodes, connections, cores, devices, days, shards and tables grow.
 
 Prints the ratios of each case, and writes CASE.json and CASE.svg to `--out` or TARGET/scale.
 A failure of the baseline does not change the exit code.
@@ -19,6 +19,7 @@ from suite.progress import log
 from suite.report import describe_run, ratio_table, report_header, text_table, write_json
 from suite.scale import (
     connection_case,
+    core_case,
     history_cases,
     node_case,
     present_case,
@@ -32,6 +33,7 @@ from suite.scale.plot import curve_chart, curve_table, list_failures
 CASES = {
     "nodes": node_case.NODES,
     "connections": connection_case.CONNECTIONS,
+    "cores": core_case.CORES,
     "devices": write_cases.DEVICES,
     "latest": history_cases.LATEST,
     "history": present_case.HISTORY,
