@@ -103,7 +103,24 @@ async fn scripts_pass_on_one_node() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn scripts_pass_on_one_node_with_16_cores() {
+    let dir = tempfile::tempdir().unwrap();
+    check_scripts(&[start(dir.path(), &["--cores", "16"])]).await;
+}
+
+#[tokio::test]
 async fn scripts_pass_on_three_nodes() {
+    check_scripts_on_three_nodes(&[]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn scripts_pass_on_three_nodes_with_16_cores() {
+    check_scripts_on_three_nodes(&["--cores", "16"]).await;
+}
+
+async fn check_scripts_on_three_nodes(extra_args: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
     let addresses = [private_address(), private_address(), private_address()];
     let join = addresses.join(",");
@@ -111,7 +128,10 @@ async fn scripts_pass_on_three_nodes() {
         let name = format!("n{index}");
         let identity = ["--node-id", &name, "--rpc-listen", &addresses[index]];
         let cluster = ["--join", &join, "--bootstrap-expect", "3"];
-        start(&dir.path().join(&name), &[identity, cluster].concat())
+        start(
+            &dir.path().join(&name),
+            &[&identity, &cluster, extra_args].concat(),
+        )
     };
     let nodes = std::thread::scope(|scope| {
         let threads = [0, 1, 2].map(|index| scope.spawn(move || start_member(index)));

@@ -200,6 +200,8 @@ async fn check_seeds(nodes: usize) {
         let roles = vec!["ingest,storage,query"; nodes];
         let test_cluster = TestCluster::start_with(&roles, 3, 1, |options| {
             options.small_query_rows = small_query_rows;
+            // With more threads than shards, several partitions share a shard.
+            options.threads = [2, 16][(seed % 2) as usize];
         })
         .await;
 
