@@ -30,15 +30,19 @@ QUERIES = [
 ]
 
 
+def line(device, step, offset):
+    """Returns a row. At any time, only a third of the devices send `v`, whose sums are exact."""
+    fields = f"n={(device * step + offset) % 1000}i"
+    if device % 3 == step // 600 % 2:
+        fields += f",v={(device + step) % 64 / 4}"
+    return f"m,device_id=d{device},os=o{device % 3} {fields} {step * 300}"
+
+
 def write(node, steps, offset=0):
-    """Writes a row of each device for each step of five minutes. The sums of `v` are exact."""
+    """Writes a row of each device for each step of five minutes."""
     for start in range(0, len(steps), 50):
-        lines = (
-            f"m,device_id=d{d},os=o{d % 3} n={(d * s + offset) % 1000}i,"
-            f"v={(d + s) % 64 / 4} {s * 300}"
-            for s in steps[start : start + 50]
-            for d in range(DEVICES)
-        )
+        part = steps[start : start + 50]
+        lines = (line(device, step, offset) for step in part for device in range(DEVICES))
         node.write("fleet", "\n".join(lines))
 
 
