@@ -160,7 +160,8 @@ impl LocalScan {
         };
 
         if self.shared.is_some() {
-            let (query_ctx, shard) = (self.query_ctx.clone(), self.shard);
+            let query_ctx = self.query_ctx.clone();
+            let shard = self.shard;
             let to_error = move |e| query_ctx.wrap_error(Error::from_scan_error(shard, e));
             let rows = streams.take(move || open().map_err(to_error)).await?;
             let pull = move |rows| pull_batches(rows, BATCHES_PER_PULL, short_batch_rows, &stopped);
