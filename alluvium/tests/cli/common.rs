@@ -179,7 +179,7 @@ impl RunningNode {
         }
     }
 
-    /// Prints the rest of the log, which a failed test shows. A log that nobody reads would block the
+    /// Prints the rest of the log, which a failed test shows. An unread log would block the
     /// node once it has filled its pipe.
     pub(crate) fn forward_log(&mut self) {
         let stderr = self.stderr.get_ref().as_fd().try_clone_to_owned();

@@ -153,7 +153,7 @@ unsafe extern "C" {
 pub(super) fn set_keeps_freed_memory(keeps: bool) {
     AVOIDS_LARGE_PAGES.store(!keeps, Relaxed);
     // SAFETY: mimalloc is linked, and any thread may collect. The option is one aligned word, which
-    // the other threads read anew for each block that they free.
+    // the other threads read again for each block that they free.
     unsafe {
         if keeps {
             mi_option_set_default(PURGE_DELAY_OPTION, PURGE_DELAY_MS);
