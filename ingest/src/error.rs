@@ -74,8 +74,7 @@ pub enum Error {
         /// The cause.
         reason: String,
     },
-    /// The body would create a table without tags for rows with their own times, or a numeric
-    /// column for text that may be a version.
+    /// The body would create a table for rows that have their own times and name no device.
     #[error("{reason}")]
     AmbiguousSchema {
         /// The description, with the remedy.

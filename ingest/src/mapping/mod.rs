@@ -20,7 +20,7 @@ use model::Timestamp;
 pub use self::repeated_hour::RepeatedHour;
 use crate::rows::Precision;
 pub use crate::rows::text_values::{
-    QuotedNumbers, is_placeholder, is_plain_number, starts_numeric_column,
+    QuotedNumbers, TextKind, TextSource, is_placeholder, starts_numeric_column,
 };
 pub use crate::rows::time_format::TimeFormat;
 pub(crate) use crate::rows::time_text::scale_decimal;
@@ -115,8 +115,7 @@ pub struct Mapping {
     /// The treatment of rows with equal tags and time, if it was chosen.
     pub duplicates: Option<Duplicates>,
     /// The type of a new column for numbers in quotes. If it is not chosen, the column is numeric,
-    /// and a body that would lose a digit by that is refused. Unless it is `Number`, a numeric column
-    /// gets a second one for text that the number does not reproduce.
+    /// and the write that adds it gets a warning.
     pub quoted_numbers: Option<QuotedNumbers>,
     /// Whether a message is a SenML pack (RFC 8428).
     pub is_senml: bool,

@@ -117,9 +117,7 @@ impl Parser {
         let committed = table.map(|table| &*self.tables.get(table).schema);
         let name = self.record.text(source, self.record.table);
         let current = self.schema_changes.draft(name).or(committed);
-        let decimals = &mut self.quoted_decimals;
-        decimals.collect(&self.record, source, committed);
-        rules.adapt_odd_values(&mut self.record, source, current, decimals);
+        rules.adapt_odd_values(&mut self.record, source, current, &mut self.quoted_columns);
     }
 
     /// Renames the conflicting columns of the record, and records the schema changes that it needs.

@@ -221,15 +221,9 @@ impl<'a> RecordSink<'a> {
             .is_some_and(|column| column.kind == ColumnKind::Field(ColumnType::Str))
     }
 
-    /// Sets the option `quoted_numbers` of the body, and whether its sender cannot react to an error.
-    pub(crate) fn set_quoted_numbers(
-        &mut self,
-        option: Option<QuotedNumbers>,
-        is_unattended: bool,
-    ) {
-        self.parser.quoted_decimals.option = option;
-        self.parser.quoted_decimals.is_unattended = is_unattended;
-        self.parser.quoted_decimals.can_add_columns = self.options.appender.is_none();
+    /// Sets the option `quoted_numbers` of the body.
+    pub(crate) fn set_quoted_numbers(&mut self, option: Option<QuotedNumbers>) {
+        self.parser.quoted_columns.option = option;
     }
 
     /// Reports record `number` in a [`SchemaWarning`], unless some record gives its table a tag.

@@ -37,7 +37,7 @@ pub(crate) mod numbers;
 mod odd_values;
 pub(crate) mod pool;
 mod precision;
-mod quoted_decimals;
+mod quoted_columns;
 pub(crate) mod record;
 pub mod record_origin;
 mod row_builder;
@@ -72,7 +72,7 @@ use self::line_error::reported_text;
 pub use self::line_error::{LineError, MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
 pub use self::multi_body::{AcceptedBody, BodyInput, ParsedBodies};
 pub use self::precision::Precision;
-use self::quoted_decimals::QuotedDecimals;
+use self::quoted_columns::QuotedColumns;
 use self::record::{Record, Span, Value};
 use self::record_origin::RecordOrigin;
 use self::schema_changes::SchemaChanges;
@@ -307,7 +307,7 @@ pub struct Parser {
     pub(crate) record: Record,
     /// The error that names the fields that were left out of the current record, if any were.
     omission: Option<LineError>,
-    quoted_decimals: QuotedDecimals,
+    quoted_columns: QuotedColumns,
     /// Bytes of the string fields so far, of senders that have only the permission `append`.
     appended_text_bytes: u64,
     /// Incremented for each new set of batches. Distinguishes current series slots from stale ones.
@@ -420,7 +420,7 @@ impl Parser {
         self.series
             .set_block_version(options.erasures.and_then(ErasureBlock::version));
         self.lookahead.clear();
-        self.quoted_decimals.clear();
+        self.quoted_columns = QuotedColumns::default();
         self.appended_text_bytes = 0;
         self.has_attribute_rows = false;
         self.origin = None;
@@ -457,7 +457,7 @@ impl Parser {
         if new_columns.any(|column| column.field.is_none()) {
             parsed.schema_warning = None;
         }
-        self.quoted_decimals.report(&mut parsed);
+        self.quoted_columns.report(&mut parsed);
         if parsed.needs_schema_change() {
             parsed.batches.clear();
             parsed.rows = 0;

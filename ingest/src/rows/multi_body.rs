@@ -160,8 +160,7 @@ impl Parser {
                         && !sink.has_skipped()
                 }
             };
-            let has_warning = parser.parsed.schema_warning.take().is_some()
-                | parser.quoted_decimals.take_text_warning().is_some();
+            let has_warning = parser.parsed.schema_warning.take().is_some();
             (is_accepted && !has_warning).then_some(()).ok_or(())
         })
         .ok()?;

@@ -8,27 +8,24 @@ use model::schema::{MAX_NAME_BYTES, TIME_COLUMN};
 use model::{Column, ColumnKind, ColumnType, TableSchema};
 
 use super::conflicts::ConflictRules;
-use super::quoted_decimals::QuotedDecimals;
+use super::quoted_columns::QuotedColumns;
 use super::record::{Record, Value};
-use super::text_values::QuotedNumbers;
-use super::text_values::{is_placeholder, is_plain_number, loses_digit, starts_numeric_column};
+use super::text_values::{is_placeholder, starts_numeric_column};
 
 const STRING_SUFFIX: &str = "_string";
 
 impl ConflictRules {
     /// Changes the fields of `record` so that none conflicts with `table`. With `strict_schema`, it
-    /// only reads the text for new columns. Text that its number does not reproduce is also kept in
-    /// a second field, and `decimals` is told if that field has no column.
+    /// only reads numbers in quotes, and the placeholders of new columns.
     pub(super) fn adapt_odd_values(
         self,
         record: &mut Record,
         source: &str,
         table: Option<&TableSchema>,
-        decimals: &mut QuotedDecimals,
+        quoted: &mut QuotedColumns,
     ) {
         let mut fields = std::mem::take(&mut record.fields);
         let mut renames = Vec::new();
-        let mut originals = Vec::new();
         let mut kept = 0;
         let before = fields.len();
         let tags: HashSet<&str> = record
@@ -40,7 +37,6 @@ impl ConflictRules {
             rules: self,
             table,
             tags: &tags,
-            quoted_numbers: decimals.option,
         };
 
         fields.retain_mut(|(name, value)| {
@@ -49,14 +45,10 @@ impl ConflictRules {
                 _ => None,
             };
             let name = record.text(source, *name);
-            let Some((generated, adapted)) = target.place(name, *value, text) else {
+            let Some((generated, adapted)) = target.place(name, *value, text, quoted) else {
                 return false;
             };
 
-            let stored_name = generated.as_deref().unwrap_or(name);
-            if let Some(text) = text.filter(|text| target.keeps_text(stored_name, text, adapted)) {
-                originals.push((format!("{stored_name}{STRING_SUFFIX}"), *value, name, text));
-            }
             *value = adapted;
             renames.extend(generated.map(|generated| (kept, generated)));
             kept += 1;
@@ -64,8 +56,7 @@ impl ConflictRules {
         });
 
         let absent_values = before - fields.len();
-        let mut texts = Vec::new();
-        if !renames.is_empty() || !originals.is_empty() {
+        if !renames.is_empty() {
             let names: HashSet<&str> = fields
                 .iter()
                 .map(|field| record.text(source, field.0))
@@ -73,22 +64,11 @@ impl ConflictRules {
             for (index, generated) in &mut renames {
                 target.avoid_names(generated, fields[*index].1, &names);
             }
-
-            for (mut generated, value, name, text) in originals {
-                target.avoid_names(&mut generated, value, &names);
-                let has_column = target.column(&generated).is_some();
-                if has_column || decimals.request_text_column(&generated, name, text) {
-                    texts.push((generated, value));
-                }
-            }
         }
         drop(tags);
 
         for (index, generated) in renames {
             fields[index].0 = record.copy(&generated);
-        }
-        for (generated, value) in texts {
-            fields.push((record.copy(&generated), value));
         }
         record.absent_values += absent_values;
         record.fields = fields;
@@ -109,7 +89,6 @@ struct Target<'a> {
     table: Option<&'a TableSchema>,
     /// The tags of the record.
     tags: &'a HashSet<&'a str>,
-    quoted_numbers: Option<QuotedNumbers>,
 }
 
 impl Target<'_> {
@@ -120,6 +99,7 @@ impl Target<'_> {
         name: &str,
         value: Value,
         text: Option<&str>,
+        quoted: &mut QuotedColumns,
     ) -> Option<(Option<String>, Value)> {
         let is_strict = self.rules.is_strict;
         let mut generated = (self.is_reserved(name) && !is_strict).then(|| format!("{name}_field"));
@@ -130,11 +110,12 @@ impl Target<'_> {
         let value = match (text, column.map(|column| column.kind)) {
             (Some(_), None) if name.ends_with(STRING_SUFFIX) => value,
             (Some(text), None) if is_placeholder(text) => return None,
-            (Some(text), None) if starts_numeric_column(text, self.quoted_numbers) => {
+            (Some(text), None) if starts_numeric_column(text, quoted.option) => {
+                quoted.add(name, text);
                 parse_text(text).unwrap_or(value)
             }
-            (Some(text), Some(ColumnKind::Field(kind))) if is_numeric(kind) && !is_strict => {
-                if is_placeholder(text) {
+            (Some(text), Some(ColumnKind::Field(kind))) if is_numeric(kind) => {
+                if is_placeholder(text) && !is_strict {
                     return None;
                 }
                 // Text that is left for a time or a date is neither.
@@ -148,28 +129,6 @@ impl Target<'_> {
             generated = Some(format!("{name}{}", suffix_of(value)));
         }
         Some((generated, value))
-    }
-
-    /// Returns whether `text` is stored too, because the field `name` takes it as a `number` from
-    /// which it cannot be restored.
-    fn keeps_text(&self, name: &str, text: &str, number: Value) -> bool {
-        let is_converted = !matches!(number, Value::Str(_)) && !self.rules.is_strict;
-        if !is_converted || self.quoted_numbers == Some(QuotedNumbers::Number) {
-            return false;
-        }
-
-        let text = text.trim_ascii();
-        if is_plain_number(text) {
-            return loses_digit(text);
-        }
-        let stored = match self.column(name).map(|column| column.kind) {
-            Some(ColumnKind::Field(kind)) => self.rules.convert(number, kind),
-            _ => self.rules.convert(number, ColumnType::F64),
-        };
-        match stored.unwrap_or(number) {
-            Value::F64(float) => float.to_string() != text,
-            stored => stored.integer().is_none_or(|n| n.to_string() != text),
-        }
     }
 
     /// Extends a generated name until neither the record nor the table uses it for something else.

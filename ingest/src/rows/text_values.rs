@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use super::numbers::parse_float;
+
 /// The type of a new column whose first value is a number in quotes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuotedNumbers {
@@ -49,10 +51,78 @@ const NON_FINITE: [&str; 6] = ["NaN", "inf", "Infinity", "∞", "nan(ind)", "nan
 /// Their spellings in older C libraries of Windows, which write them as the fraction of `1.#INF00`.
 const NON_FINITE_FRACTIONS: [&str; 4] = ["#INF", "#IND", "#QNAN", "#SNAN"];
 
+/// The texts that spreadsheets and other exports write for a missing or undefined number.
+const MARKERS: [&str; 6] = ["#N/A", "#NV", "#DIV/0!", "#NUM!", "#ZAHL!", "?"];
+
 /// Maximum number of digits that a float reproduces.
 const MAX_EXACT_DIGITS: usize = 15;
+/// Maximum number of digits of an integer such as `+120`. A longer one is a telephone number.
+const MAX_DIGITS_AFTER_PLUS: usize = 3;
 
-/// Returns whether `text` stands for a missing number. Letter case and padding are ignored.
+/// The meaning of text in a new column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TextKind {
+    /// It stands for a missing number.
+    Placeholder,
+    /// Digits that a number would not reproduce, such as `007`.
+    Identifier,
+    /// A quantity.
+    Number,
+    /// Any other text.
+    Word,
+}
+
+/// The format that a text is from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TextSource {
+    /// The sender has chosen a string over a number, so only a plain decimal is a quantity.
+    Json,
+    /// Every value is text, so only odd integers are identifiers. Spreadsheets add placeholders.
+    Csv,
+}
+
+impl TextSource {
+    /// Returns the meaning of `text`. A number has no unit and no thousands separators.
+    #[inline]
+    pub fn classify(self, text: &str) -> TextKind {
+        let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+        let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
+        let is_integer = is_digits(unsigned);
+        if !is_integer && parse_float(unsigned.as_bytes()).is_err() {
+            let is_dash = |c: char| matches!(c, '-' | '–' | '—');
+            let is_marker = || MARKERS.contains(&text) || text.chars().all(is_dash);
+            if is_placeholder(text) || (self == TextSource::Csv && is_marker()) {
+                return TextKind::Placeholder;
+            }
+            return TextKind::Word;
+        }
+
+        let has_leading_zero = |text: &str| matches!(text.as_bytes(), [b'0', b'0'..=b'9', ..]);
+        let is_identifier = match self {
+            TextSource::Json => {
+                let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
+                text.starts_with('+')
+                    || has_leading_zero(unsigned)
+                    || !(is_digits(whole) && is_digits(fraction))
+                    || unsigned.bytes().filter(u8::is_ascii_digit).count() > MAX_EXACT_DIGITS
+            }
+            TextSource::Csv => {
+                is_integer
+                    && (has_leading_zero(text)
+                        || (text.starts_with('+') && unsigned.len() > MAX_DIGITS_AFTER_PLUS)
+                        || (unsigned.len() > MAX_EXACT_DIGITS && unsigned.parse::<u64>().is_err()))
+            }
+        };
+        if is_identifier {
+            TextKind::Identifier
+        } else {
+            TextKind::Number
+        }
+    }
+}
+
+/// Returns whether `text` stands for a missing number in every format. Letter case and padding are
+/// ignored.
 pub fn is_placeholder(text: &str) -> bool {
     let text = text.trim_ascii();
     is_one_of(text, &PLACEHOLDERS) || is_non_finite(text)
@@ -72,38 +142,32 @@ fn is_one_of(text: &str, words: &[&str]) -> bool {
 
 /// Returns whether a new column for the JSON string `text` is numeric.
 pub fn starts_numeric_column(text: &str, option: Option<QuotedNumbers>) -> bool {
-    option != Some(QuotedNumbers::Text) && is_plain_number(text)
-}
-
-/// Returns whether `text` is a number rather than an identifier: a decimal literal without leading
-/// zeros or an exponent, with at most 15 digits.
-pub fn is_plain_number(text: &str) -> bool {
-    let unsigned = text.strip_prefix('-').unwrap_or(text);
-    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
-    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-
-    is_digits(whole)
-        && is_digits(fraction)
-        && (whole == "0" || !whole.starts_with('0'))
-        && unsigned.bytes().filter(u8::is_ascii_digit).count() <= MAX_EXACT_DIGITS
-}
-
-/// Returns whether a query would show the plain number `text` without its last zero. It shows `1.0`.
-pub(super) fn loses_digit(text: &str) -> bool {
-    text.contains('.') && text.ends_with('0') && !text.ends_with(".0")
+    option != Some(QuotedNumbers::Text) && TextSource::Json.classify(text) == TextKind::Number
 }
 
 #[cfg(test)]
 mod tests {
+    use super::TextKind::{Identifier, Number, Placeholder, Word};
     use super::*;
 
     #[test]
-    fn identifiers_are_not_plain_numbers() {
-        for text in ["0", "-18", "21.5", "0.5", "-0.25", "123456789012345"] {
-            assert!(is_plain_number(text), "{text}");
-        }
-        for text in "007 +49301 1e5 12E3 1. .5 1.2.3 - 1234567890123456 0x10".split(' ') {
-            assert!(!is_plain_number(text), "{text}");
+    fn formats_differ_only_where_they_are_meant_to() {
+        for (texts, json, csv) in [
+            ("0 -18 21.5 0.5 -0.25 1.10 123456789012345", Number, Number),
+            ("007 +49301 89490200001234567890", Identifier, Identifier),
+            (
+                "1e5 12E3 1. .5 +5 008.5 12345678901234567",
+                Identifier,
+                Number,
+            ),
+            ("NaN -inf N/A unavailable --", Placeholder, Placeholder),
+            ("? #N/A - —", Word, Placeholder),
+            ("warm 1.2.3 0x10 1e", Word, Word),
+        ] {
+            for text in texts.split(' ') {
+                let kinds = [TextSource::Json, TextSource::Csv].map(|from| from.classify(text));
+                assert_eq!(kinds, [json, csv], "{text}");
+            }
         }
     }
 }

@@ -265,7 +265,7 @@ fn may_accept_after_refresh(before: SchemaState<'_>, latest: SchemaState<'_>) ->
         || (before.is_catalog_full && !latest.is_catalog_full)
 }
 
-/// Fails if the body needs an option to create its table or columns, and its sender can add one.
+/// Fails if the body needs an option to create its table, and its sender can add one.
 fn refuse_ambiguous_schema(parsed: &ParsedBody) -> Result<(), Error> {
     match &parsed.schema_warning {
         Some(warning) if !warning.is_allowed => Err(Error::AmbiguousSchema {

@@ -300,8 +300,9 @@ impl MessageWriter<'_> {
         if summary.warning.is_some() || !summary.rejected.is_empty() {
             let ingest = &self.options.ingest;
             ingest.record_rejected_lines(database, summary, &self.origin(topic));
-            // Unlike those about rows, the warning about a table names only its keys.
-            let reason = summary.warning.as_ref().map(|warning| &*warning.reason);
+            // The warning about a table quotes the message only in parentheses.
+            let warning = summary.warning.as_ref();
+            let reason = warning.and_then(|warning| warning.reason.split(" (").next());
             log::stored_with_warning(database, reason);
         }
     }

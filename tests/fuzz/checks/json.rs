@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use ingest::JsonDecoder;
-use ingest::mapping::{is_placeholder, is_plain_number};
+use ingest::mapping::{is_placeholder, starts_numeric_column};
 use ingest::rows::{BYTE_ORDER_MARK, LineLimits, ParseOptions, ParsedBody, Parser, Precision};
 use model::schema::DEFAULT_ROUTING_TAG;
 use model::{DatabaseId, DatabaseSchema, TableSchema, Timestamp, Values};
@@ -100,7 +100,7 @@ fn compare_members(members: &Map<String, Value>, parsed: &ParsedBody, table: &Ta
             (Values::Bool(ours), Value::Bool(theirs)) => ours.get(0) == *theirs,
             (Values::Str(ours), Value::String(theirs)) => ours.get(0) == theirs.as_str(),
             (Values::F64(ours), Value::String(theirs)) => {
-                is_plain_number(theirs) && theirs.parse() == Ok(ours[0])
+                starts_numeric_column(theirs, None) && theirs.parse() == Ok(ours[0])
             }
             (Values::Str(ours), Value::Array(_)) => {
                 serde_json::from_str::<Value>(ours.get(0)).is_ok_and(|ours| ours == *theirs)

@@ -3,10 +3,11 @@
 //! A field has the type of the server's column. A new field gets its type once it has a value. The
 //! decimal separator is decided before the first number whose value depends on it.
 
+use ingest::mapping::QuotedNumbers;
 use model::ColumnType;
 
 use super::convert::{Column, Role};
-use super::numbers::is_respelled;
+use super::numbers::{Number, is_respelled};
 use super::records::{Cell, trimmed};
 use super::survey::Survey;
 use crate::error::{Error, Result};
@@ -21,6 +22,8 @@ pub(super) struct Fields {
     fields: Vec<Field>,
     /// The value of `--decimal`.
     requested: Option<Decimal>,
+    /// Whether a number in quotes makes a new column text.
+    keeps_quoted_text: bool,
     /// Whether `1.234` is a fraction unless the file shows otherwise.
     pub(super) assumes_point: bool,
 }
@@ -51,6 +54,7 @@ impl Fields {
         Fields {
             fields: fields.collect(),
             requested: context.options.decimal,
+            keeps_quoted_text: context.options.mapping.quoted_numbers == Some(QuotedNumbers::Text),
             assumes_point: false,
         }
     }
@@ -60,10 +64,14 @@ impl Fields {
     }
 
     #[inline]
-    pub(super) fn observe(&mut self, columns: &[Column], row: &[Cell<'_>]) {
+    pub(super) fn observe(&mut self, columns: &[Column], row: &[Cell<'_>], is_quoted: &[bool]) {
         for (index, (field, column)) in self.fields.iter_mut().zip(columns).enumerate() {
             if matches!(column.role, Role::Field(_)) {
-                field.observe(trimmed(row, index));
+                let text = trimmed(row, index);
+                field.observe(text);
+                field.survey.is_quoted_text |= self.keeps_quoted_text
+                    && is_quoted.get(index) == Some(&true)
+                    && Number::parse(text).is_some();
             }
         }
     }
@@ -137,6 +145,7 @@ impl Fields {
             if field.is_new
                 && column.role == Role::Field(Some(ColumnType::Str))
                 && survey.numbers > 0
+                && !survey.is_quoted_text
             {
                 let reason = if survey.has_identifiers() {
                     "its digits look like identifiers, such as 007"

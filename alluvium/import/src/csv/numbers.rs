@@ -1,6 +1,6 @@
 //! Numbers as exports write them: with a decimal comma, thousands separators or a unit.
 
-use ingest::mapping::is_placeholder;
+use ingest::mapping::{TextKind, TextSource};
 
 use crate::item::Decimal;
 
@@ -9,9 +9,6 @@ const UNITS: &str = "% ° °C °F ℃ ℉ C F K W kW MW Wh kWh KWh kwh MWh VA kV
     mA Ah mAh Hz Pa hPa kPa bar mbar mb psi inHg mmHg mm cm m km in ft mi m² m2 m³ m3 l L ml dL gal \
     mg µg μg g kg lb lbs mmol ms s min h hr mph kph kn ppm ppb lx lux dB dBm bpm rpm cal kcal kJ MJ \
     GJ therms $ € £ EUR USD GBP CHF kr ct";
-
-/// The texts that spreadsheets and other exports write for a missing or undefined number.
-const MARKERS: [&str; 6] = ["#N/A", "#NV", "#DIV/0!", "#NUM!", "#ZAHL!", "?"];
 
 /// The characters that separate thousands whatever the decimal separator is.
 const GROUP_SEPARATORS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
@@ -210,7 +207,6 @@ impl<'a> Number<'a> {
 
 /// Returns whether `text`, which has no padding, stands for a missing number.
 pub(super) fn is_absent(text: &str) -> bool {
-    let is_dash = |c: char| matches!(c, '-' | '–' | '—');
     let without_unit = match text.split_once(char::is_whitespace) {
         Some((number, unit)) if is_unit(unit) => number,
         _ => text
@@ -218,7 +214,7 @@ pub(super) fn is_absent(text: &str) -> bool {
             .filter(|number| !number.is_empty())
             .unwrap_or(text),
     };
-    is_placeholder(without_unit) || text.chars().all(is_dash) || MARKERS.contains(&text)
+    TextSource::Csv.classify(without_unit) == TextKind::Placeholder
 }
 
 /// Returns whether `text` is a number too large for a float. SQLite writes infinity as `9.0e+999`.

@@ -178,7 +178,8 @@ impl<'a> Reader<'a> {
             let Some(row) = self.data_row(&record) else {
                 continue;
             };
-            self.fields.observe(&self.format.columns, row);
+            self.fields
+                .observe(&self.format.columns, row, record.is_quoted);
             if rows.len() < sample_rows(self.context) {
                 let cell = |index: usize| Some(row.get(index)?.as_deref()?.to_owned());
                 rows.push((0..self.format.width).map(cell).collect());
@@ -296,7 +297,8 @@ impl<'a> Reader<'a> {
     fn observe(&mut self, records: &Records<'_>) {
         for record in records.iter() {
             if let Some(row) = self.data_row(&record) {
-                self.fields.observe(&self.format.columns, row);
+                self.fields
+                    .observe(&self.format.columns, row, record.is_quoted);
             }
         }
         self.observe_times(records);

@@ -20,11 +20,14 @@ pub(super) struct Record<'a> {
     pub(super) text: &'a str,
     /// Its cells, or the reason why it is malformed.
     pub(super) cells: Result<&'a [Cell<'a>], &'static str>,
+    /// Whether each of the cells is in quotes.
+    pub(super) is_quoted: &'a [bool],
 }
 
 /// The records of a text, without its blank lines.
 pub(super) struct Records<'a> {
     cells: Vec<Cell<'a>>,
+    is_quoted: Vec<bool>,
     extents: Vec<Extent<'a>>,
 }
 
@@ -50,6 +53,7 @@ impl<'a> Records<'a> {
     ) -> Records<'a> {
         let grammar = Grammar::Csv { delimiter };
         let mut cells = Vec::new();
+        let mut is_quoted = Vec::new();
         let mut extents = Vec::new();
         let mut rest = text;
         let mut position = first_line;
@@ -61,7 +65,7 @@ impl<'a> Records<'a> {
                 let text = text.strip_suffix('\r').unwrap_or(text);
                 let start = cells.len();
                 if !extent.is_unterminated {
-                    split_cells(text, delimiter, tags, &mut cells);
+                    split_cells(text, delimiter, tags, &mut cells, &mut is_quoted);
                 }
                 extents.push(Extent {
                     position,
@@ -71,7 +75,11 @@ impl<'a> Records<'a> {
             }
             position += memchr::memchr_iter(b'\n', line.as_bytes()).count() as u64;
         }
-        Records { cells, extents }
+        Records {
+            cells,
+            is_quoted,
+            extents,
+        }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Record<'_>> {
@@ -82,6 +90,7 @@ impl<'a> Records<'a> {
                 Some(range) => Ok(&self.cells[range.clone()]),
                 None => Err("a quote is not closed at the end of its field"),
             },
+            is_quoted: &self.is_quoted[extent.cells.clone().unwrap_or_default()],
         })
     }
 }
@@ -94,7 +103,13 @@ pub(super) fn trimmed<'a>(row: &'a [Cell<'_>], index: usize) -> &'a str {
 }
 
 /// Appends the cells of one record, whose quotes are closed.
-fn split_cells<'a>(mut rest: &'a str, delimiter: u8, tags: &[usize], cells: &mut Vec<Cell<'a>>) {
+fn split_cells<'a>(
+    mut rest: &'a str,
+    delimiter: u8,
+    tags: &[usize],
+    cells: &mut Vec<Cell<'a>>,
+    is_quoted: &mut Vec<bool>,
+) {
     for column in 0_usize.. {
         let quoted_length = quoted_length(rest.as_bytes());
         let end = rest.as_bytes()[quoted_length..]
@@ -106,6 +121,7 @@ fn split_cells<'a>(mut rest: &'a str, delimiter: u8, tags: &[usize], cells: &mut
         if tags.contains(&column) {
             cell = trim_padding(cell);
         }
+        is_quoted.push(cell.ends_with('"'));
         cells.push(match cell.as_bytes() {
             [] => None,
             [b'"', .., b'"'] if cell[1..cell.len() - 1].contains('"') => {

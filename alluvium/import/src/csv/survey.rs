@@ -1,5 +1,6 @@
 //! Infers the type and the decimal separator of a column from its values.
 
+use ingest::mapping::{TextKind, TextSource};
 use model::ColumnType;
 
 use super::numbers::{Form, Number, is_absent};
@@ -12,6 +13,8 @@ pub(super) struct Survey {
     /// Number of values that are neither numbers nor placeholders.
     pub(super) words: u64,
     pub(super) has_placeholder: bool,
+    /// Whether a number is in quotes, and `--quoted-numbers text` is given.
+    pub(super) is_quoted_text: bool,
     /// The unit of the first number that has one.
     pub(super) unit: String,
     /// The first number that is valid only with a decimal point.
@@ -64,12 +67,10 @@ impl Survey {
         })
     }
 
-    /// Returns whether the numbers are digits that no number reproduces, such as `007` or `+4930`.
+    /// Returns whether the numbers are quoted text, or digits that no number reproduces, such as `007`.
     pub(super) fn has_identifiers(&self) -> bool {
-        self.has_identifier
-            && !self.has_fraction
-            && !self.has_negative
-            && self.ambiguous().is_none()
+        let is_integer = !self.has_fraction && !self.has_negative && self.ambiguous().is_none();
+        self.is_quoted_text || (self.has_identifier && is_integer)
     }
 
     /// Returns a number whose value depends on the decimal separator.
@@ -102,11 +103,18 @@ impl Survey {
 
     #[inline]
     fn add_integer(&mut self, text: &str, digits: &str) {
-        self.has_identifier |= matches!(text.as_bytes(), [b'0', b'0'..=b'9', ..])
-            || (text.starts_with('+') && digits.len() > 3);
+        let kind = match TextSource::Csv.classify(text) {
+            // It has a unit or thousands separators.
+            TextKind::Word => {
+                let sign = text.chars().take(1).filter(|c| matches!(c, '+' | '-'));
+                let digits = digits.chars().filter(char::is_ascii_digit);
+                TextSource::Csv.classify(&sign.chain(digits).collect::<String>())
+            }
+            kind => kind,
+        };
+        self.has_identifier |= kind == TextKind::Identifier;
         if digits.len() > 18 {
             self.exceeds_signed |= text.parse::<i64>().is_err();
-            self.has_identifier |= digits.parse::<u64>().is_err();
         }
     }
 

@@ -80,8 +80,7 @@ pub(crate) struct WriteArgs {
     #[arg(long, value_name = "HZ|KEY", requires = "samples")]
     sample_rate: Option<String>,
 
-    /// Type of a new column for JSON numbers in quotes [default: number, unless a value such as
-    /// "2026.20" would lose a digit]
+    /// Type of a new column for numbers in quotes, in JSON and CSV [default: number]
     #[arg(long, value_name = "number|text")]
     quoted_numbers: Option<QuotedNumbers>,
 

@@ -108,7 +108,7 @@ impl Decoder for JsonDecoder {
             .and_then(|_| sink.device_tag(&self.table))
             .filter(|tag| self.constant(tag).is_none());
         let is_unattended = self.is_unattended || sink.is_framed();
-        sink.set_quoted_numbers(self.mapping.quoted_numbers, is_unattended);
+        sink.set_quoted_numbers(self.mapping.quoted_numbers);
         let mut rows = self.rows(body, sink);
 
         let mut builder = RecordBuilder {

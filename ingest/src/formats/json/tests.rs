@@ -240,7 +240,7 @@ fn numbers_in_quotes_are_numbers_unless_they_start_a_column_of_identifiers() {
 }
 
 #[test]
-fn text_is_kept_beside_a_number_that_does_not_reproduce_it() {
+fn number_in_quotes_is_the_number_in_a_numeric_column() {
     for (text, number) in [
         ("2026.20", "2026.2"),
         ("007", "7.0"),
@@ -250,19 +250,9 @@ fn text_is_kept_beside_a_number_that_does_not_reproduce_it() {
     ] {
         assert_eq!(
             fields_of(&[r#""5""#, &format!(r#""{text}""#)])[1],
-            format!(r#"v={number},v_string="{text}""#)
+            format!("v={number}")
         );
     }
-
-    let messages = [r#"{"time":1,"v":"1.50","v_string":"a"}"#];
-    assert_eq!(
-        rows_of("", &messages),
-        [r#"m v=1.5,v_string="a",v_string_string="1.50" 1000000000"#]
-    );
-    assert_eq!(
-        rows_of("quoted_numbers=number", &messages),
-        [r#"m v=1.5,v_string="a" 1000000000"#]
-    );
 
     let mut database = TestDatabase::default();
     database.write(&LineProtocolDecoder::Influx, "m i=1i 1");
@@ -312,7 +302,7 @@ fn strict_schema_keeps_its_rejections() {
         ..Default::default()
     });
     database.write(&JsonDecoder::new("m"), r#"{"v":1}"#);
-    for value in ["NaN", r#""None""#, r#""2""#, "true"] {
+    for value in ["NaN", r#""None""#, r#""two""#, "true"] {
         let (rows, rejected) =
             database.write(&JsonDecoder::new("m"), format!(r#"{{"v":{value}}}"#));
         assert_eq!((rows.len(), rejected.len()), (0, 1), "{value}");
