@@ -162,6 +162,22 @@ fn needs_schema_change(reason: String) -> LineError {
     }
 }
 
+/// Converts the whole numbers of `record` to the types of the integer columns of `table`. Another
+/// sender would widen such a column for a float.
+pub(super) fn convert_whole_numbers(record: &mut Record, source: &str, table: &TableSchema) {
+    for (name, value) in &mut record.fields {
+        let column = table.column(name.text(source, &record.buffer));
+        let kind = column.filter(|c| !c.is_temporal()).map(|c| c.kind);
+        *value = match (kind, value.exact_integer()) {
+            (Some(ColumnKind::Field(ColumnType::I64)), Some(whole)) => Value::I64(whole),
+            (Some(ColumnKind::Field(ColumnType::U64)), Some(whole @ 0..)) => {
+                Value::U64(whole.cast_unsigned())
+            }
+            _ => *value,
+        };
+    }
+}
+
 /// Returns the error for a row that is stored without the fields that `reasons` name, if any.
 pub(super) fn omission(reasons: [Option<String>; 2]) -> Option<LineError> {
     let reasons: Vec<String> = reasons.into_iter().flatten().collect();

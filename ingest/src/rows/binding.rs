@@ -5,7 +5,9 @@
 use model::schema::{DEFAULT_ROUTING_TAG, MAX_SCHEMA_BYTES, SchemaError};
 use model::{ColumnKind, TableSchema};
 
-use super::append::{omission, omit_conflicting_fields, omit_unknown_fields};
+use super::append::{
+    convert_whole_numbers, omission, omit_conflicting_fields, omit_unknown_fields,
+};
 use super::conflicts::{ConflictRules, Resolution};
 use super::line_error::{LineError, validate_name};
 use super::{NEW_COLUMN_CELLS, ParseOptions, Parser};
@@ -177,6 +179,7 @@ impl Parser {
         table: &TableSchema,
         rules: ConflictRules,
     ) -> Result<(), LineError> {
+        convert_whole_numbers(&mut self.record, source, table);
         let conflicting = omit_conflicting_fields(&mut self.record, source, table, rules)?;
         let mut resolution = rules.resolve(&self.record, source, Some(table), None)?;
         let unknown = omit_unknown_fields(&mut self.record, source, table, &resolution)?;

@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 use model::schema::DEFAULT_ROUTING_TAG;
 use model::{Column, ColumnKind, ColumnType, TableSchema, Timestamp};
 
-use super::line_error::{LineError, RejectedLine, RejectionKind, reported_text};
+use super::line_error::LineError;
 use super::record::Record;
 use super::record_origin::RecordOrigin;
 use super::text_values::QuotedNumbers;
@@ -194,15 +194,6 @@ impl<'a> RecordSink<'a> {
         self.options.table(table).is_none()
     }
 
-    /// Returns whether `table` has no tags, and was created by a write instead of `CREATE TABLE`.
-    pub(crate) fn has_inferred_single_series(&self, table: &str) -> bool {
-        self.options.table(table).is_some_and(|table| {
-            let mut columns = table.columns().iter();
-            table.declared_time_position.is_none()
-                && !columns.any(|column| matches!(column.kind, ColumnKind::Tag { .. }))
-        })
-    }
-
     /// Returns the column `name` of `table`, also if an earlier record of the body adds it.
     fn column(&self, table: &str, name: &str) -> Option<&Column> {
         let committed = || self.options.table(table);
@@ -213,6 +204,11 @@ impl<'a> RecordSink<'a> {
     /// Returns whether `table` has the column `name`, or an earlier record of the body adds it.
     pub(crate) fn has_column(&self, table: &str, name: &str) -> bool {
         self.column(table, name).is_some()
+    }
+
+    /// Like [`has_column`](Self::has_column), for a tag.
+    pub(crate) fn has_tag_column(&self, table: &str, name: &str) -> bool {
+        self.column(table, name).is_some_and(Column::is_tag)
     }
 
     /// Like [`has_column`](Self::has_column), for a field of strings.
@@ -226,27 +222,9 @@ impl<'a> RecordSink<'a> {
         self.parser.quoted_columns.option = option;
     }
 
-    /// Reports record `number` in a [`SchemaWarning`], unless some record gives its table a tag.
-    pub(crate) fn expect_tags(
-        &mut self,
-        original: &[u8],
-        number: usize,
-        reason: String,
-        is_allowed: bool,
-    ) {
-        let untagged = || SchemaWarning {
-            line: RejectedLine {
-                line_number: number,
-                original_line: reported_text(original),
-                reason,
-                kind: RejectionKind::Warning,
-            },
-            is_allowed,
-        };
-        self.parser
-            .parsed
-            .schema_warning
-            .get_or_insert_with(untagged);
+    /// Sets the warning of the body, unless it has one.
+    pub(crate) fn warn(&mut self, warning: SchemaWarning) {
+        self.parser.parsed.schema_warning.get_or_insert(warning);
     }
 
     /// Returns the timestamp that record `number` gets if it has none.

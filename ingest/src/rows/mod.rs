@@ -148,6 +148,10 @@ impl Default for LineLimits {
     }
 }
 
+/// The names and values of the tags that a row gets if it lacks them: the device of its sender, and
+/// the sender's scope if that has one value.
+pub(crate) type DefaultTags<'a> = [Option<(&'a str, &'a str)>; 2];
+
 /// All inputs to parsing other than the body itself.
 #[derive(Clone, Copy, Debug)]
 pub struct ParseOptions<'a> {
@@ -195,12 +199,21 @@ impl<'a> ParseOptions<'a> {
         }
     }
 
-    /// Returns the name and the value of the tag that a row gets if it lacks it, which is the
-    /// sender's scope if that has one value.
+    /// Returns the tags that the sender supplies for the rows of `table`.
     #[inline]
-    pub(crate) fn default_tag(&self) -> Option<(&'a str, &'a str)> {
-        let scope = self.appender?.scope()?;
-        Some((&**scope.tag(), scope.only_value()?))
+    pub(crate) fn default_tags(&self, table: &str) -> DefaultTags<'a> {
+        let Some(appender) = self.appender else {
+            return [None; 2];
+        };
+        let device = appender.device().and_then(|token| {
+            let tag = appender.device_tag_of(self.schema?, table)?;
+            Some((&**tag, token.device.as_str()))
+        });
+        let scope = appender.scope();
+        [
+            device,
+            scope.and_then(|scope| Some((&**scope.tag(), scope.only_value()?))),
+        ]
     }
 
     /// Returns whether the database has the option `strict_schema`.
@@ -268,11 +281,11 @@ pub struct ParsedBody {
     pub schema_warning: Option<SchemaWarning>,
 }
 
-/// A warning about a table: it has no tags for rows with their own times, which merge if two
-/// devices send the same, or it gets a numeric column for text that may be a version.
+/// A warning about a table: it gets rows with their own times that name no device, which merge if
+/// two devices send the same time, or it gets a numeric column for text that may be a version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SchemaWarning {
-    /// The remedy, with the first row without tags. A warning about columns has no row.
+    /// The remedy, with the first row that names no device. A warning about columns has no row.
     pub line: RejectedLine,
     /// Whether the rows are stored. A sender that cannot react to an error is never refused.
     pub is_allowed: bool,
@@ -450,13 +463,6 @@ impl Parser {
         self.tables.enforce_limits();
         let mut parsed = std::mem::take(&mut self.parsed);
         self.schema_changes.drain_into(&mut parsed);
-        let mut new_columns = parsed
-            .schema_changes
-            .iter()
-            .flat_map(|(_, columns)| columns);
-        if new_columns.any(|column| column.field.is_none()) {
-            parsed.schema_warning = None;
-        }
         self.quoted_columns.report(&mut parsed);
         if parsed.needs_schema_change() {
             parsed.batches.clear();

@@ -90,13 +90,18 @@ impl Value {
             }
         }
 
-        let float = parse_float(bytes).ok()?;
-        let whole = float as i64;
-        if whole as f64 == float && whole.unsigned_abs() < MAX_EXACT_INTEGER {
-            Some(Value::I64(whole))
-        } else {
-            Some(Value::F64(float))
-        }
+        let float = Value::F64(parse_float(bytes).ok()?);
+        Some(float.exact_integer().map_or(float, Value::I64))
+    }
+
+    /// Returns the value of a whole number of any type, if its magnitude is below 2^53.
+    #[inline]
+    pub(super) fn exact_integer(self) -> Option<i64> {
+        let whole = match self {
+            Value::F64(float) => Some(float as i64).filter(|whole| *whole as f64 == float)?,
+            _ => i64::try_from(self.integer()?).ok()?,
+        };
+        (whole.unsigned_abs() < MAX_EXACT_INTEGER).then_some(whole)
     }
 
     #[inline]
@@ -189,9 +194,16 @@ impl Record {
         Span::copied(start, self.buffer.len())
     }
 
+    /// Returns whether the record has the tag `name`.
+    #[inline]
+    pub(crate) fn has_tag(&self, source: &str, name: &str) -> bool {
+        let mut names = self.tags.iter().map(|tag| tag.0);
+        names.any(|own| own.bytes_in(source, &self.buffer) == name.as_bytes())
+    }
+
     /// Adds the tag `name` with `value`, unless the record has it. Returns whether it was added.
     pub(crate) fn add_missing_tag(&mut self, source: &str, (name, value): (&str, &str)) -> bool {
-        let is_missing = self.tags.iter().all(|tag| self.text(source, tag.0) != name);
+        let is_missing = !self.has_tag(source, name);
         if is_missing {
             let tag = (self.copy(name), self.copy(value));
             self.tags.push(tag);

@@ -30,11 +30,12 @@ impl Parser {
     ) -> Result<(), LineError> {
         if let Some(appender) = options.appender {
             self.omission = None;
-            if let Some(tag) = options.default_tag()
-                && self.record.add_missing_tag(source, tag)
-            {
-                // From another sender, the same text is another series.
-                series_text = None;
+            let table = self.record.text(source, self.record.table);
+            for tag in options.default_tags(table).into_iter().flatten() {
+                if self.record.add_missing_tag(source, tag) {
+                    // From another sender, the same text is another series.
+                    series_text = None;
+                }
             }
             self.check_append_target(appender, source, options)?;
             self.limit_appended_text();
@@ -80,7 +81,9 @@ impl Parser {
             return Ok(());
         };
         let [(_, Value::F64(field))] = &mut self.bound_fields[..] else {
-            unreachable!("a repeated record has one field, which is a float");
+            // The column takes only whole numbers.
+            self.record.fields[0].1 = Value::F64(value);
+            return self.append_record(source, None, number, options);
         };
         *field = value;
 

@@ -4,6 +4,7 @@
 //! and `cursor` visits them with the help of `senml` and `samples`. This module turns the rows into
 //! tags, fields and the time, which `duplicates` compares, as specified in `docs/reference/json.md`.
 
+mod anonymous;
 mod cursor;
 mod duplicates;
 mod names;
@@ -19,6 +20,7 @@ use model::schema::{DEFAULT_ROUTING_TAG, TIME_COLUMN};
 use model::{ColumnType, Timestamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use self::anonymous::AnonymousRecords;
 pub use self::cursor::Rows;
 use self::duplicates::{EarlierRows, Placement};
 use self::records::Records;
@@ -27,12 +29,9 @@ pub use self::rows::{Role, Row, RowValue, ValueKind};
 pub use self::senml::SenmlTime;
 use crate::error::Error;
 use crate::mapping::{Duplicates, Mapping, ParsedTime, RepeatedHour, TimeParser};
-use crate::rows::line_error::{LineError, RejectionKind};
+use crate::rows::line_error::LineError;
 use crate::rows::record::{Record, Span, Value};
-use crate::rows::{Decoder, FALLBACK_TIME_KEY, RecordSink};
-
-/// Maximum number of keys that the error about a table without tags lists.
-const MAX_LISTED_KEYS: usize = 20;
+use crate::rows::{Decoder, DefaultTags, FALLBACK_TIME_KEY, RecordSink};
 
 /// Decodes an object, an array of objects or newline-delimited objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +44,7 @@ pub struct JsonDecoder {
     /// value, and is a field otherwise.
     pub constant_tags: Vec<(String, String)>,
     /// Whether the sender cannot react to an error, as over MQTT. A duplicate row is then kept, and
-    /// a table without tags is created, each with a warning. A framed message always is unattended.
+    /// an anonymous one creates a table, each with a warning. A framed message always is unattended.
     pub is_unattended: bool,
 }
 
@@ -101,11 +100,11 @@ impl JsonDecoder {
 impl Decoder for JsonDecoder {
     fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
         let options = sink.options();
-        let device_key = self.mapping.device_key.as_ref();
-        let device_tag = device_key.and_then(|_| sink.device_tag(&self.table));
+        let device_tag = sink.device_tag(&self.table);
+        let keyed_tag = device_tag.filter(|_| self.mapping.device_key.is_some());
         let unset_device_tag = self
             .constant(DEFAULT_ROUTING_TAG)
-            .and_then(|_| sink.device_tag(&self.table))
+            .and(device_tag)
             .filter(|tag| self.constant(tag).is_none());
         let is_unattended = self.is_unattended || sink.is_framed();
         sink.set_quoted_numbers(self.mapping.quoted_numbers);
@@ -117,12 +116,10 @@ impl Decoder for JsonDecoder {
             time_parts: self.mapping.time_keys().count().max(1),
             is_strict: sink.is_strict(),
             is_unattended,
-            needs_tags: !self.mapping.allows_no_tags
-                && (sink.is_new_table(&self.table)
-                    || (!is_unattended && sink.has_inferred_single_series(&self.table))),
-            constant_device: device_tag.and_then(|tag| Some((tag, self.constant(tag)?))),
+            anonymous: AnonymousRecords::new(self, device_tag, is_unattended),
+            constant_device: keyed_tag.and_then(|tag| Some((tag, self.constant(tag)?))),
             unset_device_tag,
-            default_tag: options.default_tag(),
+            default_tags: options.default_tags(&self.table),
             repeated_hour: RepeatedHour::default(),
             earlier_rows: None,
             columns: Vec::new(),
@@ -141,6 +138,10 @@ impl Decoder for JsonDecoder {
             if let Err(error) = flattened.and_then(|()| builder.append_record(&mut rows, sink)) {
                 sink.reject(raw, builder.number, error);
             }
+        }
+
+        if let Some(anonymous) = builder.anonymous {
+            anonymous.report(sink);
         }
         Ok(())
     }
@@ -167,14 +168,13 @@ struct RecordBuilder<'a> {
     time_parts: usize,
     is_strict: bool,
     is_unattended: bool,
-    /// Whether the first row with its own time is reported, unless some row gives the table a tag.
-    needs_tags: bool,
+    anonymous: Option<AnonymousRecords<'a>>,
     /// The device tag and its constant value, if `device_key` names the device too.
     constant_device: Option<(&'a str, &'a str)>,
     /// The device tag, if a topic sets `device_id` instead, until a row has been reported for that.
     unset_device_tag: Option<&'a str>,
-    /// The tag that a row gets if it lacks it. It is added before rows are compared.
-    default_tag: Option<(&'a str, &'a str)>,
+    /// They are added before rows are compared.
+    default_tags: DefaultTags<'a>,
     repeated_hour: RepeatedHour,
     /// `None` if the body has only one row, or if rows may overwrite each other.
     earlier_rows: Option<EarlierRows>,
@@ -227,9 +227,9 @@ impl RecordBuilder<'_> {
         let time = time.map(|time| {
             let is_batch = self.number > 1 || rows.has_more();
             let arrival = sink.message_arrival();
-            let default_tag = self.default_tag;
+            let default_tags = self.default_tags;
             self.repeated_hour
-                .resolve_on_arrival(time, arrival, is_batch, || series_hash(row, default_tag))
+                .resolve_on_arrival(time, arrival, is_batch, || series_hash(row, default_tags))
         });
         if !has_samples {
             return self.append_row(row, time, is_fallback_time, missing_time, sink);
@@ -277,13 +277,17 @@ impl RecordBuilder<'_> {
         sink.set_time(time);
 
         let appended = sink.append(row.source, self.number);
-        let may_report = self.needs_tags || self.unset_device_tag.is_some();
+        let is_stored = appended.as_ref().err().is_none_or(|e| e.kind.is_stored());
+        if let Some(anonymous) = self.anonymous.as_mut().filter(|_| is_stored) {
+            anonymous.check(row, self.raw, self.number, sink);
+        }
+
         let has_warning =
             warning.is_some() || duplicate.is_some() || sink.record().warning.is_some();
-        if appended.is_ok() && !may_report && !has_warning {
-            return Ok(());
+        if is_stored && (has_warning || self.unset_device_tag.is_some()) {
+            self.report_row(row, appended.is_ok(), [warning, duplicate], sink);
         }
-        self.report_row(row, time, appended, [warning, duplicate], sink)
+        appended
     }
 
     /// Fills the empty `record` with the values of `row`, other than its time.
@@ -305,7 +309,7 @@ impl RecordBuilder<'_> {
                 _ => self.add_field(record, row, leaf)?,
             }
         }
-        if let Some(tag) = self.default_tag {
+        for &tag in self.default_tags.iter().flatten() {
             record.add_missing_tag(row.source, tag);
         }
         Ok(())
@@ -366,39 +370,23 @@ impl RecordBuilder<'_> {
         self.earlier_rows = Some(earlier_rows);
     }
 
-    /// Reports what is wrong with `row` if it was stored, and returns `appended`.
+    /// Reports what is wrong with `row`, which was stored. `is_complete` is whether it has all its
+    /// fields.
     #[inline(never)]
     fn report_row(
         &mut self,
         row: &Row<'_>,
-        time: Option<Timestamp>,
-        mut appended: Result<(), LineError>,
+        is_complete: bool,
         warnings: [Option<LineError>; 2],
         sink: &mut RecordSink<'_>,
-    ) -> Result<(), LineError> {
+    ) {
         let record = sink.record();
-        // After an error, the value may have been left out instead.
-        let moved = record.warning.clone().filter(|_| appended.is_ok());
-        let missing_tag = self.unset_device_tag.filter(|tag| {
-            let mut names = record.tags.iter().map(|&(name, _)| name);
-            !record.fields.is_empty() && !names.any(|name| record.text(row.source, name) == *tag)
-        });
-        if let (Some(tag), Err(error)) = (missing_tag, &mut appended)
-            && error.kind == RejectionKind::WrongOwner
-        {
-            error.reason = format!("{}; {}", error.reason, describe_unset_device_tag(tag));
-        }
-        let is_rejected = |error: &LineError| error.kind != RejectionKind::OmittedFields;
-        if appended.as_ref().is_err_and(is_rejected) {
-            return appended;
-        }
+        // In an incomplete row, the value may have been left out instead.
+        let moved = record.warning.clone().filter(|_| is_complete);
+        let missing_tag = self
+            .unset_device_tag
+            .filter(|tag| !record.fields.is_empty() && !record.has_tag(row.source, tag));
 
-        if self.needs_tags && time.is_some() {
-            self.needs_tags = false;
-            let reason = self.describe_missing_tags(row);
-            let is_allowed = self.is_unattended || !sink.is_new_table(&self.decoder.table);
-            sink.expect_tags(self.raw, self.number, reason, is_allowed);
-        }
         // The device tag of a new table is known when the body is decoded again.
         if let Some(tag) = missing_tag
             && self.is_unattended
@@ -406,8 +394,9 @@ impl RecordBuilder<'_> {
         {
             self.unset_device_tag = None;
             let reason = format!(
-                "row stored without a device: {}",
-                describe_unset_device_tag(tag)
+                "row stored without a device: the device tag of the table is '{tag}', not \
+                 '{DEFAULT_ROUTING_TAG}'; give the constant tag that name, such as {{{tag}}} in a \
+                 topic template"
             );
             sink.reject(self.raw, self.number, LineError::warning(reason));
         }
@@ -415,7 +404,6 @@ impl RecordBuilder<'_> {
         for warning in warnings.chain(moved.map(LineError::warning)) {
             sink.reject(self.raw, self.number, warning);
         }
-        appended
     }
 
     /// Fails if `device_key` names another device than the topic or the parameter `tag`. Storing the
@@ -458,27 +446,6 @@ impl RecordBuilder<'_> {
             return Ok(Some(LineError::warning(reason)));
         }
         Err(LineError::parse(reason))
-    }
-
-    #[cold]
-    fn describe_missing_tags(&self, row: &Row<'_>) -> String {
-        let texts = row
-            .values()
-            .filter(|value| value.role == Role::Field && value.kind == ValueKind::Text);
-        let keys: Vec<String> = texts
-            .take(MAX_LISTED_KEYS)
-            .map(|value| format!("'{:.255}'", value.name))
-            .collect();
-        let keys = match &keys[..] {
-            [] => "the record has no text keys".to_owned(),
-            keys => format!("the text keys of the record are {}", keys.join(", ")),
-        };
-        format!(
-            "missing tags: the table '{}' has none, so rows of different devices with the same \
-             time overwrite each other; name the key of the device with device_key, or the keys of a \
-             series with tags ({keys}), or add an empty tags= if there is only one series",
-            self.decoder.table
-        )
     }
 
     /// Returns the time of `row`, and whether it is the value of [`FALLBACK_TIME_KEY`].
@@ -640,18 +607,11 @@ impl RowValue<'_> {
     }
 }
 
-fn describe_unset_device_tag(tag: &str) -> String {
-    format!(
-        "the device tag of the table is '{tag}', not '{DEFAULT_ROUTING_TAG}'; give the constant tag \
-         that name, such as {{{tag}}} in a topic template"
-    )
-}
-
-/// Hashes the tags of `row`. The result is the same with and without `default_tag`.
-fn series_hash(row: &Row<'_>, default_tag: Option<(&str, &str)>) -> u64 {
-    let tags = row
-        .values()
-        .filter(|value| value.role == Role::Tag && Some((value.name, value.text)) != default_tag);
+/// Hashes the tags of `row`. The result is the same with and without `default_tags`.
+fn series_hash(row: &Row<'_>, default_tags: DefaultTags<'_>) -> u64 {
+    let tags = row.values().filter(|value| {
+        value.role == Role::Tag && !default_tags.contains(&Some((value.name, value.text)))
+    });
     let hashes =
         tags.map(|tag| xxh3_64_with_seed(tag.text.as_bytes(), xxh3_64(tag.name.as_bytes())));
     hashes.fold(0, u64::wrapping_add)

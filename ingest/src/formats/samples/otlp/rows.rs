@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::formats::samples::series::{Label, Series, TAG_SUFFIX, is_present};
 use crate::formats::samples::wire::{Fields, InvalidMessage};
 use crate::rows::record::Value;
-use crate::rows::{LineError, Precision, RecordSink};
+use crate::rows::{DefaultTags, LineError, Precision, RecordSink};
 
 const SCOPE_NAME_TAG: &str = "otel_scope_name";
 const SCOPE_VERSION_TAG: &str = "otel_scope_version";
@@ -187,7 +187,8 @@ impl RowWriter {
         self.tag_bytes += row.labels.iter().map(|tag| tag.value.len()).sum::<usize>();
         sink.charge_bytes(HASH_ENTRY_BYTES);
 
-        let identity = identify(row, time, sink.options().default_tag());
+        let table = str::from_utf8(row.name).unwrap_or_default();
+        let identity = identify(row, time, sink.options().default_tags(table));
         // Two equal deltas are not a repetition: their sum counts.
         if let Some(&earlier) = self.values.get(&identity)
             && (metric.temporality == DELTA || !is_same_number(earlier, value))
@@ -206,10 +207,11 @@ impl RowWriter {
 }
 
 /// Hashes the table, the tags in any order, and the time of a row. The result is the same with and
-/// without `default_tag`.
-fn identify(row: &Series<'_>, time: i64, default_tag: Option<(&str, &str)>) -> u128 {
-    let default_tag = default_tag.map(|(name, value)| (name.as_bytes(), value.as_bytes()));
-    let is_given = |label: &&Label<'_>| Some((label.name, label.value)) != default_tag;
+/// without `default_tags`.
+fn identify(row: &Series<'_>, time: i64, default_tags: DefaultTags<'_>) -> u128 {
+    let defaults =
+        default_tags.map(|tag| tag.map(|(name, value)| (name.as_bytes(), value.as_bytes())));
+    let is_given = |label: &&Label<'_>| !defaults.contains(&Some((label.name, label.value)));
     let hash = |label: &Label<'_>| xxh3_128_with_seed(label.value, xxh3_64(label.name));
     let table = xxh3_128_with_seed(row.name, xxh3_64(&time.to_le_bytes()));
     let labels = row.labels.iter().filter(is_given);
