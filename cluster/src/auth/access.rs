@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use model::policy::covers;
-use model::schema::ALERT_HISTORY_TABLE;
+use model::schema::{ALERT_HISTORY_TABLE, DEFAULT_DATABASE};
 use model::{Catalog, DatabaseSchema, TableSchema, Timestamp};
 
 use super::issuer::{DeviceToken, Issuer};
@@ -262,6 +262,11 @@ impl Access {
             Identity::Token(token) => token.database.as_ref(),
             Identity::Device(issuer, _) => Some(&issuer.database),
         }
+    }
+
+    /// Returns the database of a request that names none.
+    pub fn default_database(&self) -> &str {
+        self.only_database().map_or(DEFAULT_DATABASE, |name| name)
     }
 
     /// Returns the name of the token or of a device's issuer, or else the empty string.

@@ -41,7 +41,6 @@ use cluster::Access;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
-use model::schema::DEFAULT_DATABASE;
 use prost::Message;
 use query::Engine;
 use tonic::{Request, Response, Status, Streaming};
@@ -102,10 +101,7 @@ impl Flight {
             .find_map(|name| request.metadata().get(*name));
         let database = match header {
             Some(name) => String::from_utf8_lossy(name.as_encoded_bytes()).into_owned(),
-            None => access
-                .only_database()
-                .map_or(DEFAULT_DATABASE, |name| &**name)
-                .to_owned(),
+            None => access.default_database().to_owned(),
         };
         Ok(Caller {
             engine: self.engine.clone(),

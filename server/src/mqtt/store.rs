@@ -12,7 +12,7 @@ use ingest::mapping::{Mapping, is_senml_content_type};
 use ingest::rows::timestamps::MICROSECOND;
 use ingest::rows::{JoinedMessages, Precision, RejectionKind};
 use ingest::{Decoder, JsonDecoder, LineProtocolDecoder, WriteRequest, WriteSummary};
-use model::schema::{DEFAULT_DATABASE, validate_database_name, validate_name};
+use model::schema::{validate_database_name, validate_name};
 use model::text::truncate;
 use model::{ErrorKind, Timestamp};
 
@@ -114,7 +114,7 @@ impl MessageWriter<'_> {
         let route = self.route(topic, is_senml);
         let database = route
             .as_ref()
-            .map_or(self.default_database(), |route| route.database);
+            .map_or(self.access.default_database(), |route| route.database);
         if let Err(error) = self.access.check(Permission::Append, Some(database)) {
             let error = MqttError::new(Reason::NotAuthorized, error.to_string());
             return vec![Outcome::Rejected(error); count];
@@ -321,16 +321,11 @@ impl MessageWriter<'_> {
 
     /// Records input that names no database in `system.rejected_lines`, if the client may write.
     pub(super) fn record_unroutable(&self, topic: &str, payload: &[u8], reason: &str) {
-        let database = self.default_database();
+        let database = self.access.default_database();
         if self.access.allows(Permission::Append, Some(database)) {
             let ingest = &self.options.ingest;
             ingest.record_unroutable_body(database, payload, reason, &self.origin(topic));
         }
-    }
-
-    fn default_database(&self) -> &str {
-        let only_database = self.access.only_database();
-        only_database.map_or(DEFAULT_DATABASE, |name| &**name)
     }
 
     /// Returns the `request_id` of a message in `system.rejected_lines`.

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use cluster::Access;
-use model::schema::DEFAULT_DATABASE;
 use parking_lot::Mutex;
 use pgwire::messages::startup::{
     Authentication, BackendKeyData, NegotiateProtocolVersion, SecretKey,
@@ -361,11 +360,7 @@ async fn open_session(
         if database != MAINTENANCE_DATABASE {
             return Err(error.into());
         }
-        session = open(
-            access
-                .only_database()
-                .map_or(DEFAULT_DATABASE, |name| &**name),
-        );
+        session = open(access.default_database());
         session.check_database().await?;
     }
 

@@ -15,7 +15,6 @@ use cluster::{Access, AuthorizationError, Permission};
 use http::{HeaderValue, StatusCode, header};
 use ingest::mapping::{Mapping, TimeParser};
 use ingest::rows::Precision;
-use model::schema::DEFAULT_DATABASE;
 use model::text::quote_identifier;
 use model::time::{SECOND, Units, parse_duration};
 use model::{Column, ColumnKind, ColumnType, TableSchema, Timestamp};
@@ -109,7 +108,7 @@ async fn read(
     params: &Params,
 ) -> Result<Vec<u8>, HandlerError> {
     let database = match params.db.as_str() {
-        "" => access.only_database().map_or(DEFAULT_DATABASE, |name| name),
+        "" => access.default_database(),
         name => name,
     };
     let earliest = authorize(access, database, &target)

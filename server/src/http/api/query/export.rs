@@ -12,7 +12,6 @@ use axum::{Json, Router};
 use cluster::export::ExportPlan;
 use cluster::{Access, AuditEvent, Cluster, Permission};
 use http::Method;
-use model::schema::DEFAULT_DATABASE;
 
 use crate::http::api::query::sql::HandlerError;
 use crate::http::request::access_of;
@@ -47,7 +46,7 @@ async fn plan(
     method: &Method,
     query: &str,
 ) -> Result<ExportPlan, query::Error> {
-    let mut database = DEFAULT_DATABASE.to_owned();
+    let mut database = access.default_database().to_owned();
     let mut tables = Vec::new();
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         match &*name {

@@ -16,7 +16,6 @@ use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, Uri, header};
 use influxql::{Encoding, InfluxQuery, ResponseFormat};
 use ingest::Ingest;
-use model::schema::DEFAULT_DATABASE;
 use query::{Error, RunOptions};
 
 use super::sql::{HandlerError, RequestError, SqlParams, influx_v3_params};
@@ -232,7 +231,9 @@ fn statement<'a>(
         let message = "missing required parameter \"q\"";
         RequestError(StatusCode::BAD_REQUEST, message.to_owned())
     })?;
-    let database = params.database.as_deref().unwrap_or(DEFAULT_DATABASE);
+    let database = params
+        .database
+        .get_or_insert_with(|| options.access.default_database().to_owned());
     Ok((database, text, options))
 }
 

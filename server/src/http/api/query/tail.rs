@@ -14,7 +14,6 @@ use axum::routing::get;
 use cluster::{Access, Cluster, Permission, RowFilter, SubscribeError};
 use futures::{FutureExt, StreamExt, stream};
 use http::StatusCode;
-use model::schema::DEFAULT_DATABASE;
 use model::{Column, DatabaseSchema};
 
 use super::sql::{HandlerError, RequestError};
@@ -106,7 +105,7 @@ async fn subscribe(
 
 /// Parses the query string. A misspelled name would widen the selection, so it is an error.
 fn parse_filter(query: &str, access: &Access) -> Result<RowFilter, RequestError> {
-    let database = access.only_database().map_or(DEFAULT_DATABASE, |name| name);
+    let database = access.default_database();
     let mut filter = RowFilter {
         database: database.to_owned(),
         ..RowFilter::default()

@@ -121,6 +121,7 @@ where
         None => return StatusCode::NOT_FOUND.into_response(),
     };
 
+    let params = params.for_sender(&access);
     if let Err(forbidden) = access.check(Permission::Append, Some(&params.database)) {
         discard(body, &parts.headers, false);
         return reject(params.dialect, &forbidden.into());
@@ -212,14 +213,15 @@ impl PreparedWrite {
         sender: Sender<'_>,
         id: RequestId,
     ) -> Response {
+        let params = self.params.for_sender(sender.access);
         let result = async {
             sender
                 .access
-                .check(Permission::Append, Some(&self.params.database))?;
+                .check(Permission::Append, Some(&params.database))?;
             execute_write(
                 ingest,
                 sender,
-                &self.params,
+                &params,
                 &self.write_headers,
                 &mut Full::new(body),
                 &mut true,
@@ -229,7 +231,7 @@ impl PreparedWrite {
         };
         result
             .await
-            .unwrap_or_else(|error| write_error_response(ingest, &self.params, &error, id))
+            .unwrap_or_else(|error| write_error_response(ingest, &params, &error, id))
     }
 }
 

@@ -9,12 +9,13 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use cluster::Access;
 use http::HeaderMap;
 use ingest::formats::framed::FramedDecoder;
 use ingest::mapping::{Mapping, OPTION_NAMES, is_empty_tags, is_senml_content_type};
 use ingest::rows::Precision;
 use ingest::{ArrowDecoder, Decoder, JsonDecoder};
-use model::policy::policy_database;
+use model::policy::{policy_database, split_policy};
 use model::schema::{DEFAULT_DATABASE, TIME_COLUMN, validate_database_name, validate_name};
 
 use crate::http::errors::api_error::ApiError;
@@ -28,6 +29,8 @@ pub(super) struct WriteParams<'a> {
     pub(super) dialect: Dialect,
     /// The target database, which may not exist.
     pub(super) database: Cow<'a, str>,
+    /// Whether the request names its database. Otherwise see [`for_sender`](Self::for_sender).
+    pub(super) names_database: bool,
     /// The format of the body; `None` if the dialect determines it.
     pub(super) records: Option<Records>,
     /// The unit of timestamps.
@@ -128,6 +131,22 @@ impl<'a> WriteParams<'a> {
             raw.validate(path, dialect)
                 .map_err(|error| (dialect, error)),
         )
+    }
+
+    /// Returns the parameters with the database of the sender's token, if the request names none.
+    #[inline]
+    pub(super) fn for_sender(&self, access: &Access) -> Cow<'_, WriteParams<'a>> {
+        let Some(own) = access.only_database().filter(|_| !self.names_database) else {
+            return Cow::Borrowed(self);
+        };
+        let database = match split_policy(&self.database) {
+            (_, Some(policy)) => policy_database(own, policy),
+            (_, None) => own.to_string(),
+        };
+        Cow::Owned(WriteParams {
+            database: database.into(),
+            ..self.clone()
+        })
     }
 }
 
@@ -262,6 +281,7 @@ impl<'a> RawWriteParams<'a> {
             .map(parse_lengths)
             .transpose()?;
 
+        let names_database = self.database.is_some();
         let mut database = self.database.unwrap_or(Cow::Borrowed(DEFAULT_DATABASE));
         if let Some(policy) = self.retention_policy.filter(|policy| !policy.is_empty()) {
             database = policy_database(&database, &policy).into();
@@ -271,6 +291,7 @@ impl<'a> RawWriteParams<'a> {
         Ok(WriteParams {
             dialect,
             database,
+            names_database,
             records,
             precision,
             accept_partial,

@@ -15,7 +15,6 @@ use axum::routing::get;
 use http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER};
 use http::{Extensions, HeaderName, HeaderValue, StatusCode};
 use model::ErrorKind;
-use model::schema::DEFAULT_DATABASE;
 use query::output::encoded_result;
 use query::{Engine, Error, RunOptions};
 use serde_json::json;
@@ -171,7 +170,8 @@ async fn run_query(
         ..params.take_run_options(&request_parts.method)?
     };
 
-    let database = params.database.as_deref().unwrap_or(DEFAULT_DATABASE);
+    let default_database = options.access.default_database().to_owned();
+    let database = params.database.as_deref().unwrap_or(&default_database);
     let Some(sql) = &params.sql else {
         let message = "missing statement: POST it as the body of /sql, or pass it as ?q=";
         return Err(RequestError(StatusCode::BAD_REQUEST, message.to_owned()).into());
