@@ -27,5 +27,5 @@ pub use crate::formats::arrow::ArrowDecoder;
 pub use crate::formats::json::JsonDecoder;
 pub use crate::formats::samples::{OtlpDecoder, OtlpJsonDecoder, RemoteWriteDecoder};
 pub use crate::metrics::Metrics;
-pub use crate::rows::{AttributeRows, Decoder, LineProtocolDecoder};
+pub use crate::rows::{AttributeRows, Decoder, LineProtocolDecoder, TaggedLines};
 pub use crate::write::{BatchOptions, Ingest, IngestOptions, WriteRequest, WriteSummary};

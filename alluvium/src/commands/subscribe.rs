@@ -31,7 +31,7 @@ pub(crate) struct SubscribeArgs {
     broker: Broker,
 
     /// Topic and the table for its JSON. Can be repeated. In MQTT, each name in braces becomes a
-    /// tag. In Kafka, TOPIC=DB reads line protocol
+    /// tag. For line protocol, write TOPIC=DB?format=lp in MQTT, and TOPIC=DB in Kafka
     #[arg(long, value_name = "TOPIC=DB.TABLE", required = true)]
     topic: Vec<String>,
 

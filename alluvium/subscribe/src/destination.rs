@@ -10,6 +10,7 @@ use crate::report::Reporter;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) const JSON_PATH: &str = "/api/v1/write/json";
+pub(crate) const LINE_PROTOCOL_PATH: &str = "/api/v3/write_lp";
 
 /// The destination of a subscriber's rows and status lines.
 pub struct Destination {

@@ -27,6 +27,10 @@ impl Decoder for AttributeRows {
         settings
     }
 
+    fn line_tags(&self) -> &[(String, String)] {
+        self.0.line_tags()
+    }
+
     fn has_attribute_rows(&self) -> bool {
         true
     }

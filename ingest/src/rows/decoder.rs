@@ -40,6 +40,11 @@ pub trait Decoder: Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns the names and values of the tags that every line of line protocol gets.
+    fn line_tags(&self) -> &[(String, String)] {
+        &[]
+    }
+
     /// Returns the sizes of the messages of a body, if it is [joined](JoinedMessages).
     fn message_lengths(&self) -> &[usize] {
         &[]
@@ -79,8 +84,36 @@ impl Decoder for JoinedMessages {
         self.decoder.as_line_protocol()
     }
 
+    fn line_tags(&self) -> &[(String, String)] {
+        self.decoder.line_tags()
+    }
+
     fn message_lengths(&self) -> &[usize] {
         &self.lengths
+    }
+}
+
+/// The decoder for line protocol whose lines all have these tags, as (name, value). A line with
+/// another value is rejected. An empty value is no tag.
+#[derive(Debug)]
+pub struct TaggedLines(pub Vec<(String, String)>);
+
+impl Decoder for TaggedLines {
+    fn decode(&self, body: &[u8], sink: &mut RecordSink<'_>) -> Result<(), Error> {
+        LineProtocolDecoder::Influx.decode(body, sink)
+    }
+
+    fn settings(&self) -> Vec<&str> {
+        let tags = self.0.iter();
+        tags.flat_map(|(name, value)| ["=", name, value]).collect()
+    }
+
+    fn as_line_protocol(&self) -> Option<LineProtocolDecoder> {
+        Some(LineProtocolDecoder::Influx)
+    }
+
+    fn line_tags(&self) -> &[(String, String)] {
+        &self.0
     }
 }
 

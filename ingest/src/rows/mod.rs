@@ -66,7 +66,7 @@ pub use self::append::MAX_APPEND_BODY_BYTES;
 pub use self::attributes::AttributeRows;
 use self::column_builder::RawCell;
 pub use self::decoder::{
-    Decoder, FALLBACK_TIME_KEY, JoinedMessages, LineProtocolDecoder, RecordSink,
+    Decoder, FALLBACK_TIME_KEY, JoinedMessages, LineProtocolDecoder, RecordSink, TaggedLines,
 };
 use self::line_error::reported_text;
 pub use self::line_error::{LineError, MAX_ORIGINAL_LINE_BYTES, RejectedLine, RejectionKind};
@@ -346,6 +346,8 @@ pub struct Parser {
     span_ns: usize,
     /// Whether the current body has rows of attribute tables, instead of points.
     pub(crate) has_attribute_rows: bool,
+    /// The [tags of every line](Decoder::line_tags) of the current body.
+    pub(crate) line_tags: Vec<(String, String)>,
     /// Whether the current body consists of several messages.
     is_joined: bool,
     /// The distance from the body's base timestamp to that of its current message, in nanoseconds.
@@ -513,6 +515,9 @@ impl Parser {
         body: Range<usize>,
         mut parse: impl FnMut(&mut Parser, Range<usize>) -> Result<(), E>,
     ) -> Result<(), E> {
+        decoder.line_tags().clone_into(&mut self.line_tags);
+        self.line_tags.retain(|(_, value)| !value.is_empty());
+
         let lengths = decoder.message_lengths();
         self.is_joined = !lengths.is_empty();
         self.message_offset = 0;

@@ -11,7 +11,7 @@ use ingest::mapping::topic::{Bodies, group_by_topic, wrap_bare_value};
 use ingest::mapping::{Mapping, is_senml_content_type};
 use ingest::rows::timestamps::MICROSECOND;
 use ingest::rows::{JoinedMessages, Precision, RejectionKind};
-use ingest::{Decoder, JsonDecoder, LineProtocolDecoder, WriteRequest, WriteSummary};
+use ingest::{Decoder, JsonDecoder, LineProtocolDecoder, TaggedLines, WriteRequest, WriteSummary};
 use model::schema::{validate_database_name, validate_name};
 use model::text::truncate;
 use model::{ErrorKind, Timestamp};
@@ -269,17 +269,22 @@ impl MessageWriter<'_> {
             _ => {
                 let route = self.options.templates.iter().find_map(|template| {
                     let tags = template.extract_tags(topic)?;
+                    let decoder = match &template.table {
+                        Some(table) => json_decoder(table, template.mapping.clone(), tags),
+                        None => Arc::new(TaggedLines(tags)),
+                    };
                     Some(Route {
                         database: &template.database,
-                        decoder: json_decoder(&template.table, template.mapping.clone(), tags),
+                        decoder,
                         precision: template.precision,
-                        accepts_bare_values: true,
+                        accepts_bare_values: template.table.is_some(),
                     })
                 });
                 return route.ok_or_else(|| {
                     format!(
                         "unknown topic '{}': publish to alluvium/DB or alluvium/DB/TABLE/DEVICE, \
-                         or map the topic with --mqtt-topic",
+                         or map the topic with --mqtt-topic TEMPLATE=DB.TABLE for JSON, or \
+                         TEMPLATE=DB?format=lp for line protocol",
                         truncate(topic, MAX_QUOTED_BYTES)
                     )
                 });

@@ -14,7 +14,7 @@ use ingest::rows::record_origin::RecordOrigin;
 use super::protocol::{Batch, PartitionFetch};
 use super::route::Route;
 use super::status::Status;
-use crate::destination::{Destination, JSON_PATH};
+use crate::destination::{Destination, JSON_PATH, LINE_PROTOCOL_PATH};
 
 /// A body is sent once it has this size.
 const BODY_BYTES: usize = 1 << 20;
@@ -53,7 +53,7 @@ impl<'a> Writer<'a> {
         Writer {
             destination,
             status,
-            path: table.map_or("/api/v3/write_lp", |_| JSON_PATH),
+            path: table.map_or(LINE_PROTOCOL_PATH, |_| JSON_PATH),
             uses_keys: parameters.iter().any(|(name, _)| *name == "key_tag"),
             parameters,
             rejected: RefCell::default(),

@@ -1,4 +1,4 @@
-//! Writes received messages to the server's JSON endpoint, and retries until each is stored or
+//! Writes received messages to the server, and retries until each is stored or
 //! rejected.
 
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use ingest::mapping::topic::{Bodies, TopicTemplate, group_by_topic, wrap_bare_va
 use rumqttc::Publish;
 
 use super::REJECTION_LIMITER;
-use crate::destination::{Destination, JSON_PATH};
+use crate::destination::{Destination, JSON_PATH, LINE_PROTOCOL_PATH};
 
 /// Maximum number of topics that are written at the same time.
 const MAX_CONCURRENT_REQUESTS: usize = 64;
@@ -35,14 +35,14 @@ impl<'a> Writer<'a> {
     pub(super) async fn write_all(&self, messages: &[&Publish]) -> Result<(), Error> {
         let topics: Vec<&str> = messages.iter().map(|m| m.topic.as_str()).collect();
         let writes = group_by_topic(&topics).into_iter().map(|group| {
-            let payloads = group.iter().map(|&i| wrap_bare_value(&messages[i].payload));
+            let payloads = group.iter().map(|&i| messages[i].payload.clone());
             self.write_topic(topics[group[0]], payloads.collect())
         });
         let results = futures::stream::iter(writes).buffer_unordered(MAX_CONCURRENT_REQUESTS);
         results.try_collect::<()>().await
     }
 
-    async fn write_topic(&self, topic: &str, payloads: Vec<Bytes>) -> Result<(), Error> {
+    async fn write_topic(&self, topic: &str, mut payloads: Vec<Bytes>) -> Result<(), Error> {
         let Some((template, tags)) = self
             .templates
             .iter()
@@ -62,10 +62,13 @@ impl<'a> Writer<'a> {
             .map(|(name, value)| format!("{name}={value}"))
             .collect();
         let options: Vec<_> = template.parameters().collect();
-        let mut parameters = vec![
-            ("db", template.database.as_str()),
-            ("table", template.table.as_str()),
-        ];
+        let mut parameters = vec![("db", template.database.as_str())];
+        let mut path = LINE_PROTOCOL_PATH;
+        if let Some(table) = &template.table {
+            path = JSON_PATH;
+            parameters.push(("table", table));
+            payloads = payloads.iter().map(wrap_bare_value).collect();
+        }
         parameters.extend(options.iter().map(|(name, value)| (&**name, &**value)));
         parameters.extend(tags.iter().map(|tag| ("tag", tag.as_str())));
 
@@ -74,7 +77,7 @@ impl<'a> Writer<'a> {
         while let Some((messages, body)) = bodies.next_body() {
             let lengths = lengths[messages.clone()].join(",");
             let parameters = [&parameters[..], &[("message_lengths", &lengths)]].concat();
-            match self.write_body(&parameters, body).await? {
+            match self.write_body(path, &parameters, body).await? {
                 None => {}
                 Some(Rejection::Body(_)) if messages.len() > 1 => bodies.split(messages),
                 Some(Rejection::Body(reason) | Rejection::Records(reason)) => {
@@ -91,10 +94,11 @@ impl<'a> Writer<'a> {
     /// Sends `body` until the response is definitive. Returns the reason if it is rejected.
     async fn write_body(
         &self,
+        path: &str,
         parameters: &[(&str, &str)],
         body: Bytes,
     ) -> Result<Option<Rejection>, Error> {
-        match self.destination.write(JSON_PATH, parameters, body).await {
+        match self.destination.write(path, parameters, body).await {
             Ok(()) => Ok(None),
             Err(Error::Rejected(response))
                 if matches!(response.status.as_u16(), 400 | 413 | 414 | 422 | 431) =>
@@ -126,7 +130,7 @@ impl From<ErrorResponse> for Rejection {
     }
 }
 
-/// Returns the server's `reason` for rejecting a JSON record without the record's text, which it puts
+/// Returns the server's `reason` for rejecting a record without the record's text, which it puts
 /// in quotes. That text can contain quotes itself, so everything from the first to the last is removed.
 fn without_quotations(reason: &str) -> String {
     const QUOTES: [char; 2] = ['\'', '"'];

@@ -135,7 +135,11 @@ impl Decoder for JsonDecoder {
             builder.raw = raw;
             builder.number += 1;
             sink.charge_bytes(rows.row().shared_bytes);
-            if let Err(error) = flattened.and_then(|()| builder.append_record(&mut rows, sink)) {
+            if let Err(mut error) = flattened.and_then(|()| builder.append_record(&mut rows, sink))
+            {
+                if self.is_unattended && !raw.starts_with(b"{") && raw.contains(&b'=') {
+                    error.reason += "; for line protocol, map the topic as TEMPLATE=DB?format=lp";
+                }
                 sink.reject(raw, builder.number, error);
             }
         }

@@ -23,8 +23,7 @@ impl Parser {
         let mut syntax = Syntax::new(dialect, body);
         syntax.requires_field = !self.has_attribute_rows;
         let text = std::str::from_utf8(body).ok();
-        let is_general = self.general_only || syntax.has_questdb_escapes || self.has_attribute_rows;
-        let fast_path_text = text.filter(|_| !is_general);
+        let fast_path_text = text.filter(|_| self.has_fast_path(syntax));
         let mut at = 0;
         let mut line_number = 1;
         while at < body.len() && self.body_error.is_none() {
@@ -40,6 +39,12 @@ impl Parser {
             line_number += 1 + memchr::memchr_iter(b'\n', &body[at..end]).count();
             at = end + 1;
         }
+    }
+
+    /// Returns whether the text of a line in the current body says all about its row.
+    fn has_fast_path(&self, syntax: Syntax) -> bool {
+        let is_general = self.general_only || syntax.has_questdb_escapes || self.has_attribute_rows;
+        !is_general && self.line_tags.is_empty()
     }
 
     /// Handles the line `start..end` with the general parser. Returns `false` for a blank line or
@@ -116,8 +121,27 @@ impl Parser {
         let series_text = line
             .as_bytes()
             .get(..=series_len)
-            .filter(|_| !syntax.has_questdb_escapes);
+            .filter(|_| !syntax.has_questdb_escapes && self.line_tags.is_empty());
+        self.add_line_tags(line)?;
         self.append_record(line, series_text, line_number, options)
+    }
+
+    /// Adds the tags of every line to the record of `line`. Fails if it has another value in one.
+    #[inline]
+    fn add_line_tags(&mut self, line: &str) -> Result<(), LineError> {
+        for (name, value) in &self.line_tags {
+            self.record.add_missing_tag(line, (name, value));
+
+            let text = |span| self.record.text(line, span);
+            let mut tags = self.record.tags.iter();
+            if tags.any(|tag| text(tag.0) == name && text(tag.1) != value) {
+                return Err(LineError::parse(format!(
+                    "conflicting tag: the line has another '{name:.255}' than its topic, which is \
+                     '{value:.255}'; send the same value, or give that level another name"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Like [`parse_one_body`](Parser::parse_one_body), for line protocol.
@@ -133,15 +157,16 @@ impl Parser {
         // string. Hide the later bodies from it.
         let bytes = &text.as_bytes()[..range.end];
         let syntax = Syntax::new(dialect, &bytes[range.start..]);
+        let has_fast_path = self.has_fast_path(syntax);
 
         let mut at = range.start;
         let mut line_number = 1;
         while at < range.end && self.body_error.is_none() {
             self.last_shard_index = None;
-            let fast_path_end = if self.general_only || syntax.has_questdb_escapes {
-                None
-            } else {
+            let fast_path_end = if has_fast_path {
                 self.try_fast_path(text, at, line_number, options)
+            } else {
+                None
             };
 
             let (end, is_point) = match fast_path_end {

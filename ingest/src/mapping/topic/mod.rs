@@ -15,7 +15,8 @@ use crate::mapping::{Mapping, is_empty_tags};
 use crate::rows::Precision;
 
 /// A rule such as `tele/{device_id}/SENSOR=home.tasmota`: a topic pattern, a database and a table.
-/// A query string may follow, with the options of a [`Mapping`] and `precision`.
+/// A query string may follow, with the options of a [`Mapping`] and `precision`. A rule for line
+/// protocol names no table, as in `telegraf/{host}/#=home?format=lp`.
 ///
 /// A level of the pattern is literal text, `{name}` (any level, which becomes the tag `name`), or
 /// one of MQTT's wildcards `+` and `#`.
@@ -24,8 +25,8 @@ pub struct TopicTemplate {
     pattern: String,
     /// The target database.
     pub database: String,
-    /// The target table.
-    pub table: String,
+    /// The target table, or `None` if the messages are line protocol.
+    pub table: Option<String>,
     /// The options that map a message to rows.
     pub mapping: Mapping,
     /// The unit of numeric times.
@@ -53,14 +54,17 @@ impl TopicTemplate {
         levels.next().is_none().then_some(tags)
     }
 
-    /// Returns the options as parameters of the JSON route.
+    /// Returns the options as parameters of a write route.
     pub fn parameters(&self) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
         form_urlencoded::parse(self.query.as_bytes())
     }
 
     /// Returns the template without its options.
     pub fn without_options(&self) -> String {
-        format!("{}={}.{}", self.pattern, self.database, self.table)
+        match &self.table {
+            Some(table) => format!("{}={}.{table}", self.pattern, self.database),
+            None => format!("{}={}", self.pattern, self.database),
+        }
     }
 
     /// Returns the MQTT topic filter that selects the matching topics.
@@ -82,13 +86,28 @@ impl FromStr for TopicTemplate {
 
     fn from_str(text: &str) -> Result<TopicTemplate, String> {
         // A topic may contain `?` and `=` too.
-        let mut marks = text.match_indices('?').map(|(at, _)| at);
-        let end = marks.find(|&at| split_rule(&text[..at]).is_some());
-        let query = end.map_or("", |end| &text[end + 1..]);
-        let (pattern, database, table) = split_rule(&text[..end.unwrap_or(text.len())])
-            .ok_or("expected TEMPLATE=DB.TABLE, such as tele/{device_id}/SENSOR=home.tasmota")?;
+        let marks = text.match_indices('?').map(|(at, _)| at);
+        let mut splits = marks
+            .map(|at| (&text[..at], &text[at + 1..]))
+            .chain([(text, "")]);
+        let ((pattern, database, table), query) = splits
+            .find_map(|(rule, query)| {
+                let parts = split_rule(rule)?;
+                (parts.2.is_some() || is_line_protocol(query)).then_some((parts, query))
+            })
+            .ok_or(
+                "expected TEMPLATE=DB.TABLE, such as tele/{device_id}/SENSOR=home.tasmota, or \
+                 TEMPLATE=DB?format=lp for line protocol",
+            )?;
         validate_database_name(database).map_err(|error| error.to_string())?;
-        validate_name("table", table).map_err(|error| error.to_string())?;
+        if let Some(table) = table {
+            validate_name("table", table).map_err(|error| error.to_string())?;
+            if is_line_protocol(query) {
+                return Err(format!(
+                    "each line of line protocol names its table: remove '.{table}', or format=lp"
+                ));
+            }
+        }
 
         let mut names = vec![TIME_COLUMN];
         let levels = pattern.strip_suffix("/#").unwrap_or(pattern).split('/');
@@ -113,7 +132,7 @@ impl FromStr for TopicTemplate {
         Ok(TopicTemplate {
             pattern: pattern.to_owned(),
             database: database.to_owned(),
-            table: table.to_owned(),
+            table: table.map(str::to_owned),
             mapping,
             precision,
             query: query.to_owned(),
@@ -121,11 +140,19 @@ impl FromStr for TopicTemplate {
     }
 }
 
-/// Splits `TEMPLATE=DB.TABLE` into its three parts.
-fn split_rule(text: &str) -> Option<(&str, &str, &str)> {
+/// Splits `TEMPLATE=DB[.TABLE]` into its parts.
+fn split_rule(text: &str) -> Option<(&str, &str, Option<&str>)> {
     let (pattern, target) = text.rsplit_once('=')?;
-    let (database, table) = target.split_once('.')?;
+    let (database, table) = match target.split_once('.') {
+        Some((database, table)) => (database, Some(table)),
+        None => (target, None),
+    };
     (!pattern.is_empty()).then_some((pattern, database, table))
+}
+
+fn is_line_protocol(query: &str) -> bool {
+    let mut options = form_urlencoded::parse(query.as_bytes());
+    options.any(|(name, value)| name == "format" && value.eq_ignore_ascii_case("lp"))
 }
 
 fn parse_options(query: &str) -> Result<(Mapping, Precision), String> {
@@ -140,6 +167,10 @@ fn parse_options(query: &str) -> Result<(Mapping, Precision), String> {
             named
                 .map(drop)
                 .ok_or("use s, ms, us, ns or auto".to_owned())
+        } else if is_line_protocol(query) {
+            (name == "format" && value.eq_ignore_ascii_case("lp"))
+                .then_some(())
+                .ok_or("line protocol takes only precision".to_owned())
         } else {
             mapping.set(&name, &value)
         };
@@ -256,6 +287,9 @@ mod tests {
             "a=home.t?tag=id",
             "a=home.t?tags",
             "a=home.t?time_zone=Mars",
+            "a=home?precision=s",
+            "a=home.t?format=lp",
+            "a=home?format=lp&tags=id",
             "a=home.t?time_format=%H:%M",
         ] {
             assert!(text.parse::<TopicTemplate>().is_err(), "{text}");
@@ -265,10 +299,10 @@ mod tests {
     #[test]
     fn options_follow_the_table_and_may_contain_commas() {
         let list = "a?b=h.t?tags=id,model&time_key=Date,Hour&time_format=%b %d, %Y %H&\
-                    time_zone=+01:00&precision=ms,c/#=h.u, d=h.v?records=rows";
+                    time_zone=+01:00&precision=ms,c/#=h.u, d=h.v?records=rows,e=h?format=lp";
         let TemplateList(templates) = list.parse().unwrap();
         let rules: Vec<String> = templates.iter().map(|t| t.without_options()).collect();
-        assert_eq!(rules, ["a?b=h.t", "c/#=h.u", "d=h.v"]);
+        assert_eq!(rules, ["a?b=h.t", "c/#=h.u", "d=h.v", "e=h"]);
 
         let options = templates[0].mapping.options().map(|(_, value)| value);
         let expected = ["id", "model", "Date,Hour", "%b %d, %Y %H", "+01:00"];

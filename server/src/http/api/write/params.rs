@@ -14,7 +14,7 @@ use http::HeaderMap;
 use ingest::formats::framed::FramedDecoder;
 use ingest::mapping::{Mapping, OPTION_NAMES, is_empty_tags, is_senml_content_type};
 use ingest::rows::Precision;
-use ingest::{ArrowDecoder, Decoder, JsonDecoder};
+use ingest::{ArrowDecoder, Decoder, JsonDecoder, TaggedLines};
 use model::policy::{policy_database, split_policy};
 use model::schema::{DEFAULT_DATABASE, TIME_COLUMN, validate_database_name, validate_name};
 
@@ -48,6 +48,7 @@ pub(super) struct WriteParams<'a> {
 /// The decoder of a format other than plain line protocol.
 #[derive(Clone, Debug)]
 pub(super) enum Records {
+    Tagged(Arc<TaggedLines>),
     Framed(Arc<FramedDecoder>),
     Json(Arc<JsonDecoder>),
     Arrow(Arc<ArrowDecoder>),
@@ -57,6 +58,7 @@ impl Records {
     /// Returns the decoder for a body with the header `Content-Type: content_type`.
     pub(super) fn decoder(&self, content_type: &str) -> Arc<dyn Decoder> {
         match self {
+            Records::Tagged(decoder) => decoder.clone(),
             Records::Framed(decoder) => decoder.clone(),
             Records::Json(decoder) if is_senml_content_type(content_type) => {
                 let mut decoder = JsonDecoder::clone(decoder);
@@ -103,7 +105,9 @@ impl<'a> WriteParams<'a> {
                 "tag" => raw.constant_tags.push(value),
                 "framed" if dialect == Dialect::InfluxV3 => raw.framed = Some(value),
                 "key_tag" if dialect == Dialect::InfluxV3 => raw.key_tag = Some(value),
-                "message_lengths" if path == JSON_PATH => raw.message_lengths = Some(value),
+                "message_lengths" if dialect == Dialect::InfluxV3 && path != ARROW_PATH => {
+                    raw.message_lengths = Some(value)
+                }
                 "dry_run" => raw.dry_run = Some(value),
                 "attributes" if !dialect.is_metrics() => raw.attributes = Some(value),
                 "accept_partial" if dialect == Dialect::InfluxV3 => {
@@ -182,15 +186,7 @@ impl<'a> RawWriteParams<'a> {
             return Err(ApiError::invalid_parameter("table", &table, hint));
         }
 
-        let mut constant_tags = Vec::new();
-        for tag in &self.constant_tags {
-            let pair = tag.split_once('=').filter(|_| path == JSON_PATH);
-            let (name, value) = pair.ok_or_else(|| {
-                ApiError::invalid_parameter("tag", tag, "use NAME=VALUE, with JSON only")
-            })?;
-            constant_tags.push((name.to_owned(), value.to_owned()));
-        }
-
+        let constant_tags = self.constant_tags(path)?;
         let mapping = self.mapping(path)?;
         Ok(Some(if path == JSON_PATH {
             Records::Json(Arc::new(JsonDecoder {
@@ -208,6 +204,19 @@ impl<'a> RawWriteParams<'a> {
                 first_field: None,
             }))
         }))
+    }
+
+    /// Returns the parameters `tag` as (name, value).
+    fn constant_tags(&self, path: &str) -> Result<Vec<(String, String)>, ApiError> {
+        let parse = |tag: &Cow<'_, str>| {
+            let pair = tag.split_once('=').filter(|_| path != ARROW_PATH);
+            let (name, value) = pair.ok_or_else(|| {
+                let hint = "use NAME=VALUE, with JSON or line protocol only";
+                ApiError::invalid_parameter("tag", tag, hint)
+            })?;
+            Ok((name.to_owned(), value.to_owned()))
+        };
+        self.constant_tags.iter().map(parse).collect()
     }
 
     /// Applies `framed` and `key_tag` to the format of the route.
@@ -265,7 +274,11 @@ impl<'a> RawWriteParams<'a> {
             }
         };
 
-        let records = self.frame(records)?;
+        let mut records = self.frame(records)?;
+        if records.is_none() && dialect == Dialect::InfluxV3 && !self.constant_tags.is_empty() {
+            let decoder = TaggedLines(self.constant_tags(path)?);
+            records = Some(Records::Tagged(Arc::new(decoder)));
+        }
         let precision = match self.precision.as_deref() {
             None if dialect == Dialect::InfluxV3 => Precision::Auto,
             None => Precision::Nanosecond,
