@@ -94,6 +94,7 @@ pub use rpc::DEFAULT_ELECTION_TIMEOUT;
 pub use service::catalog::{AddColumnsResult, CatalogService, DeclaredTypes};
 pub use service::delete::DeleteService;
 pub use service::dropped::Removal;
+pub use service::erased_names::ErasedNames;
 pub use service::erasure::{ErasureService, ErasureStatus, RewriteStart};
 pub use service::erasure_block::{ErasureBlock, RowVerdict, StatementStart};
 pub use service::live::{LiveRows, LiveService, SubscribeError, Subscription};

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use cluster::ErasedDevices;
+use cluster::{ErasedDevices, ErasedNames};
 use model::{DatabaseId, Timestamp};
 use parking_lot::Mutex;
 
@@ -65,6 +65,31 @@ impl RejectedLineLog {
     /// Returns the current entries, oldest first.
     pub fn snapshot(&self) -> Vec<RejectedLineRecord> {
         self.rows.lock().iter().cloned().collect()
+    }
+}
+
+/// Removes the texts that name an erased device from the `records` of the request `request_id`.
+pub(crate) fn hide_erased_devices(
+    records: &mut [RejectedLineRecord],
+    request_id: &str,
+    names: &ErasedNames,
+) {
+    let is_from_erased = names.are_in(request_id);
+    let mut has_erased = is_from_erased;
+    for record in &mut *records {
+        let is_in_reason = names.are_in(&record.reason);
+        if is_in_reason {
+            record.reason = "the line names an erased device, so its error is not recorded".into();
+        }
+        if is_from_erased || is_in_reason || names.are_in(&record.line) {
+            record.line = "".into();
+            has_erased = true;
+        }
+    }
+
+    // The id of a request may be derived from that of its device.
+    for record in records.iter_mut().filter(|_| has_erased) {
+        record.request_id = "".into();
     }
 }
 

@@ -4,6 +4,7 @@ mod alter_table;
 pub(crate) mod catalog;
 pub(crate) mod delete;
 pub(crate) mod dropped;
+pub(crate) mod erased_names;
 pub(crate) mod erasure;
 pub(crate) mod erasure_block;
 pub(crate) mod live;

@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use cluster::{Clock, Cluster, ErasedDevices, ErasureListener};
-use model::{DatabaseId, Timestamp};
+use model::{DatabaseId, DatabaseSchema, Timestamp};
 
 use super::coalesce::WriteCoalescer;
 use super::request::WriteSummary;
 use crate::admission::AdmissionController;
 use crate::error::Error;
 use crate::metrics::Metrics;
-use crate::rejected_lines::{RejectedLineLog, RejectedLineRecord};
+use crate::rejected_lines::{RejectedLineLog, RejectedLineRecord, hide_erased_devices};
 use crate::rows::line_error::reported_text;
 use crate::rows::pool::ParserPool;
 use crate::rows::timestamps::TimestampAllocator;
@@ -200,18 +200,15 @@ impl Ingest {
     /// Counts the rejected lines of a write, and adds them and its warning to
     /// [`rejected_lines`](Ingest::rejected_lines).
     pub fn record_rejected_lines(&self, database: &str, summary: &WriteSummary, request_id: &str) {
-        let database_id = self
-            .cluster
-            .catalog()
-            .database(database)
-            .map(|database| database.id);
-        self.log_rejected_lines(database, database_id, summary, request_id);
+        let catalog = self.cluster.catalog();
+        let schema = catalog.database(database).map(Arc::as_ref);
+        self.log_rejected_lines(database, schema, summary, request_id);
     }
 
     fn log_rejected_lines(
         &self,
         database: &str,
-        database_id: Option<DatabaseId>,
+        schema: Option<&DatabaseSchema>,
         summary: &WriteSummary,
         request_id: &str,
     ) {
@@ -219,23 +216,28 @@ impl Ingest {
         let database: Arc<str> = database.into();
         let warning = summary.warning.as_deref().into_iter();
 
-        // One entry stands for all rows of erased devices. The request id may name such a device.
+        // One entry stands for all rows of erased devices.
         let is_erased = |line: &&RejectedLine| line.kind == RejectionKind::Erased;
         let erased = summary.rejected.iter().find(is_erased);
-        let request_id = erased.map_or(request_id, |_| "");
-        self.rejected_log.record(
-            warning
-                .chain(erased)
-                .chain(summary.rejected.iter().filter(|line| !is_erased(line)))
-                .map(|line| RejectedLineRecord {
-                    time: summary.arrived_at,
-                    database: database.clone(),
-                    database_id,
-                    line_number: line.line_number as u64,
-                    line: line.original_line.as_str().into(),
-                    reason: line.reason.as_str().into(),
-                    request_id: request_id.into(),
-                }),
-        );
+        let others = summary.rejected.iter().filter(|line| !is_erased(line));
+        let mut records: Vec<RejectedLineRecord> = warning
+            .chain(erased)
+            .chain(others)
+            .map(|line| RejectedLineRecord {
+                time: summary.arrived_at,
+                database: database.clone(),
+                database_id: schema.map(|schema| schema.id),
+                line_number: line.line_number as u64,
+                line: line.original_line.as_str().into(),
+                reason: line.reason.as_str().into(),
+                // It may name the erased device.
+                request_id: erased.map_or(request_id, |_| "").into(),
+            })
+            .collect();
+
+        // A line can fail any check before its device is known.
+        let names = self.cluster.erasure_service().erased_names(schema);
+        hide_erased_devices(&mut records, request_id, &names);
+        self.rejected_log.record(records.into_iter());
     }
 }
