@@ -98,7 +98,10 @@ impl Subscription {
         if self.sources.service.context.options.audit_reads {
             let database = &self.sources.filter.database;
             let qualify = |table| format!("{database}.{table}");
-            let tables: BTreeSet<String> = self.tables.iter().map(qualify).collect();
+            let mut tables: BTreeSet<String> = self.tables.iter().map(qualify).collect();
+            if self.sources.filter.table.is_none() {
+                tables.insert(format!("{database}.* (all tables)"));
+            }
             audit_read(
                 &self.access,
                 "SUBSCRIBE",
