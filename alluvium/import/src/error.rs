@@ -100,7 +100,8 @@ impl Error {
     pub(crate) fn missing_time(problem: &str) -> Error {
         Error::Refused(format!(
             "{problem}: name it with --time-column, and its pattern with --time-format if it is \
-             unusual, or specify --arrival-time; for a list of devices, first run CREATE ATTRIBUTE \
+             unusual; specify --start-time if it counts from the start of a recording, or \
+             --arrival-time if there is none; for a list of devices, first run CREATE ATTRIBUTE \
              TABLE"
         ))
     }

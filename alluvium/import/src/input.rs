@@ -79,6 +79,7 @@ impl Format {
             ("--duplicates", checks_duplicates && !is_mapped),
             ("--samples", !mapping.samples.is_empty() && !is_json),
             ("--time-column", mapping.time_key.is_some() && !is_mapped),
+            ("--start-time", options.start_time.is_some() && !is_mapped),
             ("--time-format", mapping.time_format.is_some() && !is_mapped),
             ("--time-zone", mapping.time_zone.is_some() && !is_mapped),
             ("--records", mapping.records.is_some() && !is_json),

@@ -171,6 +171,8 @@ pub struct ReadOptions {
     pub decimal: Option<Decimal>,
     /// Whether rows without a time get their arrival time. Otherwise their file is refused.
     pub allows_arrival_time: bool,
+    /// The time from which the time column counts, in the unit of `precision` or in seconds.
+    pub start_time: Option<Timestamp>,
     /// The current time, which limits the plausible times.
     pub now: Timestamp,
     /// Maximum number of records per request. The default depends on the format.

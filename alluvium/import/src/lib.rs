@@ -58,3 +58,4 @@ pub use self::item::{BodyFormat, Decimal, ReadOptions};
 pub use self::progress::{Counts, Event};
 pub use self::sender::SendOptions;
 pub use self::summary::Summary;
+pub use self::times::parse_start_time;

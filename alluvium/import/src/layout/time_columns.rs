@@ -27,6 +27,10 @@ const OTHER_WORDS: &str = "end ending stop ende bis tot to til till fin creation
 /// The words that qualify a name without changing its meaning.
 const FILLER_WORDS: &str = "local utc gmt cet of day interval mm ss h";
 
+/// The words for the units of an elapsed time, other than seconds.
+const OTHER_UNIT_WORDS: &str = "ns nanos nanoseconds us µs μs micros microseconds ms msec millis \
+    milliseconds min minutes h hours days";
+
 /// Number of values from which the kind of a column is decided.
 const KIND_SAMPLE: usize = 100;
 /// Number of columns named like a time of day, from which a row is taken to hold a whole day.
@@ -75,6 +79,15 @@ impl<'a> TimeColumns<'a> {
         let names = self.sample.names;
         let find = |wanted: &str| names.iter().position(|n| n.eq_ignore_ascii_case(wanted));
         let named = TIME_NAMES.into_iter().find_map(find);
+        if options.start_time.is_some() {
+            let is_elapsed = |column: &usize| {
+                mentions_time(&names[*column])
+                    && matches!(self.kinds[*column], None | Some(TimeKind::Unix))
+            };
+            let column = named.or_else(|| (0..names.len()).find(is_elapsed));
+            return Ok(vec![column.ok_or_else(|| self.missing_time())?]);
+        }
+
         let is_usable = |column: &usize| match self.kinds[*column] {
             Some(kind) => kind != TimeKind::Clock,
             None => options.precision.is_some() && self.sample.has_only_numbers(*column),
@@ -102,6 +115,22 @@ impl<'a> TimeColumns<'a> {
             }
             Some(clock) => Err(self.separate_clock(column, clock)),
             None => Ok(vec![column]),
+        }
+    }
+
+    /// Fails if the time `columns` would count seconds from `--start-time` by default, and their name
+    /// has another unit.
+    pub(super) fn check_unit(&self, columns: &[usize], context: &ReadContext) -> Result<()> {
+        let options = &context.options;
+        let mut names = columns.iter().map(|column| &self.sample.names[*column]);
+        match names.find(|name| has_word(name, OTHER_UNIT_WORDS)) {
+            Some(name) if options.start_time.is_some() && options.precision.is_none() => {
+                Err(Error::refused(format!(
+                    "'{name}' may not count seconds: specify its unit with --precision, or convert \
+                     it to one of s, ms, us and ns"
+                )))
+            }
+            _ => Ok(()),
         }
     }
 

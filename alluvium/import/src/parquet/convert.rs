@@ -118,6 +118,13 @@ pub(super) fn convert(
     check: &mut RowCheck<'_>,
     context: &ReadContext,
 ) -> Result<Converted> {
+    if context.options.start_time.is_some() && matches!(times, TimeValues::Typed { .. }) {
+        return Err(Error::refused(
+            "the time column has timestamps: remove --start-time, or name a numeric column with \
+             --time-column",
+        ));
+    }
+
     let mut tags = Vec::new();
     let mut fields = Vec::new();
     let names = batch.schema_ref().fields().iter().map(|field| field.name());

@@ -12,14 +12,14 @@ mod dates;
 mod tests;
 
 use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, Timelike, Weekday};
-use ingest::mapping::{ParsedTime, RepeatedHour, TimeError, TimeParser, TimeZone};
+use ingest::mapping::{Mapping, ParsedTime, RepeatedHour, TimeError, TimeParser, TimeZone};
 use ingest::rows::Precision;
 use model::Timestamp;
 use model::time::DAY;
 
 use self::dates::{ClockText, DateText, Order};
 use crate::error::{Error, Result};
-use crate::item::ReadOptions;
+use crate::item::{Decimal, ReadOptions};
 
 /// The start of 1973. A smaller number is more likely an elapsed time or a spreadsheet's day.
 const EARLIEST_UNIX_TIME: Timestamp = Timestamp(1_096 * DAY);
@@ -99,12 +99,17 @@ enum Failure {
     Contradiction,
     /// It is a number whose inferred unit gives this unlikely time.
     Implausible(Timestamp),
+    /// It is not a number, or too large for one that counts from `--start-time`.
+    NotElapsed,
 }
 
 /// The state of the times of one file.
 pub(crate) struct Times<'a> {
     parser: TimeParser<'a>,
     has_precision: bool,
+    /// The value of `--start-time`. All times are then numbers that count from it.
+    start: Option<Timestamp>,
+    has_decimal_comma: bool,
     /// The latest year that two digits can stand for.
     latest_year: i32,
 
@@ -138,6 +143,8 @@ impl<'a> Times<'a> {
         Times {
             parser: TimeParser::new(&options.mapping, precision, options.now),
             has_precision: options.precision.is_some(),
+            start: options.start_time,
+            has_decimal_comma: options.decimal == Some(Decimal::Comma),
             latest_year: DateTime::from_timestamp_nanos(options.now.0).year() + 1,
             digits: Choice::default(),
             order: Choice::default(),
@@ -216,6 +223,10 @@ impl<'a> Times<'a> {
     /// Narrows the format by the time of one row. Rows may be observed more than once.
     #[inline]
     pub(crate) fn observe(&mut self, text: &str) {
+        if self.start.is_some() {
+            return;
+        }
+
         let text = text.trim();
         if !self.has_readable && !text.is_empty() {
             self.observe_first(text);
@@ -426,6 +437,9 @@ impl<'a> Times<'a> {
 
     #[inline]
     fn parse(&mut self, text: &str, parser: TimeParser<'_>) -> Result<ParsedTime, Failure> {
+        if let Some(start) = self.start {
+            return self.parse_elapsed(text, start);
+        }
         if parser.format.is_some() {
             return parser.parse(text).map_err(|error| {
                 let is_date = matches!(self.kind(text), Some(TimeKind::Instant | TimeKind::Date));
@@ -465,6 +479,33 @@ impl<'a> Times<'a> {
         self.scratch.clear();
         written.push_iso(&mut self.scratch, date, self.is_interval);
         parser.parse(&self.scratch).map_err(Failure::Invalid)
+    }
+
+    /// Returns the time that is `text` units after `start`.
+    fn parse_elapsed(&self, text: &str, start: Timestamp) -> Result<ParsedTime, Failure> {
+        let number = if self.has_decimal_comma {
+            text.replace(',', ".")
+        } else {
+            text.to_owned()
+        };
+        if !is_number(&number) {
+            return Err(Failure::NotElapsed);
+        }
+
+        let precision = match self.parser.precision {
+            Precision::Auto => Precision::Second,
+            given => given,
+        };
+        let parser = TimeParser {
+            precision,
+            ..self.parser
+        };
+        let elapsed = parser.parse(&number).ok().map(ParsedTime::earliest);
+        // No recording lasts for decades, so that is a Unix time.
+        let elapsed = elapsed.filter(|elapsed| *elapsed < EARLIEST_FINE_UNIX_TIME);
+        let time = elapsed.and_then(|elapsed| start.0.checked_add(elapsed.0));
+        time.map(|time| ParsedTime::Unique(Timestamp(time)))
+            .ok_or(Failure::NotElapsed)
     }
 
     fn parse_number(&self, text: &str, parser: TimeParser<'_>) -> Result<ParsedTime, Failure> {
@@ -526,16 +567,33 @@ impl Failure {
                                        pattern that all of them have with --time-format"
                 .to_owned(),
             Failure::Implausible(time) => format!(
-                "would be {}: specify --precision if it is a Unix time, or --time-format if it is \
-                 a date. An elapsed time or a spreadsheet's day number needs another column in \
-                 --time-column, or --arrival-time",
+                "would be {}: if it counts from the start of a recording, specify that with \
+                 --start-time; if it is a Unix time, --precision; if it is a date, --time-format. \
+                 A spreadsheet's day number needs another column in --time-column, or --arrival-time",
                 time.to_rfc3339()
             ),
+            Failure::NotElapsed => "does not count from --start-time: remove that, or check \
+                                    --time-column, --precision and --decimal"
+                .to_owned(),
         };
         Error::refused(format!(
             "the time '{text:.64}' of record {position} {problem}"
         ))
     }
+}
+
+/// Parses the value of `--start-time`, in the zone of `mapping` unless it has an offset.
+///
+/// # Errors
+///
+/// Fails if `text` is neither ISO 8601 nor a Unix time.
+pub fn parse_start_time(
+    text: &str,
+    mapping: &Mapping,
+    now: Timestamp,
+) -> Result<Timestamp, TimeError> {
+    let parsed = TimeParser::new(mapping, Precision::Auto, now).parse(text);
+    parsed.map(ParsedTime::earliest)
 }
 
 /// Returns whether a date is followed by a number that no hour has, such as the 48th half hour, or

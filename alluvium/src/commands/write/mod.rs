@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use import::{
     Decimal, Destination, Duplicates, Importer, Input, Mapping, QuotedNumbers, ReadOptions,
-    SendOptions, TimeFormat, TimeZone,
+    SendOptions, TimeFormat, TimeZone, parse_start_time,
 };
 use model::schema::TIME_COLUMN;
 use model::{DatabaseSchema, Timestamp};
@@ -20,6 +20,7 @@ use server::config::HumanDuration;
 use self::report::Report;
 use super::connection::ServerArgs;
 use super::random_run_id;
+use crate::exit::ExitError;
 use crate::output::table::{TextTable, escape_control_chars};
 
 #[derive(Args, Debug)]
@@ -62,6 +63,11 @@ pub(crate) struct WriteArgs {
     /// Zone of times without an offset, such as Europe/Vienna or +01:00 [default: UTC]
     #[arg(long, value_name = "ZONE", allow_hyphen_values = true)]
     time_zone: Option<TimeZone>,
+
+    /// Time from which the time column counts, such as 2026-03-01T12:00:00Z; its unit is that of
+    /// --precision, or seconds
+    #[arg(long, value_name = "TIME", conflicts_with_all = ["time_format", "arrival_time", "format"])]
+    start_time: Option<String>,
 
     /// Give rows without a time their arrival time, instead of refusing the file
     #[arg(long, conflicts_with_all = ["time_column", "time_format"])]
@@ -150,14 +156,23 @@ pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
         quoted_numbers: args.quoted_numbers,
         is_senml: args.format.is_some(),
     };
+    let now = Timestamp(super::now_ns());
+    let start_time = args.start_time.map(|text| {
+        parse_start_time(&text, &mapping, now).map_err(|error| {
+            ExitError::Usage(format!(
+                "invalid value '{text}' for '--start-time': {error}"
+            ))
+        })
+    });
     let options = ReadOptions {
+        start_time: start_time.transpose()?,
         precision: args.precision,
         table: args.table,
         mapping,
         has_explicit_tags,
         decimal: args.decimal,
         allows_arrival_time: args.arrival_time,
-        now: Timestamp(super::now_ns()),
+        now,
         batch_records: args.batch.map(|records| records as usize),
     };
     let destination = if args.dry_run {
