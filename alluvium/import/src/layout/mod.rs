@@ -6,7 +6,7 @@
 
 mod time_columns;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use model::ColumnType;
 use model::duplicates::suggest_tag;
@@ -17,7 +17,7 @@ use self::time_columns::TimeColumns;
 pub(crate) use self::time_columns::mentions_time;
 use crate::error::{Error, Result};
 use crate::item::ReadContext;
-use crate::rows::RowCheck;
+use crate::rows::{RowCheck, shell_word};
 use crate::times::TimeKind;
 
 /// Maximum number of rows from which the layout is inferred.
@@ -136,6 +136,7 @@ impl Sample<'_> {
         } else {
             time_columns.choose(context)?
         };
+        time_columns.check_unit(&time, context)?;
 
         // The end of an interval is as unique as its start, so as a tag it would hide conflicts.
         let is_time_text = |column: usize| {
@@ -154,7 +155,16 @@ impl Sample<'_> {
         let declared_count = tags.len();
         if context.infers_tags() {
             others.retain(|column| !is_time_text(*column));
-            tags.extend(self.infer_tags(&time, &tags, &others));
+            let mut inferred = self.infer_tags(&time, &tags, &others);
+            for column in self.remove_readings(&time, &tags, &mut inferred) {
+                let name = &self.names[column];
+                context.note(format!(
+                    "'{name}' is a field, because its values do not repeat; if it names a device, \
+                     specify --device-key {0} or --tags {0}, or later rows may overwrite these",
+                    shell_word(name)
+                ))?;
+            }
+            tags.extend(inferred);
             tags.sort_unstable();
         }
 
@@ -248,6 +258,41 @@ impl Sample<'_> {
         }
         tags.truncate(count);
         tags
+    }
+
+    /// Removes and returns the text columns whose values are mostly unique, such as positions, unless
+    /// they tell the rows of one time apart. As tags, they would make nearly each row a series.
+    fn remove_readings(
+        &self,
+        time: &[usize],
+        declared: &[usize],
+        tags: &mut Vec<usize>,
+    ) -> Vec<usize> {
+        let keys = |tags: &[usize]| self.count_distinct(&[time, declared, tags].concat());
+        let all_keys = keys(tags);
+        let mut readings = Vec::new();
+        for index in (0..tags.len()).rev() {
+            let column = tags[index];
+            if self.contents[column] == Content::Text && self.is_mostly_unique(column) {
+                tags.remove(index);
+                if !time.is_empty() && keys(tags) < all_keys {
+                    tags.insert(index, column);
+                } else {
+                    readings.insert(0, column);
+                }
+            }
+        }
+        readings
+    }
+
+    /// Returns whether most values of `column` occur only once. A single value shows nothing.
+    fn is_mostly_unique(&self, column: usize) -> bool {
+        let mut counts = HashMap::<&str, usize>::new();
+        for value in self.values(column) {
+            *counts.entry(value).or_default() += 1;
+        }
+        let unique = counts.values().filter(|count| **count == 1).count();
+        counts.len() > 1 && 2 * unique > counts.values().sum()
     }
 
     /// Returns whether the first of `columns` is text whose every value has a reading beside it in
