@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::future::try_join_all;
 use model::{Cutoffs, DatabaseId, Epoch, ShardId, TableId, TableSchema, Timestamp};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use storage::manifest::Manifest;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -18,6 +19,8 @@ use crate::replica_manager::ReplicaManager;
 use crate::routing::{LeaderLocation, ShardRouter};
 use crate::rpc::call::{Json, peer_calls};
 use crate::state::ClusterState;
+use crate::state::command::Command;
+pub use crate::state::export_history::{ExportHistory, ExportMark};
 pub use crate::state::retention::RetentionGap;
 use crate::{ClusterVersion, Error, Result};
 
@@ -38,6 +41,12 @@ pub struct ExportPlan {
     pub tables: BTreeMap<String, TablePlan>,
     /// The names of all materialized views. They are not exported.
     pub materialized_views: BTreeSet<String>,
+    /// The other retention policies of the database, as `DATABASE/POLICY`.
+    #[serde(default)]
+    pub other_policies: Vec<String>,
+    /// The marks of all exports. There are none before cluster version 14.
+    #[serde(default)]
+    pub history: ExportHistory,
 }
 
 /// One table of an [`ExportPlan`].
@@ -57,6 +66,12 @@ pub struct TablePlan {
     pub retention_generation: u64,
     /// The times whose rows were removed before the retention was lengthened.
     pub retention_gap: Option<RetentionGap>,
+    /// The total number of rows that erasures have counted in the table.
+    #[serde(default)]
+    pub erased_rows: u64,
+    /// The part of `erased_rows` that queries may still return.
+    #[serde(default)]
+    pub erasing_rows: u64,
     /// The days that may have rows, in days since the Unix epoch. It is empty unless the plan is
     /// from [`ExportService::plan`].
     pub days: BTreeMap<i32, DaySummary>,
@@ -150,6 +165,8 @@ pub struct ExportService {
     pub(crate) metadata: Arc<MetadataClient>,
     pub(crate) replicas: Arc<ReplicaManager>,
     pub(crate) router: Arc<ShardRouter>,
+    /// The last mark that this process has added.
+    pub(crate) last_mark: Mutex<Option<ExportMark>>,
 }
 
 impl ExportService {
@@ -175,12 +192,40 @@ impl ExportService {
             .filter(|table| names.is_empty() || names.iter().any(|name| **name == *table.name))
             .map(|table| (table.name.to_string(), describe_table(&state, table, now)));
         let views = policy.views().map(|(_, view)| &view.definition.name);
+        let policies = state.catalog.policies(policy.base_name()).into_iter();
+        let other_policies = policies.filter(|other| other.id != policy.id);
         Ok(ExportPlan {
+            other_policies: other_policies.map(|other| other.qualified_name()).collect(),
+            history: ExportHistory::clone(&state.export_history),
             cluster: format!("{:032x}", state.cluster.unwrap_or_default()),
             policy: policy.id,
             tables: tables.collect(),
             materialized_views: views.map(ToString::to_string).collect(),
         })
+    }
+
+    /// Adds a mark to the [history](ExportPlan::history), if the cluster version has one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the metadata group has no leader.
+    pub async fn mark(&self) -> Result<()> {
+        self.metadata.refresh().await?;
+        if self.metadata.version() < ClusterVersion::SERVERS {
+            return Ok(());
+        }
+
+        // A node without storage can outlive a rollback, and must not restore its lost marks.
+        let history = self.metadata.state().export_history.clone();
+        let last_mark = self.last_mark.lock().filter(|mark| history.contains(*mark));
+        let new_writer = || self.context.id_generator.lock().next_id() as u64;
+        let writer = last_mark.map_or_else(new_writer, |mark| mark.writer);
+
+        self.metadata
+            .propose(Command::MarkExport { writer })
+            .await?;
+        *self.last_mark.lock() = self.metadata.state().export_history.latest_of(writer);
+        Ok(())
     }
 
     /// Like [`describe`](Self::describe), with the days. It flushes every shard, so the
@@ -249,6 +294,7 @@ fn describe_table(state: &ClusterState, table: &TableSchema, now: Timestamp) -> 
     });
 
     let expiry = state.expiries.of(table.database, table.id);
+    let erasing = state.erasures.pending().filter(|job| !job.is_deleted);
     TablePlan {
         id: table.id,
         is_attribute_table: table.is_attribute_table,
@@ -257,6 +303,10 @@ fn describe_table(state: &ClusterState, table: &TableSchema, now: Timestamp) -> 
         expired_before: expiry.hidden_before,
         retention_generation: expiry.generation,
         retention_gap: state.retention_gaps.get(&table.id).copied(),
+        erased_rows: state.erased_rows.get(&table.id).copied().unwrap_or(0),
+        erasing_rows: erasing
+            .filter_map(|job| job.request.rows.get(&table.id))
+            .sum(),
         days: BTreeMap::new(),
     }
 }

@@ -28,8 +28,11 @@ impl ClusterVersion {
     /// tables of issuers, lets a scan look for the latest rows up to a time, and adds plain views,
     /// declared types, scopes and exports.
     pub const FLEETS: ClusterVersion = ClusterVersion(13);
+    /// The version of release 0.3. It records the runs of exports, recoveries with loss, and the
+    /// rows that erasures have counted.
+    pub const SERVERS: ClusterVersion = ClusterVersion(14);
     /// The latest version that this binary supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::FLEETS;
+    pub const LATEST: ClusterVersion = ClusterVersion::SERVERS;
     /// A later version that adds nothing and that no setting can select. A test passes it as a
     /// node's `max_cluster_version` to simulate a newer binary.
     pub const NEXT_FOR_TESTS: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 + 1);

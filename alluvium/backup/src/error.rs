@@ -146,6 +146,18 @@ pub enum Error {
         /// The obstacle and its remedy.
         reason: String,
     },
+    /// Days would lose more rows than `--max-shrink` allows.
+    #[error(
+        "table '{table}' has lost rows whose only copy may be the export, so these days are left as \
+         they are, and may still have rows of erased devices: {days}. To let them shrink, pass \
+         --max-shrink with the percentage that a day may lose, up to 100"
+    )]
+    DaysHeld {
+        /// The name of the table.
+        table: String,
+        /// The days, each with its numbers of rows.
+        days: String,
+    },
     /// A day has begun to expire, and its files were written before it was over.
     #[error(
         "table '{table}' has rows that cannot be exported, because their day began to expire before \
@@ -169,7 +181,8 @@ pub enum Error {
         /// The URLs of the files.
         urls: String,
     },
-    /// The name, columns or retention of a table have changed since its export was planned.
+    /// The name, columns or retention of a table have changed since its export was planned, or it has
+    /// lost rows since they were counted.
     #[error("the table has changed during the export")]
     TableChanged,
     /// A later run has taken over the export of a table.

@@ -187,6 +187,7 @@ fn pending_again(
                     requested_at,
                     deadline: Some(requested_at),
                     is_deferred: false,
+                    rows: BTreeMap::new(),
                 },
                 device_count: devices.hashes.len() as u64,
                 is_deleted: true,

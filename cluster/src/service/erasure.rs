@@ -1,11 +1,11 @@
 //! `ERASE DEVICE`: records an erasure, and reports its progress. `controller::erasure` performs it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use model::point::routing_hash_of_tag;
-use model::{ColumnId, ColumnKind, DatabaseSchema, Epoch, ShardId, Timestamp};
+use model::{ColumnId, ColumnKind, DatabaseSchema, Epoch, ShardId, TableId, Timestamp};
 
 use crate::context::NodeContext;
 use crate::controller::erasure::ErasureController;
@@ -67,7 +67,8 @@ pub struct ErasureService {
 
 impl ErasureService {
     /// Deletes all rows of `database` whose device tag is one of `devices`. Their bytes are removed
-    /// from `start` on. Returns the id of the erasure once the rows are invisible.
+    /// from `start` on. Returns the id of the erasure once the rows are invisible. `rows` has their
+    /// number in each table, as far as the caller has counted them. Exports may lose that many.
     ///
     /// The erasure also covers the retention policies of `database`, and whatever was dropped
     /// under one of these names and is not purged yet.
@@ -80,13 +81,19 @@ impl ErasureService {
         &self,
         database: &str,
         devices: &[String],
+        mut rows: BTreeMap<TableId, u64>,
         start: RewriteStart,
     ) -> Result<u64> {
         self.metadata.refresh().await?;
+        if self.metadata.version() < crate::ClusterVersion::SERVERS {
+            rows.clear();
+        }
+
         let room_deadline = tokio::time::Instant::now() + ROOM_TIMEOUT;
         let request_id = loop {
             self.wait_for_room(room_deadline).await?;
             let mut request = self.new_request(database, devices)?;
+            request.rows.clone_from(&rows);
             self.schedule_rewrite(&mut request, start);
             let request_id = request.request_id;
             let targets = request.targets.clone();
@@ -95,6 +102,9 @@ impl ErasureService {
             // A table or tag that was added meanwhile may have rows, and needs a further erasure.
             if is_recorded && self.covers_all_tags(database, &targets) {
                 break request_id;
+            }
+            if is_recorded {
+                rows.clear();
             }
         };
 
@@ -221,6 +231,7 @@ impl ErasureService {
             requested_at: self.context.now(),
             deadline: None,
             is_deferred: false,
+            rows: BTreeMap::new(),
         })
     }
 

@@ -107,6 +107,7 @@ pub(super) fn build(
             metadata: metadata.clone(),
             replicas: replicas.clone(),
             router: router.clone(),
+            last_mark: Default::default(),
         },
         recovery: UnsafeRecovery {
             context: context.clone(),

@@ -216,6 +216,10 @@ pub(crate) enum Command {
         progress: BackupProgress,
         at: Timestamp,
     },
+    /// Adds a mark of the process `writer` to the history that exports check.
+    MarkExport { writer: u64 },
+    /// Records that a shard is about to be recovered, which may lose acknowledged writes.
+    RecordLoss,
     /// Resumes the retention that a restore has paused, in all databases.
     ResumeRetention,
     /// Records a claim that is about to be written to the object store.
@@ -339,6 +343,10 @@ impl Command {
         match self {
             // The proposer has checked that every node supports the new version.
             Command::SetVersion { .. } => ClusterVersion::OLDEST,
+            Command::MarkExport { .. } | Command::RecordLoss => ClusterVersion::SERVERS,
+            Command::Erasure(ErasureCommand::Request(request)) if !request.rows.is_empty() => {
+                ClusterVersion::SERVERS
+            }
             Command::Erasure(ErasureCommand::Request(request)) if request.deadline.is_some() => {
                 ClusterVersion::FLEETS
             }

@@ -388,6 +388,7 @@ mod tests {
             requested_at: Timestamp(at),
             deadline: None,
             is_deferred: false,
+            rows: BTreeMap::new(),
         }
     }
 

@@ -42,6 +42,10 @@ pub(crate) struct ErasureRequest {
     /// Whether the rewrite waits for that of a later erasure, or for an [`ErasureCommand::Start`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_deferred: bool,
+    /// The number of rows that the statement has counted in each table; empty once the erasure is
+    /// complete.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) rows: BTreeMap<TableId, u64>,
 }
 
 /// A tag whose value selects the rows to erase.
@@ -110,7 +114,7 @@ impl ErasureCommand {
                     .targets
                     .iter()
                     .map(|target| TARGET_BYTES + target.unaffected_shards.len() * SHARD_BYTES);
-                request.hash_count() * HASH_BYTES + targets.sum::<usize>()
+                (request.hash_count() + request.rows.len()) * HASH_BYTES + targets.sum::<usize>()
             }
             ErasureCommand::Allow { devices, .. } => devices.hash_count() * HASH_BYTES,
             _ => 0,
@@ -288,6 +292,7 @@ impl Erasures {
             job.completed_at.get_or_insert(at);
             job.request.devices = None;
             job.request.targets.clear();
+            job.request.rows.clear();
         }
         let completed = self.jobs.len() - self.pending().count();
         self.jobs
@@ -320,6 +325,15 @@ impl ClusterState {
         }
     }
 
+    /// Adds the rows of `request` to the totals, and removes those of purged tables.
+    fn count_erased_rows(&mut self, request: &ErasureRequest) {
+        let totals = Arc::make_mut(&mut self.erased_rows);
+        for (table, rows) in &request.rows {
+            *totals.entry(*table).or_default() += rows;
+        }
+        totals.retain(|table, _| self.catalog.table(*table).is_some());
+    }
+
     pub(super) fn apply_erasure(&mut self, command: &ErasureCommand) -> CommandResult {
         let is_applicable = match command {
             ErasureCommand::Request(request) => self.erasure_memory.accepts(request),
@@ -348,6 +362,7 @@ impl ClusterState {
                 let result = erasures.request(request);
                 if let Some(id) = last_id(erasures).filter(|id| Some(*id) != previous) {
                     Arc::make_mut(&mut self.erasure_memory).remember(id, request, &self.catalog);
+                    self.count_erased_rows(request);
                 }
                 return result;
             }
@@ -404,6 +419,7 @@ mod tests {
             requested_at: Timestamp(1),
             deadline: Some(Timestamp(9)),
             is_deferred: true,
+            rows: BTreeMap::new(),
         });
         assert!(apply(&mut state, request.clone()) && apply(&mut state, request));
         assert_eq!(state.erasures.due_on(NodeId(1)).count(), 0);

@@ -12,6 +12,7 @@ mod dropped;
 pub(crate) mod erasure_memory;
 pub(crate) mod erasure_scope;
 pub(crate) mod erasures;
+pub(crate) mod export_history;
 pub(crate) mod issuers;
 pub(crate) mod move_slots;
 pub(crate) mod operations;
@@ -33,6 +34,7 @@ use serde::{Deserialize, Serialize};
 
 use self::erasure_memory::ErasureMemory;
 use self::erasures::Erasures;
+use self::export_history::ExportHistory;
 use self::node_info::{NodeInfo, NodeState};
 use self::schema::database_size;
 pub(crate) use self::schema::{alterable_column, missing_columns};
@@ -104,6 +106,12 @@ pub(crate) struct ClusterState {
     /// The devices whose earlier rows are rejected.
     #[serde(default, skip_serializing_if = "ErasureMemory::is_unused")]
     pub(crate) erasure_memory: Arc<ErasureMemory>,
+    /// The total number of rows that erasures have counted in each table.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) erased_rows: Arc<BTreeMap<TableId, u64>>,
+    /// The marks that exports have left.
+    #[serde(default, skip_serializing_if = "ExportHistory::is_empty")]
+    pub(crate) export_history: Arc<ExportHistory>,
     /// Scheduled tasks, such as continuous queries.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) tasks: Arc<tasks::Tasks>,
@@ -149,6 +157,8 @@ impl Default for ClusterState {
             claims: Arc::default(),
             erasures: Arc::default(),
             erasure_memory: Arc::default(),
+            erased_rows: Arc::default(),
+            export_history: Arc::default(),
             tasks: Arc::default(),
             recent_results: Arc::default(),
             last_dropped: 0,
@@ -446,6 +456,14 @@ impl ClusterState {
             }),
             Command::DropPlainView { database, id } => self.drop_plain_view(*database, *id),
             Command::RecordBackup { progress, at } => self.record_backup(progress, *at),
+            Command::MarkExport { writer } => {
+                Arc::make_mut(&mut self.export_history).add(*writer);
+                CommandResult::Done
+            }
+            Command::RecordLoss => {
+                Arc::make_mut(&mut self.export_history).record_loss();
+                CommandResult::Done
+            }
             Command::RecordClaim(claim) => {
                 Arc::make_mut(&mut self.claims).record(*claim);
                 CommandResult::Done

@@ -58,7 +58,7 @@ pub(crate) async fn erase(shared: &Shared, node: &Cluster, device: String, rng: 
     let devices = [device];
     if node
         .erasure_service()
-        .erase(DATABASE, &devices, start)
+        .erase(DATABASE, &devices, Default::default(), start)
         .await
         .is_ok()
     {

@@ -28,7 +28,7 @@ OLD = "old"
 NEW = "new"
 BINARIES = {OLD: os.path.abspath(PREVIOUS or BINARY), NEW: os.path.abspath(BINARY)}
 OLD_VERSION = 12
-NEW_VERSION = 13
+NEW_VERSION = 14
 KEEP_OLD_VERSION = {"ALLUVIUM_MAX_CLUSTER_VERSION": str(OLD_VERSION)}
 
 pytestmark = [pytest.mark.slow, pytest.mark.serial]

@@ -6,12 +6,14 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `table` | brings the files of one table up to date |
+//! | `shrink` | the rule for the days that would lose rows |
 //! | `source` | the requests to the cluster |
 //! | `target` | the objects at the export's URL |
 //! | `state` | the records of a table's files, and the rule that decides what to do with each |
 //! | `part` | a file's place in its table: its key and its query |
 
 mod part;
+mod shrink;
 mod source;
 mod state;
 mod table;
@@ -45,6 +47,8 @@ pub struct ExportOptions {
     pub time_unit: Option<TimeUnit>,
     /// Whether a table may have a column that readers confuse with the directories `day=…`.
     pub allows_day_column: bool,
+    /// The percentage of its exported rows that a day may lose, apart from erased ones.
+    pub max_shrink: f64,
     /// A random number that distinguishes this run from others.
     pub run_id: u64,
 }
@@ -58,12 +62,20 @@ pub struct ExportSummary {
     pub former_tables: Vec<String>,
     /// The materialized views that an export of all tables has left out.
     pub omitted_views: BTreeSet<String>,
+    /// The other retention policies of the database, as `DATABASE/POLICY`.
+    pub omitted_policies: Vec<String>,
     /// An error for each table that was refused, has failed or is incomplete.
     pub failures: Vec<Error>,
 }
 
 impl ExportSummary {
     fn add(&mut self, name: String, table: TableSummary) {
+        if !table.held_days.is_empty() {
+            self.failures.push(Error::DaysHeld {
+                table: name.clone(),
+                days: table.held_days.join(", "),
+            });
+        }
         if !table.incomplete_files.is_empty() {
             self.failures.push(Error::IncompleteDay {
                 table: name.clone(),
@@ -85,8 +97,9 @@ impl ExportSummary {
 ///
 /// # Errors
 ///
-/// Fails if the target belongs to another database or has other options, if a selected table does
-/// not exist, or if the cluster or the store fails. The next run keeps the finished files.
+/// Fails if the target belongs to another database or has other options, if the cluster has lost data
+/// since the last run, if a selected table does not exist, or if the cluster or the store fails. The
+/// next run keeps the finished files.
 pub async fn export(
     repository: &Repository,
     client: &Client,
@@ -126,7 +139,11 @@ pub async fn export(
         }
     }
 
-    let current = run.source.describe(&[]).await?;
+    // A copy of the cluster that was taken during the run may lack exported rows too.
+    let current = run.source.mark().await?;
+    run.target.advance_to(&current).await?;
+
+    summary.omitted_policies = current.other_policies;
     summary.former_tables = run.target.table_names().await?;
     summary
         .former_tables
@@ -156,7 +173,7 @@ impl ExportRun<'_> {
         let plan = self.source.plan(tables).await?;
         (self.on_event)(Event::StageFinished);
 
-        self.target.check_source(&plan)?;
+        self.target.advance_to(&plan).await?;
         Ok(plan)
     }
 
@@ -178,7 +195,8 @@ impl ExportRun<'_> {
 
         Err(Error::TableRefused {
             table: name.to_owned(),
-            reason: "its columns or its retention keep changing; run the export again".to_owned(),
+            reason: "its columns or its retention keep changing, or it keeps losing rows; run the export \
+                     again".to_owned(),
         })
     }
 }

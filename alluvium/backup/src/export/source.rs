@@ -44,17 +44,25 @@ impl<'a> Source<'a> {
 
     /// Describes the `tables`, or all if there are none, without their days.
     pub(super) async fn describe(&self, tables: &[String]) -> Result<ExportPlan> {
-        self.retry(|| self.request_plan(Method::GET, tables)).await
+        self.retry(|| self.request_plan(Method::GET, tables, false))
+            .await
     }
 
     /// Returns whether the cluster can describe the database now.
     pub(super) async fn is_available(&self) -> bool {
-        self.request_plan(Method::GET, &[]).await.is_ok()
+        self.request_plan(Method::GET, &[], false).await.is_ok()
     }
 
-    /// Flushes all shards, and describes the `tables` with their days.
+    /// Adds a mark to the history of the cluster, and describes all tables without their days.
+    pub(super) async fn mark(&self) -> Result<ExportPlan> {
+        self.retry(|| self.request_plan(Method::POST, &[], false))
+            .await
+    }
+
+    /// Adds a mark, flushes all shards, and describes the `tables` with their days.
     pub(super) async fn plan(&self, tables: &[String]) -> Result<ExportPlan> {
-        self.retry(|| self.request_plan(Method::POST, tables)).await
+        self.retry(|| self.request_plan(Method::POST, tables, true))
+            .await
     }
 
     /// Returns the number of rows that the clauses `FROM` and `WHERE` in `source` select.
@@ -107,8 +115,10 @@ impl<'a> Source<'a> {
         &self,
         method: Method,
         tables: &[String],
+        has_days: bool,
     ) -> Result<ExportPlan, client::Error> {
-        let mut parameters = vec![("db", self.client.db.as_str())];
+        let days = has_days.to_string();
+        let mut parameters = vec![("db", self.client.db.as_str()), ("days", &days)];
         parameters.extend(tables.iter().map(|table| ("table", table.as_str())));
         let request = self
             .client

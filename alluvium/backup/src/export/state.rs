@@ -14,6 +14,9 @@ use super::part::Part;
 pub(super) struct TableState {
     /// The id of the table that the files are from.
     pub(super) table: TableId,
+    /// The part of [`TablePlan::erased_rows`] that the files have already lost.
+    #[serde(default)]
+    pub(super) erased_rows: u64,
     #[serde(with = "pairs")]
     pub(super) parts: BTreeMap<Part, PartRecord>,
 }
@@ -47,6 +50,13 @@ pub(super) enum PartAction {
     Confirm(u64),
     /// The file is missing or may be outdated.
     Write,
+}
+
+impl PartAction {
+    /// Returns whether the run reads the part, and may replace its file.
+    pub(super) fn is_due(self) -> bool {
+        matches!(self, PartAction::Confirm(_) | PartAction::Write)
+    }
 }
 
 impl TableState {
@@ -149,6 +159,8 @@ mod tests {
             expired_before: Timestamp(10 * DAY),
             retention_generation: 3,
             retention_gap: None,
+            erased_rows: 0,
+            erasing_rows: 0,
             days: BTreeMap::from([(PART.day, DaySummary::default())]),
         };
         let record = PartRecord {
@@ -161,6 +173,7 @@ mod tests {
         };
         let state = TableState {
             table: plan.id,
+            erased_rows: 0,
             parts: BTreeMap::from([(PART, record)]),
         };
         (plan, state)

@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 
 use cluster::export::TablePlan;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use model::Timestamp;
 use tokio::sync::RwLock;
 use tokio::time::Instant;
 
 use super::ExportRun;
 use super::part::{Part, select_all};
+use super::shrink::{DayRows, Shrinkage, limit_shrinkage};
 use super::source::ResponseReader;
 use super::state::{PartAction, PartRecord, TableState, fingerprint};
 use super::target::{StagedFile, TableTarget};
@@ -49,6 +50,8 @@ pub struct TableSummary {
     pub incomplete_files: Vec<String>,
     /// The URLs of the files of such days that are not whole Parquet files.
     pub truncated_files: Vec<String>,
+    /// The days that would lose too many rows, each described with its numbers of rows.
+    pub held_days: Vec<String>,
 }
 
 /// The result of the work on one part.
@@ -72,6 +75,8 @@ pub(super) struct TableExport<'a> {
     plan: TablePlan,
     /// The sizes of the files that the target had at the start, by key.
     files: BTreeMap<String, u64>,
+    /// The rows that the table has in the parts that are due, on days that have a file.
+    counts: BTreeMap<Part, u64>,
     /// First attempts to download share this lock, and retries hold it alone.
     downloads: RwLock<()>,
 }
@@ -87,6 +92,7 @@ impl<'a> TableExport<'a> {
         target.claim().await?;
         Ok(TableExport {
             files: target.list_files().await?,
+            counts: BTreeMap::new(),
             downloads: RwLock::new(()),
             run,
             target,
@@ -100,7 +106,7 @@ impl<'a> TableExport<'a> {
     /// # Errors
     ///
     /// Returns [`Error::TableChanged`] if the plan no longer describes the table.
-    pub(super) async fn run(self) -> Result<TableSummary> {
+    pub(super) async fn run(mut self) -> Result<TableSummary> {
         self.check_day_column()?;
         let mut state = self.load_state().await?;
         let mut actions = state.actions(&self.plan, self.run.layout().parts, &self.files);
@@ -119,8 +125,23 @@ impl<'a> TableExport<'a> {
             }
         }
 
-        actions.retain(|_, action| matches!(action, PartAction::Write | PartAction::Confirm(_)));
-        if actions.is_empty() {
+        let shrinkage = self.check_shrinkage(&actions, &state).await?;
+        for (&day, rows) in &shrinkage.held_days {
+            let date = Part { day, index: 0 }.date();
+            let DayRows { exported, current } = rows;
+            summary
+                .held_days
+                .push(format!("{date} (from {exported} rows to {current})"));
+        }
+        let erased_rows = if shrinkage.held_days.is_empty() {
+            self.plan.erased_rows - self.plan.erasing_rows
+        } else {
+            state.erased_rows + shrinkage.used_erased_rows
+        };
+
+        actions
+            .retain(|part, action| action.is_due() && !shrinkage.held_days.contains_key(&part.day));
+        if actions.is_empty() && state.erased_rows == erased_rows {
             return Ok(summary);
         }
 
@@ -128,9 +149,93 @@ impl<'a> TableExport<'a> {
         self.target.save_state(&state).await?;
 
         let updated = self.update_parts(actions, &mut state, &mut summary).await;
+        if updated.is_ok() {
+            state.erased_rows = erased_rows;
+        }
         self.target.save_state(&state).await?;
         self.target.remove_empty_directories().await;
         updated.map(|()| summary)
+    }
+
+    /// Counts the rows of the exported days that are due, and returns those that would lose too many.
+    async fn check_shrinkage(
+        &mut self,
+        actions: &BTreeMap<Part, PartAction>,
+        state: &TableState,
+    ) -> Result<Shrinkage> {
+        let is_replaced =
+            |(part, action): &(&Part, &PartAction)| action.is_due() && self.has_file(**part);
+        let replaced = actions.iter().filter(is_replaced).map(|(part, _)| part.day);
+        let mut days: BTreeMap<i32, DayRows> =
+            replaced.map(|day| (day, DayRows::default())).collect();
+        let first_day = days.keys().next().copied();
+        let Some(day) = first_day.filter(|_| !self.plan.is_attribute_table) else {
+            return Ok(Shrinkage::default());
+        };
+
+        let due = actions
+            .iter()
+            .filter(|(part, action)| action.is_due() && days.contains_key(&part.day));
+        self.counts = self
+            .count_parts(due.map(|(part, _)| *part).collect())
+            .await?;
+        for part in actions.keys() {
+            if let Some(rows) = days.get_mut(&part.day) {
+                let exported = self.exported_rows(*part, state).await?;
+                rows.exported += exported;
+                rows.current += self.counts.get(part).copied().unwrap_or(exported);
+            }
+        }
+
+        // An erasure is recorded before it deletes a row, so this covers all that the counts lack.
+        let latest = self.check_table(Part { day, index: 0 }).await?;
+        let erased_rows = latest.erased_rows.saturating_sub(state.erased_rows);
+        Ok(limit_shrinkage(
+            days,
+            self.run.options.max_shrink,
+            erased_rows,
+        ))
+    }
+
+    /// Returns the number of rows that the table has in each of `parts`.
+    async fn count_parts(&self, parts: Vec<Part>) -> Result<BTreeMap<Part, u64>> {
+        (self.run.on_event)(Event::TableStarted {
+            table: self.name.to_owned(),
+            parts: parts.len() as u64,
+        });
+        let count = async |part: Part| {
+            let source = part.source(self.name, &self.plan, self.run.layout().parts);
+            let rows = self.run.source.count(&source).await;
+            (self.run.on_event)(Event::PartFinished);
+            self.explain(part, rows.map(|rows| (part, rows))).await
+        };
+
+        let counts = stream::iter(parts).map(count);
+        let counts = counts
+            .buffer_unordered(CONCURRENT_FILES)
+            .try_collect()
+            .await;
+        (self.run.on_event)(Event::StageFinished);
+        counts
+    }
+
+    /// Returns the number of rows in the file of `part`. After an interruption, the file may be newer
+    /// than its record.
+    async fn exported_rows(&self, part: Part, state: &TableState) -> Result<u64> {
+        let key = part.key(&self.plan);
+        let Some(&bytes) = self.files.get(&key) else {
+            return Ok(0);
+        };
+        let record = state.parts.get(&part);
+        let recorded = record.map_or(0, |record| record.rows);
+        if record.is_some_and(|record| record.fingerprint.is_some() && record.bytes == bytes) {
+            return Ok(recorded);
+        }
+        Ok(self
+            .target
+            .count_rows(&key, bytes)
+            .await?
+            .unwrap_or(recorded))
     }
 
     /// Returns whether the file of `part` was read before the end of its day, and the table has rows
@@ -184,6 +289,7 @@ impl<'a> TableExport<'a> {
             _ if self.files.is_empty() => {
                 return Ok(TableState {
                     table: self.plan.id,
+                    erased_rows: self.plan.erased_rows - self.plan.erasing_rows,
                     parts: BTreeMap::new(),
                 });
             }
@@ -309,6 +415,11 @@ impl<'a> TableExport<'a> {
 
     async fn update_part(&self, part: Part, action: PartAction) -> Result<PartOutcome> {
         let outcome = self.try_update_part(part, action).await;
+        self.explain(part, outcome).await
+    }
+
+    /// Names the cause or the file in the error of a query for `part`.
+    async fn explain<T>(&self, part: Part, outcome: Result<T>) -> Result<T> {
         // A query also fails if its table or one of its columns is gone.
         if let Err(Error::Client(client::Error::Rejected(_))) = &outcome {
             self.check_table(part).await?;
@@ -326,10 +437,14 @@ impl<'a> TableExport<'a> {
     async fn try_update_part(&self, part: Part, action: PartAction) -> Result<PartOutcome> {
         let layout = self.run.layout();
         let source = part.source(self.name, &self.plan, layout.parts);
-        if let PartAction::Confirm(rows) = action
-            && self.run.source.count(&source).await? == rows
-        {
-            return Ok(PartOutcome::Confirmed);
+        if let PartAction::Confirm(rows) = action {
+            let current = match self.counts.get(&part) {
+                Some(counted) => *counted,
+                None => self.run.source.count(&source).await?,
+            };
+            if current == rows {
+                return Ok(PartOutcome::Confirmed);
+            }
         }
 
         let mut last_time = None;
@@ -419,25 +534,33 @@ impl<'a> TableExport<'a> {
             Some(rows) => rows,
             None => self.run.source.count(source).await?,
         };
+        if self
+            .counts
+            .get(&part)
+            .is_some_and(|counted| rows < *counted)
+        {
+            return Err(Error::TableChanged);
+        }
         self.check_table(part).await?;
         self.target.check_claim().await?;
         Ok(rows)
     }
 
     /// Fails if a query that has ended may have read another table or other columns than those of
-    /// the plan, or may have missed rows that the plan considers retained.
-    async fn check_table(&self, part: Part) -> Result<()> {
-        let latest = self.run.source.describe(&[self.name.to_owned()]).await?;
+    /// the plan, or may have missed rows that the plan considers retained. Returns the current
+    /// description of the table.
+    async fn check_table(&self, part: Part) -> Result<TablePlan> {
+        let mut latest = self.run.source.describe(&[self.name.to_owned()]).await?;
         self.run.target.check_source(&latest)?;
 
         let was_expiring = part.starts_before(self.plan.expired_before);
-        let is_unchanged = latest.tables.get(self.name).is_some_and(|table| {
+        let unchanged = latest.tables.remove(self.name).filter(|table| {
             table.id == self.plan.id
                 && table.columns == self.plan.columns
                 && table.retention_generation == self.plan.retention_generation
                 && (was_expiring || !part.starts_before(table.expired_before))
         });
-        is_unchanged.then_some(()).ok_or(Error::TableChanged)
+        unchanged.ok_or(Error::TableChanged)
     }
 }
 

@@ -10,16 +10,19 @@
 //!
 //! The directory of a table only ever has complete files, because readers take all that it has.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::ops::Range;
 
-use cluster::export::ExportPlan;
+use cluster::export::{ExportMark, ExportPlan};
 use futures::TryStreamExt;
 use model::DatabaseId;
 use object_store::ObjectStoreExt;
 use object_store::buffered::BufWriter;
 use object_store::path::Path;
+use parquet::file::FOOTER_SIZE;
+use parquet::file::metadata::{FooterTail, ParquetMetaDataReader};
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -49,6 +52,9 @@ pub(super) struct Layout {
     database: String,
     pub(super) parts: u32,
     pub(super) time_unit: TimeUnit,
+    /// The mark of the latest run. Release 0.2 has none.
+    #[serde(default)]
+    mark: Cell<Option<ExportMark>>,
 }
 
 /// The target of an export.
@@ -75,6 +81,7 @@ impl<'a> Target<'a> {
             database: database.to_owned(),
             parts: options.parts.unwrap_or(1),
             time_unit: options.time_unit.unwrap_or_default(),
+            mark: Cell::new(None),
         });
 
         let target = Target { repository, layout };
@@ -89,7 +96,18 @@ impl<'a> Target<'a> {
         Ok(target)
     }
 
-    /// Fails unless the target's files are from the cluster and the policy of `source`.
+    /// Checks `source`, and records its latest mark.
+    pub(super) async fn advance_to(&self, source: &ExportPlan) -> Result<()> {
+        self.check_source(source)?;
+        let latest = source.history.latest();
+        if self.layout.mark.replace(latest) == latest {
+            return Ok(());
+        }
+        write_json(self.repository, &Path::from(LAYOUT_KEY), &self.layout).await
+    }
+
+    /// Fails unless the target's files are from the cluster and the policy of `source`, and the
+    /// cluster has lost no data since.
     pub(super) fn check_source(&self, source: &ExportPlan) -> Result<()> {
         let Layout {
             cluster, database, ..
@@ -106,6 +124,16 @@ impl<'a> Target<'a> {
                 "is from another database or retention policy, which was called '{database}'. If \
                  that still exists, select it with --db"
             )));
+        }
+
+        let mark = self.layout.mark.get();
+        if mark.is_some_and(|mark| !source.history.contains(mark)) {
+            return Err(self.mismatch(
+                "may have rows that the cluster has lost: since its last run, a shard was recovered \
+                 with loss, or the data was put back from an older copy. Move all of it elsewhere, \
+                 including _alluvium"
+                    .to_owned(),
+            ));
         }
         Ok(())
     }
@@ -257,6 +285,26 @@ impl TableTarget<'_> {
         let bytes = self.repository.store.get_range(&key, range).await;
         let bytes = bytes.map_err(|error| self.repository.error("read", &key, error))?;
         Ok(bytes.to_vec())
+    }
+
+    /// Returns the number of rows of the file `key`, which has `bytes`, or `None` if it has no valid
+    /// footer.
+    pub(super) async fn count_rows(&self, key: &str, bytes: u64) -> Result<Option<u64>> {
+        let Some(end) = bytes.checked_sub(FOOTER_SIZE as u64) else {
+            return Ok(None);
+        };
+        let tail = self.read_range(key, end..bytes).await?;
+        let length = FooterTail::try_from(&tail[..]).map(|tail| tail.metadata_length());
+        let Some(start) = length
+            .ok()
+            .and_then(|length| end.checked_sub(length as u64))
+        else {
+            return Ok(None);
+        };
+
+        let footer = self.read_range(key, start..end).await?;
+        let metadata = ParquetMetaDataReader::decode_metadata(&footer).ok();
+        Ok(metadata.map(|metadata| metadata.file_metadata().num_rows().unsigned_abs()))
     }
 
     /// Starts to write the file `key`, which will have at most about `bytes`.

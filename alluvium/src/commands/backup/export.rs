@@ -62,6 +62,11 @@ pub(crate) struct ExportArgs {
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
 
+    /// Percentage of its exported rows that a day may lose, apart from erased ones. A day that would
+    /// lose more is left as it is, and the run fails
+    #[arg(long, value_name = "PERCENT", default_value_t = 1.0, value_parser = parse_percent)]
+    max_shrink: f64,
+
     /// Export tables that have a column named day. Readers must then turn Hive partitioning off
     #[arg(long)]
     allow_day_column: bool,
@@ -82,6 +87,7 @@ pub(crate) async fn run(args: ExportArgs) -> anyhow::Result<()> {
         parts: args.parts,
         time_unit: args.time_unit,
         allows_day_column: args.allow_day_column,
+        max_shrink: args.max_shrink,
         run_id: random_number()?,
     };
 
@@ -100,6 +106,11 @@ pub(crate) async fn run(args: ExportArgs) -> anyhow::Result<()> {
              parquet' for it"
         ));
     }
+    for policy in &summary.omitted_policies {
+        notify(&format!(
+            "note: the retention policy '{policy}' is not exported; pass it as --db, with another URL"
+        ));
+    }
 
     // A closed standard output must not hide a failure.
     if !summary.failures.is_empty() {
@@ -109,6 +120,13 @@ pub(crate) async fn run(args: ExportArgs) -> anyhow::Result<()> {
     }
     printed?;
     Ok(())
+}
+
+fn parse_percent(text: &str) -> Result<f64, &'static str> {
+    let percent = text.strip_suffix('%').unwrap_or(text).parse().ok();
+    percent
+        .filter(|percent| (0.0..=100.0).contains(percent))
+        .ok_or("use a number from 0 to 100")
 }
 
 fn to_row((name, table): (&String, &TableSummary)) -> Value {

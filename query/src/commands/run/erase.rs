@@ -16,7 +16,8 @@ use model::schema::{ALERT_HISTORY_TABLE, sql_name};
 use model::text::quote_literal;
 use model::view::ViewOutput;
 use model::{
-    Catalog, Column, ColumnKind, ColumnType, DatabaseSchema, DeviceTag, DroppedObject, TableSchema,
+    Catalog, Column, ColumnKind, ColumnType, DatabaseSchema, DeviceTag, DroppedObject, TableId,
+    TableSchema,
 };
 use storage::scan::BucketScope;
 use tokio::time::{Instant, timeout_at};
@@ -43,6 +44,7 @@ const IDS_PER_PATTERN: usize = 250;
 
 /// The rows of the devices in one table, or their frozen buckets in one view.
 pub(super) struct FoundRows {
+    table: TableId,
     name: String,
     /// `None` if they could not be counted.
     pub rows: Option<u64>,
@@ -99,7 +101,11 @@ impl CommandContext<'_> {
         } else {
             RewriteStart::Deferred
         };
-        let id = erasures.erase(self.database, &devices, start).await?;
+        let rows = found
+            .iter()
+            .filter_map(|t| Some((t.table, t.rows?)))
+            .collect();
+        let id = erasures.erase(self.database, &devices, rows, start).await?;
         if erase.should_wait {
             erasures.wait(id).await?;
         }
@@ -145,6 +151,7 @@ impl CommandContext<'_> {
             let is_visible = catalog.is_visible(object.table.id);
             let name = table_path(self.database, object.policy, &object.table.name);
             found.push(FoundRows {
+                table: object.table.id,
                 name: if is_visible {
                     name
                 } else {

@@ -1,7 +1,8 @@
 //! `/api/v1/export/plan`: what `alluvium export` needs to know besides the rows.
 //!
-//! `GET` describes the tables of `db`, or those that `table` parameters name. `POST` also flushes
-//! all shards, and adds the fingerprints of the tables' days.
+//! `GET` describes the tables of `db`, or those that `table` parameters name. `POST` first adds a
+//! mark to the cluster's history. Unless `days` is `false`, it also flushes all shards, and adds the
+//! fingerprints of the tables' days.
 
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use cluster::export::ExportPlan;
 use cluster::{Access, AuditEvent, Cluster, Permission};
+use futures::TryFutureExt;
 use http::Method;
 
 use crate::http::api::query::sql::HandlerError;
@@ -48,21 +50,33 @@ async fn plan(
 ) -> Result<ExportPlan, query::Error> {
     let mut database = access.default_database().to_owned();
     let mut tables = Vec::new();
+    let mut has_days = true;
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         match &*name {
             "db" => database = value.into_owned(),
             "table" => tables.push(value.into_owned()),
+            "days" => has_days = value != "false",
             _ => {}
         }
     }
 
     let service = cluster.export_service();
-    if method != Method::POST {
+    let mut plan = if method == Method::POST && has_days {
+        let event = AuditEvent::start(access, "EXPORT", &database);
+        let event = event.authorize(Permission::Read, Some(&database))?;
+        let marked = service
+            .mark()
+            .and_then(|()| service.plan(&database, &tables));
+        event.finish(marked.await)?
+    } else {
         access.check(Permission::Read, Some(&database))?;
-        return Ok(service.describe(&database, &tables).await?);
-    }
+        if method == Method::POST {
+            service.mark().await?;
+        }
+        service.describe(&database, &tables).await?
+    };
 
-    let event = AuditEvent::start(access, "EXPORT", &database);
-    let event = event.authorize(Permission::Read, Some(&database))?;
-    Ok(event.finish(service.plan(&database, &tables).await)?)
+    plan.other_policies
+        .retain(|name| access.allows(Permission::Read, Some(name)));
+    Ok(plan)
 }
