@@ -3,14 +3,15 @@
 //! The statement first checks that it would leave no row of the devices behind, and counts their
 //! rows. No message contains an id, because errors are logged.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{ErasureScope, RewriteStart};
-use datafusion::arrow::array::{ArrayRef, Int64Array, RecordBatch, StringArray};
+use datafusion::arrow::array::{ArrayRef, AsArray, Int64Array, RecordBatch, StringArray};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::ScalarValue;
-use datafusion::logical_expr::{Case, Expr, cast, ident, lit, try_cast};
+use datafusion::logical_expr::{Case, Expr, ExprFunctionExt, cast, ident, lit, try_cast};
 use model::device_tag::is_internal_table;
 use model::schema::{ALERT_HISTORY_TABLE, sql_name};
 use model::text::quote_literal;
@@ -51,6 +52,15 @@ pub(super) struct FoundRows {
     pub is_visible_table: bool,
 }
 
+/// What an erasure would do.
+#[derive(Default)]
+pub(super) struct Inspection {
+    /// The objects that have rows of the devices.
+    pub found: Vec<FoundRows>,
+    /// The consequences that the user may not expect.
+    pub notices: Vec<String>,
+}
+
 /// A table, or the state table of a view, that an erasure covers. It may have been dropped.
 struct Object<'a> {
     policy: &'a Arc<DatabaseSchema>,
@@ -87,10 +97,13 @@ impl CommandContext<'_> {
     /// the statement is cancelled.
     pub(super) async fn run_erase(&self, erase: &Erase) -> Result<PlanOutput> {
         if self.options.describe_only {
-            return Ok(description(&report(0, &[]).schema(), Vec::new()));
+            return Ok(description(
+                &report(0, &Inspection::default()).schema(),
+                Vec::new(),
+            ));
         }
         let devices = self.resolve_devices(erase)?;
-        let found = self.inspect_erasure(&devices).await?;
+        let inspection = self.inspect_erasure(&devices).await?;
         // The read views of the inspection would keep the files that the erasure waits for.
         self.query_ctx.release();
 
@@ -101,7 +114,8 @@ impl CommandContext<'_> {
         } else {
             RewriteStart::Deferred
         };
-        let rows = found
+        let rows = inspection
+            .found
             .iter()
             .filter_map(|t| Some((t.table, t.rows?)))
             .collect();
@@ -109,11 +123,11 @@ impl CommandContext<'_> {
         if erase.should_wait {
             erasures.wait(id).await?;
         }
-        Ok(report(id, &found).into())
+        Ok(report(id, &inspection).into())
     }
 
-    /// Returns the objects that have rows of `devices`. Fails if an erasure could miss some.
-    pub(super) async fn inspect_erasure(&self, devices: &[String]) -> Result<Vec<FoundRows>> {
+    /// Finds the rows of `devices`. Fails if an erasure could miss some.
+    pub(super) async fn inspect_erasure(&self, devices: &[String]) -> Result<Inspection> {
         self.ensure_fresh_catalog().await?;
         // The catalog of a token for one database lacks what was dropped.
         let catalog = self.cluster.catalog();
@@ -162,7 +176,121 @@ impl CommandContext<'_> {
             });
         }
         found.retain(|table| table.rows != Some(0));
-        Ok(found)
+
+        let mut notices = self.describe_shared_ids(&scope, &objects, &ids).await;
+        notices.extend(self.describe_listing_tokens(&scope, &objects, devices));
+        Ok(Inspection { found, notices })
+    }
+
+    /// Returns a notice for each tag of a scope or an issuer in which one of `ids` has several values.
+    /// Those may be different devices of different customers.
+    async fn describe_shared_ids(
+        &self,
+        scope: &ErasureScope<'_>,
+        objects: &[Object<'_>],
+        ids: &[Expr],
+    ) -> Vec<String> {
+        let credentials = self.cluster.token_service();
+        let tokens = credentials.tokens();
+        let issuers = credentials.issuers();
+        let scoped = tokens
+            .iter()
+            .filter(|token| applies_to(token.database.as_deref(), scope));
+        let scoped = scoped.filter_map(|token| Some(token.scope.as_ref()?.tag()));
+        let issued = issuers
+            .values()
+            .filter(|issuer| applies_to(Some(&issuer.database), scope));
+        let issued = issued.filter_map(|issuer| issuer.scope_tag.as_ref());
+        let tags: BTreeSet<&Arc<str>> = scoped.chain(issued).collect();
+
+        let deadline = Instant::now() + COUNT_TIMEOUT;
+        let mut notices = Vec::new();
+        for tag in tags {
+            let values = timeout_at(deadline, self.find_shared_values(objects, tag, ids)).await;
+            let tag = sql_name(tag);
+            // The erasure works even if a file cannot be read.
+            match values.ok().and_then(Result::ok) {
+                Some(values) if values.is_empty() => {}
+                Some(values) => notices.push(format!(
+                    "an id has rows under several values of {tag}, and is erased under all of them, \
+                     because it names one device in its database: {}",
+                    list_literals(values.iter().map(String::as_str))
+                )),
+                None => notices.push(format!(
+                    "the values of {tag} could not be read: an id is erased under all of them"
+                )),
+            }
+        }
+        notices
+    }
+
+    /// Returns the values of `tag` of those `ids` that have more than one.
+    async fn find_shared_values(
+        &self,
+        objects: &[Object<'_>],
+        tag: &str,
+        ids: &[Expr],
+    ) -> Result<BTreeSet<String>> {
+        let mut by_device = BTreeMap::<String, BTreeSet<String>>::new();
+        for object in objects
+            .iter()
+            .filter(|o| !is_internal_table(&o.source().name))
+        {
+            let owner = object.table.column(tag).filter(|column| column.is_tag());
+            let Some((device, owner)) = object.table.device_column().zip(owner) else {
+                continue;
+            };
+            if device.id == owner.id {
+                continue;
+            }
+
+            // The latest row of a series has all its tags. No value of a scope has a NUL.
+            let rows = object.scan(ScanKind::Latest, BucketScope::History);
+            let filter = is_in(device, ids).and(ident(tag).is_not_null());
+            let pair = call("concat", vec![ident(&*device.name), lit("\0"), ident(tag)])?;
+            let pairs = aggregate_call("array_agg", vec![cast(pair, DataType::Utf8)])?;
+            let pairs = pairs.distinct().build()?;
+            let ScalarValue::List(pairs) = self.aggregate_rows(rows, filter, pairs).await? else {
+                continue;
+            };
+
+            let pairs = pairs.values().as_string_opt::<i32>().into_iter().flatten();
+            for (device, value) in pairs.flatten().filter_map(|pair| pair.rsplit_once('\0')) {
+                let values = by_device.entry(device.to_owned()).or_default();
+                values.insert(value.to_owned());
+            }
+        }
+
+        let shared = by_device.into_values().filter(|values| values.len() > 1);
+        Ok(shared.flatten().collect())
+    }
+
+    /// Returns a notice that names the tokens whose scope lists one of `devices`, if there are any.
+    fn describe_listing_tokens(
+        &self,
+        scope: &ErasureScope<'_>,
+        objects: &[Object<'_>],
+        devices: &[String],
+    ) -> Option<String> {
+        let of_tables = objects.iter().flat_map(|o| scope.tags(o.policy, &o.table));
+        let of_policies = scope.policies.iter().map(|policy| policy.device_tag());
+        let device_tags: BTreeSet<&Arc<str>> =
+            of_tables.map(|tag| &tag.name).chain(of_policies).collect();
+
+        let mut tokens = self.cluster.token_service().tokens();
+        tokens.retain(|token| {
+            applies_to(token.database.as_deref(), scope)
+                && token.scope.as_ref().is_some_and(|own| {
+                    device_tags.contains(own.tag())
+                        && devices.iter().any(|id| own.values().contains(id))
+                })
+        });
+        (!tokens.is_empty()).then(|| {
+            format!(
+                "an erased id stays in the scope of these tokens until they are revoked: {}",
+                list_literals(tokens.iter().map(|token| &*token.name))
+            )
+        })
     }
 
     /// Fails if a row of `object` that has no device has one of `ids` in another column. The
@@ -409,6 +537,16 @@ fn is_in(column: &Column, ids: &[Expr]) -> Expr {
     text.in_list(ids.to_vec(), false)
 }
 
+/// Returns whether a token or an issuer for `database` reaches a policy of `scope`.
+fn applies_to(database: Option<&str>, scope: &ErasureScope<'_>) -> bool {
+    let mut policies = scope.policies.iter();
+    database.is_some_and(|name| policies.any(|policy| policy.is_within(name)))
+}
+
+fn list_literals<'a>(texts: impl Iterator<Item = &'a str>) -> String {
+    texts.map(quote_literal).collect::<Vec<_>>().join(", ")
+}
+
 /// Returns the fields that were written under the name of the device tag. The check of other fields
 /// would read whole tables.
 fn misplaced_device_fields<'o>(object: &'o Object<'_>) -> Vec<&'o Column> {
@@ -445,10 +583,11 @@ fn find_shortening<'c>(catalog: &'c Catalog, object: &Object<'_>) -> Option<&'c 
     })
 }
 
-/// Returns the result of the erasure `id`: a row for each of `found`, or one with a notice.
-fn report(id: u64, found: &[FoundRows]) -> RecordBatch {
+/// Returns the result of the erasure `id`: a row for each table, or one that says that there are
+/// none, and a row for each notice.
+fn report(id: u64, inspection: &Inspection) -> RecordBatch {
     let mut rows: Vec<(Option<&str>, Option<u64>, Option<&str>)> = Vec::new();
-    for table in found {
+    for table in &inspection.found {
         let notice = "the rows could not be counted, but are erased too";
         let notice = table.rows.is_none().then_some(notice);
         rows.push((Some(&table.name), table.rows, notice));
@@ -458,6 +597,8 @@ fn report(id: u64, found: &[FoundRows]) -> RecordBatch {
             "no rows were found: compare the ids with system.devices, and check the database";
         rows.push((None, Some(0), Some(notice)));
     }
+    let notices = inspection.notices.iter();
+    rows.extend(notices.map(|notice| (None, None, Some(notice.as_str()))));
 
     let ids = Int64Array::from_value(id as i64, rows.len());
     let tables: StringArray = rows.iter().map(|row| row.0).collect();

@@ -63,14 +63,19 @@ impl CommandContext<'_> {
     }
 
     async fn erase_effect(&self, erase: &Erase) -> Result<Option<String>> {
-        let found = self.inspect_erasure(&self.resolve_devices(erase)?).await?;
-        let visible = found.iter().filter(|table| table.is_visible_table);
+        let inspection = self.inspect_erasure(&self.resolve_devices(erase)?).await?;
+        let visible = inspection
+            .found
+            .iter()
+            .filter(|table| table.is_visible_table);
         let total = visible.map(|table| table.rows).sum();
 
-        Ok(Some(format!(
+        let mut effects = vec![format!(
             "ERASE DEVICE removes {}, and any history in views and dropped tables",
             format_rows(total)
-        )))
+        )];
+        effects.extend(inspection.notices);
+        Ok(Some(effects.join("; ")))
     }
 
     /// Returns `None` if there is no such field, so that the statement itself reports that.
