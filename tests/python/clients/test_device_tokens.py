@@ -170,7 +170,6 @@ def test_device_cannot_write_the_rows_of_another(fleet):
         ("/write", "watch,device_id=vic,device_id=victim hr=0"),
         ("/write", 'watch hr=0,device_id="vic"'),
         ("/write", "billing,device_id=vic eur=0"),
-        ("/api/v3/write_lp", "watch hr=0"),
         (JSON, '{"device_id": "victim", "hr": 0}'),
         (JSON, '{"device_id": "victim", "hr": 0, "unknown": 1}'),
         (ARROW, arrow_stream(device_id=["victim"], hr=[0.0])),
@@ -253,18 +252,11 @@ def test_append_changes_no_schema(fleet, appender):
     assert fleet.rows() == [("victim", 60)]
 
 
-def test_append_is_warned_until_text_that_is_not_its_number_has_a_column(fleet, appender):
-    def write(time):
-        body = json.dumps({"time": time, "device_id": "w1", "hr": "70.50"})
-        status, headers, _ = fleet.request(appender, JSON, body, table="watch")
-        assert status == 204
-        return headers.get("x-alluvium-warning", "")
-
-    assert "'hr_string'" in write(T0) and "'hr_string'" in write(T0 + 1)
-    fleet.sql("ALTER TABLE watch ADD COLUMN hr_string TEXT")
-    assert write(T0 + 2) == ""
-    sql = "SELECT hr, coalesce(hr_string, '') FROM watch WHERE device_id = 'w1' ORDER BY time"
-    assert fleet.sql(sql) == [(70.5, ""), (70.5, ""), (70.5, "70.50")]
+def test_append_stores_a_number_in_quotes_without_a_warning(fleet, appender):
+    body = json.dumps({"time": T0, "device_id": "w1", "hr": "70.50"})
+    status, headers, _ = fleet.request(appender, JSON, body, table="watch")
+    assert (status, headers.get("x-alluvium-warning")) == (204, None)
+    assert fleet.rows() == [("victim", 60), ("w1", 70.5)]
 
 
 def test_append_reaches_no_statement_and_no_schema(fleet, appender):

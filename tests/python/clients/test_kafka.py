@@ -331,7 +331,7 @@ def test_each_table_has_its_own_offsets(broker, name, subscribe):
 @pytest.mark.parametrize(
     ("options", "sql", "stored"),
     [
-        ("", "coalesce(fw_string, fw::TEXT)", ["2026.19", "2026.20"]),
+        ("", "fw", [2026.19, 2026.2]),
         ("?quoted_numbers=text", "fw", ["2026.19", "2026.20"]),
         ("?quoted_numbers=number", "fw", [2026.19, 2026.2]),
     ],

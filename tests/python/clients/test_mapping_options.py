@@ -11,6 +11,8 @@ from harness import wait_until
 from harness.mqtt_clients import Publisher
 from harness.server import Server
 
+JSON = "/api/v1/write/json"
+WARNING = "x-alluvium-warning"
 T = 1_772_366_400
 OFFSET = f"time::BIGINT - {T}000000000"
 # The options of each table that is written on every path.
@@ -36,6 +38,9 @@ OPTIONS = {
     "stamped": "time_key=sent",
     "versions": "",
     "zeros": "",
+    "strict": "",
+    "unavailable": "",
+    "watch": "",
     "updates": "",
     "as_text": "quoted_numbers=text",
     "as_number": "quoted_numbers=number",
@@ -67,8 +72,12 @@ def send(node, db, table, *messages):
     """Writes each message on its own, by the path `db`. Returns the reports."""
     options = dict(urllib.parse.parse_qsl(OPTIONS[table], keep_blank_values=True))
     if db == "http":
-        responses = [post(node, message, db=db, table=table, **options) for message in messages]
-        return "".join(error["message"] for _, error in responses if error)
+        reports = ""
+        for message in messages:
+            body = message if isinstance(message, str) else json.dumps(message)
+            _, headers, error = node.request(JSON, body, db=db, table=table, **options)
+            reports += json.loads(error)["message"] if error else headers.get(WARNING, "")
+        return reports
     if db == "mqtt":
         with Publisher(node.mqtt_port) as publisher:
             publisher.publish([(table, json.dumps(message)) for message in messages])
@@ -384,40 +393,82 @@ def test_arrow_stream_without_the_time_key_is_refused(node):
     assert status == 400 and "no column 'sent'" in json.loads(error)["message"]
 
 
-@pytest.mark.parametrize("db", ["mqtt", "file"])
-def test_quoted_decimal_that_starts_a_numeric_column_is_reported_once(node, db):
+def test_quoted_number_that_starts_a_numeric_column_is_reported_once(node, db):
     messages = [reading(time=T + n, fw="2026.0", c=4.5, count="70", tag="1.2.0") for n in range(2)]
     reports = send(node, db, "versions", *messages)
-    assert reports.count("text stored as numbers") == 1 and "('fw' is 2026.0)" in reports
+    assert reports.count("text stored as numbers") == 1
+    assert "('fw' is 2026.0, 'count' is 70)" in reports
 
 
-def test_quoted_decimal_that_would_lose_a_digit_is_refused_if_the_sender_can_react(node, db):
-    message = [reading(fw="2026.19"), reading(time=T + 1, fw="2026.20")]
-    reports = send(node, db, "zeros", message)
+@pytest.mark.parametrize(
+    ("table", "texts"),
+    [("zeros", ["4.50", "4.51", "4.60", "007"]), ("updates", ["2026.19", "2026.20", "2026.21"])],
+)
+def test_quoted_numbers_are_numbers_in_one_column(node, db, table, texts):
+    reports = send(node, db, table, *(reading(time=T + n, c=c) for n, c in enumerate(texts)))
 
-    assert "('fw' is 2026.20)" in reports and "quoted_numbers" in reports
-    assert ("ambiguous text" in reports) == (db != "mqtt")
-    tables = rows(node, "SELECT * FROM system.tables")
-    assert any({db, "zeros"} <= set(table) for table in tables) == (db == "mqtt")
-    if db == "mqtt":
-        assert rows(node, "SELECT fw_string FROM zeros WHERE fw = 2026.2", db) == [("2026.20",)]
-
-
-def test_text_that_a_numeric_column_cannot_reproduce_is_kept(node, db):
-    versions = ["2026.19", "2026.20", "2026.2", "2026.30"]
-    messages = [reading(time=T + n, fw=version) for n, version in enumerate(versions)]
-    reports = send(node, db, "updates", *messages)
-
-    if db != "http":
-        assert reports.count("text differs from its number") == 1 and "'fw_string'" in reports
-    sql = "SELECT fw, coalesce(fw_string, fw::TEXT) AS sent FROM updates ORDER BY time"
-    assert rows(node, sql, db) == [(float(version), version) for version in versions]
+    assert reports.count("text stored as numbers") == 1 and "_string" not in reports
+    stored = rows(node, f"SELECT * EXCLUDE (time) FROM {table} ORDER BY time", db)
+    assert stored == [("a", float(text)) for text in texts]
 
 
-def test_dry_run_of_a_file_shows_the_refusal_of_a_quoted_decimal(node):
-    command = ["write", "--url", node.url, "--table", "zeros", "--dry-run"]
-    result = node.run(*command, input=json.dumps(reading(fw="2026.20")))
-    assert result.returncode != 0 and "quoted_numbers" in result.stderr
+def test_strict_schema_takes_numbers_in_quotes(node, db):
+    node.sql(f"CREATE DATABASE IF NOT EXISTS {db}")
+    node.sql(f"ALTER DATABASE {db} SET strict_schema = true")
+    try:
+        send(node, db, "strict", reading(c="4.5"), reading(time=T + 1, c="4.60"))
+        assert "type conflict" in send(node, db, "strict", reading(time=T + 2, c="warm"))
+    finally:
+        node.sql(f"ALTER DATABASE {db} SET strict_schema = false")
+    assert rows(node, "SELECT c FROM strict ORDER BY time", db) == [(4.5,), (4.6,)]
+
+
+def test_first_message_without_a_value_is_no_error(node, db):
+    reports = send(node, db, "unavailable", reading(c="unavailable"))
+    assert "missing tags" not in reports and "error" not in reports
+
+
+@pytest.mark.parametrize("db", ["http", "mqtt"])
+def test_record_without_the_device_of_its_table_is_stored_with_a_warning(node, db):
+    assert send(node, db, "watch", reading(pulse=59)) == ""
+    messages = [{"time": T, "deviceId": device, "pulse": 60} for device in ["w1", "w2"]]
+    reports = send(node, db, "watch", *messages)
+
+    for remedy in ["device_key=deviceId", "SET device_tag = 'TAG'", "keys of the record are"]:
+        assert remedy in reports
+    assert "none" not in reports
+    assert rows(node, "SELECT count(*) FROM watch", db) == [(2,)]
+
+
+@pytest.mark.parametrize(
+    ("record", "options", "is_anonymous"),
+    [
+        ({"time": T, "vin": "A", "kmh": 1}, {"tag": "customer=acme"}, True),
+        ({"time": T, "device_id": "", "kmh": 1}, {}, True),
+        ({"time": T, "vin": "A", "kmh": 1}, {"tag": "device_id=A"}, False),
+        ({"time": T, "vin": "A", "kmh": 1}, {"tags": "vin"}, False),
+        ({"vin": "A", "kmh": 1}, {"tag": "customer=acme"}, False),
+        ([{"time": T, "kmh": 1}, reading(kmh=1)], {}, False),
+    ],
+)
+def test_anonymous_records_create_no_table_over_http(node, record, options, is_anonymous):
+    db = f"anonymous{len(node.sql('SHOW DATABASES'))}"
+    status, error = post(node, record, db=db, table="car", **options)
+
+    assert status == (400 if is_anonymous else 204)
+    assert not is_anonymous or "device_key" in error["message"]
+    assert (db in str(node.sql("SHOW DATABASES"))) != is_anonymous
+
+
+def test_any_tag_of_the_record_names_its_row_in_a_table_without_the_device_tag(node):
+    def warning(record):
+        status, headers, _ = node.request("/api/v1/write/json", json.dumps(record), table="sites")
+        assert status == 204
+        return headers.get("x-alluvium-warning", "")
+
+    node.sql("CREATE TABLE sites (time TIMESTAMP, site TAG, v DOUBLE)")
+    assert warning({"time": T, "site": "north", "v": 1}) == ""
+    assert "missing tags" in warning({"time": T, "v": 1})
 
 
 @pytest.mark.parametrize(
@@ -451,7 +502,7 @@ def test_empty_tags_declares_one_series(node, db):
 
 def test_mqtt_creates_a_table_without_tags_and_warns(node):
     messages = [{"time": T + n, "vin": "A"} for n in range(3)]
-    assert send(node, "mqtt", "untagged", *messages).count("missing tags") == 1
+    assert "device_key=vin" in send(node, "mqtt", "untagged", *messages)
     assert rows(node, "SELECT count(*) FROM untagged", "mqtt") == [(3,)]
     wait_until("it is logged", lambda: "missing tags" in "".join(node.output))
 

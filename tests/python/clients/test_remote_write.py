@@ -183,7 +183,6 @@ def test_device_writes_only_its_own_rows_within_its_quota(node, db, tmp_path):
     assert write(node, db, series("m", own, ONE), headers=token) == STORED
     for message, words in [
         (series("m", {"device_id": "victim"}, ONE, ONE), "another device"),
-        (series("m", {}, ONE), "another device"),
         (series("m", own | {"device.id": "victim"}, ONE), "duplicate"),
         (series("m", own | {"job": "x"}, ONE, ONE), "ADD COLUMN job TAG"),
         (series("m", own, ONE, sample(2 * T0, 2)), "a day ahead"),

@@ -248,3 +248,14 @@ def test_table_without_tags_is_created_with_a_warning(node, broker, subscribe):
 
     subscriber.wait_for("warning: missing tags: the table 'vans'")
     assert select(node, "SELECT vin FROM vans") == ["A"]
+
+
+def test_template_reads_line_protocol(node, broker, subscribe):
+    subscriber = subscribe("unused", "--topic", "telegraf/{host}/#=home?format=lp")
+    lines = ["cpu idle=1", "cpu,host=nas idle=2", "cpu,host=pi idle=3\ncpu idle=4\n"]
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish([("telegraf/pi/cpu", line) for line in lines])
+
+    sql = "SELECT idle FROM cpu WHERE host = 'pi' ORDER BY time"
+    wait_until("they are stored", lambda: select(node, sql) == [1, 3, 4])
+    subscriber.wait_for("conflicting tag")

@@ -35,6 +35,7 @@ from lifecycle.test_backup import DAY_NS, proxy, start
 TODAY_NS = time.time_ns() // DAY_NS * DAY_NS
 HOUR_NS = DAY_NS // 24
 BOOKKEEPING = "_alluvium"
+FOLLOW_DELETES = ["--max-shrink", 100]
 PART_PATTERN = re.compile(r"[^/]+/(day=\d{4}-\d\d-\d\d/)?part-\d+\.parquet")
 SUMMARY_COLUMNS = "table,files_written,files_removed,files_unchanged,rows_written,bytes_written"
 
@@ -209,8 +210,8 @@ class Export:
             self.assert_holds(table, self.query(f'SELECT * FROM "{table}"'))
 
     def check(self, *flags):
-        """Runs an export and compares the table `t` with SQL."""
-        result = self.run(*flags)
+        """Runs an export that follows every delete, and compares the table `t` with SQL."""
+        result = self.run(*FOLLOW_DELETES, *flags)
         self.assert_matches_sql("t")
         return result
 

@@ -2,7 +2,8 @@
 
 After each complete export, DuckDB and pyarrow must read what SQL returns for every table that
 exists. After every export, also a killed one, each file is complete, each row is in the part that
-it always had, and the files of dropped and renamed tables are untouched.
+it always had, and the files of dropped and renamed tables are untouched. No day shrinks by more
+than erasures and `--max-shrink` allow, and nothing changes after the cluster has lost data.
 """
 
 import collections
@@ -20,13 +21,16 @@ from harness import wait_until
 from harness.protocol_node import ADMIN
 from harness.readers import start_nodes
 from lifecycle.test_export import (
+    FOLLOW_DELETES,
     HOUR_NS,
     PART_PATTERN,
     Export,
     date_of,
+    finish,
     midnight_ns,
     summary,
 )
+from lifecycle.test_export_safety import assert_refused, copy_data, put_back
 
 # Days from 10 on move to the tier.
 DAYS_AGO = [1, 2, 10, 30]
@@ -52,8 +56,12 @@ class Model:
         # The file of each row that was ever exported, by the identity of its table and its key.
         self.parts = collections.defaultdict(dict)
         self.interruptions = 0
+        # Since the last complete export: the erased rows of each table, and whether DELETE ran.
+        self.erased_rows = collections.Counter()
+        self.has_deleted = False
 
-        nodes[0].sql("CREATE DATABASE d WITH (tier_after = '7d')")
+        has_tier = "--object-store" in nodes[0].command
+        nodes[0].sql("CREATE DATABASE d" + (" WITH (tier_after = '7d')" if has_tier else ""))
         self.create_table(TABLE_NAMES[0], has_time=True)
         self.create_table(TABLE_NAMES[1], has_time=True)
         self.create_table(TABLE_NAMES[2], has_time=False)
@@ -125,6 +133,7 @@ class Model:
     def delete(self):
         table = self.choose_table()
         self.execute(f"DELETE FROM {table} WHERE {self.random_condition(table)}")
+        self.has_deleted = True
 
     def update(self):
         table = self.choose_table()
@@ -133,6 +142,9 @@ class Model:
 
     def erase(self, suffix=""):
         device = self.rng.choice(DEVICES)
+        for table, identity in self.tables.items():
+            rows = self.export.query(f"SELECT * FROM {table} WHERE device_id = '{device}'")
+            self.erased_rows[identity] += rows.num_rows
         self.execute(
             f"ERASE DEVICE '{device}'{suffix}", f"ALTER DATABASE d ALLOW DEVICE '{device}'"
         )
@@ -185,6 +197,41 @@ class Model:
     def compact_and_tier(self):
         self.execute("COMPACT")
 
+    def assert_refused_and_start_again(self):
+        """Checks that the target is refused after a loss, however much is written, and moves it."""
+        for _ in range(2):
+            assert "another URL" in assert_refused(self.export, *FOLLOW_DELETES)
+            for _ in range(5):
+                self.write_many_rows()
+        shutil.rmtree(self.export.root)
+        self.owners = {}
+
+    def roll_back(self):
+        """Puts back a copy of a single node that lacks exported rows."""
+        [node] = self.nodes
+        copy = node.data_dir.with_name(f"copy{next(self.serial_numbers)}")
+        print("copy, export and roll back")
+        copy_data(node, copy)
+        self.write_many_rows()
+        self.move_conflicting_directories()
+        self.export_and_compare()
+        put_back(node, copy)
+        self.assert_refused_and_start_again()
+
+    def recover(self):
+        """Loses a node that has the only replica of some shards, and recovers those."""
+        *_, lost = self.nodes
+        print("lose a node and recover its shards")
+        shards = self.export.query("SELECT shard_id FROM system.shards WHERE replicas = 'n2'")
+        lost.kill()
+        for shard in shards["shard_id"].to_pylist():
+            command = ["cluster", "recover", "--accept-loss", shard, "--url", self.nodes[0].url]
+            wait_until(
+                "the shard is recovered",
+                lambda command=command: not lost.run(*command, "--token", ADMIN).returncode,
+            )
+        self.assert_refused_and_start_again()
+
     def shuffled_changes(self):
         changes = [
             self.write_late_row,
@@ -209,11 +256,29 @@ class Model:
         """Returns the directories whose table was dropped or renamed."""
         return {name for name, owner in self.owners.items() if self.tables.get(name) != owner}
 
+    def rows_by_day(self):
+        """Returns the number of exported rows by table and day."""
+        rows = collections.Counter()
+        for path in self.export.files():
+            if "/day=" in path:
+                rows[tuple(path.split("/")[:2])] += self.export.read_file(path).num_rows
+        return rows
+
+    def check_shrinkage(self, before):
+        """Checks that each day has lost at most one percent, and erased rows."""
+        excess = collections.Counter()
+        for (name, day), lost in (before - self.rows_by_day()).items():
+            excess[self.owners[name]] += max(0, lost - before[name, day] // 100)
+        assert not excess - self.erased_rows, (excess, self.erased_rows)
+
     @contextlib.contextmanager
-    def checked_target(self):
+    def checked_target(self, may_shrink=False):
         """Checks what must hold after any export, whether or not it completes."""
         abandoned = {name: self.export.files(f"{name}/") for name in self.abandoned_directories()}
+        before = self.rows_by_day()
         yield
+        if not may_shrink:
+            self.check_shrinkage(before)
         assert {name: self.export.files(f"{name}/") for name in abandoned} == abandoned
 
         files = self.export.files()
@@ -257,7 +322,14 @@ class Model:
     def export_and_compare(self):
         print("export")
         with self.checked_target():
-            result = self.export.run(*self.flags)
+            result = finish(self.export.start(*self.flags))
+        if result.code:
+            assert self.has_deleted and "--max-shrink" in result.stderr, result.stderr
+            with self.checked_target(may_shrink=True):
+                result = self.export.run(*FOLLOW_DELETES, *self.flags)
+        self.erased_rows.clear()
+        self.has_deleted = False
+
         self.export.assert_matches_sql(*self.tables)
         assert all(name in result.stderr for name in self.abandoned_directories()), result.stderr
 
@@ -270,8 +342,9 @@ class Model:
             result = self.export.run_with_action(request_number, lambda _: node.kill(), *self.flags)
         if not result:
             return
-        assert result.code == 0, result.stderr
-        self.export.assert_matches_sql(*self.tables)
+        if not (self.has_deleted and "--max-shrink" in result.stderr):
+            assert result.code == 0, result.stderr
+            self.export.assert_matches_sql(*self.tables)
 
         self.write_late_row()
         self.export_and_compare()
@@ -341,6 +414,27 @@ def running_nodes(directory, count):
 def test_exports_of_one_node_match_sql_after_random_changes(tmp_path, rounds):
     with running_nodes(tmp_path, 1) as nodes:
         Model(nodes, tmp_path / "target").run(rounds)
+
+
+def test_exports_are_refused_after_rollbacks(tmp_path):
+    # The object store refuses a copy that was rolled back, so this node has none.
+    with start_nodes(tmp_path, 1) as nodes:
+        model = Model(nodes, tmp_path / "target")
+        for change in model.shuffled_changes()[:3]:
+            change()
+            model.roll_back()
+        model.export_and_compare()
+
+
+@pytest.mark.slow
+@pytest.mark.serial
+def test_exports_are_refused_after_a_recovery(tmp_path):
+    # With one replica, a single lost node takes data, and the metadata keeps its quorum.
+    with start_nodes(tmp_path, 3, "--replicas", 1) as nodes:
+        model = Model(nodes, tmp_path / "target")
+        model.export_and_compare()
+        model.recover()
+        model.export_and_compare()
 
 
 @pytest.mark.slow

@@ -1,11 +1,13 @@
 """An export may be the only copy, so it must keep the rows that have left the server.
 
-They leave it when a day expires, and when a table is dropped or renamed. A target also belongs to
-one retention policy of one cluster.
+They leave it when a day expires, when a table is dropped or renamed, and in a delete, a rollback or
+a recovery. A target also belongs to one retention policy of one cluster.
 """
 
 import itertools
+import json
 import os
+import shutil
 import time
 
 import pyarrow.parquet
@@ -17,6 +19,7 @@ from lifecycle import test_export
 from lifecycle.test_export import (
     CHANGES,
     DAY_NS,
+    FOLLOW_DELETES,
     HOUR_NS,
     Export,
     assert_same_rows,
@@ -29,6 +32,7 @@ from lifecycle.test_export import (
 )
 
 export = test_export.export
+own_export = test_export.own_export
 
 WARNING = "erasures and schema changes"
 RECREATE = [
@@ -106,7 +110,7 @@ def test_expiring_day_that_was_never_exported_is_written_once(export):
     assert export.read_with_pyarrow(day_prefix(10)).num_rows == 8
 
     export.execute(*CHANGES["delete"])
-    assert listed_days(export.run(), 9, 10, 11) == [10]
+    assert listed_days(export.run(*FOLLOW_DELETES), 9, 10, 11) == [10]
     assert export.files(day_prefix(10)) == before
 
 
@@ -292,7 +296,7 @@ def test_rows_that_leave_the_server_at_any_point_of_an_export_stay_in_it(node, t
 def test_older_of_two_concurrent_exports_stops(node, tmp_path):
     def change_and_export(_):
         export.execute(*CHANGES["delete"])
-        export.run()
+        export.run(*FOLLOW_DELETES)
 
     exit_codes = []
     for request_number in itertools.count():
@@ -352,3 +356,147 @@ def test_target_of_another_database_or_policy_is_refused(export, node):
     node.sql(f"DROP DATABASE {export.db}")
     export.write(readings(2))
     assert "another URL" in assert_refused(export)
+
+
+def delete_before(days_ago):
+    return f"DELETE FROM t WHERE time < '{date_of(midnight_ns(days_ago))}'"
+
+
+def test_day_that_would_shrink_is_held_whole_until_a_run_allows_it(export):
+    export.write(readings(1, 2, 3, devices=100))
+    export.run("--parts", 3)
+    held = export.files(day_prefix(3)) | export.files(day_prefix(2))
+
+    export.write(readings(1, devices=101))
+    export.execute(
+        delete_before(2),
+        f"DELETE FROM t WHERE device_id < 'd2' AND time::DATE = '{date_of(midnight_ns(2))}'",
+    )
+    for _ in range(2):
+        stderr = export.run(code=1).stderr
+        assert f"{date_of(midnight_ns(3))} (from 200 rows to 0)" in stderr
+        assert f"{date_of(midnight_ns(2))} (from 200 rows to 176)" in stderr
+        assert "--max-shrink" in stderr and "erased" in stderr
+        assert held.items() <= export.files().items()
+        assert_day_matches_sql(export, 1)
+
+    assert str(date_of(midnight_ns(2))) not in export.run("--max-shrink", 12, code=1).stderr
+    assert_day_matches_sql(export, 2)
+    export.check()
+
+    # The flag is not recorded, and one percent needs none.
+    export.execute("DELETE FROM t WHERE device_id = 'd100'")
+    export.run()
+    export.execute("DELETE FROM t WHERE device_id = 'd99'")
+    export.run(code=1)
+
+
+def test_attribute_table_may_shrink(export):
+    export.execute(
+        "CREATE ATTRIBUTE TABLE t (device_id TAG, owner TEXT)",
+        "INSERT INTO t VALUES ('a', 'Ann'), ('b', 'Bo')",
+    )
+    export.run()
+    export.execute("DELETE FROM t WHERE device_id = 'a'")
+    export.run()
+    export.assert_matches_sql("t")
+
+
+def test_erased_rows_are_allowed_once(export):
+    export.write(readings(1, 2, 3, devices=3))
+    export.run()
+    export.execute("ERASE DEVICE 'd0'")
+    export.run()
+    export.assert_matches_sql("t")
+
+    export.execute("ERASE DEVICE 'd1'", delete_before(2))
+    for _ in range(2):
+        assert f"{date_of(midnight_ns(3))} (from 4 rows to 0)" in export.run(code=1).stderr
+        assert_day_matches_sql(export, 1)
+        assert_day_matches_sql(export, 2)
+
+
+def test_file_that_is_newer_than_its_record_does_not_shrink(export):
+    export.write(readings(1, devices=1))
+    export.run()
+    records = export.root / "_alluvium/tables/t/state.json"
+    interrupted = json.loads(records.read_text())
+    interrupted["parts"][0][1]["fingerprint"] = None
+
+    export.write(readings(1))
+    export.run()
+    records.write_text(json.dumps(interrupted))
+    export.execute("DELETE FROM t WHERE device_id != 'd0'")
+    assert "(from 16 rows to 2)" in export.run(code=1).stderr
+
+
+def test_delete_at_any_point_of_an_export_does_not_shrink_it(node, tmp_path):
+    for request_number in itertools.count():
+        export = new_export(node, tmp_path / str(request_number))
+        export.write(readings(2))
+        export.run()
+        rows = export.query("SELECT * FROM t")
+
+        export.write(readings(2))
+        result = export.run_with_action(request_number, lambda _: export.execute(delete_before(1)))
+        export.assert_holds("t", rows)
+        if not result:
+            break
+
+
+def copy_data(node, copy):
+    node.kill()
+    shutil.copytree(node.data_dir, copy)
+    node.start()
+
+
+def put_back(node, copy):
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    shutil.copytree(copy, node.data_dir)
+    node.start()
+
+
+def test_target_is_refused_after_a_rollback_to_before_its_last_run(own_export, tmp_path):
+    export, node = own_export, own_export.server
+    export.write(readings(1, devices=1))
+    export.run()
+    copy_data(node, tmp_path / "before")
+    export.write(readings(1, devices=4))
+    export.run()
+    copy_data(node, tmp_path / "after")
+
+    put_back(node, tmp_path / "before")
+    assert "another URL" in assert_refused(export, *FOLLOW_DELETES)
+    export.write(readings(1, 2, devices=50))
+    for _ in range(4):
+        Export(node, export.db, tmp_path / "other").run()
+    assert "older copy" in assert_refused(export)
+
+    put_back(node, tmp_path / "after")
+    export.check()
+
+
+def test_target_of_release_0_2_adopts_the_current_state(export):
+    export.write(readings(1, 2, devices=3))
+    export.run()
+    for path, key in [("export.json", "mark"), ("tables/t/state.json", "erased_rows")]:
+        records = export.root / "_alluvium" / path
+        earlier = json.loads(records.read_text())
+        del earlier[key]
+        records.write_text(json.dumps(earlier))
+
+    export.execute("ERASE DEVICE 'd0'")
+    export.run()
+    export.assert_matches_sql("t")
+    assert json.loads((export.root / "_alluvium/export.json").read_text())["mark"]
+    export.execute(delete_before(1))
+    export.run(code=1)
+
+
+def test_run_names_the_retention_policies_that_it_skips(export, node):
+    export.write(readings(1))
+    assert "retention policy" not in export.run().stderr
+    policy = f"CREATE RETENTION POLICY week ON {export.db} DURATION 7d REPLICATION 1"
+    assert "error" not in query(node, policy, post=True)["results"][0]
+    assert f"retention policy '{export.db}/week' is not exported" in export.run().stderr

@@ -571,3 +571,68 @@ def test_states_of_switches_and_sensors_in_one_column_are_both_stored(table):
 
     assert table.values("state") == [None, None, 9.5, 10, None]
     assert table.values("state_string") == ["on", "off", None, None, "off"]
+
+
+def as_parquet(**columns):
+    sink = pyarrow.BufferOutputStream()
+    pyarrow.parquet.write_table(pyarrow.table(columns), sink)
+    return sink.getvalue().to_pybytes()
+
+
+@pytest.mark.parametrize("kind", ["csv", "parquet"])
+@pytest.mark.parametrize("boats", [1, 2])
+def test_text_that_is_mostly_unique_is_a_field(table, kind, boats):
+    rows = range(243)
+    columns = {
+        "time": [T + row // boats for row in rows],
+        "lat": [f"35 {41 + max(row, 1) / 100:.2f}" for row in rows],
+        "boat": [f"b{row % boats}" for row in rows],
+        "lon": [f"139 {row / 100:.2f}" for row in rows],
+        "knots": [1.5] * len(rows),
+    }
+    lines = [columns, *zip(*columns.values(), strict=True)]
+    csv = "".join(",".join(map(str, line)) + "\n" for line in lines)
+
+    notes = table.write(csv if kind == "csv" else as_parquet(**columns))
+    assert "the tags are boat;" in notes and "'lat' is a field" in notes
+    assert table.node.sql("SELECT count(*) AS n FROM t", table.db) == [{"n": 243}]
+
+
+def test_unique_text_that_tells_rows_of_one_time_apart_is_a_tag(table):
+    notes = table.write(f"time,meter,kwh\n{T},m1,1.5\n{T},m2,2.5\n{T},m3,3.5\n")
+    assert "the tags are meter;" in notes
+
+
+@pytest.mark.parametrize(
+    ("data", "flags"),
+    [
+        ('"Time (s)","x (m/s^2)"\n0.000000000E0,1.5\n1.250000000E-2,2.5\n', []),
+        ('"Time (s)";"x"\n0,0;1,5\n1,25E-2;2,5\n', ["--decimal", "comma"]),
+        ("uptime,x\n0,1.5\n12.5,2.5\n", ["--precision", "ms", "--time-column", "uptime"]),
+        ('{"time": 0, "x": 1.5}\n{"time": 0.0125, "x": 2.5}\n', []),
+        (as_parquet(time=[0, 0.0125], x=[1.5, 2.5]), []),
+    ],
+    ids=["phyphox", "comma", "milliseconds", "json", "parquet"],
+)
+def test_time_counts_from_the_start_time(table, data, flags):
+    assert "--start-time" in table.refuse(data)
+    table.write(data, "--start-time", "2026-03-25 14:00", "--time-zone", "Europe/Vienna", *flags)
+
+    times = table.node.sql(f"SELECT time::BIGINT - {T}000000000 AS ns FROM t ORDER BY 1", table.db)
+    assert times == [{"ns": 0}, {"ns": 12_500_000}]
+
+
+def test_start_time_is_refused_for_times_that_are_not_elapsed_seconds(table):
+    start = ["--start-time", "2026-03-25T13:00:00Z"]
+    assert "--precision" in table.refuse("Time (ms),x\n12,1.5\n", *start)
+    assert "--start-time" in table.refuse(f"time,x\n{T},1.5\n", *start)
+
+    instant = datetime.datetime(2026, 1, 1)
+    for data in [f"time,x\n{instant},1.5\n", as_parquet(time=[instant], x=[1.5]), "t x=1 1\n"]:
+        assert "--start-time" in table.refuse(data, *start)
+
+
+@pytest.mark.parametrize(("flags", "stored"), [([], 1.1), (["--quoted-numbers=text"], "1.10")])
+def test_quoted_numbers_text_applies_to_quoted_cells(table, flags, stored):
+    table.write("time,c,fw\n" + "".join(f'{T + n},4.50,"1.10"\n' for n in range(200)), *flags)
+    assert table.node.sql("SELECT DISTINCT c, fw FROM t", table.db) == [{"c": 4.5, "fw": stored}]

@@ -463,12 +463,12 @@ def test_device_token_is_checked_against_the_device_tag(db, node, tmp_path):
     db.write("car,device_id=A,vin=B v=0 1")
     for _ in range(2):
         assert is_stored("car,device_id=gateway,vin=A v=1 2") and is_stored("car,vin=A v=2 3")
-        assert not is_stored("car,device_id=A,vin=B v=3 4") and not is_stored("car,device_id=A v=3")
+        assert not is_stored("car,device_id=A,vin=B v=3 4")
         assert not is_stored("site,device_id=A v=3")
     assert db.sql("SELECT max(v) FROM car") == [(2,)]
 
-    options = {"db": db.name, "table": "car", "tag": "device_id=A"}
-    assert b"{vin}" in node.request("/api/v1/write/json", '{"v":3}', headers, **options)[2]
+    assert is_stored("car,device_id=B v=3")
+    assert db.sql("SELECT vin FROM car WHERE v = 3") == [("A",)]
 
 
 def test_device_tag_waits_for_the_upgrade_and_survives_a_crash(tmp_path):
