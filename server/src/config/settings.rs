@@ -67,7 +67,8 @@ pub struct Settings {
 
     /// Table for the MQTT topics that match a template, such as
     /// `tele/{device_id}/SENSOR=home.tasmota`; each name in braces becomes a tag. Options may
-    /// follow, such as `?tags=id&time_zone=Europe/Vienna`. Can be repeated
+    /// follow, such as `?tags=id&time_zone=Europe/Vienna`. For line protocol, write
+    /// `TEMPLATE=DB?format=lp`. Can be repeated
     #[arg(
         long,
         env = "ALLUVIUM_MQTT_TOPIC",

@@ -71,6 +71,8 @@ paths:
         - $ref: "#/components/parameters/attributes"
         - $ref: "#/components/parameters/acceptPartial"
         - $ref: "#/components/parameters/framed"
+        - $ref: "#/components/parameters/tag"
+        - $ref: "#/components/parameters/messageLengths"
         - $ref: "#/components/parameters/idempotencyKey"
       requestBody: {$ref: "#/components/requestBodies/LineProtocol"}
       responses:
@@ -97,10 +99,7 @@ paths:
         - $ref: "#/components/parameters/framed"
         - $ref: "#/components/parameters/dryRun"
         - $ref: "#/components/parameters/idempotencyKey"
-        - name: tag
-          in: query
-          description: Tags for all records, each as `NAME=VALUE`.
-          schema: {type: array, items: {type: string}}
+        - $ref: "#/components/parameters/tag"
         - name: key_tag
           in: query
           description: With `framed`, the tag that receives the key of each record.
@@ -131,16 +130,9 @@ paths:
           schema: {type: string, enum: [reject, overwrite, keep], default: reject}
         - name: quoted_numbers
           in: query
-          description: >-
-            The type of a new column whose first value is a number in quotes. Unless it is `number`, text
-            that a numeric column cannot reproduce is also stored in `<name>_string`.
+          description: The type of a new column whose first value is a number in quotes.
           schema: {type: string, enum: [number, text]}
-        - name: message_lengths
-          in: query
-          description: >-
-            The sizes in bytes of the MQTT messages that the body joins by newlines, separated by
-            commas. Each is decoded on its own, with the rules of the MQTT port.
-          schema: {type: string}
+        - $ref: "#/components/parameters/messageLengths"
         - name: format
           in: query
           description: Marks the body as a SenML pack (RFC 8428).
@@ -463,7 +455,12 @@ paths:
       tags: [Queries]
       operationId: planExport
       summary: Flush all shards, and describe the days of tables (internal to `alluvium export`)
-      description: Requires `read` permission, without a scope.
+      description: Requires `read` permission, without a scope. It adds a mark to the history of exports.
+      parameters:
+        - name: days
+          in: query
+          description: If `false`, only the mark is added.
+          schema: {type: boolean, default: true}
       responses:
         "200":
           description: The same, with a fingerprint of each day.
@@ -1189,9 +1186,21 @@ components:
     db:
       name: db
       in: query
-      description: The database, or the retention policy `D/P`. Most routes default to `default`.
+      description: The database, or the retention policy `D/P`. Most routes default to that of the token, or `default`.
       schema: {type: string}
       example: home
+    tag:
+      name: tag
+      in: query
+      description: Tags for all records or lines, each as `NAME=VALUE`.
+      schema: {type: array, items: {type: string}}
+    messageLengths:
+      name: message_lengths
+      in: query
+      description: >-
+        The sizes in bytes of the MQTT messages that the body joins by newlines, separated by
+        commas. Each is decoded on its own, with the rules of the MQTT port.
+      schema: {type: string}
     bucket:
       name: bucket
       in: query
