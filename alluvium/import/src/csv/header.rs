@@ -88,6 +88,7 @@ impl Header {
         let delimiters = declared.map_or(DELIMITERS.to_vec(), |declared| vec![declared]);
 
         let mut best: Option<Header> = None;
+        let mut best_rank = (false, 0);
         let mut lacks_header = false;
         for delimiter in delimiters {
             let records = Records::split(text, 1, delimiter);
@@ -99,13 +100,15 @@ impl Header {
                 }
             }
 
-            // Without recognizable times, the first line is the header.
-            if let Some(line) = lines.iter().find(|line| !line.is_comment)
-                && best
-                    .as_ref()
-                    .is_none_or(|best| line.cells.len() > best.names.len())
-            {
-                best = Some(Header::new(line, delimiter));
+            // Without recognizable times, the first line is the header. Quoted names are malformed
+            // with another delimiter than their own.
+            if let Some(line) = lines.iter().find(|line| !line.is_comment) {
+                let mut above = records.iter().take_while(|r| r.position < line.position);
+                let rank = (above.all(|record| record.cells.is_ok()), line.cells.len());
+                if rank > best_rank {
+                    best_rank = rank;
+                    best = Some(Header::new(line, delimiter));
+                }
             }
         }
 
