@@ -25,6 +25,9 @@ use crate::syntax::{Statement, Value};
 
 /// Maximum size of one item of the output stream.
 const MAX_ITEM_BYTES: usize = 256 << 10;
+/// The limits of time and memory are checked after each longer string. Rows share their strings, for
+/// example after `fill(previous)`, so their encoding can be much larger than they are.
+const MAX_UNCHECKED_BYTES: usize = 64;
 
 /// The form of a response from `/query`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -215,12 +218,12 @@ impl ResponseWriter {
                 self.end_chunk();
                 check_current()?;
             }
-            self.push_row(&row);
+            self.push_row(&row)?;
         }
         Ok(check_current()?)
     }
 
-    fn push_row(&mut self, row: &Row) {
+    fn push_row(&mut self, row: &Row) -> Result<()> {
         let encoder = self.rows.add();
         encoder.open_array(usize::from(self.shape.time.is_some()) + row.values.len());
         match (&self.shape.time, self.format.epoch_ns) {
@@ -231,8 +234,17 @@ impl ResponseWriter {
                 encoder.value(&Value::Integer(row.time / unit));
             }
         }
-        row.values.iter().for_each(|value| encoder.value(value));
+        for value in &row.values {
+            encoder.value(value);
+            if value
+                .as_str()
+                .is_some_and(|text| text.len() > MAX_UNCHECKED_BYTES)
+            {
+                check_current()?;
+            }
+        }
         encoder.close_array();
+        Ok(())
     }
 
     fn end_series(&mut self, is_partial: bool) {

@@ -11,6 +11,7 @@ use datafusion::common::DataFusionError;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use query::{BATCH_ROWS, Engine, Error, Format, Result, RunOptions};
+use sql::runtime::cancel::check_current;
 
 use crate::arrays::{data_type, to_array};
 use crate::context::{Context, Output};
@@ -242,6 +243,7 @@ impl TableCursor {
         let mut arrays = Vec::with_capacity(columns.len());
         for (field, values) in self.schema.fields().iter().zip(&columns) {
             arrays.push(to_array(field.data_type(), values));
+            check_current()?;
         }
         Ok(RecordBatch::try_new(self.schema.clone(), arrays).map_err(DataFusionError::from)?)
     }
