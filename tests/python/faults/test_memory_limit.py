@@ -71,6 +71,30 @@ def test_idle_cursors_count_towards_the_share_of_their_token(small):
     assert peak_anonymous_mib(small) <= 256
 
 
+def test_idle_cursors_of_several_tokens_leave_room_for_others(small):
+    second = small.create_token("cedar", "read", "fleet", "--scope=customer=cedar")
+    with contextlib.ExitStack() as cleanup:
+        for token in [small.tokens["acme"], second]:
+            session = cleanup.enter_context(small.connect("fleet", token))
+            for width in [4000, 200]:
+                result = LARGE_RESULT.replace("16000", str(width))
+                with pytest.raises(psycopg.errors.OutOfMemory, match="unread results hold"):
+                    for number in range(100):
+                        session.execute(f"DECLARE c{width}_{number} CURSOR WITH HOLD FOR {result}")
+
+        with small.connect("fleet", small.tokens["birch"]) as birch:
+            assert birch.execute("SELECT max(celsius) FROM fridge").fetchall() == [(1,)]
+        assert small.sql("SELECT count(DISTINCT celsius) AS n FROM fridge", "fleet") == [{"n": 600}]
+
+
+def test_large_value_that_fills_many_buckets_names_the_limit(small):
+    query = "SELECT last(note) FROM fridge WHERE time >= 0s AND time < 10m GROUP BY time(1s)"
+    with Reader(small, "fleet", small.tokens["acme"]) as reader:
+        assert "query_memory_bytes" in reader.influxql(f"{query} fill(previous)").message
+    assert peak_anonymous_mib(small) <= 256
+    assert_other_customer_is_served(small)
+
+
 def test_unread_responses_count_towards_the_share_of_their_token(small):
     headers = {"Authorization": f"Bearer {small.tokens['acme']}"}
     with contextlib.ExitStack() as cleanup:

@@ -11,7 +11,7 @@
 //! operator fails its query, which then [waits](MemoryRetry) and starts again.
 //!
 //! The queries of one scoped token are subject to the same rules a second time, within
-//! [half of the pool](MemoryShare).
+//! [half of the pool](MemoryShare). Its unread results get half of what those of others leave.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -52,6 +52,9 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// DataFusion's consumer name for the merge of a sort's spill files. The merge opens as many files
 /// as it gets memory for, so it may not use the headroom once it holds that much.
 const SORT_MERGE_CONSUMER: &str = "ExternalSorterMerge";
+
+/// The consumer name for the rows that a client has not received yet.
+pub(super) const RESULT_CONSUMER: &str = "the unread result";
 
 /// A node's query memory pool.
 #[derive(Debug)]
@@ -102,22 +105,30 @@ struct PoolUsage {
     spillable_consumers: usize,
     /// Bytes reserved by consumers that can spill.
     spillable: usize,
-    /// Bytes reserved by all other consumers.
+    /// Bytes reserved by the other operators.
     unspillable: usize,
+    /// Bytes of unread results, which their clients may keep for any time.
+    results: usize,
 }
 
 impl PoolUsage {
     fn counter_for(&mut self, reservation: &MemoryReservation) -> &mut usize {
         if reservation.consumer().can_spill() {
             &mut self.spillable
+        } else if reservation.consumer().name() == RESULT_CONSUMER {
+            &mut self.results
         } else {
             &mut self.unspillable
         }
     }
 
+    fn reserved(&self) -> usize {
+        self.spillable + self.unspillable + self.results
+    }
+
     /// Returns the number of bytes by which `reservation` may grow within `capacity`.
     fn available_for(&self, reservation: &MemoryReservation, capacity: usize) -> usize {
-        let free = capacity.saturating_sub(self.spillable + self.unspillable);
+        let free = capacity.saturating_sub(self.reserved());
 
         if reservation
             .consumer()
@@ -133,7 +144,7 @@ impl PoolUsage {
             return free;
         }
 
-        let shared = capacity.saturating_sub(self.unspillable);
+        let shared = capacity.saturating_sub(self.unspillable + self.results);
         let share = (shared - shared / HEADROOM_DIVISOR) / self.spillable_consumers.max(1);
         let small_allowance = match reservation.size() {
             0 => free,
@@ -283,7 +294,14 @@ impl MemoryPool for QueryMemoryPool {
             .get(&consumer.id())
             .map_or(in_pool, |share| {
                 let usage = share.0.lock();
-                usage.available_for(reservation, self.capacity / SHARE_DIVISOR)
+                let in_share = usage.available_for(reservation, self.capacity / SHARE_DIVISOR);
+                if consumer.name() != RESULT_CONSUMER {
+                    return in_share;
+                }
+                let left = self
+                    .capacity
+                    .saturating_sub(state.total.results - usage.results);
+                in_share.min((left / SHARE_DIVISOR).saturating_sub(usage.results))
             });
         let available = in_pool.min(in_share);
         if bytes <= available {
@@ -299,15 +317,21 @@ impl MemoryPool for QueryMemoryPool {
         } else {
             ""
         };
+        let results = match state.total.results {
+            bytes if bytes < self.capacity / SMALL_RESERVATION_DIVISOR => String::new(),
+            bytes => format!(
+                " (idle cursors and other unread results hold {})",
+                human_readable_size(bytes)
+            ),
+        };
         Err(resources_datafusion_err!(
             "{consumer} holds {held} and requested {requested} more, but only {available} of \
-             {self} is available{recipient}: narrow the query, or raise that setting"
+             {self} is available{recipient}{results}: narrow the query, or raise that setting"
         ))
     }
 
     fn reserved(&self) -> usize {
-        let total = &self.state.lock().total;
-        total.spillable + total.unspillable
+        self.state.lock().total.reserved()
     }
 
     fn memory_limit(&self) -> MemoryLimit {

@@ -17,7 +17,7 @@ use sql::runtime::accounting::MemoryAccount;
 use sql::runtime::cancel::QueryCancellation;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::pool::resize_when_free;
+use super::pool::{RESULT_CONSUMER, resize_when_free};
 use crate::error::Error;
 
 /// A query waits for its client once its rows take the pool size divided by this number.
@@ -64,7 +64,7 @@ impl ResultMemory {
     ) -> crate::Result<ResultMemory> {
         // The pool finds the token's share through the account.
         let account = MemoryAccount::current_or_new(&**pool, cancellation)?;
-        let ahead = account.charge(|| MemoryConsumer::new("the unread result").register(pool));
+        let ahead = account.charge(|| MemoryConsumer::new(RESULT_CONSUMER).register(pool));
         let max_queued_bytes = match pool.memory_limit() {
             MemoryLimit::Finite(bytes) => u32::try_from(bytes / QUEUE_DIVISOR).unwrap_or(u32::MAX),
             _ => u32::MAX,
