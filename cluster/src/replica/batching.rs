@@ -1,20 +1,53 @@
 //! Batching of queued items into one log entry or one message to another node.
 
 use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// Size from which the fixed costs of a batch are small.
 pub(crate) const LARGE_BATCH_BYTES: usize = 128 << 10;
 
-/// Returns whether a queue with `waiting_bytes` may start a batch beside those `in_flight`.
+/// Time after which a batch in flight no longer holds back a small one. It is then waiting for a disk
+/// or a network, and not for a core.
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(1);
+
+/// The batches of one queue that are in flight.
 ///
 /// Several batches in flight hide the latency of syncs and round trips. They are also smaller, and a
-/// small batch costs almost as much as a large one. So only a large one does not wait for the others.
-pub(crate) fn can_start_batch(
-    in_flight: usize,
-    max_in_flight: usize,
-    waiting_bytes: usize,
-) -> bool {
-    in_flight == 0 || (in_flight < max_in_flight && waiting_bytes >= LARGE_BATCH_BYTES)
+/// small batch costs almost as much as a large one. So a small one waits briefly for the others.
+#[derive(Default)]
+pub(crate) struct InFlightBatches {
+    count: usize,
+    /// The time from which a small batch may follow the latest one.
+    next_due: Option<Instant>,
+}
+
+impl InFlightBatches {
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Returns whether a queue with `waiting_bytes` may start a batch, if it may have `max` in flight.
+    pub(crate) fn can_start(&self, max: usize, waiting_bytes: usize) -> bool {
+        let is_due = || self.next_due.is_none_or(|due| due <= Instant::now());
+        self.count == 0 || (self.count < max && (waiting_bytes >= LARGE_BATCH_BYTES || is_due()))
+    }
+
+    /// Returns the time at which [`can_start`](Self::can_start) holds at the latest, unless it needs a
+    /// batch to finish.
+    pub(crate) fn due_at(&self, max: usize) -> Option<Instant> {
+        self.next_due.filter(|_| self.count < max)
+    }
+
+    pub(crate) fn start(&mut self) {
+        self.count += 1;
+        self.next_due = Some(Instant::now() + MAX_BATCH_DELAY);
+    }
+
+    pub(crate) fn finish(&mut self) {
+        self.count -= 1;
+    }
 }
 
 /// An item in a batching queue.
@@ -68,10 +101,18 @@ mod tests {
     }
 
     #[test]
-    fn only_large_batches_are_pipelined() {
-        let allowed = |bytes| [0, 1, 2].map(|batches| can_start_batch(batches, 2, bytes));
-        assert_eq!(allowed(100), [true, false, false]);
-        assert_eq!(allowed(LARGE_BATCH_BYTES), [true, true, false]);
+    fn small_batch_waits_only_briefly_for_the_others() {
+        let mut batches = InFlightBatches::default();
+        assert!(batches.can_start(2, 100));
+        batches.start();
+        std::thread::sleep(MAX_BATCH_DELAY);
+        assert!(batches.can_start(2, 100));
+
+        batches.next_due = Some(Instant::now() + Duration::from_hours(1));
+        assert!(!batches.can_start(2, 100) && batches.can_start(2, LARGE_BATCH_BYTES));
+
+        batches.start();
+        assert!(!batches.can_start(2, LARGE_BATCH_BYTES) && batches.due_at(2).is_none());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The write queue of a shard, which implements group commit.
 //!
 //! Queued writes are combined into one log entry of at most [`MAX_ENTRY_BYTES`], and the next group
-//! accumulates while that entry is synced. There is no timer. The first queued writer forms the
+//! accumulates while that entry is synced. The first queued writer forms the
 //! group as soon as an in-flight slot is free and every ready task has run. An idle shard therefore
 //! proposes immediately, and a busy one in larger groups. Each writer receives its own outcome from
 //! the task that applied the entry.
@@ -21,7 +21,7 @@ use storage::log_entry::{Entry, MAX_ENTRY_BYTES, ShardWrite, WriteChunk};
 use tokio::sync::oneshot;
 
 use super::Replica;
-use super::batching::{BatchItem, LARGE_BATCH_BYTES, can_start_batch, take_batch};
+use super::batching::{BatchItem, InFlightBatches, LARGE_BATCH_BYTES, take_batch};
 use super::chunked_write::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES};
 use crate::raft::types::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
 use crate::replica::write::ApplyResult;
@@ -30,9 +30,11 @@ use crate::{Error, Result, trace};
 /// A full queue still admits this fraction of its limit, so that one large write does not cause the
 /// rejection of small ones.
 const RESERVE_DIVISOR: usize = 32;
-/// Maximum number of groups in flight per shard: one is synced while the other is copied and
-/// applied; see [`can_start_batch`].
-const MAX_GROUPS_IN_FLIGHT: usize = 2;
+/// Maximum number of groups in flight per shard; see [`InFlightBatches`].
+const MAX_GROUPS_IN_FLIGHT: usize = 4;
+/// The same on a standalone node. All groups that arrive during a sync share the next one, so a write
+/// waits for two syncs unless it must wait for a slot too.
+const MAX_STANDALONE_GROUPS_IN_FLIGHT: usize = 16;
 /// Number of yields before a group is formed. During the first, the ready tasks respond to the
 /// writers of the previous group; by the second, some of those have sent their next write.
 const YIELDS_BEFORE_GROUP: usize = 2;
@@ -47,7 +49,7 @@ pub(super) struct WriteQueue {
     abandoned_bytes: usize,
     /// Bytes of small writes that were admitted since the queue was last within its limits.
     reserve_used: usize,
-    in_flight: usize,
+    in_flight: InFlightBatches,
     /// Whether entries go to no other node. They are then cheap enough to pipeline small ones too.
     is_standalone: bool,
     /// The part of `bytes` that has been proposed.
@@ -138,7 +140,7 @@ impl Replica {
             queue.bytes += total;
             queue.pending.extend(pending);
             self.parts.metrics.queued_bytes.inc_by(total as i64);
-            if queue.is_forming && queue.in_flight > 0 && queue.has_free_slot() {
+            if queue.is_forming && queue.in_flight.count() > 0 && queue.has_free_slot() {
                 // The waiting group has become large.
                 self.slot_freed.notify_one();
             }
@@ -282,12 +284,8 @@ impl Replica {
     /// Reserves log space for the groups in flight, including the one that is being proposed.
     /// Inside openraft, a full disk would be fatal.
     fn reserve_log_space(&self) -> Result<()> {
-        let in_flight = self
-            .queue
-            .lock()
-            .bytes
-            .min(MAX_GROUPS_IN_FLIGHT * MAX_ENTRY_BYTES);
-        let overhead = MAX_GROUPS_IN_FLIGHT * WRITE_OVERHEAD_BYTES;
+        let in_flight = self.queue.lock().bytes.min(2 * MAX_ENTRY_BYTES);
+        let overhead = MAX_STANDALONE_GROUPS_IN_FLIGHT * WRITE_OVERHEAD_BYTES;
         let reserved = self.parts.log.reserve_with_slack(in_flight + overhead);
         if matches!(
             reserved,
@@ -305,7 +303,7 @@ impl Replica {
             let completed = self.write_completed.notified();
             {
                 let queue = self.queue.lock();
-                if queue.in_flight == 0 && queue.pending.is_empty() {
+                if queue.in_flight.count() == 0 && queue.pending.is_empty() {
                     return;
                 }
             }
@@ -340,15 +338,22 @@ impl WriteQueue {
         }
     }
 
+    /// Returns the number of groups that may be in flight. Together they have the size of at most two
+    /// full entries: one is synced while the other is copied and applied.
+    fn max_in_flight(&self) -> usize {
+        match (self.in_flight_bytes < MAX_ENTRY_BYTES, self.is_standalone) {
+            (false, _) => 2,
+            (true, false) => MAX_GROUPS_IN_FLIGHT,
+            (true, true) => MAX_STANDALONE_GROUPS_IN_FLIGHT,
+        }
+    }
+
     fn has_free_slot(&self) -> bool {
         if self.is_standalone {
-            return self.in_flight < MAX_GROUPS_IN_FLIGHT;
+            return self.in_flight.count() < self.max_in_flight();
         }
-        can_start_batch(
-            self.in_flight,
-            MAX_GROUPS_IN_FLIGHT,
-            self.bytes - self.in_flight_bytes,
-        )
+        self.in_flight
+            .can_start(self.max_in_flight(), self.bytes - self.in_flight_bytes)
     }
 
     fn has_large_group(&self) -> bool {
@@ -367,7 +372,7 @@ impl WriteQueue {
         if group.is_empty() {
             return None;
         }
-        self.in_flight += 1;
+        self.in_flight.start();
         self.in_flight_bytes += group.iter().map(BatchItem::bytes).sum::<usize>();
         self.is_proposing = true;
         Some(group)
@@ -398,7 +403,7 @@ impl InFlightGroup {
             let mut queue = self.replica.queue.lock();
             queue.bytes -= self.bytes;
             queue.in_flight_bytes -= self.bytes;
-            queue.in_flight -= 1;
+            queue.in_flight.finish();
         }
     }
 
@@ -504,10 +509,17 @@ pub(super) async fn form_group_when_ready(guard: Option<FormGroupGuard>) {
     loop {
         let replica = &guard.replica;
         let slot_freed = replica.slot_freed.notified();
-        if replica.queue.lock().has_free_slot() {
-            break;
+        let due = {
+            let queue = replica.queue.lock();
+            if queue.has_free_slot() {
+                break;
+            }
+            queue.in_flight.due_at(queue.max_in_flight())
+        };
+        match due {
+            Some(due) => _ = tokio::time::timeout_at(due, slot_freed).await,
+            None => slot_freed.await,
         }
-        slot_freed.await;
     }
     // The ready tasks can parse their bodies while a large group is applied.
     for _ in 0..YIELDS_BEFORE_GROUP {

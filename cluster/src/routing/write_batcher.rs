@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::ShardRouter;
-use crate::replica::batching::{BatchItem, can_start_batch, take_batch};
+use crate::replica::batching::{BatchItem, InFlightBatches, take_batch};
 use crate::rpc::call::{PeerCall, peer_calls};
 use crate::rpc::error_codec::RpcError;
 use crate::{Error, Result, trace};
@@ -35,7 +35,7 @@ peer_calls! {
 
 /// Interval at which the other nodes are polled for a new leader while a message is outstanding.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of write messages in flight to one leader; see [`can_start_batch`].
+/// Maximum number of write messages in flight to one leader; see [`InFlightBatches`].
 const MAX_MESSAGES_IN_FLIGHT: usize = 4;
 /// Maximum bytes of writes per message. A single larger write is sent by itself.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
@@ -59,7 +59,7 @@ pub(crate) struct WriteBatcher {
 struct ForwardQueue {
     pending: VecDeque<PendingForward>,
     bytes: usize,
-    in_flight: usize,
+    in_flight: InFlightBatches,
     /// The part of `bytes` that has been sent.
     in_flight_bytes: usize,
 }
@@ -85,8 +85,8 @@ impl ShardRouter {
             .or_default()
             .clone();
 
-        let (result_tx, outcome) = oneshot::channel();
-        let message = {
+        let (result_tx, mut outcome) = oneshot::channel();
+        let (mut message, due) = {
             let mut queue = batcher.queue.lock();
             if queue.bytes > 0 && queue.bytes + entry.len() > self.context.options.max_queued_bytes
             {
@@ -104,9 +104,18 @@ impl ShardRouter {
                 trace: trace::current(),
                 result_tx,
             });
-            queue.next_message()
+            let message = queue.next_message();
+            let due = queue.in_flight.due_at(MAX_MESSAGES_IN_FLIGHT);
+            (message, due.filter(|_| queue.pending.len() == 1))
         };
 
+        // The first writer that waits sends the next message, unless a response does so earlier.
+        if let (None, Some(due)) = (&message, due) {
+            if let Ok(outcome) = tokio::time::timeout_at(due, &mut outcome).await {
+                return outcome.unwrap_or(Err(Error::ShuttingDown));
+            }
+            message = batcher.queue.lock().next_message();
+        }
         if let Some(message) = message {
             self.context.runtime.spawn(
                 self.clone()
@@ -133,7 +142,7 @@ impl ShardRouter {
             deliver_results(message, results);
             let mut queue = batcher.queue.lock();
             queue.bytes -= bytes;
-            queue.in_flight -= 1;
+            queue.in_flight.finish();
             queue.in_flight_bytes -= bytes;
             if let Some(leader) = new_leader {
                 queue.redirect_pending(shard, leader);
@@ -310,11 +319,11 @@ impl BatchItem for PendingForward {
 impl ForwardQueue {
     /// Takes the next message off the queue, unless too many are in flight.
     fn next_message(&mut self) -> Option<Vec<PendingForward>> {
-        if !can_start_batch(
-            self.in_flight,
-            MAX_MESSAGES_IN_FLIGHT,
-            self.bytes - self.in_flight_bytes,
-        ) {
+        let waiting_bytes = self.bytes - self.in_flight_bytes;
+        if !self
+            .in_flight
+            .can_start(MAX_MESSAGES_IN_FLIGHT, waiting_bytes)
+        {
             return None;
         }
         let (message, abandoned) = take_batch(&mut self.pending, MAX_MESSAGE_BYTES);
@@ -322,7 +331,7 @@ impl ForwardQueue {
         if message.is_empty() {
             return None;
         }
-        self.in_flight += 1;
+        self.in_flight.start();
         self.in_flight_bytes += message.iter().map(BatchItem::bytes).sum::<usize>();
         Some(message)
     }
