@@ -9,6 +9,7 @@ from clients.test_device_tokens import ARROW, JSON, T0, Fleet
 from harness import otlp, remote_write, wait_until
 from harness.mqtt_clients import Publisher
 from harness.protocol_node import ADMIN, Node
+from harness.readers import start_nodes
 from harness.tail import Tail
 
 REMOTE_WRITE = "/api/v1/prom/write"
@@ -174,3 +175,20 @@ def test_audit_of_a_subscription_to_all_tables_says_so(node, fleet):
     with Tail(node.url, ADMIN, db=fleet.db, table="*"):
         event = f'tables="{fleet.db}.* (all tables)"'
         wait_until("it is logged", lambda: event in "".join(node.output))
+
+
+@pytest.mark.slow
+@pytest.mark.serial
+def test_erasure_finds_the_customers_of_an_id_on_a_cluster_with_many_cores(tmp_path):
+    owners = {"acme": "c=1", "bolt": "door=true"}
+    lines = [
+        f"fridge,device_id=f{number},customer={customer} {field} {T0}"
+        for number in range(20)
+        for customer, field in owners.items()
+    ]
+    with start_nodes(tmp_path, 3, "--cores", 16) as nodes:
+        nodes[0].write("fleet", "\n".join(lines))
+        nodes[0].create_token("acme", "read", "fleet", "--scope", "customer=acme")
+        for number, node in enumerate(nodes):
+            rows = node.sql(f"ERASE DEVICE 'f{number}', 'f{number + 10}'", "fleet")
+            assert rows[0]["rows"] == 4 and rows[1]["notice"].endswith("'acme', 'bolt'")
