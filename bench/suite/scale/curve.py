@@ -87,6 +87,8 @@ class CaseRun:
             ]
             for build in context.builds
         }
+        # The ratios of measurements that are on no curve.
+        self.other_ratios = []
 
     def scaled(self, number, minimum):
         """Returns `--percent` of `number`, but at least `minimum`."""

@@ -22,6 +22,7 @@ from suite.scale import (
     core_case,
     history_cases,
     node_case,
+    phone_case,
     present_case,
     shard_cases,
     write_cases,
@@ -35,6 +36,7 @@ CASES = {
     "connections": connection_case.CONNECTIONS,
     "cores": core_case.CORES,
     "devices": write_cases.DEVICES,
+    "phones": phone_case.PHONES,
     "latest": history_cases.LATEST,
     "history": present_case.HISTORY,
     "year": year_case.YEAR,
@@ -62,7 +64,7 @@ def run_case(name, context):
         "curves": {
             build: [point.to_json() for point in points] for build, points in run.curves.items()
         },
-        "ratios": list(case.ratios(run)),
+        "ratios": [*case.ratios(run), *run.other_ratios],
     }
 
 

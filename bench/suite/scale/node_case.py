@@ -14,6 +14,7 @@ from suite.node import start_cluster
 from suite.process import expect
 from suite.scale.curve import ScaleCase
 from suite.scale.shard_cases import warm_up
+from suite.scale.traffic import measure_traffic
 
 DEVICES = 120_000
 REGIONS = 8
@@ -147,6 +148,8 @@ def measure_nodes(run):
             point.add(holders=sum(node.metrics()["applied_rows_total"] > 0 for node in nodes))
 
     run.measure_points(measure)
+    for build in run.context.builds:
+        run.other_ratios += measure_traffic(run, build)
 
 
 def node_ratios(run):

@@ -77,6 +77,17 @@ def test_year_is_related_to_a_week_for_each_query(tmp_path):
         assert value == pytest.approx(year[query] / week[query])
 
 
+def test_phones_have_every_figure_and_ratio(tmp_path):
+    code, reports = scale(tmp_path, "--cases", "phones", "--rounds", "1")
+
+    assert code == 0
+    report = reports["phones"]
+    assert all(
+        p["medians"].keys() == report["figures"].keys() for p in report["curves"]["alluvium"]
+    )
+    assert len(report["ratios"]) > 10 and all(row["value"] for row in report["ratios"])
+
+
 def test_second_binary_takes_part_in_every_round_of_the_cpu_case(tmp_path):
     code, reports = scale(tmp_path, "--cases", "cpu", "--rounds", "2", "--against", BINARY)
 
